@@ -265,7 +265,7 @@ impl Group {
 
     /// What it takes in memory, roughly, in bytes: its buffer is of whole blocks.
     pub(crate) fn memory(&self) -> usize {
-        self.bytes.len().next_multiple_of(4096)
+        self.bytes.len().next_multiple_of(ALIGNMENT_MAX)
     }
 
     /// What is to be written.

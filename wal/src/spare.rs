@@ -29,12 +29,13 @@ use crate::core::Core;
 use crate::disk::{Disk, Lock, PairedDisk, VERDICT_FILE};
 use crate::housekeeping::Housekeeper;
 use crate::mark::{self, MARK_FILE, Mark, Pairing, log_in};
+use crate::removal::remove_files;
 use crate::segment::{SegmentId, is_left_over};
 use crate::wal::{LOCK_FILE, Shared, State};
 use crate::{Error, Result};
 
 /// What a file system has at its root, which both directories may be.
-const LOST_AND_FOUND: &str = "lost+found";
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 /// How often who waits for a segment looks whether the log has moved.
 const LOOK: Duration = Duration::from_millis(5);
@@ -103,14 +104,16 @@ impl SpareDirectory {
     ///
     /// What the disk refuses.
     pub(crate) fn unmark(&self, disk: &dyn Disk, dir: &Path) -> Result<()> {
-        for name in disk.list(&self.dir)? {
-            if SegmentId::from_file_name(&name).is_some() || is_left_over(&name) {
-                disk.remove(&self.dir.join(&name))?;
-            }
-        }
-        disk.sync_dir(&self.dir)?;
+        self.remove_segments(disk)?;
         disk.remove(&dir.join(MARK_FILE))?;
         disk.sync_dir(dir)
+    }
+
+    /// Others may have files there, too: they stay.
+    pub(crate) fn remove_segments(&self, disk: &dyn Disk) -> Result<()> {
+        remove_files(disk, &self.dir, |name| {
+            SegmentId::from_file_name(name).is_some() || is_left_over(name)
+        })
     }
 
     pub(crate) fn contains(&self, path: &Path) -> bool {

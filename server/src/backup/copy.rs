@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_engine::{Adopted, Adoption, Db, Error, Index, Result, log_dir, state_dir};
+use strandline_wal::SpareDirectory;
 use strandline_wal::disk::{Disk, File, OpenMode};
-use strandline_wal::{SegmentId, SpareDirectory, with_spare};
 
 use super::frame::CopyFile;
 use super::lineage::Lineage;
@@ -19,10 +19,6 @@ use super::standing_file::{Content, StandingFile};
 
 /// The directory, beside log and state.
 pub const INCOMING_DIR: &str = "copy.incoming";
-/// The lock of a log's directory, which stays where it is.
-const LOCK_FILE: &str = "LOCK";
-/// Its mark, in a spare directory.
-const MARK_FILE: &str = "SPARE";
 /// What a file system has at its root, where any of the directories may be.
 const LOST_AND_FOUND: &str = "lost+found";
 
@@ -57,11 +53,11 @@ fn malformed(reason: impl Into<String>) -> Error {
     Error::Malformed { what: "copy", offset: 0, reason: reason.into() }
 }
 
-/// Removes all files of a directory that `goes` names.
-fn clear(disk: &dyn Disk, dir: &Path, goes: impl Fn(&str) -> bool) -> Result<()> {
+/// Removes all files of a directory.
+fn clear(disk: &dyn Disk, dir: &Path) -> Result<()> {
     disk.create_dir_all(dir)?;
     for name in disk.list(dir)? {
-        if name != LOST_AND_FOUND && goes(&name) {
+        if name != LOST_AND_FOUND {
             disk.remove(&dir.join(name))?;
         }
     }
@@ -89,7 +85,7 @@ impl Incoming {
             return Err(malformed("it does not say as of when it is"));
         }
         let dir = group_dir.join(INCOMING_DIR);
-        clear(&*disk, &dir, |_| true)?;
+        clear(&*disk, &dir)?;
         for file in &files {
             disk.open(&dir.join(&file.name), OpenMode::Create)?.allocate(file.len)?;
         }
@@ -196,29 +192,8 @@ pub fn make_room(file: &StandingFile, dir: &Path, spare: Option<&SpareDirectory>
         return Ok(());
     }
     let disk = file.disk();
-    let (log, state) = (log_dir(dir), state_dir(dir));
-    disk.create_dir_all(&log)?;
-    let lock = disk.lock(&log.join(LOCK_FILE))?;
-    if let Some(spare) = spare {
-        spare.disk.create_dir_all(&spare.dir)?;
-        let _lock = spare.disk.lock(&spare.dir.join(LOCK_FILE))?;
-        let is_segment = |name: &str| SegmentId::from_file_name(name).is_some();
-        let has_segments = spare.disk.list(&spare.dir)?.iter().any(|name| is_segment(name));
-        match with_spare(disk.clone(), &log, spare) {
-            Ok(_) => {}
-            // Nothing stands there any more, after a crash on the way.
-            Err(strandline_wal::Error::SpareAbsent { .. }) if !has_segments => {}
-            // Disks may have been swapped since: another store's newest writes may stand there.
-            Err(error) => return Err(error.into()),
-        }
-        // The mark goes last: it says whose the segments are. Others may have files there, too.
-        clear(&*spare.disk, &spare.dir, is_segment)?;
-        clear(&*spare.disk, &spare.dir, |name| name == MARK_FILE)?;
-    }
-    clear(&**disk, &state, |_| true)?;
-    clear(&**disk, &log, |name| name != LOCK_FILE)?;
-    drop(lock);
-    Ok(())
+    let _lock = strandline_wal::remove(disk.clone(), &log_dir(dir), spare)?;
+    clear(&**disk, &state_dir(dir))
 }
 
 /// After an empty store was opened: takes over the copy that is to take its place, if there is one.
@@ -240,7 +215,7 @@ pub fn take_over(file: &mut StandingFile, db: &Db) -> Result<()> {
     file.save(content)?;
     tracing::info!(%index, "a whole state was taken over from the primary");
     let disk = file.disk().clone();
-    clear(&*disk, &incoming, |_| true)
+    clear(&*disk, &incoming)
 }
 
 #[cfg(test)]
@@ -401,7 +376,7 @@ mod tests {
         assert!(refused.contains("does not belong here"), "{refused}");
         assert_eq!(names(&other), before);
         make_room(&disk).unwrap();
-        assert_eq!(names(&disk), [LOCK_FILE, LOST_AND_FOUND, "notes"]);
+        assert_eq!(names(&disk), ["LOCK", LOST_AND_FOUND, "notes"]);
     }
 
     #[test]
