@@ -150,21 +150,31 @@ impl Background {
                         }
                     }
                     Err(error) => {
-                        let flushed = self.engine.flushed();
-                        let mut state = self.lock();
-                        if error.is_full() {
-                            state.failing = None;
-                        } else if state.failing.is_none_or(|(upto, _)| upto != flushed) {
-                            state.failing = Some((flushed, Instant::now()));
-                        }
-                        state.error = Some(error);
-                        drop(state);
+                        self.note_failure(error);
                         self.changed.notify_all();
                         break;
                     }
                 }
             }
         }
+    }
+
+    pub(crate) fn note_failure(&self, error: Error) {
+        let flushed = self.engine.flushed();
+        let mut state = self.lock();
+        if error.is_full() {
+            state.failing = None;
+        } else if state.failing.is_none_or(|(upto, _)| upto != flushed) {
+            state.failing = Some((flushed, Instant::now()));
+        }
+        state.error = Some(error);
+    }
+
+    /// As if work had begun to fail that long ago.
+    #[cfg(test)]
+    pub(crate) fn fail_since(&self, ago: Duration) {
+        let mut state = self.lock();
+        state.failing = state.failing.map(|(upto, _)| (upto, Instant::now() - ago));
     }
 
     /// Says that there may be something to do.

@@ -114,20 +114,6 @@ pub(crate) struct Inner {
 }
 
 impl Inner {
-    /// Where the log has no room, what is in memory is written to tables, so that the log need not keep it; and what was
-    /// given up, for want of room or because somebody read it, is tried again.
-    fn or_make_room(&self, appended: strandline_wal::Result<Lsn>) -> Result<Lsn> {
-        if appended.as_ref().is_err_and(strandline_wal::Error::is_full) {
-            // At level memory nobody may have waited for it, and only what is durable is flushed.
-            let _ = self.wal.sync();
-            let _ = self.committer.seal();
-            // What a crash kept from being noted as trimmed is in tables already, and no flush says so again.
-            self.background.trim();
-            self.background.poke();
-        }
-        Ok(appended?)
-    }
-
     /// See [`Db::close`].
     fn close(&self) -> Result<()> {
         // First of all: a disk that hangs under the tables would be waited for. Closing says what fails.
@@ -242,18 +228,27 @@ impl Db {
         inner.committer.check()?;
         if durability == Durability::Disk {
             let appended = inner.wal.append_then(payloads, |lsn| then(Index(lsn.0)));
-            return Ok(Index(inner.or_make_room(appended)?.0));
+            return Ok(Index(self.or_make_room(appended)?.0));
         }
         let early = payloads.iter().map(|payload| payload.to_vec()).collect();
         let appended = inner.wal.append_then(payloads, |lsn| {
             then(Index(lsn.0));
             inner.committer.take_early(early, Index(lsn.0));
         });
-        let lsn = inner.or_make_room(appended)?;
+        let lsn = self.or_make_room(appended)?;
         if inner.committer.apply_early(&mut || inner.background.relieve_early())? {
             inner.background.poke();
         }
         Ok(Index(lsn.0))
+    }
+
+    fn or_make_room(&self, appended: strandline_wal::Result<Lsn>) -> Result<Lsn> {
+        if appended.as_ref().is_err_and(strandline_wal::Error::is_full) {
+            // At level memory nobody may have waited for it, and only what is durable is flushed.
+            let _ = self.inner.wal.sync();
+            self.request_room();
+        }
+        Ok(appended?)
     }
 
     /// Has a thread that is in [`lead`](Db::lead) make everything up to `index` durable.

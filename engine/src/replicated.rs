@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use strandline_wal::{Lsn, Wal};
 
+use crate::db::Inner;
 use crate::{Adopted, Adoption, Checkpoint, Db, Index, Result};
 
 impl Db {
@@ -85,13 +86,17 @@ impl Db {
         }
     }
 
-    /// The same for a full log, which lets go of what is in tables; not while something waits to be written already: each time would
-    /// add to that.
+    /// Where the log has no room, has what is in memory written to tables, so that the log need not keep it; and what was
+    /// given up, for want of room or because somebody read it, is tried again.
     pub fn request_room(&self) {
-        match self.inner.engine.state().sealed.is_empty() {
-            true => self.request_flush(),
-            false => self.inner.background.poke(),
+        let Inner { engine, committer, background, .. } = &*self.inner;
+        // What a crash kept from being noted as trimmed is in tables already, and no flush says so again.
+        background.trim();
+        // Not while something waits to be written already: each time would add to that.
+        if engine.state().sealed.is_empty() {
+            let _ = committer.seal();
         }
+        background.poke();
     }
 
     /// The machine's state as of [`flushed`](Db::flushed).
@@ -198,6 +203,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::path::Path;
     use std::sync::Arc;
+    use std::time::Duration;
 
     use strandline_wal::disk::SimulatedDisk;
     use strandline_wal::disk::simulated::Fault;
@@ -262,6 +268,27 @@ mod tests {
         db.log().sync().unwrap();
         assert_eq!(db.commit(Index(2)).unwrap(), Index(2));
         assert_eq!(value(&db), Some(b"second".to_vec()));
+    }
+
+    /// A moment's failure stops no replica, and one that lasts does, once no more can be applied.
+    #[test]
+    fn tables_that_cannot_be_written_for_long_are_told_of() {
+        let disk = SimulatedDisk::new(1);
+        let mut options = DbOptions { background: false, ..DbOptions::default() };
+        options.engine.memtable_size = 8 << 10;
+        let db = open_as(&disk, options);
+        while !db.stalled() {
+            append(&db, &[7; 4000]);
+            db.log().sync().unwrap();
+            db.commit(Index(db.log().last().0)).unwrap();
+        }
+        let background = &db.inner.background;
+        disk.fail_writes_from(disk.operations(), u64::MAX);
+        background.note_failure(background.flush().unwrap_err());
+        db.commit(db.applied()).unwrap();
+        background.fail_since(Duration::from_secs(3));
+        let refused = db.commit(db.applied()).unwrap_err();
+        assert!(matches!(refused, Error::Stalled { .. }), "{refused}");
     }
 
     /// Its tables were removed as those of the attempt that had failed. Found by reading.

@@ -404,14 +404,19 @@ mod tests {
         Bytes::from(payload)
     }
 
+    fn open() -> Log {
+        let mut options =
+            DbOptions { commit: Commit::WhenTold, background: false, ..DbOptions::default() };
+        options.wal.segment_size = 4 << 20;
+        let disk = SimulatedDisk::new(1);
+        let db = Db::open_with(disk, Path::new("/store"), options, Box::new(NoCommands)).unwrap();
+        Log::open(db, Terms::default(), false).unwrap()
+    }
+
     /// Large entries first, then small ones: counted as if they were alike, the lag was off by far.
     #[test]
     fn lag_in_bytes_is_right_beyond_what_is_in_memory() {
-        let options =
-            DbOptions { commit: Commit::WhenTold, background: false, ..DbOptions::default() };
-        let disk = SimulatedDisk::new(1);
-        let db = Db::open_with(disk, Path::new("/store"), options, Box::new(NoCommands)).unwrap();
-        let mut log = Log::open(db, Terms::default(), false).unwrap();
+        let mut log = open();
         let mut ends = vec![0];
         for (len, count) in [(64 << 10, 64), (1 << 10, 24 << 10)] {
             for batch in vec![payload(len); count].chunks(64) {
@@ -429,5 +434,23 @@ mod tests {
             let (told, right) = (log.bytes_after(index), all - end);
             assert!(told.abs_diff(right) <= MARK_EVERY + (64 << 10), "{index}: {told}, {right}");
         }
+    }
+    /// A segment that is read is not used again.
+    #[test]
+    fn of_what_was_trimmed_nothing_is_read_on() {
+        let mut log = open();
+        for _ in 0..4 {
+            assert_eq!(log.append(&vec![payload(256 << 10); 64]).unwrap(), Appended::Done);
+            log.db().log().sync().unwrap();
+        }
+        let newest = log.first_in_memory() - 2;
+        for low in [1, newest] {
+            assert_eq!(log.entries(low, low + 1, 1).unwrap().len(), 1);
+        }
+        log.db().log().trim(Lsn(newest - 1));
+        assert!(log.db().log().first().0 > 2);
+        log.forget_trimmed();
+        let left: Vec<u64> = log.cursors.borrow().iter().map(|cursor| cursor.next).collect();
+        assert_eq!(left, [newest + 1]);
     }
 }

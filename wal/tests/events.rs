@@ -210,3 +210,20 @@ fn a_thread_that_waited_leaves_nothing_undone() {
         }
     });
 }
+
+/// Also when nothing is in flight any more: segments are made more slowly than they are filled.
+#[test]
+fn a_loop_that_waits_for_a_segment_is_told() {
+    on_every_rung(|disk, dir| {
+        let options = Options { segment_size: 256 << 10, events: true, ..Options::default() };
+        let (wal, _) = Wal::open(disk, &dir.join("log"), options).unwrap();
+        let descriptor = wal.completion_fd().unwrap();
+        for _ in 0..200 {
+            while wal.try_append_all(&[&[7; 100 << 10]]).unwrap().is_none() {
+                assert!(is_readable(descriptor, false), "nobody is told");
+                wal.pump().unwrap();
+            }
+            wal.pump().unwrap();
+        }
+    });
+}
