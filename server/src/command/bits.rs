@@ -89,6 +89,11 @@ pub(super) fn bitcount(
         4 | 5 => (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?),
         _ => return Err(Refusal::Syntax.into()),
     };
+    if start < 0 && end < 0 && start > end {
+        // Redis says so before it looks at the unit.
+        reply.integer(0);
+        return Ok(());
+    }
     let by_bit = match args.len() {
         5 if args.is(4, "bit") => true,
         5 if !args.is(4, "byte") => return Err(Refusal::Syntax.into()),

@@ -204,11 +204,10 @@ pub(super) fn flushall(
 }
 
 fn parse_swapdb(args: Args<'_>) -> Result<(usize, usize), Refusal> {
-    let parse = |at, text| match numbers::database(args.at(at)) {
-        Err(Refusal::NotInteger) => Err(Refusal::other(text)),
-        other => other,
-    };
-    Ok((parse(1, "ERR invalid first DB index")?, parse(2, "ERR invalid second DB index")?))
+    for (at, text) in [(1, "ERR invalid first DB index"), (2, "ERR invalid second DB index")] {
+        numbers::integer(args.at(at)).map_err(|_| Refusal::other(text))?;
+    }
+    Ok((numbers::database(args.at(1))?, numbers::database(args.at(2))?))
 }
 
 /// Refuses databases that do not exist.
