@@ -300,6 +300,9 @@ practice_2_typed() {
     expect 2 p WAIT 2 20000
     both_keys a b
     expect '*connected_slaves:2*' p INFO replication
+    # Typed on the wrong node, which has no password for the other: it took no writes any more.
+    expect 'ERR *follows this one*' p REPLICAOF 127.0.0.1 "${ports[a]}"
+    expect OK p SET second two
     in_every_order
 
     say "practice 2: the primary comes back with an empty disk"

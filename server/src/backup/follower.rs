@@ -105,6 +105,14 @@ pub fn has_keys(server: &Server) -> bool {
     (0..DATABASE_COUNT).any(|number| directory.get(number).keys > 0)
 }
 
+/// Says that a node that is to be followed follows this one.
+pub fn follows_here(target: &Target) -> String {
+    format!(
+        "the node at {target} follows this one: type REPLICAOF NO ONE there first, then its log goes on alone and this \
+         node can follow"
+    )
+}
+
 /// What to do about the primary at `target`, with a log that is at rest.
 ///
 /// # Errors
@@ -119,10 +127,7 @@ pub fn plan(
     if hello.path.contains(&server.run_id) {
         return Err(Refusal::Circle(match hello.path.first() == Some(&server.run_id) {
             true => "this node is there itself: it cannot follow itself".to_owned(),
-            false => format!(
-                "the node at {target} follows this one: type REPLICAOF NO ONE there first, then its \
-                 log goes on alone and this node can follow"
-            ),
+            false => follows_here(target),
         }));
     }
     let last = Index(server.store.db().log().last().0);

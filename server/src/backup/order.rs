@@ -124,6 +124,10 @@ async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Resu
     let (hello, trouble) = match hello.await? {
         Ok(hello) => (Some(hello), None),
         Err(error @ (Error::Foreign(_) | Error::Refused(_))) => return Err(format!("ERR {error}")),
+        // Without a password, say, it cannot be asked; but who follows this node is known here, too.
+        Err(_) if backup_at(server, target.clone()).await?.is_some() => {
+            return Err(format!("ERR {}", follower::follows_here(&target)));
+        }
         Err(error) => (None, Some(error.to_string())),
     };
     let was_shut = standing.gate() & gate::READ_ONLY != 0;
@@ -258,18 +262,23 @@ async fn choose(server: &Arc<Server>, to: Option<Target>) -> Result<(u128, Targe
             .map(|feed| (feed.node, target(&feed)))
             .ok_or_else(|| "ERR FAILOVER requires connected replicas.".to_owned());
     };
-    let mut feeds = server.store.shared().feeds.all();
-    feeds.retain(Feed::is_online);
-    let found = blocking(move || {
-        let named = (to.host.as_str(), to.port).to_socket_addrs();
-        let named: Vec<String> =
-            named.into_iter().flatten().map(|at| at.ip().to_canonical().to_string()).collect();
-        feeds.into_iter().find(|feed| feed.port == to.port && named.contains(&feed.host))
-    });
-    found
+    backup_at(server, to)
         .await?
         .map(|feed| (feed.node, target(&feed)))
         .ok_or_else(|| "ERR FAILOVER target HOST and PORT is not a replica.".to_owned())
+}
+
+/// The connected backup whose clients reach it there.
+async fn backup_at(server: &Arc<Server>, target: Target) -> Result<Option<Feed>, String> {
+    let mut feeds = server.store.shared().feeds.all();
+    feeds.retain(Feed::is_online);
+    blocking(move || {
+        let named = (target.host.as_str(), target.port).to_socket_addrs();
+        let named: Vec<String> =
+            named.into_iter().flatten().map(|at| at.ip().to_canonical().to_string()).collect();
+        feeds.into_iter().find(|feed| feed.port == target.port && named.contains(&feed.host))
+    })
+    .await
 }
 
 /// Refuses writes, and waits until the backup has everything on its disk.
