@@ -50,6 +50,8 @@ pub enum Error {
     NoCluster,
     /// The secret of the cluster.
     Secret(cluster::secret::Error),
+    /// Anybody could be a node of the cluster.
+    Unprotected(std::io::Error),
     /// TLS between the nodes.
     Tls(String),
     /// The address for peers cannot be listened on.
@@ -88,6 +90,7 @@ impl fmt::Display for Error {
             ),
             Error::Cluster(error) => error.fmt(out),
             Error::Secret(error) => error.fmt(out),
+            Error::Unprotected(error) => error.fmt(out),
             Error::Tls(reason) => out.write_str(reason),
             Error::Peers { address, source } => write!(
                 out,
@@ -198,7 +201,7 @@ fn cluster_of(config: &Config) -> Result<Option<(Nodes, Security, Option<tls::Tl
     };
     let (security, tls) = (Security { secret }, tls::load(config)?);
     if tls.is_none() {
-        security.suffices_for(&nodes).map_err(Error::System)?;
+        security.suffices_for(&nodes).map_err(Error::Unprotected)?;
     }
     Ok(Some((nodes, security, tls)))
 }

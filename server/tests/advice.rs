@@ -165,3 +165,18 @@ fn a_directory_without_a_store_is_called_that() {
     let (code, said) = run(&["verify"], &dir.0);
     assert!(code == Some(3) && said.contains("holds no store: name the directory"), "{said}");
 }
+
+/// They were told of as troubles of the system, with exit code 3.
+#[test]
+fn what_is_missing_for_a_cluster_is_wrong_usage() {
+    let nodes = "1=10.0.0.1:7001@17001,2=10.0.0.2:7001@17001,3=10.0.0.3:7001@17001";
+    for (arguments, missing) in [
+        (vec!["serve", "--node-id", "1"], "no nodes are named"),
+        (vec!["serve", "--node-id", "1", "--cluster", nodes], "--cluster-secret-file"),
+    ] {
+        let dir = Directory::new();
+        let (code, said) = run(&[&arguments[..], &["--dir"]].concat(), &dir.0);
+        assert_eq!(code, Some(2), "{said}");
+        assert!(said.contains(missing), "{said}");
+    }
+}

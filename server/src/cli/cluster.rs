@@ -96,27 +96,24 @@ fn status(args: &StatusArgs) -> Result<bool> {
         say_line!("{object}");
         return Ok(leads);
     }
-    if !leads {
-        say_line!(
-            "no leader is known to {}: is a majority of the nodes running?",
-            args.target.node
-        );
-        for member in &members {
-            say_line!("{member}");
-        }
-        say_line!(
-            "each node knows only its own doubt: ask every one with --node; what to do is in docs/cluster.md, \"When something is wrong\""
-        );
-        return Ok(false);
+    if leads {
+        say_line!("cluster     {}", get("cluster_id"));
+        say_line!("leader      node {} in term {}", get("leader_id"), get("term"));
+        say_line!("committed   {}", get("committed"));
+        say_line!("everywhere  {}", get("everywhere"));
+    } else {
+        let asked = &args.target.node;
+        say_line!("no leader is known to {asked}: is a majority of the nodes running?");
     }
-    say_line!("cluster     {}", get("cluster_id"));
-    say_line!("leader      node {} in term {}", get("leader_id"), get("term"));
-    say_line!("committed   {}", get("committed"));
-    say_line!("everywhere  {}", get("everywhere"));
     for member in &members {
         say_line!("{member}");
     }
-    Ok(true)
+    if !leads {
+        say_line!(
+            "each node knows only its own doubt: ask every one with --node; what to do is in docs/cluster.md, \"When something is wrong\""
+        );
+    }
+    Ok(leads)
 }
 
 fn transfer(args: &TransferArgs) -> Result<bool> {

@@ -10,7 +10,13 @@ use crate::start;
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
     /// Tell whether the settings are understood.
-    Check(ConfigArguments),
+    Check {
+        #[command(flatten)]
+        config: ConfigArguments,
+        /// Print one JSON object.
+        #[arg(long)]
+        json: bool,
+    },
     /// Show the settings in force.
     Show {
         #[command(flatten)]
@@ -26,10 +32,12 @@ pub(super) enum Verb {
 
 pub(super) fn run(verb: &Verb) -> Outcome {
     match verb {
-        Verb::Check(config) => {
-            let config = config.load()?;
-            start::check(&config)?;
-            say_line!("the settings are understood");
+        Verb::Check { config, json } => {
+            start::check(&config.load()?)?;
+            match json {
+                true => say_line!("{}", serde_json::json!({ "understood": true })),
+                false => say_line!("the settings are understood"),
+            }
         }
         Verb::Show { config, origin, json } => show(&config.load()?, *origin, *json),
     }

@@ -68,6 +68,8 @@ impl From<start::Error> for Trouble {
             start::Error::Public(_)
             | start::Error::Config(_)
             | start::Error::Cluster(_)
+            | start::Error::NoCluster
+            | start::Error::Unprotected(_)
             | start::Error::Tls(_) => Trouble::Usage(error.to_string()),
             // The log's own words are for a server that runs on.
             start::Error::Store(strandline_engine::Error::Wal(strandline_wal::Error::Full {
