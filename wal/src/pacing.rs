@@ -4,17 +4,20 @@
 //! More writes in flight keep the disk busier; fewer let groups grow, so that a write carries more
 //! records and costs less processor time for each. Which is better depends on the disk, on how many
 //! wait and on what the rest of the machine does, so it is tried: now and then the neighbouring depth
-//! (half or twice) takes turns with the present one, a window of completions each, and takes its
-//! place if clearly more bytes were acknowledged per second.
+//! (half or twice) takes turns with the present one, a window of completions each. Each of its windows is
+//! won or lost against the one before, by the bytes that were acknowledged per second. It takes the place of
+//! the present one when it leads by some wins, and the trial ends as soon as it is behind: a sequential sign
+//! test (Wald, "Sequential Analysis", 1947, chapter 5). On a shared machine two windows differ by more than
+//! two depths do, so no single one may decide; and what is worse costs one window, as a rule.
 //!
 //! ```text
-//! depth 2 | 2  4  2  4  2 | better: 4  4  8  4  8  4 | worse: 4  4  4  4 ... (twice as long until the next trial)
+//! depth 2 | 4  2  4  2  4 | won three times: 4  4  4 | 8 | lost: 4  4  4  4 ... (twice as long until the next trial)
 //! ```
 //!
 //! In the same way it is tried whether threads that wait give way to others for a moment before they sleep. Where
 //! many append and nobody else wants the processors, all have had their turn by the time that the write is
 //! done, and nobody has to be woken, which is the dearest part of an acknowledgement. Where others compute,
-//! who gives way waits for them.
+//! who gives way waits for them. What was found is kept while the crowd is away, and holds for crowds only.
 //!
 //! The target size follows from the depth: what is in flight and waiting, shared out between the
 //! groups in flight and the one that fills. It is a function of what it is told: time is passed in.
@@ -27,20 +30,17 @@ use std::time::Duration;
 const WINDOW_SYNCS: u32 = 48;
 const WINDOW_TIME: Duration = Duration::from_millis(8);
 
-/// Windows of a trial: the present depth and the other in turn, the present one first and last.
-const TRIAL_WINDOWS: u32 = 5;
+/// By how many wins the other setting must lead. One that wins three windows of ten gets there in one trial of twenty-two,
+/// one that wins eight in three of four.
+const LEAD: u32 = 3;
 
-/// Windows until the next trial: doubled whenever the present depth was confirmed.
+/// Windows until the next trial of the same kind: doubled whenever the present setting was confirmed. Where others compute, a
+/// trial of giving way costs as much as two windows.
 const PAUSE_MIN: u32 = 3;
-const PAUSE_MAX: u32 = 96;
+const PAUSE_MAX: u32 = 192;
 
-/// By how many percent the other depth must be better. Less is chance.
+/// By how many percent a window must be better to win. Not one of a smaller depth: it does the same with fewer writes.
 const GAIN_PERCENT: u64 = 5;
-
-/// Trials of depths until the other way to wait is tried again: doubled whenever the present one was confirmed. More of them while
-/// threads sleep, for where others compute a trial costs as much as a hundred writes.
-const DEPTHS_MAX: u32 = 16;
-const DEPTHS_MAX_GIVING_WAY: u32 = 4;
 
 /// The depth to begin with, if the disk bears it.
 const DEPTH_FIRST: usize = 2;
@@ -48,6 +48,8 @@ const DEPTH_FIRST: usize = 2;
 /// Records of a write from which on those who wait for them are a crowd. Fewer leave a processor idle, and it takes
 /// longer to give way to nobody than to sleep.
 const CROWD: u64 = 12;
+/// Records are smoothed in so many parts of one.
+const PARTS: u64 = 256;
 
 /// Why a group was submitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,18 +94,17 @@ pub(crate) struct Pacing {
     sync: Duration,
     /// Bytes in flight and pending, smoothed.
     outstanding: u64,
+    /// Records of a write, smoothed, in [`PARTS`].
+    records: u64,
     /// When the last write was submitted.
     submitted: Duration,
     window: Window,
     trial: Option<Trial>,
-    /// Windows until the next trial, and how many that was last.
-    pause: u32,
-    pause_last: u32,
+    /// Until the next trial of a depth, and of the other way to wait.
+    depth_pause: Pause,
+    way_pause: Pause,
     /// Whether the next trial of a depth is of a greater one.
     up: bool,
-    /// Trials of a depth until the next one of the other way to wait, and how many that was last.
-    depths: u32,
-    depths_last: u32,
     /// The rate of the last window of the setting in force.
     rate: u64,
     /// Whether the last one was quite another: the load has changed, or the disk has only stalled for a moment.
@@ -114,7 +115,6 @@ pub(crate) struct Pacing {
 struct Window {
     start: Duration,
     bytes: u64,
-    records: u64,
     syncs: u32,
     /// Most writes in flight when one was submitted.
     flights_max: usize,
@@ -128,13 +128,17 @@ struct Window {
 struct Trial {
     present: Setting,
     other: Setting,
-    /// Windows that have ended.
-    windows: u32,
-    /// The best rate of each: a disk that stalls now and then must not decide.
-    rate_present: u64,
-    rate_other: u64,
+    /// Windows that the other one has won, less those that it has lost.
+    lead: u32,
     /// How long the last window of the present setting took.
     took: Duration,
+}
+
+/// The windows between two trials.
+#[derive(Clone, Copy, Debug)]
+struct Pause {
+    left: u32,
+    len: u32,
 }
 
 impl Pacing {
@@ -150,14 +154,13 @@ impl Pacing {
             setting: Setting { depth, gives_way: false },
             sync: Duration::ZERO,
             outstanding: 0,
+            records: 0,
             submitted: Duration::ZERO,
             window: Window::default(),
             trial: None,
-            pause: PAUSE_MIN,
-            pause_last: PAUSE_MIN,
-            up: true,
-            depths: 0,
-            depths_last: 1,
+            depth_pause: Pause::SHORTEST,
+            way_pause: Pause::SHORTEST,
+            up: false,
             rate: 0,
             was_other: false,
         }
@@ -176,7 +179,12 @@ impl Pacing {
     /// Whether threads that wait give way to others before they sleep: asked by one that does.
     pub(crate) fn gives_way(&mut self) -> bool {
         self.window.has_threads = true;
-        self.setting.gives_way
+        self.setting.gives_way && self.has_crowd()
+    }
+
+    /// Whether so many wait that the processors have no rest.
+    fn has_crowd(&self) -> bool {
+        self.records >= CROWD * PARTS
     }
 
     /// Whether one more write may go beside those in flight.
@@ -227,10 +235,11 @@ impl Pacing {
         let outstanding = u64::try_from(load.outstanding).unwrap_or(u64::MAX);
         self.outstanding = smoothed(self.outstanding, outstanding);
         // A log that was at rest begins a window anew: the rest is no doing of the depth.
-        let is_rested = now.saturating_sub(self.submitted) > WINDOW_TIME;
-        if self.window.syncs == 0 || (load.flights <= 1 && is_rested) {
-            // Few who write now and then would never end a window, and go on as the crowd did that was here before.
-            self.setting.gives_way &= self.window.syncs == 0 || self.window.is_crowded();
+        let is_rested = load.flights <= 1 && now.saturating_sub(self.submitted) > WINDOW_TIME;
+        if is_rested {
+            self.records = 0;
+        }
+        if self.window.syncs == 0 || is_rested {
             self.window = Window { start: now, ..Window::default() };
         }
         self.window.flights_max = self.window.flights_max.max(load.flights);
@@ -241,12 +250,12 @@ impl Pacing {
     pub(crate) fn completed(&mut self, now: Duration, took: Duration, bytes: u64, records: u32) {
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         self.sync = Duration::from_nanos(smoothed(nanos(self.sync), nanos(took)));
+        self.records = smoothed(self.records, u64::from(records) * PARTS);
         self.window.bytes += bytes;
-        self.window.records += u64::from(records);
         self.window.syncs += 1;
         let lasted = now.saturating_sub(self.window.start);
         // What is so much slower needs no further proof.
-        let is_slow = |trial: &Trial| trial.is_others_turn() && lasted > 4 * trial.took;
+        let is_slow = |trial: &Trial| self.setting == trial.other && lasted > 4 * trial.took;
         let is_over = self.window.syncs >= WINDOW_SYNCS || self.trial.as_ref().is_some_and(is_slow);
         if is_over && lasted >= WINDOW_TIME {
             let micros = u64::try_from(lasted.as_micros()).unwrap_or(u64::MAX).max(1);
@@ -258,21 +267,8 @@ impl Pacing {
     }
 
     fn window_ended(&mut self, rate: u64, lasted: Duration, window: &Window) {
-        if let Some(trial) = &mut self.trial {
-            let mut is_over = trial.windows + 1 == TRIAL_WINDOWS;
-            if trial.is_others_turn() {
-                trial.rate_other = trial.rate_other.max(rate);
-                is_over |= rate < self.rate / 4;
-            } else {
-                trial.rate_present = trial.rate_present.max(rate);
-                (trial.took, self.rate) = (lasted, rate);
-            }
-            trial.windows += 1;
-            self.setting = if trial.is_others_turn() { trial.other } else { trial.present };
-            if is_over {
-                self.judge();
-            }
-            return;
+        if let Some(trial) = self.trial.take() {
+            return self.go_on(trial, rate, lasted);
         }
         let is_other = rate > self.rate.saturating_mul(2) || rate < self.rate / 2;
         let was_other = std::mem::replace(&mut self.was_other, is_other);
@@ -281,35 +277,26 @@ impl Pacing {
         }
         if is_other {
             // Another load: what was found is worth less.
-            self.pause_last = PAUSE_MIN;
-            self.pause = self.pause.min(PAUSE_MIN);
+            (self.depth_pause, self.way_pause) = (Pause::SHORTEST, Pause::SHORTEST);
             self.setting.gives_way &= rate > self.rate;
         }
         self.rate = rate;
-        self.setting.gives_way &= window.is_crowded();
-        self.pause = self.pause.saturating_sub(1);
-        if self.pause == 0 {
-            self.trial = self.next_trial(window);
-            self.pause = self.pause_last;
+        self.depth_pause.pass();
+        self.way_pause.pass();
+        if let Some(other) = self.next_to_try(window) {
+            self.trial = Some(Trial { present: self.setting, other, lead: 0, took: lasted });
+            self.setting = other;
         }
     }
 
-    /// What else to try: something that would make a difference by what was seen last.
-    fn next_trial(&mut self, seen: &Window) -> Option<Trial> {
+    /// What else is due to be tried, and would make a difference by what was seen last.
+    fn next_to_try(&self, seen: &Window) -> Option<Setting> {
         let present = self.setting;
-        let other_depth = self.other_depth(seen).map(|depth| Setting { depth, ..present });
-        let other_way = Setting { gives_way: !present.gives_way, ..present };
-        let other_way = (seen.is_crowded() && self.depths == 0).then_some(other_way);
-        self.depths = self.depths.saturating_sub(1);
-        let other = other_way.or(other_depth)?;
-        Some(Trial {
-            present,
-            other,
-            windows: 0,
-            rate_present: 0,
-            rate_other: 0,
-            took: Duration::ZERO,
-        })
+        if self.way_pause.left == 0 && seen.has_threads && self.has_crowd() {
+            return Some(Setting { gives_way: !present.gives_way, ..present });
+        }
+        let depth = self.other_depth(seen).filter(|_| self.depth_pause.left == 0)?;
+        Some(Setting { depth, ..present })
     }
 
     fn other_depth(&self, seen: &Window) -> Option<usize> {
@@ -325,35 +312,45 @@ impl Pacing {
         }
     }
 
-    fn judge(&mut self) {
-        let Some(trial) = self.trial.take() else { return };
-        let gain_min = trial.rate_present / 100 * GAIN_PERCENT;
-        let is_better = trial.rate_other > trial.rate_present.saturating_add(gain_min);
-        self.setting = if is_better { trial.other } else { trial.present };
-        self.pause_last = if is_better { PAUSE_MIN } else { (self.pause_last * 2).min(PAUSE_MAX) };
-        self.pause = self.pause_last;
-        if trial.other.depth != trial.present.depth {
-            // In the same direction once more if that was right.
-            self.up = (trial.other.depth > trial.present.depth) == is_better;
-            return;
+    /// A window of a trial has ended.
+    fn go_on(&mut self, mut trial: Trial, rate: u64, lasted: Duration) {
+        if self.setting == trial.present {
+            (self.setting, self.rate, trial.took) = (trial.other, rate, lasted);
+        } else {
+            let percent = if trial.other.depth < trial.present.depth { 0 } else { GAIN_PERCENT };
+            let has_won = rate > self.rate.saturating_add(self.rate / 100 * percent);
+            match trial.lead.checked_add_signed(if has_won { 1 } else { -1 }) {
+                None => return self.end(&trial, false),
+                Some(LEAD) => return self.end(&trial, true),
+                Some(lead) => (self.setting, trial.lead) = (trial.present, lead),
+            }
         }
-        let depths_max = if self.setting.gives_way { DEPTHS_MAX_GIVING_WAY } else { DEPTHS_MAX };
-        self.depths_last = if is_better { 1 } else { (self.depths_last * 2).min(depths_max) };
-        self.depths = self.depths_last;
+        self.trial = Some(trial);
+    }
+
+    fn end(&mut self, trial: &Trial, is_better: bool) {
+        self.setting = if is_better { trial.other } else { trial.present };
+        if trial.other.depth == trial.present.depth {
+            return self.way_pause.begin(is_better);
+        }
+        self.depth_pause.begin(is_better);
+        // In the same direction once more if that was right.
+        self.up = (trial.other.depth > trial.present.depth) == is_better;
     }
 }
 
-impl Trial {
-    /// Whether the other setting is in force, and not the present one.
-    fn is_others_turn(&self) -> bool {
-        !self.windows.is_multiple_of(2)
-    }
-}
+impl Pause {
+    const SHORTEST: Self = Self { left: PAUSE_MIN, len: PAUSE_MIN };
 
-impl Window {
-    /// Whether so many threads waited that the processors had no rest.
-    fn is_crowded(&self) -> bool {
-        self.has_threads && self.records >= u64::from(self.syncs) * CROWD
+    /// A trial has ended.
+    fn begin(&mut self, has_changed: bool) {
+        self.len = if has_changed { PAUSE_MIN } else { (self.len * 2).min(PAUSE_MAX) };
+        self.left = self.len;
+    }
+
+    /// A window has ended.
+    fn pass(&mut self) {
+        self.left = self.left.saturating_sub(1);
     }
 }
 
@@ -363,122 +360,4 @@ fn smoothed(old: u64, new: u64) -> u64 {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Lets a disk whose rate is a function of the depth complete writes for some seconds.
-    fn run(pacing: &mut Pacing, seconds: u64, rate: impl Fn(usize) -> u64) -> Vec<usize> {
-        let mut now = Duration::ZERO;
-        let mut depths = Vec::new();
-        while now < Duration::from_secs(seconds) {
-            let depth = pacing.depth();
-            pacing.submitted(now, Load { flights: depth, outstanding: 64 * 256 });
-            pacing.is_bound();
-            let took = Duration::from_micros(100);
-            now += took;
-            pacing.completed(now, took, rate(depth) / 10_000, 1);
-            if depths.last() != Some(&depth) {
-                depths.push(depth);
-            }
-        }
-        depths
-    }
-
-    #[test]
-    fn finds_the_depth_at_which_most_is_acknowledged() {
-        for best in [1_usize, 2, 4, 8, 16] {
-            let mut pacing = Pacing::new(16, 0, 0);
-            let rate = |depth: usize| {
-                let distance = depth.ilog2().abs_diff(best.ilog2());
-                200_000_000 - u64::from(distance) * 30_000_000
-            };
-            run(&mut pacing, 20, rate);
-            assert!(pacing.trial.is_some() || pacing.depth() == best, "{best}: {pacing:?}");
-            let present = pacing.trial.map_or(pacing.setting, |trial| trial.present).depth;
-            assert_eq!(present, best);
-        }
-    }
-
-    #[test]
-    fn where_it_makes_no_difference_it_stays_and_tries_ever_more_seldom() {
-        let mut pacing = Pacing::new(16, 0, 0);
-        let changes = run(&mut pacing, 60, |_| 100_000_000).len();
-        assert_eq!(pacing.trial.map_or(pacing.setting, |trial| trial.present).depth, DEPTH_FIRST);
-        assert!(changes < 400, "{changes} changes in 7,500 windows");
-    }
-
-    /// As long as nobody else computes a crowd is faster if it gives way; afterwards it is much slower.
-    #[test]
-    fn a_crowd_gives_way_as_long_as_that_pays() {
-        let mut pacing = Pacing::new(16, 0, 0);
-        let mut now = Duration::ZERO;
-        let mut run = |records: u32, faster: u64| {
-            let mut gave_way = 0;
-            for write in 0..60_000 {
-                let depth = pacing.depth();
-                pacing.submitted(now, Load { flights: depth, outstanding: 64 * 256 });
-                now += Duration::from_micros(100);
-                let gives_way = pacing.gives_way();
-                let bytes = if gives_way { faster } else { 100 };
-                pacing.completed(now, Duration::from_micros(100), bytes, records);
-                gave_way += u32::from(write >= 50_000 && gives_way);
-            }
-            gave_way
-        };
-        assert!(run(64, 130) > 9_000);
-        assert!(run(64, 20) < 1_000);
-        assert!(run(64, 130) > 9_000);
-        assert_eq!(run(4, 130), 0, "there is no crowd");
-    }
-
-    /// Two who wrote now and then went on to give way, because a crowd had been there before, and no window ended any more.
-    #[test]
-    fn what_a_crowd_has_found_ends_with_it() {
-        let mut pacing = Pacing::new(16, 0, 0);
-        pacing.setting.gives_way = true;
-        let mut now = Duration::ZERO;
-        for write in 0..3 {
-            pacing.submitted(now, Load { flights: 1, outstanding: 512 });
-            assert_eq!(pacing.gives_way(), write < 1, "write {write}");
-            pacing.completed(now + Duration::from_micros(100), Duration::from_micros(100), 512, 2);
-            now += Duration::from_millis(10);
-        }
-    }
-
-    #[test]
-    fn a_log_that_one_thread_uses_tries_nothing() {
-        let mut pacing = Pacing::new(16, 0, 0);
-        let mut now = Duration::ZERO;
-        for _ in 0..100_000 {
-            pacing.submitted(now, Load { flights: 1, outstanding: 256 });
-            now += Duration::from_micros(100);
-            pacing.completed(now, Duration::from_micros(100), 256, 1);
-            assert_eq!(pacing.depth(), DEPTH_FIRST);
-        }
-    }
-
-    #[test]
-    fn a_group_goes_when_idle_large_or_old() {
-        let mut pacing = Pacing::new(4, 0, 0);
-        let micros = Duration::from_micros;
-        pacing.submitted(micros(0), Load { flights: 1, outstanding: 3000 });
-        pacing.completed(micros(100), micros(100), 3000, 1);
-        assert_eq!(pacing.target_len(), 1000);
-        let due =
-            |flights, len, age: u64| pacing.is_due(micros(500), flights, len, micros(500 - age));
-        assert_eq!(due(0, 1, 0), Some(Why::Idle));
-        assert_eq!(due(1, 1000, 0), Some(Why::Size));
-        assert_eq!(due(1, 999, 50), None);
-        assert_eq!(due(1, 999, 51), Some(Why::Age));
-    }
-
-    #[test]
-    fn the_ceiling_holds_back_only_what_would_go_beside_another() {
-        let mut pacing = Pacing::new(4, 0, 1000);
-        pacing.submitted(Duration::from_millis(5), Load { flights: 1, outstanding: 1 });
-        assert!(pacing.has_room(Duration::from_millis(5), 0));
-        assert!(!pacing.has_room(Duration::from_micros(5900), 1));
-        assert!(pacing.has_room(Duration::from_millis(6), 1));
-        assert!(!pacing.has_room(Duration::from_millis(6), 2), "the depth to begin with");
-    }
-}
+mod tests;
