@@ -143,13 +143,14 @@ impl Plan {
     ) -> Result<Option<Rounds>> {
         let (threads, value_len) = (subject.concurrency, subject.value_bytes);
         let shape = Shape { threads, value_len, duration: self.duration };
-        // Where little is between two, it counts on which place of the disk and of memory one has come to lie.
-        let renewed_every = match subject.workload {
-            "block" | "large" | "rung" => 3,
-            _ => 0,
-        };
         let contestant = |opener: Opener| -> Box<dyn Contestant> {
-            Box::new(Durable::new(opener, shape, &self.dir).renewed_every(renewed_every))
+            let store = Durable::new(opener, shape, &self.dir);
+            Box::new(match subject.workload {
+                "append" => store.sliced(),
+                // Where little is between two, it counts on which place of the disk and of memory one has come to lie.
+                "block" | "large" | "rung" => store.sliced().renewed(),
+                _ => store,
+            })
         };
         let mut contestants = vec![contestant(ours)];
         for peer in peers.iter().filter(|peer| self.wants(subject.workload, peer.name, threads)) {

@@ -6,6 +6,9 @@
 //! disk is measured ([`Probe`]); a round whose probe is off the median of all by more than
 //! `PROBE_OFF_MAX` is dropped and counted.
 //!
+//! Where little is between two, a turn is taken in slices, everybody's first one, then everybody's second: a
+//! shared machine changes its speed by half for seconds at a time, and all then see the same seconds.
+//!
 //! What comes out is a ratio per round, ours over theirs. Its median is the result, its minimum and
 //! maximum say how far to trust it. An absolute number alone says nothing.
 
@@ -23,7 +26,12 @@ pub trait Contestant {
     /// The name in the report.
     fn name(&self) -> &'static str;
 
-    /// Works for as long as one turn lasts.
+    /// In how many slices it takes a turn; the same for all who are compared.
+    fn slices(&self) -> u32 {
+        1
+    }
+
+    /// Works for as long as one slice lasts. Returns its turn so far.
     ///
     /// # Errors
     ///
@@ -105,14 +113,15 @@ impl Rounds {
             .collect();
         for _ in 0..count {
             probes.push(probe.measure()?);
-            let mut order: Vec<usize> = (0..contestants.len()).collect();
-            random.shuffle(&mut order);
-            for place in order {
-                let score = &mut scores[place];
-                if let Ok(turns) = &mut score.turns {
+            let slices = contestants[0].slices();
+            for slice in 1..=slices {
+                let mut order: Vec<usize> = (0..contestants.len()).collect();
+                random.shuffle(&mut order);
+                for place in order {
+                    let Ok(turns) = &mut scores[place].turns else { continue };
                     match contestants[place].turn() {
-                        Ok(turn) => turns.push(turn),
-                        Err(error) => score.turns = Err(error.to_string()),
+                        Ok(turn) => turns.extend((slice == slices).then_some(turn)),
+                        Err(error) => scores[place].turns = Err(error.to_string()),
                     }
                 }
             }
@@ -174,6 +183,9 @@ pub fn median(mut values: Vec<f64>) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+    use std::rc::Rc;
+
     use super::*;
     use crate::Error;
 
@@ -221,6 +233,32 @@ mod tests {
         assert_eq!(rounds.kept + rounds.dropped, 5);
         assert_eq!(rounds.scores[0].turns.as_ref().unwrap().len(), rounds.kept);
         assert!(rounds.scores[1].turns.as_ref().unwrap_err().contains("yawn"));
+    }
+
+    #[test]
+    fn slices_are_taken_in_turn_and_the_last_one_counts() {
+        /// Its turn is the number of slices that anybody has taken.
+        struct Sliced(Rc<Cell<u32>>);
+        impl Contestant for Sliced {
+            fn name(&self) -> &'static str {
+                "sliced"
+            }
+            fn slices(&self) -> u32 {
+                3
+            }
+            fn turn(&mut self) -> Result<Turn> {
+                self.0.set(self.0.get() + 1);
+                Ok(turn(f64::from(self.0.get())))
+            }
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let taken = Rc::new(Cell::new(0));
+        let mut both = [(); 2].map(|()| -> Box<dyn Contestant> { Box::new(Sliced(taken.clone())) });
+        let rounds = Rounds::run(&mut both, 1, 7, &mut Probe::open(dir.path()).unwrap()).unwrap();
+        for score in rounds.scores {
+            let turns = score.turns.unwrap();
+            assert!(turns == [turn(5.0)] || turns == [turn(6.0)], "{turns:?}");
+        }
     }
 
     #[test]

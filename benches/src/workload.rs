@@ -21,7 +21,8 @@ use tempfile::TempDir;
 use crate::crowd;
 use crate::device::Counters;
 use crate::random::Random;
-use crate::rounds::{Contestant, QUANTILES, Turn};
+use crate::rounds::{Contestant, Turn};
+use crate::tally::Tally;
 use crate::{Error, Result};
 
 /// Bytes of a key.
@@ -32,6 +33,8 @@ const KEYS: u64 = 1_000_000;
 const NOISE_LEN_MIN: usize = 64 << 10;
 /// Part of a turn that warms up and is not counted.
 const WARM_UP_PART: u32 = 5;
+/// How long a slice lasts, about: hundreds of writes even where threads wait for milliseconds.
+const SLICE: Duration = Duration::from_millis(100);
 /// Latencies beyond this are recorded as this, in nanoseconds: a minute is a hang.
 const LATENCY_MAX_NS: u64 = 60_000_000_000;
 
@@ -123,29 +126,41 @@ pub struct Shape {
 }
 
 /// A store that takes turns. It is opened at its first turn and stays open, so that files are made and
-/// filled once and the later turns see a log that has been used before. It may be renewed now and then.
+/// filled once and the later turns see a log that has been used before. It may be renewed for each turn.
 pub struct Durable {
     opener: Opener,
     shape: Shape,
     below: PathBuf,
     /// The open store and its directory; dropped in this order.
     open: Option<(Box<dyn Store>, TempDir)>,
-    turns: u64,
-    /// After so many turns it begins anew; 0 for never.
-    renewed_every: u64,
+    /// In how many slices a turn is taken, and how many have been taken in all.
+    slices: u32,
+    taken: u64,
+    /// What those of the present turn come to.
+    tally: Tally,
+    /// Whether it has other files for each turn.
+    is_renewed: bool,
 }
 
 impl Durable {
     /// A store that will be opened in a directory of its own below `below`.
     pub fn new(opener: Opener, shape: Shape, below: &Path) -> Durable {
         let below = below.to_path_buf();
-        Durable { opener, shape, below, open: None, turns: 0, renewed_every: 0 }
+        let tally = Tally::default();
+        Durable { opener, shape, below, open: None, slices: 1, taken: 0, tally, is_renewed: false }
     }
 
-    /// Has other files every so many turns: some places of a virtual disk are slower than others, by a fifth and for good.
+    /// Takes its turns in slices. Not for stores that leave work for later: it would be done on the time of others.
     #[must_use]
-    pub fn renewed_every(self, turns: u64) -> Durable {
-        Durable { renewed_every: turns, ..self }
+    pub fn sliced(self) -> Durable {
+        let slices = self.shape.duration.as_millis() / SLICE.as_millis();
+        Durable { slices: u32::try_from(slices).unwrap_or(u32::MAX).max(1), ..self }
+    }
+
+    /// Has other files for each turn: some places of a virtual disk are slower than others, by a fifth and for good.
+    #[must_use]
+    pub fn renewed(self) -> Durable {
+        Durable { is_renewed: true, ..self }
     }
 
     fn store(&mut self) -> Result<&dyn Store> {
@@ -166,15 +181,25 @@ impl Contestant for Durable {
         self.opener.name
     }
 
+    fn slices(&self) -> u32 {
+        self.slices
+    }
+
     fn turn(&mut self) -> Result<Turn> {
-        let (shape, below, turns) = (self.shape, self.below.clone(), self.turns);
-        if self.renewed_every > 0 && turns.is_multiple_of(self.renewed_every) {
-            self.open = None;
-        }
-        self.turns += 1;
+        let shape = Shape { duration: self.shape.duration / self.slices, ..self.shape };
+        let (below, taken) = (self.below.clone(), self.taken);
         let store = self.store()?;
         sync_file_system(&below)?;
-        drive(store, shape, turns, &below)
+        let (slice, durable_by) = (drive(store, shape, taken, &below)?, store.durable_by());
+        self.tally.add(&slice);
+        let turn = self.tally.turn(shape.value_len, durable_by);
+        self.taken += 1;
+        if self.taken.is_multiple_of(u64::from(self.slices)) {
+            self.tally = Tally::default();
+            // Now, so that who opens first in the next round decides who gets which place.
+            self.open.take_if(|_| self.is_renewed);
+        }
+        Ok(turn)
     }
 }
 
@@ -184,7 +209,7 @@ pub(crate) fn sync_file_system(dir: &Path) -> Result<()> {
     rustix::fs::syncfs(&file).map_err(std::io::Error::from).map_err(Error::io("sync", dir))
 }
 
-/// Lets the threads write until the time is over. `turn` gives each turn keys and values of its own; the
+/// Lets the threads write until the time is over. `slice` gives each slice keys and values of its own; the
 /// counters are those of the device under `dir`.
 ///
 /// # Errors
@@ -194,7 +219,7 @@ pub(crate) fn sync_file_system(dir: &Path) -> Result<()> {
 /// # Panics
 ///
 /// If a store panics.
-pub fn drive(store: &dyn Store, shape: Shape, turn: u64, dir: &Path) -> Result<Turn> {
+fn drive(store: &dyn Store, shape: Shape, slice: u64, dir: &Path) -> Result<Tally> {
     let phase = AtomicU8::new(WARMING_UP);
     let connections: Option<Vec<_>> = (0..shape.threads).map(|_| store.connection()).collect();
     let drivers = if connections.is_some() { 1 } else { shape.threads };
@@ -203,7 +228,7 @@ pub fn drive(store: &dyn Store, shape: Shape, turn: u64, dir: &Path) -> Result<T
         let (phase, start) = (&phase, &start);
         let load = |number: usize| {
             let number = u64::try_from(number).expect("few threads");
-            Load::new((turn << 32) + number, shape.value_len)
+            Load::new((slice << 32) + number, shape.value_len)
         };
         let threads: Vec<_> = match connections {
             Some(connections) => {
@@ -231,25 +256,11 @@ pub fn drive(store: &dyn Store, shape: Shape, turn: u64, dir: &Path) -> Result<T
             threads.into_iter().map(|thread| thread.join().expect("no store panics")).collect();
         (results, elapsed, device, syncs)
     });
-    let mut all = histogram();
+    let mut latencies = histogram();
     for result in results {
-        all.add(result?).expect("all histograms have the same bounds");
+        latencies.add(result?).expect("all histograms have the same bounds");
     }
-    let count = f64_of(all.len()).max(1.0);
-    let payload_len = u64::try_from(shape.value_len).expect("a value fits into memory");
-    Ok(Turn {
-        ops_per_s: f64_of(all.len()) / elapsed.as_secs_f64(),
-        p99_us: f64_of(all.value_at_quantile(0.99)) / 1e3,
-        durable_by: store.durable_by(),
-        latency_us: QUANTILES
-            .map(|quantile| f64_of(all.value_at_quantile(quantile)) / 1e3)
-            .to_vec(),
-        flushes_per_op: device.map(|device| f64_of(device.flushes) / count),
-        syncs_per_op: syncs.map(|syncs| f64_of(syncs) / count),
-        device_bytes_per_payload_byte: device
-            .map(|device| f64_of(device.bytes) / (count * f64_of(payload_len))),
-        ..Turn::default()
-    })
+    Ok(Tally { latencies, elapsed, device, syncs })
 }
 
 /// One thread: write, wait, note how long it took.
@@ -369,7 +380,7 @@ mod tests {
         let duration = Duration::from_millis(20);
         let dir = tempfile::tempdir().unwrap();
         let shape = Shape { threads: 3, value_len: 256, duration };
-        let turn = drive(&store, shape, 0, dir.path()).unwrap();
+        let turn = drive(&store, shape, 0, dir.path()).unwrap().turn(256, String::new());
         let written = f64_of(store.0.load(Ordering::Relaxed));
         assert!(turn.ops_per_s * duration.as_secs_f64() <= written);
         assert!(turn.p99_us > 0.0);
