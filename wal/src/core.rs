@@ -88,8 +88,10 @@ pub(crate) struct Core {
     /// Whether the disk was full when a spare was last to be made; whether the log was at its largest size.
     pub(crate) is_full: bool,
     pub(crate) is_capped: bool,
-    /// Incarnations of sealed segments that have no footer yet, in the order in which they lack it.
+    /// Incarnations of segments that have ended and have no footer yet, in the order in which they lack it.
     footless: VecDeque<u64>,
+    /// The one that ended last, until it has its footer, with its header as it stands on the disk.
+    ended_last: Option<(Segment, SegmentHeader)>,
     /// How many of them may get it: behind them there is a durable header.
     footers_due: usize,
     /// Segments that are not needed any more, and that a reader may still hold.
@@ -100,6 +102,8 @@ pub(crate) struct Core {
     pub(crate) trimmed: Lsn,
     /// What the last durable header says of that.
     pub(crate) trimmed_on_disk: Lsn,
+    /// The newest header on the disk, if the log was truncated since and no other one says so yet.
+    pub(crate) truncated: Option<SegmentHeader>,
     /// Whether a write to the active segment has failed.
     pub(crate) has_failed: bool,
     /// How many writes without records have failed since the last one that did not.
@@ -194,10 +198,12 @@ impl Core {
             is_capped: false,
             footers_due: footless.len(),
             footless,
+            ended_last: None,
             held: Vec::new(),
             dropped: Vec::new(),
             trimmed: start.trimmed,
             trimmed_on_disk: start.trimmed,
+            truncated: None,
             has_failed: false,
             failed_alone: 0,
             is_closing: false,
@@ -408,8 +414,10 @@ impl Core {
         let mut ended = std::mem::replace(&mut self.active, next);
         ended.end = Some(first);
         let has_failed = std::mem::take(&mut self.has_failed);
-        if counts {
+        if counts || !has_failed {
             self.lacks_footer(&ended);
+        }
+        if counts {
             self.sealed.push_back(Arc::new(ended));
         } else if !has_failed {
             self.dropped.push(Arc::new(ended));

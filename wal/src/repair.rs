@@ -60,7 +60,8 @@ struct Form {
 impl Wal {
     /// Mends the log with `records`, which belong at the positions from `first` on. They must cover each
     /// [`Damage`](crate::Damage) that they touch and all others in its segment; those that are not damaged are
-    /// left. If they reach into the segment that is being written, the next one is begun first.
+    /// left. If they reach into the segment that is being written, or nothing was appended since a truncation, the next one is
+    /// begun first.
     ///
     /// # Errors
     ///
@@ -162,12 +163,13 @@ impl Shared {
         Ok(done)
     }
 
-    /// Ends the active segment if it holds positions before `end`: what is written to is not replaced.
+    /// Ends the active segment if it holds positions before `end`: what is written to is not replaced. And makes a truncation
+    /// durable: a segment that is written anew lacks what was dropped.
     fn seal_before(self: &Arc<Self>, end: Lsn) -> Result<()> {
         let holds = |core: &Core| core.active.header.first < end && end <= core.durable().next();
-        match self.seal_while(holds) {
+        match self.seal_while(|core| holds(core) || core.truncated.is_some()) {
             // What was sealed before it stopped can be mended.
-            Err(Error::Poisoned { .. }) => Ok(()),
+            Err(Error::Poisoned { .. }) if self.lock().core.truncated.is_none() => Ok(()),
             sealed => sealed,
         }
     }

@@ -43,6 +43,7 @@ impl Core {
         }
         self.active.offsets.retain(|(first, _)| *first <= last);
         self.reach = Reach::ended();
+        self.truncated.get_or_insert(self.active.header);
         // If nothing in it counts any more, the log goes on where it ends, not where that began.
         self.active.header.first = self.active.header.first.min(last.next());
         self.last = last;

@@ -1,4 +1,4 @@
-//! Sealed segments get their footers: which of them, and when.
+//! Segments that have ended get their footers: which of them, and when.
 
 use std::sync::Arc;
 
@@ -10,7 +10,10 @@ use crate::segment::SegmentId;
 impl Core {
     /// A segment has ended.
     pub(crate) fn lacks_footer(&mut self, in_use: &InUse) {
-        self.footless.push_back(in_use.header.incarnation);
+        let incarnation = in_use.header.incarnation;
+        let written = self.truncated.filter(|header| header.incarnation == incarnation);
+        self.ended_last = Some((in_use.segment.clone(), written.unwrap_or(in_use.header)));
+        self.footless.push_back(incarnation);
     }
 
     /// A header is durable: all segments before it have ended for good.
@@ -20,8 +23,8 @@ impl Core {
 
     /// A sealed segment was written anew, without its footer.
     pub(crate) fn lacks_footer_anew(&mut self, id: SegmentId) {
-        if let Some(at) = self.sealed.iter().position(|one| one.segment.id == id) {
-            self.footless.push_back(self.sealed[at].header.incarnation);
+        if let Some(in_use) = self.sealed.iter().find(|one| one.segment.id == id) {
+            self.footless.push_back(in_use.header.incarnation);
         }
         // Not where the active segment takes no more groups: its own header may have failed, or the log was truncated,
         // and no header says so yet.
@@ -35,7 +38,8 @@ impl Core {
         self.footers_due > 0
     }
 
-    /// The next footer to be written, where, and the file. What is not a part of the log any more needs none.
+    /// The next footer to be written, where, and the file. What is not a part of the log any more needs one
+    /// only right before the active segment: it would pass for the newest if that were lost.
     ///
     /// Nothing is kept from being reused meanwhile. A footer that comes too late names a use of the file
     /// that is over, and hits no group: its block is kept free in each use.
@@ -43,13 +47,21 @@ impl Core {
         while self.footers_due > 0 {
             self.footers_due -= 1;
             let incarnation = self.footless.pop_front()?;
-            let at = self.sealed.iter().rposition(|one| one.header.incarnation == incarnation);
-            let Some(in_use) = at.and_then(|at| self.sealed.get(at)) else { continue };
+            let ended_last = self.ended_last.take_if(|(_, one)| one.incarnation == incarnation);
             if self.is_left_alone(incarnation) {
                 continue;
             }
-            let next = at.and_then(|at| self.sealed.get(at + 1));
-            let next = next.map_or(self.active.header, |next| next.header);
+            let Some(at) =
+                self.sealed.iter().rposition(|one| one.header.incarnation == incarnation)
+            else {
+                let Some((segment, header)) = ended_last else { continue };
+                // No footer is of nothing, and none is read for places here.
+                let end = self.active.header.first.max(header.first.next());
+                let footer = Footer::new(&header, end, &self.active.header, &[]);
+                return Some((footer, segment.groups_end(), segment.file));
+            };
+            let in_use = &self.sealed[at];
+            let next = self.sealed.get(at + 1).map_or(self.active.header, |next| next.header);
             let end = in_use.end.expect("a sealed segment has an end");
             let footer = Footer::new(&in_use.header, end, &next, &in_use.offsets);
             return Some((footer, in_use.groups_end(), in_use.segment.file.clone()));

@@ -111,7 +111,7 @@ impl Core {
             let done = self.in_flight.pop_front().expect("peeked just above");
             match done.what {
                 What::Header => {
-                    self.is_suspect = false;
+                    (self.is_suspect, self.truncated) = (false, None);
                     self.trimmed_on_disk = self.active.header.trimmed;
                     self.held.append(&mut self.dropped);
                     self.footers_fall_due();

@@ -8,6 +8,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use strandline_wal::disk::Disk;
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Error, Lsn, Options, Salvage, Wal, inspect_segment, verify};
@@ -402,4 +403,35 @@ fn a_footer_that_a_crash_prevented_is_written_when_the_log_is_open_again() {
     wal.close().unwrap();
     disk.lose(&segments(&disk).pop().unwrap());
     assert!(matches!(open(&disk), Err(Error::Corruption { .. })));
+}
+
+/// A segment in which nothing counted any more got no footer, and passed for the newest when the one behind it was lost: the
+/// log opened with what had been dropped, and without what had been acknowledged since.
+#[test]
+fn a_lost_file_is_missed_behind_a_segment_that_is_no_part_of_the_log() {
+    let drops: [fn(&Wal); 3] = [
+        |wal| wal.truncate(Lsn(end_of_oldest(wal) - 5)).unwrap(),
+        |wal| wal.reset(Lsn(RECORDS + 100)).unwrap(),
+        |wal| {
+            let segments = wal.stats().segments_in_use;
+            while wal.stats().segments_in_use == segments {
+                append(wal, 1);
+            }
+            wal.trim(wal.last());
+        },
+    ];
+    for (case, drop_some) in drops.into_iter().enumerate() {
+        let disk = written();
+        let wal = open(&disk).unwrap();
+        drop_some(&wal);
+        append(&wal, 3);
+        wal.prepare(false).unwrap();
+        disk.kill();
+        drop(wal);
+        disk.restart();
+        let disk = disk.mount();
+        disk.remove(segments(&disk).last().unwrap()).unwrap();
+        let opened = open(&disk).map(|wal| wal.last());
+        assert!(matches!(opened, Err(Error::Corruption { .. })), "case {case}: {opened:?}");
+    }
 }

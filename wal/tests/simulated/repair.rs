@@ -400,3 +400,21 @@ fn damage_goes_with_what_is_dropped() {
         assert_eq!(wal.damages(), []);
     }
 }
+
+/// The segment was written anew without what had been dropped, before any header said so: after a power cut the log went on
+/// behind a hole.
+#[test]
+fn what_was_dropped_before_a_repair_does_not_come_back() {
+    let disk = SimulatedDisk::new(4);
+    let wal = written(&disk);
+    let (path, offset) = place(&disk, 10);
+    disk.flip_bit(&path, offset * 8 + 800);
+    wal.truncate(Lsn(11)).unwrap();
+    repair(&wal, Lsn(10), Lsn(11)).unwrap();
+    disk.set_survival(Survival::NOTHING);
+    disk.power_cut();
+    drop(wal);
+    let wal = open(&disk);
+    assert!(is_whole(&wal), "{:?}", read(&wal).1);
+    assert_eq!(wal.last(), Lsn(11));
+}
