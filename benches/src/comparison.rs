@@ -163,7 +163,8 @@ impl Plan {
             return Ok(None);
         }
         let mut probe = Probe::open(&self.dir)?;
-        let rounds = Rounds::run(&mut contestants, self.rounds, self.seed, &mut probe)?;
+        let run = if subject.workload == "rung" { Rounds::run_close } else { Rounds::run };
+        let rounds = run(&mut contestants, self.rounds, self.seed, &mut probe)?;
         for score in &rounds.scores[1..] {
             let durable = peers.iter().any(|peer| peer.name == score.name && peer.durable);
             show(&Row::new(subject, &rounds, score, durable));

@@ -15,11 +15,17 @@
 use std::time::Duration;
 
 use crate::Result;
+use crate::floors::interval;
 use crate::probe::Probe;
 use crate::random::Random;
 
 /// A round is dropped when its probe is this many times slower or faster than the median.
 const PROBE_OFF_MAX: u32 = 3;
+
+/// How narrow the interval of a ratio has to become where contestants are close, from end to end; and by how many times the rounds
+/// are multiplied for that, at the most.
+const WIDTH_MAX: f64 = 0.06;
+const ROUNDS_FACTOR_MAX: usize = 5;
 
 /// One who takes turns.
 pub trait Contestant {
@@ -66,7 +72,7 @@ pub struct Turn {
 }
 
 /// What became of a contestant: a turn per round that was kept, or why there are none.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Score {
     /// The contestant.
     pub name: &'static str,
@@ -103,6 +109,41 @@ impl Rounds {
         seed: u64,
         probe: &mut Probe,
     ) -> Result<Rounds> {
+        Rounds::run_until(contestants, count, seed, probe, |_| false)
+    }
+
+    /// As [`run`](Rounds::run), with more rounds while the interval of ours over the [best of the others](Rounds::best_of_others) is too
+    /// wide to tell a twentieth. Its width alone decides that, not where it lies: who stops as soon as he likes the result gets it.
+    ///
+    /// # Errors
+    ///
+    /// As for `run`.
+    pub fn run_close(
+        contestants: &mut [Box<dyn Contestant>],
+        count: usize,
+        seed: u64,
+        probe: &mut Probe,
+    ) -> Result<Rounds> {
+        let is_enough = |rounds: &Rounds| rounds.kept >= count && rounds.width() <= WIDTH_MAX;
+        Rounds::run_until(contestants, count * ROUNDS_FACTOR_MAX, seed, probe, is_enough)
+    }
+
+    /// Of the interval of ours over the best of the others; nothing if there are not two to compare.
+    fn width(&self) -> f64 {
+        let best = self.best_of_others().map(|best| &best.turns);
+        let (Ok(ours), Some(Ok(best))) = (&self.scores[0].turns, best) else { return 0.0 };
+        let ratio = |(ours, best): (&Turn, &Turn)| ours.ops_per_s / best.ops_per_s;
+        let (low, high) = interval(&ours.iter().zip(best).map(ratio).collect::<Vec<_>>());
+        high - low
+    }
+
+    fn run_until(
+        contestants: &mut [Box<dyn Contestant>],
+        count: usize,
+        seed: u64,
+        probe: &mut Probe,
+        is_enough: impl Fn(&Rounds) -> bool,
+    ) -> Result<Rounds> {
         assert!(count > 0, "at least one round");
         assert!(!contestants.is_empty(), "at least one contestant");
         let mut random = Random::new(seed);
@@ -124,6 +165,9 @@ impl Rounds {
                         Err(error) => scores[place].turns = Err(error.to_string()),
                     }
                 }
+            }
+            if is_enough(&Rounds::judge(scores.clone(), &probes)) {
+                break;
             }
         }
         Ok(Rounds::judge(scores, &probes))
@@ -259,6 +303,20 @@ mod tests {
             let turns = score.turns.unwrap();
             assert!(turns == [turn(5.0)] || turns == [turn(6.0)], "{turns:?}");
         }
+    }
+
+    #[test]
+    fn how_wide_an_interval_is_does_not_depend_on_where_it_lies() {
+        let width = |ours: [f64; 3]| {
+            let score = |name: &'static str, rates: [f64; 3]| {
+                let turns = rates.map(|rate| Turn { durable_by: name.into(), ..turn(rate) });
+                Score { name, turns: Ok(turns.to_vec()) }
+            };
+            let scores = vec![score("ours", ours), score("other", [2.0; 3])];
+            Rounds::judge(scores, &millis(&[1; 3])).width()
+        };
+        assert!(width([1.0, 1.02, 1.04]) <= WIDTH_MAX, "far behind, and sure of it");
+        assert!(width([4.0, 5.0, 6.0]) > WIDTH_MAX, "far ahead, by who knows how much");
     }
 
     #[test]

@@ -188,8 +188,14 @@ impl Contestant for Durable {
     fn turn(&mut self) -> Result<Turn> {
         let shape = Shape { duration: self.shape.duration / self.slices, ..self.shape };
         let (below, taken) = (self.below.clone(), self.taken);
+        let warm_up = Shape { duration: self.shape.duration / WARM_UP_PART, ..shape };
+        let is_cold = self.open.is_none() && self.slices > 1;
         let store = self.store()?;
         sync_file_system(&below)?;
+        if is_cold {
+            // A slice warms up for its own part only.
+            drive(store, warm_up, taken, &below)?;
+        }
         let (slice, durable_by) = (drive(store, shape, taken, &below)?, store.durable_by());
         self.tally.add(&slice);
         let turn = self.tally.turn(shape.value_len, durable_by);
