@@ -236,15 +236,16 @@ fn drive(store: &dyn Store, shape: Shape, slice: u64, dir: &Path) -> Result<Tall
             let number = u64::try_from(number).expect("few threads");
             Load::new((slice << 32) + number, shape.value_len)
         };
+        let ended = |result| (result, Instant::now());
         let threads: Vec<_> = match connections {
             Some(connections) => {
                 let load = load(0);
-                vec![scope.spawn(move || crowd::run(connections, load, phase, start))]
+                vec![scope.spawn(move || ended(crowd::run(connections, load, phase, start)))]
             }
             None => (0..drivers)
                 .map(|thread| {
                     let load = load(thread);
-                    scope.spawn(move || run_thread(store, thread, load, phase, start))
+                    scope.spawn(move || ended(run_thread(store, thread, load, phase, start)))
                 })
                 .collect(),
         };
@@ -255,11 +256,11 @@ fn drive(store: &dyn Store, shape: Shape, slice: u64, dir: &Path) -> Result<Tall
         phase.store(COUNTING, Ordering::Relaxed);
         std::thread::sleep(shape.duration);
         phase.store(OVER, Ordering::Relaxed);
-        let elapsed = started.elapsed();
+        let (results, ends): (Vec<_>, Vec<_>) =
+            threads.into_iter().map(|thread| thread.join().expect("no store panics")).unzip();
+        let elapsed = ends.into_iter().max().map_or(shape.duration, |end| end - started);
         let device = Counters::of(dir).zip(before.0).map(|(after, before)| after.since(before));
         let syncs = store.syncs().zip(before.1).map(|(after, before)| after - before);
-        let results: Vec<_> =
-            threads.into_iter().map(|thread| thread.join().expect("no store panics")).collect();
         (results, elapsed, device, syncs)
     });
     let mut latencies = histogram();
@@ -294,17 +295,15 @@ fn run_thread(
     }
 }
 
-/// Records a latency if the clock runs; whether to go on.
+/// Records a latency unless it is warming up; whether to go on. The write that is under way when the time is over counts, and so
+/// does the time until it ends: left out, a stall would be the more likely to vanish the longer it is.
 pub(crate) fn note(latencies: &mut Histogram<u64>, phase: &AtomicU8, took: Duration) -> bool {
-    match phase.load(Ordering::Relaxed) {
-        WARMING_UP => {}
-        COUNTING => {
-            let nanos = u64::try_from(took.as_nanos()).unwrap_or(LATENCY_MAX_NS);
-            latencies.saturating_record(nanos.max(1));
-        }
-        _ => return false,
+    let phase = phase.load(Ordering::Relaxed);
+    if phase != WARMING_UP {
+        let nanos = u64::try_from(took.as_nanos()).unwrap_or(LATENCY_MAX_NS);
+        latencies.saturating_record(nanos.max(1));
     }
-    true
+    phase != OVER
 }
 
 /// Keys and values, different ones for every seed.
@@ -390,6 +389,16 @@ mod tests {
         let written = f64_of(store.0.load(Ordering::Relaxed));
         assert!(turn.ops_per_s * duration.as_secs_f64() <= written);
         assert!(turn.p99_us > 0.0);
+    }
+
+    /// It was dropped, with its time: whoever stalled for longer than a slice looked as if he never did.
+    #[test]
+    fn the_write_that_outlasts_the_time_counts() {
+        let mut latencies = histogram();
+        let mut goes_on =
+            |phase| note(&mut latencies, &AtomicU8::new(phase), Duration::from_secs(1));
+        assert_eq!([WARMING_UP, COUNTING, OVER].map(&mut goes_on), [true, true, false]);
+        assert_eq!(latencies.len(), 2);
     }
 
     #[test]
