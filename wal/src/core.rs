@@ -90,8 +90,9 @@ pub(crate) struct Core {
     pub(crate) is_capped: bool,
     /// Incarnations of segments that have ended and have no footer yet, in the order in which they lack it.
     footless: VecDeque<u64>,
-    /// The one that ended last, until it has its footer, with its header as it stands on the disk.
-    ended_last: Option<(Segment, SegmentHeader)>,
+    /// Those that ended last, until they have their footers, with their headers as they stand on the disk: one, and all after
+    /// it in which a write failed.
+    ended_last: Vec<(Segment, SegmentHeader)>,
     /// How many of them may get it: behind them there is a durable header.
     footers_due: usize,
     /// Segments that are not needed any more, and that a reader may still hold.
@@ -164,6 +165,8 @@ pub(crate) struct Start {
     pub encryptor: Option<Encryptor>,
     /// Whether the newest sealed segment has no footer.
     pub lacks_footer: bool,
+    /// The segment before the newest one, if it is a spare now.
+    pub ended_last: Option<(Segment, SegmentHeader)>,
 }
 
 impl Core {
@@ -174,7 +177,9 @@ impl Core {
         };
         let segment_room = segment_room(options.segment_size);
         let footless = start.sealed.back().filter(|_| start.lacks_footer);
-        let footless: VecDeque<u64> = footless.iter().map(|one| one.header.incarnation).collect();
+        let footless = footless.map(|one| &one.header).into_iter();
+        let footless = footless.chain(start.ended_last.iter().map(|(_, header)| header));
+        let footless: VecDeque<u64> = footless.map(|header| header.incarnation).collect();
         Self {
             pacing: Pacing::new(depth_max, options.depth, options.iops_max),
             gathering: Gathering::default(),
@@ -198,7 +203,7 @@ impl Core {
             is_capped: false,
             footers_due: footless.len(),
             footless,
-            ended_last: None,
+            ended_last: Vec::from_iter(start.ended_last),
             held: Vec::new(),
             dropped: Vec::new(),
             trimmed: start.trimmed,
@@ -414,9 +419,7 @@ impl Core {
         let mut ended = std::mem::replace(&mut self.active, next);
         ended.end = Some(first);
         let has_failed = std::mem::take(&mut self.has_failed);
-        if counts || !has_failed {
-            self.lacks_footer(&ended);
-        }
+        self.lacks_footer(&ended, has_failed);
         if counts {
             self.sealed.push_back(Arc::new(ended));
         } else if !has_failed {

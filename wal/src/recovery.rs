@@ -156,6 +156,10 @@ pub(crate) fn recover(
     };
     let mut in_use = InUse::new(active, header, Vec::new(), None);
     scan.offsets.iter().for_each(|(first, offset)| in_use.note_group(*first, *offset));
+    let spares = keep_spares(disk, dir, options, spares)?;
+    // A crash may have kept its footer from being written.
+    let before = survey.in_use.iter().nth_back(1);
+    let ended_last = before.filter(|(before, _)| spares.iter().any(|spare| spare.id == before.id));
     let start = Start {
         log_id: header.log_id,
         sealed,
@@ -163,7 +167,7 @@ pub(crate) fn recover(
         next_offset: proof.next_offset,
         chain: proof.chain,
         incarnation: header.incarnation,
-        spares: keep_spares(disk, dir, options, spares)?,
+        spares,
         trimmed: header.trimmed,
         last,
         claimed: proof.claimed,
@@ -181,6 +185,7 @@ pub(crate) fn recover(
         left_behind: if options.spare.is_some() { header.incarnation } else { 0 },
         encryptor: encryptor(disk, options)?,
         lacks_footer: survey.lacks_footer,
+        ended_last: ended_last.cloned(),
     };
     Ok((start, recovery))
 }
@@ -317,6 +322,7 @@ fn create(
         left_behind: 0,
         encryptor: encryptor(disk, options)?,
         lacks_footer: false,
+        ended_last: None,
     };
     Ok((start, recovery))
 }

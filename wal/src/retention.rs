@@ -1,6 +1,6 @@
 //! What the log keeps: dropping its end, dropping its beginning, and the spares that come of it.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use crate::core::{Core, InUse, Reach};
 use crate::disk::DurableWrite;
@@ -146,10 +146,22 @@ impl Core {
 const RESET_ATTEMPTS: usize = 2;
 
 impl Shared {
+    /// See [`Wal::truncate`](crate::Wal::truncate).
+    pub(crate) fn truncate(&self, last: Lsn) -> Result<()> {
+        // Not in the middle of a repair, which writes segments anew without what was dropped.
+        let _layout = self.layout.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.at_rest()?;
+        state.core.truncate(last)?;
+        state.waiters.settle_back(last);
+        drop(state);
+        self.scrubber().forget_after(last);
+        Ok(())
+    }
+
     /// See [`Wal::reset`](crate::Wal::reset).
     pub(crate) fn reset(self: &Arc<Self>, first: Lsn) -> Result<()> {
         assert!(first > Lsn(0), "positions are counted from 1");
-        let _layout = self.layout.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let _layout = self.layout.lock().unwrap_or_else(PoisonError::into_inner);
         let mut old = Vec::new();
         for attempt in 0..RESET_ATTEMPTS {
             let (write, rewrites) = loop {

@@ -82,7 +82,7 @@ pub(crate) struct Shared {
     pub(crate) spares_awaited: AtomicU32,
     /// Trimmed files there that are to be removed.
     pub(crate) removable_elsewhere: Mutex<Vec<PathBuf>>,
-    /// Held while segments are replaced or the log is begun anew.
+    /// Held while segments are replaced, or the log is truncated or begun anew.
     pub(crate) layout: Mutex<()>,
     /// Where a verification of the open log is, and what it has found.
     pub(crate) scrubber: Mutex<Scrubber>,
@@ -391,12 +391,7 @@ impl Wal {
     ///
     /// [`Error::OutOfRange`] if `last` has been trimmed, [`Error::Poisoned`], [`Error::Closed`].
     pub fn truncate(&self, last: Lsn) -> Result<()> {
-        let mut state = self.shared.at_rest()?;
-        state.core.truncate(last)?;
-        state.waiters.settle_back(last);
-        drop(state);
-        self.shared.scrubber().forget_after(last);
-        Ok(())
+        self.shared.truncate(last)
     }
 
     /// Drops everything: the next record gets position `first`. For a replica whose state was replaced

@@ -8,11 +8,14 @@ use crate::footer::Footer;
 use crate::segment::SegmentId;
 
 impl Core {
-    /// A segment has ended.
-    pub(crate) fn lacks_footer(&mut self, in_use: &InUse) {
+    /// A segment has ended. If a write to it has failed, that may have been its header's.
+    pub(crate) fn lacks_footer(&mut self, in_use: &InUse, has_failed: bool) {
+        if !has_failed {
+            self.ended_last.clear();
+        }
         let incarnation = in_use.header.incarnation;
         let written = self.truncated.filter(|header| header.incarnation == incarnation);
-        self.ended_last = Some((in_use.segment.clone(), written.unwrap_or(in_use.header)));
+        self.ended_last.push((in_use.segment.clone(), written.unwrap_or(in_use.header)));
         self.footless.push_back(incarnation);
     }
 
@@ -47,7 +50,8 @@ impl Core {
         while self.footers_due > 0 {
             self.footers_due -= 1;
             let incarnation = self.footless.pop_front()?;
-            let ended_last = self.ended_last.take_if(|(_, one)| one.incarnation == incarnation);
+            let ended_last =
+                self.ended_last.extract_if(.., |(_, one)| one.incarnation == incarnation).next();
             if self.is_left_alone(incarnation) {
                 continue;
             }

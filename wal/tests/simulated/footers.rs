@@ -56,6 +56,11 @@ fn written() -> Arc<SimulatedDisk> {
     let sealed = u64::try_from(wal.stats().segments_in_use).unwrap() - 1;
     assert!(sealed >= 3, "a few segments");
     assert_eq!(wal.stats().footers, sealed, "each one has its footer");
+    killed(&disk, wal)
+}
+
+/// The disk, as the next process finds it.
+fn killed(disk: &Arc<SimulatedDisk>, wal: Wal) -> Arc<SimulatedDisk> {
     disk.kill();
     drop(wal);
     disk.restart();
@@ -420,18 +425,39 @@ fn a_lost_file_is_missed_behind_a_segment_that_is_no_part_of_the_log() {
             wal.trim(wal.last());
         },
     ];
-    for (case, drop_some) in drops.into_iter().enumerate() {
-        let disk = written();
-        let wal = open(&disk).unwrap();
+    for (case, drop_some) in drops.into_iter().cycle().take(6).enumerate() {
+        let mut disk = written();
+        let mut wal = open(&disk).unwrap();
         drop_some(&wal);
         append(&wal, 3);
+        if case >= 3 {
+            // Killed before any footer was written.
+            disk = killed(&disk, wal);
+            wal = open(&disk).unwrap();
+        }
         wal.prepare(false).unwrap();
-        disk.kill();
-        drop(wal);
-        disk.restart();
-        let disk = disk.mount();
+        let disk = killed(&disk, wal);
         disk.remove(segments(&disk).last().unwrap()).unwrap();
         let opened = open(&disk).map(|wal| wal.last());
         assert!(matches!(opened, Err(Error::Corruption { .. })), "case {case}: {opened:?}");
+    }
+}
+
+/// The same behind a segment whose first group failed, and was written once more in the one that is lost.
+#[test]
+fn a_lost_file_is_missed_behind_a_segment_that_failed() {
+    // At each write that begins a segment and gives it its first group.
+    for nth in 0..3 {
+        let disk = written();
+        let wal = open(&disk).unwrap();
+        wal.truncate(Lsn(RECORDS - 1)).unwrap();
+        disk.fail_writes_from(disk.operations() + nth, 1);
+        append(&wal, 3);
+        wal.prepare(false).unwrap();
+        assert_eq!(wal.stats().rewrites, 1, "write {nth}");
+        let disk = killed(&disk, wal);
+        disk.remove(segments(&disk).last().unwrap()).unwrap();
+        let opened = open(&disk).map(|wal| wal.last());
+        assert!(matches!(opened, Err(Error::Corruption { .. })), "write {nth}: {opened:?}");
     }
 }
