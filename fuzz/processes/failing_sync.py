@@ -11,6 +11,7 @@ ended and said why.
 of every rung, one after the other.
 """
 
+import glob
 import random
 import shutil
 import subprocess
@@ -27,6 +28,8 @@ WRITES_MAX = 4000
 INJECTED_MAX = 8
 # An attached tracer that cannot inject says so at once.
 STRACE_MAX_S = 10
+# Making a spare segment may be what fails.
+SPARE_MAX_S = 3
 
 
 def inject_works():
@@ -41,6 +44,13 @@ def injections(trace):
     """How many calls strace has made fail."""
     with open(trace, encoding="utf-8", errors="replace") as lines:
         return sum("(INJECTED)" in line for line in lines)
+
+
+def await_spare(directory):
+    """A new log has no spare segment to write to once more, and stops at the first failure."""
+    deadline = time.monotonic() + SPARE_MAX_S
+    while len(glob.glob(f"{directory}/**/*.segment", recursive=True)) < 3 and time.monotonic() < deadline:
+        time.sleep(0.02)
 
 
 def rungs(parsed):
@@ -75,6 +85,8 @@ def one_run(parsed, directory, when, is_lasting, rung):
             if not server.tail():
                 problem = f"it ended without saying why ({reason})"
             return 0, 0, 0, 0, problem
+        if not is_lasting:
+            await_spare(directory)
         client = server.connect(timeout=20)
         try:
             for number in range(WRITES_MAX if is_lasting else WRITES_MAX // 4):
