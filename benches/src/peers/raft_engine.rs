@@ -7,6 +7,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use ::protobuf::well_known_types::BytesValue;
 use ::raft_engine::internals::FilePipeLog;
@@ -22,9 +23,10 @@ const FILE_MIB: u64 = 64;
 /// From here on old files are recycled; half as many again are filled when it opens (384 MiB).
 const PURGE_MIB: u64 = 256;
 /// A region drops its old entries each time it has appended so many.
-const COMPACT_EVERY: u64 = 4096;
-/// The first thread looks for files to recycle each time it has appended so many.
-const PURGE_EVERY: u64 = 16 * COMPACT_EVERY;
+const COMPACT_EVERY: u64 = 1024;
+/// Files to recycle are looked for each time so many have been appended, by all threads together: however many they are, that is long
+/// before the filled files are used up.
+const PURGE_EVERY: u64 = 1 << 16;
 
 pub(super) const OPENER: Opener = Opener { name: NAME, open };
 
@@ -32,7 +34,7 @@ fn open(dir: &Path) -> Result<Box<dyn Store>> {
     let files = Arc::new(CountedFiles::default());
     let engine = Engine::open_with_file_system(config(dir), files.clone())
         .map_err(Error::store(NAME, "open"))?;
-    Ok(Box::new(Log { engine, files }))
+    Ok(Box::new(Log { engine, files, appended: AtomicU64::new(0) }))
 }
 
 /// The settings, but for what a use of it changes.
@@ -53,6 +55,8 @@ type Counted = Engine<CountedFiles, FilePipeLog<CountedFiles>>;
 struct Log {
     engine: Counted,
     files: Arc<CountedFiles>,
+    /// Entries, counted at each compaction.
+    appended: AtomicU64,
 }
 
 impl Store for Log {
@@ -69,7 +73,13 @@ impl Store for Log {
         let batch = LogBatch::with_capacity(1);
         // A later turn goes on where the one before has ended.
         let index = self.engine.last_index(region).unwrap_or(0);
-        Ok(Box::new(Region { engine: &self.engine, region, index, batch }))
+        Ok(Box::new(Region {
+            engine: &self.engine,
+            appended: &self.appended,
+            region,
+            index,
+            batch,
+        }))
     }
 }
 
@@ -87,6 +97,7 @@ impl MessageExt for Indexed {
 
 struct Region<'a> {
     engine: &'a Counted,
+    appended: &'a AtomicU64,
     region: u64,
     index: u64,
     batch: LogBatch,
@@ -104,9 +115,10 @@ impl Writer for Region<'_> {
         self.engine.write(&mut self.batch, true).map_err(Error::store(NAME, "append"))?;
         if self.index.is_multiple_of(COMPACT_EVERY) {
             self.engine.compact_to(self.region, self.index);
-        }
-        if self.region == 1 && self.index.is_multiple_of(PURGE_EVERY) {
-            self.engine.purge_expired_files().map_err(Error::store(NAME, "purge"))?;
+            if self.appended.fetch_add(COMPACT_EVERY, Ordering::Relaxed).is_multiple_of(PURGE_EVERY)
+            {
+                self.engine.purge_expired_files().map_err(Error::store(NAME, "purge"))?;
+            }
         }
         Ok(())
     }
