@@ -93,7 +93,7 @@ pub(crate) struct Core {
     /// Those that ended last, until they have their footers, with their headers as they stand on the disk: one, and all after
     /// it in which a write failed.
     ended_last: Vec<(Segment, SegmentHeader)>,
-    /// How many of them may get it: behind them there is a durable header.
+    /// How many of `footless` may get it: behind them there is a durable header.
     footers_due: usize,
     /// Segments that are not needed any more, and that a reader may still hold.
     pub(crate) held: Vec<Arc<InUse>>,
