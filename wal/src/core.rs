@@ -24,16 +24,19 @@ mod moving;
 mod reach;
 mod rewrite;
 mod room;
+mod start;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use crate::core::append::{Append, Bounds, Refused};
+pub(crate) use crate::core::ending::Footless;
 use crate::core::flight::{InFlight, What};
 pub(crate) use crate::core::in_use::InUse;
 use crate::core::moving::Moving;
 pub(crate) use crate::core::reach::Reach;
+pub(crate) use crate::core::start::Start;
 use crate::disk::{Buffer, DurableWrite};
 use crate::envelope::Encryptor;
 use crate::gathering::Gathering;
@@ -88,13 +91,7 @@ pub(crate) struct Core {
     /// Whether the disk was full when a spare was last to be made; whether the log was at its largest size.
     pub(crate) is_full: bool,
     pub(crate) is_capped: bool,
-    /// Incarnations of segments that have ended and have no footer yet, in the order in which they lack it.
-    footless: VecDeque<u64>,
-    /// Those that ended last, until they have their footers, with their headers as they stand on the disk: one, and all after
-    /// it in which a write failed.
-    ended_last: Vec<(Segment, SegmentHeader)>,
-    /// How many of `footless` may get it: behind them there is a durable header.
-    footers_due: usize,
+    footless: Footless,
     /// Segments that are not needed any more, and that a reader may still hold.
     pub(crate) held: Vec<Arc<InUse>>,
     /// Those in which nothing counts any more, as the next durable header will say.
@@ -139,36 +136,6 @@ pub(crate) struct Core {
     pub counters: Counters,
 }
 
-/// What recovery found, or what a new log starts with.
-pub(crate) struct Start {
-    pub log_id: u64,
-    pub sealed: VecDeque<Arc<InUse>>,
-    pub active: InUse,
-    pub next_offset: u64,
-    pub chain: u64,
-    pub incarnation: u64,
-    pub spares: Vec<Segment>,
-    pub trimmed: Lsn,
-    pub last: Lsn,
-    pub claimed: Lsn,
-    /// Whether the tail must be fenced by a fresh segment.
-    pub fence: bool,
-    /// Whether that waits for who has to note it first, or for the next append.
-    pub keeps_tail: bool,
-    /// Whether a sector of it could not be read.
-    pub is_unread: bool,
-    /// What is known of the active segment's recovery point.
-    pub reach: Reach,
-    /// Files of this incarnation and older ones are never put to use again.
-    pub left_behind: u64,
-    /// Gives groups their nonces, if the log has keys.
-    pub encryptor: Option<Encryptor>,
-    /// Whether the newest sealed segment has no footer.
-    pub lacks_footer: bool,
-    /// The segment before the newest one, if it is a spare now.
-    pub ended_last: Option<(Segment, SegmentHeader)>,
-}
-
 impl Core {
     pub(crate) fn new(options: Options, depth_max: usize, start: Start) -> Self {
         let room = match start.fence {
@@ -176,17 +143,14 @@ impl Core {
             false => start.active.groups_end().saturating_sub(start.next_offset),
         };
         let segment_room = segment_room(options.segment_size);
-        let footless = start.sealed.back().filter(|_| start.lacks_footer);
-        let footless = footless.map(|one| &one.header).into_iter();
-        let footless = footless.chain(start.ended_last.iter().map(|(_, header)| header));
-        let footless: VecDeque<u64> = footless.map(|header| header.incarnation).collect();
+        let header = start.active.header;
         Self {
             pacing: Pacing::new(depth_max, options.depth, options.iops_max),
             gathering: Gathering::default(),
             now: Duration::ZERO,
             plan: Plan::new(room, &options, segment_room),
             options,
-            log_id: start.log_id,
+            log_id: header.log_id,
             sealed: start.sealed,
             active: start.active,
             next_offset: start.next_offset,
@@ -195,19 +159,17 @@ impl Core {
             is_suspect: start.fence,
             keeps_tail: start.keeps_tail,
             is_unread: start.is_unread,
-            incarnation: start.incarnation,
+            incarnation: header.incarnation,
             spares: start.spares,
             moving: Moving::new(start.left_behind),
             spares_wanted: 0,
             is_full: false,
             is_capped: false,
-            footers_due: footless.len(),
-            footless,
-            ended_last: Vec::from_iter(start.ended_last),
+            footless: start.footless,
             held: Vec::new(),
             dropped: Vec::new(),
-            trimmed: start.trimmed,
-            trimmed_on_disk: start.trimmed,
+            trimmed: header.trimmed,
+            trimmed_on_disk: header.trimmed,
             truncated: None,
             has_failed: false,
             failed_alone: 0,

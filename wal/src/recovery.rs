@@ -36,7 +36,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::core::{InUse, Reach, Start};
+use crate::core::{Footless, InUse, Reach, Start};
 use crate::disk::{ALIGNMENT_MAX, Disk, DurableWrite, WriteQueue, write_now};
 use crate::envelope::{Encryptor, try_keys};
 use crate::footer::{Footer, can_name};
@@ -107,36 +107,18 @@ pub(crate) fn recover(
         remove_left_over(disk, dir, false)?;
         return create(disk, queue, dir, options, survey);
     };
-    let (mut scan, point) = read_newest(disk, &active, &header, options, &mut window);
-    if let Some(error) = scan.not_understood(&active.path) {
-        return Err(error);
-    }
-    let corruption = scan.corruption(&active.path);
-    let corruption = corruption.filter(|_| !canary::is_on(canary::CORRUPTION_TAKEN_FOR_TORN_TAIL));
-    let is_damaged = corruption.is_some();
-    if let Some(error) = corruption {
-        let rest = options.opens_damaged.then_some(scan);
-        let rest = rest.and_then(|scan| scan_over_damage(scan, &active, &header, &mut window));
-        let Some(rest) = rest else { return Err(error) };
-        if let Some(error) = rest.not_understood(&active.path) {
-            return Err(error);
-        }
-        scan = rest;
-    }
-    if let Some(error) = scan.lacks_next(&active) {
-        return Err(error);
-    }
+    let (scan, point) = read_newest(disk, &active, &header, options, &mut window);
+    let (mut scan, is_damaged) = accept(scan, (&active, &header), options, &mut window)?;
     let (sealed, spares) = arrange(disk, &mut survey, header)?;
     // Before anything is written.
     let keys_read = check_keys((&active, &header), &scan, &sealed, options)?;
-    let last = Lsn(scan.next.0 - 1);
-    let tail = match scan.residue {
+    let is_suspect = scan.residue;
+    let tail = match is_suspect {
         false => Tail::Clean,
         true => {
             Tail::Suspect { path: active.path.clone(), offset: scan.end_offset, first: scan.next }
         }
     };
-    let is_suspect = scan.residue;
     // Nothing is appended behind damage.
     scan.residue |= is_damaged;
     let trusts = canary::is_on(canary::RECOVERY_TRUSTS_PAGE_CACHE);
@@ -152,42 +134,69 @@ pub(crate) fn recover(
         tail,
         bytes_read: survey.bytes_read + window.bytes_read + proof.bytes_read + keys_read,
         bytes_rewritten: proof.bytes_rewritten,
-        last,
+        last: Lsn(scan.next.0 - 1),
     };
-    let mut in_use = InUse::new(active, header, Vec::new(), None);
-    scan.offsets.iter().for_each(|(first, offset)| in_use.note_group(*first, *offset));
     let spares = keep_spares(disk, dir, options, spares)?;
-    // A crash may have kept its footer from being written.
-    let before = survey.in_use.iter().nth_back(1);
-    let ended_last = before.filter(|(before, _)| spares.iter().any(|spare| spare.id == before.id));
     let start = Start {
-        log_id: header.log_id,
+        footless: footless(&survey, &sealed, &spares),
         sealed,
-        active: in_use,
-        next_offset: proof.next_offset,
-        chain: proof.chain,
-        incarnation: header.incarnation,
         spares,
-        trimmed: header.trimmed,
-        last,
-        claimed: proof.claimed,
-        fence: scan.residue,
         // What cannot be read now may be read later: it is not voided before it must be.
         keeps_tail: is_suspect && (options.leaves_suspect || window.unreadable > 0),
         is_unread: is_suspect && window.unreadable > 0,
-        reach: match scan.residue {
-            true => Reach::ended(),
-            false => {
-                let last = scan.last.filter(|last| can_name(&header, last.first));
-                Reach { last, durable: proof.reach, ..Reach::default() }
-            }
-        },
         left_behind: if options.spare.is_some() { header.incarnation } else { 0 },
-        encryptor: encryptor(disk, options)?,
-        lacks_footer: survey.lacks_footer,
-        ended_last: ended_last.cloned(),
+        ..behind(Start::of(active, header, encryptor(disk, options)?), &scan, &proof)
     };
     Ok((start, recovery))
+}
+
+/// What the log goes on with of the newest segment as it was scanned, and whether damage was passed over for that.
+fn accept(
+    scan: Scan,
+    (active, header): (&Segment, &SegmentHeader),
+    options: &Options,
+    window: &mut Window,
+) -> Result<(Scan, bool)> {
+    let understood = |scan: Scan| scan.not_understood(&active.path).map_or(Ok(scan), Err);
+    let mut scan = understood(scan)?;
+    let corruption = scan.corruption(&active.path);
+    let corruption = corruption.filter(|_| !canary::is_on(canary::CORRUPTION_TAKEN_FOR_TORN_TAIL));
+    let is_damaged = corruption.is_some();
+    if let Some(error) = corruption {
+        let rest = options.opens_damaged.then_some(scan);
+        let rest = rest.and_then(|scan| scan_over_damage(scan, active, header, window));
+        scan = understood(rest.ok_or(error)?)?;
+    }
+    scan.lacks_next(active).map_or(Ok((scan, is_damaged)), Err)
+}
+
+/// The same start, behind what was found in its segment and written there.
+fn behind(mut start: Start, scan: &Scan, proof: &Proof) -> Start {
+    scan.offsets.iter().for_each(|(first, offset)| start.active.note_group(*first, *offset));
+    let reach = match scan.residue {
+        true => Reach::ended(),
+        false => {
+            let last = scan.last.filter(|last| can_name(&start.active.header, last.first));
+            Reach { last, durable: proof.reach, ..Reach::default() }
+        }
+    };
+    Start {
+        next_offset: proof.next_offset,
+        chain: proof.chain,
+        last: Lsn(scan.next.0 - 1),
+        claimed: proof.claimed,
+        fence: scan.residue,
+        reach,
+        ..start
+    }
+}
+
+/// The segments whose footers a crash may have kept from being written.
+fn footless(survey: &Survey, sealed: &VecDeque<Arc<InUse>>, spares: &[Segment]) -> Footless {
+    let before = survey.in_use.iter().nth_back(1);
+    let spare = before.filter(|(before, _)| spares.iter().any(|spare| spare.id == before.id));
+    let sealed = sealed.back().filter(|_| survey.lacks_footer);
+    Footless::found(sealed.map(|sealed| &**sealed), spare.cloned())
 }
 
 /// Removes what a killed process had not finished, but not spares if they `can_wait`.
@@ -304,25 +313,5 @@ fn create(
         bytes_rewritten: 0,
         last: Lsn(0),
     };
-    let start = Start {
-        log_id,
-        sealed: VecDeque::new(),
-        active: InUse::new(segment, header, Vec::new(), None),
-        next_offset: GROUPS_START,
-        chain: 0,
-        incarnation: 1,
-        spares: Vec::new(),
-        trimmed: Lsn(0),
-        last: Lsn(0),
-        claimed: Lsn(0),
-        fence: false,
-        keeps_tail: false,
-        is_unread: false,
-        reach: Reach::default(),
-        left_behind: 0,
-        encryptor: encryptor(disk, options)?,
-        lacks_footer: false,
-        ended_last: None,
-    };
-    Ok((start, recovery))
+    Ok((Start::of(segment, header, encryptor(disk, options)?), recovery))
 }

@@ -154,7 +154,7 @@ impl Wal {
         let queue = if options.events { disk.event_queue()? } else { disk.write_queue()? };
         let (start, recovery) = recovery::recover(&*disk, &*queue, dir, &options)?;
         if let Some(spare) = &options.spare {
-            spare.mark(&*disk, dir, start.log_id)?;
+            spare.mark(&*disk, dir, start.active.header.log_id)?;
         }
         let mut next_segment = 1;
         let mut left_over = Vec::new();

@@ -1,33 +1,64 @@
 //! Segments that have ended get their footers: which of them, and when.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::{Core, InUse};
 use crate::disk::File;
 use crate::footer::Footer;
-use crate::segment::SegmentId;
+use crate::segment::{Segment, SegmentHeader, SegmentId};
+
+/// The segments that have ended and have no footer yet.
+#[derive(Default)]
+pub(crate) struct Footless {
+    /// Their incarnations, in the order in which they lack it.
+    incarnations: VecDeque<u64>,
+    /// How many of those may get it: behind them there is a durable header.
+    due: usize,
+    /// Those that ended last, with their headers as they stand on the disk: one, and all after it in which a write failed.
+    ended_last: Vec<(Segment, SegmentHeader)>,
+}
+
+impl Footless {
+    /// What an opening has found: the newest `sealed` segment, if it has no footer; and the one right before the active
+    /// segment, if that is a `spare` now.
+    pub(crate) fn found(sealed: Option<&InUse>, spare: Option<(Segment, SegmentHeader)>) -> Self {
+        let sealed = sealed.map(|sealed| sealed.header.incarnation).into_iter();
+        let incarnations: VecDeque<u64> =
+            sealed.chain(spare.iter().map(|(_, header)| header.incarnation)).collect();
+        Self { due: incarnations.len(), incarnations, ended_last: Vec::from_iter(spare) }
+    }
+
+    /// The incarnation of the next one that may get its footer, and the segment if it is among those that ended last.
+    fn take_due(&mut self) -> Option<(u64, Option<(Segment, SegmentHeader)>)> {
+        self.due = self.due.checked_sub(1)?;
+        let incarnation = self.incarnations.pop_front()?;
+        let mut ended = self.ended_last.extract_if(.., |(_, one)| one.incarnation == incarnation);
+        Some((incarnation, ended.next()))
+    }
+}
 
 impl Core {
     /// A segment has ended. If a write to it has failed, that may have been its header's.
     pub(crate) fn lacks_footer(&mut self, in_use: &InUse, has_failed: bool) {
         if !has_failed {
-            self.ended_last.clear();
+            self.footless.ended_last.clear();
         }
         let incarnation = in_use.header.incarnation;
         let written = self.truncated.filter(|header| header.incarnation == incarnation);
-        self.ended_last.push((in_use.segment.clone(), written.unwrap_or(in_use.header)));
-        self.footless.push_back(incarnation);
+        self.footless.ended_last.push((in_use.segment.clone(), written.unwrap_or(in_use.header)));
+        self.footless.incarnations.push_back(incarnation);
     }
 
     /// A header is durable: all segments before it have ended for good.
     pub(super) fn footers_fall_due(&mut self) {
-        self.footers_due = self.footless.len();
+        self.footless.due = self.footless.incarnations.len();
     }
 
     /// A sealed segment was written anew, without its footer.
     pub(crate) fn lacks_footer_anew(&mut self, id: SegmentId) {
         if let Some(in_use) = self.sealed.iter().find(|one| one.segment.id == id) {
-            self.footless.push_back(in_use.header.incarnation);
+            self.footless.incarnations.push_back(in_use.header.incarnation);
         }
         // Not where the active segment takes no more groups: its own header may have failed, or the log was truncated,
         // and no header says so yet.
@@ -38,7 +69,7 @@ impl Core {
 
     /// Whether there is a footer to be written.
     pub(crate) fn is_footer_due(&self) -> bool {
-        self.footers_due > 0
+        self.footless.due > 0
     }
 
     /// The next footer to be written, where, and the file. What is not a part of the log any more needs one
@@ -47,11 +78,7 @@ impl Core {
     /// Nothing is kept from being reused meanwhile. A footer that comes too late names a use of the file
     /// that is over, and hits no group: its block is kept free in each use.
     pub(crate) fn next_footer(&mut self) -> Option<(Footer, u64, Arc<dyn File>)> {
-        while self.footers_due > 0 {
-            self.footers_due -= 1;
-            let incarnation = self.footless.pop_front()?;
-            let ended_last =
-                self.ended_last.extract_if(.., |(_, one)| one.incarnation == incarnation).next();
+        while let Some((incarnation, ended_last)) = self.footless.take_due() {
             if self.is_left_alone(incarnation) {
                 continue;
             }
