@@ -47,7 +47,7 @@ use crate::survey::{Survey, arrange, survey};
 use crate::window::Window;
 use crate::{Error, Lsn, Options, Result, canary, preparer};
 
-/// How much of the newest segment is checked at once, in bytes: what a processor keeps close.
+/// How much of the newest segment is checked at once, in bytes: what a processor keeps close, and enough to lie in a huge page.
 const SCAN_LEN: usize = 1 << 20;
 
 /// What opening a log found.
@@ -107,7 +107,7 @@ pub(crate) fn recover(
         remove_left_over(disk, dir, false)?;
         return create(disk, queue, dir, options, survey);
     };
-    let (scan, point) = read_newest(disk, &active, &header, options, &mut window);
+    let (scan, point) = read_newest(&active, &header, options, &mut window);
     let (mut scan, is_damaged) = accept(scan, (&active, &header), options, &mut window)?;
     let (sealed, spares) = arrange(disk, &mut survey, header)?;
     // Before anything is written.
@@ -211,28 +211,21 @@ fn remove_left_over(disk: &dyn Disk, dir: &Path, can_wait: bool) -> Result<()> {
 
 /// Reads what has to be read of the newest segment, and its recovery point if that was gone by.
 fn read_newest(
-    disk: &dyn Disk,
     active: &Segment,
     header: &SegmentHeader,
     options: &Options,
     window: &mut Window,
 ) -> (Scan, Option<Footer>) {
-    let readers = disk.readers_max();
     let mut block = Window::of_len(ALIGNMENT_MAX);
     let point = match options.recovery_step {
         0 => None,
         _ => active.footer_of_use(header, &mut block).filter(|footer| footer.reach > 0),
     };
     window.bytes_read += block.bytes_read;
-    if let Some(point) = point {
-        let ahead = active.read_ahead(point.start().offset..point.reach, readers);
-        let active = ahead.as_ref().unwrap_or(active);
-        if let Some(scan) = scan_from(active, header, &point, window) {
-            return (scan, Some(point));
-        }
+    match point.as_ref().and_then(|point| scan_from(active, header, point, window)) {
+        Some(scan) => (scan, point),
+        None => (scan(active, header, None, window), None),
     }
-    let ahead = active.read_ahead(GROUPS_START..active.len, readers);
-    (scan(ahead.as_ref().unwrap_or(active), header, None, window), None)
 }
 
 /// Sees whether the keys of the log's end are there: it goes on only with them. Those of older groups are asked for

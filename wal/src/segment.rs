@@ -7,11 +7,10 @@
 //! incarnation names the first position *there*, and whatever stands here from that position on
 //! (a torn tail, a truncated suffix) is void. That is how a tail is fenced without overwriting it.
 
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::disk::{Buffer, Disk, File, OpenMode, ReadAhead};
+use crate::disk::{Buffer, Disk, File, OpenMode};
 use crate::frame::{BLOCK_LEN, FORMAT_VERSION, u32_at, u64_at};
 use crate::{Error, Lsn, Result};
 
@@ -227,12 +226,6 @@ impl Segment {
     /// Where the room for groups ends.
     pub(crate) fn groups_end(&self) -> u64 {
         groups_end(self.len)
-    }
-
-    /// The same, of which a stretch is read ahead of who checks it by so many threads, if several gain.
-    pub(crate) fn read_ahead(&self, stretch: Range<u64>, readers: usize) -> Option<Segment> {
-        let ahead = || ReadAhead::start(self.file.clone(), stretch, readers);
-        (readers > 1).then(|| Segment { file: Arc::new(ahead()), ..self.clone() })
     }
 
     /// Reads the segment header.

@@ -41,7 +41,7 @@ use super::{
 };
 use crate::{Error, Result};
 
-/// How many threads read at once: more gained nothing, with small reads of many files and large ones of one.
+/// How many threads read at once: with small reads of many files more gained nothing.
 const READERS_MAX: usize = 4;
 
 /// The disk of the operating system. It holds no descriptors; any number may be open at once.
