@@ -18,6 +18,7 @@
 //! many append and nobody else wants the processors, all have had their turn by the time that the write is
 //! done, and nobody has to be woken, which is the dearest part of an acknowledgement. Where others compute,
 //! who gives way waits for them. What was found is kept while the crowd is away, and holds for crowds only.
+//! The first crowd begins anew, with one write in flight, and tries giving way before all else.
 //!
 //! The target size follows from the depth: what is in flight and waiting, shared out between the
 //! groups in flight and the one that fills. It is a function of what it is told: time is passed in.
@@ -34,16 +35,22 @@ const WINDOW_TIME: Duration = Duration::from_millis(8);
 /// one that wins eight in three of four.
 const LEAD: u32 = 3;
 
-/// Windows until the next trial of the same kind: doubled whenever the present setting was confirmed. Where others compute, a
-/// trial of giving way costs as much as two windows.
+/// Windows until the next trial of the same kind: doubled whenever the present setting was confirmed.
 const PAUSE_MIN: u32 = 3;
 const PAUSE_MAX: u32 = 192;
+
+/// A setting that does less than this part of what the present one does has lost by far, and the pause grows by that factor: where
+/// others compute, a trial of giving way costs as much as four windows.
+const FAR_PART: u64 = 3;
+const FAR_FACTOR: u32 = 8;
 
 /// By how many percent a window must be better to win. Not one of a smaller depth: it does the same with fewer writes.
 const GAIN_PERCENT: u64 = 5;
 
 /// The depth to begin with, if the disk bears it.
 const DEPTH_FIRST: usize = 2;
+/// The one that a crowd of threads begins with: it lacks processors sooner than writes in flight.
+const DEPTH_FIRST_OF_CROWD: usize = 1;
 
 /// Records of a write from which on those who wait for them are a crowd. Fewer leave a processor idle, and it takes
 /// longer to give way to nobody than to sleep.
@@ -109,6 +116,8 @@ pub(crate) struct Pacing {
     rate: u64,
     /// Whether the last one was quite another: the load has changed, or the disk has only stalled for a moment.
     was_other: bool,
+    /// Whether a crowd of threads has ever waited.
+    has_met_crowd: bool,
 }
 
 #[derive(Debug, Default)]
@@ -132,6 +141,14 @@ struct Trial {
     lead: u32,
     /// How long the last window of the present setting took.
     took: Duration,
+}
+
+/// How a trial has ended, for the other setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Won,
+    Lost,
+    LostByFar,
 }
 
 /// The windows between two trials.
@@ -163,6 +180,7 @@ impl Pacing {
             up: false,
             rate: 0,
             was_other: false,
+            has_met_crowd: false,
         }
     }
 
@@ -267,6 +285,9 @@ impl Pacing {
     }
 
     fn window_ended(&mut self, rate: u64, lasted: Duration, window: &Window) {
+        if window.has_threads && self.has_crowd() && !self.has_met_crowd {
+            return self.meet_crowd(rate);
+        }
         if let Some(trial) = self.trial.take() {
             return self.go_on(trial, rate, lasted);
         }
@@ -287,6 +308,14 @@ impl Pacing {
             self.trial = Some(Trial { present: self.setting, other, lead: 0, took: lasted });
             self.setting = other;
         }
+    }
+
+    /// The first crowd of threads has come: what was found for fewer says nothing of it.
+    fn meet_crowd(&mut self, rate: u64) {
+        let depth = if self.is_fixed { self.depth() } else { DEPTH_FIRST_OF_CROWD };
+        (self.setting, self.trial) = (Setting { depth, gives_way: false }, None);
+        (self.depth_pause, self.way_pause) = (Pause::SHORTEST, Pause::OVER);
+        (self.rate, self.was_other, self.has_met_crowd) = (rate, false, true);
     }
 
     /// What else is due to be tried, and would make a difference by what was seen last.
@@ -320,20 +349,22 @@ impl Pacing {
             let percent = if trial.other.depth < trial.present.depth { 0 } else { GAIN_PERCENT };
             let has_won = rate > self.rate.saturating_add(self.rate / 100 * percent);
             match trial.lead.checked_add_signed(if has_won { 1 } else { -1 }) {
-                None => return self.end(&trial, false),
-                Some(LEAD) => return self.end(&trial, true),
+                None if rate < self.rate / FAR_PART => return self.end(&trial, Outcome::LostByFar),
+                None => return self.end(&trial, Outcome::Lost),
+                Some(LEAD) => return self.end(&trial, Outcome::Won),
                 Some(lead) => (self.setting, trial.lead) = (trial.present, lead),
             }
         }
         self.trial = Some(trial);
     }
 
-    fn end(&mut self, trial: &Trial, is_better: bool) {
+    fn end(&mut self, trial: &Trial, outcome: Outcome) {
+        let is_better = outcome == Outcome::Won;
         self.setting = if is_better { trial.other } else { trial.present };
         if trial.other.depth == trial.present.depth {
-            return self.way_pause.begin(is_better);
+            return self.way_pause.begin(outcome);
         }
-        self.depth_pause.begin(is_better);
+        self.depth_pause.begin(outcome);
         // In the same direction once more if that was right.
         self.up = (trial.other.depth > trial.present.depth) == is_better;
     }
@@ -341,10 +372,15 @@ impl Pacing {
 
 impl Pause {
     const SHORTEST: Self = Self { left: PAUSE_MIN, len: PAUSE_MIN };
+    const OVER: Self = Self { left: 0, len: PAUSE_MIN };
 
     /// A trial has ended.
-    fn begin(&mut self, has_changed: bool) {
-        self.len = if has_changed { PAUSE_MIN } else { (self.len * 2).min(PAUSE_MAX) };
+    fn begin(&mut self, outcome: Outcome) {
+        self.len = match outcome {
+            Outcome::Won => PAUSE_MIN,
+            Outcome::Lost => (self.len * 2).min(PAUSE_MAX),
+            Outcome::LostByFar => (self.len * FAR_FACTOR).min(PAUSE_MAX),
+        };
         self.left = self.len;
     }
 
