@@ -141,30 +141,20 @@ impl Plan {
         peers: &[Peer],
         show: &mut dyn FnMut(&Row),
     ) -> Result<Option<Rounds>> {
-        let (threads, value_len) = (subject.concurrency, subject.value_bytes);
-        let shape = Shape { threads, value_len, duration: self.duration };
-        let contestant = |opener: Opener| -> Box<dyn Contestant> {
-            let store = Durable::new(opener, shape, &self.dir);
-            Box::new(match subject.workload {
-                "append" => store.sliced(),
-                // Where little is between two, it counts on which place of the disk and of memory one has come to lie.
-                "block" | "large" | "rung" => store.sliced().renewed(),
-                _ => store,
-            })
-        };
-        let mut contestants = vec![contestant(ours)];
+        let threads = subject.concurrency;
+        let mut openers = vec![ours];
         for peer in peers.iter().filter(|peer| self.wants(subject.workload, peer.name, threads)) {
             match peer.opener {
-                Ok(opener) => contestants.push(contestant(opener)),
+                Ok(opener) => openers.push(opener),
                 Err(reason) => show(&Row::skipped(subject, peer.name, reason)),
             }
         }
-        if contestants.len() == 1 {
+        if openers.len() == 1 {
             return Ok(None);
         }
+        let mut contestants = self.contestants(subject, &openers);
         let mut probe = Probe::open(&self.dir)?;
-        let run = if subject.workload == "rung" { Rounds::run_close } else { Rounds::run };
-        let rounds = run(&mut contestants, self.rounds, self.seed, &mut probe)?;
+        let rounds = Rounds::run(&mut contestants, self.rounds, self.seed, &mut probe)?;
         for score in &rounds.scores[1..] {
             let durable = peers.iter().any(|peer| peer.name == score.name && peer.durable);
             show(&Row::new(subject, &rounds, score, durable));
@@ -172,18 +162,43 @@ impl Plan {
         Ok(Some(rounds))
     }
 
-    /// The log on the rung it chose, beside itself on each that is forced, and once more beside the
-    /// best of those that it did not choose.
+    /// These stores, ready to take turns at a subject.
+    fn contestants(&self, subject: &Subject, openers: &[Opener]) -> Vec<Box<dyn Contestant>> {
+        let (threads, value_len) = (subject.concurrency, subject.value_bytes);
+        let shape = Shape { threads, value_len, duration: self.duration };
+        let contestant = |opener: &Opener| -> Box<dyn Contestant> {
+            let store = Durable::new(*opener, shape, &self.dir);
+            Box::new(match subject.workload {
+                "append" => store.sliced(),
+                // Where little is between two, it counts on which place of the disk and of memory one has come to lie.
+                "block" | "large" | "rung" => store.sliced().renewed(),
+                _ => store,
+            })
+        };
+        openers.iter().map(contestant).collect()
+    }
+
+    /// The log on the rung it chose, beside itself on each that is forced. Then, in rounds of their own, beside those that it did not choose
+    /// and that may be the best: the many rounds that it takes to tell equals apart are not spent on who is far behind.
     fn rungs(&self, show: &mut dyn FnMut(&Row)) -> Result<()> {
         for threads in [1, 8, 64, 256] {
             let subject = subject("rung", threads, None);
             let ours = peers::strandline::LOG;
-            let rounds = self.threads(&subject, ours, &peers::rungs(), show)?;
-            let Some(rounds) = rounds else { continue };
-            if let Some(best) = rounds.best_of_others() {
-                let best = Score { name: BEST_FORCED, turns: best.turns.clone() };
-                show(&Row::new(&subject, &rounds, &best, true));
+            let heats = self.threads(&subject, ours, &peers::rungs(), show)?;
+            let contenders = heats.map(|heats| heats.contenders()).unwrap_or_default();
+            if contenders.is_empty() {
+                continue;
             }
+            let forced = peers::strandline::LOG_BY_RUNG.into_iter();
+            let mut openers = vec![ours];
+            openers.extend(forced.filter(|rung| contenders.contains(&rung.name)));
+            let mut contestants = self.contestants(&subject, &openers);
+            let mut probe = Probe::open(&self.dir)?;
+            let finals = Rounds::run_close(&mut contestants, self.rounds, self.seed, &mut probe)?;
+            // Who has failed is shown as that.
+            let best = finals.best_of_others().unwrap_or(&finals.scores[1]);
+            let best = Score { name: BEST_FORCED, turns: best.turns.clone() };
+            show(&Row::new(&subject, &finals, &best, true));
         }
         Ok(())
     }

@@ -24,8 +24,8 @@ const PROBE_OFF_MAX: u32 = 3;
 
 /// How narrow the interval of a ratio has to become where contestants are close, from end to end; and by how many times the rounds
 /// are multiplied for that, at the most.
-const WIDTH_MAX: f64 = 0.06;
-const ROUNDS_FACTOR_MAX: usize = 5;
+const WIDTH_MAX: f64 = 0.04;
+const ROUNDS_FACTOR_MAX: usize = 8;
 
 /// One who takes turns.
 pub trait Contestant {
@@ -80,6 +80,20 @@ pub struct Score {
     pub turns: std::result::Result<Vec<Turn>, String>,
 }
 
+impl Score {
+    /// The interval of its rate over that of another; none if either has failed.
+    fn over(&self, other: &Score) -> Option<(f64, f64)> {
+        let turns = self.turns.as_ref().ok()?.iter().zip(other.turns.as_ref().ok()?);
+        let ratios: Vec<f64> = turns.map(|(one, other)| one.ops_per_s / other.ops_per_s).collect();
+        Some(interval(&ratios))
+    }
+
+    /// How it makes writes durable; none if it has failed.
+    fn way(&self) -> Option<&str> {
+        Some(&self.turns.as_ref().ok()?.first()?.durable_by)
+    }
+}
+
 /// All rounds of one comparison.
 #[derive(Debug)]
 pub struct Rounds {
@@ -130,11 +144,8 @@ impl Rounds {
 
     /// Of the interval of ours over the best of the others; nothing if there are not two to compare.
     fn width(&self) -> f64 {
-        let best = self.best_of_others().map(|best| &best.turns);
-        let (Ok(ours), Some(Ok(best))) = (&self.scores[0].turns, best) else { return 0.0 };
-        let ratio = |(ours, best): (&Turn, &Turn)| ours.ops_per_s / best.ops_per_s;
-        let (low, high) = interval(&ours.iter().zip(best).map(ratio).collect::<Vec<_>>());
-        high - low
+        let interval = self.best_of_others().and_then(|best| self.scores[0].over(best));
+        interval.map_or(0.0, |(low, high)| high - low)
     }
 
     fn run_until(
@@ -173,20 +184,27 @@ impl Rounds {
         Ok(Rounds::judge(scores, &probes))
     }
 
-    /// Of all that do it in another way than ours, the one with the highest median. Who does it in the same way is ours once more:
-    /// between the two there is only noise.
+    /// All that do it in another way than ours. Who does it in the same way is ours once more: between the two there is only noise.
+    fn others(&self) -> impl Iterator<Item = &Score> {
+        let ours = self.scores.first().and_then(Score::way);
+        self.scores.iter().skip(1).filter(move |score| score.way() != ours)
+    }
+
+    /// Of all that do it in another way than ours, the one with the highest median.
     pub fn best_of_others(&self) -> Option<&Score> {
-        let way = |score: &Score| {
-            score.turns.as_ref().ok().and_then(|turns| Some(turns.first()?.durable_by.clone()))
-        };
-        let ours = self.scores.first().and_then(way);
         let rate = |score: &Score| {
             let turns = score.turns.as_ref().ok().filter(|turns| !turns.is_empty())?;
             Some(median(turns.iter().map(|turn| turn.ops_per_s).collect()))
         };
-        let others = self.scores.iter().skip(1).filter(|score| way(score) != ours);
-        let rated = others.filter_map(|score| Some((score, rate(score)?)));
+        let rated = self.others().filter_map(|score| Some((score, rate(score)?)));
         rated.max_by(|a, b| a.1.total_cmp(&b.1)).map(|(score, _)| score)
+    }
+
+    /// The names of the [best of the others](Rounds::best_of_others), and of all others who are not surely behind that one.
+    pub fn contenders(&self) -> Vec<&'static str> {
+        let Some(best) = self.best_of_others() else { return Vec::new() };
+        let may_be_best = |score: &&Score| score.over(best).is_some_and(|(_, high)| high >= 1.0);
+        self.others().filter(may_be_best).map(|score| score.name).collect()
     }
 
     /// Drops the rounds whose probe is off.
@@ -331,12 +349,15 @@ mod tests {
             score("ours", &[9.0]),
             score("a", &[1.0, 2.0, 8.0]),
             score("b", &[3.0; 3]),
+            score("c", &[2.0; 3]),
             score("ours once more", &[9.0]),
             failed,
         ];
         let mut rounds = Rounds { scores, kept: 3, dropped: 0, probe: Duration::ZERO };
         assert_eq!(rounds.best_of_others().map(|best| best.name), Some("b"));
+        assert_eq!(rounds.contenders(), ["a", "b"], "c is behind b in every round");
         rounds.scores.truncate(1);
+        assert!(rounds.contenders().is_empty());
         assert!(rounds.best_of_others().is_none());
     }
 
