@@ -124,8 +124,8 @@ pub const CANARIES: &[Canary] = &[
     Canary {
         number: 16,
         name: "linearizable read before the leader's first commit of its term",
-        seeds: 500,
-        profile: "reads",
+        seeds: 50,
+        profile: "successors",
         by: &[Linearizability],
     },
     Canary {

@@ -192,6 +192,17 @@ pub const ALL: &[Profile] = &[
         shape: many_reads,
     },
     Profile {
+        name: "successors",
+        about: "many reads of new leaders, who do not know yet what the one before has committed",
+        others: Bias::Off,
+        biases: &[
+            (Class::Coups, Bias::Strong),
+            (Class::SlowDisks, Bias::On),
+            (Class::Delay, Bias::Free),
+        ],
+        shape: many_reads,
+    },
+    Profile {
         name: "leases",
         about: "leaders read alone, while they are cut off, paused, restarted and badly timed",
         others: Bias::Off,
