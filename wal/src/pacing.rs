@@ -129,8 +129,8 @@ struct Window {
     flights_max: usize,
     /// Whether something waited for the depth.
     is_bound: bool,
-    /// Whether a thread waited, and not an event loop or a task.
-    has_threads: bool,
+    /// How often a thread waited, and not an event loop or a task.
+    waits: u64,
 }
 
 #[derive(Debug)]
@@ -196,7 +196,7 @@ impl Pacing {
 
     /// Whether threads that wait give way to others before they sleep: asked by one that does.
     pub(crate) fn gives_way(&mut self) -> bool {
-        self.window.has_threads = true;
+        self.window.waits += 1;
         self.setting.gives_way && self.has_crowd()
     }
 
@@ -285,7 +285,8 @@ impl Pacing {
     }
 
     fn window_ended(&mut self, rate: u64, lasted: Duration, window: &Window) {
-        if window.has_threads && self.has_crowd() && !self.has_met_crowd {
+        // By those who wait, not by their records: a few may append many each.
+        if !self.has_met_crowd && window.waits >= u64::from(window.syncs) * CROWD {
             return self.meet_crowd(rate);
         }
         if let Some(trial) = self.trial.take() {
@@ -321,7 +322,7 @@ impl Pacing {
     /// What else is due to be tried, and would make a difference by what was seen last.
     fn next_to_try(&self, seen: &Window) -> Option<Setting> {
         let present = self.setting;
-        if self.way_pause.left == 0 && seen.has_threads && self.has_crowd() {
+        if self.way_pause.left == 0 && seen.waits > 0 && self.has_crowd() {
             return Some(Setting { gives_way: !present.gives_way, ..present });
         }
         let depth = self.other_depth(seen).filter(|_| self.depth_pause.left == 0)?;

@@ -92,13 +92,15 @@ fn a_crowd_gives_way_as_long_as_that_pays() {
     assert_eq!(run(4, 130), 0, "there is no crowd");
 }
 
-/// Writes of a crowd of threads for so many windows, of bytes that are a function of the setting.
-fn run_crowd(pacing: &mut Pacing, windows: u32, bytes: impl Fn(Setting) -> u64) {
+/// Writes for so many windows, each of 64 records of so many threads, and of bytes that are a function of the setting.
+fn run_threads(pacing: &mut Pacing, threads: u32, windows: u32, bytes: impl Fn(Setting) -> u64) {
     let (mut now, took) = (Duration::ZERO, Duration::from_micros(200));
     for _ in 0..windows * WINDOW_SYNCS {
         pacing.submitted(now, Load { flights: pacing.depth(), outstanding: 64 * 256 });
         pacing.is_bound();
-        pacing.gives_way();
+        for _ in 0..threads {
+            pacing.gives_way();
+        }
         now += took;
         pacing.completed(now, took, bytes(pacing.setting), 64);
     }
@@ -108,7 +110,7 @@ fn run_crowd(pacing: &mut Pacing, windows: u32, bytes: impl Fn(Setting) -> u64) 
 #[test]
 fn a_crowd_that_lacks_processors_has_settled_after_seven_windows() {
     let mut pacing = Pacing::new(16, 0, 0);
-    run_crowd(&mut pacing, 7, |Setting { depth, gives_way }| {
+    run_threads(&mut pacing, 64, 7, |Setting { depth, gives_way }| {
         100 + 20 * u64::from(depth == 1) + 20 * u64::from(gives_way)
     });
     assert_eq!(pacing.setting, Setting { depth: 1, gives_way: true });
@@ -118,7 +120,7 @@ fn a_crowd_that_lacks_processors_has_settled_after_seven_windows() {
 #[test]
 fn a_crowd_that_lacks_writes_in_flight_gets_them() {
     let mut pacing = Pacing::new(8, 0, 0);
-    run_crowd(&mut pacing, 60, |setting| 100 + 20 * u64::from(setting.depth.ilog2()));
+    run_threads(&mut pacing, 64, 60, |setting| 100 + 20 * u64::from(setting.depth.ilog2()));
     assert_eq!(pacing.trial.map_or(pacing.setting, |trial| trial.present).depth, 8);
 }
 
@@ -127,7 +129,7 @@ fn a_crowd_that_lacks_writes_in_flight_gets_them() {
 fn what_has_lost_by_far_is_tried_again_much_later() {
     let mut pacing = Pacing::new(1, 0, 0);
     let gave_way = std::cell::Cell::new(0);
-    run_crowd(&mut pacing, 200, |setting| {
+    run_threads(&mut pacing, 64, 200, |setting| {
         gave_way.set(gave_way.get() + u32::from(setting.gives_way));
         if setting.gives_way { 15 } else { 100 }
     });
@@ -135,9 +137,16 @@ fn what_has_lost_by_far_is_tried_again_much_later() {
 }
 
 #[test]
+fn a_few_threads_with_many_records_do_not_begin_anew() {
+    let mut pacing = Pacing::new(16, 0, 0);
+    run_threads(&mut pacing, 2, 2, |_| 100);
+    assert_eq!(pacing.depth(), DEPTH_FIRST);
+}
+
+#[test]
 fn a_crowd_keeps_a_fixed_depth() {
     let mut pacing = Pacing::new(16, 4, 0);
-    run_crowd(&mut pacing, 60, |setting| {
+    run_threads(&mut pacing, 64, 60, |setting| {
         assert_eq!(setting.depth, 4);
         100
     });
