@@ -185,8 +185,10 @@ impl Plan {
             let subject = subject("rung", threads, None);
             let ours = peers::strandline::LOG;
             let heats = self.threads(&subject, ours, &peers::rungs(), show)?;
-            let contenders = heats.map(|heats| heats.contenders()).unwrap_or_default();
+            let Some(heats) = heats else { continue };
+            let contenders = heats.contenders();
             if contenders.is_empty() {
+                show(&Row::skipped(&subject, BEST_FORCED, "no other rung could be compared"));
                 continue;
             }
             let forced = peers::strandline::LOG_BY_RUNG.into_iter();
@@ -195,8 +197,12 @@ impl Plan {
             let mut contestants = self.contestants(&subject, &openers);
             let mut probe = Probe::open(&self.dir)?;
             let finals = Rounds::run_close(&mut contestants, self.rounds, self.seed, &mut probe)?;
-            // Who has failed is shown as that.
-            let best = finals.best_of_others().unwrap_or(&finals.scores[1]);
+            // One that has failed may have been the best: the row says so, and judges nothing.
+            let failed = finals.scores.iter().find(|score| score.turns.is_err());
+            let Some(best) = failed.or(finals.best_of_others()) else {
+                show(&Row::skipped(&subject, BEST_FORCED, "the log chose another rung this time"));
+                continue;
+            };
             let best = Score { name: BEST_FORCED, turns: best.turns.clone() };
             show(&Row::new(&subject, &finals, &best, true));
         }

@@ -27,6 +27,9 @@ const PROBE_OFF_MAX: u32 = 3;
 const WIDTH_MAX: f64 = 0.04;
 const ROUNDS_FACTOR_MAX: usize = 8;
 
+/// Of fewer rounds not even the whole range is an [interval].
+const SURE_ROUNDS_MIN: usize = 6;
+
 /// One who takes turns.
 pub trait Contestant {
     /// The name in the report.
@@ -200,10 +203,14 @@ impl Rounds {
         rated.max_by(|a, b| a.1.total_cmp(&b.1)).map(|(score, _)| score)
     }
 
-    /// The names of the [best of the others](Rounds::best_of_others), and of all others who are not surely behind that one.
+    /// The names of the [best of the others](Rounds::best_of_others), and of all others who are not surely behind that one. None if ours
+    /// has failed: nothing tells who does it in another way then.
     pub fn contenders(&self) -> Vec<&'static str> {
-        let Some(best) = self.best_of_others() else { return Vec::new() };
-        let may_be_best = |score: &&Score| score.over(best).is_some_and(|(_, high)| high >= 1.0);
+        let best = self.best_of_others().filter(|_| self.scores[0].turns.is_ok());
+        let Some(best) = best else { return Vec::new() };
+        let may_be_best = |score: &&Score| {
+            score.over(best).is_some_and(|(_, high)| high >= 1.0 || self.kept < SURE_ROUNDS_MIN)
+        };
         self.others().filter(may_be_best).map(|score| score.name).collect()
     }
 
@@ -355,7 +362,11 @@ mod tests {
         ];
         let mut rounds = Rounds { scores, kept: 3, dropped: 0, probe: Duration::ZERO };
         assert_eq!(rounds.best_of_others().map(|best| best.name), Some("b"));
+        assert_eq!(rounds.contenders(), ["a", "b", "c"], "three rounds are too few to be sure");
+        rounds.kept = SURE_ROUNDS_MIN;
         assert_eq!(rounds.contenders(), ["a", "b"], "c is behind b in every round");
+        rounds.scores[0].turns = Err("no".into());
+        assert!(rounds.contenders().is_empty());
         rounds.scores.truncate(1);
         assert!(rounds.contenders().is_empty());
         assert!(rounds.best_of_others().is_none());
