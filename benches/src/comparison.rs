@@ -86,9 +86,9 @@ impl Plan {
             What::Wal => {
                 let ours = peers::strandline::LOG;
                 self.stores("append", &[1, 8, 64, 256], VALUE_LEN, ours, &peers::logs(), show)?;
-                let disk = [peers::disk()];
-                self.stores("block", &[1, 4, 16], BLOCK_LEN, ours, &disk, show)?;
-                self.stores("large", &[1, 4], LARGE_LEN, ours, &disk, show)?;
+                let disks = peers::disks();
+                self.stores("block", &[1, 4, 16], BLOCK_LEN, ours, &disks, show)?;
+                self.stores("large", &[1, 4], LARGE_LEN, ours, &disks, show)?;
                 self.rungs(show)?;
                 self.held(show)
             }

@@ -34,7 +34,7 @@ pub mod process;
 pub mod random;
 pub mod report;
 pub mod rounds;
-mod tally;
+pub mod tally;
 pub mod workload;
 
 pub use error::{Error, Result};

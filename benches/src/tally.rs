@@ -10,7 +10,7 @@ use crate::workload::{f64_of, histogram};
 
 /// See the module's documentation.
 #[derive(Debug)]
-pub(crate) struct Tally {
+pub struct Tally {
     /// One for each acknowledged write, in nanoseconds.
     pub(crate) latencies: Histogram<u64>,
     /// How long the clock ran.

@@ -32,7 +32,7 @@ const KEYS: u64 = 1_000_000;
 /// Bytes of noise from which values are cut, at the least; larger than the window of the usual compressors.
 const NOISE_LEN_MIN: usize = 64 << 10;
 /// Part of a turn that warms up and is not counted.
-const WARM_UP_PART: u32 = 5;
+pub(crate) const WARM_UP_PART: u32 = 5;
 /// How long a slice lasts, about: hundreds of writes even where threads wait for milliseconds.
 const SLICE: Duration = Duration::from_millis(100);
 /// Latencies beyond this are recorded as this, in nanoseconds: a minute is a hang.
@@ -62,6 +62,11 @@ pub trait Store: Sync {
     /// A connection, for stores in other processes: one thread drives all of them then, because on a small
     /// machine a thread for each would cost more than the servers.
     fn connection(&self) -> Option<Result<Box<dyn Connection>>> {
+        None
+    }
+
+    /// The slice with this number, for a program that makes its own load and counts it: it needs no writers.
+    fn own_load(&self, _shape: Shape, _slice: u64) -> Option<Result<Tally>> {
         None
     }
 }
@@ -226,6 +231,9 @@ pub(crate) fn sync_file_system(dir: &Path) -> Result<()> {
 ///
 /// If a store panics.
 fn drive(store: &dyn Store, shape: Shape, slice: u64, dir: &Path) -> Result<Tally> {
+    if let Some(tally) = store.own_load(shape, slice) {
+        return tally;
+    }
     let phase = AtomicU8::new(WARMING_UP);
     let connections: Option<Vec<_>> = (0..shape.threads).map(|_| store.connection()).collect();
     let drivers = if connections.is_some() { 1 } else { shape.threads };

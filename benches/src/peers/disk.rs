@@ -8,7 +8,7 @@
 //! first filled, and how much is gone round in: 1 MiB takes 2.05 ms in a file that went through the cache of the
 //! system and 2.34 ms in one that was filled past it; 0.45 ms within 4 MiB and 0.54 ms within 64 MiB or more.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use rustix::fd::OwnedFd;
@@ -21,7 +21,7 @@ use crate::{Error, Result};
 
 const NAME: &str = "disk";
 /// What writes are rounded up to.
-const BLOCK_LEN: usize = 4096;
+pub(super) const BLOCK_LEN: usize = 4096;
 
 /// The bare disk.
 pub const OPENER: Opener = Opener { name: NAME, open };
@@ -37,14 +37,26 @@ struct Disk {
     writes: AtomicU64,
 }
 
-fn open(dir: &Path) -> Result<Box<dyn Store>> {
+/// Makes a log in `dir` and closes it; the files of its segments.
+pub(super) fn segments(dir: &Path) -> Result<Vec<PathBuf>> {
     drop((strandline::LOG.open)(dir)?);
-    let (mut files, mut is_direct) = (Vec::new(), true);
+    let mut paths = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(Error::io("list", dir))? {
-        let path = entry.map_err(Error::io("list", dir))?.path();
-        if path.extension().is_none_or(|extension| extension != "segment") {
-            continue;
-        }
+        paths.push(entry.map_err(Error::io("list", dir))?.path());
+    }
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "segment"));
+    Ok(paths)
+}
+
+/// Bytes of each of those.
+pub(super) fn segment_len() -> usize {
+    usize::try_from(strandline_wal::Options::default().segment_size)
+        .expect("segments fit into memory")
+}
+
+fn open(dir: &Path) -> Result<Box<dyn Store>> {
+    let (mut files, mut is_direct) = (Vec::new(), true);
+    for path in segments(dir)? {
         let flags = OFlags::WRONLY | OFlags::DSYNC | OFlags::CLOEXEC;
         let file = match rustix::fs::open(&path, flags | OFlags::DIRECT, Mode::empty()) {
             Err(Errno::INVAL) => {
@@ -55,8 +67,7 @@ fn open(dir: &Path) -> Result<Box<dyn Store>> {
         };
         files.push(file.map_err(std::io::Error::from).map_err(Error::io("open", &path))?);
     }
-    let file_len = usize::try_from(strandline_wal::Options::default().segment_size)
-        .expect("segments fit into memory");
+    let file_len = segment_len();
     Ok(Box::new(Disk { files, file_len, is_direct, next: 0.into(), writes: 0.into() }))
 }
 

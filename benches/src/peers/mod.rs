@@ -8,6 +8,7 @@
 pub mod cluster;
 mod counted_files;
 pub mod disk;
+mod fio;
 mod fjall;
 mod grpc;
 mod heed;
@@ -40,12 +41,16 @@ impl Peer {
 
 /// Those that are a log, and the disk below them.
 pub fn logs() -> Vec<Peer> {
-    vec![Peer::durable(raft_engine::OPENER), disk()]
+    vec![Peer::durable(raft_engine::OPENER), Peer::durable(disk::OPENER)]
 }
 
-/// The bare disk.
-pub fn disk() -> Peer {
-    Peer::durable(disk::OPENER)
+/// The bare disk: as we write to it, and as fio does.
+pub fn disks() -> Vec<Peer> {
+    let opener = match redis::installed("fio") {
+        true => Ok(fio::OPENER),
+        false => Err("fio is not installed: apt-get install fio"),
+    };
+    vec![Peer::durable(disk::OPENER), Peer { name: fio::OPENER.name, durable: true, opener }]
 }
 
 /// Those that replicate, and ourselves without.
