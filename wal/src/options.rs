@@ -31,7 +31,8 @@ pub struct Options {
     /// Bytes of records that may wait for the disk; appends wait beyond that. Default 64 MiB.
     pub pending_size_max: usize,
     /// How far apart recovery points are in the segment that is written, in bytes: opening the log after a crash reads
-    /// two or three times as much of it, and each is a write of one block more. At most 4 GiB. 0 for none: then opening
+    /// two or three times as much of it, and each is a write of one block more. Behind groups of 512 KiB and more they are
+    /// eight times as far apart, and opening reads up to ten times as much. At most 4 GiB. 0 for none: then opening
     /// reads that segment whole, and meets any damage in it. Default 4 MiB.
     pub recovery_step: u64,
     /// Whether a suspect tail is left as it was found until [`Wal::fence`](crate::Wal::fence) is called, or the first append,

@@ -2,7 +2,7 @@
 //!
 //! The first [recovery point](crate::footer) of a segment is written before its first group, or beside it. The next one is due
 //! [`Options::recovery_step`](crate::Options::recovery_step) bytes before the groups come to the reach of the last one, and
-//! reaches twice as far ahead. It is written away from the commit path; only who wants to go beyond the reach before that
+//! reaches twice as far ahead, or further behind a large group. It is written away from the commit path; only who wants to go beyond the reach before that
 //! has happened writes it himself, or waits for it. A log that is closed writes one that names its last group: what stands at
 //! the end of the log may be lost together with the marker behind it, and this stands elsewhere.
 //!
@@ -17,6 +17,11 @@ use crate::disk::DurableWrite;
 use crate::footer::Footer;
 use crate::frame::{BLOCK_LEN, GroupHeader};
 use crate::{Lsn, canary};
+
+/// While groups have so many bytes, recovery points are so many times further apart: one for every four writes of 1 MiB takes a twentieth
+/// of their speed.
+const LARGE_GROUP_LEN: u64 = 512 << 10;
+const LARGE_GROUP_STEPS: u64 = 8;
 
 /// See the module's documentation. By default there is no recovery point yet.
 #[derive(Debug, Default)]
@@ -64,6 +69,12 @@ impl Core {
         step > 0 && self.active.groups_end() > 3 * step
     }
 
+    /// How far the next one is to be from this one, in bytes.
+    fn step(&self) -> u64 {
+        let is_large = self.reach.last.is_some_and(|last| last.len_on_disk() >= LARGE_GROUP_LEN);
+        self.options.recovery_step * if is_large { LARGE_GROUP_STEPS } else { 1 }
+    }
+
     /// Whether the next recovery point is due, and the disk bears one write more.
     pub(crate) fn is_recovery_point_due(&self) -> bool {
         let is_due = match self.reach.durable {
@@ -99,7 +110,7 @@ impl Core {
     }
 
     fn point(&mut self) -> DurableWrite {
-        let ahead = self.next_len() + 2 * self.options.recovery_step;
+        let ahead = self.next_len() + self.step() + self.options.recovery_step;
         let groups_end = self.active.groups_end();
         let reach = (self.next_offset + ahead).next_multiple_of(BLOCK_LEN).min(groups_end);
         let InUse { header, offsets, .. } = &self.active;

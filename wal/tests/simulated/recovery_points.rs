@@ -187,6 +187,31 @@ fn an_old_point_hides_nothing_behind_its_reach() {
     assert!(matches!(open(&disk), Err(Error::Corruption { .. })));
 }
 
+/// Large groups have fewer points, and small ones behind them as many as ever; a power cut anywhere takes nothing.
+#[test]
+fn points_are_further_apart_behind_large_groups() {
+    let options = Options { segment_size: 16 << 20, recovery_step: 512 << 10, ..options() };
+    let open = |disk| Wal::open(disk, Path::new(DIR), options.clone()).unwrap();
+    let disk = SimulatedDisk::new(1);
+    disk.set_survival(Survival::NOTHING);
+    let (wal, _) = open(disk.clone());
+    let points_of = |count: u64, len: usize| {
+        let before = wal.stats().recovery_points;
+        for _ in 0..count {
+            wal.wait(wal.append(&vec![7; len]).unwrap()).unwrap();
+        }
+        let cut = disk.fork(count);
+        cut.power_cut();
+        let (_, recovery) = open(cut.mount());
+        assert_eq!((recovery.last, recovery.tail), (wal.last(), Tail::Clean));
+        wal.stats().recovery_points - before
+    };
+    let of_large = points_of(12, 512 << 10);
+    assert!(of_large <= 3, "{of_large} points for 6 MiB");
+    let of_small = points_of(72, 128 << 10);
+    assert!(of_small >= 4, "{of_small} points for 9 MiB");
+}
+
 /// The write of a point fails: on the disk there is the new one or the old, and the cache shows either. Whichever it
 /// is, nothing is missing after the next power cut.
 #[test]
