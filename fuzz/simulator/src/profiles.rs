@@ -361,9 +361,9 @@ mod tests {
 
     #[test]
     fn all_have_their_turns_and_the_calm_one_seldom() {
-        let turns: Vec<_> = (0..16 * 16).map(|number| in_turn(ALL, number).name).collect();
+        let turns: Vec<_> = (0..16 * 17).map(|number| in_turn(ALL, number).name).collect();
         let of = |name| turns.iter().filter(|turn| **turn == name).count();
-        assert_eq!(ALL.len(), 16);
+        assert_eq!(ALL.len(), 17);
         assert_eq!((of("calm"), of("default"), of("storm")), (2, 30, 16));
         let calm = std::slice::from_ref(named("calm").unwrap());
         assert!((0..20).all(|number| in_turn(calm, number).name == "calm"));
