@@ -2,7 +2,7 @@
 //!
 //! The first [recovery point](crate::footer) of a segment is written before its first group, or beside it. The next one is due
 //! [`Options::recovery_step`](crate::Options::recovery_step) bytes before the groups come to the reach of the last one, and
-//! reaches twice as far ahead, or further behind a large group. It is written away from the commit path; only who wants to go beyond the reach before that
+//! reaches twice as far ahead; nine times after a large group. It is written away from the commit path; only who wants to go beyond the reach before that
 //! has happened writes it himself, or waits for it. A log that is closed writes one that names its last group: what stands at
 //! the end of the log may be lost together with the marker behind it, and this stands elsewhere.
 //!

@@ -187,7 +187,7 @@ fn an_old_point_hides_nothing_behind_its_reach() {
     assert!(matches!(open(&disk), Err(Error::Corruption { .. })));
 }
 
-/// Large groups have fewer points, and small ones behind them as many as ever; a power cut anywhere takes nothing.
+/// Large groups have fewer points than small ones behind them; a power cut after either takes nothing.
 #[test]
 fn points_are_further_apart_behind_large_groups() {
     let options = Options { segment_size: 16 << 20, recovery_step: 512 << 10, ..options() };
