@@ -6,7 +6,7 @@
 use serde::Serialize;
 
 use crate::floors::{ceiling, floor, interval};
-use crate::rounds::{Rounds, Score, Turn, median};
+use crate::rounds::{Rounds, Score, Turn, median, ratios};
 
 /// What is measured.
 #[derive(Clone, Debug, Serialize)]
@@ -182,11 +182,7 @@ impl Row {
                 "the disk was too unsteady: every round dropped",
             );
         }
-        let ratios: Vec<f64> = ours_turns
-            .iter()
-            .zip(peer_turns)
-            .map(|(ours, peer)| ours.ops_per_s / peer.ops_per_s)
-            .collect();
+        let ratios = ratios(ours_turns, peer_turns);
         let over =
             |turns: &[Turn], number: fn(&Turn) -> f64| median(turns.iter().map(number).collect());
         let Subject { workload, concurrency, pipeline, .. } = *subject;

@@ -86,9 +86,7 @@ pub struct Score {
 impl Score {
     /// The interval of its rate over that of another; none if either has failed.
     fn over(&self, other: &Score) -> Option<(f64, f64)> {
-        let turns = self.turns.as_ref().ok()?.iter().zip(other.turns.as_ref().ok()?);
-        let ratios: Vec<f64> = turns.map(|(one, other)| one.ops_per_s / other.ops_per_s).collect();
-        Some(interval(&ratios))
+        Some(interval(&ratios(self.turns.as_ref().ok()?, other.turns.as_ref().ok()?)))
     }
 
     /// How it makes writes durable; none if it has failed.
@@ -233,6 +231,11 @@ impl Rounds {
         let kept = keep.iter().filter(|keep| **keep).count();
         Rounds { scores, kept, dropped: probes.len() - kept, probe: median }
     }
+}
+
+/// The rate of one over that of another, round by round.
+pub(crate) fn ratios(one: &[Turn], other: &[Turn]) -> Vec<f64> {
+    one.iter().zip(other).map(|(one, other)| one.ops_per_s / other.ops_per_s).collect()
 }
 
 /// The middle of some numbers; of an even count, the mean of the two in the middle.
