@@ -129,13 +129,6 @@ pub(crate) fn recover(
             proof::write(disk, queue, dir, newest, &scan, &sealed, &spares)?
         }
     };
-    let recovery = Recovery {
-        closed: scan.closed && !scan.residue,
-        tail,
-        bytes_read: survey.bytes_read + window.bytes_read + proof.bytes_read + keys_read,
-        bytes_rewritten: proof.bytes_rewritten,
-        last: Lsn(scan.next.0 - 1),
-    };
     let spares = keep_spares(disk, dir, options, spares)?;
     let start = Start {
         footless: footless(&survey, &sealed, &spares),
@@ -146,6 +139,13 @@ pub(crate) fn recover(
         is_unread: is_suspect && window.unreadable > 0,
         left_behind: if options.spare.is_some() { header.incarnation } else { 0 },
         ..behind(Start::of(active, header, encryptor(disk, options)?), &scan, &proof)
+    };
+    let recovery = Recovery {
+        closed: scan.closed && !scan.residue,
+        tail,
+        bytes_read: survey.bytes_read + window.bytes_read + proof.bytes_read + keys_read,
+        bytes_rewritten: proof.bytes_rewritten,
+        last: start.last,
     };
     Ok((start, recovery))
 }
