@@ -1,7 +1,8 @@
 //! A write that hangs while threads wait, on a real file system: the log goes on in its spare directory, and
-//! everybody is told.
+//! everybody is told. And a repair that hangs: what must not pass it waits.
 #![allow(clippy::unwrap_used)]
 
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
@@ -11,6 +12,7 @@ use strandline_wal::disk::{
     Completion, Disk, DurableWrite, File, Lock, Map, OpenMode, Profile, RealDisk, Rung, Submitted,
     WriteQueue, WriterThreads,
 };
+use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Lsn, Moved, Options, Result, SpareDirectory, Wal};
 
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -69,7 +71,8 @@ impl Disk for GatedDisk {
         self.disk.list(dir)
     }
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
-        if self.is_before_files && path.to_string_lossy().contains("segment") {
+        let is_segment = mode == OpenMode::CreateLog || path.to_string_lossy().contains("segment");
+        if self.is_before_files && is_segment {
             self.gate.pass();
         }
         self.disk.open(path, mode)
@@ -290,4 +293,49 @@ fn a_log_at_rest_stays_on_its_own_disk() {
     std::thread::sleep(Duration::from_millis(1500));
     assert_eq!(wal.stats().moved, None);
     wal.close().unwrap();
+}
+
+/// A repair writes its segment anew with the records that it had when it began: none may be dropped meanwhile.
+#[test]
+fn a_truncation_waits_for_a_repair() {
+    let dir = tempfile::tempdir().unwrap();
+    let gate = Arc::new(Gate { closes_at: usize::MAX.into(), ..Gate::default() });
+    let disk = RealDisk::open(dir.path(), Some(Rung::BufferedFdatasync)).unwrap();
+    let disk = Arc::new(GatedDisk { disk, gate: gate.clone(), is_before_files: true });
+    let options = Options { segment_size: 64 << 10, background: false, ..Options::default() };
+    let open = || Wal::open(disk.clone(), dir.path(), options.clone()).unwrap().0;
+    let wal = open();
+    for number in 1..=20 {
+        wal.wait(wal.append(&[number; 3000]).unwrap()).unwrap();
+    }
+    // In the first record, behind the block of the segment's header.
+    let first = dir.path().join("0000000000000001.segment");
+    std::fs::File::options().write(true).open(first).unwrap().write_all_at(&[0], 5000).unwrap();
+
+    let passed = gate.passed.load(Ordering::Relaxed);
+    gate.closes_at.store(passed, Ordering::Relaxed);
+    let mended = [Record { kind: Kind::ENTRY, payload: &[1; 3000] }];
+    let last_meanwhile = std::thread::scope(|scope| {
+        let repair = scope.spawn(|| wal.repair(Lsn(1), &mended));
+        while gate.passed.load(Ordering::Relaxed) == passed && !repair.is_finished() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        scope.spawn(|| wal.truncate(Lsn(3)).unwrap());
+        // Time to go wrong in; on a slow machine the test shows less, and passes all the same.
+        std::thread::sleep(Duration::from_millis(100));
+        let last = wal.last();
+        gate.open();
+        assert_eq!(repair.join().unwrap().unwrap().places, 1);
+        last
+    });
+    assert_eq!(last_meanwhile, Lsn(20));
+    wal.wait(wal.append(&[99; 3000]).unwrap()).unwrap();
+    wal.close().unwrap();
+
+    let wal = open();
+    let (mut reader, mut found) = (wal.reader(Lsn(1)), Vec::new());
+    while let Some(records) = reader.next_records().unwrap() {
+        found.extend(records.iter().map(|record| record.unwrap().1.payload.to_vec()));
+    }
+    assert_eq!(found, [1, 2, 3, 99].map(|number| vec![number; 3000]));
 }

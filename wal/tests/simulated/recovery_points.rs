@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_wal::disk::simulated::{SimulatedDisk, Survival};
+use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Options, Recovery, Result, Tail, Wal, verify};
 
 const DIR: &str = "/log";
@@ -210,6 +210,42 @@ fn points_are_further_apart_behind_large_groups() {
     assert!(of_large <= 3, "{of_large} points for 6 MiB");
     let of_small = points_of(72, 128 << 10);
     assert!(of_small >= 4, "{of_small} points for 9 MiB");
+}
+
+/// Points reach far, then near, then far again, and any write fails or is the last.
+#[test]
+fn no_fault_between_large_and_small_groups_takes_anything() {
+    let lens = [512, 512, 512, 100, 100, 100, 100, 100, 100, 100, 512, 100].map(|kib| kib << 10);
+    let payloads: Vec<_> = (1..).zip(lens).map(|(lsn, len)| vec![lsn; len]).collect();
+    let options = Options { spares: 1, ..options() };
+    let open = |disk: &SimulatedDisk| Wal::open(disk.mount(), Path::new(DIR), options.clone());
+    let empty = SimulatedDisk::new(1);
+    drop(open(&empty).unwrap());
+    for fault in [Fault::PowerCut, Fault::Kill, Fault::Eio, Fault::ShortWrite] {
+        for operation in 1.. {
+            let disk = empty.fork(operation);
+            disk.set_survival(Survival::of(500));
+            let (wal, _) = open(&disk).unwrap();
+            let failing = disk.operations() + operation;
+            disk.fail_at(failing, fault);
+            let is_acknowledged =
+                |payload: &&Vec<u8>| wal.append(payload).and_then(|lsn| wal.wait(lsn)).is_ok();
+            let acknowledged = payloads.iter().take_while(is_acknowledged).count();
+            if disk.operations() < failing {
+                assert!(wal.stats().recovery_points >= 3, "{:?}", wal.stats());
+                break;
+            }
+            disk.power_cut();
+            drop(wal);
+            let (wal, _) = open(&disk).unwrap();
+            let (mut reader, mut found) = (wal.reader(Lsn(1)), Vec::new());
+            while let Some(records) = reader.next_records().unwrap() {
+                found.extend(records.iter().map(|record| record.unwrap().1.payload.to_vec()));
+            }
+            let is_right = found.len() >= acknowledged && payloads.starts_with(&found);
+            assert!(is_right, "{fault:?} at {operation}: {} of {acknowledged}", found.len());
+        }
+    }
 }
 
 /// The write of a point fails: on the disk there is the new one or the old, and the cache shows either. Whichever it
