@@ -91,6 +91,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn fio_takes_our_arguments_and_reports_its_writes() {
+        if !crate::peers::redis::installed(NAME) {
+            return println!("skipped: fio is not installed");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("with:colon");
+        std::fs::write(&path, vec![1; segment_len()]).unwrap();
+        let shape = Shape { threads: 4, value_len: 4000, duration: Duration::from_millis(100) };
+        let tally = Fio { files: vec![path] }.run(shape, 1).unwrap();
+        assert!(!tally.latencies.is_empty());
+    }
+
+    #[test]
     fn a_report_is_read_and_nothing_else_is() {
         let bins = json!({ "80000": 999, "5000000": 1 });
         let report =
