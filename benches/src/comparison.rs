@@ -44,7 +44,7 @@ pub enum What {
 /// How it is compared.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// How often everybody takes a turn.
+    /// How often everybody takes a turn, at the least.
     pub rounds: usize,
     /// How long a turn lasts.
     pub duration: Duration,
@@ -73,6 +73,17 @@ impl Plan {
         names(&self.workloads, workload)
             && names(&self.peers, peer)
             && (self.concurrency.is_empty() || self.concurrency.contains(&concurrency))
+    }
+
+    /// How many rounds a subject gets: more where one round differs from the next by more than the row is above its floor.
+    fn rounds_of(&self, subject: &Subject) -> usize {
+        match (subject.workload, subject.concurrency) {
+            // A single writer is a fifth faster on the processor that the disk interrupts, and comes to run on either.
+            ("large", 1) => self.rounds * 4,
+            // A turn is one opening of some 20 ms, not a mean: one slow sync doubles it.
+            ("reopen", _) => self.rounds * 8,
+            _ => self.rounds,
+        }
     }
 
     /// Runs a comparison and hands each row to `show` as soon as it is there.
@@ -154,7 +165,7 @@ impl Plan {
         }
         let mut contestants = self.contestants(subject, &openers);
         let mut probe = Probe::open(&self.dir)?;
-        let rounds = Rounds::run(&mut contestants, self.rounds, self.seed, &mut probe)?;
+        let rounds = Rounds::run(&mut contestants, self.rounds_of(subject), self.seed, &mut probe)?;
         for score in &rounds.scores[1..] {
             let durable = peers.iter().any(|peer| peer.name == score.name && peer.durable);
             show(&Row::new(subject, &rounds, score, durable));
@@ -220,11 +231,11 @@ impl Plan {
         let mut logs = holder::Log::ALL.map(|log| -> Box<dyn Contestant> {
             Box::new(held::Reopened::new(log, records, REOPEN_LEN, &self.dir))
         });
-        let rounds = Rounds::run(&mut logs, self.rounds, self.seed, &mut probe)?;
-        drop(logs);
         let subject_of =
             |workload, value_bytes| Subject { value_bytes, ..subject(workload, 1, None) };
         let subject = subject_of("reopen", REOPEN_LEN);
+        let rounds = Rounds::run(&mut logs, self.rounds_of(&subject), self.seed, &mut probe)?;
+        drop(logs);
         show(&Row::new(&subject, &rounds, &rounds.scores[1], true));
         let subject = subject_of("reopen-bytes", REOPEN_LEN);
         show(&Row::counted(&subject, &rounds, &rounds.scores[1], "bytes read while opening"));

@@ -41,7 +41,7 @@ struct Side<'a> {
 /// The page.
 pub fn page(setting: &Setting<'_>, rows: &[Row]) -> String {
     let made = format!(
-        "{} rounds of {} s, everybody in turn (logs in slices of 0.1 s), the order drawn anew each time. Numbers are medians over the rounds that \
+        "{} rounds of {} s (more where a row says so), everybody in turn (logs in slices of 0.1 s), the order drawn anew each time. Numbers are medians over the rounds that \
          were kept. Ratios are taken within a round: machines are noisy, so they say more than the numbers do.",
         setting.rounds,
         setting.turn.as_secs_f64()

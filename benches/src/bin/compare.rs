@@ -14,7 +14,7 @@ struct Arguments {
     /// What is compared
     #[arg(value_enum)]
     what: What,
-    /// How often everybody takes a turn
+    /// How often everybody takes a turn, at the least
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// How long a turn lasts
