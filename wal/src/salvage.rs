@@ -329,12 +329,10 @@ impl Salvage {
 
 /// Makes the segment `id` with this header: the log goes on in it as soon as it has its name.
 fn begin_segment(disk: &dyn Disk, dir: &Path, id: SegmentId, header: &SegmentHeader) -> Result<()> {
-    let path = dir.join(id.file_name());
-    let replacement = rewrite::fresh(disk, &path)?;
-    let file = disk.open(&replacement, OpenMode::CreateLog)?;
-    let segment = preparer::fill(file, &replacement, id, header.len, header.log_id)?;
-    segment.file.write_at(&header.encode(), 0)?;
-    segment.file.sync()?;
-    disk.rename(&replacement, &path)?;
-    disk.sync_listed(dir)
+    rewrite::publish(disk, dir, &dir.join(id.file_name()), |path| {
+        let file = disk.open(path, OpenMode::CreateLog)?;
+        let segment = preparer::fill(file, path, id, header.len, header.log_id)?;
+        segment.file.write_at(&header.encode(), 0)?;
+        segment.file.sync()
+    })
 }

@@ -302,6 +302,9 @@ fn a_crash_at_every_operation() {
                     disk.clear_faults();
                     disk.restart();
                     let what = format!("{end:?}, {name}: {fault:?} at operation {ahead}");
+                    // A part of a file would keep a full disk full.
+                    let is_part = |path: &PathBuf| path.extension() == Some("replacement".as_ref());
+                    assert!(fault.is_crash() || !contents(&disk).keys().any(is_part), "{what}");
                     // Whoever opens it now is refused, or finds what the plan left.
                     if Wal::open(disk.fork(1), Path::new(DIR), options()).is_ok() {
                         opened_as_planned(&log, &disk.fork(1), 1, &plan, &what);

@@ -1,6 +1,6 @@
 //! Files that are written anew beside the old ones and take their names; and copies of them.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::disk::{Disk, OpenMode};
 use crate::frame::BLOCK_LEN;
@@ -33,10 +33,13 @@ pub(super) struct Rewrite {
 impl Rewrite {
     /// Writes it, durably, and returns the chain behind its last group if it is laid out anew.
     pub(super) fn perform(&self, disk: &dyn Disk, dir: &Path) -> Result<u64> {
+        publish(disk, dir, &self.segment.path, |path| self.write(disk, path))
+    }
+
+    fn write(&self, disk: &dyn Disk, path: &Path) -> Result<u64> {
         let (old, header) = (&self.segment, &self.header);
-        let path = fresh(disk, &old.path)?;
-        let file = disk.open(&path, OpenMode::CreateLog)?;
-        let new = preparer::fill(file, &path, old.id, header.len, header.log_id)?;
+        let file = disk.open(path, OpenMode::CreateLog)?;
+        let new = preparer::fill(file, path, old.id, header.len, header.log_id)?;
         let mut window = Window::new();
         let mut chain = header.chain;
         if self.is_relaid {
@@ -79,8 +82,6 @@ impl Rewrite {
         }
         new.file.write_at(&header.encode(), 0)?;
         new.file.sync()?;
-        disk.rename(&path, &old.path)?;
-        disk.sync_listed(dir)?;
         Ok(chain)
     }
 
@@ -99,31 +100,41 @@ impl Rewrite {
     }
 }
 
-/// The name under which a file is written anew; what an earlier attempt left there is removed.
-pub(super) fn fresh(disk: &dyn Disk, path: &Path) -> Result<PathBuf> {
-    let path = replacement_of(path);
+/// Has `write` make a durable file under another name, which then becomes `name`. What an earlier attempt left is removed, and so is
+/// what this one leaves if it fails: it would keep a full disk full.
+pub(super) fn publish<T>(
+    disk: &dyn Disk,
+    dir: &Path,
+    name: &Path,
+    write: impl FnOnce(&Path) -> Result<T>,
+) -> Result<T> {
+    let path = replacement_of(name);
     match disk.remove(&path) {
-        Err(error) if !error.is_not_found() => Err(error),
-        _ => Ok(path),
+        Err(error) if !error.is_not_found() => return Err(error),
+        _ => {}
     }
+    let written = write(&path).and_then(|written| disk.rename(&path, name).map(|()| written));
+    // If that fails, too, it is removed when the log is opened.
+    let written = written.inspect_err(|_| drop(disk.remove(&path)))?;
+    disk.sync_listed(dir)?;
+    Ok(written)
 }
 
 /// Copies a file, durably. Blocks that cannot be read are ones in the copy.
 pub(super) fn copy(disk: &dyn Disk, dir: &Path, from: &Path, to: &Path) -> Result<()> {
-    let path = fresh(disk, from)?;
     let source = disk.open(from, OpenMode::Read)?;
     let len = source.len()?;
     let segment = Segment { id: crate::SegmentId(0), path: from.to_path_buf(), file: source, len };
-    let target = disk.open(&path, OpenMode::Create)?;
-    let mut window = Window::new();
-    let mut offset = 0;
-    while offset < len {
-        let slice = SLICE_LEN.min(len - offset);
-        let wanted = usize::try_from(slice).expect("a slice is small");
-        target.write_at(window.bytes(&segment, offset, wanted), offset)?;
-        offset += slice;
-    }
-    target.sync()?;
-    disk.rename(&path, to)?;
-    disk.sync_listed(dir)
+    publish(disk, dir, to, |path| {
+        let target = disk.open(path, OpenMode::Create)?;
+        let mut window = Window::new();
+        let mut offset = 0;
+        while offset < len {
+            let slice = SLICE_LEN.min(len - offset);
+            let wanted = usize::try_from(slice).expect("a slice is small");
+            target.write_at(window.bytes(&segment, offset, wanted), offset)?;
+            offset += slice;
+        }
+        target.sync()
+    })
 }
