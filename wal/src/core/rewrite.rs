@@ -5,7 +5,7 @@ use super::{Condition, Core, Reach};
 use crate::Lsn;
 use crate::group::Group;
 
-/// So many headers and markers in a row may fail: they are written again elsewhere, like records.
+/// So many headers, markers and recovery points in a row may fail: they are written again elsewhere, like records.
 const FAILED_ALONE_MAX: u32 = 2;
 
 impl Core {
@@ -56,5 +56,39 @@ impl Core {
         self.plan.end_segment();
         self.unplanned_room = 0;
         self.plan_pending();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use crate::disk::SimulatedDisk;
+    use crate::{Error, Options, Wal};
+
+    /// Each fresh segment took its header and no recovery point, so the next one was tried: for as long as spares were made, and who
+    /// waited was told nothing.
+    #[test]
+    fn recovery_points_that_always_fail_stop_the_log() {
+        let (segment_size, recovery_step) = (256 << 10, 16 << 10);
+        let options =
+            Options { segment_size, recovery_step, background: false, ..Options::default() };
+        let (wal, _) = Wal::open(SimulatedDisk::new(1), Path::new("/log"), options).unwrap();
+        let shared = &wal.shared;
+        wal.request(wal.append(b"waits").unwrap());
+        for _ in 0..20 {
+            let Some(write) = shared.lock().core.next_write() else { break };
+            if write.offset == 0 {
+                shared.perform(write).unwrap();
+                continue;
+            }
+            assert_eq!(write.offset, segment_size - 4096, "a recovery point");
+            let source = std::io::Error::other("bad block");
+            let error = Error::Io { operation: "write", path: "/log".into(), offset: 0, source };
+            shared.lock().core.completed(write.id, Err(error));
+            shared.prepare().unwrap();
+        }
+        assert!(matches!(shared.lock().core.failure(), Some(Error::Poisoned { .. })));
+        assert_eq!(wal.stats().rewrites, 2);
     }
 }
