@@ -41,6 +41,7 @@ use crate::disk::{Buffer, DurableWrite};
 use crate::envelope::Encryptor;
 use crate::gathering::Gathering;
 use crate::group::{Group, Pending, Place};
+use crate::mark::Pairing;
 use crate::pacing::{Pacing, Why};
 use crate::plan::Plan;
 use crate::segment::{GROUPS_START, Segment, SegmentHeader, segment_room};
@@ -104,8 +105,10 @@ pub(crate) struct Core {
     pub(crate) truncated: Option<SegmentHeader>,
     /// Whether a write to the active segment has failed.
     pub(crate) has_failed: bool,
-    /// How many writes without records have failed since the last one that did not.
+    /// How many writes without records have failed since the last one that got the log further.
     failed_alone: u32,
+    /// The mark that the log's own directory lacks for want of room: nothing is prepared in the spare one before it is there.
+    pub unwritten_mark: Option<Pairing>,
     /// Whether nothing more is taken, because the log is about to be closed.
     pub(crate) is_closing: bool,
     pub(crate) filling: Option<Pending>,
@@ -173,6 +176,7 @@ impl Core {
             truncated: None,
             has_failed: false,
             failed_alone: 0,
+            unwritten_mark: None,
             is_closing: false,
             filling: None,
             ready: VecDeque::new(),

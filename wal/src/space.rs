@@ -194,6 +194,7 @@ impl Shared {
         }
         left_over.extend(self.recycle());
         self.remove(left_over)?;
+        self.mark_late();
         let (len, log_id, dir) = {
             let mut state = self.lock();
             if !state.lacks_spares() {

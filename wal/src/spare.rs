@@ -78,7 +78,9 @@ impl SpareDirectory {
 
     /// Marks both directories, before anything is written to the spare one: that one first, so that a log's own
     /// mark says that there is another. It keeps the mark that it has: it may be full.
-    pub(crate) fn mark(&self, disk: &dyn Disk, dir: &Path, log_id: u64) -> Result<()> {
+    ///
+    /// Returns the log's own mark if there is no room for it, and it can wait: nothing stands in the spare directory.
+    pub(crate) fn mark(&self, disk: &dyn Disk, dir: &Path, log_id: u64) -> Result<Option<Pairing>> {
         // A process that was killed may have written or removed one in the cache only.
         disk.sync_dir(&self.dir)?;
         disk.sync_dir(dir)?;
@@ -91,9 +93,14 @@ impl SpareDirectory {
                 new
             }
         };
-        match Mark::read(disk, dir)? == Some(pairing) {
-            true => Ok(()),
-            false => mark::write(disk, dir, pairing),
+        if Mark::read(disk, dir)? == Some(pairing) {
+            return Ok(None);
+        }
+        match mark::write(disk, dir, pairing) {
+            Err(error) if error.is_full() && !log_in(&*self.disk, &self.dir)?.0 => {
+                Ok(Some(pairing))
+            }
+            written => written.map(|()| None),
         }
     }
 
@@ -300,6 +307,16 @@ impl Shared {
             if core.moved().is_some() || core.failure().is_some() {
                 return Ok(());
             }
+        }
+    }
+
+    /// Writes the mark for which there was no room when the log was opened, if there is now.
+    pub(crate) fn mark_late(&self) {
+        let Some(pairing) = self.lock().core.unwritten_mark else { return };
+        if mark::write(&*self.disk, &self.dir, pairing).is_ok() {
+            let mut state = self.lock();
+            state.core.unwritten_mark = None;
+            state.tell_housekeeper();
         }
     }
 

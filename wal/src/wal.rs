@@ -153,9 +153,10 @@ impl Wal {
         };
         let queue = if options.events { disk.event_queue()? } else { disk.write_queue()? };
         let (start, recovery) = recovery::recover(&*disk, &*queue, dir, &options)?;
-        if let Some(spare) = &options.spare {
-            spare.mark(&*disk, dir, start.active.header.log_id)?;
-        }
+        let unwritten_mark = match &options.spare {
+            Some(spare) => spare.mark(&*disk, dir, start.active.header.log_id)?,
+            None => None,
+        };
         let mut next_segment = 1;
         let mut left_over = Vec::new();
         for name in disk.list(dir)? {
@@ -172,7 +173,8 @@ impl Wal {
         let background = options.background;
         let (bounds, keyring) = (Bounds::new(&options), options.encryption.clone());
         let (spare, watches) = (options.spare.clone(), background && options.stall_millis > 0);
-        let core = Core::new(options, depth_max, start);
+        let mut core = Core::new(options, depth_max, start);
+        core.unwritten_mark = unwritten_mark;
         let shared = Arc::new(Shared {
             state: Mutex::new(State {
                 core,

@@ -164,9 +164,9 @@ impl Core {
 
     /// How many segments the preparer should add in the spare directory.
     pub(crate) fn missing_elsewhere(&self) -> usize {
-        match self.moving.why {
-            None => (self.options.spares + 1).saturating_sub(self.moving.elsewhere.len()),
-            Some(_) => 0,
+        match self.moving.why.is_none() && self.unwritten_mark.is_none() {
+            true => (self.options.spares + 1).saturating_sub(self.moving.elsewhere.len()),
+            false => 0,
         }
     }
 

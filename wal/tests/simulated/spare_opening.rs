@@ -303,6 +303,32 @@ fn a_spare_directory_without_room() {
     pair.reopen("still full").close().unwrap();
 }
 
+/// A log that was closed in order has no mark, and could not be opened on a disk without room for one. Until it has the mark
+/// nothing may stand in the spare directory: without one it is opened alone.
+#[test]
+fn a_log_opens_without_room_for_its_mark() {
+    let mut pair = Pair::new(4, Family::Threads);
+    let (wal, _) = pair.open().unwrap();
+    pair.work(&wal, 10);
+    wal.close().unwrap();
+    pair.own.set_full(true);
+    pair.reopen("full").close().unwrap();
+    let wal = pair.reopen("still full");
+    assert!(wal.prepare(false).unwrap_err().is_full());
+    assert!(segments(&pair.spare).is_empty());
+
+    pair.own.set_full(false);
+    wal.prepare(false).unwrap();
+    assert_eq!(wal.stats().spares_elsewhere, 2);
+    pair.own.fail_writes_from(pair.own.operations() + 1, 1);
+    assert_eq!(pair.work(&wal, 10), 0);
+    assert_eq!(wal.stats().moved, Some(Moved::Failed));
+    pair.power_cut(Survival::NOTHING);
+    drop(wal);
+    assert!(matches!(pair.open_alone(), Err(Error::SpareAbsent { .. })));
+    pair.reopen("after it has moved").close().unwrap();
+}
+
 /// Two openings that were killed while they wrote their marks: the same name stood in both directories, which no log may have.
 #[test]
 fn what_is_left_of_marks_keeps_no_log_from_opening() {
