@@ -8,7 +8,7 @@ goes on failing, writes must be answered with an error while reads go on, or the
 ended and said why.
 
 `--rungs io_uring,pwritev2,direct-fdatasync,buffered-fdatasync,fsync --each 30` fails the first thirty calls
-of every rung, one after the other.
+of every rung, one after the other. `no-io_uring` is no rung: the server chooses one, on a kernel that refuses to set a ring up.
 """
 
 import glob
@@ -22,6 +22,7 @@ import time
 from harness import CannotRun, Server, ServerError, arguments, check_all, main, skip, value_of
 
 CALLS = "pwritev2,fdatasync,fsync,io_uring_enter"
+WITHOUT_RING = "no-io_uring"
 # Enough for some thread to come to its k-th call.
 WRITES_MAX = 4000
 # A single failure may be mended by writing elsewhere; this many in a row may not.
@@ -41,9 +42,9 @@ def inject_works():
 
 
 def injections(trace):
-    """How many calls strace has made fail."""
+    """How many durable writes strace has made fail."""
     with open(trace, encoding="utf-8", errors="replace") as lines:
-        return sum("(INJECTED)" in line for line in lines)
+        return sum("EIO" in line and "(INJECTED)" in line for line in lines)
 
 
 def await_spare(directory):
@@ -53,12 +54,16 @@ def await_spare(directory):
         time.sleep(0.02)
 
 
+def flags_of(rung):
+    return ["--rung", "auto" if rung == WITHOUT_RING else rung]
+
+
 def rungs(parsed):
     """The rungs that work here: of those asked for, or all that can be forced."""
     working = []
     for rung in parsed.rungs.split(","):
         with tempfile.TemporaryDirectory(dir=parsed.dir) as directory:
-            server = Server(parsed.binary, directory, flags=["--rung", rung])
+            server = Server(parsed.binary, directory, flags=flags_of(rung))
             try:
                 server.start()
                 working.append(rung)
@@ -73,8 +78,10 @@ def one_run(parsed, directory, when, is_lasting, rung):
     """Returns (acknowledged, refused, lost, wrong, problem)."""
     error = f"inject={CALLS}:error=EIO:when={when}{'+' if is_lasting else ''}"
     trace = directory + ".strace"
-    prefix = ["strace", "-f", "-qq", "-o", trace, "-e", f"trace={CALLS}", "-e", error]
-    server = Server(parsed.binary, directory, flags=["--rung", rung], prefix=prefix)
+    prefix = ["strace", "-f", "-qq", "-o", trace, "-e", f"trace={CALLS},io_uring_setup", "-e", error]
+    if rung == WITHOUT_RING:
+        prefix += ["-e", "inject=io_uring_setup:error=EPERM"]
+    server = Server(parsed.binary, directory, flags=flags_of(rung), prefix=prefix)
     acknowledged, refused, first_error = [], 0, None
     problem, injected = None, 0
     try:
