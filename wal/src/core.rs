@@ -105,8 +105,10 @@ pub(crate) struct Core {
     pub(crate) truncated: Option<SegmentHeader>,
     /// Whether a write to the active segment has failed.
     pub(crate) has_failed: bool,
-    /// How many writes without records have failed since the last one that got the log further.
+    /// How many writes without records have failed since the last one that did not.
     failed_alone: u32,
+    /// How many recovery points have failed in a row, whatever was written between them.
+    points_failed: u32,
     /// The mark that the log's own directory lacks for want of room: nothing is prepared in the spare one before it is there.
     pub unwritten_mark: Option<Pairing>,
     /// Whether nothing more is taken, because the log is about to be closed.
@@ -176,6 +178,7 @@ impl Core {
             truncated: None,
             has_failed: false,
             failed_alone: 0,
+            points_failed: 0,
             unwritten_mark: None,
             is_closing: false,
             filling: None,

@@ -77,15 +77,13 @@ impl Core {
             return false;
         }
         self.counters.syncs += 1;
-        let needs_point = self.has_recovery_points();
         let write = self.in_flight.iter_mut().find(|write| write.id == id);
         let write = write.expect("only writes in flight complete");
         assert_eq!(write.outcome, Outcome::Outstanding, "a write completes once");
         let took = self.now.saturating_sub(write.since);
         let is_paced = !matches!(write.what, What::RecoveryPoint);
-        // A header alone gets the log no further where no group goes without a recovery point.
-        if result.is_ok() && !(needs_point && matches!(write.what, What::Header)) {
-            self.failed_alone = 0;
+        if !is_paced {
+            self.points_failed = if result.is_ok() { 0 } else { self.points_failed + 1 };
         }
         match result {
             Ok(()) if !is_paced => {
@@ -94,6 +92,7 @@ impl Core {
             }
             Ok(()) => {
                 write.outcome = Outcome::Durable;
+                self.failed_alone = 0;
                 if canary::is_on(canary::GAP_ACKNOWLEDGED)
                     && let What::Group(group) = &write.what
                 {

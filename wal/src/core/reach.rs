@@ -64,7 +64,7 @@ impl Core {
     }
 
     /// Whether they are worth their while: no less is read of a short segment with them.
-    pub(super) fn has_recovery_points(&self) -> bool {
+    fn has_recovery_points(&self) -> bool {
         let step = self.options.recovery_step;
         step > 0 && self.active.groups_end() > 3 * step
     }

@@ -5,7 +5,7 @@ use super::{Condition, Core, Reach};
 use crate::Lsn;
 use crate::group::Group;
 
-/// So many headers, markers and recovery points in a row may fail: they are written again elsewhere, like records.
+/// So many headers and markers in a row may fail, and so many recovery points: they are written again elsewhere, like records.
 const FAILED_ALONE_MAX: u32 = 2;
 
 impl Core {
@@ -29,7 +29,8 @@ impl Core {
         let first = failed.first().map(|group| group.header.first);
         self.failed_alone = if first.is_some() { 0 } else { self.failed_alone + 1 };
         let is_again = first.is_some_and(|first| first <= self.rewriting);
-        if is_again || self.failed_alone > FAILED_ALONE_MAX || self.spares.is_empty() {
+        let is_too_often = self.failed_alone.max(self.points_failed) > FAILED_ALONE_MAX;
+        if is_again || is_too_often || self.spares.is_empty() {
             self.condition = Condition::Poisoned(error);
             return;
         }
@@ -64,16 +65,35 @@ mod tests {
     use std::path::Path;
 
     use crate::disk::SimulatedDisk;
-    use crate::{Error, Options, Wal};
+    use crate::{Error, Lsn, Options, Wal};
+
+    const SEGMENT_SIZE: u64 = 256 << 10;
+
+    fn open(disk: &SimulatedDisk) -> Wal {
+        let (segment_size, recovery_step) = (SEGMENT_SIZE, 16 << 10);
+        let options =
+            Options { segment_size, recovery_step, background: false, ..Options::default() };
+        Wal::open(disk.mount(), Path::new("/log"), options).unwrap().0
+    }
+
+    /// Nothing but headers is written here, and each that fails is followed by one that does not.
+    #[test]
+    fn failures_that_were_overcome_do_not_add_up() {
+        let disk = SimulatedDisk::new(1);
+        let wal = open(&disk);
+        for first in 10..16 {
+            disk.fail_writes_from(disk.operations() + 1, 1);
+            wal.reset(Lsn(first)).unwrap();
+            wal.shared.prepare().unwrap();
+        }
+        assert_eq!(wal.stats().rewrites, 6);
+    }
 
     /// Each fresh segment took its header and no recovery point, so the next one was tried: for as long as spares were made, and who
     /// waited was told nothing.
     #[test]
     fn recovery_points_that_always_fail_stop_the_log() {
-        let (segment_size, recovery_step) = (256 << 10, 16 << 10);
-        let options =
-            Options { segment_size, recovery_step, background: false, ..Options::default() };
-        let (wal, _) = Wal::open(SimulatedDisk::new(1), Path::new("/log"), options).unwrap();
+        let wal = open(&SimulatedDisk::new(1));
         let shared = &wal.shared;
         wal.request(wal.append(b"waits").unwrap());
         for _ in 0..20 {
@@ -82,7 +102,7 @@ mod tests {
                 shared.perform(write).unwrap();
                 continue;
             }
-            assert_eq!(write.offset, segment_size - 4096, "a recovery point");
+            assert_eq!(write.offset, SEGMENT_SIZE - 4096, "a recovery point");
             let source = std::io::Error::other("bad block");
             let error = Error::Io { operation: "write", path: "/log".into(), offset: 0, source };
             shared.lock().core.completed(write.id, Err(error));
