@@ -16,7 +16,7 @@ use std::sync::{Arc, PoisonError};
 
 use self::judge::{agrees, judge};
 use crate::core::{Core, InUse};
-use crate::disk::{Buffer, File, OpenMode};
+use crate::disk::{Buffer, Disk, File, OpenMode};
 use crate::envelope::{Encryption, Encryptor};
 use crate::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::group::{Framed, Group, Pending, Place};
@@ -183,17 +183,8 @@ impl Shared {
         encryptor: Option<&mut Encryptor>,
     ) -> Result<()> {
         let old = &in_use.segment;
-        let path = replacement_of(&old.path);
-        match self.disk.remove(&path) {
-            Err(error) if !error.is_not_found() => return Err(error),
-            _ => {}
-        }
-        let written = self.write_anew(&path, in_use, pieces, offer, encryptor);
-        let (new, offsets) = written.inspect_err(|_| {
-            // Best effort: a left-over is removed when the log is opened.
-            let _ = self.disk.remove(&path);
-        })?;
-        self.disk.rename(&path, &old.path)?;
+        let write = |path: &Path| self.write_anew(path, in_use, pieces, offer, encryptor);
+        let (new, offsets) = write_and_rename(&*self.disk, &old.path, write)?;
         // From here on the name may stand for either file, and a power cut may bring the old one back:
         // neither must be put to use for something else before the name is durable.
         if let Err(error) = self.disk.sync_dir(old.path.parent().unwrap_or(&self.dir)) {
@@ -380,8 +371,25 @@ pub(crate) fn write_aligned(file: &dyn File, bytes: &[u8], offset: u64) -> Resul
     file.write_at(&buffer, offset)
 }
 
-pub(crate) fn replacement_of(path: &Path) -> PathBuf {
+fn replacement_of(path: &Path) -> PathBuf {
     path.with_extension(REPLACEMENT)
+}
+
+/// Has `write` make a durable file under another name, which then becomes `name`; to sync the directory is left to the caller. What an
+/// earlier attempt left is removed, and so is what this one leaves if it fails: it would keep a full disk full.
+pub(crate) fn write_and_rename<T>(
+    disk: &dyn Disk,
+    name: &Path,
+    write: impl FnOnce(&Path) -> Result<T>,
+) -> Result<T> {
+    let path = replacement_of(name);
+    match disk.remove(&path) {
+        Err(error) if !error.is_not_found() => return Err(error),
+        _ => {}
+    }
+    let written = write(&path).and_then(|written| disk.rename(&path, name).map(|()| written));
+    // If that fails, too, it is removed when the log is opened.
+    written.inspect_err(|_| drop(disk.remove(&path)))
 }
 
 impl Core {

@@ -28,6 +28,7 @@ use crate::examination::{Examination, examine};
 use crate::mark::{self, MARK_FILE, Pairing};
 use crate::preparer;
 use crate::recovery::Tail;
+use crate::repair::write_and_rename;
 use crate::segment::{Segment, SegmentHeader, SegmentId};
 use crate::wal::LOCK_FILE;
 use crate::{Error, Lsn, Result};
@@ -329,10 +330,11 @@ impl Salvage {
 
 /// Makes the segment `id` with this header: the log goes on in it as soon as it has its name.
 fn begin_segment(disk: &dyn Disk, dir: &Path, id: SegmentId, header: &SegmentHeader) -> Result<()> {
-    rewrite::publish(disk, dir, &dir.join(id.file_name()), |path| {
+    write_and_rename(disk, &dir.join(id.file_name()), |path| {
         let file = disk.open(path, OpenMode::CreateLog)?;
         let segment = preparer::fill(file, path, id, header.len, header.log_id)?;
         segment.file.write_at(&header.encode(), 0)?;
         segment.file.sync()
-    })
+    })?;
+    disk.sync_listed(dir)
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::disk::{Disk, OpenMode};
 use crate::frame::BLOCK_LEN;
 use crate::preparer;
-use crate::repair::{again, replacement_of, write_aligned};
+use crate::repair::{again, write_aligned, write_and_rename};
 use crate::segment::{GROUPS_START, Segment, SegmentHeader};
 use crate::walk::{Gap, Step, Walk};
 use crate::window::Window;
@@ -33,7 +33,9 @@ pub(super) struct Rewrite {
 impl Rewrite {
     /// Writes it, durably, and returns the chain behind its last group if it is laid out anew.
     pub(super) fn perform(&self, disk: &dyn Disk, dir: &Path) -> Result<u64> {
-        publish(disk, dir, &self.segment.path, |path| self.write(disk, path))
+        let chain = write_and_rename(disk, &self.segment.path, |path| self.write(disk, path))?;
+        disk.sync_listed(dir)?;
+        Ok(chain)
     }
 
     fn write(&self, disk: &dyn Disk, path: &Path) -> Result<u64> {
@@ -100,32 +102,12 @@ impl Rewrite {
     }
 }
 
-/// Has `write` make a durable file under another name, which then becomes `name`. What an earlier attempt left is removed, and so is
-/// what this one leaves if it fails: it would keep a full disk full.
-pub(super) fn publish<T>(
-    disk: &dyn Disk,
-    dir: &Path,
-    name: &Path,
-    write: impl FnOnce(&Path) -> Result<T>,
-) -> Result<T> {
-    let path = replacement_of(name);
-    match disk.remove(&path) {
-        Err(error) if !error.is_not_found() => return Err(error),
-        _ => {}
-    }
-    let written = write(&path).and_then(|written| disk.rename(&path, name).map(|()| written));
-    // If that fails, too, it is removed when the log is opened.
-    let written = written.inspect_err(|_| drop(disk.remove(&path)))?;
-    disk.sync_listed(dir)?;
-    Ok(written)
-}
-
 /// Copies a file, durably. Blocks that cannot be read are ones in the copy.
 pub(super) fn copy(disk: &dyn Disk, dir: &Path, from: &Path, to: &Path) -> Result<()> {
     let source = disk.open(from, OpenMode::Read)?;
     let len = source.len()?;
     let segment = Segment { id: crate::SegmentId(0), path: from.to_path_buf(), file: source, len };
-    publish(disk, dir, to, |path| {
+    write_and_rename(disk, to, |path| {
         let target = disk.open(path, OpenMode::Create)?;
         let mut window = Window::new();
         let mut offset = 0;
@@ -136,5 +118,6 @@ pub(super) fn copy(disk: &dyn Disk, dir: &Path, from: &Path, to: &Path) -> Resul
             offset += slice;
         }
         target.sync()
-    })
+    })?;
+    disk.sync_listed(dir)
 }
