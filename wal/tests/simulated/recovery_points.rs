@@ -238,12 +238,9 @@ fn no_fault_between_large_and_small_groups_takes_anything() {
             disk.power_cut();
             drop(wal);
             let (wal, _) = open(&disk).unwrap();
-            let (mut reader, mut found) = (wal.reader(Lsn(1)), Vec::new());
-            while let Some(records) = reader.next_records().unwrap() {
-                found.extend(records.iter().map(|record| record.unwrap().1.payload.to_vec()));
-            }
-            let is_right = found.len() >= acknowledged && payloads.starts_with(&found);
-            assert!(is_right, "{fault:?} at {operation}: {} of {acknowledged}", found.len());
+            let appended = |lsn: u64| payloads[usize::try_from(lsn - 1).unwrap()].clone();
+            let found = crate::common::read_back::read(&wal, Lsn(1), appended).unwrap().len();
+            assert!(found >= acknowledged, "{fault:?} at {operation}: {found} of {acknowledged}");
         }
     }
 }

@@ -329,6 +329,50 @@ fn a_log_opens_without_room_for_its_mark() {
     pair.reopen("after it has moved").close().unwrap();
 }
 
+/// Whatever befalls the mark that is written late, or what is prepared behind it.
+#[test]
+fn a_crash_while_the_mark_is_written_late_loses_nothing() {
+    for fault in [Fault::PowerCut, Fault::Kill, Fault::Eio] {
+        for at in 1.. {
+            let mut pair = Pair::new(at, Family::Threads);
+            let (wal, _) = pair.open().unwrap();
+            pair.work(&wal, 10);
+            wal.close().unwrap();
+            pair.own.set_full(true);
+            let wal = pair.reopen("full");
+            pair.own.set_full(false);
+            let fails_at = pair.own.operations() + at;
+            pair.own.fail_at(fails_at, fault);
+            let _ = wal.prepare(false);
+            let is_met = pair.own.operations() >= fails_at;
+            // Into the spare directory, if the log takes it to be ready.
+            pair.own.fail_writes_from(pair.own.operations() + 1, 1);
+            pair.work(&wal, 10);
+            pair.power_cut(Survival::of(500));
+            drop(wal);
+            let what = format!("{fault:?} at {at}");
+            if let Ok((alone, _)) = pair.open_alone() {
+                pair.check(&alone, &what);
+            }
+            pair.reopen(&what).close().unwrap();
+            if !is_met {
+                break;
+            }
+        }
+    }
+}
+
+/// Without its mark the log could be opened alone, and would lack what it wrote to the spare directory.
+#[test]
+fn a_mark_cannot_wait_if_the_log_stands_in_the_spare_directory() {
+    let mut pair = moved();
+    pair.own.remove(&dir().join("SPARE")).unwrap();
+    pair.own.set_full(true);
+    assert!(pair.open().is_err_and(|error| error.is_full()));
+    pair.own.set_full(false);
+    pair.reopen("with room for it").close().unwrap();
+}
+
 /// Two openings that were killed while they wrote their marks: the same name stood in both directories, which no log may have.
 #[test]
 fn what_is_left_of_marks_keeps_no_log_from_opening() {
