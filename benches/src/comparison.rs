@@ -79,8 +79,8 @@ impl Plan {
     fn rounds_of(&self, subject: &Subject) -> usize {
         match (subject.workload, subject.concurrency) {
             // A single writer is a fifth faster on the processor that the disk interrupts, and comes to run on either.
-            ("large", 1) => self.rounds * 4,
-            // A turn is one opening of some 20 ms, not a mean: one slow sync doubles it.
+            ("large" | "block", 1) => self.rounds * 4,
+            // A turn is one opening of some 15 ms, not a mean: one slow sync doubles it.
             ("reopen", _) => self.rounds * 8,
             _ => self.rounds,
         }
