@@ -41,7 +41,6 @@ use crate::disk::{Buffer, DurableWrite};
 use crate::envelope::Encryptor;
 use crate::gathering::Gathering;
 use crate::group::{Group, Pending, Place};
-use crate::mark::Pairing;
 use crate::pacing::{Pacing, Why};
 use crate::plan::Plan;
 use crate::segment::{GROUPS_START, Segment, SegmentHeader, segment_room};
@@ -86,7 +85,7 @@ pub(crate) struct Core {
     /// Segments ready for use.
     pub(crate) spares: Vec<Segment>,
     /// The spare directory.
-    moving: Moving,
+    pub(crate) moving: Moving,
     /// How many spares an append needed that was refused: a batch may fill many segments.
     pub(crate) spares_wanted: usize,
     /// Whether the disk was full when a spare was last to be made; whether the log was at its largest size.
@@ -109,8 +108,6 @@ pub(crate) struct Core {
     failed_alone: u32,
     /// How many recovery points have failed in a row, whatever was written between them.
     points_failed: u32,
-    /// The mark that the log's own directory lacks for want of room: nothing is prepared in the spare one before it is there.
-    pub unwritten_mark: Option<Pairing>,
     /// Whether nothing more is taken, because the log is about to be closed.
     pub(crate) is_closing: bool,
     pub(crate) filling: Option<Pending>,
@@ -179,7 +176,6 @@ impl Core {
             has_failed: false,
             failed_alone: 0,
             points_failed: 0,
-            unwritten_mark: None,
             is_closing: false,
             filling: None,
             ready: VecDeque::new(),

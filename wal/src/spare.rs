@@ -312,10 +312,10 @@ impl Shared {
 
     /// Writes the mark for which there was no room when the log was opened, if there is now.
     pub(crate) fn mark_late(&self) {
-        let Some(pairing) = self.lock().core.unwritten_mark else { return };
+        let Some(pairing) = self.lock().core.moving.unwritten_mark else { return };
         if mark::write(&*self.disk, &self.dir, pairing).is_ok() {
             let mut state = self.lock();
-            state.core.unwritten_mark = None;
+            state.core.moving.unwritten_mark = None;
             state.tell_housekeeper();
         }
     }

@@ -174,7 +174,7 @@ impl Wal {
         let (bounds, keyring) = (Bounds::new(&options), options.encryption.clone());
         let (spare, watches) = (options.spare.clone(), background && options.stall_millis > 0);
         let mut core = Core::new(options, depth_max, start);
-        core.unwritten_mark = unwritten_mark;
+        core.moving.unwritten_mark = unwritten_mark;
         let shared = Arc::new(Shared {
             state: Mutex::new(State {
                 core,

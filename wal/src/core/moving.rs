@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::flight::{InFlight, Outcome};
 use super::{Condition, Core};
 use crate::disk::DurableWrite;
+use crate::mark::Pairing;
 use crate::segment::Segment;
 use crate::{Error, Moved};
 
@@ -16,7 +17,9 @@ const SEGMENT_PATIENCE: Duration = Duration::from_secs(2);
 const SEGMENT_RATE_MIN: u64 = 8 << 20;
 
 /// What a log knows of its spare directory.
-pub(super) struct Moving {
+pub(crate) struct Moving {
+    /// The mark that the log's own directory lacks for want of room: nothing is prepared in the spare one before it is there.
+    pub unwritten_mark: Option<Pairing>,
     /// Segments ready for use there, while the log has not moved.
     elsewhere: Vec<Segment>,
     /// Why it has.
@@ -34,7 +37,15 @@ pub(super) struct Moving {
 impl Moving {
     pub(super) fn new(left_behind: u64) -> Self {
         let (elsewhere, given_up) = (Vec::new(), Vec::new());
-        Self { elsewhere, why: None, left_behind, given_up, ended_late: 0, awaited: None }
+        Self {
+            unwritten_mark: None,
+            elsewhere,
+            why: None,
+            left_behind,
+            given_up,
+            ended_late: 0,
+            awaited: None,
+        }
     }
 }
 
@@ -164,7 +175,7 @@ impl Core {
 
     /// How many segments the preparer should add in the spare directory.
     pub(crate) fn missing_elsewhere(&self) -> usize {
-        match self.moving.why.is_none() && self.unwritten_mark.is_none() {
+        match self.moving.why.is_none() && self.moving.unwritten_mark.is_none() {
             true => (self.options.spares + 1).saturating_sub(self.moving.elsewhere.len()),
             false => 0,
         }
