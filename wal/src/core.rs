@@ -43,6 +43,7 @@ use crate::gathering::Gathering;
 use crate::group::{Group, Pending, Place};
 use crate::pacing::{Pacing, Why};
 use crate::plan::Plan;
+use crate::retention::oldest_below;
 use crate::segment::{GROUPS_START, Segment, SegmentHeader, segment_room};
 use crate::stats::Counters;
 use crate::{Error, Lsn, Options, canary};
@@ -100,6 +101,8 @@ pub(crate) struct Core {
     pub(crate) trimmed: Lsn,
     /// What the last durable header says of that.
     pub(crate) trimmed_on_disk: Lsn,
+    /// Incarnations below this one are the oldest of the log by that header: see [`oldest_below`].
+    pub(crate) oldest_below: u64,
     /// The newest header on the disk, if the log was truncated since and no other one says so yet.
     pub(crate) truncated: Option<SegmentHeader>,
     /// Whether a write to the active segment has failed.
@@ -147,6 +150,7 @@ impl Core {
         let segment_room = segment_room(options.segment_size);
         let header = start.active.header;
         Self {
+            oldest_below: oldest_below(&start.sealed, &header),
             pacing: Pacing::new(depth_max, options.depth, options.iops_max),
             gathering: Gathering::default(),
             now: Duration::ZERO,
@@ -207,7 +211,7 @@ impl Core {
 
     /// Whether the header of the active segment is still on its way to the disk.
     pub(crate) fn is_opening(&self) -> bool {
-        matches!(self.in_flight.front(), Some(InFlight { what: What::Header, .. }))
+        matches!(self.in_flight.front(), Some(InFlight { what: What::Header { .. }, .. }))
     }
 
     /// The first position held: the one after `trimmed` at the granularity of segments.
@@ -398,7 +402,7 @@ impl Core {
         self.claimed = self.claimed.max(self.durable);
         self.counters.segments += 1;
         let bytes = Arc::new(header.encode());
-        self.fly(What::Header, 0, bytes)
+        self.fly(What::Header { oldest_below: oldest_below(&self.sealed, &header) }, 0, bytes)
     }
 
     /// How many writes may be in flight now.

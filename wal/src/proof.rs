@@ -11,15 +11,16 @@
 //! | the header of the newest segment, first of all | all else is read by it |
 //! | its groups that no later group claims | they may be in the cache only |
 //! | its recovery point, or one that reaches to the end in its place, unless the tail is suspect | there may be a ghost that reaches less far than the groups to come |
-//! | the headers of all other segments | one that was about to be put to use may be a ghost, newer than the newest |
+//! | the headers of free segments, and of the oldest sealed ones | one that was about to be put to use may be a ghost, newer than the newest |
 //! | a marker at the end | a group that is not there may be a ghost: the marker stands in its place, and changes the chain, so that no ghost behind it fits |
 //! | a second one behind it, unless the log was closed in order | the ghost may be the very same marker, of an idle tail: then the chain is what it was, and the second one stands in the place of the group that was written behind it |
 //! | lengths and names of spares, by syncs | they may be in the cache only; metadata stays to be synced |
 //!
 //! The groups of sealed segments need none of it: a segment is put to use when the one before it is
-//! durable to its end, and takes groups only when its own header is durable. Their headers do: a segment
+//! durable to its end, and takes groups only when its own header is durable. Some headers do: a segment
 //! that was trimmed and about to be put to use again is still a sealed one by its old header, if no
-//! later header has said yet that it was trimmed. A header is read once, when the segments are looked through,
+//! later header has said yet that it was trimmed. [Only the oldest](crate::retention) are put to use so early.
+//! A header is read once, when the segments are looked through,
 //! and what was understood of it is what is written: nothing else in its block has a meaning.
 //!
 //! Three steps, each when the one before is durable: the newest header, which all else is read by; everything else;
@@ -37,6 +38,7 @@ use crate::disk::{Buffer, Disk, DurableWrite, WriteQueue, write_all, write_now};
 use crate::footer::Footer;
 use crate::frame::BLOCK_LEN;
 use crate::group::{Pending, Place};
+use crate::retention::REUSED_EARLY_MAX;
 use crate::scan::Scan;
 use crate::segment::{Segment, SegmentHeader};
 use crate::{Error, Lsn, Result};
@@ -109,7 +111,7 @@ impl Batch<'_> {
 }
 
 /// Makes durable what was read: the newest segment `active` as far as `scan` found it sound, with its recovery point, and
-/// the headers of the others, of which `free` hold nothing.
+/// the headers of those others that may have been put to use, of which `free` hold nothing.
 pub(crate) fn write(
     disk: &dyn Disk,
     queue: &dyn WriteQueue,
@@ -156,7 +158,7 @@ pub(crate) fn write(
         batch.add(active, active.groups_end(), point.map_or_else(blank, Footer::encode))?;
     }
     // Not before the header of the newest segment is durable: it says which of these hold nothing.
-    for in_use in sealed {
+    for in_use in sealed.iter().take(REUSED_EARLY_MAX) {
         batch.add(&in_use.segment, 0, in_use.header.encode())?;
     }
     for segment in free.iter().filter(|segment| segment.len >= BLOCK_LEN) {

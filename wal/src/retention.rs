@@ -1,12 +1,27 @@
 //! What the log keeps: dropping its end, dropping its beginning, and the spares that come of it.
+//!
+//! That a segment was trimmed stands in the next header. Until that is durable the segment is a part of the log for whoever opens
+//! it, so its file stays. It may be put to use again all the same, for its own new header says so: a log that has no room goes on by
+//! that. But if this write fails it may be a [ghost](crate::proof), which an opening has to write over. So that it need not write to every
+//! file, only the [`REUSED_EARLY_MAX`] oldest segments are used so early.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError};
 
 use crate::core::{Core, InUse, Reach};
 use crate::disk::DurableWrite;
-use crate::segment::Segment;
+use crate::segment::{Segment, SegmentHeader};
 use crate::wal::Shared;
 use crate::{Error, Lsn, Result};
+
+/// So many of the oldest segments may be put to use again before a durable header says that they were trimmed. Whoever opens a log
+/// relies on who wrote it for this: it is a part of the format.
+pub(crate) const REUSED_EARLY_MAX: usize = 8;
+
+/// The incarnation that the [`REUSED_EARLY_MAX`] oldest of the `sealed` segments before `newest` lie below, and no other.
+pub(crate) fn oldest_below(sealed: &VecDeque<Arc<InUse>>, newest: &SegmentHeader) -> u64 {
+    sealed.get(REUSED_EARLY_MAX).map_or(newest, |next| &next.header).incarnation
+}
 
 impl Core {
     /// Drops the records after `last`. Nothing may be in flight or pending.
@@ -103,26 +118,22 @@ impl Core {
 
     /// Turns trimmed segments that nobody reads any more into spares, and returns those whose files
     /// may be removed because there are spares enough.
-    ///
-    /// A file goes only when a durable header says that it was trimmed, or nothing in it counts: else the log would
-    /// be found with a hole after a crash.
     pub(crate) fn take_released(&mut self) -> Vec<Segment> {
         // Twice the wanted number absorbs a burst without making and removing files in turn.
         let spares_max = 2 * self.options.spares + 2;
         let mut removable = Vec::new();
         let mut held = Vec::new();
         for in_use in std::mem::take(&mut self.held) {
-            let end = in_use.end.expect("a trimmed segment was sealed");
             if InUse::is_read(&in_use) {
                 held.push(in_use);
             } else if self.is_left_alone(in_use.header.incarnation) {
                 // Removed when the log is opened again.
-            } else if self.may_reuse(in_use.header.incarnation)
-                && in_use.segment.len == self.options.segment_size
+            } else if self.fits_as_spare(&in_use)
+                && !self.awaits_header(&in_use)
                 && self.spares.len() < spares_max
             {
                 self.spares.push(in_use.segment.clone());
-            } else if end.0 <= self.trimmed_on_disk.0 + 1 || end <= in_use.header.first {
+            } else if self.is_out_on_disk(&in_use) {
                 removable.push(in_use.segment.clone());
             } else {
                 held.push(in_use);
@@ -130,6 +141,30 @@ impl Core {
         }
         self.held = held;
         removable
+    }
+
+    /// Whether a durable header says that this held segment was trimmed, or nothing in it counts. Only then its file may go: else
+    /// the log would be found with a hole after a crash.
+    fn is_out_on_disk(&self, held: &InUse) -> bool {
+        let end = held.end.expect("a trimmed segment was sealed");
+        end.0 <= self.trimmed_on_disk.0 + 1 || end <= held.header.first
+    }
+
+    /// Whether the file of this held segment will ever be put to use again.
+    fn fits_as_spare(&self, held: &InUse) -> bool {
+        self.may_reuse(held.header.incarnation) && held.segment.len == self.options.segment_size
+    }
+
+    /// Whether this held segment is neither among the oldest nor out of the log, by the last durable header.
+    fn awaits_header(&self, held: &InUse) -> bool {
+        held.header.incarnation >= self.oldest_below && !self.is_out_on_disk(held)
+    }
+
+    /// Whether a trimmed segment becomes a spare when another header is durable, and none does without.
+    pub(crate) fn header_gives_spare(&self) -> bool {
+        let fits = |held: &&Arc<InUse>| self.fits_as_spare(held) && !InUse::is_read(held);
+        let mut fitting = self.held.iter().filter(fits).peekable();
+        fitting.peek().is_some() && fitting.all(|held| self.awaits_header(held))
     }
 
     /// How many spares the preparer should add.

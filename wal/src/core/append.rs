@@ -98,7 +98,7 @@ impl Core {
         // A group that is made already is never half visible.
         if !canary::is_on(canary::HALF_BATCH_VISIBLE) || matches!(what, Append::Whole(_)) {
             let segments = what.segments(&self.plan);
-            if segments > self.spares_free() {
+            if segments > 0 && segments > self.spares_free() {
                 return Err(self.no_spare(segments));
             }
         }
@@ -172,9 +172,11 @@ impl Core {
     }
 
     /// How many spares are left for a failing write: one, unless there is no room for another until a new segment gives back what
-    /// was dropped.
+    /// was dropped or trimmed.
     fn spares_kept(&self) -> usize {
         let lacks_room = self.is_full || self.is_capped;
-        usize::from(!lacks_room || self.dropped.is_empty())
+        let is_given_back =
+            || !self.dropped.is_empty() || (self.spares.len() == 1 && self.header_gives_spare());
+        usize::from(!(lacks_room && is_given_back()))
     }
 }

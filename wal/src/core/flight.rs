@@ -22,7 +22,10 @@ const POOLED_BUFFERS_MAX: usize = 8;
 #[derive(Debug)]
 pub(super) enum What {
     /// The header of a segment that was put to use.
-    Header,
+    Header {
+        /// What [`Core::oldest_below`] is when it is durable.
+        oldest_below: u64,
+    },
     /// One of the active segment: at the end of the queue always, so that no group waits for it.
     RecoveryPoint,
     Group(Group),
@@ -113,9 +116,10 @@ impl Core {
         while let Some(InFlight { outcome: Outcome::Durable, .. }) = self.in_flight.front() {
             let done = self.in_flight.pop_front().expect("peeked just above");
             match done.what {
-                What::Header => {
+                What::Header { oldest_below } => {
                     (self.is_suspect, self.truncated) = (false, None);
                     self.trimmed_on_disk = self.active.header.trimmed;
+                    self.oldest_below = oldest_below;
                     self.held.append(&mut self.dropped);
                     self.footers_fall_due();
                 }

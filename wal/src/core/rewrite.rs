@@ -23,7 +23,7 @@ impl Core {
             .drain(..)
             .filter_map(|write| match write.what {
                 What::Group(group) if group.header.count > 0 => Some(group),
-                What::Group(_) | What::Header | What::RecoveryPoint => None,
+                What::Group(_) | What::Header { .. } | What::RecoveryPoint => None,
             })
             .collect();
         let first = failed.first().map(|group| group.header.first);

@@ -58,7 +58,7 @@ impl Core {
         let planned = self.pending().filter(|group| group.new_segment).count();
         let in_flight = self.in_flight.iter().filter_map(|write| match &write.what {
             What::Group(group) => Some(group.header.len_on_disk()),
-            What::Header | What::RecoveryPoint => None,
+            What::Header { .. } | What::RecoveryPoint => None,
         });
         self.plan.begin_at(self.active.groups_end() - self.next_offset, in_flight.sum());
         self.plan_pending();

@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
-use strandline_wal::{Error, Keyring, Lsn, Options, Wal};
+use strandline_wal::{Error, Keyring, Lsn, Options, Records, Wal};
 
 /// Where the log lives.
 pub(crate) const DIR: &str = "/log";
@@ -63,6 +63,13 @@ thread_local! {
     static RECOVERY_STEP: std::cell::Cell<u64> = const { std::cell::Cell::new(8 << 10) };
     /// See [`Options::encryption`].
     static KEYRING: std::cell::RefCell<Option<Keyring>> = const { std::cell::RefCell::new(None) };
+}
+
+/// Records that keep so many of the oldest segments from being used again, if those have four groups each and were written before
+/// the log was opened.
+pub(crate) fn hold_oldest(wal: &Wal, count: usize) -> Vec<Records> {
+    let mut reader = wal.reader(wal.first());
+    (0..4 * count).map(|_| reader.next_records().unwrap().unwrap()).collect()
 }
 
 /// Whether the logs of this thread are compressed.

@@ -135,6 +135,48 @@ fn a_full_log_goes_on_where_it_was_truncated() {
     }
 }
 
+/// Files of another size are not used again, and only the eight oldest are before a header says that they were trimmed: the last
+/// spare takes that header. But not for files that give no spare back: there would be none when it counts.
+#[test]
+fn a_full_log_goes_on_where_the_oldest_segments_have_another_size() {
+    for is_capped in [true, false] {
+        let disk = SimulatedDisk::new(3);
+        let other = Options { log_size_max: 2 * CAP, ..options() };
+        fill(&Wal::open(disk.mount(), Path::new(DIR), other).unwrap().0);
+        let log_size_max = if is_capped { 5 * CAP } else { 0 };
+        let options = Options { segment_size: 2 * SEGMENT, log_size_max, ..options() };
+        let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options).unwrap();
+        disk.set_capacity((!is_capped).then_some(3 * CAP));
+        assert!(fill(&wal).is_full());
+        wal.trim(Lsn(4));
+        assert!(fill(&wal).is_full());
+        assert_eq!(wal.stats().spares, 1);
+        goes_on_when_trimmed(&wal);
+    }
+}
+
+#[test]
+fn or_where_readers_hold_all_of_the_oldest_segments() {
+    let disk = SimulatedDisk::new(3);
+    let options = Options { log_size_max: 2 * CAP, ..options() };
+    let open = || Wal::open(disk.mount(), Path::new(DIR), options.clone()).unwrap().0;
+    fill(&open());
+    let wal = open();
+    let _held = crate::common::hold_oldest(&wal, 8);
+    goes_on_when_trimmed(&wal);
+    assert_eq!(wal.stats().segments_read, 8);
+}
+
+/// Fills the log, trims it, and sees that it takes more than its last spare holds.
+fn goes_on_when_trimmed(wal: &Wal) {
+    assert!(fill(wal).is_full());
+    let last = wal.last();
+    wal.trim(last);
+    assert!(fill(wal).is_full());
+    assert!(wal.last().0 > last.0 + wal.segment_size() / 9000, "from {last} to {}", wal.last());
+    assert_eq!(wal.stats().spares, 1, "one is left for a write that fails");
+}
+
 #[test]
 fn a_cap_that_leaves_no_room_to_work_is_refused() {
     let small = Options { log_size_max: 3 * SEGMENT, ..options() };

@@ -59,41 +59,57 @@ fn in_doubt(disk: &SimulatedDisk) -> (usize, usize) {
 /// simulator, profile `default`, seed 80369.
 #[test]
 fn a_header_that_failed_does_not_come_to_light_later() {
-    headers_fail(false);
+    headers_fail(1, None);
 }
 
 /// The same with a segment that had been trimmed: no later header said so yet, so by its old header,
 /// in the cache, it was a sealed part of the log.
 #[test]
 fn nor_does_one_of_a_segment_that_was_used_before() {
-    headers_fail(true);
+    headers_fail(1, Some(0));
 }
 
-fn headers_fail(trims: bool) {
+/// An opening writes the headers of the eight oldest segments and no more, so no other is put to use before a header says that it
+/// was trimmed: also not if readers hold those.
+#[test]
+fn nor_where_the_oldest_segments_are_being_read() {
+    for read in [0, 7, 8] {
+        headers_fail(14, Some(read));
+    }
+}
+
+/// In a log of so many `sealed` segments; if they are trimmed, readers hold so many of the oldest.
+fn headers_fail(sealed: usize, trimmed_and_read: Option<usize>) {
     let mut met = (0, 0);
     for seed in 0..80 {
         let disk = SimulatedDisk::new(seed);
         // The sectors of the failed writes reach the disk in one half of the runs.
         disk.set_survival(Survival::of(500));
         let wal = open(&disk);
-        while wal.stats().segments_in_use < 2 {
+        while wal.stats().segments_in_use <= sealed {
             write(&wal, &[1; 9000]);
         }
+        // From then on they are read where they stand.
+        drop(wal);
+        let wal = open(&disk);
         // Fill the active segment; there is no spare to be had but the two that are ready.
         for _ in 0..5 {
             write(&wal, &[2; 9000]);
         }
         let acknowledged = wal.durable();
-        if trims {
+        let mut held = Vec::new();
+        if let Some(read) = trimmed_and_read {
+            held = common::hold_oldest(&wal, read);
             wal.trim(Lsn(acknowledged.0 - 5));
             wal.prepare(false).unwrap();
+            assert_eq!(wal.stats().segments_read, read);
         }
         wal.append(&[3; 9000]).unwrap();
         disk.fail_writes_from(0, 8);
         wal.sync().unwrap_err();
         disk.clear_faults();
         disk.kill();
-        drop(wal);
+        drop((held, wal));
         let (cached, ghosts) = in_doubt(&disk);
         met = (met.0 + cached, met.1 + ghosts);
 

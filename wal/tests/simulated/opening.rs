@@ -50,7 +50,8 @@ fn after_a_kill_headers_are_read_and_at_most_one_segment() {
         // have said that less is enough.
         let looked_at = (sealed + spares + 1) * FRONT + sealed * BLOCK + segment_size;
         // What holds nothing is read once more to be written; groups that nothing claims are not.
-        let headers = (sealed + 1) * BLOCK;
+        // Of sealed segments only the oldest are written to.
+        let headers = (sealed.min(8) + 1) * BLOCK;
         let unproven = recovery.bytes_rewritten - headers;
         assert!(unproven < spares * BLOCK + 64 * 1024, "{unproven} bytes");
         assert_eq!(
