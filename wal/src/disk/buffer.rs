@@ -189,7 +189,9 @@ mod tests {
     /// From the heap and from huge pages, and from one to the other.
     #[test]
     fn memory_that_is_used_again_is_zero_where_it_grows() {
-        for len in [5000, HUGE_LEN_MIN - 1, HUGE_LEN_MIN, HUGE_PAGE_LEN, 5 << 20] {
+        let lens = [5000, HUGE_LEN_MIN - 1, HUGE_LEN_MIN, HUGE_PAGE_LEN, 5 << 20];
+        // Miri has no huge pages, and takes minutes for a MiB.
+        for len in lens.into_iter().take(if cfg!(miri) { 1 } else { lens.len() }) {
             let mut buffer = Buffer::with_capacity(len);
             let (memory, room) = (buffer.allocation(), buffer.capacity());
             assert!(room >= len && buffer.is_empty());
