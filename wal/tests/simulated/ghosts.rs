@@ -85,13 +85,15 @@ fn headers_fail(sealed: usize, trimmed_and_read: Option<usize>) {
         let disk = SimulatedDisk::new(seed);
         // The sectors of the failed writes reach the disk in one half of the runs.
         disk.set_survival(Survival::of(500));
-        let wal = open(&disk);
+        let mut wal = open(&disk);
         while wal.stats().segments_in_use <= sealed {
             write(&wal, &[1; 9000]);
         }
-        // From then on they are read where they stand.
-        drop(wal);
-        let wal = open(&disk);
+        if trimmed_and_read > Some(0) {
+            // From then on they are read where they stand.
+            drop(wal);
+            wal = open(&disk);
+        }
         // Fill the active segment; there is no spare to be had but the two that are ready.
         for _ in 0..5 {
             write(&wal, &[2; 9000]);

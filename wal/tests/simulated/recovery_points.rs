@@ -239,8 +239,10 @@ fn no_fault_between_large_and_small_groups_takes_anything() {
             drop(wal);
             let (wal, _) = open(&disk).unwrap();
             let appended = |lsn: u64| payloads[usize::try_from(lsn - 1).unwrap()].clone();
-            let found = crate::common::read_back::read(&wal, Lsn(1), appended).unwrap().len();
-            assert!(found >= acknowledged, "{fault:?} at {operation}: {found} of {acknowledged}");
+            let found = crate::common::read_back::read(&wal, Lsn(1), appended).unwrap();
+            let has_no_gap = found.iter().zip(1..).all(|(lsn, expected)| *lsn == expected);
+            let is_right = found.len() >= acknowledged && has_no_gap;
+            assert!(is_right, "{fault:?} at {operation}: {found:?} of {acknowledged}");
         }
     }
 }
