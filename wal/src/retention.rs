@@ -160,11 +160,38 @@ impl Core {
         held.header.incarnation >= self.oldest_below && !self.is_out_on_disk(held)
     }
 
-    /// Whether a trimmed segment becomes a spare when another header is durable, and none does without.
+    /// The trimmed segments that nobody reads.
+    fn unread(&self) -> impl Iterator<Item = &Arc<InUse>> + Clone {
+        self.held.iter().filter(|held| !InUse::is_read(held))
+    }
+
+    /// Whether trimmed segments give a spare when another header is durable, and none without.
     pub(crate) fn header_gives_spare(&self) -> bool {
-        let fits = |held: &&Arc<InUse>| self.fits_as_spare(held) && !InUse::is_read(held);
-        let mut fitting = self.held.iter().filter(fits).peekable();
-        fitting.peek().is_some() && fitting.all(|held| self.awaits_header(held))
+        let mut fitting = self.unread().filter(|held| self.fits_as_spare(held)).peekable();
+        match fitting.peek() {
+            Some(_) => fitting.all(|held| self.awaits_header(held)),
+            None => self.header_makes_room(),
+        }
+    }
+
+    /// Whether the files that go when another header is durable make room for a spare.
+    fn header_makes_room(&self) -> bool {
+        let goes = |held: &&Arc<InUse>| {
+            !self.is_left_alone(held.header.incarnation) && !self.is_out_on_disk(held)
+        };
+        let going = self.unread().filter(goes).map(|held| &held.segment);
+        if self.is_at_cap_without(going.clone().count()) {
+            return false;
+        }
+        if !self.is_full {
+            return going.count() > 0;
+        }
+        let spare = self.options.spare.as_ref();
+        let is_elsewhere = |path| spare.is_some_and(|spare| spare.contains(path));
+        let here = going.filter(|file| is_elsewhere(&file.path) == self.moved().is_some());
+        // Others may take what is freed on a disk. A segment that is used again when it is trimmed is the safer way.
+        here.map(|file| file.len).sum::<u64>() >= self.options.segment_size
+            && !self.sealed.iter().any(|sealed| self.fits_as_spare(sealed))
     }
 
     /// How many spares the preparer should add.

@@ -34,9 +34,8 @@ pub enum Space {
 
 impl Core {
     /// Files that the log has now.
-    fn files(&self) -> u64 {
-        let files = 1 + self.sealed.len() + self.held.len() + self.dropped.len() + self.spares();
-        u64::try_from(files).expect("a log has few files")
+    fn files(&self) -> usize {
+        1 + self.sealed.len() + self.held.len() + self.dropped.len() + self.spares()
     }
 
     /// Trimmed segments that readers hold.
@@ -44,9 +43,10 @@ impl Core {
         self.held.iter().filter(|in_use| InUse::is_read(in_use)).count()
     }
 
-    /// Whether one more file would make the log larger than it may be.
-    fn is_at_cap(&self) -> bool {
-        let size = (self.files() + 1).saturating_mul(self.options.segment_size);
+    /// Whether one more file would make the log larger than it may be, when so many of its files have `gone`.
+    pub(crate) fn is_at_cap_without(&self, gone: usize) -> bool {
+        let files = u64::try_from(self.files() - gone + 1).expect("a log has few files");
+        let size = files.saturating_mul(self.options.segment_size);
         self.options.log_size_max > 0 && size > self.options.log_size_max
     }
 }
@@ -77,6 +77,22 @@ impl State {
 }
 
 impl Shared {
+    /// Makes what a log has when it is open: the spare for a write that fails, and if it has no thread of its own all the others.
+    pub(crate) fn prepare_at_opening(&self, has_thread: bool) -> Result<()> {
+        if !has_thread {
+            // A full disk is no reason not to open: appends are refused, reads are served.
+            return self
+                .prepare()
+                .or_else(|error| if error.is_full() { Ok(()) } else { Err(error) });
+        }
+        // A log with a spare directory has none after any opening, and nobody looks yet whether its disk hangs.
+        if self.spare.is_none() && self.lock().core.spares() == 0 {
+            // The thread tries again, and the statistics tell.
+            let _ = self.prepare_one(&preparer::at_once);
+        }
+        Ok(())
+    }
+
     /// Makes the spares that are missing where the log is; if it has no thread of its own, also those in the spare directory.
     pub(crate) fn prepare(&self) -> Result<()> {
         // One that is being filled is hurried on.
@@ -250,7 +266,7 @@ impl Shared {
     /// The error, if the log may not have another file now.
     pub(crate) fn capped(&self) -> Option<Error> {
         let mut state = self.lock();
-        state.core.is_capped = state.core.is_at_cap();
+        state.core.is_capped = state.core.is_at_cap_without(0);
         if !state.core.is_capped {
             return None;
         }

@@ -213,17 +213,11 @@ impl Wal {
         if !shared.lock().core.keeps_tail {
             shared.fence()?;
         }
+        shared.prepare_at_opening(background)?;
         if background {
             shared.disk.housekeeper().unwrap_or_default().keep(shared)?;
             if watches {
                 spare::watch(shared)?;
-            }
-        } else {
-            // A full disk is no reason not to open: appends are refused, reads are served.
-            match shared.prepare() {
-                Ok(_) => {}
-                Err(error) if error.is_full() => {}
-                Err(error) => return Err(error),
             }
         }
         Ok((wal, recovery))

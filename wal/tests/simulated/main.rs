@@ -12,6 +12,7 @@ mod encryption;
 mod failing_sync;
 mod footers;
 mod ghosts;
+mod last_spare;
 mod late;
 mod marks;
 mod opening;
