@@ -48,7 +48,7 @@ def injections(trace):
 
 
 def await_spare(directory):
-    """A new log has no spare segment to write to once more, and stops at the first failure."""
+    """If making the first spare segment is what failed, the log has none to write to once more, and stops at the next failure."""
     deadline = time.monotonic() + SPARE_MAX_S
     while len(glob.glob(f"{directory}/**/*.segment", recursive=True)) < 3 and time.monotonic() < deadline:
         time.sleep(0.02)

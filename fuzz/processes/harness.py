@@ -6,6 +6,7 @@ reason is printed).
 """
 
 import argparse
+import glob
 import hashlib
 import json
 import os
@@ -23,6 +24,8 @@ GOOD, BAD, CANNOT, SKIPPED = 0, 1, 3, 77
 
 READY_MAX_S = 60.0
 SILENCE_MAX_S = 60.0
+# How long a process that was killed may take to end.
+ENDED_MAX_S = 30
 
 
 class CannotRun(Exception):
@@ -115,6 +118,19 @@ def encode(arguments):
     return b"".join(parts)
 
 
+def is_alive(group):
+    """Whether a thread of the process group has not ended. Those that nobody has waited for have."""
+    for path in glob.glob("/proc/[0-9]*/task/*/stat"):
+        try:
+            with open(path, "rb") as file:
+                state, _, of = file.read().rpartition(b")")[2].split()[:3]
+        except (OSError, ValueError):
+            continue
+        if int(of) == group and state not in (b"Z", b"X"):
+            return True
+    return False
+
+
 class Server:
     """`strandline serve` on a directory. `prefix` is put before the command, as `strace` needs; `settings`
     go into its environment."""
@@ -176,6 +192,10 @@ class Server:
         except ProcessLookupError:
             pass
         self.process.wait()
+        # A tracer ends before the server under it does, which has the lock of its directory until then.
+        deadline = time.monotonic() + ENDED_MAX_S
+        while self.prefix and is_alive(self.process.pid) and time.monotonic() < deadline:
+            time.sleep(0.005)
         self.process.stdout.close()
         self.process = None
 
