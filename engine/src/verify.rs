@@ -46,7 +46,7 @@ impl Engine {
         }
         for table in view.state().version.tables() {
             report.tables += 1;
-            match table.verify() {
+            match table.verify_readable() {
                 Ok(checked) => report.checked += checked,
                 Err(error) => report.damage.push(error),
             }

@@ -47,7 +47,7 @@ fn verify_named(disk: &Arc<dyn Disk>, dir: &Path, report: &mut VerifyReport) -> 
     for (_, meta) in replayed.contents.tables() {
         report.tables += 1;
         let checked = Table::open(disk, dir, meta.clone(), Arc::clone(&cache))
-            .and_then(|table| table.verify());
+            .and_then(|table| table.verify_readable());
         match checked {
             Ok(checked) => report.checked += checked,
             Err(error) => report.damage.push(error),
