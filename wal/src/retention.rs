@@ -161,13 +161,13 @@ impl Core {
     }
 
     /// The trimmed segments that nobody reads.
-    fn unread(&self) -> impl Iterator<Item = &Arc<InUse>> + Clone {
+    fn unheld(&self) -> impl Iterator<Item = &Arc<InUse>> + Clone {
         self.held.iter().filter(|held| !InUse::is_read(held))
     }
 
     /// Whether trimmed segments give a spare when another header is durable, and none without.
     pub(crate) fn header_gives_spare(&self) -> bool {
-        let mut fitting = self.unread().filter(|held| self.fits_as_spare(held)).peekable();
+        let mut fitting = self.unheld().filter(|held| self.fits_as_spare(held)).peekable();
         match fitting.peek() {
             Some(_) => fitting.all(|held| self.awaits_header(held)),
             None => self.header_makes_room(),
@@ -179,7 +179,7 @@ impl Core {
         let goes = |held: &&Arc<InUse>| {
             !self.is_left_alone(held.header.incarnation) && !self.is_out_on_disk(held)
         };
-        let going = self.unread().filter(goes).map(|held| &held.segment);
+        let going = self.unheld().filter(goes).map(|held| &held.segment);
         if self.is_at_cap_without(going.clone().count()) {
             return false;
         }
