@@ -36,11 +36,11 @@ use crate::manifest::edit::{Edit, MACHINE_STATE_LEN_MAX};
 use crate::manifest::version::Version;
 use crate::memtable::{Memtable, Scratch};
 use crate::scrub::Scrub;
-use crate::stats::{Counters, LevelStats};
+use crate::stats::Counters;
 use crate::table::{BlockCache, Table, TableId, TableMeta};
 use crate::view::{Pins, State};
 use crate::work::Compacting;
-use crate::{Batch, Index, KeyspaceId, Options, Result, Stats, Value, View};
+use crate::{Batch, Index, KeyspaceId, Options, Result, Value, View};
 
 /// A deterministic, ordered key-value state. See the module's documentation.
 pub struct Engine {
@@ -369,38 +369,6 @@ impl Engine {
     /// If a table is damaged or cannot be read.
     pub fn digest(&self) -> Result<u64> {
         self.view().digest()
-    }
-
-    /// What the engine holds, and what it has done since it was opened. Never waits for background
-    /// work: neither a job's lock nor the manifest's is taken.
-    pub fn stats(&self) -> Stats {
-        // Each lock in a statement of its own: within one expression the guards would be held together.
-        let obsolete_tables = self.obsolete.lock().expect(LIST_IS_SOUND).len();
-        let views = self.pins.count();
-        let state = self.state();
-        let levels = state.version.levels.iter().zip(state.version.bytes);
-        let memory = |memtable: &Memtable| u64::try_from(memtable.size()).unwrap_or(u64::MAX);
-        let counters = &self.counters;
-        Stats {
-            levels: levels
-                .map(|(level, bytes)| LevelStats { tables: level.len(), bytes })
-                .collect(),
-            active_bytes: memory(&state.active),
-            sealed: state.sealed.len(),
-            sealed_bytes: state.sealed.iter().map(|sealed| memory(&sealed.memtable)).sum(),
-            block_cache_bytes: u64::try_from(self.cache.size()).unwrap_or(u64::MAX),
-            views,
-            obsolete_tables,
-            flushes: Counters::read(&counters.flushes),
-            flushed_bytes: Counters::read(&counters.flushed_bytes),
-            compactions: Counters::read(&counters.compactions),
-            compaction_read_bytes: Counters::read(&counters.compaction_read_bytes),
-            compaction_written_bytes: Counters::read(&counters.compaction_written_bytes),
-            moves: Counters::read(&counters.moves),
-            tables_removed: Counters::read(&counters.tables_removed),
-            manifest: self.manifest_number.load(Ordering::Relaxed),
-            compaction_error: self.compaction_damage.read().expect(TEXT_IS_SOUND).clone(),
-        }
     }
 
     /// Whether damage has ended compaction.

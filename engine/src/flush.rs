@@ -1,4 +1,4 @@
-//! Flush: writing a sealed memtable out as a table.
+//! Flush: writing a sealed memtable out as a table, and its large values as a value file.
 //!
 //! A flush runs in slices, like a compaction, and leaves the same things out. It holds no cursor
 //! between slices, only the place it has come to, so the memtable is not borrowed meanwhile. The
@@ -7,13 +7,17 @@
 use std::sync::Arc;
 
 use crate::compaction::CELL_COST;
-use crate::compaction::merge::{Below, Older, Place, Retention, Sink};
+use crate::compaction::merge::{Older, Place, Retention, Sink};
 use crate::iter::Cursor;
+use crate::key::{Cell, CellKind};
 use crate::keyspace::Keyspaces;
+use crate::manifest::VALUES;
+use crate::manifest::edit::Edit;
 use crate::manifest::version::Version;
 use crate::memtable::Memtable;
-use crate::table::TableMeta;
-use crate::{Index, Result};
+use crate::value::pointer;
+use crate::value::separation::Separation;
+use crate::{Index, Options, Result};
 
 /// A memtable that is not written any more.
 pub(crate) struct Sealed {
@@ -32,7 +36,9 @@ pub(crate) struct Flush {
     /// The last cell that was looked at.
     reached: Option<(Vec<u8>, Index)>,
     retention: Retention,
-    sink: Sink,
+    separation: Separation,
+    table: Sink,
+    values: Sink,
 }
 
 impl Flush {
@@ -44,14 +50,16 @@ impl Flush {
         floor: Index,
         keyspaces: Arc<Keyspaces>,
         place: Place,
+        options: &Options,
     ) -> Flush {
-        let retention = Retention::new(floor, keyspaces, Older::than_memtables(version));
-        // One table, however large: tables of level 0 are told apart by their entries.
         Flush {
             sealed,
             reached: None,
-            retention,
-            sink: Sink::new(place, u64::MAX, Below::default()),
+            separation: Separation::new(options, &keyspaces),
+            retention: Retention::new(floor, keyspaces, Older::than_memtables(version)),
+            // Tables of level 0 are told apart by their entries.
+            table: Sink::of_one_table(place.clone()),
+            values: Sink::of_values(place),
         }
     }
 
@@ -78,7 +86,13 @@ impl Flush {
         while let Some(cell) = cursor.cell() {
             spent += cell.key.len() + cell.value.len() + CELL_COST;
             if self.retention.keeps(&cell) {
-                self.sink.add(cell)?;
+                if self.separation.is_large(&cell) {
+                    self.values.add(cell)?;
+                    let value = &pointer::encode(cell.value);
+                    self.table.add(Cell { kind: CellKind::Pointer, value, ..cell })?;
+                } else {
+                    self.table.add(cell)?;
+                }
             }
             if spent >= budget {
                 self.reached = Some((cell.key.to_vec(), cell.index));
@@ -89,17 +103,21 @@ impl Flush {
         Ok(true)
     }
 
-    /// Makes the table durable; there is none if nothing was worth keeping.
+    /// Makes the files durable, and gives the edit that adds them; there are none if nothing was worth keeping.
     ///
     /// # Errors
     ///
     /// What the disk refuses; then it can only be abandoned.
-    pub(crate) fn finish(&mut self) -> Result<&[TableMeta]> {
-        self.sink.finish()
+    pub(crate) fn finish(&mut self) -> Result<Edit> {
+        let mut edit = Edit::default();
+        edit.add(0, self.table.finish()?);
+        edit.add(VALUES, self.values.finish()?);
+        Ok(edit)
     }
 
     /// Removes what was written.
     pub(crate) fn abandon(self) {
-        self.sink.abandon();
+        self.table.abandon();
+        self.values.abandon();
     }
 }

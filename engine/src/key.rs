@@ -21,7 +21,7 @@ pub(crate) enum CellKind {
     Put = 1,
     /// The key is gone (a tombstone).
     Delete = 2,
-    /// The key's value lies in the log or a value file; reserved for design D5.
+    /// The key's value lies in a value file; see [`crate::value::pointer`].
     Pointer = 3,
 }
 

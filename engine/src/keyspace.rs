@@ -70,7 +70,12 @@ impl Keyspaces {
 
     /// Whether any keyspace was dropped.
     pub(crate) fn has_dropped(&self) -> bool {
-        self.all.iter().any(|keyspace| keyspace.dropped.is_some())
+        self.dropped().next().is_some()
+    }
+
+    /// The keyspaces that were there once and are no more, by number.
+    pub(crate) fn dropped(&self) -> impl Iterator<Item = KeyspaceId> {
+        self.all.iter().filter(|keyspace| keyspace.dropped.is_some()).map(|keyspace| keyspace.id)
     }
 
     /// The keyspaces that are there, by number.

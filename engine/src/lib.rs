@@ -31,6 +31,7 @@ mod replicated;
 mod scrub;
 mod stats;
 mod table;
+mod value;
 mod verify;
 mod verify_state;
 mod view;
@@ -53,7 +54,7 @@ pub use machine::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Machine, Skip
 pub use manifest::inspect_manifest;
 pub use options::Options;
 pub use read::{Direction, Pair, Range, Read, Value};
-pub use stats::{LevelStats, Stats};
+pub use stats::{LevelStats, Stats, ValueFileStats};
 pub use table::{Compression, inspect as inspect_table};
 pub use verify::VerifyReport;
 pub use verify_state::verify_state;

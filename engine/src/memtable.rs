@@ -24,6 +24,7 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 use crate::iter::Cursor;
 use crate::key::{Cell, CellKind, KEYSPACE_LEN, compare};
+use crate::table::Found;
 use crate::{BATCH_LEN_MAX, Index, KeyspaceId, Op, Result, Value};
 use leaf::{Cells, Leaf, NewCell, Sought};
 
@@ -56,17 +57,6 @@ impl Directory {
     fn read_leaf(&self, number: usize) -> RwLockReadGuard<'_, Leaf> {
         self.leaves[number].read().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// What a lookup found.
-#[derive(Debug)]
-pub(crate) struct Newest {
-    /// The entry that wrote it.
-    pub index: Index,
-    /// What it says.
-    pub kind: CellKind,
-    /// The value; empty for a tombstone.
-    pub value: Value,
 }
 
 impl Memtable {
@@ -138,7 +128,7 @@ impl Memtable {
     }
 
     /// The newest version of `full_key` at or below `at`.
-    pub(crate) fn get(&self, full_key: &[u8], at: Index) -> Option<Newest> {
+    pub(crate) fn get(&self, full_key: &[u8], at: Index) -> Option<Found> {
         let sought = Sought::new(full_key, at);
         let directory = self.directory();
         let mut number = directory.leaf_of(&sought);
@@ -152,7 +142,7 @@ impl Memtable {
                     return None;
                 }
                 let (index, kind) = cells.index_and_kind(number);
-                return Some(Newest { index, kind, value: cells.value(number) });
+                return Some(Found { index, kind, value: cells.value(number) });
             }
             number += 1;
         }

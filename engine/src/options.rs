@@ -1,5 +1,7 @@
 //! The engine's settings.
 
+use std::collections::BTreeMap;
+
 use crate::table::{Compression, TableOptions};
 use crate::{Error, Result};
 
@@ -21,15 +23,25 @@ pub struct Options {
     pub compression: Compression,
     /// Bits of filter per key: 10 make one useless lookup in a hundred.
     pub filter_bits_per_key: usize,
-    /// Compaction begins a new table at this size. 32 MiB: what a compaction has to rewrite grows
+    /// Compaction begins a new table at this size, with the large values that it points at. 32 MiB: what a compaction has to rewrite grows
     /// with it, the count of files shrinks.
     pub table_size: u64,
     /// At this many tables level 0 is compacted. 4.
     pub level_0_trigger: usize,
     /// At this many tables of level 0 writers have to wait. 24.
     pub level_0_max: usize,
-    /// Target size of level 1; each next one is ten times as large. 256 MiB.
+    /// Target size of level 1, counted in the same way; each next one is ten times as large. 256 MiB.
     pub level_1_size: u64,
+    /// A value of this length or more is flushed to a value file, where compaction leaves it alone; reading it takes one
+    /// more lookup. `usize::MAX` keeps all values in tables. May change between openings: what is flushed stays where it
+    /// is. 1 KiB.
+    pub large_value_len_min: usize,
+    /// The same for the keyspaces of these names, in the place of `large_value_len_min`.
+    pub large_value_len_min_by_keyspace: BTreeMap<String, usize>,
+    /// Value files are rewritten while more than this share of them is garbage, 1 to 99 percent. Less takes less space
+    /// and more writing. A value is garbage once compaction has dropped its pointer; until then it takes its space as one
+    /// in a table does. 50.
+    pub garbage_percent_max: u32,
 }
 
 impl Default for Options {
@@ -46,6 +58,9 @@ impl Default for Options {
             level_0_trigger: 4,
             level_0_max: 24,
             level_1_size: 256 << 20,
+            large_value_len_min: 1 << 10,
+            large_value_len_min_by_keyspace: BTreeMap::new(),
+            garbage_percent_max: 50,
         }
     }
 }
@@ -70,6 +85,7 @@ impl Options {
             (self.level_0_trigger >= 1, "level_0_trigger is 1 or more"),
             (self.level_0_max > 2 * self.level_0_trigger, "level_0_max is over twice the trigger"),
             (self.level_1_size > 0, "level_1_size is 1 byte or more"),
+            ((1..100).contains(&self.garbage_percent_max), "garbage_percent_max is 1 to 99"),
         ];
         match checks.iter().find(|(is_fine, _)| !is_fine) {
             Some((_, reason)) => Err(Error::InvalidOption { reason: (*reason).to_owned() }),

@@ -3,14 +3,22 @@
 //! Nothing is repaired and nothing stops at the first damage: whoever runs this wants the whole list.
 //! Reads and writes go on meanwhile.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::iter::Cursor;
+use crate::key::CellKind;
 use crate::manifest::replay::{corruption, replay};
+use crate::manifest::version::Version;
 use crate::manifest::{read_current, read_file};
+use crate::table::{Table, TableId};
+use crate::value::pointer;
 use crate::{Engine, Error, Index, Result};
 
 /// What a verification looked at, and what is wrong.
 #[derive(Debug, Default)]
 pub struct VerifyReport {
-    /// Tables that were read whole.
+    /// Tables and value files that were read whole.
     pub tables: u64,
     /// What those tables checked, summed: blocks or bytes, as tables count.
     pub checked: u64,
@@ -27,10 +35,65 @@ impl VerifyReport {
     pub fn is_clean(&self) -> bool {
         self.damage.is_empty()
     }
+
+    /// Takes in what the verification of one table has come to.
+    pub(crate) fn add(&mut self, verified: Result<u64>) {
+        self.tables += 1;
+        match verified {
+            Ok(checked) => self.checked += checked,
+            Err(error) => self.damage.push(error),
+        }
+    }
+
+    /// Follows every pointer of `version`, and counts what they stand for. Not if something is damaged: that would be listed
+    /// once more.
+    pub(crate) fn check_pointers(&mut self, version: &Version) {
+        if !self.is_clean() {
+            return;
+        }
+        let mut live = BTreeMap::new();
+        let tables = version.levels.iter().flat_map(|level| level.iter());
+        self.damage.extend(tables.filter_map(|table| follow_all(version, table, &mut live).err()));
+        if !self.is_clean() {
+            return;
+        }
+        for file in version.values.all() {
+            let found = live.get(&file.table.meta().id).copied().unwrap_or(0);
+            self.damage.extend(check_pointed(&file.table, file.usage.live(), found).err());
+        }
+    }
+}
+
+/// Follows the pointers of one table, and adds what they stand for to `live`, by value file.
+fn follow_all(
+    version: &Version,
+    table: &Arc<Table>,
+    live: &mut BTreeMap<TableId, u64>,
+) -> Result<()> {
+    let (mut cursor, mut pointed) = (table.cursor_past_cache(), 0);
+    cursor.first()?;
+    while let Some(cell) = cursor.cell() {
+        if cell.kind == CellKind::Pointer {
+            version.follow(cell.key, cell.index, cell.value)?;
+            let file = version.values.covering(cell.index).expect("the value was found");
+            *live.entry(file.table.meta().id).or_default() += pointer::pointed(&cell);
+            pointed += pointer::pointed(&cell);
+        }
+        cursor.next()?;
+    }
+    check_pointed(table, table.meta().pointed, pointed)
+}
+
+fn check_pointed(table: &Table, expected: u64, found: u64) -> Result<()> {
+    if expected == found {
+        return Ok(());
+    }
+    let expected = format!("{expected} bytes behind pointers, as the manifest says");
+    Err(table.damaged_as_a_whole(expected, found.to_string()))
 }
 
 impl Engine {
-    /// Reads every table and the manifest, and checks all checksums.
+    /// Reads every table and the manifest, and checks all checksums, and that each pointer has its value.
     ///
     /// # Errors
     ///
@@ -44,13 +107,11 @@ impl Engine {
         if let Err(error) = view.state().check() {
             report.damage.push(error);
         }
-        for table in view.state().version.tables() {
-            report.tables += 1;
-            match table.verify_readable() {
-                Ok(checked) => report.checked += checked,
-                Err(error) => report.damage.push(error),
-            }
+        let version = &view.state().version;
+        for table in version.tables() {
+            report.add(table.verify());
         }
+        report.check_pointers(version);
         Ok(report)
     }
 

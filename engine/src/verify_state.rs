@@ -13,8 +13,9 @@ use std::sync::Arc;
 use strandline_wal::disk::Disk;
 
 use crate::manifest::replay::replay;
+use crate::manifest::version::Version;
 use crate::manifest::{CURRENT, manifest_name, read_current, read_file};
-use crate::table::{BlockCache, Table};
+use crate::table::{BlockCache, Table, TableMeta};
 use crate::{Result, VerifyReport};
 
 /// Reads the manifest and every table in `dir`, the state of a store that is not open.
@@ -44,14 +45,12 @@ fn verify_named(disk: &Arc<dyn Disk>, dir: &Path, report: &mut VerifyReport) -> 
     report.flushed = replayed.contents.flushed;
     // Blocks are checked past the cache, so it needs no room.
     let cache = BlockCache::new(0);
+    let open = |meta: &TableMeta| Table::open(disk, dir, meta.clone(), Arc::clone(&cache));
     for (_, meta) in replayed.contents.tables() {
-        report.tables += 1;
-        let checked = Table::open(disk, dir, meta.clone(), Arc::clone(&cache))
-            .and_then(|table| table.verify_readable());
-        match checked {
-            Ok(checked) => report.checked += checked,
-            Err(error) => report.damage.push(error),
-        }
+        report.add(open(meta).and_then(|table| table.verify()));
+    }
+    if report.is_clean() {
+        report.check_pointers(&Version::open(&replayed.contents, open)?);
     }
     Ok(())
 }

@@ -20,6 +20,7 @@ use crate::key::full_key;
 use crate::keyspace::Keyspaces;
 use crate::manifest::version::Version;
 use crate::memtable::Memtable;
+use crate::table::Found;
 use crate::{Index, KeyspaceId, Pair, Range, Read, Result, Value};
 
 /// Everything that is read, at one moment: replaced as a whole, never changed, except that the
@@ -46,15 +47,7 @@ impl State {
             return Ok(None);
         }
         let full_key = full_key(keyspace, key);
-        for memtable in self.memtables() {
-            if let Some(newest) = memtable.get(&full_key, at) {
-                return visible_value(newest.kind, || newest.value);
-            }
-        }
-        match self.version.get(&full_key, at)? {
-            Some(found) => visible_value(found.kind, || found.value),
-            None => Ok(None),
-        }
+        visible_value(&self.version, &full_key, self.newest(&full_key, at)?)
     }
 
     /// The entry at or below `at` that changed `key` last.
@@ -65,11 +58,14 @@ impl State {
         at: Index,
     ) -> Result<Option<Index>> {
         self.check()?;
-        let full_key = full_key(keyspace, key);
-        let newest = self.memtables().find_map(|memtable| memtable.get(&full_key, at));
-        match newest {
-            Some(newest) => Ok(Some(newest.index)),
-            None => Ok(self.version.get(&full_key, at)?.map(|found| found.index)),
+        Ok(self.newest(&full_key(keyspace, key), at)?.map(|found| found.index))
+    }
+
+    /// The newest cell of `full_key` at or below `at`.
+    fn newest(&self, full_key: &[u8], at: Index) -> Result<Option<Found>> {
+        match self.memtables().find_map(|memtable| memtable.get(full_key, at)) {
+            Some(found) => Ok(Some(found)),
+            None => self.version.get(full_key, at),
         }
     }
 
@@ -99,7 +95,7 @@ impl State {
         for cursor in self.version.cursors() {
             cursors.push(cursor);
         }
-        Box::new(Visible::new(MergeCursor::new(cursors), at, keyspace, range))
+        Box::new(Visible::new(MergeCursor::new(cursors), &self.version, at, keyspace, range))
     }
 }
 

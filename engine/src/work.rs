@@ -13,7 +13,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, TryLockError};
 
 use crate::compaction::Compaction;
-use crate::compaction::picker::{Task, pick};
+use crate::compaction::picker::Task;
+use crate::compaction::turns::Turns;
 use crate::engine::{LIST_IS_SOUND, TEXT_IS_SOUND};
 use crate::flush::Flush;
 use crate::manifest::edit::{Edit, Flushed};
@@ -45,6 +46,7 @@ pub(crate) struct Compacting {
     job: Option<Compaction>,
     /// The version in which nothing was found to do.
     idle_at: Option<u64>,
+    turns: Turns,
 }
 
 impl Compacting {
@@ -100,9 +102,8 @@ impl Engine {
         }
         let mut flush = flushing.take().expect("under way");
         match flush.finish() {
-            Ok(tables) => {
-                let tables = tables.to_vec();
-                self.install_flush(&flush, &tables)?;
+            Ok(edit) => {
+                self.install_flush(&flush, edit)?;
                 Ok(Worked::Done)
             }
             Err(error) => {
@@ -133,11 +134,19 @@ impl Engine {
         let floor = self.pins.floor(|| self.applied());
         let keyspaces = Arc::new(state.keyspaces.as_of(oldest.last));
         let place = self.place.clone();
-        Ok(Some(Flush::new(Arc::clone(oldest), &state.version, floor, keyspaces, place)))
+        Ok(Some(Flush::new(
+            Arc::clone(oldest),
+            &state.version,
+            floor,
+            keyspaces,
+            place,
+            &self.options,
+        )))
     }
 
-    fn install_flush(&self, flush: &Flush, tables: &[TableMeta]) -> Result<()> {
+    fn install_flush(&self, flush: &Flush, added: Edit) -> Result<()> {
         let sealed = flush.sealed();
+        let tables = &added.tables();
         let keyspaces = self.state().keyspaces.as_of(sealed.last);
         let edit = Edit {
             flushed: Some(Flushed {
@@ -145,8 +154,7 @@ impl Engine {
                 machine_state: sealed.machine_state.clone(),
             }),
             keyspaces: keyspaces.changed_since(&self.manifest().contents().keyspaces),
-            added: tables.iter().map(|table| (0, table.clone())).collect(),
-            ..Edit::default()
+            ..added
         };
         self.install(edit, tables, |state| {
             let flushed = state.sealed.pop().expect("what is being flushed is sealed");
@@ -175,6 +183,7 @@ impl Engine {
         };
         let worked = self.compact_slice(&mut compacting);
         if let Err(error) = &worked {
+            compacting.turns.is_cramped |= error.is_full();
             // One that has read everything is under way no more.
             let reads = compacting.job.take().map(Compaction::abandon).is_some();
             let ends = match error {
@@ -194,9 +203,9 @@ impl Engine {
     fn compact_slice(&self, compacting: &mut Compacting) -> Result<Worked> {
         if let Some(job) = compacting.job.as_mut() {
             if job.step(SLICE_LEN)? {
-                let tables = job.finish()?.to_vec();
+                let edit = job.finish()?;
                 let job = compacting.job.take().expect("under way");
-                self.install_compaction(&job, &tables)?;
+                self.install_compaction(&job, edit)?;
             }
             return Ok(Worked::Done);
         }
@@ -205,7 +214,7 @@ impl Engine {
         if self.is_compaction_damaged() || compacting.idle_at == Some(version.number) {
             return Ok(Worked::Idle);
         }
-        let Some(task) = pick(&version.shape(), &version.keyspaces, &self.options) else {
+        let Some(task) = compacting.turns.pick(version, &self.options) else {
             compacting.idle_at = Some(version.number);
             return Ok(Worked::Idle);
         };
@@ -235,18 +244,14 @@ impl Engine {
         Ok(())
     }
 
-    fn install_compaction(&self, job: &Compaction, tables: &[TableMeta]) -> Result<()> {
-        let inputs = job.inputs();
-        let edit = Edit {
-            removed: inputs.tables.clone(),
-            added: tables.iter().map(|table| (inputs.to, table.clone())).collect(),
-            ..Edit::default()
-        };
-        self.install(edit, tables, |_| ())?;
-        let written = tables.iter().map(|table| table.size).sum();
-        Counters::add(&self.counters.compactions, 1);
-        Counters::add(&self.counters.compaction_read_bytes, job.input_bytes());
-        Counters::add(&self.counters.compaction_written_bytes, written);
+    fn install_compaction(&self, job: &Compaction, edit: Edit) -> Result<()> {
+        let tables = edit.tables();
+        self.install(edit, &tables, |_| ())?;
+        let counters = &self.counters;
+        let count = if job.is_rewrite() { &counters.rewrites } else { &counters.compactions };
+        Counters::add(count, 1);
+        Counters::add(&counters.compaction_read_bytes, job.input_bytes());
+        Counters::add(&counters.compaction_written_bytes, tables.iter().map(|it| it.size).sum());
         Ok(())
     }
 
@@ -295,7 +300,7 @@ impl Engine {
         // Versions change under the lock of the manifest only, so this one can be made from the
         // current one before readers are kept waiting.
         let old = Arc::clone(&self.state().version);
-        let version = Arc::new(old.after(&edit, &opened, &manifest.contents().keyspaces));
+        let version = Arc::new(old.after(&edit, &opened, manifest.contents()));
         let kept: BTreeSet<TableId> = edit.added.iter().map(|(_, table)| table.id).collect();
         let gone: BTreeSet<TableId> = edit.removed.iter().map(|(_, id)| *id).collect();
         let is_gone = |table: &&Arc<Table>| {

@@ -8,10 +8,11 @@ mod common;
 use strandline_wal::canary;
 
 /// Number and budget of seeds.
-const CANARIES: [(u8, u64); 3] = [
+const CANARIES: [(u8, u64); 4] = [
     (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 50),
     (canary::NO_DIRECTORY_SYNC_AFTER_RENAME, 50),
     (canary::COMPACTION_DROPS_NEEDED, 1000),
+    (canary::REWRITE_DROPS_LIVE_VALUE, 500),
 ];
 
 /// One process-wide switch: one test.

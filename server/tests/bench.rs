@@ -32,7 +32,8 @@ fn four_times_the_memory_is_read_back_to_the_last_byte() {
     assert!(number("compactions") > 0, "compaction ran behind: {found}");
     assert!(sum(&found["levels"], "tables") > 4, "{found}");
     // What is stored is the data, once, and what compaction has not come to yet.
-    assert!(sum(&found["levels"], "bytes") >= number("data_bytes"), "{found}");
+    let stored = sum(&found["levels"], "bytes") + number("value_file_bytes");
+    assert!(stored >= number("data_bytes"), "{found}");
 }
 
 #[test]

@@ -70,6 +70,8 @@ pub const COMPACTION_DROPS_NEEDED: u8 = 30;
 pub const POSITION_NOT_COVERED: u8 = 31;
 /// A batch half written when the disk was full becomes visible.
 pub const HALF_BATCH_VISIBLE: u8 = 32;
+/// A rewrite of value files drops a value that a table points at.
+pub const REWRITE_DROPS_LIVE_VALUE: u8 = 33;
 /// The durable watermark does not advance.
 pub const WATERMARK_STANDS_STILL: u8 = 34;
 /// Who was told to lead and came too late lies down where nobody is told alone.

@@ -19,6 +19,7 @@ use crate::manifest::LEVELS;
 use crate::manifest::version::{Level, Version, table_for};
 use crate::memtable::keyspace_of;
 use crate::table::{self, Table, TableId, TableMeta, TableOptions, TableWriter};
+use crate::value::garbage::weight;
 use crate::{Error, Index, Result};
 
 /// Tables outside of a merge that may hold older versions of its keys.
@@ -150,7 +151,7 @@ impl Place {
 /// at once: it is ended earlier, as in LevelDB (`Compaction::ShouldStopBefore`).
 #[derive(Default)]
 pub(crate) struct Below {
-    /// The largest key of each table there, and its size.
+    /// The largest key of each table there, and its weight.
     tables: Vec<(Vec<u8>, u64)>,
     /// How many of them lie before the last cell, and how many bytes of these since the table was begun.
     at: usize,
@@ -164,14 +165,14 @@ impl Below {
     pub(crate) fn new(version: &Version, level: u8, passed_max: u64) -> Self {
         let tables =
             version.levels.get(usize::from(level) + 1).into_iter().flat_map(|it| it.iter());
-        let tables = tables.map(|table| (table.meta().largest.clone(), table.meta().size));
+        let tables = tables.map(|table| (table.meta().largest.clone(), table.meta().weight()));
         Self { tables: tables.collect(), at: 0, passed: 0, passed_max }
     }
 
     /// The next key is this one; whether too much lies before it.
     fn pass(&mut self, key: &[u8]) -> bool {
         while let Some((_, size)) = self.tables.get(self.at).filter(|(last, _)| &last[..] < key) {
-            self.passed += size;
+            self.passed = self.passed.saturating_add(*size);
             self.at += 1;
         }
         self.passed > self.passed_max
@@ -183,7 +184,7 @@ impl Below {
 /// All versions of a key go to the same table, so that the tables of a level never share a key.
 pub(crate) struct Sink {
     place: Place,
-    /// A new table is begun at this size.
+    /// A new table is begun at this [weight](TableMeta::weight).
     table_size: u64,
     /// What the tables will lie on.
     below: Below,
@@ -191,12 +192,42 @@ pub(crate) struct Sink {
     /// The key of the last cell.
     key: Vec<u8>,
     finished: Vec<TableMeta>,
+    /// Of the keys and values of all cells.
+    bytes: u64,
+}
+
+/// What a [`Sink`] has made durable.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Written<'a> {
+    /// The tables; none if there was no cell.
+    pub tables: &'a [TableMeta],
+    /// Of the keys and values in them, before compression.
+    pub bytes: u64,
 }
 
 impl Sink {
     /// Nothing written yet.
     pub(crate) fn new(place: Place, table_size: u64, below: Below) -> Self {
-        Self { place, table_size, below, writer: None, key: Vec::new(), finished: Vec::new() }
+        Self {
+            place,
+            table_size,
+            below,
+            writer: None,
+            key: Vec::new(),
+            finished: Vec::new(),
+            bytes: 0,
+        }
+    }
+
+    /// Writes one table, however large.
+    pub(crate) fn of_one_table(place: Place) -> Self {
+        Self::new(place, u64::MAX, Below::default())
+    }
+
+    /// Writes one [value file](crate::value::file).
+    pub(crate) fn of_values(mut place: Place) -> Self {
+        place.options.filters = false;
+        Self::of_one_table(place)
     }
 
     /// Writes a cell.
@@ -208,7 +239,7 @@ impl Sink {
         if self.key != cell.key {
             let is_wide = self.below.pass(cell.key);
             let is_full =
-                |writer: &TableWriter| is_wide || writer.size_estimate() >= self.table_size;
+                |writer: &TableWriter| is_wide || writer.weight_estimate() >= self.table_size;
             if self.writer.as_ref().is_some_and(is_full) {
                 self.finish_table()?;
             }
@@ -223,6 +254,7 @@ impl Sink {
         };
         self.key.clear();
         self.key.extend_from_slice(cell.key);
+        self.bytes += weight(cell.key, cell.value.len());
         writer.add(cell)
     }
 
@@ -238,12 +270,12 @@ impl Sink {
     /// # Errors
     ///
     /// What the disk refuses; then the sink can only be abandoned.
-    pub(crate) fn finish(&mut self) -> Result<&[TableMeta]> {
+    pub(crate) fn finish(&mut self) -> Result<Written<'_>> {
         self.finish_table()?;
         if !self.finished.is_empty() && !canary::is_on(canary::NO_DIRECTORY_SYNC_AFTER_CREATE) {
             self.place.disk.sync_dir(&self.place.dir)?;
         }
-        Ok(&self.finished)
+        Ok(Written { tables: &self.finished, bytes: self.bytes })
     }
 
     /// Removes everything that was written. What cannot be removed now is removed as an orphan when
@@ -304,7 +336,7 @@ mod tests {
             let cell = Cell { key: &key(number), index: Index(9), kind: CellKind::Put, value: b"" };
             sink.add(cell).unwrap();
         }
-        let tables = sink.finish().unwrap();
+        let tables = sink.finish().unwrap().tables;
         assert_eq!(tables.iter().map(|table| table.cells).collect::<Vec<_>>(), [21, 21, 8]);
     }
 

@@ -1,12 +1,13 @@
 //! Which tables to compact next: a pure function of the shape of a version.
 //!
 //! The level that is furthest over its target goes first. Level 0 counts its tables, because each of
-//! them costs every lookup; the others count bytes. What level 0 holds goes down all at once, since
+//! them costs every lookup; the others count bytes, with those that their pointers stand for
+//! ([`TableMeta::weight`]). What level 0 holds goes down all at once, since
 //! the cost is that of level 1 anyway; from the others goes the one table that has the least below
 //! it, which is what keeps the bytes written per byte stored low.
 //!
-//! Two cheap ways go before that: tables of dropped keyspaces are removed without being read, and a
-//! table with nothing below it moves down by an edit alone. Keys that arrive in order are never
+//! Two cheap ways go before that: tables of dropped keyspaces are removed without being read, unless
+//! their pointers have to be counted as garbage, and a table with nothing below it moves down by an edit alone. Keys that arrive in order are never
 //! rewritten.
 //!
 //! Where nothing is due, tables that delete at least half of what lies below them go down: it keeps its space until they have
@@ -67,8 +68,13 @@ pub(crate) struct Inputs {
 pub(crate) fn pick(shape: &Shape<'_>, keyspaces: &Keyspaces, options: &Options) -> Option<Task> {
     if keyspaces.has_dropped() {
         let dropped = dropped_tables(shape, keyspaces);
-        if !dropped.is_empty() {
-            return Some(Task::Remove(dropped));
+        let unread = dropped.iter().filter(|(_, table)| table.pointed == 0);
+        let unread: Vec<_> = unread.map(|(level, table)| (*level, table.id)).collect();
+        if !unread.is_empty() {
+            return Some(Task::Remove(unread));
+        }
+        if let Some(&(level, table)) = dropped.first() {
+            return Some(Task::Merge(Inputs { tables: vec![(level, table.id)], to: level }));
         }
     }
     let (level, score) = most_urgent(shape, options);
@@ -98,7 +104,7 @@ fn goes_down(shape: &Shape<'_>, level: usize, table: &TableMeta, options: &Optio
 /// pieces.
 fn is_wide(shape: &Shape<'_>, level: usize, table: &TableMeta, options: &Options) -> bool {
     let after_next = shape.get(level + 2).map_or(&[][..], Vec::as_slice);
-    let below = size(overlapping(after_next, &table.smallest, &table.largest));
+    let below = weight(overlapping(after_next, &table.smallest, &table.largest));
     below > options.table_size.saturating_mul(BELOW_TABLES_MAX)
 }
 
@@ -143,7 +149,7 @@ fn most_urgent(shape: &Shape<'_>, options: &Options) -> (usize, u64) {
     let mut most = (0, count.saturating_mul(SCORE_DUE) / trigger);
     for (level, tables) in shape.iter().enumerate().take(LEVELS - 1).skip(1) {
         let score =
-            u128::from(size(tables)) * u128::from(SCORE_DUE) / u128::from(target(level, options));
+            u128::from(weight(tables)) * u128::from(SCORE_DUE) / u128::from(target(level, options));
         let score = u64::try_from(score).unwrap_or(u64::MAX);
         if score > most.1 {
             most = (level, score);
@@ -156,8 +162,8 @@ fn target(level: usize, options: &Options) -> u64 {
     (1..level).fold(options.level_1_size, |size, _| size.saturating_mul(FAN_OUT))
 }
 
-fn size(tables: &[&TableMeta]) -> u64 {
-    tables.iter().map(|table| table.size).sum()
+fn weight(tables: &[&TableMeta]) -> u64 {
+    tables.iter().fold(0, |sum, table| table.weight().saturating_add(sum))
 }
 
 fn level_number(level: usize) -> u8 {
@@ -165,7 +171,7 @@ fn level_number(level: usize) -> u8 {
 }
 
 /// Tables that hold dropped keyspaces and nothing else.
-fn dropped_tables(shape: &Shape<'_>, keyspaces: &Keyspaces) -> Vec<(u8, TableId)> {
+fn dropped_tables<'a>(shape: &Shape<'a>, keyspaces: &Keyspaces) -> Vec<(u8, &'a TableMeta)> {
     let is_dropped = |table: &TableMeta| {
         let (first, last) = (keyspace_of(&table.smallest), keyspace_of(&table.largest));
         (first.0..=last.0).all(|number| keyspaces.is_dropped(KeyspaceId(number)))
@@ -173,7 +179,7 @@ fn dropped_tables(shape: &Shape<'_>, keyspaces: &Keyspaces) -> Vec<(u8, TableId)
     let mut dropped = Vec::new();
     for (level, tables) in (0..).zip(shape) {
         let here = tables.iter().filter(|table| is_dropped(table));
-        dropped.extend(here.map(|table| (level, table.id)));
+        dropped.extend(here.map(|table| (level, *table)));
     }
     dropped
 }
@@ -203,7 +209,7 @@ fn pick_level_0(shape: &Shape<'_>, options: &Options) -> Task {
     let largest = inputs.iter().map(|table| &table.largest).max().expect("not empty");
     let below = overlapping(&shape[1], smallest, largest);
     let is_backlog = level_0.len() >= options.level_0_trigger * ESCAPE_TRIGGERS;
-    if is_backlog && size(below) > size(inputs).saturating_mul(ESCAPE_RATIO) {
+    if is_backlog && weight(below) > weight(inputs).saturating_mul(ESCAPE_RATIO) {
         let run = newest_run(level_0);
         if run.len() >= ESCAPE_TABLES_MIN {
             let tables = run.iter().map(|table| (0, table.id)).collect();
@@ -221,10 +227,10 @@ fn newest_run<'s, 'a>(level_0: &'s [&'a TableMeta]) -> &'s [&'a TableMeta] {
     let mut total = 0_u64;
     let mut len = 0;
     for table in level_0.iter().take(LEVEL_0_INPUTS_MAX) {
-        if len > 1 && table.size > total {
+        if len > 1 && table.weight() > total {
             break;
         }
-        total += table.size;
+        total = total.saturating_add(table.weight());
         len += 1;
     }
     &level_0[..len]
@@ -233,8 +239,8 @@ fn newest_run<'s, 'a>(level_0: &'s [&'a TableMeta]) -> &'s [&'a TableMeta] {
 /// The table of `level` with the fewest bytes below it per byte of its own; of equals the first.
 fn least_below<'a>(level: &[&'a TableMeta], next: &[&'a TableMeta]) -> Option<&'a TableMeta> {
     let cost = |table: &TableMeta| {
-        let below = size(overlapping(next, &table.smallest, &table.largest));
-        u128::from(below) * 1_000_000 / u128::from(table.size.max(1))
+        let below = weight(overlapping(next, &table.smallest, &table.largest));
+        u128::from(below) * 1_000_000 / u128::from(table.weight().max(1))
     };
     level.iter().copied().min_by_key(|table| cost(table))
 }
@@ -254,12 +260,14 @@ mod tests {
             written_as: TableId(id),
             size,
             checksum: 0,
+            digest: 0,
             smallest: full(keys.0),
             largest: full(keys.1),
             index_min: Index(id),
             index_max: Index(id),
             cells: 1,
             tombstones: 0,
+            pointed: 0,
         }
     }
 

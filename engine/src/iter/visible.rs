@@ -1,5 +1,5 @@
 //! What a reader at an index sees of a keyspace: the newest version of each key at or below the
-//! index, without tombstones.
+//! index, without tombstones, and with the values that pointers stand for.
 //!
 //! Forward, the newest version of a key comes first, and the older ones are stepped over. Backward,
 //! the oldest comes first; the walk remembers the newest one that is not above the index until it
@@ -8,12 +8,16 @@
 use std::ops::Bound;
 
 use super::Cursor;
-use crate::key::{CellKind, KEYSPACE_LEN, full_key};
-use crate::{Direction, Error, Index, KeyspaceId, Pair, Range, Result, Value};
+use crate::key::{Cell, CellKind, KEYSPACE_LEN, full_key};
+use crate::manifest::version::Version;
+use crate::table::Found;
+use crate::{Direction, Index, KeyspaceId, Pair, Range, Result, Value};
 
 /// The pairs of a range of one keyspace, as of an index.
-pub(crate) struct Visible<C> {
+pub(crate) struct Visible<'a, C> {
     cursor: C,
+    /// Whose tables the cursor walks.
+    version: &'a Version,
     at: Index,
     direction: Direction,
     /// The range's bounds as full keys; none is unbounded within what the cursor holds.
@@ -25,9 +29,15 @@ pub(crate) struct Visible<C> {
     ended: bool,
 }
 
-impl<C: Cursor> Visible<C> {
+impl<'a, C: Cursor> Visible<'a, C> {
     /// The pairs of `range` in `keyspace` as of `at`, in the range's direction.
-    pub(crate) fn new(cursor: C, at: Index, keyspace: KeyspaceId, range: &Range) -> Self {
+    pub(crate) fn new(
+        cursor: C,
+        version: &'a Version,
+        at: Index,
+        keyspace: KeyspaceId,
+        range: &Range,
+    ) -> Self {
         let full = |bound: &Bound<Vec<u8>>| match bound {
             Bound::Included(key) => Bound::Included(full_key(keyspace, key)),
             Bound::Excluded(key) => Bound::Excluded(full_key(keyspace, key)),
@@ -43,7 +53,7 @@ impl<C: Cursor> Visible<C> {
             (bound, _) => bound,
         };
         let direction = range.direction;
-        Self { cursor, at, direction, start, end, started: false, ended: false }
+        Self { cursor, version, at, direction, start, end, started: false, ended: false }
     }
 
     /// Puts the cursor on the first cell of the range, seen in the direction.
@@ -79,6 +89,11 @@ impl<C: Cursor> Visible<C> {
         }
     }
 
+    /// The cell under the cursor, to be kept; none if it is a tombstone.
+    fn found(&self, Cell { index, kind, .. }: Cell<'_>) -> Option<Found> {
+        (kind != CellKind::Delete).then(|| Found { index, kind, value: self.cursor.value() })
+    }
+
     fn next_forward(&mut self) -> Result<Option<Pair>> {
         loop {
             let Some(cell) = self.cursor.cell() else { return Ok(None) };
@@ -90,11 +105,11 @@ impl<C: Cursor> Visible<C> {
                 continue;
             }
             let key = cell.key.to_vec();
-            let value = visible_value(cell.kind, || self.cursor.value())?;
+            let newest = self.found(cell);
             while self.cursor.cell().is_some_and(|cell| cell.key == key) {
                 self.cursor.next()?;
             }
-            if let Some(value) = value {
+            if let Some(value) = visible_value(self.version, &key, newest)? {
                 return Ok(Some((user_key(key), value)));
             }
         }
@@ -112,11 +127,11 @@ impl<C: Cursor> Visible<C> {
                 && cell.key == key
             {
                 if cell.index <= self.at {
-                    newest = visible_value(cell.kind, || self.cursor.value())?;
+                    newest = self.found(cell);
                 }
                 self.cursor.prev()?;
             }
-            if let Some(value) = newest {
+            if let Some(value) = visible_value(self.version, &key, newest)? {
                 return Ok(Some((user_key(key), value)));
             }
         }
@@ -133,7 +148,7 @@ impl<C: Cursor> Visible<C> {
     }
 }
 
-impl<C: Cursor> Iterator for Visible<C> {
+impl<C: Cursor> Iterator for Visible<'_, C> {
     type Item = Result<Pair>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -161,22 +176,20 @@ fn user_key(mut full_key: Vec<u8>) -> Vec<u8> {
     full_key
 }
 
-/// What a version of this kind shows to a reader.
+/// What a reader sees of `full_key`, whose newest cell is this one.
 ///
 /// # Errors
 ///
-/// If it is a pointer, which this version of the engine does not write.
+/// If it is a pointer, and its value cannot be read in `version`.
 pub(crate) fn visible_value(
-    kind: CellKind,
-    value: impl FnOnce() -> Value,
+    version: &Version,
+    full_key: &[u8],
+    newest: Option<Found>,
 ) -> Result<Option<Value>> {
+    let Some(Found { index, kind, value }) = newest else { return Ok(None) };
     match kind {
-        CellKind::Put => Ok(Some(value())),
+        CellKind::Put => Ok(Some(value)),
         CellKind::Delete => Ok(None),
-        CellKind::Pointer => Err(Error::Malformed {
-            what: "cell",
-            offset: 0,
-            reason: "a pointer to a value outside of the table, which nobody writes yet".into(),
-        }),
+        CellKind::Pointer => version.follow(full_key, index, &value).map(Some),
     }
 }

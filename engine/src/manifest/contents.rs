@@ -1,14 +1,15 @@
 //! What the edits of a manifest add up to: which tables at which level, how far they go, and the
 //! catalogue of keyspaces. No open files; [`Version`](super::version::Version) has those.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::LEVELS;
 use super::edit::{Edit, Flushed};
 use super::replay::NUMBER_MAX;
+use super::{LEVELS, VALUES};
 use crate::Index;
 use crate::keyspace::Keyspaces;
 use crate::table::{TableId, TableMeta};
+use crate::value::garbage::Usage;
 
 /// Tables in one edit of a snapshot: keeps a record far below the largest payload even if all keys
 /// are as long as keys can be.
@@ -17,8 +18,10 @@ pub(super) const TABLES_PER_EDIT: usize = 256;
 /// The sum of edits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Contents {
-    /// The tables of each level.
-    pub levels: [BTreeMap<TableId, TableMeta>; LEVELS],
+    /// The tables of each level, and at [`VALUES`] the value files.
+    pub levels: [BTreeMap<TableId, TableMeta>; LEVELS + 1],
+    /// Of each value file, and of nothing else.
+    pub usage: BTreeMap<TableId, Usage>,
     /// Everything up to here is in tables.
     pub flushed: Index,
     /// The machine's state as of `flushed`.
@@ -34,6 +37,7 @@ impl Contents {
     pub(crate) fn new() -> Self {
         Self {
             levels: std::array::from_fn(|_| BTreeMap::new()),
+            usage: BTreeMap::new(),
             flushed: Index(0),
             machine_state: Vec::new(),
             keyspaces: Keyspaces::new(),
@@ -55,9 +59,11 @@ impl Contents {
         if edit.next_table > NUMBER_MAX {
             return Err(format!("table number {}, which is never given", edit.next_table));
         }
+        let mut added = BTreeSet::new();
         for (_, table) in &edit.added {
             let is_moved = edit.removed.iter().any(|(_, id)| *id == table.id);
-            if !is_moved && self.levels.iter().any(|tables| tables.contains_key(&table.id)) {
+            let is_there = self.levels.iter().any(|tables| tables.contains_key(&table.id));
+            if is_there && !is_moved || !added.insert(table.id) {
                 return Err(format!("adds table {}, which is there already", table.id.0));
             }
             if table.id.0 >= edit.next_table.max(self.next_table) {
@@ -79,16 +85,32 @@ impl Contents {
                 return Err(format!("keyspace {id} is not one of index {flushed}"));
             }
         }
-        Ok(())
+        self.check_usage(edit)
     }
 
-    /// Whether the tables of the sorted levels lie side by side, as lookups take for granted.
+    /// Whether each value file has its usage after the edit, and nothing else has any.
+    fn check_usage(&self, edit: &Edit) -> Result<(), String> {
+        let added = edit.added.iter().filter(|(level, _)| *level == VALUES);
+        let mut unknown: BTreeSet<TableId> = added.map(|(_, table)| table.id).collect();
+        for (id, _) in &edit.usage {
+            let stays = self.usage.contains_key(id) && !edit.removed.contains(&(VALUES, *id));
+            if !unknown.remove(id) && !stays {
+                return Err(format!("the usage of table {id}, which is no value file"));
+            }
+        }
+        match unknown.first() {
+            Some(id) => Err(format!("adds value file {id} without its usage")),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the tables of the sorted levels, and the value files, lie side by side, as lookups take for granted.
     ///
     /// # Errors
     ///
     /// Which do not, as text for a report of damage.
     pub(crate) fn check_levels(&self) -> Result<(), String> {
-        for (level, tables) in self.levels.iter().enumerate().skip(1) {
+        for (level, tables) in self.levels.iter().enumerate().take(LEVELS).skip(1) {
             let mut tables: Vec<&TableMeta> = tables.values().collect();
             tables.sort_by(|a, b| a.smallest.cmp(&b.smallest));
             if let Some(pair) = tables.windows(2).find(|pair| pair[0].largest >= pair[1].smallest) {
@@ -96,12 +118,17 @@ impl Contents {
                 return Err(format!("tables {a} and {b} of level {level} overlap"));
             }
         }
-        Ok(())
+        let mut files: Vec<&TableMeta> = self.levels[usize::from(VALUES)].values().collect();
+        files.sort_by_key(|file| file.index_min);
+        match files.windows(2).find(|pair| pair[0].index_max >= pair[1].index_min) {
+            Some(pair) => Err(format!("value files {} and {} overlap", pair[0].id, pair[1].id)),
+            None => Ok(()),
+        }
     }
 
     /// The same without any table.
     pub(crate) fn without_tables(self) -> Self {
-        Self { levels: Self::new().levels, ..self }
+        Self { levels: Self::new().levels, usage: BTreeMap::new(), ..self }
     }
 
     /// Takes an edit in.
@@ -113,7 +140,9 @@ impl Contents {
         self.check(edit)?;
         for (level, id) in &edit.removed {
             self.levels[usize::from(*level)].remove(id);
+            self.usage.remove(id);
         }
+        self.usage.extend(edit.usage.iter().copied());
         for (level, table) in &edit.added {
             self.levels[usize::from(*level)].insert(table.id, table.clone());
         }
@@ -143,12 +172,18 @@ impl Contents {
         let tables: Vec<_> = self.tables().map(|(level, table)| (level, table.clone())).collect();
         for added in tables.chunks(TABLES_PER_EDIT) {
             let next_table = self.next_table;
-            edits.push(Edit { next_table, added: added.to_vec(), ..Edit::default() });
+            let usage = added.iter().filter_map(|(_, table)| self.usage_of(table.id)).collect();
+            edits.push(Edit { next_table, added: added.to_vec(), usage, ..Edit::default() });
         }
         edits
     }
 
-    /// All tables, with their level.
+    /// The usage of a table that is a value file, as an edit says it.
+    fn usage_of(&self, id: TableId) -> Option<(TableId, Usage)> {
+        Some((id, *self.usage.get(&id)?))
+    }
+
+    /// All tables, with their level; value files are among them.
     pub(crate) fn tables(&self) -> impl Iterator<Item = (u8, &TableMeta)> {
         (0..)
             .zip(&self.levels)
@@ -159,7 +194,7 @@ impl Contents {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::manifest::edit::tests::sample;
+    use crate::manifest::edit::tests::{sample, value_file};
 
     /// With overlapping tables in a sorted level the process stopped when it was opened; with a keyspace
     /// dropped after what is flushed, a flush and an opening later it was back.
@@ -178,6 +213,7 @@ mod tests {
         assert!(refused(|edit| edit.keyspaces[0].id.0 = 0).contains("keyspace 0"));
         assert!(refused(|edit| edit.next_table = u64::MAX).contains("never given"));
         assert!(refused(|edit| edit.added[0].1.index_max = Index(42)).contains("table 7"));
+        assert!(refused(|edit| edit.added.push(edit.added[0].clone())).contains("there already"));
         let mut other = edit.added[0].clone();
         other.1.id = TableId(6);
         edit.added.push(other);
@@ -187,11 +223,31 @@ mod tests {
     }
 
     #[test]
+    fn value_files_have_their_usage_and_their_entries_to_themselves() {
+        let mut contents = Contents::new();
+        contents.apply(&Edit { removed: Vec::new(), ..sample() }).unwrap();
+        let first = value_file(8, 3, 20);
+        let without = Edit { usage: Vec::new(), ..first.clone() };
+        assert!(contents.check(&without).unwrap_err().contains("without its usage"));
+        let garbage = Edit { added: Vec::new(), ..first.clone() };
+        assert!(contents.check(&garbage).unwrap_err().contains("no value file"));
+        contents.apply(&first).unwrap();
+        contents.apply(&garbage).unwrap();
+        let gone = Edit { removed: vec![(VALUES, TableId(8))], ..garbage };
+        assert!(contents.check(&gone).unwrap_err().contains("no value file"));
+        contents.apply(&value_file(9, 21, 30)).unwrap();
+        contents.check_levels().unwrap();
+        contents.apply(&value_file(10, 30, 31)).unwrap();
+        assert!(contents.check_levels().unwrap_err().contains("9 and 10 overlap"));
+    }
+
+    #[test]
     fn edits_add_up_and_can_be_written_again() {
         let mut contents = Contents::new();
         let mut edit = sample();
         edit.removed.clear();
         contents.apply(&edit).unwrap();
+        contents.apply(&value_file(8, 3, 20)).unwrap();
         let mut again = Contents::new();
         for edit in contents.as_edits() {
             again.apply(&edit).unwrap();

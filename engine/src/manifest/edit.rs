@@ -14,14 +14,18 @@
 //! when this one was written; it tells a torn tail from corruption. A *marker* ends after the flags
 //! and changes nothing.
 
-use super::LEVELS;
+use super::VALUES;
 use super::replay::NUMBER_MAX;
+use crate::compaction::merge::Written;
 use crate::keyspace::{KEYSPACE_NAME_LEN_MAX, Keyspace};
 use crate::table::{TableId, TableMeta};
+use crate::value::garbage::Usage;
 use crate::{Index, KEY_LEN_MAX, KeyspaceId};
 
 const FLAG_MARKER: u8 = 1;
 const FLAG_FLUSHED: u8 = 2;
+/// Of every edit that is written now: it ends with what format version 2 has added.
+const FLAG_EXTENDED: u8 = 4;
 /// Bytes of every payload: the number, two sequence numbers, the flags and zeros.
 const PREFIX_LEN: usize = 32;
 /// The largest state of a machine, in bytes: what [`Machine::state`](crate::Machine::state) allows,
@@ -61,6 +65,8 @@ pub(crate) struct Edit {
     pub removed: Vec<(u8, TableId)>,
     /// Tables that count from now on, with their level.
     pub added: Vec<(u8, TableMeta)>,
+    /// The usage of value files: of each that is added, and of those that have more garbage now.
+    pub usage: Vec<(TableId, Usage)>,
 }
 
 /// A record of the manifest.
@@ -108,10 +114,26 @@ fn put_count(bytes: &mut Vec<u8>, count: usize) {
 }
 
 impl Edit {
+    /// Adds tables that were written to `level`, or a value file without garbage.
+    pub(crate) fn add(&mut self, level: u8, written: Written<'_>) {
+        for table in written.tables {
+            self.added.push((level, table.clone()));
+            if level == VALUES {
+                assert_eq!(written.tables.len(), 1, "one value file is written at a time");
+                self.usage.push((table.id, Usage { bytes: written.bytes, garbage: 0 }));
+            }
+        }
+    }
+
+    /// The tables that it adds.
+    pub(crate) fn tables(&self) -> Vec<TableMeta> {
+        self.added.iter().map(|(_, table)| table.clone()).collect()
+    }
+
     /// The payload of this edit's record.
     pub(crate) fn encode(&self, place: Place, durable: u64) -> Vec<u8> {
         let flags = if self.flushed.is_some() { FLAG_FLUSHED } else { 0 };
-        let mut bytes = prefix(place, durable, flags);
+        let mut bytes = prefix(place, durable, flags | FLAG_EXTENDED);
         let (index, state) = match &self.flushed {
             Some(flushed) => (flushed.index, flushed.machine_state.as_slice()),
             None => (Index(0), &[][..]),
@@ -149,6 +171,16 @@ impl Edit {
             put_u64(&mut bytes, id.0);
             put_u64(&mut bytes, u64::from(*level));
         }
+        for (_, table) in &self.added {
+            put_u64(&mut bytes, table.digest);
+            put_u64(&mut bytes, table.pointed);
+        }
+        put_count(&mut bytes, self.usage.len());
+        for (id, usage) in &self.usage {
+            for number in [id.0, usage.bytes, usage.garbage] {
+                put_u64(&mut bytes, number);
+            }
+        }
         bytes
     }
 }
@@ -174,7 +206,9 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Told, String> {
     }
     let said = match flags {
         FLAG_MARKER => Said::Marker,
-        0 | FLAG_FLUSHED => Said::Edit(decode_edit(&mut input, flags == FLAG_FLUSHED)?),
+        _ if flags & !(FLAG_FLUSHED | FLAG_EXTENDED) == 0 => {
+            Said::Edit(decode_edit(&mut input, flags)?)
+        }
         _ => return Err(format!("unknown flags {flags:#04x}")),
     };
     if input.offset != payload.len() {
@@ -183,7 +217,8 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Told, String> {
     Ok(Told { place, durable, said })
 }
 
-fn decode_edit(input: &mut Input<'_>, is_flushed: bool) -> Result<Edit, String> {
+fn decode_edit(input: &mut Input<'_>, flags: u8) -> Result<Edit, String> {
+    let is_flushed = flags & FLAG_FLUSHED != 0;
     let next_table = input.u64()?;
     let index = Index(input.u64()?);
     let state_len = input.len(MACHINE_STATE_LEN_MAX)?;
@@ -204,7 +239,26 @@ fn decode_edit(input: &mut Input<'_>, is_flushed: bool) -> Result<Edit, String> 
         let id = TableId(input.u64()?);
         edit.removed.push((level(input.u64()?)?, id));
     }
+    if flags & FLAG_EXTENDED != 0 {
+        for (_, table) in &mut edit.added {
+            [table.digest, table.pointed] = [input.u64()?, input.u64()?];
+        }
+        edit.usage = decode_usage(input)?;
+    }
     Ok(edit)
+}
+
+fn decode_usage(input: &mut Input<'_>) -> Result<Vec<(TableId, Usage)>, String> {
+    let mut all = Vec::new();
+    for _ in 0..input.u32()? {
+        let id = TableId(input.u64()?);
+        let usage = Usage { bytes: input.u64()?, garbage: input.u64()? };
+        if usage.garbage > usage.bytes {
+            return Err(format!("value file {id} with more garbage than bytes"));
+        }
+        all.push((id, usage));
+    }
+    Ok(all)
 }
 
 fn decode_keyspace(input: &mut Input<'_>) -> Result<Keyspace, String> {
@@ -239,12 +293,14 @@ fn decode_table(input: &mut Input<'_>) -> Result<(u8, TableMeta), String> {
         written_as,
         size,
         checksum,
+        digest: 0,
         smallest,
         largest,
         index_min,
         index_max,
         cells,
         tombstones,
+        pointed: 0,
     };
     Ok((level, table))
 }
@@ -288,8 +344,8 @@ impl<'a> Input<'a> {
 
 fn level(level: u64) -> Result<u8, String> {
     match u8::try_from(level) {
-        Ok(level) if usize::from(level) < LEVELS => Ok(level),
-        _ => Err(format!("level {level} where {LEVELS} are known")),
+        Ok(level) if level <= VALUES => Ok(level),
+        _ => Err(format!("level {level} where 0 to {VALUES} are known")),
     }
 }
 
@@ -303,12 +359,14 @@ pub(crate) mod tests {
             written_as: TableId(5),
             size: 4096,
             checksum: 0x1234_5678,
+            digest: 0x0123_4567_89ab_cdef,
             smallest: vec![0, 0, 0, 0, b'a'],
             largest: vec![0, 0, 0, 1, b'z'],
             index_min: Index(3),
             index_max: Index(41),
             cells: 39,
             tombstones: 2,
+            pointed: 7600,
         };
         let keyspace = Keyspace {
             id: KeyspaceId(1),
@@ -322,13 +380,27 @@ pub(crate) mod tests {
             keyspaces: vec![keyspace],
             removed: vec![(0, TableId(2)), (1, TableId(3))],
             added: vec![(1, table)],
+            usage: Vec::new(),
+        }
+    }
+
+    /// Adds value file `id`, of the entries from `first` to `last`.
+    pub(crate) fn value_file(id: u64, first: u64, last: u64) -> Edit {
+        let (id, index_min, index_max) = (TableId(id), Index(first), Index(last));
+        let table =
+            TableMeta { id, index_min, index_max, pointed: 0, ..sample().added.remove(0).1 };
+        Edit {
+            next_table: id.0 + 1,
+            added: vec![(VALUES, table)],
+            usage: vec![(id, Usage { bytes: 5000, garbage: 1200 })],
+            ..Edit::default()
         }
     }
 
     #[test]
     fn an_edit_is_decoded_as_it_was_encoded_and_no_cut_of_it_is() {
         let place = Place { number: 3, sequence: 17 };
-        for edit in [sample(), Edit::default()] {
+        for edit in [sample(), value_file(9, 3, 20), Edit::default()] {
             let bytes = edit.encode(place, 12);
             let said = Said::Edit(edit);
             assert_eq!(decode(&bytes).unwrap(), Told { place, durable: 12, said });

@@ -6,8 +6,8 @@ use std::path::Path;
 use strandline_wal::disk::Disk;
 
 use super::edit::{Edit, Place, Said, Told};
-use super::read_file;
-use super::replay::{FORMAT_VERSION, HEADER_LEN, Header, proof_of_durability, said_at};
+use super::replay::{HEADER_LEN, Header, proof_of_durability, said_at};
+use super::{VALUES, read_file};
 use crate::Result;
 
 /// Describes the manifest at `path`, record by record. What is damaged is named and stepped over.
@@ -29,8 +29,8 @@ pub(super) fn describe(path: &Path, bytes: &[u8]) -> String {
         0,
         match &header {
             Ok(header) => format!(
-                "manifest {}, format version {FORMAT_VERSION}, {} base records from sequence {}",
-                header.number, header.base_records, header.first_sequence
+                "manifest {}, format version {}, {} base records from sequence {}",
+                header.number, header.version, header.base_records, header.first_sequence
             ),
             Err(error) => format!("header: {error}"),
         },
@@ -99,14 +99,15 @@ fn describe_edit(edit: &Edit) -> String {
         ));
     }
     for (level, id) in &edit.removed {
-        item(format!("remove table {} from level {level}", id.0));
+        item(format!("remove table {} from {}", id.0, place_of(*level)));
     }
     for (level, table) in &edit.added {
         item(format!(
-            "add table {}, written as {}, to level {level}: {} bytes, crc32 {:08x}, {} cells, \
+            "add table {}, written as {}, to {}: {} bytes, crc32 {:08x}, {} cells, \
              {} tombstones, indexes {}..={}, keys {} ..= {}",
             table.id.0,
             table.written_as.0,
+            place_of(*level),
             table.size,
             table.checksum,
             table.cells,
@@ -116,8 +117,21 @@ fn describe_edit(edit: &Edit) -> String {
             key(&table.smallest),
             key(&table.largest)
         ));
+        if table.digest != 0 {
+            item(format!("  digest {:016x}, points at {} bytes", table.digest, table.pointed));
+        }
+    }
+    for (id, usage) in &edit.usage {
+        item(format!(
+            "value file {id} holds {} bytes, {} of them garbage",
+            usage.bytes, usage.garbage
+        ));
     }
     out
+}
+
+fn place_of(level: u8) -> String {
+    if level == VALUES { "the value files".into() } else { format!("level {level}") }
 }
 
 /// A full key, shortened: the keyspace and the start of the user's key.

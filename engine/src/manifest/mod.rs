@@ -37,10 +37,13 @@ pub(crate) mod version;
 use contents::{Contents, TABLES_PER_EDIT};
 use edit::{Edit, Place, encode_marker};
 pub use inspect::inspect_manifest;
-use replay::{HEADER_LEN, Header, corruption, replay};
+use replay::{FORMAT_VERSION, HEADER_LEN, Header, corruption, replay};
 
 /// How many levels there are: 0, whose tables overlap, and 1 to 6, each ten times the one before.
 pub(crate) const LEVELS: usize = 7;
+
+/// What stands for the level of a table that is a [value file](crate::value): the number behind the last one.
+pub(crate) const VALUES: u8 = 7;
 
 /// The file that names the manifest in use.
 pub(crate) const CURRENT: &str = "CURRENT";
@@ -202,7 +205,9 @@ impl Manifest {
         self.contents = replayed.contents;
         self.offset = to_u64(bytes.len());
         self.base_len = self.offset;
-        if !replayed.was_appended_to && replayed.torn_at.is_none() {
+        // An older program would call our edits damage in a file whose header says that it knows them.
+        let is_ours = replayed.version == FORMAT_VERSION;
+        if is_ours && !replayed.was_appended_to && replayed.torn_at.is_none() {
             // Nothing is written by that: it is a read of what is stored, as the one before it.
             self.file = Some(twice(|| self.disk.open(&path, OpenMode::Write))?);
             // A process that was killed may have left the rename of CURRENT unsynced.
@@ -376,7 +381,8 @@ impl Manifest {
 pub(crate) fn encode_base(contents: &Contents, number: u64, first_sequence: u64) -> (Vec<u8>, u64) {
     let edits = contents.as_edits();
     let base_records = u32::try_from(edits.len()).expect("a base has few records");
-    let mut bytes = Header { base_records, number, first_sequence }.encode().to_vec();
+    let header = Header { version: FORMAT_VERSION, base_records, number, first_sequence };
+    let mut bytes = header.encode().to_vec();
     let mut place = Place { number, sequence: first_sequence };
     for edit in &edits {
         let payload = edit.encode(place, 0);
@@ -387,7 +393,7 @@ pub(crate) fn encode_base(contents: &Contents, number: u64, first_sequence: u64)
     (bytes, place.sequence)
 }
 
-const _: () = assert!(HEADER_LEN > 0 && LEVELS <= 256, "a level fits a byte");
+const _: () = assert!(HEADER_LEN > 0 && VALUES as usize == LEVELS, "value files are of no level");
 
 fn to_u64(len: usize) -> u64 {
     u64::try_from(len).expect("lengths fit 64 bits")

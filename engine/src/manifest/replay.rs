@@ -26,7 +26,7 @@ use super::edit::{Place, Said, Told, decode};
 /// The first bytes of a manifest.
 const MAGIC: [u8; 8] = *b"STRNDMNF";
 /// The newest format version known here.
-pub(crate) const FORMAT_VERSION: u16 = 1;
+pub(crate) const FORMAT_VERSION: u16 = 2;
 /// Bytes before the first record.
 pub(crate) const HEADER_LEN: usize = 40;
 /// Numbers of manifests, records and tables above this are never given: counting on from one that was
@@ -38,6 +38,8 @@ const HEADER_COVERED: usize = HEADER_LEN - 4;
 /// What stands at the start of a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
+    /// The format version.
+    pub version: u16,
     /// How many records were there before the file was put to use.
     pub base_records: u32,
     /// The number in the file's name.
@@ -51,7 +53,7 @@ impl Header {
     pub(crate) fn encode(&self) -> [u8; HEADER_LEN] {
         let mut bytes = [0; HEADER_LEN];
         bytes[0..8].copy_from_slice(&MAGIC);
-        bytes[8..10].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+        bytes[8..10].copy_from_slice(&self.version.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.base_records.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.number.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.first_sequence.to_le_bytes());
@@ -101,8 +103,8 @@ impl Header {
             let found = format!("version {version}, or a reserved byte that is not zero");
             return Err(corruption(path, 8, "a known header".into(), found));
         }
-        let header =
-            Header { base_records: u32_at(12), number: u64_at(16), first_sequence: u64_at(24) };
+        let (base_records, number, first_sequence) = (u32_at(12), u64_at(16), u64_at(24));
+        let header = Header { version, base_records, number, first_sequence };
         if header.number.max(header.first_sequence) > NUMBER_MAX || header.first_sequence == 0 {
             return Err(corruption(
                 path,
@@ -131,6 +133,8 @@ pub(crate) fn corruption(
 pub(crate) struct Replayed {
     /// The sum.
     pub contents: Contents,
+    /// The format version of the file.
+    pub version: u16,
     /// The number of the file.
     pub number: u64,
     /// The sequence number of the next record.
@@ -182,11 +186,12 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> strandline_wal::Result<Replay
         return Err(corruption(path, offset, expected, format!("{records}")));
     }
     contents.check_levels().map_err(|reason| {
-        let expected = "sorted levels whose tables lie side by side".into();
+        let expected = "sorted levels and value files that lie side by side".into();
         corruption(path, offset, expected, reason)
     })?;
     Ok(Replayed {
         contents,
+        version: header.version,
         number: header.number,
         next_sequence: place.sequence,
         was_appended_to: records > header.base_records,

@@ -2,7 +2,7 @@
 
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
 
-use super::edit::tests::sample;
+use super::edit::tests::{sample, value_file};
 use super::edit::{Flushed, Said};
 use super::inspect::describe;
 use super::*;
@@ -180,7 +180,7 @@ fn newer_and_foreign_files_are_told_apart() {
     newer[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
     assert!(matches!(
         open(&with_bytes(&newer)),
-        Err(Error::Wal(strandline_wal::Error::FormatVersion { found: 9, known: 1, .. }))
+        Err(Error::Wal(strandline_wal::Error::FormatVersion { found: 9, known: 2, .. }))
     ));
     let foreign = vec![b'x'; 400];
     assert!(matches!(
@@ -246,17 +246,32 @@ fn a_long_manifest_is_begun_anew() {
     assert_eq!(open(&disk).unwrap().contents().flushed, Index(19));
 }
 
-const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1/");
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v2/");
+
+/// Nothing is appended to it, not even to one that holds its base alone.
+#[test]
+fn a_manifest_of_format_version_1_is_read_and_written_anew() {
+    let bytes = include_bytes!("../../testdata/format/v1/MANIFEST-0000000000000001");
+    let text = include_str!("../../testdata/format/v1/MANIFEST-0000000000000001.txt");
+    assert_eq!(describe(Path::new("MANIFEST-0000000000000001"), bytes), text);
+    let table = TableMeta { digest: 0, pointed: 0, ..sample().added.remove(0).1 };
+    let manifest = open(&with_bytes(bytes)).unwrap();
+    assert_eq!(manifest.contents().tables().collect::<Vec<_>>(), [(1, &table)]);
+    assert_eq!(open(&with_bytes(&bytes[..records(bytes)[1].0])).unwrap().number(), 2);
+}
 
 /// The bytes that this program writes, and their description.
 fn golden() -> [(&'static str, Vec<u8>); 3] {
     let disk = filled();
-    let bytes = disk.visible_content(&path(1)).unwrap();
-    let dump = describe(Path::new("MANIFEST-0000000000000001"), &bytes).into_bytes();
+    let mut manifest = open(&disk).unwrap();
+    manifest.append(&value_file(8, 3, 20)).unwrap();
+    manifest.append(&value_file(9, 21, 41)).unwrap();
+    let bytes = disk.visible_content(&path(2)).unwrap();
+    let dump = describe(Path::new("MANIFEST-0000000000000002"), &bytes).into_bytes();
     let current = disk.visible_content(&Path::new(DIR).join(CURRENT)).unwrap();
     [
-        ("MANIFEST-0000000000000001", bytes),
-        ("MANIFEST-0000000000000001.txt", dump),
+        ("MANIFEST-0000000000000002", bytes),
+        ("MANIFEST-0000000000000002.txt", dump),
         (CURRENT, current),
     ]
 }

@@ -10,13 +10,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::LEVELS;
 use super::contents::Contents;
 use super::edit::Edit;
+use super::{LEVELS, VALUES};
 use crate::iter::Cursor;
 use crate::iter::level::LevelCursor;
 use crate::keyspace::Keyspaces;
 use crate::table::{Found, Table, TableId, TableMeta};
+use crate::value::file::ValueFiles;
 use crate::{Index, Result};
 
 /// The tables of one level, shared with its cursors.
@@ -28,6 +29,8 @@ pub(crate) type Level = Arc<Vec<Arc<Table>>>;
 pub(crate) struct Version {
     /// The tables of each level.
     pub levels: [Level; LEVELS],
+    /// What their pointers point at.
+    pub values: ValueFiles,
     /// Everything up to here is in tables.
     pub flushed: Index,
     /// The catalogue as of `flushed`.
@@ -48,16 +51,16 @@ impl Version {
         contents: &Contents,
         mut open: impl FnMut(&TableMeta) -> Result<Arc<Table>>,
     ) -> Result<Version> {
-        let mut levels: [Vec<Arc<Table>>; LEVELS] = std::array::from_fn(|_| Vec::new());
+        let mut levels: [Vec<Arc<Table>>; LEVELS + 1] = std::array::from_fn(|_| Vec::new());
         for (level, table) in contents.tables() {
             levels[usize::from(level)].push(open(table)?);
         }
-        Ok(Self::of_levels(levels, contents.flushed, Arc::new(contents.keyspaces.clone()), 0))
+        Ok(Self::of_levels(levels, contents, Arc::new(contents.keyspaces.clone()), 0))
     }
 
     fn of_levels(
-        levels: [Vec<Arc<Table>>; LEVELS],
-        flushed: Index,
+        [levels @ .., values]: [Vec<Arc<Table>>; LEVELS + 1],
+        contents: &Contents,
         keyspaces: Arc<Keyspaces>,
         number: u64,
     ) -> Version {
@@ -81,21 +84,16 @@ impl Version {
             let level: &Level = &levels[position];
             level.iter().map(|table| table.meta().size).sum()
         });
-        Version { levels, flushed, keyspaces, bytes, number }
+        let values = ValueFiles::new(values, &contents.usage);
+        Version { levels, values, flushed: contents.flushed, keyspaces, bytes, number }
     }
 
-    /// This version after an edit, whose new tables are `opened`.
-    pub(crate) fn after(
-        &self,
-        edit: &Edit,
-        opened: &[Arc<Table>],
-        keyspaces: &Keyspaces,
-    ) -> Version {
+    /// This version after an edit, whose new tables are `opened`, and which `contents` have taken in.
+    pub(crate) fn after(&self, edit: &Edit, opened: &[Arc<Table>], contents: &Contents) -> Version {
         let mut known: BTreeMap<TableId, &Arc<Table>> =
             opened.iter().map(|table| (table.meta().id, table)).collect();
         for (level, id) in &edit.removed {
-            let tables = &self.levels[usize::from(*level)];
-            let table = tables.iter().find(|table| table.meta().id == *id);
+            let table = self.tables_of(usize::from(*level)).find(|table| table.meta().id == *id);
             known.insert(*id, table.expect("an edit removes tables that are there"));
         }
         let levels = std::array::from_fn(|position| {
@@ -103,18 +101,17 @@ impl Version {
             let is_removed = |table: &Arc<Table>| {
                 edit.removed.iter().any(|(level, id)| is_here(*level) && *id == table.meta().id)
             };
-            let kept = self.levels[position].iter().filter(|table| !is_removed(table));
+            let kept = self.tables_of(position).filter(|table| !is_removed(table));
             let added = edit.added.iter().filter(|(level, _)| is_here(*level));
             let added = added.map(|(_, table)| known[&table.id]);
             kept.chain(added).map(Arc::clone).collect()
         });
-        let flushed = edit.flushed.as_ref().map_or(self.flushed, |flushed| flushed.index);
         let keyspaces = if edit.keyspaces.is_empty() {
             Arc::clone(&self.keyspaces)
         } else {
-            Arc::new(keyspaces.clone())
+            Arc::new(contents.keyspaces.clone())
         };
-        Self::of_levels(levels, flushed, keyspaces, self.number + 1)
+        Self::of_levels(levels, contents, keyspaces, self.number + 1)
     }
 
     /// The newest version of `full_key` at or below `at`.
@@ -155,9 +152,16 @@ impl Version {
         cursors
     }
 
-    /// All tables.
+    /// The tables of a level, or at [`VALUES`] the value files.
+    pub(crate) fn tables_of(&self, level: usize) -> impl Iterator<Item = &Arc<Table>> {
+        let values = (level == usize::from(VALUES)).then(|| self.values.tables());
+        let tables = self.levels.get(level).map(|level| level.iter());
+        tables.into_iter().flatten().chain(values.into_iter().flatten())
+    }
+
+    /// All tables; value files are among them.
     pub(crate) fn tables(&self) -> impl Iterator<Item = &Arc<Table>> {
-        self.levels.iter().flat_map(|level| level.iter())
+        self.levels.iter().flat_map(|level| level.iter()).chain(self.values.tables())
     }
 
     /// What the tables say of themselves, level by level, in the order of the version.

@@ -39,6 +39,7 @@ mod block;
 mod cache;
 mod cursor;
 mod damage;
+mod digest;
 mod dump;
 mod filter;
 mod findings;
@@ -91,8 +92,10 @@ pub(crate) struct TableMeta {
     pub written_as: TableId,
     /// Of its file, in bytes.
     pub size: u64,
-    /// CRC-32 over the whole file.
+    /// CRC-32 over the whole file: it shows damage, and does not tell sound tables apart.
     pub checksum: u32,
+    /// Its [`digest`], which does; 0 for a table from a manifest of format version 1.
+    pub digest: u64,
     /// The full key of its first cell.
     pub smallest: Vec<u8>,
     /// The full key of its last cell.
@@ -105,12 +108,21 @@ pub(crate) struct TableMeta {
     pub cells: u64,
     /// How many of them are tombstones.
     pub tombstones: u64,
+    /// What its pointers stand for, in bytes of keys and values.
+    pub pointed: u64,
 }
 
 impl TableMeta {
     /// A name for what is in the file, the same wherever the file lies and whatever it is called there.
     pub(crate) fn content_name(&self) -> String {
-        format!("{:016}-{:08x}-{}.table", self.written_as.0, self.checksum, self.size)
+        let Self { written_as, checksum, size, digest, .. } = self;
+        format!("{:016}-{checksum:08x}-{size}-{digest:016x}.table", written_as.0)
+    }
+
+    /// Its size with the values that it points at. Compaction goes by this, so that levels are what they would be with all
+    /// values inline: else a few small tables would hide the garbage of gigabytes, and never be due.
+    pub(crate) fn weight(&self) -> u64 {
+        self.size.saturating_add(self.pointed)
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) fn encode(meta: &TableMeta) -> Vec<u8> {
 }
 
 /// What the section at `offset` says of a table written as `id`, a file of `size` bytes. It does not
-/// say the checksum of the file that it stands in.
+/// say the checksum or the digest of the file that it stands in, nor what that points at.
 ///
 /// # Errors
 ///
@@ -57,6 +57,8 @@ pub(super) fn decode(
         written_as: id,
         size,
         checksum: 0,
+        digest: 0,
+        pointed: 0,
         smallest: smallest.to_vec(),
         largest: largest.to_vec(),
         index_min: Index(fixed.u64(INDEX_MIN_AT)),

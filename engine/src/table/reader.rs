@@ -153,7 +153,6 @@ impl Table {
     /// # Errors
     ///
     /// If the block that would hold it is damaged.
-    #[cfg(test)]
     pub(crate) fn get(&self, full_key: &[u8], at: Index) -> Result<Option<Found>> {
         self.get_hashed(full_key, super::filter::hash(full_key), at)
     }
@@ -300,7 +299,7 @@ impl Table {
     pub(crate) fn check_file(&self, found: u32) {
         if found != self.meta.checksum {
             let expected = format!("a file with the checksum {:#010x}", self.meta.checksum);
-            let _ = self.damaged(Damage::new(0, expected, format!("{found:#010x}")));
+            let _ = self.damaged_as_a_whole(expected, format!("{found:#010x}"));
         }
     }
 
@@ -310,6 +309,26 @@ impl Table {
         let error = damage.of(&self.path);
         self.cache.findings.note(self.meta.id, &error);
         error
+    }
+
+    /// The error for a table that is not what the manifest says, though no place in it is wrong.
+    #[cold]
+    pub(crate) fn damaged_as_a_whole(&self, expected: String, found: String) -> crate::Error {
+        self.damaged(Damage::new(0, expected, found))
+    }
+
+    /// The error for a cell that is not what it should be, though its block is sound.
+    #[cold]
+    pub(crate) fn damaged_at(
+        &self,
+        full_key: &[u8],
+        index: Index,
+        expected: String,
+        found: String,
+    ) -> crate::Error {
+        let number = self.find_block(full_key, index).ok().flatten();
+        let entry = number.and_then(|number| self.block_entry(number).ok());
+        self.damaged(Damage::new(entry.map_or(0, |(extent, _)| extent.offset), expected, found))
     }
 
     /// The error for what the disk has said, which is remembered too if something is lost that was stored.
@@ -371,10 +390,11 @@ pub(super) struct Parts {
 
 impl Parts {
     /// Whether the table says of itself what the manifest says. It knows neither its present name nor
-    /// the checksum of its file.
+    /// what is
+    /// counted over its file.
     pub(super) fn says(&self, meta: &TableMeta) -> bool {
-        let TableMeta { id, checksum, .. } = *meta;
-        TableMeta { id, checksum, ..self.meta.clone() } == *meta
+        let TableMeta { id, checksum, digest, pointed, .. } = *meta;
+        TableMeta { id, checksum, digest, pointed, ..self.meta.clone() } == *meta
     }
 
     /// Decodes them from the whole file of a table written as `id`.

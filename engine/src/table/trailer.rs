@@ -198,6 +198,11 @@ impl<'a> Section<'a> {
     }
 }
 
+/// The checksum that stands in a trailer.
+pub(super) fn checksum_in(trailer: &[u8; TRAILER_LEN]) -> u32 {
+    Bytes(trailer).u32(CRC_AT)
+}
+
 fn checksum(table: TableId, offset: u64, stored: &[u8], trailer: &[u8]) -> u32 {
     let mut place = [0; 16];
     place[..8].copy_from_slice(&table.0.to_le_bytes());

@@ -17,8 +17,6 @@ use crate::{Index, Result};
 struct Seen {
     cells: u64,
     tombstones: u64,
-    /// Where the first block with a pointer stands.
-    pointer_at: Option<u64>,
     index_min: Option<Index>,
     index_max: Option<Index>,
     smallest: Vec<u8>,
@@ -35,22 +33,6 @@ impl Table {
     ///
     /// The first damage.
     pub(crate) fn verify(&self) -> Result<u64> {
-        self.walk().map(|seen| seen.cells)
-    }
-
-    /// As a table of a store: all of that, and that no cell is a pointer. The format has those, and no reader takes one yet.
-    ///
-    /// # Errors
-    ///
-    /// The first damage.
-    pub(crate) fn verify_readable(&self) -> Result<u64> {
-        let seen = self.walk()?;
-        let Some(offset) = seen.pointer_at else { return Ok(seen.cells) };
-        let found = "a block with a pointer to a value elsewhere".to_owned();
-        Err(self.damaged(Damage::new(offset, "puts and deletes".to_owned(), found)))
-    }
-
-    fn walk(&self) -> Result<Seen> {
         self.touch(0..self.bytes().len())?;
         let id = decode_header(self.bytes(), self.path())?;
         let parts = Parts::decode(self.bytes(), id).map_err(|damage| self.damaged(damage))?;
@@ -72,7 +54,8 @@ impl Table {
             let found = format!("{:?} and {seen:?}", parts.meta);
             return Err(self.damaged(Damage::new(offset, format!("{meta:?}"), found)));
         }
-        Ok(seen)
+        self.check_digest()?;
+        Ok(seen.cells)
     }
 
     fn verify_block(&self, parts: &Parts, number: usize, seen: &mut Seen) -> Result<()> {
@@ -112,9 +95,6 @@ impl Table {
             let hash = filter::hash(&key);
             if parts.filter.is_some_and(|filter| !filter.may_contain(self.bytes(), hash)) {
                 return damage(format!("the filter to have the key {}", key.escape_ascii()));
-            }
-            if cell.kind == CellKind::Pointer {
-                seen.pointer_at.get_or_insert(extent.offset);
             }
             seen.add(&key, &cell);
             offset = cell.value.end;

@@ -18,12 +18,14 @@ use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_outpu
 use strandline_wal::disk::{Disk, File, OpenMode};
 
 use super::block::BlockBuilder;
+use super::digest::Digest;
 use super::filter::{self, FilterBuilder};
 use super::footer::{FOOTER_LEN, Footer, HEADER_LEN, encode_header};
 use super::index::IndexBuilder;
 use super::trailer::{self, Compression, Extent};
 use super::{TableId, TableMeta, TableOptions, file_name, properties};
 use crate::key::{Cell, CellKind, KEYSPACE_LEN, compare};
+use crate::value::pointer;
 use crate::{Index, KEY_LEN_MAX, Result, VALUE_LEN_MAX};
 
 /// Bytes gathered before they are given to the disk: few calls, little memory.
@@ -47,6 +49,8 @@ pub(crate) struct TableWriter {
     synced: u64,
     /// Over the bytes given to the disk.
     checksum: crc32fast::Hasher,
+    /// Over the blocks that are closed.
+    digest: Digest,
     /// The block being filled.
     block: BlockBuilder,
     /// Memory for a block that is encoded, and for what compression makes of it.
@@ -55,7 +59,7 @@ pub(crate) struct TableWriter {
     compress_table: CompressScratch,
     index: IndexBuilder,
     filter: Option<FilterBuilder>,
-    /// What is known so far; `size`, `checksum` and `largest` are set at the end.
+    /// What is known so far; `size`, `checksum`, `digest` and `largest` are set at the end.
     meta: TableMeta,
     /// Whether the file is complete and must stay when the writer is dropped.
     finished: bool,
@@ -93,6 +97,7 @@ impl TableWriter {
             written: 0,
             synced: 0,
             checksum: crc32fast::Hasher::new(),
+            digest: Digest::default(),
             block: BlockBuilder::default(),
             encoded: Vec::new(),
             compressed: Vec::new(),
@@ -104,12 +109,14 @@ impl TableWriter {
                 written_as: id,
                 size: 0,
                 checksum: 0,
+                digest: 0,
                 smallest: Vec::new(),
                 largest: Vec::new(),
                 index_min: Index(u64::MAX),
                 index_max: Index(0),
                 cells: 0,
                 tombstones: 0,
+                pointed: 0,
             },
             finished: false,
         })
@@ -149,6 +156,7 @@ impl TableWriter {
         self.meta.index_max = self.meta.index_max.max(cell.index);
         self.meta.cells += 1;
         self.meta.tombstones += u64::from(cell.kind == CellKind::Delete);
+        self.meta.pointed += pointer::pointed(&cell);
         Ok(())
     }
 
@@ -157,6 +165,11 @@ impl TableWriter {
         let filter = self.filter.as_ref().map_or(0, FilterBuilder::size_estimate);
         let rest = self.block.len() + self.index.len() + filter + FOOTER_LEN;
         self.position() + u64::try_from(rest).expect("a length is a word")
+    }
+
+    /// About what it would [weigh](TableMeta::weight) then.
+    pub(crate) fn weight_estimate(&self) -> u64 {
+        self.size_estimate() + self.meta.pointed
     }
 
     /// Ends the table and makes the file durable; its name is durable when the caller has synced the
@@ -172,6 +185,7 @@ impl TableWriter {
     pub(crate) fn finish(mut self) -> Result<TableMeta> {
         assert!(self.meta.cells > 0, "a table has at least one cell");
         self.write_block(None)?;
+        self.meta.digest = self.digest.finish();
         self.meta.largest = self.block.last().0.to_vec();
         let filter = match self.filter.take() {
             Some(filter) => {
@@ -240,6 +254,8 @@ impl TableWriter {
         let offset = self.position();
         let len = u64::try_from(stored.len()).expect("a length is a word");
         let trailer = trailer::encode(self.meta.id, offset, stored, compression, decoded_len);
+        // It is taken when the last block is closed.
+        self.digest.add(&trailer);
         self.pending.extend_from_slice(stored);
         self.pending.extend_from_slice(&trailer);
         if self.pending.len() >= WRITE_LEN {

@@ -18,9 +18,11 @@ use crate::{
 mod crash;
 mod damage;
 mod measure;
+mod measure_values;
 mod model;
 mod readers;
 mod unreadable;
+mod values;
 
 const DIR: &str = "/engine";
 
@@ -163,7 +165,7 @@ fn machine_state(index: Index) -> Vec<u8> {
     format!("state at {index}").into_bytes()
 }
 
-/// Settings under which a few hundred small writes fill several levels.
+/// Settings under which a few hundred small writes fill several levels, and a third of them value files.
 fn tiny() -> Options {
     Options {
         memtable_size: 2 << 10,
@@ -174,6 +176,7 @@ fn tiny() -> Options {
         level_0_trigger: 2,
         level_0_max: 8,
         level_1_size: 2 << 10,
+        large_value_len_min: 40,
         ..Options::default()
     }
 }

@@ -159,9 +159,15 @@ fn run(seed: u64) {
     assert_eq!(run.engine.digest().unwrap(), digest, "{context}: after reopening");
     let stats = run.engine.stats();
     assert_eq!(stats.obsolete_tables, 0, "{context}");
+    assert_eq!(stats.values.live_bytes, values::pointed_at(&run.engine), "{context}");
     // Nothing is left over: the tables in use, one manifest and CURRENT.
     let tables: usize = stats.levels.iter().map(|level| level.tables).sum();
-    assert_eq!(run.disk.files().len(), tables + 2, "{context}: {:?}", run.disk.files());
+    assert_eq!(
+        run.disk.files().len(),
+        tables + stats.values.files + 2,
+        "{context}: {:?}",
+        run.disk.files()
+    );
 }
 
 #[test]

@@ -185,7 +185,10 @@ pub(crate) fn check(
         ));
     }
     compare(&db, &found)?;
-    db.verify().map_err(|error| format!("verify: {error}"))?;
+    let report = db.verify().map_err(|error| format!("verify: {error}"))?;
+    if let Some(error) = report.damage.first() {
+        return Err(format!("verify: {error}"));
+    }
     model.states = vec![found];
     model.acknowledged = 0;
     Ok(())

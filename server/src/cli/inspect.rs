@@ -34,6 +34,8 @@ pub(crate) enum FileKind {
     Wal,
     /// A sorted table.
     Table,
+    /// A table of large values; the manifest says which tables are.
+    ValueFile,
     /// A manifest: which tables there are.
     Manifest,
     /// What a replica must never forget: who it is, its term and its vote.
@@ -68,7 +70,7 @@ fn describe(args: &InspectArgs) -> Result<String> {
     let disk = reading_disk(path)?;
     let text = match args.kind {
         FileKind::Wal => strandline_wal::inspect_segment(&*disk, path)?,
-        FileKind::Table => strandline_engine::inspect_table(&disk, path)?,
+        FileKind::Table | FileKind::ValueFile => strandline_engine::inspect_table(&disk, path)?,
         FileKind::Manifest => strandline_engine::inspect_manifest(&*disk, path)?,
         FileKind::HardState => {
             use strandline_replication::Error as Replica;

@@ -144,7 +144,7 @@ fn measure(
     db.close()?;
 
     let all_right = Found { right: set.count, ..Found::default() };
-    let stored: u64 = stats.levels.iter().map(|level| level.bytes).sum();
+    let stored = stats.stored_bytes();
     let pairs = vec![
         ("bench", "large".into()),
         ("memory_bytes", memory.into()),
@@ -162,6 +162,7 @@ fn measure(
         ("compactions", stats.compactions.into()),
         ("moves", stats.moves.into()),
         ("levels", levels(&stats)),
+        ("value_file_bytes", stats.values.bytes.into()),
         ("write_ms", millis(written)),
         ("settle_ms", millis(settled)),
         ("read_ms", millis(read)),

@@ -252,14 +252,14 @@ fn measure(
         Ok::<_, Error>((started.elapsed(), db))
     };
     let (first, db) = open()?;
-    let levels = db.stats().0.levels;
+    let stats = db.stats().0;
     let mut run = Run {
         first,
         times: vec![first],
         log_bytes_read: db.recovery().bytes_read,
         log_bytes_rewritten: db.recovery().bytes_rewritten,
-        tables: levels.iter().map(|level| level.tables).sum(),
-        stored_bytes: levels.iter().map(|level| level.bytes).sum(),
+        tables: stats.levels.iter().map(|level| level.tables).sum::<usize>() + stats.values.files,
+        stored_bytes: stats.stored_bytes(),
         found: read_back(&db, set, unflushed, version)?,
     };
     db.close()?;
