@@ -69,6 +69,8 @@ figures! {
     executed,
     /// Snapshots installed, as told by replicas that began from one.
     snapshots,
+    /// Rewrites of value files.
+    rewrites,
     /// Sessions opened.
     sessions,
     /// Writes acknowledged.

@@ -83,6 +83,8 @@ pub(crate) struct Node {
     pub(crate) state: State,
     /// How many processes there were.
     pub(crate) life: u64,
+    /// Rewrites of value files in this life that have been counted.
+    pub(crate) rewrites: u64,
     /// Whether an earlier process has opened the replica: an empty directory is a loss then.
     pub(crate) has_existed: bool,
     /// Whether it was not among the first members, and waits to be added.
@@ -132,6 +134,7 @@ impl Node {
             health: Health::default(),
             state: State::Down,
             life: 0,
+            rewrites: 0,
             has_existed: false,
             is_replaced: false,
             is_joining: false,
@@ -160,6 +163,7 @@ impl Node {
     pub(crate) fn open(&mut self, swarm: &Swarm, members: &[Member]) -> Result<()> {
         assert!(matches!(self.state, State::Down), "a machine runs one process");
         self.life += 1;
+        self.rewrites = 0;
         self.feed = Feed::default();
         self.health.faults_before = self.disk.counters().faults;
         self.health.was_full = self.health.is_full;
@@ -406,6 +410,24 @@ pub(crate) fn is_of_state(error: &Error) -> bool {
     }
 }
 
+/// How its tables and value files are kept.
+fn engine_options(swarm: &Swarm) -> strandline_engine::Options {
+    let mut options = strandline_engine::Options {
+        memtable_size: swarm.shape.memtable_size,
+        block_cache_size: 1 << 20,
+        block_size: 1 << 10,
+        table_size: 64 << 10,
+        level_1_size: 256 << 10,
+        ..strandline_engine::Options::default()
+    };
+    if let Some(strength) = swarm.strength(Class::ValueFiles) {
+        options.large_value_len_min = [1, 8, 100][swarm.stream("value files").index(3)];
+        options.garbage_percent_max = 50 - u32::try_from(strength / 21).unwrap_or(0);
+        options.level_0_trigger = 2;
+    }
+    options
+}
+
 /// How a replica runs in this swarm: small, so that a short run fills segments and tables.
 fn options(id: ReplicaId, swarm: &Swarm, members: &[Member]) -> Options {
     let shape = &swarm.shape;
@@ -423,14 +445,7 @@ fn options(id: ReplicaId, swarm: &Swarm, members: &[Member]) -> Options {
             },
             ..strandline_wal::Options::default()
         },
-        engine: strandline_engine::Options {
-            memtable_size: shape.memtable_size,
-            block_cache_size: 1 << 20,
-            block_size: 1 << 10,
-            table_size: 64 << 10,
-            level_1_size: 256 << 10,
-            ..strandline_engine::Options::default()
-        },
+        engine: engine_options(swarm),
         background: false,
         ..DbOptions::default()
     };

@@ -112,6 +112,11 @@ impl Simulation {
         }
         let Some(replica) = self.nodes[&id].replica() else { return Ok(()) };
         let worked = replica.db().work();
+        if matches!(worked, Ok(Worked::Done)) {
+            let rewrites = replica.db().stats().0.rewrites;
+            let counted = std::mem::replace(&mut self.node(id).rewrites, rewrites);
+            self.figures.rewrites += rewrites - counted;
+        }
         let span = match &worked {
             Ok(Worked::Done) => 2 * MILLISECOND,
             _ => 30 * MILLISECOND,

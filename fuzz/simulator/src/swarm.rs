@@ -116,6 +116,8 @@ classes! {
     Witnesses "witnesses",
     /// A member is gone for good, and nodes that were taken out of the cluster are.
     Departures "departures",
+    /// Short values go to value files, too, and those are rewritten for less garbage.
+    ValueFiles "value-files",
 }
 
 impl Class {
