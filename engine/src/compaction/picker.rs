@@ -28,6 +28,8 @@ use crate::{KeyspaceId, Options};
 const FAN_OUT: u64 = 10;
 /// Tables of level 0 that one compaction takes at most. Bounds the space that it needs meanwhile.
 const LEVEL_0_INPUTS_MAX: usize = 16;
+/// Tables of dropped keyspaces that one compaction reads at most.
+const DROPPED_INPUTS_MAX: usize = 256;
 /// From this many times the trigger on, level 0 may be merged within itself.
 const ESCAPE_TRIGGERS: usize = 3;
 /// Level 0 is merged within itself if level 1 is more than this many times as large as what would
@@ -73,8 +75,9 @@ pub(crate) fn pick(shape: &Shape<'_>, keyspaces: &Keyspaces, options: &Options) 
         if !unread.is_empty() {
             return Some(Task::Remove(unread));
         }
-        if let Some(&(level, table)) = dropped.first() {
-            return Some(Task::Merge(Inputs { tables: vec![(level, table.id)], to: level }));
+        // There may be thousands, and writers wait for level 0.
+        if !dropped.is_empty() && shape[0].len() < options.level_0_trigger {
+            return Some(count_dropped(&dropped, options));
         }
     }
     let (level, score) = most_urgent(shape, options);
@@ -86,6 +89,19 @@ pub(crate) fn pick(shape: &Shape<'_>, keyspaces: &Keyspaces, options: &Options) 
     }
     let table = least_below(&shape[level], &shape[level + 1])?;
     Some(goes_down(shape, level, table, options))
+}
+
+/// The first of these tables of dropped keyspaces are merged into nothing, which counts their pointers.
+fn count_dropped(dropped: &[(u8, &TableMeta)], options: &Options) -> Task {
+    let mut left = options.table_size.saturating_mul(BELOW_TABLES_MAX);
+    let fits = |(_, table): &&(u8, &TableMeta)| {
+        let has_room = left > 0;
+        left = left.saturating_sub(table.size);
+        has_room
+    };
+    let tables = dropped.iter().take(DROPPED_INPUTS_MAX).take_while(fits);
+    let tables = tables.map(|(level, table)| (*level, table.id)).collect();
+    Task::Merge(Inputs { tables, to: dropped[0].0 })
 }
 
 /// A table of a sorted level goes one down, together with what it overlaps there.
@@ -134,7 +150,7 @@ fn pick_deletions(shape: &Shape<'_>, options: &Options) -> Option<Task> {
     })
 }
 
-/// Bytes by which the levels are over their targets.
+/// Bytes by which the levels are over their targets. By size, not by weight: it stands for work, and pointers are little.
 pub(crate) fn debt(bytes: &[u64; LEVELS], options: &Options) -> u64 {
     let over = |level: usize| bytes[level].saturating_sub(target(level, options));
     (1..LEVELS - 1).map(over).sum()
@@ -355,6 +371,24 @@ mod tests {
         let task = pick(&shape, &Keyspaces::new(), &options);
         let Some(Task::Merge(inputs)) = task else { panic!("{task:?} is not a merge") };
         assert_eq!((inputs.to, inputs.tables.len()), (0, 6));
+    }
+
+    #[test]
+    fn pointers_of_a_dropped_keyspace_are_read_many_tables_at_a_time_and_not_before_level_0() {
+        let mut keyspaces = Keyspaces::new();
+        let id = keyspaces.create(Index(1), "one").unwrap();
+        keyspaces.drop(Index(2), id).unwrap();
+        let pointing = |id| TableMeta { pointed: 1000, ..table(id, ("a", "c"), 10) };
+        let tables = [1, 2, 3].map(pointing);
+        let mut shape: Shape<'_> = std::array::from_fn(|_| Vec::new());
+        shape[2].push(&tables[0]);
+        shape[3].push(&tables[1]);
+        let options = Options { level_0_trigger: 1, ..Options::default() };
+        let both = Inputs { tables: vec![(2, TableId(1)), (3, TableId(2))], to: 2 };
+        assert_eq!(pick(&shape, &keyspaces, &options), Some(Task::Merge(both)));
+        shape[0].push(&tables[2]);
+        let down = Task::Move { from: 0, table: TableId(3) };
+        assert_eq!(pick(&shape, &keyspaces, &options), Some(down));
     }
 
     /// Also one that several of them share: it stayed for ever. Found by reading.

@@ -13,14 +13,14 @@ use crate::manifest::version::Version;
 use crate::memtable::keyspace_of;
 use crate::table::Table;
 use crate::value::rewrite;
-use crate::{Index, KeyspaceId, Options};
+use crate::{Index, Options};
 
 /// Whose turn it is.
 #[derive(Default)]
 pub(crate) struct Turns {
     /// Whether the last merge was one of tables.
     is_of_values: bool,
-    /// Whether something has failed for want of room since the last rewrite was picked.
+    /// Whether a compaction has failed for want of room: value files take as little as they can in their next turn.
     pub is_cramped: bool,
 }
 
@@ -34,7 +34,7 @@ impl Turns {
             let task = picker::pick(&version.shape(), &version.keyspaces, options);
             task.or_else(|| shared_with_dropped(version))
         };
-        let values = || rewrite_values(version, options, self.is_cramped);
+        let mut values = || rewrite_values(version, options, std::mem::take(&mut self.is_cramped));
         let task = match self.is_of_values {
             true => values().or_else(tables),
             false => tables().or_else(values),
@@ -42,7 +42,6 @@ impl Turns {
         // What only edits the manifest uses no turn up.
         if let Some(Task::Merge(inputs)) = &task {
             self.is_of_values = inputs.to != VALUES;
-            self.is_cramped &= self.is_of_values;
         }
         task
     }
@@ -53,7 +52,8 @@ impl Turns {
 fn dead_values(version: &Version) -> Option<Task> {
     let dead = version.values.all().iter().filter(|file| file.usage.live() == 0);
     let dead: Vec<_> = dead.map(|file| (VALUES, file.table.meta().id)).collect();
-    let pointed = version.tables().fold(0, |sum, table| table.meta().pointed.saturating_add(sum));
+    let tables = version.levels.iter().flat_map(|level| level.iter());
+    let pointed = tables.fold(0, |sum, table| table.meta().pointed.saturating_add(sum));
     (!dead.is_empty() && pointed == version.values.usage().live()).then_some(Task::Remove(dead))
 }
 
@@ -70,19 +70,22 @@ fn rewrite_values(version: &Version, options: &Options, is_cramped: bool) -> Opt
 /// A table with pointers that a dropped keyspace shares with others is merged with itself. The picker cannot know of it
 /// without reading.
 fn shared_with_dropped(version: &Version) -> Option<Task> {
-    let holds = |table: &Arc<Table>, id: KeyspaceId| {
-        let meta = table.meta();
-        let within = keyspace_of(&meta.smallest)..=keyspace_of(&meta.largest);
-        let mut cursor = table.cursor();
-        // If the search fails, the merge meets the reason and tells of it.
-        within.contains(&id)
-            && (cursor.seek(&full_key(id, b""), Index(u64::MAX)).is_err()
-                || cursor.cell().is_some_and(|cell| keyspace_of(cell.key) == id))
-    };
     let dropped: Vec<_> = version.keyspaces.dropped().collect();
+    let holds_dropped = |table: &&Arc<Table>| {
+        let meta = table.meta();
+        let first = dropped.partition_point(|id| *id < keyspace_of(&meta.smallest));
+        let mut within =
+            dropped[first..].iter().take_while(|id| **id <= keyspace_of(&meta.largest));
+        within.any(|id| {
+            let mut cursor = table.cursor();
+            // If the search fails, the merge meets the reason and tells of it.
+            cursor.seek(&full_key(*id, b""), Index(u64::MAX)).is_err()
+                || cursor.cell().is_some_and(|cell| keyspace_of(cell.key) == *id)
+        })
+    };
     (0..).zip(&version.levels).find_map(|(level, tables)| {
         let mut pointing = tables.iter().filter(|table| table.meta().pointed > 0);
-        let table = pointing.find(|table| dropped.iter().any(|id| holds(table, *id)))?;
+        let table = pointing.find(holds_dropped)?;
         Some(Task::Merge(Inputs { tables: vec![(level, table.meta().id)], to: level }))
     })
 }

@@ -31,6 +31,8 @@ const PREFIX_LEN: usize = 32;
 /// The largest state of a machine, in bytes: what [`Machine::state`](crate::Machine::state) allows,
 /// with room.
 pub(crate) const MACHINE_STATE_LEN_MAX: usize = 8 << 20;
+/// More than any value file holds, and so little that sums do not overflow.
+const USAGE_BYTES_MAX: u64 = 1 << 40;
 /// The longest full key, in bytes.
 const FULL_KEY_LEN_MAX: usize = crate::key::KEYSPACE_LEN + KEY_LEN_MAX;
 
@@ -253,8 +255,8 @@ fn decode_usage(input: &mut Input<'_>) -> Result<Vec<(TableId, Usage)>, String> 
     for _ in 0..input.u32()? {
         let id = TableId(input.u64()?);
         let usage = Usage { bytes: input.u64()?, garbage: input.u64()? };
-        if usage.garbage > usage.bytes {
-            return Err(format!("value file {id} with more garbage than bytes"));
+        if usage.garbage > usage.bytes || usage.bytes > USAGE_BYTES_MAX {
+            return Err(format!("value file {id} with {usage:?}, which none has"));
         }
         all.push((id, usage));
     }

@@ -257,6 +257,8 @@ fn a_manifest_of_format_version_1_is_read_and_written_anew() {
     let table = TableMeta { digest: 0, pointed: 0, ..sample().added.remove(0).1 };
     let manifest = open(&with_bytes(bytes)).unwrap();
     assert_eq!(manifest.contents().tables().collect::<Vec<_>>(), [(1, &table)]);
+    // With another name no snapshot of a leader that runs an earlier program could be taken over. Found by reading.
+    assert_eq!(table.content_name(), "0000000000000005-12345678-4096.table");
     assert_eq!(open(&with_bytes(&bytes[..records(bytes)[1].0])).unwrap().number(), 2);
 }
 

@@ -116,7 +116,9 @@ impl TableMeta {
     /// A name for what is in the file, the same wherever the file lies and whatever it is called there.
     pub(crate) fn content_name(&self) -> String {
         let Self { written_as, checksum, size, digest, .. } = self;
-        format!("{:016}-{checksum:08x}-{size}-{digest:016x}.table", written_as.0)
+        // Without one it keeps the name under which an earlier program sends it, or has staged it.
+        let digest = if *digest == 0 { String::new() } else { format!("-{digest:016x}") };
+        format!("{:016}-{checksum:08x}-{size}{digest}.table", written_as.0)
     }
 
     /// Its size with the values that it points at. Compaction goes by this, so that levels are what they would be with all
