@@ -53,7 +53,9 @@ impl Scrub {
                 self.file.insert(opened.map_err(|error| or_missing(path, error))?)
             }
         };
-        let mut bytes = vec![0; len.min(READ_LEN)];
+        // A byte more than it should have, so that a longer file is found out; no more, for most tables of pointers are short.
+        let rest = table.meta().size.saturating_sub(self.offset).saturating_add(1);
+        let mut bytes = vec![0; len.min(READ_LEN).min(usize::try_from(rest).unwrap_or(READ_LEN))];
         let count = twice(|| file.read_at(&mut bytes, self.offset))?;
         self.checksum.update(&bytes[..count]);
         self.offset += u64::try_from(count).expect("a length fits 64 bits");
