@@ -34,6 +34,7 @@ pub mod operation;
 mod process;
 pub mod profiles;
 pub mod runner;
+mod schism;
 mod service;
 pub mod simulation;
 pub mod swarm;

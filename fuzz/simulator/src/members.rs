@@ -47,6 +47,7 @@ impl Simulation {
             MembershipChange::Set(_) => None,
         });
         self.removals.extend(removed);
+        self.prepare_schism(leader, changes.len());
         self.process(leader, Event::ChangeMembership { token, changes })
     }
 

@@ -202,6 +202,7 @@ impl Simulation {
             Ok(()) => {}
         }
         self.be_busy(id, syncs);
+        self.split_if_changed(id);
         for outcome in &output.outcomes {
             self.outcome(id, outcome)?;
         }

@@ -26,6 +26,7 @@ use crate::hash::Hash;
 use crate::history::History;
 use crate::network::{Network, Weather};
 use crate::node::Node;
+use crate::schism::Schism;
 use crate::service::Request;
 use crate::swarm::{Class, Swarm};
 use crate::time::{Agenda, MILLISECOND, SECOND, Time};
@@ -123,6 +124,8 @@ pub(crate) struct Simulation {
     pub(crate) phase: Phase,
     /// How far a coup is.
     pub(crate) coup: Coup,
+    /// The cut that follows a change of members, when that takes effect.
+    pub(crate) schism: Option<Schism>,
     /// How far an awakening is.
     pub(crate) awakening: Awakening,
     /// Names attempts.
@@ -191,6 +194,7 @@ impl Simulation {
             figures: Figures { seeds: 1, ..Figures::default() },
             phase: Phase::Trouble,
             coup: Coup::None,
+            schism: None,
             awakening: Awakening::None,
             tokens: 0,
             attempts: BTreeMap::new(),
