@@ -21,6 +21,7 @@ mod counting;
 mod feeding;
 mod holding;
 mod proposal;
+mod receiving;
 mod sending;
 mod transaction;
 mod waiting;
@@ -31,7 +32,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use strandline_engine::View;
-use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
 use crate::client::Client;
@@ -47,8 +47,6 @@ use crate::submission::Mailbox;
 use proposal::Collected;
 use sending::behind_the_others;
 
-/// Room for what is read at once.
-const READ_LEN: usize = 16 << 10;
 /// Replies are written out when there are so many bytes of them: with one reply more this is the
 /// bound of the output buffer.
 const OUTPUT_LEN_MAX: usize = 256 << 10;
@@ -213,25 +211,11 @@ impl Session {
         }
     }
 
-    async fn receive(&mut self) -> std::io::Result<usize> {
-        self.make_room();
-        let len = self.stream.read_buf(&mut self.input).await?;
-        self.count_input(len);
-        Ok(len)
-    }
-
-    fn make_room(&mut self) {
-        if self.input.capacity() - self.input.len() < READ_LEN / 2 {
-            // Doubles for a large request: as fast as its bytes arrive, not as it announces.
-            self.input.reserve(READ_LEN.max(self.input.len()));
-        }
-    }
-
     /// Executes every complete request that has been received; false to close the connection.
     async fn take_batch(&mut self) -> bool {
         self.now_ms = self.server.store.now_ms();
         self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
-        let mut goes_on = true;
+        let (mut goes_on, mut requests) = (true, 0);
         while goes_on {
             if self.output.len() > OUTPUT_LEN_MAX && self.send_in_between().await.is_err() {
                 return false;
@@ -294,15 +278,12 @@ impl Session {
                 }
             }
             self.taken += len;
+            requests += 1;
             self.parser.reset();
         }
         self.finish_run().await;
         self.forget_state();
-        self.input.drain(..self.taken);
-        self.taken = 0;
-        if self.input.is_empty() && self.input.capacity() > KEPT_LEN_MAX {
-            self.input = Vec::new();
-        }
+        self.drop_taken(requests);
         goes_on
     }
 

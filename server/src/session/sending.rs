@@ -9,7 +9,8 @@ use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::time::Instant;
 
 use super::holding::Holding;
-use super::{KEPT_LEN_MAX, READ_LEN, Session};
+use super::receiving::READ_LEN;
+use super::{KEPT_LEN_MAX, Session};
 
 /// So many bytes of requests are taken from a client that does not read its replies yet.
 const UNREAD_LEN_MAX: usize = 256 << 20;
