@@ -137,6 +137,9 @@ impl Memtable {
             let leaf = directory.read_leaf(number);
             let position = leaf.count_before(&sought);
             if position < leaf.len() {
+                if !leaf.begins_like(position, &sought) {
+                    return None;
+                }
                 let (cells, number) = (leaf.cells(), leaf.number(position));
                 if cells.key(number) != full_key {
                     return None;

@@ -18,6 +18,8 @@ use crate::{Index, Value};
 /// A leaf is split when it has so many cells. Larger leaves make a smaller directory, and more to move
 /// at each insertion.
 pub(super) const LEAF_CELLS_MAX: usize = 128;
+/// A search in a leaf looks at one prefix in so many first.
+const STRIDE: usize = 8;
 /// A longer value has its own memory, which readers share.
 const COPIED_LEN_MAX: usize = 1 << 10;
 
@@ -209,11 +211,34 @@ impl Leaf {
         to_usize(self.order[position])
     }
 
+    /// Whether there is a cell at a position, and its key may be the one that is sought: no cell is touched to say so.
+    pub(super) fn begins_like(&self, position: usize, sought: &Sought<'_>) -> bool {
+        self.prefixes.get(position) == Some(&sought.prefix)
+    }
+
+    /// How many prefixes are less than this one.
+    ///
+    /// A leaf is seldom in the processor's cache, and each step of a bisection waits for the memory that the step before has
+    /// chosen. These reads do not depend on one another, and are waited for together. What is longer than a leaf
+    /// is the list of what separates leaves: that stays in the cache, and is bisected.
+    fn count_below(&self, sought: Prefix) -> usize {
+        let is_below = |prefix: &&Prefix| **prefix < sought;
+        if self.len() > LEAF_CELLS_MAX {
+            return self.prefixes.partition_point(|prefix| is_below(&prefix));
+        }
+        let strides = self.prefixes.as_chunks::<STRIDE>().0;
+        let passed =
+            STRIDE * strides.iter().map(|stride| &stride[STRIDE - 1]).filter(is_below).count();
+        passed + self.prefixes[passed..].iter().take(STRIDE).filter(is_below).count()
+    }
+
     /// How many cells lie before the place, or at it if `is_before` says so of `Equal`.
     #[inline]
     fn count(&self, sought: &Sought<'_>, is_before: impl Fn(Order) -> bool) -> usize {
-        let first = self.prefixes.partition_point(|prefix| *prefix < sought.prefix);
-        // Seldom more than a few versions of one key begin alike.
+        let first = self.count_below(sought.prefix);
+        if !self.begins_like(first, sought) {
+            return first;
+        }
         let alike = self.prefixes[first..].partition_point(|prefix| *prefix == sought.prefix);
         let order = &self.order[first..first + alike];
         first
@@ -234,7 +259,7 @@ impl Leaf {
     /// Puts a cell in, in the place of one that is at the same place; false if the leaf is full.
     pub(super) fn insert(&mut self, sought: &Sought<'_>, new: &NewCell<'_>) -> bool {
         let position = self.count_before(sought);
-        if position < self.len() {
+        if self.begins_like(position, sought) {
             let number = self.number(position);
             if self.cells.compare(number, sought) == Order::Equal {
                 let cell = self.cells.append(new);
@@ -300,5 +325,24 @@ impl Leaf {
         );
         self.copy(start, end - start, &mut part.cells);
         part
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefixes_are_counted_alike_at_every_length() {
+        let mut leaf = Leaf::default();
+        for next in (0..).take(LEAF_CELLS_MAX + STRIDE) {
+            for sought in 0..=next + 1 {
+                let below = leaf.prefixes.iter().filter(|prefix| **prefix < sought).count();
+                assert_eq!(leaf.count_below(sought), below, "{sought} among {next}");
+            }
+            // Three are alike, so that they lie across the ends of strides.
+            leaf.prefixes.push(next - next % 3);
+            leaf.order.push(0);
+        }
     }
 }
