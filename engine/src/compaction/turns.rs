@@ -53,8 +53,8 @@ fn dead_values(version: &Version) -> Option<Task> {
     let dead = version.values.all().iter().filter(|file| file.usage.live() == 0);
     let dead: Vec<_> = dead.map(|file| (VALUES, file.table.meta().id)).collect();
     let tables = version.levels.iter().flat_map(|level| level.iter());
-    let pointed = tables.fold(0, |sum, table| table.meta().pointed.saturating_add(sum));
-    (!dead.is_empty() && pointed == version.values.usage().live()).then_some(Task::Remove(dead))
+    let pointed = || tables.fold(0, |sum, table| table.meta().pointed.saturating_add(sum));
+    (!dead.is_empty() && pointed() == version.values.usage().live()).then_some(Task::Remove(dead))
 }
 
 fn rewrite_values(version: &Version, options: &Options, is_cramped: bool) -> Option<Task> {

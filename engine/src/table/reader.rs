@@ -390,8 +390,7 @@ pub(super) struct Parts {
 
 impl Parts {
     /// Whether the table says of itself what the manifest says. It knows neither its present name nor
-    /// what is
-    /// counted over its file.
+    /// what is counted over its file.
     pub(super) fn says(&self, meta: &TableMeta) -> bool {
         let TableMeta { id, checksum, digest, pointed, .. } = *meta;
         TableMeta { id, checksum, digest, pointed, ..self.meta.clone() } == *meta
