@@ -26,6 +26,12 @@ fn flush(engine: &Engine) {
     while engine.work(engine.applied()).unwrap() == Worked::Done {}
 }
 
+#[track_caller]
+fn assert_sound(engine: &Engine) {
+    let report = engine.verify().unwrap();
+    assert!(report.is_clean(), "{report:?}");
+}
+
 /// A state with three tables, a keyspace and tombstones, at index 60.
 fn source() -> Engine {
     let engine = open(&SimulatedDisk::new(1)).unwrap();
@@ -104,7 +110,7 @@ fn a_checkpoint_that_is_given_up_leaves_nothing_behind() {
     drop(adoption);
     while engine.work(engine.applied()).unwrap() == Worked::Done {}
     assert_eq!(tables(&disk).len(), checkpoint.files().len() - 1);
-    engine.verify().unwrap();
+    assert_sound(&engine);
 }
 
 #[test]
@@ -125,7 +131,7 @@ fn a_checkpoint_takes_the_place_of_all_that_was_there() {
     drop(engine);
     let engine = open(&disk).unwrap();
     assert_eq!(engine.digest().unwrap(), source.digest().unwrap());
-    engine.verify().unwrap();
+    assert_sound(&engine);
 }
 
 #[test]
@@ -149,7 +155,7 @@ fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
                 disk.power_cut();
             }
             let engine = open(&disk).unwrap();
-            engine.verify().unwrap();
+            assert_sound(&engine);
             match engine.flushed() {
                 Index(60) => assert_eq!(engine.digest().unwrap(), wanted, "{fault:?} at {at}"),
                 flushed => assert!(flushed <= Index(5), "{fault:?} at {at}: {flushed}"),
@@ -184,7 +190,7 @@ fn a_damaged_table_is_refused() {
     assert!(matches!(engine.adopt_slice(&mut again, &mut checked).unwrap(), Adopted::All));
     drop(again);
     engine.install_adoption(&adoption).unwrap();
-    engine.verify().unwrap();
+    assert_sound(&engine);
 }
 
 /// Tables of one number whose sections are equally long have one CRC-32, whatever is in them. They went by one name, and
@@ -227,5 +233,5 @@ fn files_that_are_here_already_are_found() {
     let disk = SimulatedDisk::new(5);
     let third = take_over(&disk, &engine.checkpoint()).unwrap();
     assert_eq!(third.digest().unwrap(), source.digest().unwrap());
-    third.verify().unwrap();
+    assert_sound(&third);
 }

@@ -262,6 +262,30 @@ fn a_manifest_of_format_version_1_is_read_and_written_anew() {
     assert_eq!(open(&with_bytes(&bytes[..records(bytes)[1].0])).unwrap().number(), 2);
 }
 
+#[test]
+fn no_fault_loses_a_manifest_of_format_version_1_while_it_is_written_anew() {
+    let durable = with_bytes(include_bytes!("../../testdata/format/v1/MANIFEST-0000000000000001"));
+    durable.open(&path(1), OpenMode::Write).unwrap().sync().unwrap();
+    durable.sync_dir(Path::new(DIR)).unwrap();
+    let undisturbed = durable.fork(0);
+    let before = undisturbed.operations();
+    let expected = open(&undisturbed).unwrap().contents().clone();
+    assert_eq!(expected.tables().count(), 1);
+    for fault in [Fault::PowerCut, Fault::Kill, Fault::Eio, Fault::Enospc] {
+        for at in before + 1..=undisturbed.operations() {
+            let disk = durable.fork(at);
+            disk.set_survival(Survival::of(500));
+            disk.fail_at(at, fault);
+            let _ = open(&disk);
+            disk.clear_faults();
+            if disk.restart().is_none() {
+                disk.power_cut();
+            }
+            assert_eq!(*open(&disk).unwrap().contents(), expected, "{fault:?} at {at}");
+        }
+    }
+}
+
 /// The bytes that this program writes, and their description.
 fn golden() -> [(&'static str, Vec<u8>); 3] {
     let disk = filled();
