@@ -68,6 +68,9 @@ pub struct Status {
     pub receiving: Option<Transfer>,
     /// Whether the disk has no room for it beside this replica's own state; it is tried again and again.
     pub lacks_room: bool,
+    /// Why the last snapshot was of no use, as long as the replica has not gone on: it is damaged, cannot be read here, or has a
+    /// newer format than this program knows. It is tried again and again.
+    pub unusable_snapshot: Option<String>,
 }
 
 impl Status {
@@ -194,6 +197,7 @@ impl Replica {
             lease_reads: self.lease_reads(),
             receiving: self.receiver.progress(),
             lacks_room: self.receiver.lacks_room(),
+            unusable_snapshot: self.receiver.unusable(self.db().applied()),
             membership,
         }
     }

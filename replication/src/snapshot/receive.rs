@@ -7,6 +7,7 @@
 //! fetched again, alone.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -41,6 +42,8 @@ pub(crate) struct Receiver {
     checked: BTreeSet<String>,
     /// The disk has no room for the leader's state, and it is tried again.
     lacks_room: bool,
+    /// Why the last state that came was of no use, and what was applied then.
+    unusable: Option<(String, Index)>,
 }
 
 struct Receiving {
@@ -90,6 +93,7 @@ impl Receiver {
             leftovers: Some(u64::MAX),
             checked: BTreeSet::new(),
             lacks_room: false,
+            unusable: None,
         }
     }
 
@@ -132,6 +136,11 @@ impl Receiver {
     /// Whether the disk has no room for the leader's state, which is tried again and again.
     pub(crate) fn lacks_room(&self) -> bool {
         self.lacks_room
+    }
+
+    /// Why the last state that came was of no use, unless the replica has gone on without it.
+    pub(crate) fn unusable(&self, applied: Index) -> Option<String> {
+        self.unusable.as_ref().filter(|(_, then)| *then == applied).map(|(why, _)| why.clone())
     }
 
     /// How far it is.
@@ -325,7 +334,7 @@ impl Replica {
             return Ok(());
         }
         if !receiving.write()? {
-            return self.give_up(output);
+            return self.give_up(&"a file has another checksum than was offered", output);
         }
         self.fetch_more(output);
         self.adopt_if_here(output)
@@ -340,7 +349,7 @@ impl Replica {
         receiving.staging.seal()?;
         match self.consensus.log().db().adopt(&self.receiver.dir) {
             Ok(adoption) => receiving.adoption = Some(adoption),
-            Err(_) => self.give_up(output)?,
+            Err(error) => self.give_up(&error, output)?,
         }
         Ok(())
     }
@@ -356,11 +365,12 @@ impl Replica {
         }
     }
 
-    /// What came is of no use: it was damaged where it was read, or on the way.
-    fn give_up(&mut self, output: &mut Output) -> Result<()> {
+    /// What came is of no use: it was damaged where it was read or on the way, or a newer program wrote it.
+    fn give_up(&mut self, why: &dyn Display, output: &mut Output) -> Result<()> {
         let Some(receiving) = &self.receiver.current else { return Ok(()) };
         let (to, done) =
             (receiving.from, SnapshotBody::Done { id: receiving.id, installed: false });
+        self.receiver.unusable = Some((why.to_string(), self.db().applied()));
         self.receiver.clear()?;
         self.say(to, done, output);
         Ok(())
@@ -410,9 +420,9 @@ impl Replica {
                 return Ok(());
             }
             Ok(Adopted::All) => {}
-            Ok(Adopted::Damaged { name, .. }) => {
+            Ok(Adopted::Damaged { name, error }) => {
                 if !receiving.staging.reject(&name)? {
-                    return self.give_up(output);
+                    return self.give_up(&error, output);
                 }
                 receiving.ticks = 0;
                 receiving.fetch_anew();
@@ -420,11 +430,14 @@ impl Replica {
                 return Ok(());
             }
             // An error of this disk would be met again elsewhere.
-            Err(_) => return self.give_up(output),
+            Err(error) => return self.give_up(&error, output),
         }
-        let point = Point::of(adoption.index(), adoption.machine_state());
-        let is_told = |point: &Point| point.index >= receiving.index;
-        let Some(point) = point.ok().filter(is_told) else { return self.give_up(output) };
+        let point = match Point::of(adoption.index(), adoption.machine_state()) {
+            Ok(point) if point.index >= receiving.index => point,
+            Ok(_) => return self.give_up(&"it is older than was offered", output),
+            Err(error) => return self.give_up(&error, output),
+        };
+        self.receiver.unusable = None;
         if self.replaces_under_log(&point) {
             return self.replace_under_log(point.index, output);
         }

@@ -5,7 +5,7 @@ use crate::common;
 
 use common::{Cluster, options, voters};
 use strandline_replication::{
-    Event, MemberRole, Options, Outcome, ReplicaId, Request, open_session_entry,
+    Body, Event, MemberRole, Options, Outcome, ReplicaId, Request, SnapshotBody, open_session_entry,
 };
 
 /// Small logs: whoever is away for a while needs a snapshot.
@@ -206,6 +206,38 @@ fn what_a_snapshot_replaces_is_said_to_be_unknown() {
     );
     assert!(unknown && overwritten, "{outcomes:?}");
     assert_eq!(cluster.history[&at(kept)].1, b"kept");
+}
+
+/// It was fetched again and again, and nobody was told why. Found by reading.
+#[test]
+fn a_snapshot_of_a_newer_format_is_said_to_be_of_no_use() {
+    let (mut cluster, leader, away) = left_behind(1, 5);
+    for _ in 0..400 {
+        (1..=3).for_each(|id| cluster.step(id, Event::Tick));
+        cluster.replica(leader).db().work().unwrap();
+        for envelope in &mut cluster.queue {
+            if let Body::Snapshot(SnapshotBody::Chunk { file: 0, offset: 0, bytes, .. }) =
+                &mut envelope.message.body
+            {
+                *bytes = with_format_version(bytes, 9).into();
+            }
+        }
+        cluster.deliver();
+        cluster.turn_disks();
+    }
+    let reason = cluster.replica(away).status().unusable_snapshot.unwrap();
+    assert!(reason.contains("version 9"), "{reason}");
+    cluster.converge();
+    assert_eq!(cluster.replica(away).status().unusable_snapshot, None);
+}
+
+/// The checksum of the whole manifest stays, as its header ends in one of its own.
+fn with_format_version(manifest: &[u8], version: u16) -> Vec<u8> {
+    let mut bytes = manifest.to_vec();
+    bytes[8..10].copy_from_slice(&version.to_le_bytes());
+    let checksum = crc32fast::hash(&bytes[..36]);
+    bytes[36..40].copy_from_slice(&checksum.to_le_bytes());
+    bytes
 }
 
 /// The disk was full while a snapshot came, and the replica stopped for good. Found by reading.

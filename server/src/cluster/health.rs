@@ -69,6 +69,8 @@ pub struct Health {
     is_damage_known: bool,
     /// Whether it has been reported that there is no room for the leader's state.
     is_lack_known: bool,
+    /// Whether it has been reported that the leader's state cannot be taken over.
+    is_unusable_known: bool,
 }
 
 impl Health {
@@ -83,6 +85,7 @@ impl Health {
             handed_over: None,
             is_damage_known: false,
             is_lack_known: false,
+            is_unusable_known: false,
         }
     }
 
@@ -127,6 +130,16 @@ impl Health {
             );
         }
         self.is_lack_known = status.lacks_room;
+        if let Some(reason) = &status.unusable_snapshot
+            && !self.is_unusable_known
+        {
+            tracing::error!(
+                reason,
+                "the leader's state cannot be taken over, and is asked for again: if its format is newer, give this node the \
+                 leader's version of the program; if it is damaged or cannot be read, check this node's disk and the leader's"
+            );
+        }
+        self.is_unusable_known = status.unusable_snapshot.is_some();
     }
 
     /// Takes a look; what is wrong, if anything is.

@@ -278,6 +278,7 @@ pub(super) mod tests {
             peers: voters.iter().filter(|id| **id != 1).map(peer).collect(),
             has_lease: false,
             lacks_room: false,
+            unusable_snapshot: None,
             lease_reads: 0,
             receiving: None,
         }

@@ -261,6 +261,8 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
                 write!(out, "master_sync_left_bytes:{}\r\n", all.saturating_sub(received))?;
             }
             write!(out, "master_sync_lacks_room:{}\r\n", u8::from(status.lacks_room))?;
+            let is_unusable = status.unusable_snapshot.is_some();
+            write!(out, "master_sync_unusable:{}\r\n", u8::from(is_unusable))?;
             write!(out, "slave_read_repl_offset:{applied}\r\n")?;
             write!(out, "slave_repl_offset:{applied}\r\nslave_priority:100\r\n")?;
             write!(out, "slave_read_only:1\r\nreplica_announced:1\r\n")?;
