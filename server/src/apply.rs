@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 use strandline_engine::{Changes, Db, Index, KeyspaceId, Read, Result, keyspace_create_entry};
 use strandline_replication::Sessions;
 
-use crate::cache::{Cache, Entry, Found};
+use crate::cache::{Cache, Found, Write};
 use crate::databases::Databases;
 use crate::key;
 use crate::value::{Stored, string_header};
@@ -37,9 +37,7 @@ pub struct Apply<'a, 'c> {
     /// Counts the expired keys that are swept.
     pub swept: &'a AtomicU64,
     /// Takes what is written, to be put into the cache when it is visible.
-    pub written: &'a mut Vec<Entry>,
-    /// Memory to work in.
-    pub scratch: &'a mut Vec<u8>,
+    pub written: &'a mut Vec<Write>,
     /// Where the databases are.
     pub databases: &'a mut Databases,
     /// The sessions whose requests are numbered.
@@ -129,11 +127,14 @@ impl Apply<'_, '_> {
         }
         let header = string_header(expire_ms);
         self.changes.put_parts(DATA, &place.data_key, [&header, payload])?;
-        self.cache.begin_write(&place.data_key);
-        let entry = Entry::with_scratch(&place.data_key, Some([&header, payload]), self.scratch);
-        self.written.push(entry);
+        let is_new = place.stored.is_none();
+        self.written.push(self.cache.begin_write(
+            &place.data_key,
+            Some([&header, payload]),
+            is_new,
+        ));
         let before = place.stored.as_ref().map(Stored::expire_ms);
-        if before.is_none() {
+        if is_new {
             self.databases.get_mut(place.database).keys += 1;
         }
         self.change_expiry(place, before.flatten(), expire_ms)
@@ -147,8 +148,7 @@ impl Apply<'_, '_> {
     pub fn delete(&mut self, place: &Place) -> Result<()> {
         let Some(stored) = &place.stored else { return Ok(()) };
         self.changes.delete(DATA, &place.data_key)?;
-        self.cache.begin_write(&place.data_key);
-        self.written.push(Entry::new(&place.data_key, None));
+        self.written.push(self.cache.begin_write(&place.data_key, None, false));
         self.databases.get_mut(place.database).keys -= 1;
         self.change_expiry(place, stored.expire_ms(), None)
     }

@@ -5,7 +5,7 @@
 //!
 //! - Before an entry becomes visible, the machine takes the keys that it writes out of the cache and
 //!   marks their shard as *being written* ([`Cache::begin_write`]).
-//! - When the entry is visible the machine puts in what it wrote and takes the mark away
+//! - When the entry is visible the machine may put in what it wrote, and takes the mark away
 //!   ([`Cache::finish_write`]), before anybody is told that the entry is applied. What a later entry of the same
 //!   run replaces is left out: readers may have seen the later one.
 //! - A reader that finds nothing takes a [`Ticket`] before it reads the store, and what it read is
@@ -13,6 +13,9 @@
 //!
 //! So a reader cannot put in what it read before a write after that write, and nobody sees a value,
 //! and later an older one.
+//!
+//! A write is put in only if its key was known, here or in the store: filling a store would push out all that is in use, and
+//! every replica would pay for what few of them are asked for. A new key comes in when it is read, or written again.
 //!
 //! Memory is bounded by two generations: new and used entries live in the younger one; when that
 //! has grown to half the bound it becomes the older one, and what is still in the one before is
@@ -30,8 +33,8 @@ use crate::value::Stored;
 /// How many parts with a lock of their own there are. The writing thread and a few reading threads
 /// seldom meet in one.
 const SHARDS: usize = 64;
-/// The largest value that is kept here, in bytes: copying a larger one costs more than finding it.
-const VALUE_LEN_KEPT_MAX: usize = 8 << 10;
+/// The largest entry that is kept here, in bytes: copying a larger one costs more than finding it.
+const ENTRY_LEN_MAX: usize = 8 << 10;
 /// With more writes of a shard under way none of them is looked for among the others, and what was written is not
 /// put in: only commands that write thousands of keys have so many.
 const COMPARED_MAX: usize = 64;
@@ -60,6 +63,16 @@ pub struct Cache {
     shards: Vec<Mutex<Shard>>,
     /// The most bytes of one generation of one shard.
     generation_len_max: AtomicUsize,
+}
+
+/// A write that has begun, to be [finished](Cache::finish_write).
+#[derive(Debug)]
+#[must_use]
+pub struct Write {
+    /// That of its key.
+    hash: u64,
+    /// What is to be put in, if anything is.
+    entry: Option<Entry>,
 }
 
 /// Takes the hash that is in a data key already.
@@ -96,29 +109,31 @@ impl Hasher for KeyHasher {
 /// +---------+--------+----------+---------------+
 /// ```
 #[derive(Clone, Debug)]
-pub struct Entry(Arc<[u8]>);
+struct Entry(Arc<[u8]>);
 
 /// Bytes of an entry before the key.
 const KEY_START: usize = 5;
 
 impl Entry {
-    /// A key that has this value, in its stored form, or none.
-    pub fn new(data_key: &[u8], value: Option<&[u8]>) -> Self {
-        Self::with_scratch(data_key, value.map(|value| [value, &[]]), &mut Vec::new())
-    }
-
-    /// As [`new`](Entry::new), of a value in two parts, with memory to work in that the caller keeps for
-    /// the next call.
-    pub fn with_scratch(data_key: &[u8], value: Option<[&[u8]; 2]>, scratch: &mut Vec<u8>) -> Self {
+    /// A key that has this value, in its stored form and in parts, or none. No entry if that is too large to be kept.
+    fn new(data_key: &[u8], value: Option<[&[u8]; 2]>) -> Option<Self> {
+        let [first, second] = value.unwrap_or_default();
         let key_len = u32::try_from(data_key.len()).expect("the engine bounds keys");
-        scratch.clear();
-        scratch.extend_from_slice(&key_len.to_le_bytes());
-        scratch.push(u8::from(value.is_some()));
-        scratch.extend_from_slice(data_key);
-        for part in value.unwrap_or_default() {
-            scratch.extend_from_slice(part);
+        let parts =
+            [&key_len.to_le_bytes()[..], &[u8::from(value.is_some())], data_key, first, second];
+        let len = parts.iter().map(|part| part.len()).sum();
+        if len > ENTRY_LEN_MAX {
+            return None;
         }
-        Self(Arc::from(scratch.as_slice()))
+        // One allocation: a vector would be copied into another.
+        let mut bytes: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
+        let room = Arc::get_mut(&mut bytes).expect("it was made just now");
+        let mut at = 0;
+        for part in parts {
+            room[at..at + part.len()].copy_from_slice(part);
+            at += part.len();
+        }
+        Some(Self(bytes))
     }
 
     fn value_start(&self) -> usize {
@@ -194,12 +209,11 @@ impl Shard {
         self.young_len += len;
     }
 
-    fn remove(&mut self, key: &[u8]) {
-        if let Some(before) = self.young.take(key) {
-            self.young_len -= before.len();
-        } else {
-            self.old.remove(key);
-        }
+    /// Whether it was there.
+    fn remove(&mut self, key: &[u8]) -> bool {
+        let Some(before) = self.young.take(key) else { return self.old.remove(key) };
+        self.young_len -= before.len();
+        true
     }
 }
 
@@ -218,16 +232,15 @@ impl Cache {
         }
     }
 
-    fn shard(&self, data_key: &[u8]) -> MutexGuard<'_, Shard> {
+    fn shard(&self, hash: u64) -> MutexGuard<'_, Shard> {
         // Bits that the table inside the shard uses last.
-        let hash = hash_in(data_key) >> 32;
-        let place = usize::try_from(hash).unwrap_or(0) % SHARDS;
+        let place = usize::try_from(hash >> 32).unwrap_or(0) % SHARDS;
         lock(&self.shards[place])
     }
 
     /// What is known of a key.
     pub fn find(&self, data_key: &[u8]) -> Found {
-        let mut shard = self.shard(data_key);
+        let mut shard = self.shard(hash_in(data_key));
         if let Some(entry) = shard.young.get(data_key) {
             let value = entry.value();
             shard.hits += 1;
@@ -246,23 +259,25 @@ impl Cache {
 
     /// Puts in what was read from the store after the ticket was taken, if it is still the newest.
     pub fn fill(&self, data_key: &[u8], ticket: Ticket, value: Option<&Stored>) {
-        if value.is_some_and(|stored| stored.payload().len() > VALUE_LEN_KEPT_MAX) {
-            return;
-        }
-        let entry = Entry::new(data_key, value.map(Stored::encoded));
-        let mut shard = self.shard(data_key);
+        let value = value.map(|stored| [stored.encoded(), &[]]);
+        let Some(entry) = Entry::new(data_key, value) else { return };
+        let mut shard = self.shard(hash_in(data_key));
         if shard.writing.is_empty() && ticket.writes == Some(shard.writes) {
             let len_max = self.generation_len_max.load(Ordering::Relaxed);
             shard.insert(entry, len_max);
         }
     }
 
-    /// The key is about to be written, by an entry that is not visible yet.
-    pub fn begin_write(&self, data_key: &[u8]) {
-        let mut shard = self.shard(data_key);
+    /// The key is about to be written, by an entry that is not visible yet: it gets this value, in its stored form and in
+    /// parts, or none. `is_new` if it has none in the store.
+    pub fn begin_write(&self, data_key: &[u8], value: Option<[&[u8]; 2]>, is_new: bool) -> Write {
+        let hash = hash_in(data_key);
+        let mut shard = self.shard(hash);
         shard.writes += 1;
-        shard.writing.push_back(hash_in(data_key));
-        shard.remove(data_key);
+        shard.writing.push_back(hash);
+        let is_known = shard.remove(data_key) || !is_new;
+        drop(shard);
+        Write { hash, entry: is_known.then(|| Entry::new(data_key, value)).flatten() }
     }
 
     /// The log entry is visible; what it wrote is put in, unless the key is being written again.
@@ -270,12 +285,11 @@ impl Cache {
     /// # Panics
     ///
     /// If writes are not finished in the order in which they began.
-    pub fn finish_write(&self, entry: Entry) {
-        let hash = hash_in(entry.key());
-        let mut shard = self.shard(entry.key());
+    pub fn finish_write(&self, Write { hash, entry }: Write) {
+        let mut shard = self.shard(hash);
         assert_eq!(shard.writing.pop_front(), Some(hash), "writes are finished in their order");
-        let is_newest = shard.writing.len() <= COMPARED_MAX && !shard.writing.contains(&hash);
-        if is_newest && entry.len() <= VALUE_LEN_KEPT_MAX {
+        let Some(entry) = entry else { return };
+        if shard.writing.len() <= COMPARED_MAX && !shard.writing.contains(&hash) {
             let len_max = self.generation_len_max.load(Ordering::Relaxed);
             shard.insert(entry, len_max);
         }
@@ -314,136 +328,4 @@ fn lock(mutex: &Mutex<Shard>) -> MutexGuard<'_, Shard> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::key::data_key;
-    use crate::value::encode_string;
-
-    fn stored(text: &str) -> Stored {
-        Stored::decode(encode_string(text.as_bytes(), None).into()).unwrap()
-    }
-
-    fn entry(key: &[u8], text: &str) -> Entry {
-        Entry::new(key, Some(&encode_string(text.as_bytes(), None)))
-    }
-
-    fn cache() -> Cache {
-        let cache = Cache::new();
-        cache.set_len_max(1 << 20);
-        cache
-    }
-
-    fn hit(cache: &Cache, key: &[u8]) -> Option<String> {
-        match cache.find(key) {
-            Found::Hit(found) => {
-                let text =
-                    found.map(|stored| String::from_utf8(stored.payload().to_vec()).unwrap());
-                Some(text.unwrap_or("none".into()))
-            }
-            Found::Miss(_) => None,
-        }
-    }
-
-    fn ticket(cache: &Cache, key: &[u8]) -> Ticket {
-        match cache.find(key) {
-            Found::Miss(ticket) => ticket,
-            Found::Hit(_) => panic!("nothing was put in"),
-        }
-    }
-
-    #[test]
-    fn what_was_read_before_a_write_is_not_put_in_after_it() {
-        let cache = cache();
-        let key = data_key(0, b"a");
-        let early = ticket(&cache, &key);
-        cache.begin_write(&key);
-        let during = ticket(&cache, &key);
-        cache.fill(&key, early, Some(&stored("old")));
-        cache.fill(&key, during, Some(&stored("old")));
-        assert_eq!(hit(&cache, &key), None);
-        cache.finish_write(entry(&key, "new"));
-        cache.fill(&key, early, Some(&stored("old")));
-        cache.fill(&key, during, Some(&stored("old")));
-        assert_eq!(hit(&cache, &key).as_deref(), Some("new"));
-    }
-
-    /// A node that took over another state went on to serve values of the one before.
-    #[test]
-    fn nothing_survives_a_change_of_the_whole_state() {
-        let (cache, key) = (cache(), data_key(0, b"key"));
-        cache.begin_write(&key);
-        cache.finish_write(entry(&key, "old"));
-        assert_eq!(hit(&cache, &key), Some("old".into()));
-        let other = data_key(0, b"other");
-        let begun = ticket(&cache, &other);
-        cache.clear();
-        assert_eq!(hit(&cache, &key), None);
-        cache.fill(&other, begun, Some(&stored("old")));
-        assert_eq!(hit(&cache, &other), None, "it was read before");
-    }
-
-    #[test]
-    fn a_read_without_a_write_is_put_in_and_so_is_absence() {
-        let cache = cache();
-        let key = data_key(0, b"a");
-        let first = ticket(&cache, &key);
-        cache.fill(&key, first, None);
-        assert_eq!(hit(&cache, &key).as_deref(), Some("none"));
-        cache.begin_write(&key);
-        assert_eq!(hit(&cache, &key), None);
-    }
-
-    /// A client read the later value from the store, and then the earlier one here.
-    #[test]
-    fn what_is_being_written_again_is_not_put_in() {
-        let cache = cache();
-        let key = data_key(0, b"a");
-        cache.begin_write(&key);
-        cache.begin_write(&key);
-        cache.finish_write(entry(&key, "1"));
-        assert_eq!(hit(&cache, &key), None);
-        cache.finish_write(entry(&key, "2"));
-        assert_eq!(hit(&cache, &key).as_deref(), Some("2"));
-        // More at once than are compared: the last ones are put in.
-        (0..2 * COMPARED_MAX).for_each(|_| cache.begin_write(&key));
-        for number in 1..2 * COMPARED_MAX {
-            cache.finish_write(entry(&key, &number.to_string()));
-            assert_eq!(hit(&cache, &key), None);
-        }
-        cache.finish_write(entry(&key, "last"));
-        assert_eq!(hit(&cache, &key).as_deref(), Some("last"));
-    }
-
-    #[test]
-    fn large_values_replace_nothing_and_leave_nothing_stale() {
-        let cache = cache();
-        let key = data_key(0, b"a");
-        cache.begin_write(&key);
-        cache.begin_write(&key);
-        cache.finish_write(entry(&key, "small"));
-        cache.finish_write(entry(&key, &"x".repeat(VALUE_LEN_KEPT_MAX + 1)));
-        assert_eq!(hit(&cache, &key), None);
-    }
-
-    #[test]
-    fn memory_is_bounded_and_used_entries_stay() {
-        let cache = cache();
-        let favourite = data_key(0, b"favourite");
-        let first = ticket(&cache, &favourite);
-        cache.fill(&favourite, first, Some(&stored("v")));
-        for number in 0..100_000u32 {
-            let key = data_key(0, &number.to_le_bytes());
-            let ticket = ticket(&cache, &key);
-            cache.fill(&key, ticket, Some(&stored("v")));
-            assert!(hit(&cache, &favourite).is_some());
-        }
-        let kept: usize = cache
-            .shards
-            .iter()
-            .map(|shard| lock(shard))
-            .map(|shard| shard.young.len() + shard.old.len())
-            .sum();
-        assert!(kept * ENTRY_OVERHEAD <= 1 << 20, "{kept} entries are kept");
-        assert!(kept > 1000);
-    }
-}
+mod tests;

@@ -121,9 +121,7 @@ pub struct Machine {
     /// Brought up to date whenever applied entries become visible.
     shared: Arc<Shared>,
     /// What was written by entries that are not visible yet, in order.
-    written: Vec<cache::Entry>,
-    /// Memory to work in.
-    scratch: Vec<u8>,
+    written: Vec<cache::Write>,
     /// Holds the places of the arguments of the command in execution.
     spans: Vec<Span>,
 }
@@ -139,7 +137,6 @@ impl Machine {
             answers,
             shared,
             written: Vec::new(),
-            scratch: Vec::new(),
             spans: Vec::new(),
         }
     }
@@ -221,7 +218,6 @@ impl EngineMachine for Machine {
             cache: &self.shared.cache,
             swept: &self.shared.swept,
             written: &mut self.written,
-            scratch: &mut self.scratch,
             sessions: &mut self.sessions,
             database: usize::from(entry.header.database),
             index: entry.index,
@@ -440,8 +436,7 @@ mod tests {
         shared.cache.set_len_max(1 << 20);
         let mut machine = Machine::new(Answers::new(submissions.clone()), shared.clone());
         let data_key = key::data_key(0, b"k");
-        shared.cache.begin_write(&data_key);
-        shared.cache.finish_write(cache::Entry::new(&data_key, None));
+        shared.cache.finish_write(shared.cache.begin_write(&data_key, None, false));
         assert!(matches!(shared.cache.find(&data_key), cache::Found::Hit(None)));
         let mailbox = Arc::new(Mailbox::default());
         submissions.lock().push_back(Run {
