@@ -482,3 +482,18 @@ fn nothing_of_a_transaction_is_executed() {
     client.expect("+OK\r\n+RESET\r\n:3\r\n");
     node.finish().unwrap();
 }
+
+#[test]
+fn info_tells_of_value_files() {
+    let dir = Directory::new();
+    let node = start(config(&dir.0, &[])).unwrap();
+    let mut client = Client::new(&node);
+    client.ask(&format!("set large {}", "x".repeat(20_000)), "+OK\r\n");
+    node.server().store.db().flush().unwrap();
+    client.send(b"info strandline\r\nquit\r\n");
+    let info = client.rest();
+    for line in ["value_files:1\r", "value_live_bytes:200", "value_garbage_bytes:0\r"] {
+        assert!(info.contains(line), "{line} is not in {info}");
+    }
+    node.finish().unwrap();
+}

@@ -213,7 +213,7 @@ fn errorstats(_: &Server, _: &mut String) -> std::fmt::Result {
 /// What Redis has no name for.
 fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
     let store = &server.store;
-    let (_, wal) = store.db().stats();
+    let (engine, wal) = store.db().stats();
     let stopped =
         store.shared().stopped.get().map_or("", String::as_str).replace(['\r', '\n'], " ");
     write!(out, "durability:{:?}\r\nrung:{}\r\n", store.durability(), store.rung())?;
@@ -229,6 +229,12 @@ fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
         "log_device_bytes:{}\r\nlog_payload_bytes:{}\r\n",
         wal.device_bytes, wal.payload_bytes
     )?;
+    let values = engine.values;
+    write!(out, "stored_bytes:{}\r\n", engine.stored_bytes())?;
+    write!(out, "value_files:{}\r\nvalue_file_bytes:{}\r\n", values.files, values.bytes)?;
+    write!(out, "value_live_bytes:{}\r\n", values.live_bytes)?;
+    write!(out, "value_garbage_bytes:{}\r\n", values.garbage_bytes)?;
+    write!(out, "value_file_rewrites:{}\r\n", engine.rewrites)?;
     let (hits, misses) = store.shared().cache.hits_and_misses();
     write!(out, "cache_hits:{hits}\r\ncache_misses:{misses}\r\n")?;
     write!(out, "log_full:{}\r\nstopped:{stopped}\r\n", u8::from(wal.is_full))
