@@ -1,6 +1,6 @@
 //! Opening again: a log and a store that hold so many mebibytes not yet in tables.
 //!
-//! What is opened was only ever dropped, never told to close. The time includes choosing a rung.
+//! What is opened was only ever dropped, never told to close. The time includes choosing a sync method.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -23,7 +23,7 @@ const REOPEN_LEN: usize = 4096;
 /// Bytes of a small record, of which there are many.
 const SMALL_LEN: usize = 32;
 
-/// In the rows of rungs, the best one of those that were forced.
+/// In the rows of sync methods, the best one of those that were forced.
 pub const BEST_FORCED: &str = "best-forced";
 
 /// What is compared.
@@ -31,8 +31,8 @@ pub const BEST_FORCED: &str = "best-forced";
 pub enum What {
     /// The log: durable appends.
     Wal,
-    /// The log on the rung it chose, beside itself on each rung that can be forced.
-    Rungs,
+    /// The log on the sync method it chose, beside itself on each sync method that can be forced.
+    SyncMethods,
     /// The embedded store: durable puts.
     Engine,
     /// The server: SET and GET over sockets.
@@ -100,10 +100,10 @@ impl Plan {
                 let disks = peers::disks();
                 self.stores("block", &[1, 4, 16], BLOCK_LEN, ours, &disks, show)?;
                 self.stores("large", &[1, 4], LARGE_LEN, ours, &disks, show)?;
-                self.rungs(show)?;
+                self.sync_methods(show)?;
                 self.held(show)
             }
-            What::Rungs => self.rungs(show),
+            What::SyncMethods => self.sync_methods(show),
             What::Engine => {
                 let ours = peers::strandline::ENGINE;
                 self.stores("put", &[1, 8, 64], VALUE_LEN, ours, &peers::engines(), show)
@@ -182,36 +182,44 @@ impl Plan {
             Box::new(match subject.workload {
                 "append" => store.sliced(),
                 // Where little is between two, it counts on which place of the disk and of memory one has come to lie.
-                "block" | "large" | "rung" => store.sliced().renewed(),
+                "block" | "large" | "sync_method" => store.sliced().renewed(),
                 _ => store,
             })
         };
         openers.iter().map(contestant).collect()
     }
 
-    /// The log on the rung it chose, beside itself on each that is forced. Then, in rounds of their own, beside those that it did not choose
+    /// The log on the sync method it chose, beside itself on each that is forced. Then, in rounds of their own, beside those that it did not choose
     /// and that may be the best: the many rounds that it takes to tell equals apart are not spent on who is far behind.
-    fn rungs(&self, show: &mut dyn FnMut(&Row)) -> Result<()> {
+    fn sync_methods(&self, show: &mut dyn FnMut(&Row)) -> Result<()> {
         for threads in [1, 8, 64, 256] {
-            let subject = subject("rung", threads, None);
+            let subject = subject("sync_method", threads, None);
             let ours = peers::strandline::LOG;
-            let heats = self.threads(&subject, ours, &peers::rungs(), show)?;
+            let heats = self.threads(&subject, ours, &peers::sync_methods(), show)?;
             let Some(heats) = heats else { continue };
             let contenders = heats.contenders();
             if contenders.is_empty() {
-                show(&Row::skipped(&subject, BEST_FORCED, "no other rung could be compared"));
+                show(&Row::skipped(
+                    &subject,
+                    BEST_FORCED,
+                    "no other sync method could be compared",
+                ));
                 continue;
             }
-            let forced = peers::strandline::LOG_BY_RUNG.into_iter();
+            let forced = peers::strandline::LOG_BY_SYNC_METHOD.into_iter();
             let mut openers = vec![ours];
-            openers.extend(forced.filter(|rung| contenders.contains(&rung.name)));
+            openers.extend(forced.filter(|sync_method| contenders.contains(&sync_method.name)));
             let mut contestants = self.contestants(&subject, &openers);
             let mut probe = Probe::open(&self.dir)?;
             let finals = Rounds::run_close(&mut contestants, self.rounds, self.seed, &mut probe)?;
             // One that has failed may have been the best: the row says so, and judges nothing.
             let failed = finals.scores.iter().find(|score| score.turns.is_err());
             let Some(best) = failed.or(finals.best_of_others()) else {
-                show(&Row::skipped(&subject, BEST_FORCED, "the log chose another rung this time"));
+                show(&Row::skipped(
+                    &subject,
+                    BEST_FORCED,
+                    "the log chose another sync method this time",
+                ));
                 continue;
             };
             let best = Score { name: BEST_FORCED, turns: best.turns.clone() };

@@ -9,7 +9,7 @@
 //! | `unused` | every record is there, with its bytes |
 //! | `refused` | the log does not open, and says why |
 //! | `suspect` | it opens and says that its end is in doubt (ours alone knows this word) |
-//! | `on_reading` | it opens, and the read of a record says that it is damaged |
+//! | `on_reading` | it opens, and the read of a record says that it is corrupt |
 //! | `panicked` | it stops with a panic |
 //! | `lost_silently` | it opens, and a record that was acknowledged is not there, without a word |
 //! | `wrong_bytes` | a record is read that was not written |
@@ -25,7 +25,7 @@ use std::sync::Arc;
 use ::protobuf::well_known_types::BytesValue;
 use raft_engine::{Config, Engine, LogBatch, ReadableSize, RecoveryMode};
 use serde::Serialize;
-use strandline_wal::disk::{RealDisk, Rung};
+use strandline_wal::disk::{RealDisk, SyncMethod};
 use strandline_wal::{Lsn, Options, Tail, Wal};
 
 use crate::peers::raft_engine::Indexed;
@@ -37,7 +37,7 @@ const RECORDS: u64 = 40;
 /// Of raft-engine's log.
 const REGION: u64 = 1;
 
-/// The logs that are damaged, and how they are opened.
+/// The logs that are corrupt, and how they are opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
     /// Ours, closed in order: a marker follows its last group.
@@ -76,8 +76,8 @@ impl Subject {
 pub struct Row {
     /// Whose log.
     pub log: &'static str,
-    /// Bytes damaged, one at a time.
-    pub damaged: u64,
+    /// Bytes corrupt, one at a time.
+    pub corrupt: u64,
     /// See the module's documentation, as for the others.
     pub unused: u64,
     #[allow(missing_docs)]
@@ -100,7 +100,7 @@ impl Row {
         format!(
             "{:34} {:>8} {:>8} {:>8} {:>8} {:>10} {:>8} {:>13} {:>11}",
             self.log,
-            self.damaged,
+            self.corrupt,
             self.unused,
             self.refused,
             self.suspect,
@@ -116,7 +116,7 @@ impl Row {
         format!(
             "{:34} {:>8} {:>8} {:>8} {:>8} {:>10} {:>8} {:>13} {:>11}",
             "log",
-            "damaged",
+            "corrupt",
             "unused",
             "refused",
             "suspect",
@@ -157,11 +157,11 @@ pub fn matrix(subject: Subject, dir: &Path, stride: usize) -> Result<Row> {
         let used = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         for at in (0..used).step_by(stride) {
             restore(&work, &files)?;
-            let mut damaged = content.clone();
-            damaged[at] ^= 1 << (at % 8);
+            let mut corrupt = content.clone();
+            corrupt[at] ^= 1 << (at % 8);
             let path = work.join(name);
-            fs::write(&path, damaged).map_err(Error::io("write", &path))?;
-            row.damaged += 1;
+            fs::write(&path, corrupt).map_err(Error::io("write", &path))?;
+            row.corrupt += 1;
             let read = catch_unwind(AssertUnwindSafe(|| read(subject, &work)));
             *outcome(&mut row, read.ok()) += 1;
         }
@@ -242,7 +242,7 @@ fn read(subject: Subject, dir: &Path) -> Read {
 }
 
 fn ours(dir: &Path) -> strandline_wal::Result<(Wal, strandline_wal::Recovery)> {
-    let disk = Arc::new(RealDisk::open(dir, Some(Rung::BufferedFdatasync))?);
+    let disk = Arc::new(RealDisk::open(dir, Some(SyncMethod::BufferedFdatasync))?);
     let options = Options {
         segment_size: 64 << 10,
         spares: 1,

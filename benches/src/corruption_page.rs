@@ -12,11 +12,11 @@ const OUTCOMES: [(&str, bool, &str); 7] = [
     (
         "unused",
         false,
-        "every record is there, with its bytes: the damage hit nothing that is needed",
+        "every record is there, with its bytes: the corruption hit nothing that is needed",
     ),
     ("refused", false, "the log does not open, and says why"),
-    ("suspect", false, "it opens and says that its end is in doubt"),
-    ("on reading", false, "it opens, and the read of a record says that it is damaged"),
+    ("suspect", false, "it opens and says that its end is in recovery_status"),
+    ("on reading", false, "it opens, and the read of a record says that it is corrupt"),
     ("panicked", false, "it stops with a panic"),
     (
         "lost silently",
@@ -38,7 +38,7 @@ fn counts(row: &Row) -> [u64; 7] {
     ]
 }
 
-/// The page; every `stride`th byte was damaged.
+/// The page; every `stride`th byte was corrupt.
 pub fn page(rows: &[Row], stride: usize, dir: &Path) -> String {
     let which = match stride {
         1 => "every byte".to_owned(),
@@ -52,15 +52,15 @@ pub fn page(rows: &[Row], stride: usize, dir: &Path) -> String {
     page.section("Outcomes");
     let outcomes = OUTCOMES.map(|(name, breaks, _)| (name.to_owned(), breaks)).to_vec();
     let bars = rows.iter().map(|row| {
-        let name = format!("{}: {} damages", row.log, row.damaged);
+        let name = format!("{}: {} damages", row.log, row.corrupt);
         (name, counts(row).map(f64_of).to_vec())
     });
     let title = "Share of each outcome; red breaks a promise".into();
     page.pictures(&[Shares { title, outcomes, rows: bars.collect() }.svg()]);
-    let mut headings = vec!["log", "damaged"];
+    let mut headings = vec!["log", "corrupt"];
     headings.extend(OUTCOMES.map(|(name, _, _)| name));
     let cells = rows.iter().map(|row| {
-        let mut cells = vec![Cell::text(row.log), Cell::number(row.damaged.to_string())];
+        let mut cells = vec![Cell::text(row.log), Cell::number(row.corrupt.to_string())];
         for (count, (_, breaks, _)) in counts(row).into_iter().zip(OUTCOMES) {
             cells.push(match breaks {
                 true => Cell::Verdict(count == 0, count.to_string()),
@@ -87,8 +87,8 @@ mod tests {
 
     #[test]
     fn a_broken_promise_is_red() {
-        let row = Row { log: "a log", damaged: 10, unused: 7, lost_silently: 3, ..Row::default() };
-        let sound = Row { log: "another", damaged: 10, refused: 10, ..Row::default() };
+        let row = Row { log: "a log", corrupt: 10, unused: 7, lost_silently: 3, ..Row::default() };
+        let sound = Row { log: "another", corrupt: 10, refused: 10, ..Row::default() };
         let page = page(&[row, sound], 5, Path::new("."));
         assert!(
             page.contains("<td class='text bad'>3") && page.contains("<td class='text good'>0")

@@ -20,7 +20,7 @@ pub fn floor(
         ("append", 256, _, "raft-engine") => 1.7,
         ("block", 1 | 4 | 16, _, "disk" | "fio") => 0.85,
         ("large", _, _, "disk" | "fio") => 0.9,
-        ("rung", _, _, "best-forced") => 0.95,
+        ("sync_method", _, _, "best-forced") => 0.95,
         ("reopen", _, _, "raft-engine") => 5.0,
         ("put", 1, _, "rocksdb") => 1.3,
         ("put", 8, _, "rocksdb") => 1.5,

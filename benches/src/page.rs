@@ -80,7 +80,7 @@ fn title(workload: &str) -> &str {
         "append" => "Durable appends",
         "block" => "Appends that fill one block",
         "large" => "Large appends",
-        "rung" => "The chosen rung beside each forced one",
+        "sync_method" => "The chosen sync method beside each forced one",
         "put" => "Durable puts",
         other => other,
     }
@@ -98,7 +98,7 @@ fn meaning(workload: &str) -> &'static str {
             "The same writes by the log and by the bare disk, in the same run. What the log adds is its headers, its \
              checksums and the order of acknowledgements."
         }
-        "rung" => {
+        "sync_method" => {
             "The log on the way of writing that it chose by itself, beside the same log told to use another one."
         }
         _ => "Every writer waits until its write is acknowledged as durable, then makes the next.",
@@ -358,7 +358,7 @@ fn environment(dir: &Path, rows: &[Row]) -> Vec<(&'static str, String)> {
     let durable_by = measured.map(|row| row.ours_durable_by.clone()).unwrap_or_default();
     let probe = measured.map(|row| format!("{} us for 4 KiB, synced", short(row.probe_us)));
     facts.push(("the bare disk", probe.unwrap_or_default()));
-    facts.push(("chosen rung", durable_by));
+    facts.push(("chosen sync method", durable_by));
     let commit = commit(env!("CARGO_MANIFEST_DIR"));
     facts.push(("Strandline", format!("{} ({commit})", env!("CARGO_PKG_VERSION"))));
     let mut peers: Vec<String> = Vec::new();

@@ -26,7 +26,7 @@ use crate::{Engine, Error, Index, Result};
 const NAMES_PER_SLICE: usize = 64;
 
 /// A checkpoint that is being taken over. Dropped before it is installed, it leaves nothing behind.
-pub struct Adoption {
+pub struct CheckpointInstall {
     contents: Contents,
     staging: PathBuf,
     /// Tables that have no name here yet, with their levels.
@@ -41,7 +41,7 @@ pub struct Adoption {
     is_handed_over: AtomicBool,
 }
 
-impl Drop for Adoption {
+impl Drop for CheckpointInstall {
     fn drop(&mut self) {
         if *self.is_handed_over.get_mut() {
             return;
@@ -56,13 +56,13 @@ impl Drop for Adoption {
 
 /// How far a checkpoint has been taken over.
 #[derive(Debug)]
-pub enum Adopted {
+pub enum InstallProgress {
     /// There are more tables.
     Part,
     /// All tables are here.
     All,
     /// This file is not what the manifest says, and is to be brought anew; then go on.
-    Damaged {
+    Corrupt {
         /// Its name in the checkpoint.
         name: String,
         /// What is wrong with it.
@@ -70,7 +70,7 @@ pub enum Adopted {
     },
 }
 
-impl Adoption {
+impl CheckpointInstall {
     /// Everything up to here is in it.
     pub fn index(&self) -> Index {
         self.contents.flushed
@@ -87,8 +87,8 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// If its manifest is damaged, or too new.
-    pub fn adopt(&self, staging: &Path) -> Result<Adoption> {
+    /// If its manifest is corrupt, or too new.
+    pub fn begin_install(&self, staging: &Path) -> Result<CheckpointInstall> {
         let path = staging.join(MANIFEST_NAME);
         let bytes = crate::manifest::read_file(&*self.place.disk, &path)?;
         let replayed = replay(&path, &bytes)?;
@@ -98,7 +98,7 @@ impl Engine {
         }
         let contents = replayed.contents;
         let waiting = contents.tables().map(|(level, meta)| (level, meta.clone())).collect();
-        Ok(Adoption {
+        Ok(CheckpointInstall {
             contents,
             staging: staging.to_path_buf(),
             waiting,
@@ -110,38 +110,38 @@ impl Engine {
     }
 
     /// Gives tables of the checkpoint names here, and checks one at the most. `checked` has those that were sound when this
-    /// process read them: a large state that is taken over anew, because it has changed, is not read again. What is damaged
+    /// process read them: a large state that is taken over anew, because it has changed, is not read again. What is corrupt
     /// since is found by reads and scrubbing, as in any table.
     ///
     /// # Errors
     ///
     /// What the disk refuses. The checkpoint can then only be given up.
-    pub fn adopt_slice(
+    pub fn continue_install(
         &self,
-        adoption: &mut Adoption,
+        adoption: &mut CheckpointInstall,
         checked: &mut BTreeSet<String>,
-    ) -> Result<Adopted> {
+    ) -> Result<InstallProgress> {
         let _changing = self.place.changing()?;
         for _ in 0..NAMES_PER_SLICE {
-            let Some((_, meta)) = adoption.waiting.front() else { return Ok(Adopted::All) };
+            let Some((_, meta)) = adoption.waiting.front() else { return Ok(InstallProgress::All) };
             let name = meta.content_name();
-            let is_checked = self.damage().is_none() && checked.contains(&name);
+            let is_checked = self.corruption().is_none() && checked.contains(&name);
             if let Some(error) = self.adopt_table(adoption, &name, is_checked)? {
                 checked.remove(&name);
-                return Ok(Adopted::Damaged { name, error });
+                return Ok(InstallProgress::Corrupt { name, error });
             }
             if !is_checked {
                 checked.insert(name);
                 break;
             }
         }
-        Ok(if adoption.waiting.is_empty() { Adopted::All } else { Adopted::Part })
+        Ok(if adoption.waiting.is_empty() { InstallProgress::All } else { InstallProgress::Part })
     }
 
     /// Gives the next table a name here; what is wrong with it, if anything is.
     fn adopt_table(
         &self,
-        adoption: &mut Adoption,
+        adoption: &mut CheckpointInstall,
         name: &str,
         is_checked: bool,
     ) -> Result<Option<Error>> {
@@ -186,12 +186,12 @@ impl Engine {
     ///
     /// What the disk refuses: then the old state goes on, or the new one is found when the engine is
     /// opened again.
-    pub(crate) fn install_adoption(&self, adoption: &Adoption) -> Result<()> {
+    pub(crate) fn finish_install(&self, adoption: &CheckpointInstall) -> Result<()> {
         assert!(adoption.waiting.is_empty(), "all tables are written");
         let index = adoption.index();
         assert!(index >= self.applied(), "a checkpoint does not lead back");
         let _changing = self.place.changing()?;
-        let (damage, was_hollow) = (self.damage(), self.is_hollow());
+        let (corruption, was_hollow) = (self.corruption(), self.is_without_tables());
         // Work under way would install what belongs to the old state.
         let mut flushing = self.flushing.lock().expect("a flush that panicked is not followed");
         if let Some(flush) = flushing.take() {
@@ -200,8 +200,8 @@ impl Engine {
         let mut compacting =
             self.compacting.lock().expect("a compaction that panicked is not followed");
         compacting.abandon();
-        if let Some(damage) = &damage {
-            self.set_aside(damage);
+        if let Some(corruption) = &corruption {
+            self.set_aside(corruption);
         }
         if !canary::is_on(canary::SNAPSHOT_NOT_SYNCED) {
             self.place.disk.sync_dir(&self.place.dir)?;
@@ -232,7 +232,7 @@ impl Engine {
             // While nobody can take the state: the new one does not have what was there at the old index.
             self.applied.store(index.0, Ordering::Release);
         })?;
-        if damage.is_some() {
+        if corruption.is_some() {
             self.clear_rubble(was_hollow);
         }
         Ok(())

@@ -59,16 +59,16 @@ fn prepare(disk: &Arc<SimulatedDisk>, checkpoint: &Checkpoint) -> Result<Engine>
     Ok(engine)
 }
 
-fn adopt_all(engine: &Engine) -> Result<Adoption> {
-    let mut adoption = engine.adopt(Path::new(STAGING))?;
+fn adopt_all(engine: &Engine) -> Result<CheckpointInstall> {
+    let mut adoption = engine.begin_install(Path::new(STAGING))?;
     let mut checked = BTreeSet::new();
-    while !matches!(engine.adopt_slice(&mut adoption, &mut checked)?, Adopted::All) {}
+    while !matches!(engine.continue_install(&mut adoption, &mut checked)?, InstallProgress::All) {}
     Ok(adoption)
 }
 
 fn take_over(disk: &Arc<SimulatedDisk>, checkpoint: &Checkpoint) -> Result<Engine> {
     let engine = prepare(disk, checkpoint)?;
-    engine.install_adoption(&adopt_all(&engine)?)?;
+    engine.finish_install(&adopt_all(&engine)?)?;
     Ok(engine)
 }
 
@@ -82,7 +82,7 @@ fn a_view_taken_during_the_installation_is_of_one_state() {
     std::thread::scope(|scope| {
         // The installation comes to this list when the new tables can be read.
         let obsolete = engine.obsolete.lock().unwrap();
-        scope.spawn(|| engine.install_adoption(&adoption).unwrap());
+        scope.spawn(|| engine.finish_install(&adoption).unwrap());
         while engine.flushed() < adoption.index() {
             std::thread::yield_now();
         }
@@ -100,13 +100,13 @@ fn a_checkpoint_that_is_given_up_leaves_nothing_behind() {
     let disk = SimulatedDisk::new(7);
     let engine = prepare(&disk, &checkpoint).unwrap();
     let before = tables(&disk);
-    let mut adoption = engine.adopt(Path::new(STAGING)).unwrap();
-    engine.adopt_slice(&mut adoption, &mut BTreeSet::new()).unwrap();
+    let mut adoption = engine.begin_install(Path::new(STAGING)).unwrap();
+    engine.continue_install(&mut adoption, &mut BTreeSet::new()).unwrap();
     assert_eq!(tables(&disk).len(), before.len() + 1);
     drop(adoption);
     assert_eq!(tables(&disk), before);
     let adoption = adopt_all(&engine).unwrap();
-    engine.install_adoption(&adoption).unwrap();
+    engine.finish_install(&adoption).unwrap();
     drop(adoption);
     while engine.work(engine.applied()).unwrap() == Worked::Done {}
     assert_eq!(tables(&disk).len(), checkpoint.files().len() - 1);
@@ -165,31 +165,37 @@ fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
 }
 
 #[test]
-fn a_damaged_table_is_refused() {
+fn a_corrupt_table_is_refused() {
     let checkpoint = source().checkpoint();
     let disk = SimulatedDisk::new(3);
     let engine = open(&disk).unwrap();
     stage(&disk, Path::new(STAGING), &checkpoint).unwrap();
     let name = checkpoint.files()[1].name.clone();
     disk.flip_bit(&Path::new(STAGING).join(&name), 8 * 100);
-    let mut adoption = engine.adopt(Path::new(STAGING)).unwrap();
+    let mut adoption = engine.begin_install(Path::new(STAGING)).unwrap();
     let mut checked = BTreeSet::new();
-    let (damaged, error) = loop {
-        match engine.adopt_slice(&mut adoption, &mut checked).unwrap() {
-            Adopted::Damaged { name, error } => break (name, error),
-            Adopted::Part => {}
-            Adopted::All => panic!("the damage was not seen"),
+    let (corrupt, error) = loop {
+        match engine.continue_install(&mut adoption, &mut checked).unwrap() {
+            InstallProgress::Corrupt { name, error } => break (name, error),
+            InstallProgress::Part => {}
+            InstallProgress::All => panic!("the corruption was not seen"),
         }
     };
-    assert_eq!(damaged, name, "{error}");
+    assert_eq!(corrupt, name, "{error}");
     // It is brought anew, and the rest goes on from there.
     disk.flip_bit(&Path::new(STAGING).join(name), 8 * 100);
-    while !matches!(engine.adopt_slice(&mut adoption, &mut checked).unwrap(), Adopted::All) {}
+    while !matches!(
+        engine.continue_install(&mut adoption, &mut checked).unwrap(),
+        InstallProgress::All
+    ) {}
     // A large state that came anew was read anew, which could take longer than its leader kept the log behind it.
-    let mut again = engine.adopt(Path::new(STAGING)).unwrap();
-    assert!(matches!(engine.adopt_slice(&mut again, &mut checked).unwrap(), Adopted::All));
+    let mut again = engine.begin_install(Path::new(STAGING)).unwrap();
+    assert!(matches!(
+        engine.continue_install(&mut again, &mut checked).unwrap(),
+        InstallProgress::All
+    ));
     drop(again);
-    engine.install_adoption(&adoption).unwrap();
+    engine.finish_install(&adoption).unwrap();
     assert_sound(&engine);
 }
 
@@ -214,8 +220,9 @@ fn a_table_with_other_values_is_not_taken_for_the_one_that_is_meant() {
     stage(&disk, staging, &theirs).unwrap();
     disk.rename(&staging.join(own.name), &staging.join(meant.name)).unwrap();
     let engine = open(&disk).unwrap();
-    let adopted = engine.adopt_slice(&mut engine.adopt(staging).unwrap(), &mut BTreeSet::new());
-    assert!(matches!(adopted, Ok(Adopted::Damaged { .. })), "{adopted:?}");
+    let adopted =
+        engine.continue_install(&mut engine.begin_install(staging).unwrap(), &mut BTreeSet::new());
+    assert!(matches!(adopted, Ok(InstallProgress::Corrupt { .. })), "{adopted:?}");
 }
 
 /// What was taken over is the same file, and is found by the name of its content.

@@ -183,12 +183,12 @@ impl Background {
         self.changed.notify_all();
     }
 
-    /// Whether tables can be written, for who does not wait for that. Room may come by itself; of damage others take care.
+    /// Whether tables can be written, for who does not wait for that. Room may come by itself; of corruption others take care.
     pub(crate) fn check(&self) -> Result<()> {
         let state = self.lock();
         let lasts = state.failing.is_some_and(|(_, since)| since.elapsed() > FAILING_MAX);
         match &state.error {
-            Some(error) if error.is_full() || self.engine.damage().is_some() => Ok(()),
+            Some(error) if error.is_full() || self.engine.corruption().is_some() => Ok(()),
             Some(Error::ReadOnly { reason }) => Err(Error::ReadOnly { reason: reason.clone() }),
             Some(error) if lasts && self.engine.stalled() => {
                 Err(Error::Stalled { reason: error.to_string() })
@@ -284,19 +284,19 @@ mod tests {
 
     use crate::{
         Batch, Changes, Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, KeyspaceId,
-        Machine, Options, Result,
+        Options, Result, StateMachine,
     };
 
     struct Nothing;
 
-    impl Machine for Nothing {
+    impl StateMachine for Nothing {
         fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> Result<()> {
             Ok(())
         }
     }
 
     /// A store without threads, with memtables of so many bytes.
-    fn store(memtable_size: usize, machine: impl Machine + 'static) -> Db {
+    fn store(memtable_size: usize, machine: impl StateMachine + 'static) -> Db {
         let options = DbOptions {
             engine: Options { memtable_size, ..Options::default() },
             background: false,
@@ -322,7 +322,7 @@ mod tests {
     /// An entry of a few bytes that writes much.
     struct Swelling;
 
-    impl Machine for Swelling {
+    impl StateMachine for Swelling {
         fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
             changes.put(KeyspaceId::DEFAULT, entry.command, &[7; 50_000])
         }

@@ -23,8 +23,8 @@ use crate::engine::Engine;
 use crate::read::{Pair, Range, Read};
 use crate::view::View;
 use crate::{
-    Adoption, Batch, Entry, EntryKind, Error, Index, KeyspaceId, Machine, Result, Value,
-    keyspace_entry,
+    Batch, CheckpointInstall, Entry, EntryKind, Error, Index, KeyspaceId, Result, StateMachine,
+    Value, keyspace_entry,
 };
 
 /// Within a large group the machine is told of what is visible every so many entries: those who wait
@@ -54,7 +54,7 @@ type Early = Mutex<VecDeque<(Index, Vec<u8>)>>;
 
 /// What one applying thread at a time needs.
 struct Applier {
-    machine: Box<dyn Machine>,
+    machine: Box<dyn StateMachine>,
     /// Follows the log's durable end; none until the log is open.
     reader: Option<Reader>,
     /// Records that were read and lie, in part, beyond the limit.
@@ -81,12 +81,13 @@ impl Committer {
     /// raised.
     pub(crate) fn new(
         engine: Arc<Engine>,
-        mut machine: Box<dyn Machine>,
+        mut machine: Box<dyn StateMachine>,
         limit: Index,
         keeps_state: bool,
     ) -> Result<Self> {
         // A hollow state may not know its machine's.
-        if engine.flushed() > Index(0) && !(engine.is_hollow() && engine.machine_state().is_empty())
+        if engine.flushed() > Index(0)
+            && !(engine.is_without_tables() && engine.machine_state().is_empty())
         {
             machine.restore(&engine.machine_state())?;
         }
@@ -158,10 +159,10 @@ impl Committer {
         let mut applier = self.lock();
         applier.check()?;
         if applier.is_between
-            && let Some(damage) = self.engine.damage()
+            && let Some(corruption) = self.engine.corruption()
         {
             // The entry that met it has not taken effect, nor may those behind it.
-            return Err(damage.into());
+            return Err(corruption.into());
         }
         applier.limit = applier.limit.max(index);
         while !self.engine.stalled() {
@@ -169,7 +170,7 @@ impl Committer {
                 Ok(true) => {}
                 Ok(false) => break,
                 // Nothing has stopped: once the state has been replaced, the entry is in it or comes again.
-                Err(error) if self.engine.damage().is_some() => return Err(error),
+                Err(error) if self.engine.corruption().is_some() => return Err(error),
                 Err(error) => {
                     self.fail(&mut applier, error);
                     return Err(applier.check().expect_err("it has just failed"));
@@ -192,11 +193,11 @@ impl Committer {
     }
 
     /// Replaces the state by a checkpoint, and the machine's with it.
-    pub(crate) fn install(&self, adoption: &Adoption) -> Result<()> {
+    pub(crate) fn install(&self, adoption: &CheckpointInstall) -> Result<()> {
         let mut applier = self.lock();
         applier.check()?;
         // If that fails, what is here goes on.
-        self.engine.install_adoption(adoption)?;
+        self.engine.finish_install(adoption)?;
         applier.unfinished = None;
         applier.reader = None;
         if applier.limit != Index(u64::MAX) {

@@ -50,7 +50,7 @@ fn a_write_at_level_memory_hears_that_the_log_has_failed() {
 #[derive(Default)]
 struct Counter(u8);
 
-impl Machine for Counter {
+impl StateMachine for Counter {
     fn apply(&mut self, entry: &Entry<'_>, _: &mut Changes<'_>) -> Result<()> {
         self.0 += 1;
         let reason = "it could not read what it needs".into();
@@ -95,7 +95,7 @@ fn what_is_left_of_an_entry_that_failed_is_not_flushed() {
 /// Sets the command's key, and panics once.
 struct Panicking(Arc<AtomicBool>);
 
-impl Machine for Panicking {
+impl StateMachine for Panicking {
     fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
         let panics = entry.command == b"b" && self.0.swap(false, Ordering::Relaxed);
         assert!(!panics, "as the test wants it");
@@ -249,7 +249,7 @@ fn a_log_that_was_full_takes_writes_after_a_restart() {
 /// Each entry of a few bytes writes 64 KiB.
 struct Growing;
 
-impl Machine for Growing {
+impl StateMachine for Growing {
     fn apply(&mut self, entry: &Entry<'_>, changes: &mut crate::Changes<'_>) -> Result<()> {
         changes.put(KeyspaceId::DEFAULT, &entry.index.0.to_le_bytes(), &[7; 64 << 10])
     }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use strandline_wal::disk::Rung;
+use strandline_wal::disk::SyncMethod;
 use strandline_wal::{Lsn, Recovery, Wal};
 
 use crate::background::{Background, Threads};
@@ -52,13 +52,13 @@ pub struct DbOptions {
     /// Settings of the tables.
     pub engine: Options,
     /// How durable writes are made; probed by default.
-    pub rung: Option<Rung>,
+    pub sync_method: Option<SyncMethod>,
     /// When entries are committed.
     pub commit: Commit,
-    /// Whether a store that is damaged is opened all the same: nothing of a damaged state is read, and it waits to be
+    /// Whether a store that is corrupt is opened all the same: nothing of a corrupt state is read, and it waits to be
     /// replaced by a checkpoint; the log waits to be [repaired](strandline_wal::Wal::repair). For a replica that has
     /// peers. Default false.
-    pub opens_damaged: bool,
+    pub opens_corrupt: bool,
     /// Whether the store runs threads of its own. Without them the caller steps it with
     /// [`Db::work`]. Default true.
     pub background: bool,
@@ -69,9 +69,9 @@ impl Default for DbOptions {
         Self {
             wal: strandline_wal::Options::default(),
             engine: Options::default(),
-            rung: None,
+            sync_method: None,
             commit: Commit::default(),
-            opens_damaged: false,
+            opens_corrupt: false,
             background: true,
         }
     }
@@ -109,7 +109,7 @@ pub(crate) struct Inner {
     threads: Mutex<Option<Threads>>,
     recovery: Recovery,
     commit: Commit,
-    /// Whether the machine executes any; see [`Machine::has_commands`](crate::Machine::has_commands).
+    /// Whether the machine executes any; see [`StateMachine::has_commands`](crate::StateMachine::has_commands).
     has_commands: bool,
 }
 
@@ -165,7 +165,7 @@ impl Db {
     /// # Errors
     ///
     /// A full disk refuses before anything has changed ([`Error::is_full`]). After a failed sync that
-    /// could not be mended the outcome of this write is unknown and every later one is refused.
+    /// could not be repaired the outcome of this write is unknown and every later one is refused.
     pub fn write(&self, batch: &Batch, durability: Durability) -> Result<Index> {
         if batch.is_empty() {
             return Ok(self.applied());
@@ -278,7 +278,7 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// If a table is damaged or cannot be read.
+    /// If a table is corrupt or cannot be read.
     pub fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
         self.inner.engine.get(keyspace, key)
     }
@@ -353,7 +353,7 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// If a table is damaged or cannot be read.
+    /// If a table is corrupt or cannot be read.
     pub fn digest(&self) -> Result<u64> {
         self.inner.engine.digest()
     }
@@ -362,7 +362,7 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// The first damage found.
+    /// The first corruption found.
     pub fn verify(&self) -> Result<VerifyReport> {
         let report = self.inner.engine.verify()?;
         let mut reader = self.inner.wal.reader(self.inner.wal.first());
@@ -407,7 +407,7 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// If the disk is full or fails, or a table is damaged.
+    /// If the disk is full or fails, or a table is corrupt.
     pub fn work(&self) -> Result<Worked> {
         let wal = self.inner.wal.prepare(true);
         if self.inner.background.flush()? == Worked::Done {

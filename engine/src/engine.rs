@@ -63,9 +63,9 @@ pub struct Engine {
     pub(crate) flushing: Mutex<Option<Flush>>,
     /// The compaction under way.
     pub(crate) compacting: Mutex<Compacting>,
-    /// The damage that ended compaction, until the state is replaced.
-    pub(crate) compaction_damage: RwLock<Option<String>>,
-    /// The damage because of which everything is applied again.
+    /// The corruption that ended compaction, until the state is replaced.
+    pub(crate) compaction_corruption: RwLock<Option<String>>,
+    /// The corruption because of which everything is applied again.
     pub(crate) rebuilt: OnceLock<strandline_wal::Error>,
     /// How far the tables have been verified in this round.
     pub(crate) scrub: Mutex<Scrub>,
@@ -96,7 +96,7 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// Options that cannot work, damage, a newer format, or what the disk refuses. A full disk is
+    /// Options that cannot work, corruption, a newer format, or what the disk refuses. A full disk is
     /// not an error unless the engine is new.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<Engine> {
         options.validate()?;
@@ -155,7 +155,7 @@ impl Engine {
             confirmed: AtomicU64::new(confirmed.0),
             flushing: Mutex::new(None),
             compacting: Mutex::default(),
-            compaction_damage: RwLock::default(),
+            compaction_corruption: RwLock::default(),
             rebuilt: OnceLock::new(),
             scrub: Mutex::default(),
             rubble: Mutex::default(),
@@ -177,13 +177,13 @@ impl Engine {
         Index(self.confirmed.load(Ordering::Acquire))
     }
 
-    /// Makes sure that a power cut brings no earlier state back, which would need more of the log. A damaged one does not come back.
+    /// Makes sure that a power cut brings no earlier state back, which would need more of the log. A corrupt one does not come back.
     ///
     /// # Errors
     ///
     /// What the disk refuses: it was full, and may still be.
     pub(crate) fn confirm(&self) -> Result<()> {
-        if self.is_hollow() || self.trimmable() >= self.flushed() {
+        if self.is_without_tables() || self.trimmable() >= self.flushed() {
             return Ok(());
         }
         let _changing = self.place.changing()?;
@@ -264,7 +264,7 @@ impl Engine {
             ..Backlog::default()
         };
         // Waiting for a compaction that will never come would be waiting for ever.
-        if !self.is_compaction_damaged() {
+        if !self.is_compaction_corrupt() {
             backlog.level_0 = state.version.levels[0].len();
             backlog.debt = picker::debt(&state.version.bytes, &self.options);
         }
@@ -287,7 +287,7 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// If a table is damaged or cannot be read.
+    /// If a table is corrupt or cannot be read.
     pub fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
         let state = self.state();
         let applied = self.applied();
@@ -300,7 +300,7 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// If a table is damaged or cannot be read.
+    /// If a table is corrupt or cannot be read.
     pub fn last_change(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Index>> {
         let state = self.state();
         let applied = self.applied();
@@ -366,14 +366,14 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// If a table is damaged or cannot be read.
+    /// If a table is corrupt or cannot be read.
     pub fn digest(&self) -> Result<u64> {
         self.view().digest()
     }
 
-    /// Whether damage has ended compaction.
-    pub(crate) fn is_compaction_damaged(&self) -> bool {
-        self.compaction_damage.read().expect(TEXT_IS_SOUND).is_some()
+    /// Whether corruption has ended compaction.
+    pub(crate) fn is_compaction_corrupt(&self) -> bool {
+        self.compaction_corruption.read().expect(TEXT_IS_SOUND).is_some()
     }
 
     /// What is read now.

@@ -100,7 +100,7 @@ impl fmt::Display for Error {
             Error::Stalled { reason } => write!(
                 out,
                 "the write was refused because tables cannot be written: {reason}; once that is \
-                 mended, writes resume"
+                 repaired, writes resume"
             ),
             Error::Replicated => {
                 out.write_str("this store is a replica's: entries are proposed to the replica")

@@ -59,7 +59,7 @@ impl Table {
     ///
     /// # Errors
     ///
-    /// If it is damaged outside its blocks.
+    /// If it is corrupt outside its blocks.
     pub fn open(disk: &Arc<dyn Disk>, dir: &Path, id: u64) -> Result<Table> {
         let meta = table::meta_of(disk, &dir.join(table_name(id)))?;
         // Small enough that blocks are thrown out of it.
@@ -76,7 +76,7 @@ impl Table {
     ///
     /// # Errors
     ///
-    /// If the block that would hold it is damaged.
+    /// If the block that would hold it is corrupt.
     pub fn get(&self, key: &[u8], at: Index) -> Result<Option<Cell>> {
         let found = self.0.get_hashed(key, table::hash(key), at)?;
         Ok(found.map(|found| Cell {
@@ -95,7 +95,7 @@ impl Table {
     ///
     /// # Errors
     ///
-    /// The first damage.
+    /// The first corruption.
     pub fn verify(&self) -> Result<u64> {
         self.0.verify()
     }
@@ -110,7 +110,7 @@ impl Walk {
     ///
     /// # Errors
     ///
-    /// As all of these, if the block is damaged.
+    /// As all of these, if the block is corrupt.
     pub fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
         self.0.seek(key, index)
     }
@@ -119,7 +119,7 @@ impl Walk {
     ///
     /// # Errors
     ///
-    /// If the block is damaged.
+    /// If the block is corrupt.
     pub fn seek_before(&mut self, key: &[u8], index: Index) -> Result<()> {
         self.0.seek_before(key, index)
     }
@@ -128,7 +128,7 @@ impl Walk {
     ///
     /// # Errors
     ///
-    /// If the block is damaged.
+    /// If the block is corrupt.
     pub fn first(&mut self) -> Result<()> {
         self.0.first()
     }
@@ -137,7 +137,7 @@ impl Walk {
     ///
     /// # Errors
     ///
-    /// If the block is damaged.
+    /// If the block is corrupt.
     pub fn last(&mut self) -> Result<()> {
         self.0.last()
     }
@@ -146,7 +146,7 @@ impl Walk {
     ///
     /// # Errors
     ///
-    /// If the block is damaged.
+    /// If the block is corrupt.
     pub fn forward(&mut self) -> Result<()> {
         self.0.next()
     }
@@ -155,7 +155,7 @@ impl Walk {
     ///
     /// # Errors
     ///
-    /// If the block is damaged.
+    /// If the block is corrupt.
     pub fn back(&mut self) -> Result<()> {
         self.0.prev()
     }

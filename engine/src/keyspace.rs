@@ -153,7 +153,7 @@ impl Keyspaces {
     ///
     /// # Errors
     ///
-    /// What is wrong with it, as text for a report of damage.
+    /// What is wrong with it, as text for a report of corruption.
     pub(crate) fn put(&mut self, keyspace: Keyspace) -> std::result::Result<(), String> {
         let position = usize::try_from(keyspace.id.0).unwrap_or(usize::MAX);
         let has_name = (1..=KEYSPACE_NAME_LEN_MAX).contains(&keyspace.name.len());

@@ -1,6 +1,6 @@
 //! An ordered key-value store in a directory: [`Db`] is what a program embeds.
 //!
-//! Below it [`Engine`] is the state: deterministic, advanced by entries of the log, kept in memtables and tables. A [`Machine`]
+//! Below it [`Engine`] is the state: deterministic, advanced by entries of the log, kept in memtables and tables. A [`StateMachine`]
 //! executes commands of a program's own, alike on every replica.
 
 mod adoption;
@@ -40,7 +40,7 @@ mod work;
 #[cfg(test)]
 mod tests;
 
-pub use adoption::{Adopted, Adoption};
+pub use adoption::{CheckpointInstall, InstallProgress};
 pub use batch::{Batch, Op};
 pub use changes::Changes;
 pub use checkpoint::{Checkpoint, CheckpointFile};
@@ -50,7 +50,7 @@ pub use engine::Engine;
 pub use error::{Error, Result};
 pub use keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX};
 pub use keyspace_entry::{create as keyspace_create_entry, drop as keyspace_drop_entry};
-pub use machine::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Machine, Skipped};
+pub use machine::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Skipped, StateMachine};
 pub use manifest::inspect_manifest;
 pub use options::Options;
 pub use read::{Direction, Pair, Range, Read, Value};

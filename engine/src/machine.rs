@@ -199,16 +199,16 @@ impl<'a> Entry<'a> {
 
 /// A deterministic state machine over the engine's keys.
 ///
-/// The store calls [`apply`](Machine::apply) once for every committed entry, in the order of the log,
-/// from one thread at a time; after a restart it calls [`restore`](Machine::restore) with the state
+/// The store calls [`apply`](StateMachine::apply) once for every committed entry, in the order of the log,
+/// from one thread at a time; after a restart it calls [`restore`](StateMachine::restore) with the state
 /// that belongs to the flushed part, and then `apply` again for the entries after it.
-pub trait Machine: Send {
+pub trait StateMachine: Send {
     /// Executes one entry: reads through `changes` and leaves there what it writes, which takes
     /// effect atomically at the entry's index.
     ///
     /// # Errors
     ///
-    /// Only errors of the store itself (a damaged file, a failing disk). They stop the store, as a panic does: a
+    /// Only errors of the store itself (a corrupt file, a failing disk). They stop the store, as a panic does: a
     /// command that cannot be executed is not an error but an answer, alike on every replica.
     fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()>;
 
@@ -219,10 +219,10 @@ pub trait Machine: Send {
     }
 
     /// An entry of any kind is about to be applied, those that the engine executes itself included;
-    /// it comes before [`apply`](Machine::apply).
+    /// it comes before [`apply`](StateMachine::apply).
     fn observe(&mut self, _entry: &Entry<'_>) {}
 
-    /// An entry is not executed, alike on every replica; [`apply`](Machine::apply) is not called.
+    /// An entry is not executed, alike on every replica; [`apply`](StateMachine::apply) is not called.
     fn skipped(&mut self, _entry: &Entry<'_>, _reason: Skipped) {}
 
     /// The store has stopped: entries that were appended and not applied have an unknown outcome.
@@ -234,7 +234,7 @@ pub trait Machine: Send {
         Vec::new()
     }
 
-    /// Takes back what [`state`](Machine::state) gave at the flushed index.
+    /// Takes back what [`state`](StateMachine::state) gave at the flushed index.
     ///
     /// # Errors
     ///

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use strandline_wal::{Lsn, Wal};
 
 use crate::db::Inner;
-use crate::{Adopted, Adoption, Checkpoint, Db, Index, Result};
+use crate::{Checkpoint, CheckpointInstall, Db, Index, InstallProgress, Result};
 
 impl Db {
     /// Says that everything up to `index` is committed: what of it is durable is applied. Returns the
@@ -113,9 +113,9 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// If its manifest is damaged, or too new.
-    pub fn adopt(&self, staging: &Path) -> Result<Adoption> {
-        self.inner.engine.adopt(staging)
+    /// If its manifest is corrupt, or too new.
+    pub fn begin_install(&self, staging: &Path) -> Result<CheckpointInstall> {
+        self.inner.engine.begin_install(staging)
     }
 
     /// Gives tables of the checkpoint names here, and checks one of them at the most. `checked` holds the names of those that were
@@ -124,12 +124,12 @@ impl Db {
     /// # Errors
     ///
     /// What the disk refuses: the checkpoint is then of no use.
-    pub fn adopt_slice(
+    pub fn continue_install(
         &self,
-        adoption: &mut Adoption,
+        adoption: &mut CheckpointInstall,
         checked: &mut BTreeSet<String>,
-    ) -> Result<Adopted> {
-        self.inner.engine.adopt_slice(adoption, checked)
+    ) -> Result<InstallProgress> {
+        self.inner.engine.continue_install(adoption, checked)
     }
 
     /// Where the files of the state are, by the names that they have in checkpoints.
@@ -143,7 +143,7 @@ impl Db {
     /// # Errors
     ///
     /// What the disk refuses: the store must be opened again.
-    pub fn install(&self, adoption: &Adoption) -> Result<()> {
+    pub fn install(&self, adoption: &CheckpointInstall) -> Result<()> {
         self.inner.committer.install(adoption)?;
         self.inner.background.poke();
         self.reset_log(Index(adoption.index().0 + 1))
@@ -154,25 +154,25 @@ impl Db {
     /// # Errors
     ///
     /// What the disk refuses: the store must be opened again.
-    pub fn install_under_log(&self, adoption: &Adoption) -> Result<()> {
+    pub fn install_under_log(&self, adoption: &CheckpointInstall) -> Result<()> {
         self.inner.committer.install(adoption)?;
         self.inner.background.poke();
         self.inner.committer.follow_anew(&self.inner.wal);
         Ok(())
     }
 
-    /// What is known to be damaged of the state: whoever reads it meets an error. A checkpoint that is
+    /// What is known to be corrupt of the state: whoever reads it meets an error. A checkpoint that is
     /// installed ends that.
-    pub fn damage(&self) -> Option<strandline_wal::Error> {
-        self.inner.engine.damage()
+    pub fn corruption(&self) -> Option<strandline_wal::Error> {
+        self.inner.engine.corruption()
     }
 
-    /// Verifies about so many bytes of tables: [`damage`](Db::damage) tells what is found. Returns whether a round has ended.
+    /// Verifies about so many bytes of tables: [`corruption`](Db::corruption) tells what is found. Returns whether a round has ended.
     pub fn scrub_tables(&self, len: u64) -> bool {
         self.inner.engine.scrub(len)
     }
 
-    /// What was damaged of a state that opening has begun anew, because the log has everything.
+    /// What was corrupt of a state that opening has begun anew, because the log has everything.
     pub fn rebuilt(&self) -> Option<&strandline_wal::Error> {
         self.inner.engine.rebuilt()
     }
@@ -210,8 +210,8 @@ mod tests {
 
     use crate::tests::{BatchesOnly, stage};
     use crate::{
-        Adopted, Adoption, Batch, Checkpoint, Commit, Db, DbOptions, Error, Index, KeyspaceId,
-        Options,
+        Batch, Checkpoint, CheckpointInstall, Commit, Db, DbOptions, Error, Index, InstallProgress,
+        KeyspaceId, Options,
     };
 
     fn open(disk: &Arc<SimulatedDisk>) -> Db {
@@ -226,12 +226,15 @@ mod tests {
     }
 
     /// Brings a checkpoint to the store, ready to be installed.
-    fn adopt(disk: &Arc<SimulatedDisk>, db: &Db, checkpoint: &Checkpoint) -> Adoption {
+    fn adopt(disk: &Arc<SimulatedDisk>, db: &Db, checkpoint: &Checkpoint) -> CheckpointInstall {
         let staging = Path::new("/staging");
         stage(disk, staging, checkpoint).unwrap();
-        let mut adoption = db.adopt(staging).unwrap();
+        let mut adoption = db.begin_install(staging).unwrap();
         let mut checked = BTreeSet::new();
-        while !matches!(db.adopt_slice(&mut adoption, &mut checked).unwrap(), Adopted::All) {}
+        while !matches!(
+            db.continue_install(&mut adoption, &mut checked).unwrap(),
+            InstallProgress::All
+        ) {}
         adoption
     }
 

@@ -1,8 +1,8 @@
 //! Verifying the tables of an open engine, a little at a time.
 //!
-//! What is never read may be damaged for long, until it is wanted and no peer has it any more. So tables are
+//! What is never read may be corrupt for long, until it is wanted and no peer has it any more. So tables are
 //! read from end to end, one after the other by their numbers, and held against the checksum that the
-//! manifest has of each file. What is found is noted as if a reader had met it: [`Engine::damage`].
+//! manifest has of each file. What is found is noted as if a reader had met it: [`Engine::corruption`].
 //!
 //! The files are read, and not looked at where they are mapped: what cannot be read is then an error in every case, and
 //! a table that is lost while it is open is missed.

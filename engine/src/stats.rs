@@ -90,7 +90,7 @@ pub struct Stats {
     pub tables_removed: u64,
     /// The number of the manifest in use.
     pub manifest: u64,
-    /// The damage that ended compaction, if any.
+    /// The corruption that ended compaction, if any.
     pub compaction_error: Option<String>,
 }
 
@@ -132,7 +132,7 @@ impl Engine {
             moves: Counters::read(&counters.moves),
             tables_removed: Counters::read(&counters.tables_removed),
             manifest: self.manifest_number.load(Ordering::Relaxed),
-            compaction_error: self.compaction_damage.read().expect(TEXT_IS_SOUND).clone(),
+            compaction_error: self.compaction_corruption.read().expect(TEXT_IS_SOUND).clone(),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Verification: reading everything and checking every checksum.
 //!
-//! Nothing is repaired and nothing stops at the first damage: whoever runs this wants the whole list.
+//! Nothing is repaired and nothing stops at the first corruption: whoever runs this wants the whole list.
 //! Reads and writes go on meanwhile.
 
 use std::collections::BTreeMap;
@@ -26,14 +26,14 @@ pub struct VerifyReport {
     pub manifest: bool,
     /// Everything up to here is in tables, by the manifest: the log is not asked for it. 0 without one.
     pub flushed: Index,
-    /// Every damage that was found.
-    pub damage: Vec<Error>,
+    /// Every corruption that was found.
+    pub corruption: Vec<Error>,
 }
 
 impl VerifyReport {
-    /// Whether nothing is damaged.
+    /// Whether nothing is corrupt.
     pub fn is_clean(&self) -> bool {
-        self.damage.is_empty()
+        self.corruption.is_empty()
     }
 
     /// Takes in what the verification of one table has come to.
@@ -41,11 +41,11 @@ impl VerifyReport {
         self.tables += 1;
         match verified {
             Ok(checked) => self.checked += checked,
-            Err(error) => self.damage.push(error),
+            Err(error) => self.corruption.push(error),
         }
     }
 
-    /// Follows every pointer of `version`, and counts what they stand for. Not if something is damaged: that would be listed
+    /// Follows every pointer of `version`, and counts what they stand for. Not if something is corrupt: that would be listed
     /// once more.
     pub(crate) fn check_pointers(&mut self, version: &Version) {
         if !self.is_clean() {
@@ -53,13 +53,14 @@ impl VerifyReport {
         }
         let mut live = BTreeMap::new();
         let tables = version.levels.iter().flat_map(|level| level.iter());
-        self.damage.extend(tables.filter_map(|table| follow_all(version, table, &mut live).err()));
+        self.corruption
+            .extend(tables.filter_map(|table| follow_all(version, table, &mut live).err()));
         if !self.is_clean() {
             return;
         }
         for file in version.values.all() {
             let found = live.get(&file.table.meta().id).copied().unwrap_or(0);
-            self.damage.extend(check_pointed(&file.table, file.usage.live(), found).err());
+            self.corruption.extend(check_pointed(&file.table, file.usage.live(), found).err());
         }
     }
 }
@@ -89,7 +90,7 @@ fn check_pointed(table: &Table, expected: u64, found: u64) -> Result<()> {
         return Ok(());
     }
     let expected = format!("{expected} bytes behind pointers, as the manifest says");
-    Err(table.damaged_as_a_whole(expected, found.to_string()))
+    Err(table.corrupt_as_a_whole(expected, found.to_string()))
 }
 
 impl Engine {
@@ -97,15 +98,15 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// None of its own at present: damage, and what cannot be read, is listed in the report.
+    /// None of its own at present: corruption, and what cannot be read, is listed in the report.
     pub fn verify(&self) -> Result<VerifyReport> {
         let mut report = VerifyReport::default();
         if let Err(error) = self.verify_manifest(&mut report) {
-            report.damage.push(error);
+            report.corruption.push(error);
         }
         let view = self.view();
         if let Err(error) = view.state().check() {
-            report.damage.push(error);
+            report.corruption.push(error);
         }
         let version = &view.state().version;
         for table in version.tables() {

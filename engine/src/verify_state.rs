@@ -1,11 +1,11 @@
 //! Verification of a state that no engine has open.
 //!
 //! The manifest says which tables there are; each is opened and read whole, past any cache. Nothing
-//! is changed, created or repaired, and nothing stops at the first damage. Files that the manifest
+//! is changed, created or repaired, and nothing stops at the first corruption. Files that the manifest
 //! does not name were left behind by a crash and are not judged: opening removes them.
 //!
 //! Without a readable manifest the tables cannot be judged either: which of them belong to the state
-//! is what was lost. Then the manifest's damage is the only finding.
+//! is what was lost. Then the manifest's corruption is the only finding.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,17 +22,17 @@ use crate::{Result, VerifyReport};
 ///
 /// # Errors
 ///
-/// If the directory cannot be listed. Damage, and what cannot be read, is listed in the report.
+/// If the directory cannot be listed. Corruption, and what cannot be read, is listed in the report.
 pub fn verify_state(disk: &Arc<dyn Disk>, dir: &Path) -> Result<VerifyReport> {
     let mut report = VerifyReport::default();
     let names = disk.list(dir)?;
     let is_new = names.iter().all(|name| crate::manifest::table_of_name(name).is_none());
     if is_new && !names.iter().any(|name| name == CURRENT) {
-        // It died while its first manifest was made: there is nothing that could be damaged.
+        // It died while its first manifest was made: there is nothing that could be corrupt.
         return Ok(report);
     }
     if let Err(error) = verify_named(disk, dir, &mut report) {
-        report.damage.push(error);
+        report.corruption.push(error);
     }
     Ok(report)
 }
@@ -59,7 +59,7 @@ fn verify_named(disk: &Arc<dyn Disk>, dir: &Path, report: &mut VerifyReport) -> 
 mod tests {
     use std::path::PathBuf;
 
-    use strandline_wal::disk::{RealDisk, Rung};
+    use strandline_wal::disk::{RealDisk, SyncMethod};
 
     use super::*;
     use crate::{Db, DbOptions, KeyspaceId, state_dir};
@@ -74,7 +74,7 @@ mod tests {
             db.flush().unwrap();
         }
         db.close().unwrap();
-        let disk = RealDisk::open(dir.path(), Some(Rung::PortableFsync)).unwrap();
+        let disk = RealDisk::open(dir.path(), Some(SyncMethod::PortableFsync)).unwrap();
         let disk: Arc<dyn Disk> = Arc::new(disk);
         let is_table = |name: &String| crate::manifest::table_of_name(name).is_some();
         let state = state_dir(dir.path());
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn every_damaged_table_is_listed() {
+    fn every_corrupt_table_is_listed() {
         let (dir, disk, tables) = store();
         let mut bytes = std::fs::read(&tables[0]).unwrap();
         let middle = bytes.len() / 2;
@@ -102,7 +102,7 @@ mod tests {
         std::fs::write(&tables[0], bytes).unwrap();
         std::fs::remove_file(&tables[1]).unwrap();
         let report = verify_state(&disk, &state_dir(dir.path())).unwrap();
-        assert_eq!((report.tables, report.damage.len()), (2, 2), "{report:?}");
+        assert_eq!((report.tables, report.corruption.len()), (2, 2), "{report:?}");
     }
 
     #[test]
@@ -111,6 +111,6 @@ mod tests {
         let state = state_dir(dir.path());
         std::fs::remove_file(state.join(CURRENT)).unwrap();
         let report = verify_state(&disk, &state).unwrap();
-        assert_eq!((report.tables, report.damage.len()), (0, 1), "{report:?}");
+        assert_eq!((report.tables, report.corruption.len()), (0, 1), "{report:?}");
     }
 }

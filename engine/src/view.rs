@@ -196,7 +196,7 @@ impl View {
     ///
     /// # Errors
     ///
-    /// If a table is damaged or cannot be read.
+    /// If a table is corrupt or cannot be read.
     pub fn digest(&self) -> Result<u64> {
         let mut digest = Digest::new();
         for (id, name) in self.keyspaces() {

@@ -65,8 +65,8 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// What the disk refused, or damage. After [`is_full`](strandline_wal::Error::is_full) everything
-    /// is as it was, and the work may be tried again. Damage that a compaction meets is returned
+    /// What the disk refused, or corruption. After [`is_full`](strandline_wal::Error::is_full) everything
+    /// is as it was, and the work may be tried again. Corruption that a compaction meets is returned
     /// once; compaction then rests until the engine is opened again, and reads and flushes go on.
     /// [`Error::ReadOnly`] means that the manifest takes no edits any more.
     pub fn work(&self, synced: Index) -> Result<Worked> {
@@ -189,12 +189,12 @@ impl Engine {
             let ends = match error {
                 Error::Wal(strandline_wal::Error::Corruption { .. }) => reads,
                 // Of an input; one of the tables that it wrote is only written again.
-                Error::Wal(error) => error.is_unreadable() && self.damage().is_some(),
+                Error::Wal(error) => error.is_unreadable() && self.corruption().is_some(),
                 _ => false,
             };
             if ends {
                 // It is met once: compaction rests from here on.
-                *self.compaction_damage.write().expect(TEXT_IS_SOUND) = Some(error.to_string());
+                *self.compaction_corruption.write().expect(TEXT_IS_SOUND) = Some(error.to_string());
             }
         }
         worked
@@ -211,7 +211,7 @@ impl Engine {
         }
         let state = self.state();
         let version = &state.version;
-        if self.is_compaction_damaged() || compacting.idle_at == Some(version.number) {
+        if self.is_compaction_corrupt() || compacting.idle_at == Some(version.number) {
             return Ok(Worked::Idle);
         }
         let Some(task) = compacting.turns.pick(version, &self.options) else {

@@ -3,7 +3,7 @@
 
 Writers at every node write unique keys at full speed; one of them stays with its node whatever happens
 (a primary and its client that are cut off together). Users read and write a few registers, and their
-history must be linearizable. A scenario does one fault and mends it; then every acknowledged write is read
+history must be linearizable. A scenario does one fault and repairs it; then every acknowledged write is read
 back, through each node in turn. A write whose outcome was called unknown, or whose reply never came, counts
 neither way. By the nodes' own logs at most one leads in a term; a minority acknowledges nothing.
 

@@ -1,4 +1,4 @@
-"""What happens to a cluster. A scenario is a generator: it does the fault, yields while the fault lasts, and mends it
+"""What happens to a cluster. A scenario is a generator: it does the fault, yields while the fault lasts, and repairs it
 when it is resumed. It is given the run (its cluster, its leader, where to note figures)."""
 
 import os
@@ -205,7 +205,7 @@ def disk_wiped(run):
     yield
 
 
-def table_damaged(run):
+def table_corrupt(run):
     """A follower comes back with a table that has lost a bit: it never answers from it, keeps its log and its vote,
     and gets the leader's state."""
     cluster, leader = run.cluster, run.leader
@@ -219,7 +219,7 @@ def table_damaged(run):
     deadline = time.monotonic() + 30
     while not (tables := sorted(name for name in os.listdir(state) if name.endswith(".table"))):
         if time.monotonic() > deadline:
-            raise CannotRun("there is no table to damage")
+            raise CannotRun("there is no table to corruption")
         time.sleep(0.1)
     server.kill9()
     with open(os.path.join(state, tables[0]), "r+b") as file:
@@ -230,16 +230,16 @@ def table_damaged(run):
     server.start()
     yield
     deadline = time.monotonic() + 60
-    while (fields := cluster.info(node))["states_replaced"] == "0" or fields["state_damage"] != "none":
+    while (fields := cluster.info(node))["states_replaced"] == "0" or fields["state_corruption"] != "none":
         if time.monotonic() > deadline:
-            run.problems.append(f"the state of node {node} is not replaced: {fields['state_damage']}")
+            run.problems.append(f"the state of node {node} is not replaced: {fields['state_corruption']}")
             break
         time.sleep(0.1)
     run.figures["states_replaced"] = int(fields["states_replaced"])
     cluster.wait_until_level()
 
 
-table_damaged.settings = {"retention_bytes_max": "16mb", "scrub_rate": "1gb"}
+table_corrupt.settings = {"retention_bytes_max": "16mb", "scrub_rate": "1gb"}
 
 
 def follower_away(run):
@@ -251,7 +251,7 @@ def follower_away(run):
 
     def marks():
         fields = cluster.info(cluster.leader())
-        return int(fields["committed"]), int(fields["everywhere"])
+        return int(fields["committed"]), int(fields["min_match_index"])
 
     committed, everywhere = marks()
     yield
@@ -366,7 +366,7 @@ def disk_stalls(run):
     traced.end()
 
 
-disk_stalls.flags = ["--rung", "pwritev2"]
+disk_stalls.flags = ["--wal-sync-method", "pwritev2"]
 
 
 def disk_fails(run):
@@ -379,7 +379,7 @@ def disk_fails(run):
     run.cluster.servers[run.leader].start()
 
 
-disk_fails.flags = ["--rung", "pwritev2"]
+disk_fails.flags = ["--wal-sync-method", "pwritev2"]
 
 
 def disk_full(run):
@@ -456,6 +456,6 @@ SCENARIOS = {
     for fault in (leader_cut_off, leader_cut_off_wait_1, switchover, leader_killed, sessions,
                   leader_killed_follower_lags,
                   leader_restarted_at_once, all_killed, leader_stopped, majority_killed, follower_cut_off,
-                  one_way_cut, slow_links, large_values, far_apart, disk_wiped, table_damaged, follower_away, rolling_restart, members_change,
+                  one_way_cut, slow_links, large_values, far_apart, disk_wiped, table_corrupt, follower_away, rolling_restart, members_change,
                   members_change_all_killed, disk_stalls, disk_fails, disk_full, memory_runs_out)
 }

@@ -137,7 +137,7 @@ class Cluster:
         deadline = time.monotonic() + RESUME_MAX_S
         while time.monotonic() < deadline:
             fields = self.info(self.leader())
-            if fields["everywhere"] == fields["last"]:
+            if fields["min_match_index"] == fields["last"]:
                 return True
             time.sleep(0.05)
         return False

@@ -7,8 +7,8 @@ answers, what it acknowledged must be there after kill -9 and a start without st
 goes on failing, writes must be answered with an error while reads go on, or the server must have
 ended and said why.
 
-`--rungs io_uring,pwritev2,direct-fdatasync,buffered-fdatasync,fsync --each 30` fails the first thirty calls
-of every rung, one after the other. `no-io_uring` is no rung: the server chooses one, on a kernel that refuses to set a ring up.
+`--sync_methods io_uring,pwritev2,direct-fdatasync,buffered-fdatasync,fsync --each 30` fails the first thirty calls
+of every sync_method, one after the other. `no-io_uring` is no sync_method: the server chooses one, on a kernel that refuses to set a ring up.
 """
 
 import glob
@@ -25,7 +25,7 @@ CALLS = "pwritev2,fdatasync,fsync,io_uring_enter"
 WITHOUT_RING = "no-io_uring"
 # Enough for some thread to come to its k-th call.
 WRITES_MAX = 4000
-# A single failure may be mended by writing elsewhere; this many in a row may not.
+# A single failure may be repaired by writing elsewhere; this many in a row may not.
 INJECTED_MAX = 8
 # An attached tracer that cannot inject says so at once.
 STRACE_MAX_S = 10
@@ -54,34 +54,34 @@ def await_spare(directory):
         time.sleep(0.02)
 
 
-def flags_of(rung):
-    return ["--rung", "auto" if rung == WITHOUT_RING else rung]
+def flags_of(sync_method):
+    return ["--wal-sync-method", "auto" if sync_method == WITHOUT_RING else sync_method]
 
 
-def rungs(parsed):
-    """The rungs that work here: of those asked for, or all that can be forced."""
+def sync_methods(parsed):
+    """The sync methods that work here: of those asked for, or all that can be forced."""
     working = []
-    for rung in parsed.rungs.split(","):
+    for sync_method in parsed.sync_methods.split(","):
         with tempfile.TemporaryDirectory(dir=parsed.dir) as directory:
-            server = Server(parsed.binary, directory, flags=flags_of(rung))
+            server = Server(parsed.binary, directory, flags=flags_of(sync_method))
             try:
                 server.start()
-                working.append(rung)
+                working.append(sync_method)
             except CannotRun as reason:
-                print(f"skipped: rung {rung} does not work here: {reason}", file=sys.stderr)
+                print(f"skipped: sync method {sync_method} does not work here: {reason}", file=sys.stderr)
             finally:
                 server.kill9()
     return working
 
 
-def one_run(parsed, directory, when, is_lasting, rung):
+def one_run(parsed, directory, when, is_lasting, sync_method):
     """Returns (acknowledged, refused, lost, wrong, problem)."""
     error = f"inject={CALLS}:error=EIO:when={when}{'+' if is_lasting else ''}"
     trace = directory + ".strace"
     prefix = ["strace", "-f", "-qq", "-o", trace, "-e", f"trace={CALLS},io_uring_setup", "-e", error]
-    if rung == WITHOUT_RING:
+    if sync_method == WITHOUT_RING:
         prefix += ["-e", "inject=io_uring_setup:error=EPERM"]
-    server = Server(parsed.binary, directory, flags=flags_of(rung), prefix=prefix)
+    server = Server(parsed.binary, directory, flags=flags_of(sync_method), prefix=prefix)
     acknowledged, refused, first_error = [], 0, None
     problem, injected = None, 0
     try:
@@ -122,7 +122,7 @@ def one_run(parsed, directory, when, is_lasting, rung):
             problem = f"{injected} durable writes failed, and none was refused"
     finally:
         server.kill9()
-    print(f"{rung}, when={when}{'+' if is_lasting else ''}: {injected} calls failed, {len(acknowledged)} "
+    print(f"{sync_method}, when={when}{'+' if is_lasting else ''}: {injected} calls failed, {len(acknowledged)} "
           f"acknowledged, {refused} refused {first_error or ''}", file=sys.stderr)
     calm = Server(parsed.binary, directory)
     try:
@@ -143,23 +143,23 @@ def work(parsed, directory):
     totals = [0, 0, 0, 0]
     problems = []
     runs = 0
-    working = rungs(parsed)
+    working = sync_methods(parsed)
     # From the first call on, one after the other: the first belong to the opening, the later ones to
     # writes. The others are drawn.
     whens = list(range(1, parsed.each + 1))
     whens += [rng.randrange(1, 20) if number == 0 else rng.randrange(20, 120) for number in range(parsed.runs)]
-    cases = [(rung, number, when) for rung in working for number, when in enumerate(whens)]
-    for rung, number, when in cases:
+    cases = [(sync_method, number, when) for sync_method in working for number, when in enumerate(whens)]
+    for sync_method, number, when in cases:
         is_lasting = number % 2 == 1
-        *counts, problem = one_run(parsed, f"{directory}/{rung}-{number}", when, is_lasting, rung)
+        *counts, problem = one_run(parsed, f"{directory}/{sync_method}-{number}", when, is_lasting, sync_method)
         totals = [total + count for total, count in zip(totals, counts)]
         runs += 1
         if problem:
-            problems.append(f"{rung}, when={when}: {problem}")
+            problems.append(f"{sync_method}, when={when}: {problem}")
             print(f"BAD {problems[-1]}", file=sys.stderr)
     acknowledged, refused, lost, wrong = totals
     good = not lost and not wrong and not problems and acknowledged > 0
-    return {"runs": runs, "rungs": working, "acknowledged": acknowledged, "refused": refused, "lost": lost,
+    return {"runs": runs, "sync_methods": working, "acknowledged": acknowledged, "refused": refused, "lost": lost,
             "wrong": wrong, "problems": problems, "good": good}
 
 
@@ -168,4 +168,4 @@ if __name__ == "__main__":
         skip("strace is not installed")
     if not inject_works():
         skip("strace may not trace here (ptrace is forbidden?)")
-    main(work, arguments(__doc__, runs=4, each=0, rungs="auto"))
+    main(work, arguments(__doc__, runs=4, each=0, sync_methods="auto"))

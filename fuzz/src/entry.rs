@@ -111,8 +111,8 @@ fn replayed(payload: &[u8]) {
     match store::open(&disk) {
         Ok(db) => {
             assert!(is_applied, "what could not be applied is not skipped");
-            let digest = digest.expect("nothing is damaged");
-            assert_eq!(db.digest().expect("nothing is damaged"), digest);
+            let digest = digest.expect("nothing is corrupt");
+            assert_eq!(db.digest().expect("nothing is corrupt"), digest);
         }
         Err(_) => assert!(!is_applied, "what was applied is applied again"),
     }

@@ -1,7 +1,7 @@
 //! What the fuzz targets do, as plain functions of bytes.
 //!
 //! Each target is a function that takes the fuzzer's input and panics if Strandline did something
-//! that it must not: panicked itself, lost or changed what was acknowledged, or let damage pass. The
+//! that it must not: panicked itself, lost or changed what was acknowledged, or let corruption pass. The
 //! programs in `fuzz_targets/` hand these functions to libFuzzer, or, built without it, run them over
 //! the files they are given. `tests/corpora.rs` runs them all on a stable toolchain.
 //!
@@ -12,7 +12,7 @@
 
 mod choices;
 mod cipher;
-mod damage;
+mod corruption;
 mod entry;
 mod log_model;
 mod manifest;

@@ -316,7 +316,10 @@ impl Run<'_> {
 
     /// Goes on after an error: with a crash, or by opening the log again in the same process.
     fn recover(&mut self, error: &Error) {
-        assert!(!matches!(error, Error::Corruption { .. }), "a fault is taken for damage: {error}");
+        assert!(
+            !matches!(error, Error::Corruption { .. }),
+            "a fault is taken for corruption: {error}"
+        );
         self.reader = None;
         if !self.choices.any::<bool>() {
             let _ = self.wal.close();
@@ -348,8 +351,8 @@ impl Run<'_> {
         self.disk.set_full(false);
         self.reader = None;
         self.wal =
-            open(&self.disk, self.compress, self.encrypt).expect("a log without damage opens");
-        let found = read(&self.wal).expect("a log without damage can be read");
+            open(&self.disk, self.compress, self.encrypt).expect("a log without corruption opens");
+        let found = read(&self.wal).expect("a log without corruption can be read");
         let first = position(self.wal.first());
         let last = position(self.wal.last());
         assert!(first <= self.model.trimmed + 1, "only what was trimmed is gone");

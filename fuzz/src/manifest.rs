@@ -2,7 +2,7 @@
 //!
 //! An input is either a manifest, put where a small store has its own, or says what happens to a file
 //! of that store. The files are described and verified, and the store is opened, read, written,
-//! flushed and compacted. A store that opens after damage of a kind that disks do has all that it had: what the
+//! flushed and compacted. A store that opens after corruption of a kind that disks do has all that it had: what the
 //! manifest has lost is in the log, or opening fails.
 
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use strandline_engine::{
 };
 use strandline_wal::disk::{Disk, SimulatedDisk};
 
-use crate::damage::{Damage, edit};
+use crate::corruption::{Corruption, edit};
 use crate::segment::replace;
 use crate::{Choices, seal, store};
 
@@ -42,16 +42,16 @@ pub(crate) fn run(input: &[u8]) {
         visit(&disk);
         return;
     }
-    let damage = damage(&disk, &mut choices);
+    let corruption = corruption(&disk, &mut choices);
     let digest = visit(&disk);
-    match damage {
-        Damage::Forged => {}
-        Damage::None => assert_eq!(digest, Some(rest.digest), "a good store opens"),
+    match corruption {
+        Corruption::Forged => {}
+        Corruption::None => assert_eq!(digest, Some(rest.digest), "a good store opens"),
         _ => assert!(digest.is_none_or(|digest| digest == rest.digest), "something is lost"),
     }
 }
 
-fn damage(disk: &SimulatedDisk, choices: &mut Choices<'_>) -> Damage {
+fn corruption(disk: &SimulatedDisk, choices: &mut Choices<'_>) -> Corruption {
     let tables = files(disk, ".table");
     let (path, seal): (PathBuf, fn(&mut [u8])) = match choices.below(6) {
         0 => (state_dir(Path::new(store::DIR)).join("CURRENT"), seal::current),
@@ -59,9 +59,9 @@ fn damage(disk: &SimulatedDisk, choices: &mut Choices<'_>) -> Damage {
         _ => (manifest_of(disk), seal::manifest),
     };
     let mut file = disk.visible_content(&path).expect("it is there");
-    let damage = edit(choices, &mut file, 64, seal);
+    let corruption = edit(choices, &mut file, 64, seal);
     replace(disk, &path, &file);
-    damage
+    corruption
 }
 
 /// The files of the store whose names have `part` in them.
@@ -91,7 +91,7 @@ fn visit(disk: &Arc<SimulatedDisk>) -> Option<u64> {
     let digest = match db.digest() {
         Ok(digest) => digest,
         Err(_) => {
-            assert!(!verified.is_clean(), "damage is seen by who looks for it");
+            assert!(!verified.is_clean(), "corruption is seen by who looks for it");
             return None;
         }
     };

@@ -63,12 +63,12 @@ fn group(bytes: &mut [u8], is_sealed: bool) {
         let word = bytes.get(at..).and_then(<[u8]>::first_chunk);
         u64::from_le_bytes(word.copied().unwrap_or_default())
     };
-    let (incarnation, offset) = (word(8), word(16));
-    let Ok(header) = GroupHeader::decode(bytes, log_id, incarnation, offset) else { return };
+    let (sequence, offset) = (word(8), word(16));
+    let Ok(header) = GroupHeader::decode(bytes, log_id, sequence, offset) else { return };
     let encoded = header.encode(log_id);
     assert_eq!(encoded, bytes[..GROUP_HEADER_LEN], "a group that was written otherwise");
-    for (incarnation, offset) in [(incarnation ^ 1, offset), (incarnation, offset ^ 4096)] {
-        let elsewhere = GroupHeader::decode(bytes, log_id, incarnation, offset);
+    for (sequence, offset) in [(sequence ^ 1, offset), (sequence, offset ^ 4096)] {
+        let elsewhere = GroupHeader::decode(bytes, log_id, sequence, offset);
         assert!(elsewhere.is_err(), "a group is one at its own place only");
     }
     let body = &bytes[GROUP_HEADER_LEN..];
@@ -95,11 +95,11 @@ fn segment_header(bytes: &[u8]) {
     let mut expected = b"SLSG".to_vec();
     expected.extend(1_u16.to_le_bytes());
     expected.extend(state.to_le_bytes());
-    let words = [header.log_id, header.incarnation, header.first.0, header.chain];
+    let words = [header.log_id, header.sequence, header.first.0, header.chain];
     words.iter().for_each(|word| expected.extend(word.to_le_bytes()));
     expected.extend(header.len.to_le_bytes());
     expected.extend(header.trimmed.0.to_le_bytes());
-    let back = if header.previous == 0 { 0 } else { header.incarnation - header.previous };
+    let back = if header.previous == 0 { 0 } else { header.sequence - header.previous };
     expected.extend(u32::try_from(back).expect("it stands in four bytes").to_le_bytes());
     assert_eq!(bytes[..60], expected, "a segment header that was written otherwise");
 }

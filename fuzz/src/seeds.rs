@@ -54,7 +54,7 @@ fn records() -> Vec<Vec<u8>> {
     let body = [record(b"first"), record(b""), record(&[7; 40])].concat();
     let header = GroupHeader {
         flags: 0,
-        incarnation: 1,
+        sequence: 1,
         offset: 4096,
         first: Lsn(1),
         count: 3,
@@ -90,7 +90,7 @@ fn records() -> Vec<Vec<u8>> {
     ]
 }
 
-/// A short segment as it stands, one with a footer, and programs that damage the good logs.
+/// A short segment as it stands, one with a footer, and programs that corruption the good logs.
 fn segments() -> Vec<Vec<u8>> {
     let log = crate::segment::short();
     let file = log.first_segment();
@@ -111,7 +111,7 @@ fn segments() -> Vec<Vec<u8>> {
     inputs
 }
 
-/// A table as it stands, and programs that make and damage one.
+/// A table as it stands, and programs that make and corruption one.
 fn tables() -> Vec<Vec<u8>> {
     let file = crate::manifest::sample(".table");
     let mut inputs = vec![after(&[1, 0], &file), after(&[1, 1], &file)];
@@ -119,7 +119,7 @@ fn tables() -> Vec<Vec<u8>> {
     inputs
 }
 
-/// A manifest as it stands, and programs that damage a store.
+/// A manifest as it stands, and programs that corruption a store.
 fn manifests() -> Vec<Vec<u8>> {
     let file = crate::manifest::sample("MANIFEST-");
     let mut inputs = vec![after(&[0, 0], &file), after(&[0, 1], &file)];

@@ -3,7 +3,7 @@
 //! An input is either the beginning of a segment file, or says what happens to a file of a good log.
 //! Whatever stands there, the log is inspected, verified, opened, read, appended to and opened again.
 //! What is read is what was written, from the first record on and without a gap; how much of it must
-//! be there depends on the damage.
+//! be there depends on the corruption.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -12,7 +12,7 @@ use strandline_wal::disk::{Disk, OpenMode, SimulatedDisk};
 use strandline_wal::frame::GroupHeader;
 use strandline_wal::{Error, Lsn, Options, SegmentHeader, Wal, inspect_segment, verify};
 
-use crate::damage::{Damage, edit};
+use crate::corruption::{Corruption, edit};
 use crate::{Choices, cipher, seal};
 
 const DIR: &str = "/log";
@@ -52,24 +52,25 @@ pub(crate) fn run(input: &[u8]) {
             replace(&disk, &Path::new(DIR).join("0000000000000001.segment"), &file);
             visit(&disk);
         }
-        Some(number) => damaged(&logs[number], &mut choices),
+        Some(number) => corrupt(&logs[number], &mut choices),
     }
 }
 
-fn damaged(log: &Log, choices: &mut Choices<'_>) {
+fn corrupt(log: &Log, choices: &mut Choices<'_>) {
     let disk = log.disk.fork(1);
     let files = segments(&disk);
     let path = choices.pick(&files.iter().collect::<Vec<_>>());
     let mut file = disk.visible_content(path).expect("it was listed");
-    let damage = edit(choices, &mut file, BLOCK_LEN, seal::segment);
+    let corruption = edit(choices, &mut file, BLOCK_LEN, seal::segment);
     replace(&disk, path, &file);
     let found = visit(&disk);
     // A file of which nothing is left cannot be missed by the others: none of them names it.
-    if damage == Damage::Forged || (damage == Damage::Disk && !has_any(&file, path)) {
+    if corruption == Corruption::Forged || (corruption == Corruption::Disk && !has_any(&file, path))
+    {
         return;
     }
     let Some((records, is_whole)) = found else {
-        assert_ne!(damage, Damage::None, "a good log opens");
+        assert_ne!(corruption, Corruption::None, "a good log opens");
         return;
     };
     let first = records.first().map_or(Lsn(u64::MAX), |(lsn, _)| *lsn);
@@ -79,7 +80,8 @@ fn damaged(log: &Log, choices: &mut Choices<'_>) {
         assert!(found.1 == expected.1, "record {} has other bytes than were written", found.0);
     }
     assert!(records.len() <= log.records.len(), "no record comes out of nothing");
-    let no_less = damage == Damage::None || (damage == Damage::Bit && log.is_closed);
+    let no_less =
+        corruption == Corruption::None || (corruption == Corruption::Bit && log.is_closed);
     assert!(!no_less || !is_whole || records.len() == log.records.len(), "records are lost");
 }
 
@@ -87,9 +89,9 @@ fn damaged(log: &Log, choices: &mut Choices<'_>) {
 fn has_any(file: &[u8], path: &Path) -> bool {
     let has_group = file.chunks(BLOCK_LEN).enumerate().skip(1).any(|(number, block)| {
         let offset = u64::try_from(number * BLOCK_LEN).expect("a short file");
-        let incarnation = block.get(8..).and_then(<[u8]>::first_chunk);
-        let incarnation = u64::from_le_bytes(incarnation.copied().unwrap_or_default());
-        GroupHeader::decode(block, LOG_ID, incarnation, offset).is_ok()
+        let sequence = block.get(8..).and_then(<[u8]>::first_chunk);
+        let sequence = u64::from_le_bytes(sequence.copied().unwrap_or_default());
+        GroupHeader::decode(block, LOG_ID, sequence, offset).is_ok()
     });
     has_group || SegmentHeader::decode(file, path).is_ok_and(|header| header.is_some())
 }
@@ -113,7 +115,7 @@ fn visit(disk: &Arc<SimulatedDisk>) -> Option<(Records, bool)> {
     let (records, end) = read(&wal);
     if end.is_none() {
         assert_eq!(records.last().map_or(recovery.last, |(lsn, _)| *lsn), recovery.last);
-        // Who verifies goes on behind damage, and who opens may begin behind it: a forged group leads each elsewhere.
+        // Who verifies goes on behind corruption, and who opens may begin behind it: a forged group leads each elsewhere.
         let sound = verified.as_ref().filter(|verified| verified.damages.is_empty());
         let last = sound.map_or(recovery.last, |verified| verified.last);
         assert_eq!(last, recovery.last, "both read as far");
@@ -121,7 +123,7 @@ fn visit(disk: &Arc<SimulatedDisk>) -> Option<(Records, bool)> {
     assert!(
         end.as_ref().is_none_or(|end| end.takes_a_key)
             || verified.is_none_or(|verified| !verified.damages.is_empty()),
-        "damage is seen by who looks for it: {end:?}"
+        "corruption is seen by who looks for it: {end:?}"
     );
     let last = wal.last();
     let Ok(lsn) = wal.append(b"one more").and_then(|lsn| wal.wait(lsn).map(|()| lsn)) else {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_engine::{Changes, Db, DbOptions, Entry, Machine, Options, Result};
+use strandline_engine::{Changes, Db, DbOptions, Entry, Options, Result, StateMachine};
 use strandline_wal::disk::SimulatedDisk;
 
 /// Where it lies.
@@ -12,7 +12,7 @@ pub(crate) const DIR: &str = "/store";
 /// A machine that takes every command for a batch.
 pub(crate) struct Batches;
 
-impl Machine for Batches {
+impl StateMachine for Batches {
     fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
         changes.put_batch(entry.command)
     }
@@ -45,7 +45,7 @@ fn options(compress: bool) -> DbOptions {
             large_value_len_min: 64,
             ..Options::default()
         },
-        rung: None,
+        sync_method: None,
         background: false,
         ..DbOptions::default()
     }

@@ -260,7 +260,7 @@ impl Run<'_> {
 
     /// Goes on after an error: with a crash, or by opening the store again in the same process.
     fn recover(&mut self, error: &Error) {
-        assert!(!is_damage(error), "a fault is taken for damage: {error}");
+        assert!(!is_corruption(error), "a fault is taken for corruption: {error}");
         self.views.clear();
         if self.choices.any() {
             let _ = self.db.close();
@@ -292,12 +292,12 @@ impl Run<'_> {
         self.disk.clear_faults();
         self.disk.set_full(false);
         let db = store::open_as(&self.disk, self.compress);
-        self.db = db.expect("a store without damage opens");
+        self.db = db.expect("a store without corruption opens");
         let view = self.db.view();
-        let found = read(&view).expect("a store without damage can be read");
+        let found = read(&view).expect("a store without corruption can be read");
         let is_known = self.model.states.contains(&found);
         assert!(is_known, "no state since the last acknowledged write: {:?}", summary(&found));
-        check(&view, &found, &mut self.choices).expect("a store without damage can be read");
+        check(&view, &found, &mut self.choices).expect("a store without corruption can be read");
         self.model.numbers.extend(view.keyspaces().into_iter().map(|(number, _)| number));
         drop(view);
         self.model.states = vec![found];
@@ -389,8 +389,8 @@ fn is_refusal(error: &Error) -> bool {
     error.is_full() || matches!(error, Error::Stalled { .. })
 }
 
-/// Whether the error says that what was acknowledged is damaged.
-fn is_damage(error: &Error) -> bool {
+/// Whether the error says that what was acknowledged is corrupt.
+fn is_corruption(error: &Error) -> bool {
     matches!(error, Error::Wal(strandline_wal::Error::Corruption { .. }) | Error::Malformed { .. })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! An input is either the file, or says which cells a table is made of and what happens to it then.
 //! Lookups and walks give what was written or an error, and whoever verifies the table is told of any
-//! damage. A table that verifies, forged or not, answers alike whichever way it is asked.
+//! corruption. A table that verifies, forged or not, answers alike whichever way it is asked.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use strandline_engine::fuzzing::{Cell, Table, Walk, table_name, write_table};
 use strandline_engine::{Compression, Index, Result, inspect_table};
 use strandline_wal::disk::{Disk, SimulatedDisk};
 
-use crate::damage::{Damage, edit};
+use crate::corruption::{Corruption, edit};
 use crate::segment::replace;
 use crate::{Choices, seal};
 
@@ -50,17 +50,17 @@ pub(crate) fn run(input: &[u8]) {
     let path = path(1);
     write(&disk, &model, &mut choices);
     let mut file = memory.visible_content(&path).expect("it was just written");
-    let damage = edit(&mut choices, &mut file, 256, seal::table);
+    let corruption = edit(&mut choices, &mut file, 256, seal::table);
     replace(&memory, &path, &file);
     let table = visit(&disk, 1, &mut choices);
-    if damage == Damage::Forged {
+    if corruption == Corruption::Forged {
         return;
     }
     let Some((table, is_sound)) = table else {
-        assert_ne!(damage, Damage::None, "a good table opens");
+        assert_ne!(corruption, Corruption::None, "a good table opens");
         return;
     };
-    assert_eq!(is_sound, damage == Damage::None, "whoever verifies is told");
+    assert_eq!(is_sound, corruption == Corruption::None, "whoever verifies is told");
     compare(&table, &model, is_sound);
 }
 

@@ -8,7 +8,7 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use strandline_engine::{Changes, Entry, EntryHeader, EntryKind, KeyspaceId, Machine};
+use strandline_engine::{Changes, Entry, EntryHeader, EntryKind, KeyspaceId, StateMachine};
 use strandline_replication::{
     Envelope, Event, Index, Member, MemberRole, Options, Outcome, Output, Replica, ReplicaId, Role,
 };
@@ -18,7 +18,7 @@ use strandline_wal::disk::RealDisk;
 /// replica comes to the same.
 struct Tally;
 
-impl Machine for Tally {
+impl StateMachine for Tally {
     fn apply(
         &mut self,
         entry: &Entry<'_>,

@@ -24,7 +24,7 @@ impl Replica {
             false => before.0,
         };
         let committed = self.committed.min(Index(end));
-        if before >= committed || self.is_damaged() || waits {
+        if before >= committed || self.is_corrupt() || waits {
             return Ok(false);
         }
         if let Err(error) = self.db().commit(committed) {
@@ -41,7 +41,7 @@ impl Replica {
     /// Has the work on tables go on that writes wait for: it may have been given up on a full disk, and where nothing is left to
     /// be applied nobody else would say so.
     pub(crate) fn urge(&self) -> Result<()> {
-        if !self.is_damaged() && self.db().applied() >= self.committed && self.db().stalled() {
+        if !self.is_corrupt() && self.db().applied() >= self.committed && self.db().stalled() {
             self.db().commit(self.committed)?;
         }
         Ok(())
@@ -54,13 +54,13 @@ impl Replica {
         Ok(())
     }
 
-    /// An entry could not be applied. If the state is damaged that waits for another one.
+    /// An entry could not be applied. If the state is corrupt that waits for another one.
     fn not_applied(&mut self, error: strandline_engine::Error, output: &mut Output) -> Result<()> {
-        if self.db().damage().is_none() {
+        if self.db().corruption().is_none() {
             return Err(error.into());
         }
-        self.note_damage(output)?;
-        if self.is_damaged() {
+        self.note_corruption(output)?;
+        if self.is_corrupt() {
             return Ok(());
         }
         let failure = Error::Stopped { reason: error.to_string() };

@@ -16,7 +16,7 @@ impl Replica {
         self.watermarks.tick(&self.consensus);
         self.lag.tick(&self.consensus, &self.options);
         // A replica whose disk does not keep up lets others lead, and must not decide alone.
-        let is_busy = self.stalled.is_some() || self.refill.is_refilled();
+        let is_busy = self.stalled.is_some() || self.refill.was_rebuilt();
         if is_busy || self.must_not_decide_alone() && !self.consensus.is_leader() {
             if self.stalled.is_some() {
                 self.consensus.tick_deaf();
@@ -33,12 +33,12 @@ impl Replica {
 
     /// Whether this replica may stand for election when nobody leads.
     pub(crate) fn may_stand(&self) -> bool {
-        self.may_win() && self.may_stand_damaged() && self.may_stand_as_witness()
+        self.may_win() && self.may_stand_corrupt() && self.may_stand_as_witness()
     }
 
     /// Whether this replica may stand for election at once, because it is told to.
     pub(crate) fn may_campaign(&self) -> bool {
-        let is_fit = !self.mend.is_wounded() && !self.lacks_state() && self.stalled.is_none();
+        let is_fit = !self.repair.is_log_corrupt() && !self.lacks_state() && self.stalled.is_none();
         is_fit && !self.must_not_decide_alone() && self.may_win()
     }
 
@@ -57,7 +57,7 @@ impl Replica {
     /// were members once, or still are: it goes by members of long ago.
     fn is_filled_alone(&self) -> bool {
         let has_any = self.consensus.log().last() > 0 || self.db().applied() > Index(0);
-        self.hard.get().is_refilled && has_any && self.consensus.is_alone()
+        self.hard.get().was_rebuilt && has_any && self.consensus.is_alone()
     }
 
     /// Whether the members by which this replica goes are no older than those by which it went before. What it lacks

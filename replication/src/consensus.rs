@@ -12,9 +12,9 @@
 //! change of membership that is proposed). Those are turned into ours when they go to the log, and
 //! what goes to peers is taken from the log.
 
-mod doubt;
 mod members;
 mod peers;
+mod recovery_status;
 mod store;
 mod wire;
 

@@ -28,7 +28,7 @@ pub enum Error {
         /// What was expected and what was found.
         reason: String,
     },
-    /// A file of the replica is damaged.
+    /// A file of the replica is corrupt.
     Corruption {
         /// Which file.
         path: PathBuf,
@@ -78,7 +78,7 @@ impl fmt::Display for Error {
                 write!(out, "a message was refused at offset {offset}: {reason}")
             }
             Error::Corruption { path, reason } => {
-                write!(out, "{} is damaged: {reason}", path.display())
+                write!(out, "{} is corrupt: {reason}", path.display())
             }
             Error::Identity { reason } => write!(out, "not this replica's directory: {reason}"),
             Error::Formed { path, group, id } => write!(

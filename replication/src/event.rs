@@ -100,7 +100,7 @@ pub enum Outcome {
         /// Of the proposal or the read.
         token: u64,
         /// Why.
-        reason: Refusal,
+        reason: RejectReason,
     },
     /// A read of the state as it is now is linearizable.
     Readable {
@@ -141,13 +141,13 @@ pub enum Outcome {
     /// Everything up to here is durable on a majority, and applied here.
     Committed(Index),
     /// Everything up to here is durable on all voters, as far as this leader knows.
-    Everywhere(Index),
+    MinMatchIndex(Index),
 }
 
 /// Why nothing was done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Refusal {
+pub enum RejectReason {
     /// Another replica leads, or none.
     NotLeader {
         /// Who, if that is known.
@@ -159,8 +159,8 @@ pub enum Refusal {
     Full,
     /// This replica takes no writes any more.
     Stopped,
-    /// The state is damaged, and not yet replaced by a peer's.
-    Damaged,
+    /// The state is corrupt, and not yet replaced by a peer's.
+    Corrupt,
     /// No quorum answers.
     NoQuorum,
     /// A new voter would be needed for every quorum, and could acknowledge nothing: it begins with an empty disk, so all

@@ -38,14 +38,14 @@ const CHECKSUM_AT: usize = LEN - 4;
 
 /// What a replica cannot be sure of any more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Doubt {
+pub enum RecoveryStatus {
     /// Nothing: all it promised is here.
     #[default]
-    Nothing,
+    Normal,
     /// The end of its log may be lost: it does not vote.
-    Tail,
+    RecoveringTail,
     /// Everything may be lost, its promises too: it neither votes nor acknowledges.
-    Everything,
+    RecoveringAll,
 }
 
 /// The content of the file.
@@ -60,9 +60,9 @@ pub struct HardState {
     /// For whom it voted in that term; 0 for nobody.
     pub vote: ReplicaId,
     /// What it cannot be sure of.
-    pub doubt: Doubt,
+    pub recovery_status: RecoveryStatus,
     /// Whether it began with an empty log, or had to give its log up, and is in doubt since: what it has is from others.
-    pub is_refilled: bool,
+    pub was_rebuilt: bool,
     /// How often it has been opened.
     pub openings: u64,
     /// An entry that is committed, and every change of members that this replica has acted by is no later; 0: none.
@@ -92,12 +92,12 @@ fn encode(state: &HardState, sequence: u64) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(SLOT_LEN).expect("a page")];
     bytes[0..4].copy_from_slice(&MAGIC);
     bytes[4..6].copy_from_slice(&VERSION.to_le_bytes());
-    bytes[6] = match state.doubt {
-        Doubt::Nothing => 0,
-        Doubt::Tail => 1,
-        Doubt::Everything => 2,
+    bytes[6] = match state.recovery_status {
+        RecoveryStatus::Normal => 0,
+        RecoveryStatus::RecoveringTail => 1,
+        RecoveryStatus::RecoveringAll => 2,
     };
-    bytes[7] = u8::from(state.is_refilled);
+    bytes[7] = u8::from(state.was_rebuilt);
     let HardState { group, id, term, vote, openings, committed, .. } = *state;
     let words = [sequence, group, id.0, term.0, vote.0, openings, committed.0];
     for (place, word) in bytes[8..64].as_chunks_mut::<8>().0.iter_mut().zip(words) {
@@ -127,19 +127,19 @@ fn decode(bytes: &[u8]) -> std::result::Result<(HardState, u64), String> {
     if version != VERSION {
         return Err(format!("format version {version}, and {VERSION} is known here"));
     }
-    let doubt = match bytes[6] {
-        0 => Doubt::Nothing,
-        1 => Doubt::Tail,
-        2 => Doubt::Everything,
-        other => return Err(format!("no doubt has number {other}")),
+    let recovery_status = match bytes[6] {
+        0 => RecoveryStatus::Normal,
+        1 => RecoveryStatus::RecoveringTail,
+        2 => RecoveryStatus::RecoveringAll,
+        other => return Err(format!("no recovery_status has number {other}")),
     };
     let state = HardState {
-        is_refilled: bytes[7] == 1,
+        was_rebuilt: bytes[7] == 1,
         group: word(16),
         id: ReplicaId(word(24)),
         term: Term(word(32)),
         vote: ReplicaId(word(40)),
-        doubt,
+        recovery_status,
         openings: word(48),
         committed: Index(word(56)),
         committed_in: u32::from_le_bytes([bytes[64], bytes[65], bytes[66], bytes[67]]),
@@ -150,7 +150,7 @@ fn decode(bytes: &[u8]) -> std::result::Result<(HardState, u64), String> {
 /// Both slots of a file's bytes, and the one that counts: its place, content and sequence.
 type Slots = [std::result::Result<(HardState, u64), String>; 2];
 
-/// Reads each by itself: one that cannot be read is as good as damaged.
+/// Reads each by itself: one that cannot be read is as good as corrupt.
 fn read_slots(file: &dyn File) -> Result<Slots> {
     let read = |slot: u64| {
         let mut bytes = [0; LEN];
@@ -189,7 +189,7 @@ impl HardStateFile {
             return Err(both_bad(path, slots));
         };
         if slots.iter().any(std::result::Result::is_err) {
-            state.doubt = Doubt::Everything;
+            state.recovery_status = RecoveryStatus::RecoveringAll;
         }
         let mut opened = Self { file, path, state, sequence };
         // What is read may be in the page cache only, and so may the file's name. The save makes the
@@ -254,7 +254,7 @@ impl HardStateFile {
 ///
 /// # Errors
 ///
-/// If it cannot be read; damage is described and is no error.
+/// If it cannot be read; corruption is described and is no error.
 pub fn inspect_hard_state(disk: &dyn Disk, path: &Path) -> Result<String> {
     let slots = read_slots(&*disk.open(path, OpenMode::Read)?)?;
     let mut text = String::new();
@@ -262,16 +262,16 @@ pub fn inspect_hard_state(disk: &dyn Disk, path: &Path) -> Result<String> {
     for (slot, content) in slots.iter().enumerate() {
         let line = match content {
             Ok((state, sequence)) => format!(
-                "slot {slot}  sequence {sequence}  group {}  replica {}  term {}  vote {}  doubt {}  \
+                "slot {slot}  sequence {sequence}  group {}  replica {}  term {}  vote {}  recovery_status {}  \
                  openings {}  committed {}{}\n",
                 state.group,
                 state.id,
                 state.term,
                 state.vote,
-                match state.doubt {
-                    Doubt::Nothing => "nothing",
-                    Doubt::Tail => "tail",
-                    Doubt::Everything => "everything",
+                match state.recovery_status {
+                    RecoveryStatus::Normal => "nothing",
+                    RecoveryStatus::RecoveringTail => "tail",
+                    RecoveryStatus::RecoveringAll => "everything",
                 },
                 state.openings,
                 state.committed,
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_slot_raises_doubt_and_two_are_refused() {
+    fn a_corrupt_slot_raises_doubt_and_two_are_refused() {
         let disk = SimulatedDisk::new(1);
         work(&disk, &mut 0).unwrap();
         let path = Path::new(DIR).join(HARD_STATE_FILE);
@@ -375,7 +375,7 @@ mod tests {
         let fork = disk.fork(2);
         fork.flip_bit(&path, 8 * 33);
         let file = HardStateFile::open(&*fork, Path::new(DIR)).unwrap().unwrap();
-        assert_eq!(file.get().doubt, Doubt::Everything);
+        assert_eq!(file.get().recovery_status, RecoveryStatus::RecoveringAll);
         disk.flip_bit(&path, 8 * 33);
         disk.flip_bit(&path, 8 * (4096 + 33));
         let refused = HardStateFile::open(&*disk, Path::new(DIR)).unwrap_err();
@@ -388,9 +388,9 @@ mod tests {
         let bytes = encode(&state(3, 1), 9);
         assert_eq!(decode(&bytes).unwrap(), (state(3, 1), 9));
         for bit in 0..LEN * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode(&damaged).is_err(), "bit {bit}");
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode(&corrupt).is_err(), "bit {bit}");
         }
     }
 }

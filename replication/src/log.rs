@@ -48,7 +48,7 @@ pub(crate) struct Log {
     bytes: u64,
     /// Where entries end in that count, now and then, for those that are not in the cache any more.
     marks: VecDeque<(u64, u64)>,
-    /// Whether damage was met when the log was taken up.
+    /// Whether corruption was met when the log was taken up.
     has_holes: bool,
     /// Whether a read has failed.
     has_failed_read: Cell<bool>,
@@ -83,7 +83,7 @@ fn header_of(index: u64, payload: &[u8]) -> Result<strandline_engine::EntryHeade
 }
 
 impl Log {
-    /// Whether entries beyond the flushed one are damaged: then nothing but reading them is allowed.
+    /// Whether entries beyond the flushed one are corrupt: then nothing but reading them is allowed.
     pub(crate) fn has_holes(&self) -> bool {
         self.has_holes
     }
@@ -128,7 +128,7 @@ impl Log {
         let first = self.db.log().first().0;
         match self.terms.first() {
             None | Some(1) if first <= 1 => 1,
-            // Nothing is asked of a damaged log, and what is missing at its beginning has no terms.
+            // Nothing is asked of a corrupt log, and what is missing at its beginning has no terms.
             _ if first <= 1 && self.has_holes => 1,
             Some(known) => first.max(known + 1),
             None => self.last() + 1,
@@ -285,7 +285,7 @@ impl Log {
             // Entries are handed on in the memory that they were read in: of a sealed segment, its map.
             let memory = Bytes::from_owner(records.clone());
             for record in records.iter() {
-                let (lsn, record) = record.map_err(damaged)?;
+                let (lsn, record) = record.map_err(corrupt)?;
                 if lsn.0 < cursor.next {
                     continue;
                 }
@@ -375,7 +375,7 @@ const ENTRY_LEN_MIN: u64 = {
     32
 };
 
-fn damaged(refusal: impl std::fmt::Display) -> Error {
+fn corrupt(refusal: impl std::fmt::Display) -> Error {
     let reason = refusal.to_string();
     strandline_engine::Error::Malformed { what: "log record", offset: 0, reason }.into()
 }
@@ -384,14 +384,14 @@ fn damaged(refusal: impl std::fmt::Display) -> Error {
 mod tests {
     use std::path::Path;
 
-    use strandline_engine::{Changes, Commit, DbOptions, EntryHeader, Machine};
+    use strandline_engine::{Changes, Commit, DbOptions, EntryHeader, StateMachine};
     use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
 
     struct NoCommands;
 
-    impl Machine for NoCommands {
+    impl StateMachine for NoCommands {
         fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> strandline_engine::Result<()> {
             panic!("nothing is committed")
         }

@@ -7,7 +7,9 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use strandline_engine::{Changes, Entry, EntryHeader, EntryKind, Error, Index, Machine, Result};
+use strandline_engine::{
+    Changes, Entry, EntryHeader, EntryKind, Error, Index, Result, StateMachine,
+};
 
 use strandline_wal::canary;
 
@@ -130,14 +132,14 @@ impl Replicated {
 
 /// The machine around the user's.
 pub(crate) struct ReplicatedMachine {
-    inner: Box<dyn Machine>,
+    inner: Box<dyn StateMachine>,
     shared: Shared,
     /// Whether this is a witness, which executes nothing.
     is_witness: bool,
 }
 
 impl ReplicatedMachine {
-    pub(crate) fn new(inner: Box<dyn Machine>, shared: Shared, is_witness: bool) -> Self {
+    pub(crate) fn new(inner: Box<dyn StateMachine>, shared: Shared, is_witness: bool) -> Self {
         Self { inner, shared, is_witness }
     }
 
@@ -170,7 +172,7 @@ fn malformed(index: Index, error: &crate::Error) -> Error {
     Error::Malformed { what: "entry", offset: 0, reason: format!("at index {index}: {error}") }
 }
 
-impl Machine for ReplicatedMachine {
+impl StateMachine for ReplicatedMachine {
     fn observe(&mut self, entry: &Entry<'_>) {
         self.shared.lock().observe(entry.index, entry.header.term);
         self.inner.observe(entry);

@@ -148,7 +148,7 @@ pub enum Body {
     },
     /// About a snapshot.
     Snapshot(SnapshotBody),
-    /// Some entries are damaged: who has them?
+    /// Some entries are corrupt: who has them?
     RepairRequest {
         /// From here,
         first: Index,
@@ -232,7 +232,7 @@ pub enum SnapshotBody {
         /// Whether it is installed.
         installed: bool,
     },
-    /// The sender's state is damaged: it wants a checkpoint from the leader.
+    /// The sender's state is corrupt: it wants a checkpoint from the leader.
     Wanted {
         /// That has everything up to here.
         index: Index,

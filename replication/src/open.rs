@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_engine::{Commit, Db, Index, Machine, group_dir};
+use strandline_engine::{Commit, Db, Index, StateMachine, group_dir};
 use strandline_wal::disk::Disk;
 use strandline_wal::{Recovery, Tail, Wal, canary};
 
@@ -14,28 +14,28 @@ use crate::lag::Lag;
 use crate::lease::Lease;
 use crate::log::Log;
 use crate::machine::{ReplicatedMachine, Shared};
-use crate::mend::Mend;
 use crate::read::Reads;
 use crate::refill::Refill;
 use crate::rejoin::Rejoin;
+use crate::repair::Repair;
 use crate::replace::Replacement;
 use crate::snapshot::receive::Receiver;
 use crate::snapshot::send::Sender;
 use crate::validate::Refusals;
 use crate::watermark::Watermarks;
-use crate::{Doubt, Error, Membership, Options, Replica, ReplicaId, Result};
+use crate::{Error, Membership, Options, RecoveryStatus, Replica, ReplicaId, Result};
 
 impl Replica {
     /// Opens the replica in `dir`, or creates it.
     ///
     /// # Errors
     ///
-    /// If the directory is in use, damaged, or another replica's; [`Error::InvalidOption`].
+    /// If the directory is in use, corrupt, or another replica's; [`Error::InvalidOption`].
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
         mut options: Options,
-        machine: Box<dyn Machine>,
+        machine: Box<dyn StateMachine>,
     ) -> Result<Replica> {
         options.validate()?;
         options.db.commit = match options.is_witness {
@@ -48,7 +48,7 @@ impl Replica {
         shared.lock().membership = Membership::new(&options.members);
         let machine = ReplicatedMachine::new(machine, shared.clone(), options.is_witness);
         let has_threads = options.db.background;
-        options.db.opens_damaged = true;
+        options.db.opens_corrupt = true;
         // A replica has to know what it lacks before it votes, and notes it before anything follows.
         options.db.wal.recovery_step = 0;
         options.db.wal.leaves_suspect = true;
@@ -72,7 +72,7 @@ impl Replica {
         }
         let membership = shared.lock().membership.clone();
         let committed = log.db().applied();
-        let mend = Mend::new(log.has_holes());
+        let repair = Repair::new(log.has_holes());
         let life = name_life(options.seed, state.openings);
         let consensus = Consensus::open(&options, log, &state, &membership)?;
         Ok(Self {
@@ -80,7 +80,7 @@ impl Replica {
             watermarks: Watermarks::new(committed),
             lag: Lag::default(),
             lease: Lease::new(&options),
-            mend,
+            repair,
             refusals: Refusals::default(),
             rejoin: Rejoin::new(life, state.term),
             refill: Refill::default(),
@@ -134,11 +134,17 @@ pub fn identity(disk: &dyn Disk, dir: &Path) -> Result<Option<(u64, ReplicaId)>>
 
 /// Of a replica that was never opened. Nobody can tell one that is new from one whose disk was replaced.
 fn new_hard_state(group: u64, id: ReplicaId) -> HardState {
-    let doubt = match canary::is_on(canary::EMPTY_DISK_VOTES) {
-        true => Doubt::Nothing,
-        false => Doubt::Everything,
+    let recovery_status = match canary::is_on(canary::EMPTY_DISK_VOTES) {
+        true => RecoveryStatus::Normal,
+        false => RecoveryStatus::RecoveringAll,
     };
-    HardState { group, id, doubt, is_refilled: doubt != Doubt::Nothing, ..HardState::default() }
+    HardState {
+        group,
+        id,
+        recovery_status,
+        was_rebuilt: recovery_status != RecoveryStatus::Normal,
+        ..HardState::default()
+    }
 }
 
 /// The hard state of the directory, if it has one, with the doubt that a suspect tail of the log is reason for.
@@ -161,15 +167,15 @@ fn open_hard_state(
         );
         return Err(Error::Identity { reason });
     }
-    if recovery.last.0 == 0 && !state.is_refilled {
+    if recovery.last.0 == 0 && !state.was_rebuilt {
         // Its log never had anything, or was lost: what it gets from now on is from others.
-        let doubt = state.doubt.max(Doubt::Tail);
-        hard.save(HardState { doubt, is_refilled: true, ..state })?;
+        let recovery_status = state.recovery_status.max(RecoveryStatus::RecoveringTail);
+        hard.save(HardState { recovery_status, was_rebuilt: true, ..state })?;
     }
     let state = hard.get();
     if matches!(recovery.tail, Tail::Suspect { .. }) {
-        if state.doubt == Doubt::Nothing {
-            hard.save(HardState { doubt: Doubt::Tail, ..state })?;
+        if state.recovery_status == RecoveryStatus::Normal {
+            hard.save(HardState { recovery_status: RecoveryStatus::RecoveringTail, ..state })?;
         }
         // Only now: a crash between the two would leave a log that looks whole, and no doubt.
         wal.fence().map_err(strandline_engine::Error::from)?;
@@ -211,7 +217,7 @@ mod tests {
 
     struct Nothing;
 
-    impl Machine for Nothing {
+    impl StateMachine for Nothing {
         fn apply(
             &mut self,
             _: &Entry<'_>,
@@ -246,7 +252,7 @@ mod tests {
             assert!(matches!(refused, Error::Identity { .. }), "{refused}");
         }
         let replica = open(&disk, 77, 2).unwrap();
-        assert_eq!(replica.hard_state().doubt, Doubt::Everything);
+        assert_eq!(replica.hard_state().recovery_status, RecoveryStatus::RecoveringAll);
         drop(replica);
         prepare(&*disk, dir, 77, ReplicaId(2)).unwrap_err();
     }

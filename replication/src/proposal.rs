@@ -13,7 +13,7 @@ use crate::membership::{MembershipEntry, encode_changes, encode_founders};
 use crate::read::{Began, READS_MAX};
 use crate::session::{self, SessionEntry};
 use crate::{
-    Event, HardState, Member, MemberRole, MembershipChange, Outcome, Output, Refusal, Replica,
+    Event, HardState, Member, MemberRole, MembershipChange, Outcome, Output, RejectReason, Replica,
     ReplicaId, Request, Result,
 };
 
@@ -36,7 +36,7 @@ impl Replica {
         output: &mut Output,
     ) -> Result<()> {
         if self.has_failed() {
-            output.outcomes.push(Outcome::Refused { token, reason: Refusal::Stopped });
+            output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Stopped });
             return Ok(());
         }
         self.propose(token, entries, session, output)
@@ -87,20 +87,20 @@ impl Replica {
                 output.outcomes.push(Outcome::Accepted { token, first, count, term });
                 return Ok(());
             }
-            Appended::Wait => Refusal::Overloaded,
-            Appended::Full => Refusal::Full,
+            Appended::Wait => RejectReason::Overloaded,
+            Appended::Full => RejectReason::Full,
         };
         output.outcomes.push(Outcome::Refused { token, reason });
         Ok(())
     }
 
     /// Why this replica proposes nothing now, if it does not.
-    fn refuses_proposals(&self) -> Option<Refusal> {
+    fn refuses_proposals(&self) -> Option<RejectReason> {
         if !self.consensus.is_leader() {
-            return Some(Refusal::NotLeader { leader: self.consensus.leader() });
+            return Some(RejectReason::NotLeader { leader: self.consensus.leader() });
         }
         if self.consensus.is_transferring() || self.lacks_state() {
-            return Some(Refusal::NotLeader { leader: None });
+            return Some(RejectReason::NotLeader { leader: None });
         }
         let uncommitted = self.consensus.log().bytes_after(self.consensus.committed().0);
         let is_overloaded = self.is_changing()
@@ -108,7 +108,7 @@ impl Replica {
             || self.db().stalled()
             || uncommitted >= self.options.uncommitted_len_max
             || self.lag.is_over(&self.consensus, self.options.lag_bytes_max);
-        is_overloaded.then_some(Refusal::Overloaded)
+        is_overloaded.then_some(RejectReason::Overloaded)
     }
 
     /// Whether this replica takes no proposals for a moment, because members are changing. What is committed behind a change by the
@@ -119,8 +119,12 @@ impl Replica {
     }
 
     /// What is wrong with entries, if anything is.
-    fn refuses_entries(&self, entries: &[Vec<u8>], session: Option<Request>) -> Option<Refusal> {
-        let invalid = |reason: String| Some(Refusal::Invalid { reason });
+    fn refuses_entries(
+        &self,
+        entries: &[Vec<u8>],
+        session: Option<Request>,
+    ) -> Option<RejectReason> {
+        let invalid = |reason: String| Some(RejectReason::Invalid { reason });
         if entries.is_empty() {
             return invalid("a proposal has at least one entry".into());
         }
@@ -166,11 +170,11 @@ impl Replica {
     pub(crate) fn read(&mut self, token: u64, output: &mut Output) {
         let reason = match self.consensus.leader() {
             _ if self.options.is_witness => {
-                Refusal::Invalid { reason: "a witness has no state to read".into() }
+                RejectReason::Invalid { reason: "a witness has no state to read".into() }
             }
-            _ if self.is_damaged() => Refusal::Damaged,
-            None => Refusal::NotLeader { leader: None },
-            Some(_) if self.reads.count() >= READS_MAX => Refusal::Overloaded,
+            _ if self.is_corrupt() => RejectReason::Corrupt,
+            None => RejectReason::NotLeader { leader: None },
+            Some(_) if self.reads.count() >= READS_MAX => RejectReason::Overloaded,
             Some(_) => {
                 self.reads.push(token);
                 return;
@@ -208,8 +212,8 @@ impl Replica {
     pub(crate) fn refuse_reads(&mut self, leader: Option<ReplicaId>, output: &mut Output) {
         for token in self.reads.take_unconfirmed() {
             let reason = match leader {
-                Some(_) => Refusal::NotLeader { leader },
-                None => Refusal::NoQuorum,
+                Some(_) => RejectReason::NotLeader { leader },
+                None => RejectReason::NoQuorum,
             };
             output.outcomes.push(Outcome::Refused { token, reason });
         }
@@ -219,7 +223,7 @@ impl Replica {
     /// as to who was removed.
     pub(crate) fn read_tick(&mut self, output: &mut Output) {
         if self.consensus.leader().is_none() && self.is_leaderless(READ_ELECTIONS) {
-            let refused = |token| Outcome::Refused { token, reason: Refusal::NoQuorum };
+            let refused = |token| Outcome::Refused { token, reason: RejectReason::NoQuorum };
             output.outcomes.extend(self.reads.take_all().into_iter().map(refused));
         }
     }
@@ -236,7 +240,7 @@ impl Replica {
     }
 
     /// Hands the leadership over to its [successor](crate::Status::successor), unless that is under way.
-    pub(crate) fn hand_over(&mut self) {
+    pub(crate) fn transfer_leadership(&mut self) {
         if self.consensus.is_transferring() {
             return;
         }
@@ -257,12 +261,12 @@ impl Replica {
         let is_founded = self.shared.lock().is_founded;
         let is_joint = self.shared.lock().membership.is_joint();
         let is_pending = !is_founded || is_joint || self.consensus.has_pending_change();
-        let under_way = || is_pending.then_some(Refusal::Overloaded);
+        let under_way = || is_pending.then_some(RejectReason::Overloaded);
         let invalid = || {
             let reason = self.shared.lock().membership.refuses(changes);
-            reason.map(|reason| Refusal::Invalid { reason })
+            reason.map(|reason| RejectReason::Invalid { reason })
         };
-        let unheard = || self.unheard_voter(changes).map(|voter| Refusal::Unheard { voter });
+        let unheard = || self.unheard_voter(changes).map(|voter| RejectReason::Unheard { voter });
         let refusal = self.refuses_proposals().or_else(under_way).or_else(invalid);
         if let Some(reason) = refusal.or_else(unheard) {
             output.outcomes.push(Outcome::Refused { token, reason });
@@ -383,7 +387,7 @@ impl Replica {
         let term = self.consensus.log().term(committed.0).unwrap_or(0);
         let committed_in = HardState::low_half(term);
         let state = HardState { committed, committed_in, ..self.hard.get() };
-        // To both places: if one is damaged the other must know it.
+        // To both places: if one is corrupt the other must know it.
         self.hard.save(state)?;
         self.hard.save(state)
     }
@@ -407,7 +411,7 @@ impl Replica {
         | Event::Read { token }
         | Event::ChangeMembership { token, .. } = event
         {
-            let (token, reason) = (*token, Refusal::Stopped);
+            let (token, reason) = (*token, RejectReason::Stopped);
             output.outcomes.push(Outcome::Refused { token, reason });
         }
     }

@@ -4,12 +4,12 @@
 //! before its own. Who has the longest log stands itself, as a rule; a replica does not that is no
 //! voter any more and is still taken for one. Where only such a one has the end of the log, nobody can be elected. So
 //! after a long time without a leader whoever is in doubt of its tail, or has lost the newest members, asks for what follows it,
-//! as it asks for what is damaged (module `mend`).
+//! as it asks for what is corrupt (module `repair`).
 //!
 //! What comes is what leaders have sent to the peer. It begins with the last entry of this log, so with it this log is
 //! the peer's, as if those messages had come here, too (log matching, Raft §5.3). Nothing is acknowledged by
 //! that, and the doubt remains. The consensus knows nothing of it: it is taken up anew, as when the replica is
-//! opened, and what comes for it meanwhile is as good as lost. Damage that is found then wounds the replica, as when
+//! opened, and what comes for it meanwhile is as good as lost. Corruption that is found then wounds the replica, as when
 //! it is opened.
 
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use strandline_engine::{Entry, Index};
 use crate::hard_state::HardState;
 use crate::log::Appended;
 use crate::replica::first_piece;
-use crate::{Doubt, Replica, ReplicaId, Result, Term};
+use crate::{RecoveryStatus, Replica, ReplicaId, Result, Term};
 
 /// For so many election times a replica waits for a leader.
 const PATIENCE_ELECTIONS: u64 = 20;
@@ -31,7 +31,7 @@ pub(crate) struct Refill {
     /// Where the longest log ends that was heard of since.
     longest: Index,
     /// Whether the log holds entries that the consensus does not know.
-    is_refilled: bool,
+    was_rebuilt: bool,
 }
 
 impl Refill {
@@ -40,8 +40,8 @@ impl Refill {
         self.longest = self.longest.max(last);
     }
 
-    pub(crate) fn is_refilled(&self) -> bool {
-        self.is_refilled
+    pub(crate) fn was_rebuilt(&self) -> bool {
+        self.was_rebuilt
     }
 }
 
@@ -53,7 +53,7 @@ impl Replica {
         }
         self.refill.leaderless += 1;
         let log = self.consensus.log();
-        if !self.refill.is_refilled || !log.is_idle() {
+        if !self.refill.was_rebuilt || !log.is_idle() {
             return Ok(());
         }
         let last = log.term(log.last()).map_or(Term(0), Term);
@@ -62,7 +62,7 @@ impl Replica {
             self.hard.save(HardState { term: last, vote: ReplicaId(0), ..state })?;
         }
         self.refill = Refill::default();
-        // What was read when the replica was opened may have been damaged since.
+        // What was read when the replica was opened may have been corrupt since.
         self.take_up()
     }
 
@@ -74,10 +74,11 @@ impl Replica {
     /// The entries to ask for, from the last one here to before the end; none unless nobody has led for long.
     pub(crate) fn missing_tail(&self) -> Option<(u64, u64)> {
         let log = self.consensus.log();
-        let may = (self.doubt() == Doubt::Tail || self.has_lost_members())
+        let may = (self.recovery_status() == RecoveryStatus::RecoveringTail
+            || self.has_lost_members())
             && self.is_leaderless(PATIENCE_ELECTIONS)
-            && !self.refill.is_refilled
-            && !self.is_damaged()
+            && !self.refill.was_rebuilt
+            && !self.is_corrupt()
             && self.stalled.is_none()
             && log.is_idle();
         let longest = self.refill.longest.0;
@@ -108,7 +109,7 @@ impl Replica {
                 // The rest is asked for again.
                 Appended::Wait | Appended::Full => break,
             }
-            self.refill.is_refilled = true;
+            self.refill.was_rebuilt = true;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
-//! Coming back with less than was promised: a torn log, a replaced disk, a damaged hard state.
+//! Coming back with less than was promised: a torn log, a replaced disk, a corrupt hard state.
 //!
-//! A replica that may have lost something has a [`Doubt`], which is kept in its hard state until it is
+//! A replica that may have lost something has a [`RecoveryStatus`], which is kept in its hard state until it is
 //! dispelled. The very first opening of an empty directory is such a case too: nobody can tell a new
 //! replica from one whose disk was replaced.
 //!
@@ -25,14 +25,14 @@
 //! everything that it can still commit by acknowledgements that this replica sent before it fell.
 //!
 //! **Nobody is filled and decides alone.** While it is filled a replica goes by the members of long ago, and may be the only voter of
-//! these. If it began with nothing and has anything, that is from others: it does not stand (`HardState::is_refilled`).
+//! these. If it began with nothing and has anything, that is from others: it does not stand (`HardState::was_rebuilt`).
 //!
 //! **Who has led since** the lost acknowledgements, in their term or a later one, has all that was committed before, and has appended the
 //! rest: for it a vote in doubt of the tail counts. So two of three go on when the third is gone and a follower loses power.
 //!
 //! **All voters.** Where many are in doubt at once, after a power cut of all, say, no majority of sure
 //! votes exists. Then a candidate wins if *every* voter has voted for it: its log is not behind any of
-//! theirs, so what is committed and not damaged on a quorum is in it. Voters are also those whom a change in its
+//! theirs, so what is committed and not corrupt on a quorum is in it. Voters are also those whom a change in its
 //! log makes voters: others may have acted by it.
 //!
 //! **No term twice.** In doubt of everything a replica may have led in the latest term that a voter knows, and would be voted for in it
@@ -53,7 +53,7 @@ use strandline_wal::canary;
 use crate::consensus::Progress;
 use crate::hard_state::HardState;
 use crate::message::{Body, Message, VoteKind};
-use crate::{Doubt, Envelope, Membership, Output, Replica, ReplicaId, Result, Role, Term};
+use crate::{Envelope, Membership, Output, RecoveryStatus, Replica, ReplicaId, Result, Role, Term};
 
 /// What was heard of others since this replica came back.
 #[derive(Debug, Default)]
@@ -93,7 +93,7 @@ pub(crate) struct Rejoin {
 struct Vain {
     committed: Index,
     ticks: u64,
-    in_doubt: BTreeSet<ReplicaId>,
+    is_recovering: BTreeSet<ReplicaId>,
 }
 
 /// After so many election times in vain a leader gives up.
@@ -153,16 +153,16 @@ impl Replica {
         self.consensus.step_down();
     }
 
-    pub(crate) fn doubt(&self) -> Doubt {
-        self.hard.get().doubt
+    pub(crate) fn recovery_status(&self) -> RecoveryStatus {
+        self.hard.get().recovery_status
     }
 
-    fn set_doubt(&mut self, doubt: Doubt) -> Result<()> {
+    fn set_recovery_status(&mut self, recovery_status: RecoveryStatus) -> Result<()> {
         let state = self.hard.get();
-        if state.doubt == doubt {
+        if state.recovery_status == recovery_status {
             return Ok(());
         }
-        self.hard.save(HardState { doubt, is_refilled: false, ..state })
+        self.hard.save(HardState { recovery_status, was_rebuilt: false, ..state })
     }
 
     /// Asks everybody, now and then, as long as there is doubt, or the newest members are lost.
@@ -199,7 +199,7 @@ impl Replica {
 
     /// Whether others are to say what this replica may lack.
     fn asks(&self) -> bool {
-        self.doubt() != Doubt::Nothing || self.has_lost_members()
+        self.recovery_status() != RecoveryStatus::Normal || self.has_lost_members()
     }
 
     /// Whether this leader, whom not all have elected, has long been in vain, and all could elect one.
@@ -217,10 +217,10 @@ impl Replica {
         if self.rejoin.vain.ticks <= patience || self.stalled.is_some() {
             return false;
         }
-        let in_doubt = &self.rejoin.vain.in_doubt;
+        let is_recovering = &self.rejoin.vain.is_recovering;
         let voters = self.consensus.progress().into_iter().filter(|peer| peer.votes);
         let (sure, unsure): (Vec<Progress>, Vec<Progress>) =
-            voters.partition(|peer| !in_doubt.contains(&peer.id));
+            voters.partition(|peer| !is_recovering.contains(&peer.id));
         let is_heard = |peer: &Progress| peer.id == self.options.id || peer.is_active;
         !self.consensus.is_quorum(sure.iter().map(|peer| peer.id))
             && sure.iter().chain(&unsure).all(is_heard)
@@ -250,7 +250,7 @@ impl Replica {
             if !is_known || self.consensus.progress().iter().any(is_longer) {
                 self.consensus.forget(from, last.0);
             }
-            self.rejoin.vain.in_doubt.insert(from);
+            self.rejoin.vain.is_recovering.insert(from);
         }
         let term = self.consensus.term();
         let (membership, former) = {
@@ -268,7 +268,7 @@ impl Replica {
             is_leader,
             has_led: is_leader || self.rejoin.led == Some(term),
             is_unanimous: is_leader && self.rejoin.unanimous == Some(term),
-            is_sure: self.doubt() != Doubt::Everything,
+            is_sure: self.recovery_status() != RecoveryStatus::RecoveringAll,
         };
         self.post(from, Message { term, body }, output);
     }
@@ -292,7 +292,7 @@ impl Replica {
                 self.rejoin.leader_end = Some((term, answer.last));
             }
         }
-        if self.doubt() == Doubt::Everything {
+        if self.recovery_status() == RecoveryStatus::RecoveringAll {
             self.rejoin.answers.insert(from, answer);
             if let Some(term) = self.promised_at_most() {
                 self.know_promises(term)?;
@@ -305,7 +305,12 @@ impl Replica {
     fn know_promises(&mut self, term: Term) -> Result<()> {
         let (term, vote) = self.consensus.adopt(term);
         // Both at once: with the lesser doubt alone it would acknowledge in the term of before.
-        self.hard.save(HardState { term, vote, doubt: Doubt::Tail, ..self.hard.get() })?;
+        self.hard.save(HardState {
+            term,
+            vote,
+            recovery_status: RecoveryStatus::RecoveringTail,
+            ..self.hard.get()
+        })?;
         self.rejoin.begun_in = self.rejoin.begun_in.max(term);
         // What was taken before this was known may be what it had promised not to take.
         for waiting in &mut self.unpersisted {
@@ -327,7 +332,8 @@ impl Replica {
     fn latest_term(&self) -> Option<Term> {
         let answers = &self.rejoin.answers;
         let is_heard = |id| answers.contains_key(&id);
-        let has_all = self.doubt() == Doubt::Everything && self.other_voters().all(is_heard);
+        let has_all = self.recovery_status() == RecoveryStatus::RecoveringAll
+            && self.other_voters().all(is_heard);
         // Nobody tells a sole voter, who may have led the term after the one that it still knows.
         let next = Term(self.rejoin.begun_in.0 + u64::from(self.rejoin.begun_in > Term(0)));
         let known = if self.consensus.is_alone() { next } else { Term(0) };
@@ -337,7 +343,8 @@ impl Replica {
     /// Whether the next term is one in which this replica has not stood before.
     pub(crate) fn knows_terms(&self) -> bool {
         let is_reached = |term| term <= self.consensus.term();
-        self.doubt() != Doubt::Everything || self.latest_term().is_some_and(is_reached)
+        self.recovery_status() != RecoveryStatus::RecoveringAll
+            || self.latest_term().is_some_and(is_reached)
     }
 
     /// A term that is not below any that this replica can have promised, if enough have answered.
@@ -394,21 +401,25 @@ impl Replica {
     /// In which term this replica may have acknowledged, at the latest, what it has lost since; see [`Body::VoteAnswer`].
     pub(crate) fn lost_in(&self) -> Term {
         match self.hard.get() {
-            HardState { doubt: Doubt::Nothing, .. } => Term(0),
-            HardState { doubt: Doubt::Tail, is_refilled: false, .. } => self.rejoin.begun_in,
+            HardState { recovery_status: RecoveryStatus::Normal, .. } => Term(0),
+            HardState {
+                recovery_status: RecoveryStatus::RecoveringTail,
+                was_rebuilt: false,
+                ..
+            } => self.rejoin.begun_in,
             _ => Term::MAX,
         }
     }
 
     /// An acknowledgement is about to go: whether it may.
     pub(crate) fn may_acknowledge(&self) -> bool {
-        self.doubt() != Doubt::Everything
+        self.recovery_status() != RecoveryStatus::RecoveringAll
     }
 
     /// A message as it holds for this log: what a leader believes of it may have been true of one that was lost.
     pub(crate) fn doubted(&self, mut message: Message) -> Message {
         if let Body::Heartbeat { committed, .. } = &mut message.body
-            && self.doubt() != Doubt::Nothing
+            && self.recovery_status() != RecoveryStatus::Normal
         {
             let agreed = self.rejoin.agreed.filter(|(term, _)| *term == message.term);
             *committed = agreed.map_or(Index(0), |(_, last)| last.min(*committed));
@@ -429,8 +440,9 @@ impl Replica {
         else {
             return Ok(());
         };
-        if self.doubt() == Doubt::Tail && leads == term && last >= end {
-            self.set_doubt(Doubt::Nothing)?;
+        if self.recovery_status() == RecoveryStatus::RecoveringTail && leads == term && last >= end
+        {
+            self.set_recovery_status(RecoveryStatus::Normal)?;
             self.rejoin = Rejoin::new(self.rejoin.nonce, self.rejoin.begun_in);
         }
         Ok(())
@@ -460,7 +472,8 @@ impl Replica {
         if life != self.rejoin.nonce {
             return Vec::new();
         }
-        let is_sure = lost_in <= self.rejoin.elected_in && self.doubt() == Doubt::Nothing;
+        let is_sure =
+            lost_in <= self.rejoin.elected_in && self.recovery_status() == RecoveryStatus::Normal;
         let election = (kind, message.term);
         if self.rejoin.held.as_ref().is_none_or(|(held, _)| *held != election) {
             self.rejoin.held = Some((election, BTreeMap::new()));
@@ -494,6 +507,6 @@ impl Replica {
         if self.consensus.is_alone() {
             self.rejoin.unanimous = Some(self.consensus.term());
         }
-        self.set_doubt(Doubt::Nothing)
+        self.set_recovery_status(RecoveryStatus::Normal)
     }
 }

@@ -1,7 +1,7 @@
-//! A damaged state, replaced by the leader's.
+//! A corrupt state, replaced by the leader's.
 //!
-//! A table or the manifest may be found damaged when the replica is opened, on a read, by a scrub that goes round, by a compaction, or
-//! while an entry is applied. Then the replica is *damaged*: it applies nothing more, refuses reads and proposals,
+//! A table or the manifest may be found corrupt when the replica is opened, on a read, by a scrub that goes round, by a compaction, or
+//! while an entry is applied. Then the replica is *corrupt*: it applies nothing more, refuses reads and proposals,
 //! stands for no election and hands over if it leads. Its log is sound, so it goes on
 //! appending, acknowledging and voting. It asks the leader for a checkpoint
 //! ([`SnapshotBody::Wanted`]), which comes as any other does (module `snapshot`): what is sound of its tables
@@ -29,19 +29,20 @@ use crate::machine::Shared;
 use crate::message::SnapshotBody;
 use crate::snapshot::Point;
 use crate::{
-    MemberRole, Membership, Options, Outcome, Output, Refusal, Replica, ReplicaId, Result, Role,
+    MemberRole, Membership, Options, Outcome, Output, RejectReason, Replica, ReplicaId, Result,
+    Role,
 };
 
-/// What is damaged, and what was done about it.
+/// What is corrupt, and what was done about it.
 #[derive(Debug, Default)]
 pub(crate) struct Replacement {
-    /// What is damaged; none if nothing is.
-    damage: Option<String>,
+    /// What is corrupt; none if nothing is.
+    corruption: Option<String>,
     /// Since it was found.
     ticks: u64,
     /// Bytes of tables that may be verified.
     credit: u64,
-    /// How many rounds of that are made in a hurry: a state that was sent was damaged when it came.
+    /// How many rounds of that are made in a hurry: a state that was sent was corrupt when it came.
     hurried_rounds: u8,
     /// Whether the members are not known, because the manifest that said who they are is lost.
     lacks_members: bool,
@@ -51,9 +52,9 @@ pub(crate) struct Replacement {
 
 /// Tables are verified in steps of so many bytes.
 const SCRUB_STEP_LEN: u64 = 64 << 10;
-/// So many bytes of them in a tick while damage is looked for that a peer has met.
+/// So many bytes of them in a tick while corruption is looked for that a peer has met.
 const HURRIED_LEN: u64 = 128 << 10;
-/// For so many election times a damaged replica waits for another to lead, and as a leader for one to
+/// For so many election times a corrupt replica waits for another to lead, and as a leader for one to
 /// take over.
 const PATIENCE_ELECTIONS: u64 = 20;
 
@@ -65,23 +66,23 @@ fn has_source(membership: &Membership, id: ReplicaId) -> bool {
 }
 
 impl Replacement {
-    /// Of a store that was just opened, perhaps with a damaged state.
+    /// Of a store that was just opened, perhaps with a corrupt state.
     ///
     /// # Errors
     ///
-    /// The damage, if there is nobody who could replace the state.
+    /// The corruption, if there is nobody who could replace the state.
     pub(crate) fn begin(
         db: &Db,
         hard: &HardStateFile,
         shared: &Shared,
         options: &Options,
     ) -> Result<Self> {
-        let Some(damage) = db.damage() else { return Ok(Self::default()) };
+        let Some(corruption) = db.corruption() else { return Ok(Self::default()) };
         let mut shared = shared.lock();
         // Without it the members are those of the settings, which may be as old as the store.
         let lacks_members = db.machine_state().is_empty();
         if !lacks_members && !has_source(&shared.membership, options.id) {
-            return Err(damage.into());
+            return Err(corruption.into());
         }
         let before = db.flushed().0;
         if before > 0 && shared.terms.get(before).is_none() {
@@ -97,11 +98,11 @@ impl Replacement {
             });
             shared.terms.push(before, term.unwrap_or(hard.get().term.0));
         }
-        Ok(Self { damage: Some(damage.to_string()), lacks_members, ..Self::default() })
+        Ok(Self { corruption: Some(corruption.to_string()), lacks_members, ..Self::default() })
     }
 
-    pub(crate) fn damage(&self) -> Option<&str> {
-        self.damage.as_deref()
+    pub(crate) fn corruption(&self) -> Option<&str> {
+        self.corruption.as_deref()
     }
 
     pub(crate) fn count(&self) -> u64 {
@@ -118,48 +119,48 @@ impl Replacement {
         self.lacks_members
     }
 
-    /// Another state has taken the place of what was there, damaged or not.
+    /// Another state has taken the place of what was there, corrupt or not.
     pub(crate) fn done(&mut self) {
-        let count = self.count + u64::from(self.damage.is_some());
+        let count = self.count + u64::from(self.corruption.is_some());
         *self = Self { count, ..Self::default() };
     }
 }
 
 impl Replica {
-    /// Whether the state is damaged, so that nothing is read in it or applied to it.
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.replacement.damage.is_some()
+    /// Whether the state is corrupt, so that nothing is read in it or applied to it.
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.replacement.corruption.is_some()
     }
 
     /// Whether there is no state here that could be read or given to others: a witness has none.
     pub(crate) fn lacks_state(&self) -> bool {
-        self.is_damaged() || self.options.is_witness
+        self.is_corrupt() || self.options.is_witness
     }
 
-    /// Whether the damage lets this replica stand for election: nobody has led for long since it was found. What is not
+    /// Whether the corruption lets this replica stand for election: nobody has led for long since it was found. What is not
     /// applied must not say who the members are, because as long as nothing is applied any number of changes may pass.
-    pub(crate) fn may_stand_damaged(&self) -> bool {
+    pub(crate) fn may_stand_corrupt(&self) -> bool {
         let patience = PATIENCE_ELECTIONS * u64::from(self.options.election_ticks);
-        !self.is_damaged()
+        !self.is_corrupt()
             || self.replacement.ticks > patience
                 && self.is_leaderless(PATIENCE_ELECTIONS)
                 && !self.consensus.log().has_changes()
     }
 
-    /// Takes note of damage that was met, if a peer could replace the state.
-    pub(crate) fn note_damage(&mut self, output: &mut Output) -> Result<()> {
-        if self.is_damaged() {
+    /// Takes note of corruption that was met, if a peer could replace the state.
+    pub(crate) fn note_corruption(&mut self, output: &mut Output) -> Result<()> {
+        if self.is_corrupt() {
             return Ok(());
         }
-        let Some(damage) = self.db().damage() else { return Ok(()) };
+        let Some(corruption) = self.db().corruption() else { return Ok(()) };
         if !has_source(&self.shared.lock().membership, self.options.id) {
             return Ok(());
         }
-        self.replacement.damage = Some(damage.to_string());
+        self.replacement.corruption = Some(corruption.to_string());
         self.replacement.ticks = 0;
         self.sender.clear();
         for token in self.reads.take_all() {
-            output.outcomes.push(Outcome::Refused { token, reason: Refusal::Damaged });
+            output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Corrupt });
         }
         if matches!(self.consensus.role(), Role::Candidate | Role::PreCandidate) {
             self.consensus.step_down();
@@ -167,10 +168,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Looks for damage that was met; hands over, or asks for a state.
+    /// Looks for corruption that was met; hands over, or asks for a state.
     pub(crate) fn replacement_tick(&mut self, output: &mut Output) -> Result<()> {
-        self.note_damage(output)?;
-        if !self.is_damaged() {
+        self.note_corruption(output)?;
+        if !self.is_corrupt() {
             self.replacement.credit += u64::from(self.options.scrub_bytes_per_tick);
             if self.replacement.hurried_rounds > 0 {
                 self.replacement.credit += HURRIED_LEN;
@@ -209,15 +210,15 @@ impl Replica {
             self.consensus.step_down();
             return;
         }
-        self.hand_over();
+        self.transfer_leadership();
     }
 
-    /// Whether this checkpoint, which is complete here, replaces a damaged state and leaves the log. If the log went on
+    /// Whether this checkpoint, which is complete here, replaces a corrupt state and leaves the log. If the log went on
     /// meanwhile, and the state with it, it is of no use any more.
     pub(crate) fn replaces_under_log(&self, point: &Point) -> bool {
         let agrees = point.index == self.db().applied()
             || self.consensus.log().term(point.index.0) == Some(point.term.0);
-        self.is_damaged() && point.index >= self.db().applied() && agrees
+        self.is_corrupt() && point.index >= self.db().applied() && agrees
     }
 
     /// Replaces the state, as soon as the log is idle.
@@ -243,11 +244,11 @@ impl Replica {
 mod tests {
     use super::*;
 
-    /// The log went on while a checkpoint was being checked, and then the state was found damaged.
+    /// The log went on while a checkpoint was being checked, and then the state was found corrupt.
     #[test]
     fn a_state_is_not_replaced_by_an_earlier_one() {
         let mut replica = crate::replica::tests::alone();
-        replica.replacement.damage = Some("a table".into());
+        replica.replacement.corruption = Some("a table".into());
         let applied = replica.db().applied();
         let (term, membership) = (replica.consensus.term(), Membership::default());
         let mut point = Point { index: applied, term, membership };

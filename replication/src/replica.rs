@@ -23,17 +23,19 @@ use crate::lag::Lag;
 use crate::lease::Lease;
 use crate::log::Appended;
 use crate::machine::Shared;
-use crate::mend::Mend;
 use crate::message::{Body, Message};
 use crate::read::Reads;
 use crate::refill::Refill;
 use crate::rejoin::{ProbeAnswer, Rejoin};
+use crate::repair::Repair;
 use crate::replace::Replacement;
 use crate::snapshot::receive::Receiver;
 use crate::snapshot::send::Sender;
 use crate::validate::{Facts, Refusals, validate};
 use crate::watermark::Watermarks;
-use crate::{Doubt, Envelope, Error, Event, Options, Outcome, Output, ReplicaId, Result, Term};
+use crate::{
+    Envelope, Error, Event, Options, Outcome, Output, RecoveryStatus, ReplicaId, Result, Term,
+};
 
 /// So many reads of others wait for a quorum at the most.
 const REQUESTS_MAX: usize = 1 << 10;
@@ -48,7 +50,7 @@ pub struct Replica {
     pub(crate) watermarks: Watermarks,
     pub(crate) lag: Lag,
     pub(crate) lease: Lease,
-    pub(crate) mend: Mend,
+    pub(crate) repair: Repair,
     pub(crate) refusals: Refusals,
     pub(crate) rejoin: Rejoin,
     pub(crate) refill: Refill,
@@ -108,7 +110,7 @@ impl Replica {
     fn take(&mut self, event: Event, output: &mut Output) -> Result<Option<Error>> {
         match event {
             // Who is wounded asks for what it lacks, and does nothing else.
-            Event::Tick if self.mend.is_wounded() => self.mend_tick(output)?,
+            Event::Tick if self.repair.is_log_corrupt() => self.repair_tick(output)?,
             Event::Tick => {
                 self.tick();
                 self.read_tick(output);
@@ -118,7 +120,7 @@ impl Replica {
                 self.witness_tick();
                 self.snapshot_tick(output)?;
                 self.replacement_tick(output)?;
-                self.mend_tick(output)?;
+                self.repair_tick(output)?;
             }
             Event::Received(envelope) => return self.receive(envelope, output),
             Event::Propose { token, entries, session } => {
@@ -160,7 +162,7 @@ impl Replica {
             last: Index(self.consensus.log().last()),
         };
         // Who is in doubt might be given what it had asked for before it lost its log.
-        let is_unfit = self.lacks_state() || self.doubt() != Doubt::Nothing;
+        let is_unfit = self.lacks_state() || self.recovery_status() != RecoveryStatus::Normal;
         if is_unfit && matches!(envelope.message.body, Body::TimeoutNow) {
             return Ok(None);
         }
@@ -181,7 +183,9 @@ impl Replica {
                 self.repair_asked(envelope.from, &body, output);
                 return Ok(None);
             }
-            Body::Repair { is_leader: true, is_trimmed: true, .. } if self.mend.is_wounded() => {
+            Body::Repair { is_leader: true, is_trimmed: true, .. }
+                if self.repair.is_log_corrupt() =>
+            {
                 self.give_up_log(envelope.from, envelope.message.term)?;
                 return Ok(None);
             }
@@ -189,14 +193,14 @@ impl Replica {
                 self.repair_answered(envelope.from, envelope.message.term, body, output)?;
                 return Ok(None);
             }
-            body if self.mend.is_wounded() => {
-                self.mend.hear(envelope.from, &body);
+            body if self.repair.is_log_corrupt() => {
+                self.repair.hear(envelope.from, &body);
                 return Ok(None);
             }
             _ => {}
         }
         // While the log takes nothing, a message is as good as lost.
-        if self.stalled.is_some() || self.receiver.waits_for_log() || self.refill.is_refilled() {
+        if self.stalled.is_some() || self.receiver.waits_for_log() || self.refill.was_rebuilt() {
             return Ok(None);
         }
         if self.lease_takes(envelope.from, &envelope.message, output) {
@@ -247,7 +251,7 @@ impl Replica {
 
     /// Does what follows, until nothing does.
     fn advance(&mut self, output: &mut Output) -> Result<()> {
-        if self.mend.is_wounded() {
+        if self.repair.is_log_corrupt() {
             self.announce(output);
             return Ok(());
         }

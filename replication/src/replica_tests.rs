@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_engine::{Changes, DbOptions, Entry, EntryHeader, EntryKind, Machine};
+use strandline_engine::{Changes, DbOptions, Entry, EntryHeader, EntryKind, StateMachine};
 use strandline_wal::disk::SimulatedDisk;
 
 use super::*;
@@ -11,7 +11,7 @@ use crate::{Member, MemberRole, Membership};
 
 struct Nothing;
 
-impl Machine for Nothing {
+impl StateMachine for Nothing {
     fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> strandline_engine::Result<()> {
         Ok(())
     }

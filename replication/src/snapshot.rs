@@ -209,7 +209,7 @@ impl Replica {
     /// has come.
     fn trim(&mut self) {
         if self.options.is_witness
-            && !self.is_damaged()
+            && !self.is_corrupt()
             && self.db().applied().0 - self.db().flushed().0 >= WITNESS_FLUSH_ENTRIES
         {
             // Nothing but the machine's own state: so that the log before it can go.

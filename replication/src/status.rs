@@ -1,7 +1,7 @@
 //! What a replica shows of itself.
 
 use crate::consensus::Progress;
-use crate::{Doubt, Index, MemberRole, Membership, Replica, ReplicaId, Term};
+use crate::{Index, MemberRole, Membership, RecoveryStatus, Replica, ReplicaId, Term};
 
 /// What a replica does in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -32,7 +32,7 @@ pub struct Status {
     /// Durable on a majority.
     pub committed: Index,
     /// Durable on all voters, as far as a leader knows; elsewhere 0.
-    pub everywhere: Index,
+    pub min_match_index: Index,
     /// Applied here.
     pub applied: Index,
     /// The last entry of its log.
@@ -42,16 +42,16 @@ pub struct Status {
     /// The first entry that its log still holds.
     pub first: Index,
     /// What it cannot be sure of: it does not vote until it has caught up.
-    pub doubt: Doubt,
-    /// Whether damage in its log keeps it from taking part until peers have mended it.
-    pub is_wounded: bool,
-    /// Damaged places of the log that are known and not mended.
-    pub damaged: usize,
-    /// Records of the log that were mended since it was opened.
-    pub mended: u64,
-    /// What is damaged of the state, until it has been replaced: nothing is read in it.
-    pub state_damage: Option<String>,
-    /// How often a damaged state was replaced since the replica was opened.
+    pub recovery_status: RecoveryStatus,
+    /// Whether corruption in its log keeps it from taking part until peers have repaired it.
+    pub is_log_corrupt: bool,
+    /// Corrupt places of the log that are known and not repaired.
+    pub corrupt: usize,
+    /// Records of the log that were repaired since it was opened.
+    pub repaired: u64,
+    /// What is corrupt of the state, until it has been replaced: nothing is read in it.
+    pub state_corruption: Option<String>,
+    /// How often a corrupt state was replaced since the replica was opened.
     pub states_replaced: u64,
     /// Who belongs to the group, as of the last applied entry.
     pub membership: Membership,
@@ -68,7 +68,7 @@ pub struct Status {
     pub receiving: Option<Transfer>,
     /// Whether the disk has no room for it beside this replica's own state; it is tried again and again.
     pub lacks_room: bool,
-    /// Why the last snapshot was of no use, as long as the replica has not gone on: it is damaged, cannot be read here, or has a
+    /// Why the last snapshot was of no use, as long as the replica has not gone on: it is corrupt, cannot be read here, or has a
     /// newer format than this program knows. It is tried again and again.
     pub unusable_snapshot: Option<String>,
 }
@@ -79,7 +79,7 @@ impl Status {
     pub fn successor(&self) -> Option<&PeerStatus> {
         // Who is about to leave is still a peer.
         let stays = |id| self.membership.get(id).is_some_and(|it| it.role == MemberRole::Voter);
-        let may_lead = |peer: &&PeerStatus| peer.is_active && !peer.is_damaged && stays(peer.id);
+        let may_lead = |peer: &&PeerStatus| peer.is_active && !peer.is_corrupt && stays(peer.id);
         self.peers.iter().filter(may_lead).max_by_key(|peer| peer.matched)
     }
 }
@@ -118,8 +118,8 @@ pub struct PeerStatus {
     pub lag_ticks: u64,
     /// Whether it has answered within the last election time.
     pub is_active: bool,
-    /// Whether its state is damaged and it has asked for another, which it has not got yet.
-    pub is_damaged: bool,
+    /// Whether its state is corrupt and it has asked for another, which it has not got yet.
+    pub is_corrupt: bool,
     /// The snapshot that it is being sent.
     pub sending: Option<Transfer>,
 }
@@ -147,7 +147,7 @@ impl Replica {
     /// Everything that was committed at this moment, by the clock of [`Replica::tell_time`], is in the
     /// state. None if that was never asked for: see [`Event::KeepFresh`](crate::Event::KeepFresh).
     pub fn fresh_us(&self) -> Option<u64> {
-        self.reads.fresh_us().filter(|_| !self.is_damaged())
+        self.reads.fresh_us().filter(|_| !self.is_corrupt())
     }
 
     /// What the replica is, knows and lacks.
@@ -169,7 +169,7 @@ impl Replica {
             lag_bytes: log.bytes_after(peer.matched),
             lag_ticks: self.watermarks.lag_ticks(peer.id),
             is_active: peer.is_active,
-            is_damaged: self.sender.is_damaged(peer.id),
+            is_corrupt: self.sender.is_corrupt(peer.id),
             sending: self.sender.progress(peer.id),
         };
         let others = consensus.progress().into_iter();
@@ -180,17 +180,17 @@ impl Replica {
             term: consensus.term(),
             leader: consensus.leader(),
             committed: consensus.committed(),
-            everywhere: if is_leader { self.watermarks.everywhere() } else { Index(0) },
+            min_match_index: if is_leader { self.watermarks.min_match_index() } else { Index(0) },
             applied: self.db().applied(),
             last: Index(last),
             durable: Index(log.durable()),
             first: Index(log.first()),
-            doubt: self.hard.get().doubt,
+            recovery_status: self.hard.get().recovery_status,
             peers: others.map(peer).collect(),
-            is_wounded: self.mend.is_wounded(),
-            damaged: self.db().log().damages().len(),
-            mended: self.mend.mended(),
-            state_damage: self.replacement.damage().map(str::to_owned),
+            is_log_corrupt: self.repair.is_log_corrupt(),
+            corrupt: self.db().log().damages().len(),
+            repaired: self.repair.repaired(),
+            state_corruption: self.replacement.corruption().map(str::to_owned),
             states_replaced: self.replacement.count(),
             is_changing: log.is_changing() || membership.is_joint() || has_former,
             has_lease: self.has_lease(),

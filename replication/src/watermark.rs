@@ -20,7 +20,7 @@ struct Accepted {
 #[derive(Debug)]
 pub(crate) struct Watermarks {
     role: Option<(Role, Term, Option<ReplicaId>)>,
-    everywhere: Index,
+    min_match_index: Index,
     /// The leader that was asked for reads.
     read_from: Option<ReplicaId>,
     /// What it accepted and is not committed, oldest first.
@@ -34,7 +34,7 @@ impl Watermarks {
     pub(crate) fn new(applied: Index) -> Self {
         Self {
             role: None,
-            everywhere: Index(0),
+            min_match_index: Index(0),
             read_from: None,
             accepted: VecDeque::new(),
             lag_ticks: BTreeMap::new(),
@@ -42,8 +42,8 @@ impl Watermarks {
         }
     }
 
-    pub(crate) fn everywhere(&self) -> Index {
-        self.everywhere
+    pub(crate) fn min_match_index(&self) -> Index {
+        self.min_match_index
     }
 
     pub(crate) fn read_from(&self) -> Option<ReplicaId> {
@@ -134,18 +134,18 @@ impl Watermarks {
             let (role, term, leader) = now;
             output.outcomes.push(Outcome::RoleChanged { role, term, leader });
             if self.role.is_none_or(|(_, before, _)| before != term) {
-                self.everywhere = Index(0);
+                self.min_match_index = Index(0);
             }
             self.role = Some(now);
         }
         if consensus.is_leader() {
             let voters = consensus.progress().into_iter().filter(|peer| peer.votes);
             let least = voters.map(|peer| peer.matched).min().unwrap_or(0);
-            let everywhere = Index(least).min(self.applied);
+            let min_match_index = Index(least).min(self.applied);
             // It is less than before where a voter is new, or has lost its disk.
-            let before = std::mem::replace(&mut self.everywhere, everywhere);
-            if everywhere > before {
-                output.outcomes.push(Outcome::Everywhere(everywhere));
+            let before = std::mem::replace(&mut self.min_match_index, min_match_index);
+            if min_match_index > before {
+                output.outcomes.push(Outcome::MinMatchIndex(min_match_index));
             }
         }
     }

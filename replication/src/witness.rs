@@ -37,7 +37,7 @@ impl Replica {
     /// A tick has passed: a witness that leads hands over.
     pub(crate) fn witness_tick(&mut self) {
         if self.options.is_witness && self.consensus.is_leader() {
-            self.hand_over();
+            self.transfer_leadership();
         }
     }
 }

@@ -352,9 +352,9 @@ fn snapshot(seed: u64) {
     cluster.converge();
 }
 
-/// A leader that was cut off begins its second segment when the power goes, and the end of the first is damaged: what
+/// A leader that was cut off begins its second segment when the power goes, and the end of the first is corrupt: what
 /// is missing there, and what stands before it, was never committed.
-fn damaged_apart(seed: u64) {
+fn corrupt_apart(seed: u64) {
     let mut cluster = Cluster::new(3, seed);
     let first = cluster.elect();
     cluster.rounds(20);
@@ -393,7 +393,7 @@ fn damaged_apart(seed: u64) {
     cluster.step(leader, Event::Transfer { to: ReplicaId(other) });
     cluster.until("the other leads", |cluster| cluster.leader() == Some(other));
     cluster.open(first).unwrap();
-    cluster.until("it takes part", |cluster| !cluster.replica(first).status().is_wounded);
+    cluster.until("it takes part", |cluster| !cluster.replica(first).status().is_log_corrupt);
     cluster.elect();
     cluster.converge();
 }
@@ -434,7 +434,7 @@ const CANARIES: [(u8, u64, Checker); 24] = [
     (canary::RETRY_APPLIED_TWICE, 50, random),
     (canary::SESSIONS_NOT_IN_SNAPSHOT, 500, random),
     (canary::ELECTION_BY_HALF, 50, random),
-    (canary::MENDED_BEHIND_ANOTHER_TERM, 100, damaged_apart),
+    (canary::REPAIRED_BEHIND_ANOTHER_TERM, 100, corrupt_apart),
     (canary::LEADER_BELIEVED_ALONE, 10, woken_leader),
     (canary::MEMBERS_FORGOTTEN, 10, founder_alone),
     // Nothing is on: no checker may cry for nothing.
@@ -480,7 +480,7 @@ fn each_is_caught_within_its_budget() {
         unsynced_leader,
         unsynced_follower,
         deposed_reader,
-        damaged_apart,
+        corrupt_apart,
         woken_leader,
         founder_alone,
     ];

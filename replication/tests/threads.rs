@@ -10,15 +10,15 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use strandline_engine::{Batch, Changes, Entry, Index, KeyspaceId, Machine};
+use strandline_engine::{Batch, Changes, Entry, Index, KeyspaceId, StateMachine};
 use strandline_replication::{
     Event, Member, MemberRole, Options, Outcome, Output, Replica, ReplicaId, Role,
 };
-use strandline_wal::disk::{RealDisk, Rung};
+use strandline_wal::disk::{RealDisk, SyncMethod};
 
 struct Batches;
 
-impl Machine for Batches {
+impl StateMachine for Batches {
     fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> strandline_engine::Result<()> {
         Ok(())
     }
@@ -92,7 +92,7 @@ fn start(dir: &std::path::Path, cut: &Arc<AtomicBool>) -> Vec<Node> {
         let id = u64::try_from(at).unwrap() + 1;
         let home = dir.join(id.to_string());
         std::fs::create_dir_all(&home).unwrap();
-        let disk = Arc::new(RealDisk::open(&home, Some(Rung::BufferedFdatasync)).unwrap());
+        let disk = Arc::new(RealDisk::open(&home, Some(SyncMethod::BufferedFdatasync)).unwrap());
         let replica = Replica::open(disk, &home, options(id), Box::new(Batches)).unwrap();
         let moved = Mutex::new(senders[at].clone());
         replica.set_log_hook(Box::new(move || {

@@ -74,7 +74,7 @@ impl Driving {
         let _ = self.db.submit_due();
     }
 
-    /// The bell has rung: what has become durable is applied, here or by the helper. What is due after
+    /// The bell has sync method: what has become durable is applied, here or by the helper. What is due after
     /// that is submitted before `mailbox`'s thread sleeps.
     pub fn take_ended(&self, mailbox: &Mailbox) {
         if under_way(&self.db) >= HELPED_MIN || self.helper.is_busy() {

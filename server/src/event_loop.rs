@@ -181,7 +181,7 @@ impl EventLoop {
         self.drain().await;
     }
 
-    /// Waits until something has been delivered, or the bell has rung. Then what has become durable is
+    /// Waits until something has been delivered, or the bell has sync method. Then what has become durable is
     /// applied, which delivers.
     async fn told(&self) {
         let Some(bell) = &self.bell else { return self.post.mailbox.notify.notified().await };

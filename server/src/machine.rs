@@ -18,8 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use strandline_engine::{
-    Changes, Direction, Entry, EntryKind, Error, Index, Machine as EngineMachine, Range, Read,
-    Result,
+    Changes, Direction, Entry, EntryKind, Error, Index, Range, Read, Result,
+    StateMachine as EngineMachine,
 };
 use strandline_replication::Sessions;
 

@@ -1,7 +1,7 @@
 //! What could not be read for a client, told in the server's own log.
 //!
-//! The client gets the error; who can mend it reads the log. One damaged table is met by any number of reads, so each
-//! file is told of once, and of a store that is damaged all over no more than sixteen.
+//! The client gets the error; who can repair it reads the log. One corrupt table is met by any number of reads, so each
+//! file is told of once, and of a store that is corrupt all over no more than sixteen.
 //! In a cluster the replica tells, and replaces its state.
 
 use std::collections::BTreeSet;
@@ -28,7 +28,7 @@ impl ReadFailures {
         if self.is_new(error) {
             tracing::error!(
                 "a client was refused what cannot be read: {error}; copy out what can still be read, for the store \
-                 may not open again; then stop the server: `strandline repair {}` says what is damaged, and whether it \
+                 may not open again; then stop the server: `strandline repair {}` says what is corrupt, and whether it \
                  comes back without a backup",
                 quoted(dir)
             );

@@ -1,6 +1,6 @@
 //! Why a command is not executed, in Redis' words.
 //!
-//! A [`Refusal`] is an answer like any other: the same on every replica, with nothing changed. It is
+//! A [`CommandError`] is an answer like any other: the same on every replica, with nothing changed. It is
 //! not an error of the server.
 
 use std::borrow::Cow;
@@ -17,7 +17,7 @@ pub const DISK_FULL: &str =
 /// Why a command is not executed. Displayed with its code word, as it goes to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Refusal {
+pub enum CommandError {
     /// Options that do not fit together, or that do not exist.
     Syntax,
     /// Not a whole number of 64 bits.
@@ -49,14 +49,14 @@ pub enum Refusal {
     Other(Cow<'static, str>),
 }
 
-impl Refusal {
+impl CommandError {
     /// A reason that has no variant of its own, with its code word.
     pub const fn other(text: &'static str) -> Self {
-        Refusal::Other(Cow::Borrowed(text))
+        CommandError::Other(Cow::Borrowed(text))
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for CommandError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Syntax => out.write_str("ERR syntax error"),
@@ -92,13 +92,13 @@ impl fmt::Display for Refusal {
 #[derive(Debug)]
 pub enum Failure {
     /// An answer to the client.
-    Refused(Refusal),
+    Refused(CommandError),
     /// The store cannot go on.
     Store(strandline_engine::Error),
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
+impl From<CommandError> for Failure {
+    fn from(refusal: CommandError) -> Self {
         Failure::Refused(refusal)
     }
 }

@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 use strandline_engine::{DbOptions, Index};
 use strandline_replication::{LeaseOptions, Member, MemberRole};
 use strandline_wal::SpareDirectory;
-use strandline_wal::disk::{RealDisk, Rung};
+use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use crate::backup::follower;
 use crate::clock::Randomness;
@@ -160,8 +160,9 @@ pub fn start(config: Config) -> Result<Node> {
 
 /// Starts a node on sockets that listen already; on those of the settings if there are none.
 fn start_on(config: Config, listeners: Vec<std::net::TcpListener>) -> Result<Node> {
-    let rung = parse_rung(config.get("rung"));
-    let options = DbOptions { rung, wal: log_options(&config, rung)?, ..DbOptions::default() };
+    let sync_method = parse_sync_method(config.get("wal-sync-method"));
+    let options =
+        DbOptions { sync_method, wal: log_options(&config, sync_method)?, ..DbOptions::default() };
     let Some((nodes, security, tls)) = cluster_of(&config)? else {
         let open = |dir: &Path| Ok(Opened::alone(Store::open(dir, options)?));
         return start_listening(config, listeners, open);
@@ -207,12 +208,15 @@ fn cluster_of(config: &Config) -> Result<Option<(Nodes, Security, Option<tls::Tl
 }
 
 /// How the log is kept.
-fn log_options(config: &Config, rung: Option<Rung>) -> Result<strandline_wal::Options> {
+fn log_options(
+    config: &Config,
+    sync_method: Option<SyncMethod>,
+) -> Result<strandline_wal::Options> {
     let compress = config.get("log-compression") == "lz4";
     let mut options = strandline_wal::Options { compress, ..strandline_wal::Options::default() };
     let dir = Path::new(config.get("log-spare-dir"));
     if !dir.as_os_str().is_empty() {
-        let disk = RealDisk::open(dir, rung).map_err(strandline_engine::Error::from)?;
+        let disk = RealDisk::open(dir, sync_method).map_err(strandline_engine::Error::from)?;
         options.spare = Some(SpareDirectory { disk: Arc::new(disk), dir: dir.to_path_buf() });
         options.stall_millis = u64::try_from(config.number("log-stall-ms")).unwrap_or(0);
     }
@@ -272,8 +276,9 @@ fn open_replica(
     listener: std::net::TcpListener,
     health: Health,
 ) -> Result<Opened> {
-    let disk =
-        Arc::new(RealDisk::open(dir, options.db.rung).map_err(strandline_engine::Error::from)?);
+    let disk = Arc::new(
+        RealDisk::open(dir, options.db.sync_method).map_err(strandline_engine::Error::from)?,
+    );
     let member = |node: &cluster::Node| Member {
         id: node.id,
         role: if node.is_witness { MemberRole::Witness } else { MemberRole::Voter },
@@ -300,12 +305,12 @@ fn open_replica(
         );
     }
     let status = replica.status();
-    if status.is_wounded {
-        let damaged = status.damaged;
+    if status.is_log_corrupt {
+        let corrupt = status.corrupt;
         tracing::warn!(
-            damaged,
-            "this node is wounded: entries of its log are damaged that no table has; it takes no part \
-             until the others have mended them"
+            corrupt,
+            "this node is wounded: entries of its log are corrupt that no table has; it takes no part \
+             until the others have repaired them"
         );
     }
     let received = group.clone();
@@ -350,7 +355,7 @@ fn start_listening(
     let Opened { store, committing, replica } = open(Path::new(config.get("dir")))?;
     let last = Index(store.db().log().last().0);
     let state = if last.0 == 0 { "open, and empty" } else { "open" };
-    tracing::info!(dir = config.get("dir"), rung = %store.rung(), "the store is {state}");
+    tracing::info!(dir = config.get("dir"), sync_method = %store.sync_method(), "the store is {state}");
     let threads = match config.size("io-threads") {
         0 => (std::thread::available_parallelism().map_or(1, usize::from) / 2).max(1),
         threads => threads,
@@ -381,10 +386,10 @@ fn start_listening(
     Ok(node)
 }
 
-fn parse_rung(name: &str) -> Option<Rung> {
-    use Rung::{BufferedFdatasync, DirectFdatasync, IoUring, PortableFsync, Pwritev2};
-    let rungs = [IoUring, Pwritev2, DirectFdatasync, BufferedFdatasync, PortableFsync];
-    rungs.into_iter().find(|rung| rung.name() == name)
+fn parse_sync_method(name: &str) -> Option<SyncMethod> {
+    use SyncMethod::{BufferedFdatasync, DirectFdatasync, IoUring, PortableFsync, Pwritev2};
+    let sync_methods = [IoUring, Pwritev2, DirectFdatasync, BufferedFdatasync, PortableFsync];
+    sync_methods.into_iter().find(|sync_method| sync_method.name() == name)
 }
 
 impl Node {

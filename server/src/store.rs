@@ -19,7 +19,7 @@ use strandline_engine::{
 };
 use strandline_replication::Replica;
 use strandline_wal::Tail;
-use strandline_wal::disk::{Disk, RealDisk, Rung};
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::apply::{DATA, KEYSPACES, keyspaces_missing};
 use crate::backup::standing_file::StandingFile;
@@ -61,7 +61,7 @@ pub struct Store {
     submissions: Arc<Submissions>,
     /// Whether writes are acknowledged from memory.
     memory: AtomicBool,
-    rung: Rung,
+    sync_method: SyncMethod,
     /// Whom this node follows, and what clients may do meanwhile.
     standing: Standing,
     /// Whether what every server's state needs is in the log.
@@ -76,7 +76,7 @@ impl std::fmt::Debug for Store {
     }
 }
 
-/// Says where the log ends, if that is not certain: what was being written in a crash looks like damage.
+/// Says where the log ends, if that is not certain: what was being written in a crash looks like corruption.
 fn tell_of_tail(db: &Db) {
     if let Tail::Suspect { path, offset, first } = &db.recovery().tail {
         let file = path.display();
@@ -99,9 +99,9 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// If the directory is in use, damaged, foreign or newer than this program, or cannot be read.
+    /// If the directory is in use, corrupt, foreign or newer than this program, or cannot be read.
     pub fn open(dir: &Path, options: DbOptions) -> Result<(Store, Vec<JoinHandle<()>>)> {
-        let disk = RealDisk::open(dir, options.rung)?;
+        let disk = RealDisk::open(dir, options.sync_method)?;
         Store::open_on(Arc::new(disk), dir, options)
     }
 
@@ -118,7 +118,7 @@ impl Store {
         options.wal.events = true;
         // Not before it was told.
         options.wal.leaves_suspect = true;
-        let rung = disk.profile().rung;
+        let sync_method = disk.profile().sync_method;
         let shared = Arc::new(Shared::default());
         let submissions = Arc::new(Submissions::default());
         let machine = Machine::new(Answers::new(submissions.clone()), shared.clone());
@@ -152,7 +152,7 @@ impl Store {
             shared,
             submissions,
             memory,
-            rung,
+            sync_method,
             standing: Standing::new(Some(file)),
             prepared: AtomicBool::new(false),
             disk,
@@ -173,7 +173,7 @@ impl Store {
         nodes: Nodes,
     ) -> std::result::Result<(Store, Vec<JoinHandle<()>>, Undriven), strandline_replication::Error>
     {
-        let rung = disk.profile().rung;
+        let sync_method = disk.profile().sync_method;
         let shared = Arc::new(Shared::default());
         let submissions = Arc::new(Submissions::default());
         let machine = Machine::new(Answers::new(submissions.clone()), shared.clone());
@@ -205,7 +205,7 @@ impl Store {
             shared,
             submissions,
             memory,
-            rung,
+            sync_method,
             standing: Standing::new(None),
             prepared: AtomicBool::new(true),
             disk,
@@ -411,8 +411,8 @@ impl Store {
     }
 
     /// How durable writes are made.
-    pub fn rung(&self) -> Rung {
-        self.rung
+    pub fn sync_method(&self) -> SyncMethod {
+        self.sync_method
     }
 
     /// The store below, for counters and verification.
@@ -469,7 +469,7 @@ pub fn refusal_text(error: &Error) -> String {
         error if error.is_full() => DISK_FULL.into(),
         Error::Stalled { reason } => format!(
             "MISCONF tables cannot be written ({reason}): nothing was written; writes resume when \
-             that is mended"
+             that is repaired"
         ),
         Error::Wal(strandline_wal::Error::TooLarge { size, size_max }) => {
             format!("ERR a write of {size} bytes is over the limit of {size_max} bytes")
@@ -477,7 +477,7 @@ pub fn refusal_text(error: &Error) -> String {
         Error::Closed | Error::Wal(strandline_wal::Error::Closed) => {
             "MISCONF the server is stopping: nothing was written".into()
         }
-        // What cannot be applied now keeps the store from opening, if it is a table that is damaged.
+        // What cannot be applied now keeps the store from opening, if it is a table that is corrupt.
         Error::Stopped { reason } => format!(
             "MISCONF writes are refused, reads are served: an entry could not be applied: {reason}; nothing was \
              written; do not restart the server, it may not open again: copy out first what can still be read, \
@@ -485,7 +485,7 @@ pub fn refusal_text(error: &Error) -> String {
         ),
         error => format!(
             "MISCONF writes are refused, reads are served: {error}; nothing was written; restart \
-             the server when the disk is mended"
+             the server when the disk is repaired"
         ),
     }
 }

@@ -257,7 +257,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use strandline_engine::{Entry, EntryHeader, EntryKind, Machine as _};
+    use strandline_engine::{Entry, EntryHeader, EntryKind, StateMachine as _};
 
     use super::*;
     use crate::machine::Machine;

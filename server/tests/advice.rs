@@ -43,7 +43,7 @@ fn store(dir: &Path) {
     db.close().unwrap();
 }
 
-fn damage_table(dir: &Path) {
+fn corruption_table(dir: &Path) {
     let table = file(&state_dir(dir), "table", |_| true);
     let mut bytes = fs::read(&table).unwrap();
     bytes[100] ^= 1;
@@ -71,7 +71,7 @@ fn what_was_cut_off_may_have_been_acknowledged() {
 
 /// Advice to put a single file back has made stores worse.
 #[test]
-fn a_damaged_table_is_restored_with_everything_else() {
+fn a_corrupt_table_is_restored_with_everything_else() {
     let dir = Directory::new();
     store(&dir.0);
     let db = open(&dir.0);
@@ -80,7 +80,7 @@ fn a_damaged_table_is_restored_with_everything_else() {
     // The next segment says that what is in tables was let go.
     put(&db, 100..180);
     db.close().unwrap();
-    damage_table(&dir.0);
+    corruption_table(&dir.0);
     let (code, said) = run(&["verify"], &dir.0);
     let pasted = format!("`strandline repair {}`", dir.0.display());
     assert!(code == Some(1) && said.contains(&pasted), "{said}");
@@ -94,7 +94,7 @@ fn a_damaged_table_is_restored_with_everything_else() {
 fn tables_are_made_anew_from_a_log_that_has_everything() {
     let dir = Directory::new();
     store(&dir.0);
-    damage_table(&dir.0);
+    corruption_table(&dir.0);
     let (code, said) = run(&["repair"], &dir.0);
     assert!(code == Some(1) && said.contains("has every entry since the first"), "{said}");
     let pasted = said.split('`').nth(1).unwrap();
@@ -106,9 +106,9 @@ fn tables_are_made_anew_from_a_log_that_has_everything() {
     }
 }
 
-/// It let the log go in front of what the tables were said to hold: the only good copy of what was damaged there.
+/// It let the log go in front of what the tables were said to hold: the only good copy of what was corrupt there.
 #[test]
-fn nothing_is_let_go_while_a_table_is_damaged() {
+fn nothing_is_let_go_while_a_table_is_corrupt() {
     let dir = Directory::new();
     store(&dir.0);
     let db = open(&dir.0);
@@ -116,18 +116,18 @@ fn nothing_is_let_go_while_a_table_is_damaged() {
     db.close().unwrap();
     let segment = file(&log_dir(&dir.0), "segment", |bytes| bytes[6] == 2);
     let whole = fs::read(&segment).unwrap();
-    let mut damaged = whole.clone();
+    let mut corrupt = whole.clone();
     // Within the entry of 100 KiB that begins behind the first ten.
-    damaged[1 << 20] ^= 1;
-    fs::write(&segment, &damaged).unwrap();
-    damage_table(&dir.0);
+    corrupt[1 << 20] ^= 1;
+    fs::write(&segment, &corrupt).unwrap();
+    corruption_table(&dir.0);
     for arguments in
         [&["repair"][..], &["repair", "--apply"], &["repair", "--apply", "--lose-from", "1"]]
     {
         let (code, said) = run(arguments, &dir.0);
         assert!(code == Some(1) && said.contains("the only good copy"), "{said}");
         assert!(!said.contains("without loss") && !said.contains("let go, as by"), "{said}");
-        assert_eq!(fs::read(&segment).unwrap(), damaged, "nothing is changed");
+        assert_eq!(fs::read(&segment).unwrap(), corrupt, "nothing is changed");
     }
     let (_, said) = run(&["repair"], &dir.0);
     let pasted = said.split('`').find(|command| command.starts_with("mv ")).unwrap();
@@ -135,9 +135,12 @@ fn nothing_is_let_go_while_a_table_is_damaged() {
     let (_, said) = run(&["repair"], &dir.0);
     let consent = said.split("--lose-from ").nth(1).unwrap().split('`').next().unwrap();
     let (_, said) = run(&["repair", "--apply", "--lose-from", consent], &dir.0);
-    assert!(said.contains("mended: the log goes on"), "{said}");
+    assert!(said.contains("repaired: the log goes on"), "{said}");
     let db = open(&dir.0);
-    assert!(db.get(KeyspaceId::DEFAULT, &[5]).unwrap().is_some(), "from in front of the damage");
+    assert!(
+        db.get(KeyspaceId::DEFAULT, &[5]).unwrap().is_some(),
+        "from in front of the corruption"
+    );
 }
 
 /// `repair` said that all is well, and the server did not start.

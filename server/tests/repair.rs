@@ -1,6 +1,6 @@
-//! `verify`, `inspect` and `repair` of damaged directories, as an operator runs them.
+//! `verify`, `inspect` and `repair` of corrupt directories, as an operator runs them.
 //!
-//! Goal: they say all that can be said, change nothing unasked, and what they mend opens with every entry
+//! Goal: they say all that can be said, change nothing unasked, and what they repair opens with every entry
 //! that was not given up. Method: real stores in temporary directories, the real program, its exit codes
 //! and its JSON.
 #![allow(clippy::unwrap_used)]
@@ -92,7 +92,7 @@ fn segments_in(log: &Path) -> Vec<PathBuf> {
     found.into_values().collect()
 }
 
-fn damage(path: &Path, offset: u64, len: usize) {
+fn corruption(path: &Path, offset: u64, len: usize) {
     let file = fs::File::options().write(true).open(path).unwrap();
     file.write_all_at(&vec![0xa5; len], offset).unwrap();
 }
@@ -167,20 +167,20 @@ fn a_sound_store_needs_no_repair() {
 fn a_header_is_given_back_without_loss() {
     let dir = store(10);
     for path in segments(dir.path()) {
-        damage(&path, 0, 64);
+        corruption(&path, 0, 64);
     }
     // Spares still say which log it is; without them nobody could.
     let before = contents(dir.path());
     let (code, said) = run("verify", dir.path(), &[]);
     assert_eq!(code, 1, "{said}");
     if Db::open(dir.path(), options()).is_ok() {
-        panic!("it is damaged");
+        panic!("it is corrupt");
     }
     assert_eq!(contents(dir.path()), before, "nothing is changed unasked");
 
     let dir = store(10);
     let newest = segments(dir.path()).pop().unwrap();
-    damage(&newest, 0, 64);
+    corruption(&newest, 0, 64);
     let before = contents(dir.path());
     let (code, said) = run("repair", dir.path(), &[]);
     assert_eq!((code, said["damages"].as_array().unwrap().len()), (1, 1), "{said}");
@@ -193,20 +193,20 @@ fn a_header_is_given_back_without_loss() {
     assert_eq!(held(dir.path()), (1..=40).collect::<Vec<_>>());
 }
 
-/// Damage in the middle: the consent has to name what is lost, and only that is.
+/// Corruption in the middle: the consent has to name what is lost, and only that is.
 #[test]
 fn acknowledged_entries_are_given_up_by_name_only() {
     let dir = store(10);
     let segments = segments(dir.path());
     let middle = &segments[segments.len() - 2];
     // The newest one as well: all of it is told.
-    damage(middle, BLOCK, 4096);
-    damage(segments.last().unwrap(), BLOCK + 100, 10);
+    corruption(middle, BLOCK, 4096);
+    corruption(segments.last().unwrap(), BLOCK + 100, 10);
     let before = contents(dir.path());
     let (code, said) = run("verify", dir.path(), &[]);
     assert_eq!((code, said["damages"].as_array().unwrap().len()), (1, 2), "{said}");
     if Db::open(dir.path(), options()).is_ok() {
-        panic!("it is damaged");
+        panic!("it is corrupt");
     }
     let (code, said) = run("repair", dir.path(), &["--dry-run"]);
     assert_eq!(code, 1);
@@ -233,21 +233,21 @@ fn acknowledged_entries_are_given_up_by_name_only() {
     assert_eq!(held(dir.path()), (1..end).collect::<Vec<_>>());
 }
 
-/// What the tables hold is not missed: damage in front of what is needed costs nothing, mended or not.
+/// What the tables hold is not missed: corruption in front of what is needed costs nothing, repaired or not.
 #[test]
-fn damage_that_the_tables_hold_costs_nothing() {
-    for is_mended in [false, true] {
+fn corruption_that_the_tables_hold_costs_nothing() {
+    for is_repaired in [false, true] {
         let dir = store(30);
         let segments = segments(dir.path());
         // It begins with positions that are in tables, and goes on with some that are not.
         let path = &segments[segments.len() - 2];
-        damage(path, BLOCK, 200);
+        corruption(path, BLOCK, 200);
         // The footer would lead past it.
-        damage(path, fs::metadata(path).unwrap().len() - BLOCK, 200);
+        corruption(path, fs::metadata(path).unwrap().len() - BLOCK, 200);
         let (code, said) = run("repair", dir.path(), &[]);
         assert_eq!((code, &said["needed"]), (1, &Value::Bool(true)), "{said}");
         assert_eq!(said["given_up"], Value::Null, "{said}");
-        if is_mended {
+        if is_repaired {
             let (code, said) = run("repair", dir.path(), &["--apply"]);
             assert_eq!(code, 0, "{said}");
         }
@@ -255,7 +255,7 @@ fn damage_that_the_tables_hold_costs_nothing() {
     }
 }
 
-/// A log that ends before the tables do begins anew: that loses what came after them, and was called mended without loss.
+/// A log that ends before the tables do begins anew: that loses what came after them, and was called repaired without loss.
 #[test]
 fn a_log_that_is_too_short_begins_anew_only_by_consent() {
     let dir = store(40);
@@ -311,15 +311,15 @@ fn an_end_that_is_gone_is_given_up_by_name_only() {
     }
 }
 
-/// Without the manifest nobody knows what the tables hold: only what costs nothing is mended.
+/// Without the manifest nobody knows what the tables hold: only what costs nothing is repaired.
 #[test]
 fn without_the_manifest_nothing_is_given_up() {
     let dir = store(30);
     let current = state_dir(dir.path()).join("CURRENT");
     let whole = fs::read(&current).unwrap();
-    damage(&current, 2, 1);
+    corruption(&current, 2, 1);
     let newest = segments(dir.path()).pop().unwrap();
-    damage(&newest, 0, 64);
+    corruption(&newest, 0, 64);
     let (code, said) = run("repair", dir.path(), &["--apply"]);
     assert_eq!(
         (code, &said["applied"], &said["flushed"]),
@@ -327,7 +327,7 @@ fn without_the_manifest_nothing_is_given_up() {
         "{said}"
     );
 
-    damage(&newest, BLOCK, 10);
+    corruption(&newest, BLOCK, 10);
     let before = contents(dir.path());
     let (code, said) = run("repair", dir.path(), &["--apply", "--lose-from", "1"]);
     assert_eq!((code, &said["applied"], &said["given_up"]), (1, &json!(false), &Value::Null));
@@ -339,7 +339,7 @@ fn without_the_manifest_nothing_is_given_up() {
 }
 
 #[test]
-fn an_emptied_directory_is_damage() {
+fn an_emptied_directory_is_corruption() {
     let dir = TempDir::new();
     let codes = |dir: &TempDir| ["verify", "repair"].map(|verb| run(verb, dir.path(), &[]).0);
     Db::open(dir.path(), options()).unwrap().close().unwrap();
@@ -363,7 +363,7 @@ fn who_has_peers_is_sent_to_them() {
     let dir = store(10);
     fs::write(group_dir(dir.path()).join("hard-state"), b"a replica").unwrap();
     let newest = segments(dir.path()).pop().unwrap();
-    damage(&newest, BLOCK, 10);
+    corruption(&newest, BLOCK, 10);
     let before = contents(dir.path());
     let (code, said) = run("repair", dir.path(), &["--apply", "--lose-from", "1"]);
     assert_eq!((code, &said["applied"]), (1, &Value::Bool(false)), "{said}");
@@ -373,10 +373,10 @@ fn who_has_peers_is_sent_to_them() {
     assert_eq!(said["applied"], true, "{said}");
 }
 
-/// A log whose newest segments stand in its spare directory, as one whose own disk has failed: damage there is found
-/// and mended like that in its own, and without the spare directory nothing is done.
+/// A log whose newest segments stand in its spare directory, as one whose own disk has failed: corruption there is found
+/// and repaired like that in its own, and without the spare directory nothing is done.
 #[test]
-fn a_log_with_a_spare_directory_is_mended_in_both() {
+fn a_log_with_a_spare_directory_is_repaired_in_both() {
     let (dir, spare) = (TempDir::new(), TempDir::new());
     let log = log_dir(dir.path());
     let with_spare = || {
@@ -394,8 +394,8 @@ fn a_log_with_a_spare_directory_is_mended_in_both() {
     let [.., last_but_one, newest] = &segments_in(spare.path())[..] else { panic!("too few") };
     assert_eq!(held_with(dir.path(), with_spare()), (1..=40).collect::<Vec<_>>());
 
-    damage(&own, 0, 64);
-    damage(newest, 0, 64);
+    corruption(&own, 0, 64);
+    corruption(newest, 0, 64);
     let before = (contents(dir.path()), contents(spare.path()));
     for verb in ["verify", "repair"] {
         let (code, said) = run(verb, dir.path(), &[]);
@@ -428,7 +428,7 @@ fn a_log_with_a_spare_directory_is_mended_in_both() {
     // A mark is given back from the other one; without the spare directory nobody says which log it is.
     for mark in [log.join("SPARE"), spare.path().join("SPARE")] {
         let whole = fs::read(&mark).unwrap();
-        damage(&mark, 16, 4);
+        corruption(&mark, 16, 4);
         let (code, said) = run("verify", dir.path(), &flag);
         assert_eq!(
             (code, &said["damages"][0]["file"]),
@@ -448,7 +448,7 @@ fn a_log_with_a_spare_directory_is_mended_in_both() {
     }
 
     // What is lost there is given up by name.
-    damage(last_but_one, BLOCK, 4096);
+    corruption(last_but_one, BLOCK, 4096);
     let (code, said) = run("repair", dir.path(), &[&flag[..], &["--apply"]].concat());
     assert_eq!((code, &said["applied"]), (1, &Value::Bool(false)), "{said}");
     let first = said["given_up"][0].as_u64().unwrap();
@@ -461,9 +461,9 @@ fn a_log_with_a_spare_directory_is_mended_in_both() {
     assert_eq!(held_with(dir.path(), with_spare()), (1..end).collect::<Vec<_>>());
 }
 
-/// Damage everywhere, at places drawn from a seed: every verb ends with an answer.
+/// Corruption everywhere, at places drawn from a seed: every verb ends with an answer.
 #[test]
-fn whatever_is_damaged_there_is_an_answer() {
+fn whatever_is_corrupt_there_is_an_answer() {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut below = |bound: u64| {
         state ^= state << 13;
@@ -476,7 +476,7 @@ fn whatever_is_damaged_there_is_an_answer() {
         let files: Vec<PathBuf> = contents(dir.path()).into_keys().collect();
         let path = &files[usize::try_from(below(files.len() as u64)).unwrap()];
         let len = fs::metadata(path).unwrap().len().max(1);
-        damage(path, below(len) / 64 * 64, usize::try_from(1 + below(5000)).unwrap());
+        corruption(path, below(len) / 64 * 64, usize::try_from(1 + below(5000)).unwrap());
         if turn % 4 == 3 {
             let file = fs::File::options().write(true).open(path).unwrap();
             file.set_len(below(len)).unwrap();
@@ -495,6 +495,6 @@ fn whatever_is_damaged_there_is_an_answer() {
         }
     }
     let (_, said) = run("repair", dir.path(), &["--apply", "--lose-from", "1"]);
-    let is_clear = said["advice"].as_str().unwrap().contains("mended");
-    println!("after twelve: {}, mended: {is_clear}", said["advice"]);
+    let is_clear = said["advice"].as_str().unwrap().contains("repaired");
+    println!("after twelve: {}, repaired: {is_clear}", said["advice"]);
 }

@@ -1,11 +1,11 @@
 //! Durable appends from many threads: `cargo run --release -p strandline-wal --example appends -- DIR
-//! THREADS SECONDS [RUNG]`.
+//! THREADS SECONDS [SYNC_METHOD]`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use strandline_wal::disk::{Disk, RealDisk, Rung};
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 use strandline_wal::{Options, Wal};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -13,16 +13,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = arguments.next().unwrap_or_else(|| "target/appends".into());
     let threads: usize = arguments.next().map_or(Ok(8), |text| text.parse())?;
     let seconds: u64 = arguments.next().map_or(Ok(2), |text| text.parse())?;
-    let rung = arguments.next().map(|name| match name.as_str() {
-        "io_uring" => Rung::IoUring,
-        "pwritev2" => Rung::Pwritev2,
-        "direct-fdatasync" => Rung::DirectFdatasync,
-        "fsync" => Rung::PortableFsync,
-        _ => Rung::BufferedFdatasync,
+    let sync_method = arguments.next().map(|name| match name.as_str() {
+        "io_uring" => SyncMethod::IoUring,
+        "pwritev2" => SyncMethod::Pwritev2,
+        "direct-fdatasync" => SyncMethod::DirectFdatasync,
+        "fsync" => SyncMethod::PortableFsync,
+        _ => SyncMethod::BufferedFdatasync,
     });
     std::fs::create_dir_all(&dir)?;
-    let disk = RealDisk::open(dir.as_ref(), rung)?;
-    println!("rung {}", disk.profile().rung);
+    let disk = RealDisk::open(dir.as_ref(), sync_method)?;
+    println!("sync method {}", disk.profile().sync_method);
     let (wal, _) = Wal::open(Arc::new(disk), dir.as_ref(), Options::default())?;
     let stop = AtomicBool::new(false);
     let count = AtomicU64::new(0);

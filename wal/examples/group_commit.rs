@@ -1,7 +1,7 @@
 //! What one acknowledged write costs when many threads commit: writes and context switches per
 //! acknowledgement, and processor time, which a busy machine disturbs less than it does the rate.
 //!
-//! `cargo run --release -p strandline-wal --example group_commit -- [DIR] [THREADS] [SECONDS] [RUNG|-] [DEPTH]`
+//! `cargo run --release -p strandline-wal --example group_commit -- [DIR] [THREADS] [SECONDS] [SYNC_METHOD|-] [DEPTH]`
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use strandline_wal::disk::probe::LADDER;
+use strandline_wal::disk::probe::PREFERENCE_ORDER;
 use strandline_wal::disk::{Disk, RealDisk};
 use strandline_wal::{Options, Wal};
 
@@ -20,11 +20,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let seconds: f64 = arguments.next().map_or(Ok(1.0), |text| text.parse())?;
     let name = arguments.next();
     let depth = arguments.next().map_or(Ok(0), |text| text.parse())?;
-    let rung = LADDER.into_iter().find(|rung| Some(rung.name()) == name.as_deref());
+    let sync_method = PREFERENCE_ORDER
+        .into_iter()
+        .find(|sync_method| Some(sync_method.name()) == name.as_deref());
 
     let dir = parent.join(format!("strandline-group-commit-{}", std::process::id()));
-    let disk = Arc::new(RealDisk::open(&dir, rung)?);
-    let rung = disk.profile().rung;
+    let disk = Arc::new(RealDisk::open(&dir, sync_method)?);
+    let sync_method = disk.profile().sync_method;
     let options = Options { depth, ..Options::default() };
     let (wal, _) = Wal::open(disk, &dir.join("log"), options)?;
     let over = AtomicBool::new(false);
@@ -54,7 +56,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let stats = wal.stats();
     let per = |count: u64| count as f64 / acknowledged.load(Ordering::Relaxed).max(1) as f64;
     println!(
-        "{rung} {threads} threads: {:.0}/s, {:.2} us of processor, {:.4} writes, {:.3} switches each; \
+        "{sync_method} {threads} threads: {:.0}/s, {:.2} us of processor, {:.4} writes, {:.3} switches each; \
          {:?}",
         acknowledged.load(Ordering::Relaxed) as f64 / elapsed,
         per((processor_ticks() - cpu) * 10_000),

@@ -24,7 +24,7 @@ const LEN_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct Ahead {
     /// Of which use of the segment file it is.
-    incarnation: u64,
+    sequence: u64,
     /// Offset of `bytes` in the segment.
     start: u64,
     bytes: Arc<Vec<u8>>,
@@ -42,14 +42,14 @@ impl Ahead {
         offset: u64,
         durable: Lsn,
     ) -> Option<Ahead> {
-        let before = before.filter(|before| before.incarnation == header.incarnation);
+        let before = before.filter(|before| before.sequence == header.sequence);
         let len = before.map_or(LEN_MIN, |before| (2 * before.bytes.len()).min(LEN_MAX));
         let left = usize::try_from(header.len.saturating_sub(offset)).unwrap_or(LEN_MAX);
         let mut bytes = vec![0; len.min(left)];
         let count = file.read_at(&mut bytes, offset).ok()?;
         bytes.truncate(count);
         let bytes = Arc::new(bytes);
-        Some(Ahead { incarnation: header.incarnation, start: offset, bytes, durable })
+        Some(Ahead { sequence: header.sequence, start: offset, bytes, durable })
     }
 
     /// The group at `offset`, which was durable if `next` was: its header, and where its body lies.
@@ -60,12 +60,12 @@ impl Ahead {
         offset: u64,
         next: Lsn,
     ) -> Option<(GroupHeader, Range<usize>)> {
-        if self.incarnation != header.incarnation || next > self.durable {
+        if self.sequence != header.sequence || next > self.durable {
             return None;
         }
         let at = usize::try_from(offset.checked_sub(self.start)?).ok()?;
         let bytes = self.bytes.get(at..)?;
-        let group = GroupHeader::decode(bytes, header.log_id, header.incarnation, offset).ok()?;
+        let group = GroupHeader::decode(bytes, header.log_id, header.sequence, offset).ok()?;
         let body_len = usize::try_from(group.body_len).ok()?;
         let body = bytes.get(GROUP_HEADER_LEN..)?.get(..body_len)?;
         group.check_body(body).ok()?;
@@ -89,11 +89,11 @@ mod tests {
 
     const BLOCK: usize = 4096;
 
-    fn header(incarnation: u64) -> SegmentHeader {
+    fn header(sequence: u64) -> SegmentHeader {
         SegmentHeader {
             in_use: true,
             log_id: 5,
-            incarnation,
+            sequence,
             first: Lsn(1),
             chain: 0,
             len: 4 << 20,
@@ -111,7 +111,7 @@ mod tests {
             let offset = number * 4096;
             let group = GroupHeader {
                 flags: 0,
-                incarnation: 1,
+                sequence: 1,
                 offset,
                 first: Lsn(number),
                 count: 1,

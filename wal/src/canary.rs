@@ -90,8 +90,8 @@ pub const QUEUE_NOT_HANDED_ON: u8 = 40;
 pub const TURN_FORGOTTEN: u8 = 41;
 /// Every life of a log has the same salt.
 pub const SALT_NOT_DRAWN: u8 = 42;
-/// What is committed is given to mend a log whose entry before the damage was never committed.
-pub const MENDED_BEHIND_ANOTHER_TERM: u8 = 43;
+/// What is committed is given to repair a log whose entry before the corruption was never committed.
+pub const REPAIRED_BEHIND_ANOTHER_TERM: u8 = 43;
 /// A leader of long ago is believed by who has lost its disk since, and has heard nobody else.
 pub const LEADER_BELIEVED_ALONE: u8 = 44;
 /// A recovery point says that all was durable that had only been taken.

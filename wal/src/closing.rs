@@ -38,7 +38,7 @@ impl Shared {
             }
         }
         let write = {
-            // The housekeeper may have begun with a marker of its own since all was settled.
+            // The background worker may have begun with a marker of its own since all was settled.
             let mut state = if closing { self.settled()? } else { self.lock_now() };
             let write = state.core.marker(closing);
             state.tell_watcher();
@@ -140,8 +140,8 @@ impl Shared {
         let failure = state.core.failure();
         state.core.close();
         let all = state.waiters.take_all();
-        if let Some(housekeeper) = state.housekeeper.take() {
-            housekeeper.unpark();
+        if let Some(background_worker) = state.background_worker.take() {
+            background_worker.unpark();
         }
         state.watcher.take().inspect(std::thread::Thread::unpark);
         let (hangs, moved) = (state.core.hanging() > 0, state.core.moved());
@@ -205,15 +205,15 @@ mod tests {
 
     /// The marker of an idle tail is under way when that of the close is due.
     #[test]
-    fn a_marker_of_the_housekeeper_does_not_take_the_place_of_the_closing_one() {
+    fn a_marker_of_the_background_worker_does_not_take_the_place_of_the_closing_one() {
         let disk = SimulatedDisk::new(1);
         let (wal, _) = Wal::open(disk.clone(), Path::new("/log"), Options::default()).unwrap();
-        // Its housekeeper would go on making spares while the next life opens the log.
+        // Its background worker would go on making spares while the next life opens the log.
         wal.prepare(false).unwrap();
         let lsn = wal.append(b"last").unwrap();
         wal.wait(lsn).unwrap();
         let shared = &wal.shared;
-        // Begun here, or by the housekeeper just before.
+        // Begun here, or by the background worker just before.
         let begun = shared.lock().core.marker(false);
         std::thread::scope(|scope| {
             let closing = scope.spawn(|| shared.mark(true));
@@ -253,7 +253,7 @@ mod tests {
         assert_eq!(wal.stats().moved, None);
     }
 
-    /// A marker is laid down while the groups end at the reach of the recovery point: by a housekeeper that was making
+    /// A marker is laid down while the groups end at the reach of the recovery point: by a background worker that was making
     /// a spare since it looked. It panicked, and the next group stood behind a hole.
     #[test]
     fn a_marker_waits_for_the_recovery_point_that_reaches_over_it() {

@@ -81,8 +81,8 @@ pub(crate) struct Core {
     pub(crate) keeps_tail: bool,
     /// Whether something there could not be read: it may be read another time.
     pub(crate) is_unread: bool,
-    /// The incarnation last given.
-    incarnation: u64,
+    /// The sequence last given.
+    sequence: u64,
     /// Segments ready for use.
     pub(crate) spares: Vec<Segment>,
     /// The spare directory.
@@ -101,7 +101,7 @@ pub(crate) struct Core {
     pub(crate) trimmed: Lsn,
     /// What the last durable header says of that.
     pub(crate) trimmed_on_disk: Lsn,
-    /// Incarnations below this one are the oldest of the log by that header: see [`oldest_below`].
+    /// Sequences below this one are the oldest of the log by that header: see [`oldest_below`].
     pub(crate) oldest_below: u64,
     /// The newest header on the disk, if the log was truncated since and no other one says so yet.
     pub(crate) truncated: Option<SegmentHeader>,
@@ -165,7 +165,7 @@ impl Core {
             is_suspect: start.fence,
             keeps_tail: start.keeps_tail,
             is_unread: start.is_unread,
-            incarnation: header.incarnation,
+            sequence: header.sequence,
             spares: start.spares,
             moving: Moving::new(start.left_behind),
             spares_wanted: 0,
@@ -340,7 +340,7 @@ impl Core {
     fn submit_group(&mut self, group: Pending, flags: u16) -> DurableWrite {
         let place = Place {
             flags,
-            incarnation: self.active.header.incarnation,
+            sequence: self.active.header.sequence,
             offset: self.next_offset,
             durable: self.durable,
             chain: self.chain,
@@ -368,16 +368,16 @@ impl Core {
     pub(crate) fn open_segment(&mut self) -> DurableWrite {
         let first = self.ready.front().map_or(self.last.next(), |group| group.first);
         let segment = self.spares.pop().expect("the plan reserved a spare");
-        self.incarnation += 1;
+        self.sequence += 1;
         // A segment in which nothing counts is not part of the log. If a write to it has failed, its file is
         // left alone until the log is opened again.
         let counts = self.active.header.first < first;
-        let sealed = self.sealed.back().map(|newest| newest.header.incarnation);
-        let active = counts.then_some(self.active.header.incarnation);
+        let sealed = self.sealed.back().map(|newest| newest.header.sequence);
+        let active = counts.then_some(self.active.header.sequence);
         let header = SegmentHeader {
             in_use: true,
             log_id: self.log_id,
-            incarnation: self.incarnation,
+            sequence: self.sequence,
             first,
             chain: self.chain,
             len: segment.len,

@@ -8,14 +8,14 @@ use crate::disk::{Disk, OpenMode, VERDICT_FILE, inspect_verdict};
 use crate::envelope::Envelope;
 use crate::footer::Footer;
 use crate::frame::{
-    BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupHeader, GroupRefusal, u32_at, u64_at,
+    BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, u32_at, u64_at,
 };
 use crate::scan::{read_loose_group, scan};
 use crate::segment::{GROUPS_START, Segment, SegmentHeader, SegmentId};
 use crate::window::Window;
 
 /// Describes the segment file `path`: its header, each group, and what stands where the groups end.
-/// No key is needed: of encrypted groups it says which one they have. Reads only; a damaged file is described as far as possible. So are the mark of a spare
+/// No key is needed: of encrypted groups it says which one they have. Reads only; a corrupt file is described as far as possible. So are the mark of a spare
 /// directory and what a probe found.
 ///
 /// # Errors
@@ -52,11 +52,11 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
         }
     };
     line(format!(
-        "0: {} of log {:016x}, incarnation {} after {}, first position {}, trimmed up to {}, \
+        "0: {} of log {:016x}, sequence {} after {}, first position {}, trimmed up to {}, \
          chain {:016x}",
         if header.in_use { "in use" } else { "spare" },
         header.log_id,
-        header.incarnation,
+        header.sequence,
         header.previous,
         header.first,
         header.trimmed,
@@ -70,8 +70,7 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
     let mut offset = GROUPS_START;
     while offset < found.end_offset {
         let bytes = window.bytes(&segment, offset, GROUP_HEADER_LEN);
-        let Ok(group) = GroupHeader::decode(bytes, header.log_id, header.incarnation, offset)
-        else {
+        let Ok(group) = GroupHeader::decode(bytes, header.log_id, header.sequence, offset) else {
             break;
         };
         let envelope = Envelope::of(&segment, &group, &mut window);
@@ -80,7 +79,7 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
     }
     match (&found.refusal, found.claim) {
         (_, Some((at, claim))) => line(format!(
-            "{}: DAMAGED: position {} belongs here; what stands at {at} says that all up to \
+            "{}: CORRUPT: position {} belongs here; what stands at {at} says that all up to \
              {claim} was durable",
             found.end_offset, found.next
         )),
@@ -96,7 +95,7 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
                 line(describe(&group, envelope));
                 offset += group.len_on_disk();
             }
-            Err(GroupRefusal::NotAGroup | GroupRefusal::Stale(_)) => offset += BLOCK_LEN,
+            Err(GroupDecodeError::NotAGroup | GroupDecodeError::Stale(_)) => offset += BLOCK_LEN,
             Err(refusal) => {
                 line(format!("{offset}: {refusal}"));
                 offset += BLOCK_LEN;
@@ -113,11 +112,11 @@ fn describe_footer(footer: &Footer, segment: &Segment, header: &SegmentHeader) -
     let is_own = footer.is_of_use(header);
     if footer.reach > 0 {
         return format!(
-            "{}: {}recovery point of incarnation {}, positions {} to {} durable, places of {} groups, none \
+            "{}: {}recovery point of sequence {}, positions {} to {} durable, places of {} groups, none \
              ends behind {}",
             segment.groups_end(),
             if is_own { "" } else { "old " },
-            footer.incarnation,
+            footer.sequence,
             footer.first,
             footer.end.0 - 1,
             footer.places.len(),
@@ -125,10 +124,10 @@ fn describe_footer(footer: &Footer, segment: &Segment, header: &SegmentHeader) -
         );
     }
     format!(
-        "{}: {}footer of incarnation {}, positions {} to {}, places of {} groups, chain {:016x} behind",
+        "{}: {}footer of sequence {}, positions {} to {}, places of {} groups, chain {:016x} behind",
         segment.groups_end(),
         if is_own { "" } else { "old " },
-        footer.incarnation,
+        footer.sequence,
         footer.first,
         footer.end.0 - 1,
         footer.places.len(),
@@ -177,7 +176,7 @@ fn headless_groups(segment: &Segment) -> Vec<String> {
             && bytes.starts_with(b"SLGR")
         {
             lines.push(format!(
-                "{offset}: like a group of incarnation {}, from position {} on, {} records, {} bytes; not \
+                "{offset}: like a group of sequence {}, from position {} on, {} records, {} bytes; not \
                  checked without the segment's header",
                 u64_at(bytes, 8),
                 u64_at(bytes, 24),

@@ -11,7 +11,7 @@
 //!
 //! The group's own checksum covers all of it, as it stands on the disk: who only checks needs to
 //! decode nothing. The preamble has a checksum of its own, so that it still says what the records
-//! were where the block behind it is damaged: a repair is judged by it, whichever compressor made the
+//! were where the block behind it is corrupt: a repair is judged by it, whichever compressor made the
 //! block. A group is compressed when it is given its place, by whoever submits it, and only if that saves
 //! a block and an eighth: otherwise it is written as it is. See `docs/format/log.md`.
 
@@ -22,7 +22,7 @@ use lz4_flex::block::{compress_into, decompress_into, get_maximum_output_size};
 use crate::disk::Buffer;
 use crate::envelope::Envelope;
 use crate::frame::{
-    BLOCK_LEN, FLAG_LZ4, GROUP_HEADER_LEN, GroupHeader, GroupRefusal, len_on_disk, u32_at,
+    BLOCK_LEN, FLAG_LZ4, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, len_on_disk, u32_at,
 };
 
 /// Bytes before the block.
@@ -101,11 +101,11 @@ impl GroupHeader {
     ///
     /// # Errors
     ///
-    /// [`GroupRefusal::Encoding`] if it is not one that this program writes; [`GroupRefusal::KeyMissing`] if
+    /// [`GroupDecodeError::Encoding`] if it is not one that this program writes; [`GroupDecodeError::KeyMissing`] if
     /// it is encrypted.
-    pub fn decode_body<'a>(&self, body: &'a [u8]) -> Result<Cow<'a, [u8]>, GroupRefusal> {
+    pub fn decode_body<'a>(&self, body: &'a [u8]) -> Result<Cow<'a, [u8]>, GroupDecodeError> {
         if self.is_encrypted() {
-            return Err(GroupRefusal::KeyMissing(Envelope::decode(body)?.key));
+            return Err(GroupDecodeError::KeyMissing(Envelope::decode(body)?.key));
         }
         match self.is_compressed() {
             true => decompress(body).map(Cow::Owned),
@@ -115,8 +115,8 @@ impl GroupHeader {
 }
 
 /// The records of a preamble and a block.
-pub(crate) fn decompress(body: &[u8]) -> Result<Vec<u8>, GroupRefusal> {
-    let refuse = |reason| Err(GroupRefusal::Encoding(reason));
+pub(crate) fn decompress(body: &[u8]) -> Result<Vec<u8>, GroupDecodeError> {
+    let refuse = |reason| Err(GroupDecodeError::Encoding(reason));
     let Some(preamble) = Preamble::decode(body) else {
         return refuse("a preamble that does not check");
     };
@@ -148,7 +148,7 @@ mod tests {
     fn header(body: &[u8]) -> GroupHeader {
         GroupHeader {
             flags: FLAG_LZ4,
-            incarnation: 1,
+            sequence: 1,
             offset: 4096,
             first: Lsn(1),
             count: 1,
@@ -182,15 +182,15 @@ mod tests {
         assert!(compressed(&noise).is_none(), "under an eighth");
     }
 
-    /// Also behind a right checksum: what is damaged is told, and nothing panics.
+    /// Also behind a right checksum: what is corrupt is told, and nothing panics.
     #[test]
     fn every_flipped_bit_and_every_cut_is_refused_or_means_the_same() {
         let body = compressed(&records()).unwrap();
         for bit in (0..body.len() * 8).step_by(3) {
-            let mut damaged = body.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(header(&body).check_body(&damaged).is_err());
-            if let Ok(found) = header(&body).decode_body(&damaged) {
+            let mut corrupt = body.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(header(&body).check_body(&corrupt).is_err());
+            if let Ok(found) = header(&body).decode_body(&corrupt) {
                 assert_eq!(found, records(), "bit {bit}");
             }
         }
@@ -206,7 +206,9 @@ mod tests {
             let preamble = Preamble { raw_len, raw_crc: 0 }.encode();
             let body = [&preamble[..], &[0; 24]].concat();
             let refusal = header(&body).decode_body(&body).unwrap_err();
-            assert!(matches!(refusal, GroupRefusal::Encoding(reason) if reason.contains("length")));
+            assert!(
+                matches!(refusal, GroupDecodeError::Encoding(reason) if reason.contains("length"))
+            );
         }
     }
 }

@@ -17,14 +17,16 @@
 //! counter counts groups from there on, also those that are written for the second time. Nothing of it is
 //! kept anywhere: after a crash the next life cannot know which ones were used at this position.
 //!
-//! A missing key and a wrong tag are no damage, and are never taken for a torn tail: see
-//! [`GroupRefusal::not_understood`].
+//! A missing key and a wrong tag are no corruption, and are never taken for a torn tail: see
+//! [`GroupDecodeError::not_understood`].
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use crate::disk::{Buffer, Disk};
-use crate::frame::{FLAG_ENCRYPTED, GROUP_HEADER_LEN, GroupHeader, GroupRefusal, u32_at, u64_at};
+use crate::frame::{
+    FLAG_ENCRYPTED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, u32_at, u64_at,
+};
 use crate::keyring::{Cipher, KeyId, Keyring, NONCE_LEN, TAG_LEN};
 use crate::segment::{Segment, SegmentHeader};
 use crate::window::Window;
@@ -127,19 +129,23 @@ impl Envelope {
     ///
     /// # Errors
     ///
-    /// [`GroupRefusal::Encoding`] if it is not whole, [`GroupRefusal::Unknown`] if it is of another make.
-    pub(crate) fn decode(body: &[u8]) -> std::result::Result<Self, GroupRefusal> {
+    /// [`GroupDecodeError::Encoding`] if it is not whole, [`GroupDecodeError::Unknown`] if it is of another make.
+    pub(crate) fn decode(body: &[u8]) -> std::result::Result<Self, GroupDecodeError> {
         let bytes = body.first_chunk::<ENVELOPE_LEN>();
         let Some(bytes) =
             bytes.filter(|bytes| crc32fast::hash(&bytes[..CRC_AT]) == u32_at(*bytes, CRC_AT))
         else {
-            return Err(GroupRefusal::Encoding("an envelope that does not check"));
+            return Err(GroupDecodeError::Encoding("an envelope that does not check"));
         };
         let reserved = u32_at(bytes, RESERVED_AT);
         if reserved != 0 {
             let offset = u64::try_from(GROUP_HEADER_LEN + RESERVED_AT).expect("small constants");
             let expected = "the reserved bytes of an envelope, all zero";
-            return Err(GroupRefusal::Unknown { offset, expected, found: reserved.to_string() });
+            return Err(GroupDecodeError::Unknown {
+                offset,
+                expected,
+                found: reserved.to_string(),
+            });
         }
         let mut nonce = [0; NONCE_LEN];
         nonce.copy_from_slice(&bytes[NONCE_AT..RESERVED_AT]);
@@ -168,20 +174,20 @@ impl GroupHeader {
         log_id: u64,
         body: &'a [u8],
         keyring: Option<&Keyring>,
-    ) -> std::result::Result<Cow<'a, [u8]>, GroupRefusal> {
+    ) -> std::result::Result<Cow<'a, [u8]>, GroupDecodeError> {
         if !self.is_encrypted() {
             return self.decode_body(body);
         }
         let Envelope { key, nonce } = Envelope::decode(body)?;
         let cipher = keyring.and_then(|keyring| keyring.cipher(key));
-        let cipher = cipher.ok_or(GroupRefusal::KeyMissing(key))?;
+        let cipher = cipher.ok_or(GroupDecodeError::KeyMissing(key))?;
         let mut tag = [0; TAG_LEN];
         tag.copy_from_slice(&body[TAG_AT..ENVELOPE_LEN]);
         let mut text = body[ENVELOPE_LEN..].to_vec();
         let Self { flags, first, count, .. } = *self;
         let bound = Bound { log_id, flags, first, count }.encode(key);
         if !cipher.decrypt(&nonce, &bound, &mut text, &tag) {
-            return Err(GroupRefusal::WrongTag(key));
+            return Err(GroupDecodeError::WrongTag(key));
         }
         let records = match self.is_compressed() {
             true => encoding::decompress(&text)?,
@@ -266,7 +272,7 @@ mod tests {
         let mut pending = Pending::new(Buffer::with_capacity(64), Lsn(5), false);
         pending.push(&Framed::new(Kind::ENTRY, &[9; 5000]));
         pending.push(&Framed::new(Kind::ENTRY, b"two"));
-        let place = Place { flags: 0, incarnation: 1, offset: 4096, durable: Lsn(4), chain: 0 };
+        let place = Place { flags: 0, sequence: 1, offset: 4096, durable: Lsn(4), chain: 0 };
         let by = encryptor.next().unwrap();
         let group = pending.seal_encrypted(LOG_ID, place, Buffer::with_capacity(0), compress, &by);
         let end = GROUP_HEADER_LEN + usize::try_from(group.header.body_len).unwrap();
@@ -296,11 +302,11 @@ mod tests {
             ];
             for (header, log_id) in others {
                 let refused = header.decode_with(log_id, &body, Some(&ring));
-                assert_eq!(refused, Err(GroupRefusal::WrongTag(KeyId(3))));
+                assert_eq!(refused, Err(GroupDecodeError::WrongTag(KeyId(3))));
             }
-            let moved = GroupHeader { offset: 8192, chain: 1, incarnation: 2, ..header };
+            let moved = GroupHeader { offset: 8192, chain: 1, sequence: 2, ..header };
             assert_eq!(moved.decode_with(LOG_ID, &body, Some(&ring)).unwrap(), records);
-            let missing = Err(GroupRefusal::KeyMissing(KeyId(3)));
+            let missing = Err(GroupDecodeError::KeyMissing(KeyId(3)));
             for other in [None, Some(Keyring::for_reading())] {
                 assert_eq!(header.decode_with(LOG_ID, &body, other.as_ref()), missing);
             }
@@ -314,9 +320,9 @@ mod tests {
         let ring = keyring();
         let (header, body) = encrypted(&ring, true);
         for bit in 0..body.len() * 8 {
-            let mut damaged = body.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(header.decode_with(LOG_ID, &damaged, Some(&ring)).is_err(), "bit {bit}");
+            let mut corrupt = body.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(header.decode_with(LOG_ID, &corrupt, Some(&ring)).is_err(), "bit {bit}");
         }
         for end in 0..body.len() {
             assert!(header.decode_with(LOG_ID, &body[..end], Some(&ring)).is_err(), "cut at {end}");
@@ -330,7 +336,10 @@ mod tests {
         let crc = crc32fast::hash(&body[..CRC_AT]);
         body[CRC_AT..TAG_AT].copy_from_slice(&crc.to_le_bytes());
         let refused = Envelope::decode(&body);
-        assert!(matches!(refused, Err(GroupRefusal::Unknown { offset: 96, .. })), "{refused:?}");
+        assert!(
+            matches!(refused, Err(GroupDecodeError::Unknown { offset: 96, .. })),
+            "{refused:?}"
+        );
     }
 
     #[test]

@@ -26,9 +26,9 @@ pub enum Error {
     },
     /// Bytes that were durable are not what was written.
     Corruption {
-        /// The damaged file.
+        /// The corrupt file.
         path: PathBuf,
-        /// Offset in bytes of the damaged structure.
+        /// Offset in bytes of the corrupt structure.
         offset: u64,
         /// What should stand there.
         expected: String,
@@ -56,7 +56,7 @@ pub enum Error {
         /// What stands there.
         found: String,
     },
-    /// A group is encrypted with a key that was not given. It is not damaged, and nothing was changed.
+    /// A group is encrypted with a key that was not given. It is not corrupt, and nothing was changed.
     KeyMissing {
         /// The segment's file.
         path: PathBuf,
@@ -263,15 +263,15 @@ impl fmt::Display for Error {
                 match self.is_unreadable() {
                     true => out.write_str(
                         "; what is stored there cannot be read: copy the directory away, then run \
-                         `strandline repair` on it, which says what can be mended, and what that costs",
+                         `strandline repair` on it, which says what can be repaired, and what that costs",
                     ),
                     false => Ok(()),
                 }
             }
             Error::Corruption { path, offset, expected, found } => write!(
                 out,
-                "{} is damaged at offset {offset}: expected {expected}, found {found}; copy the \
-                 directory away, then run `strandline repair` on it, which says what can be mended, and what \
+                "{} is corrupt at offset {offset}: expected {expected}, found {found}; copy the \
+                 directory away, then run `strandline repair` on it, which says what can be repaired, and what \
                  that costs",
                 path.display()
             ),
@@ -283,7 +283,7 @@ impl fmt::Display for Error {
             Error::Unknown { path, offset, expected, found } => write!(
                 out,
                 "{} has something unknown at offset {offset}: expected {expected}, found {found}; \
-                 it is not damaged: use the program that wrote it",
+                 it is not corrupt: use the program that wrote it",
                 path.display()
             ),
             Error::Foreign { path, expected, found } => write!(
@@ -295,7 +295,7 @@ impl fmt::Display for Error {
             Error::KeyMissing { path, offset, key } => write!(
                 out,
                 "{} is encrypted with key {key} at offset {offset}, and no such key was given: nothing is \
-                 damaged and nothing was changed; open the log with a keyring that has it",
+                 corrupt and nothing was changed; open the log with a keyring that has it",
                 path.display()
             ),
             Error::WrongTag { path, offset, key } => write!(

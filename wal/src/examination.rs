@@ -1,15 +1,15 @@
-//! All that can be said of a log at rest, over every damage and on.
+//! All that can be said of a log at rest, over every corruption and on.
 //!
 //! Opening stops at the first thing that is wrong: nothing may be built on it. Whoever verifies or
-//! mends wants to know the rest as well. So here nothing ends the look but a directory that cannot be listed:
+//! repairs wants to know the rest as well. So here nothing ends the look but a directory that cannot be listed:
 //!
-//! - a segment whose header is gone gets it back from its first group, which names the incarnation, the
+//! - a segment whose header is gone gets it back from its first group, which names the sequence, the
 //!   first position and the chain; what it continues is the segment that ends with this chain;
-//! - of two headers with one incarnation the one counts whose groups agree with it;
+//! - of two headers with one sequence the one counts whose groups agree with it;
 //! - where a file is missing, the next older one is taken, and what lies between is a [`Hole`];
 //! - every group of every segment is read, and where none is sound there is a hole.
 //!
-//! Nothing is written. What is whole but not understood is no damage: then the answer is that error.
+//! Nothing is written. What is whole but not understood is no corruption: then the answer is that error.
 
 mod files;
 
@@ -35,7 +35,7 @@ pub(crate) struct Examination {
     /// The positions that are missing, ascending.
     pub holes: Vec<Hole>,
     /// Files that hold a part of the log, and of which it is not known which: their headers and first
-    /// groups are gone. Each with the incarnation of its groups.
+    /// groups are gone. Each with the sequence of its groups.
     pub unplaced: Vec<(u64, Segment)>,
     /// Files that nothing needs, and that keep the log from opening.
     pub away: Vec<Segment>,
@@ -55,8 +55,8 @@ pub(crate) struct Examination {
     pub encrypted: usize,
     /// Sealed segments whose footer agrees with their groups.
     pub footers: usize,
-    /// The highest incarnation that anything names.
-    pub incarnation: u64,
+    /// The highest sequence that anything names.
+    pub sequence: u64,
     /// The highest number of a file.
     pub id_max: u64,
     /// The position after the last one that a sound group holds, wherever it stands; after the highest there can be if
@@ -120,7 +120,7 @@ pub(crate) fn examine(disk: &dyn Disk, dir: &Path) -> Result<Option<Examination>
         groups: 0,
         encrypted: 0,
         footers: 0,
-        incarnation: 0,
+        sequence: 0,
         id_max: 0,
         seen: Lsn(1),
     };
@@ -228,9 +228,9 @@ impl Examination {
                 break;
             }
             rest.retain(|one| one.1.first < header.first);
-            is_continued = rest.iter().any(|one| one.1.incarnation == header.previous);
+            is_continued = rest.iter().any(|one| one.1.sequence == header.previous);
             if is_continued {
-                rest.retain(|one| one.1.incarnation <= header.previous);
+                rest.retain(|one| one.1.sequence <= header.previous);
                 continue;
             }
             self.damages.push(missing(segment, header, self.trimmed));
@@ -266,7 +266,7 @@ impl Examination {
         let part = &mut self.parts[newest];
         (part.end, part.end_offset, part.chain) = (found.next, found.end_offset, found.chain);
         self.seen = self.seen.max(found.next);
-        let newer = self.unplaced.iter().find(|(number, _)| *number > header.incarnation);
+        let newer = self.unplaced.iter().find(|(number, _)| *number > header.sequence);
         let newer = newer.map(|(_, newer)| Error::Corruption {
             path: segment.path.clone(),
             offset: found.end_offset,
@@ -307,7 +307,7 @@ impl Examination {
         Ok(())
     }
 
-    /// Goes on in the newest segment behind the first damage, of which a group at `offset`, or the recovery point, says
+    /// Goes on in the newest segment behind the first corruption, of which a group at `offset`, or the recovery point, says
     /// that all up to `claim` was durable.
     fn walk_claimed(&mut self, offset: u64, claim: Lsn, window: &mut Window) {
         let newest = self.parts.len() - 1;
@@ -315,7 +315,7 @@ impl Examination {
         let (segment, header) = (segment.clone(), *header);
         let mut walk = Walk { offset: *end_offset, next: *end, chain: *chain };
         let behind = loose_groups(&segment, header.log_id, window).into_iter();
-        let behind = behind.filter(|group| group.incarnation == header.incarnation);
+        let behind = behind.filter(|group| group.sequence == header.sequence);
         let ends = behind.filter(|group| group.offset >= walk.offset).map(|group| group.end());
         let end = ends.max().unwrap_or(walk.next).max(claim.next());
         let mut claimed = Vec::new();
@@ -418,7 +418,7 @@ impl Examination {
         // It ends where the next one begins: that one only names another.
         if !is_followed && is_whole {
             let next = &mut self.parts[at + 1];
-            next.header.previous = header.incarnation;
+            next.header.previous = header.sequence;
             next.is_wrong = true;
         }
         Ok(())
@@ -431,7 +431,7 @@ fn missing(segment: &Segment, header: &SegmentHeader, trimmed: Lsn) -> Error {
         path: segment.path.clone(),
         offset: 0,
         expected: format!(
-            "the segment of incarnation {} with the positions up to {}, behind the trimmed position {}",
+            "the segment of sequence {} with the positions up to {}, behind the trimmed position {}",
             header.previous,
             header.first.0 - 1,
             trimmed

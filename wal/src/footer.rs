@@ -47,7 +47,7 @@ pub(crate) struct Footer {
     /// The log it belongs to.
     pub log_id: u64,
     /// The use of the file that it describes.
-    pub incarnation: u64,
+    pub sequence: u64,
     /// Position of the segment's first record.
     pub first: Lsn,
     /// The position after its last record when the footer was written; after the last durable one in a recovery
@@ -75,7 +75,7 @@ impl Footer {
         let places = places.iter().filter(|(first, _)| is_named(*first)).step_by(stride);
         Self {
             log_id: header.log_id,
-            incarnation: header.incarnation,
+            sequence: header.sequence,
             first: header.first,
             end,
             chain: next.chain,
@@ -92,24 +92,16 @@ impl Footer {
         places: &[(Lsn, u64)],
         reach: u64,
     ) -> Self {
-        let SegmentHeader { log_id, incarnation, first, chain, .. } = *header;
+        let SegmentHeader { log_id, sequence, first, chain, .. } = *header;
         let Some(last) = last else {
-            return Self {
-                log_id,
-                incarnation,
-                first,
-                end: first,
-                chain,
-                places: Vec::new(),
-                reach,
-            };
+            return Self { log_id, sequence, first, end: first, chain, places: Vec::new(), reach };
         };
         let before = places.partition_point(|(first, _)| *first < last.first);
         let stride = before.div_ceil(PLACES_MAX - 1).max(1);
         let places = places[..before].iter().step_by(stride).copied();
         Self {
             log_id,
-            incarnation,
+            sequence,
             first,
             end: last.end(),
             chain: last.chain,
@@ -126,7 +118,7 @@ impl Footer {
         bytes[4..6].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
         bytes[6..8].copy_from_slice(&count.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.log_id.to_le_bytes());
-        bytes[16..24].copy_from_slice(&self.incarnation.to_le_bytes());
+        bytes[16..24].copy_from_slice(&self.sequence.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.first.0.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.end.0.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.chain.to_le_bytes());
@@ -178,7 +170,7 @@ impl Footer {
         let reaches = reach == 0 || (is_led && reaches);
         (is_ascending && begins && ends && reaches).then(|| Self {
             log_id: u64_at(head, 8),
-            incarnation: u64_at(head, 16),
+            sequence: u64_at(head, 16),
             first,
             end,
             chain: u64_at(head, 40),
@@ -202,8 +194,8 @@ impl Footer {
 
     /// Whether it was written in this use of the file.
     pub(crate) fn is_of_use(&self, header: &SegmentHeader) -> bool {
-        let use_of = (self.log_id, self.incarnation, self.first);
-        use_of == (header.log_id, header.incarnation, header.first)
+        let use_of = (self.log_id, self.sequence, self.first);
+        use_of == (header.log_id, header.sequence, header.first)
     }
 }
 
@@ -249,11 +241,11 @@ fn crc(head: &[u8], rest: &[u8]) -> u32 {
 mod tests {
     use super::*;
 
-    fn header(incarnation: u64, first: u64, chain: u64) -> SegmentHeader {
+    fn header(sequence: u64, first: u64, chain: u64) -> SegmentHeader {
         SegmentHeader {
             in_use: true,
             log_id: 7,
-            incarnation,
+            sequence,
             first: Lsn(first),
             chain,
             len: 64 << 20,
@@ -273,9 +265,9 @@ mod tests {
         let block = footer.encode();
         assert_eq!(Footer::decode(&block), Some(footer));
         for bit in 0..LEN * 8 {
-            let mut damaged = block.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Footer::decode(&damaged), None, "bit {bit}");
+            let mut corrupt = block.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(Footer::decode(&corrupt), None, "bit {bit}");
         }
         assert_eq!(Footer::decode(&[0; LEN]), None);
         assert_eq!(Footer::decode(&block[..LEN - 1]), None);

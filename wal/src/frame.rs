@@ -2,7 +2,7 @@
 //!
 //! A group starts at a multiple of `BLOCK_LEN` in its segment: a header of [`GROUP_HEADER_LEN`]
 //! bytes, then its records, then zeros up to the next block. The header says where it stands
-//! (`incarnation`, `offset`), which records it brings (`first`, `count`), what was durable when it
+//! (`sequence`, `offset`), which records it brings (`first`, `count`), what was durable when it
 //! was sealed (`durable`), and which groups came before it (`chain`), so that a stale group of a
 //! recycled segment, a misdirected write and a gap are all refused. See `docs/format/log.md`.
 
@@ -40,8 +40,8 @@ pub struct GroupHeader {
     /// 1 in the marker of an orderly close; in groups with records 2 where they are compressed, and 4 where
     /// the body is encrypted; else 0.
     pub flags: u16,
-    /// The incarnation of the segment it was written to.
-    pub incarnation: u64,
+    /// The sequence of the segment it was written to.
+    pub sequence: u64,
     /// Where it starts in the segment, in bytes.
     pub offset: u64,
     /// Its first record's position; the next one's, in a marker.
@@ -60,7 +60,7 @@ pub struct GroupHeader {
 
 /// Why bytes are not the group that belongs there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum GroupRefusal {
+pub enum GroupDecodeError {
     /// No group header: wrong magic, or zeros.
     NotAGroup,
     /// The header's own checksum does not match.
@@ -83,7 +83,7 @@ pub enum GroupRefusal {
     },
     /// A field has a value that is never written.
     Impossible(&'static str),
-    /// A group of another incarnation: old bytes of a recycled segment.
+    /// A group of another sequence: old bytes of a recycled segment.
     Stale(u64),
     /// A valid header that was written for another place.
     Misplaced {
@@ -104,7 +104,7 @@ pub enum GroupRefusal {
         /// The position of the record.
         lsn: Lsn,
         /// The first of them.
-        part: crate::record::Refusal,
+        part: crate::record::DecodeError,
         /// How many others of this record there are.
         others: usize,
     },
@@ -126,60 +126,64 @@ pub enum GroupRefusal {
     Chain,
 }
 
-impl GroupRefusal {
+impl GroupDecodeError {
     /// The error, if the group at `offset` of `path` is whole and only not understood.
     pub(crate) fn not_understood(&self, path: &Path, offset: u64) -> Option<Error> {
         let path = path.to_path_buf();
         match self {
-            GroupRefusal::FormatVersion(found) => {
+            GroupDecodeError::FormatVersion(found) => {
                 Some(Error::FormatVersion { path, known: FORMAT_VERSION, found: *found })
             }
-            GroupRefusal::Unknown { offset: within, expected, found } => Some(Error::Unknown {
+            GroupDecodeError::Unknown { offset: within, expected, found } => Some(Error::Unknown {
                 path,
                 offset: offset.saturating_add(*within),
                 expected: (*expected).into(),
                 found: found.clone(),
             }),
-            GroupRefusal::KeyMissing(KeyId(key)) => {
+            GroupDecodeError::KeyMissing(KeyId(key)) => {
                 Some(Error::KeyMissing { path, offset, key: *key })
             }
-            GroupRefusal::WrongTag(KeyId(key)) => Some(Error::WrongTag { path, offset, key: *key }),
+            GroupDecodeError::WrongTag(KeyId(key)) => {
+                Some(Error::WrongTag { path, offset, key: *key })
+            }
             _ => None,
         }
     }
 }
 
-impl std::fmt::Display for GroupRefusal {
+impl std::fmt::Display for GroupDecodeError {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            GroupRefusal::NotAGroup => write!(out, "no group header"),
-            GroupRefusal::HeaderChecksum { expected, found } => {
+            GroupDecodeError::NotAGroup => write!(out, "no group header"),
+            GroupDecodeError::HeaderChecksum { expected, found } => {
                 write!(out, "header checksum {found:#010x}, stored is {expected:#010x}")
             }
-            GroupRefusal::FormatVersion(version) => write!(out, "format version {version}"),
-            GroupRefusal::Unknown { offset, expected, found } => {
+            GroupDecodeError::FormatVersion(version) => write!(out, "format version {version}"),
+            GroupDecodeError::Unknown { offset, expected, found } => {
                 write!(out, "{found} at byte {offset}, expected {expected}")
             }
-            GroupRefusal::Impossible(field) => write!(out, "{field} that is never written"),
-            GroupRefusal::Stale(incarnation) => write!(out, "a group of incarnation {incarnation}"),
-            GroupRefusal::Misplaced { offset } => {
+            GroupDecodeError::Impossible(field) => write!(out, "{field} that is never written"),
+            GroupDecodeError::Stale(sequence) => write!(out, "a group of sequence {sequence}"),
+            GroupDecodeError::Misplaced { offset } => {
                 write!(out, "a group that belongs at offset {offset}")
             }
-            GroupRefusal::Length(len) => write!(out, "a body of {len} bytes"),
-            GroupRefusal::BodyChecksum { expected, found } => {
+            GroupDecodeError::Length(len) => write!(out, "a body of {len} bytes"),
+            GroupDecodeError::BodyChecksum { expected, found } => {
                 write!(out, "body checksum {found:#010x}, stored is {expected:#010x}")
             }
-            GroupRefusal::Part { lsn, part, others: 0 } => write!(out, "in position {lsn}, {part}"),
-            GroupRefusal::Part { lsn, part, others } => {
-                write!(out, "in position {lsn}, {part}, and {others} others of its parts damaged")
+            GroupDecodeError::Part { lsn, part, others: 0 } => {
+                write!(out, "in position {lsn}, {part}")
             }
-            GroupRefusal::Encoding(reason) => write!(out, "a body with {reason}"),
-            GroupRefusal::KeyMissing(key) => write!(out, "a body encrypted with key {key}"),
-            GroupRefusal::WrongTag(key) => write!(out, "a tag that is wrong for key {key}"),
-            GroupRefusal::OutOfSequence { expected, found } => {
+            GroupDecodeError::Part { lsn, part, others } => {
+                write!(out, "in position {lsn}, {part}, and {others} others of its parts corrupt")
+            }
+            GroupDecodeError::Encoding(reason) => write!(out, "a body with {reason}"),
+            GroupDecodeError::KeyMissing(key) => write!(out, "a body encrypted with key {key}"),
+            GroupDecodeError::WrongTag(key) => write!(out, "a tag that is wrong for key {key}"),
+            GroupDecodeError::OutOfSequence { expected, found } => {
                 write!(out, "first position {found} where {expected} belongs")
             }
-            GroupRefusal::Chain => write!(out, "a hash chain that does not match"),
+            GroupDecodeError::Chain => write!(out, "a hash chain that does not match"),
         }
     }
 }
@@ -191,7 +195,7 @@ impl GroupHeader {
         bytes[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         bytes[4..6].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
         bytes[6..8].copy_from_slice(&self.flags.to_le_bytes());
-        bytes[8..16].copy_from_slice(&self.incarnation.to_le_bytes());
+        bytes[8..16].copy_from_slice(&self.sequence.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.offset.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.first.0.to_le_bytes());
         bytes[32..36].copy_from_slice(&self.count.to_le_bytes());
@@ -204,7 +208,7 @@ impl GroupHeader {
         bytes
     }
 
-    /// Decodes a header that should stand at `offset` of a segment with this incarnation.
+    /// Decodes a header that should stand at `offset` of a segment with this sequence.
     ///
     /// # Errors
     ///
@@ -212,26 +216,26 @@ impl GroupHeader {
     pub fn decode(
         bytes: &[u8],
         log_id: u64,
-        incarnation: u64,
+        sequence: u64,
         offset: u64,
-    ) -> Result<Self, GroupRefusal> {
+    ) -> Result<Self, GroupDecodeError> {
         let Some(bytes) = bytes.first_chunk::<GROUP_HEADER_LEN>() else {
-            return Err(GroupRefusal::NotAGroup);
+            return Err(GroupDecodeError::NotAGroup);
         };
         if u32_at(bytes, 0) != MAGIC {
-            return Err(GroupRefusal::NotAGroup);
+            return Err(GroupDecodeError::NotAGroup);
         }
         let (expected, found) = (u32_at(bytes, 60), header_crc(bytes, log_id));
         if expected != found && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
-            return Err(GroupRefusal::HeaderChecksum { expected, found });
+            return Err(GroupDecodeError::HeaderChecksum { expected, found });
         }
         let version = u16::from_le_bytes([bytes[4], bytes[5]]);
         if version > FORMAT_VERSION {
-            return Err(GroupRefusal::FormatVersion(version));
+            return Err(GroupDecodeError::FormatVersion(version));
         }
         let header = GroupHeader {
             flags: u16::from_le_bytes([bytes[6], bytes[7]]),
-            incarnation: u64_at(bytes, 8),
+            sequence: u64_at(bytes, 8),
             offset: u64_at(bytes, 16),
             first: Lsn(u64_at(bytes, 24)),
             count: u32_at(bytes, 32),
@@ -240,12 +244,11 @@ impl GroupHeader {
             chain: u64_at(bytes, 48),
             body_crc: u32_at(bytes, 56),
         };
-        if header.incarnation != incarnation && !canary::is_on(canary::RECYCLED_GROUPS_VALID_AGAIN)
-        {
-            return Err(GroupRefusal::Stale(header.incarnation));
+        if header.sequence != sequence && !canary::is_on(canary::RECYCLED_GROUPS_VALID_AGAIN) {
+            return Err(GroupDecodeError::Stale(header.sequence));
         }
         if header.offset != offset && !canary::is_on(canary::POSITION_NOT_COVERED) {
-            return Err(GroupRefusal::Misplaced { offset: header.offset });
+            return Err(GroupDecodeError::Misplaced { offset: header.offset });
         }
         header.check_known(version)?;
         let impossible = [
@@ -253,16 +256,16 @@ impl GroupHeader {
             (header.durable >= header.first, "a claim of what is not before it"),
         ];
         match impossible.iter().find(|(is_so, _)| *is_so) {
-            Some((_, field)) => Err(GroupRefusal::Impossible(field)),
+            Some((_, field)) => Err(GroupDecodeError::Impossible(field)),
             None => Ok(header),
         }
     }
 
     /// Checks that the fields hold what this version writes. Only for a header whose checksum is right:
-    /// then other values are no damage.
-    fn check_known(&self, version: u16) -> Result<(), GroupRefusal> {
+    /// then other values are no corruption.
+    fn check_known(&self, version: u16) -> Result<(), GroupDecodeError> {
         let unknown = |offset, expected, found: u16| {
-            Err(GroupRefusal::Unknown { offset, expected, found: found.to_string() })
+            Err(GroupDecodeError::Unknown { offset, expected, found: found.to_string() })
         };
         if version == 0 {
             return unknown(4, "a format version from 1 on", version);
@@ -288,11 +291,11 @@ impl GroupHeader {
     ///
     /// # Errors
     ///
-    /// [`GroupRefusal::BodyChecksum`] if they are not those that were written.
-    pub fn check_body(&self, body: &[u8]) -> Result<(), GroupRefusal> {
+    /// [`GroupDecodeError::BodyChecksum`] if they are not those that were written.
+    pub fn check_body(&self, body: &[u8]) -> Result<(), GroupDecodeError> {
         let found = crc32fast::hash(body);
         if found != self.body_crc && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
-            return Err(GroupRefusal::BodyChecksum { expected: self.body_crc, found });
+            return Err(GroupDecodeError::BodyChecksum { expected: self.body_crc, found });
         }
         Ok(())
     }
@@ -301,18 +304,18 @@ impl GroupHeader {
     ///
     /// # Errors
     ///
-    /// [`GroupRefusal::OutOfSequence`] or [`GroupRefusal::Chain`].
-    pub fn check_sequence(&self, next: Lsn, chain: u64) -> Result<(), GroupRefusal> {
+    /// [`GroupDecodeError::OutOfSequence`] or [`GroupDecodeError::Chain`].
+    pub fn check_sequence(&self, next: Lsn, chain: u64) -> Result<(), GroupDecodeError> {
         if canary::is_on(canary::RECYCLED_GROUPS_VALID_AGAIN)
             || canary::is_on(canary::POSITION_NOT_COVERED)
         {
             return Ok(());
         }
         if self.first != next {
-            return Err(GroupRefusal::OutOfSequence { expected: next, found: self.first });
+            return Err(GroupDecodeError::OutOfSequence { expected: next, found: self.first });
         }
         if self.chain != chain {
-            return Err(GroupRefusal::Chain);
+            return Err(GroupDecodeError::Chain);
         }
         Ok(())
     }
@@ -324,7 +327,7 @@ impl GroupHeader {
         Self::decode(bytes, log_id, u64_at(bytes, 8), u64_at(bytes, 16)).ok()
     }
 
-    /// Whether bytes look like the group at `offset`, if perhaps a damaged one: for the case that
+    /// Whether bytes look like the group at `offset`, if perhaps a corrupt one: for the case that
     /// nothing else tells what a file was.
     pub(crate) fn is_likely(bytes: &[u8; GROUP_HEADER_LEN], offset: u64) -> bool {
         u32_at(bytes, 0) == MAGIC || (u64_at(bytes, 16) == offset && u64_at(bytes, 24) > 0)
@@ -383,7 +386,7 @@ mod tests {
     fn header() -> GroupHeader {
         GroupHeader {
             flags: 0,
-            incarnation: 3,
+            sequence: 3,
             offset: 8192,
             first: Lsn(17),
             count: 2,
@@ -398,10 +401,10 @@ mod tests {
     fn decodes_only_at_its_own_place() {
         let bytes = header().encode(5);
         assert_eq!(GroupHeader::decode(&bytes, 5, 3, 8192), Ok(header()));
-        assert_eq!(GroupHeader::decode(&bytes, 5, 4, 8192), Err(GroupRefusal::Stale(3)));
+        assert_eq!(GroupHeader::decode(&bytes, 5, 4, 8192), Err(GroupDecodeError::Stale(3)));
         assert_eq!(
             GroupHeader::decode(&bytes, 5, 3, 4096),
-            Err(GroupRefusal::Misplaced { offset: 8192 })
+            Err(GroupDecodeError::Misplaced { offset: 8192 })
         );
         assert!(GroupHeader::decode(&bytes, 6, 3, 8192).is_err(), "a group of another log");
     }
@@ -416,7 +419,7 @@ mod tests {
             let crc = header_crc(&bytes, 5);
             bytes[60..64].copy_from_slice(&crc.to_le_bytes());
             let refused = GroupHeader::decode(&bytes, 5, 3, 8192);
-            assert!(matches!(refused, Err(GroupRefusal::Impossible(_))), "{byte} at {at}");
+            assert!(matches!(refused, Err(GroupDecodeError::Impossible(_))), "{byte} at {at}");
         }
     }
 
@@ -424,7 +427,7 @@ mod tests {
     fn unknown_flags_behind_a_right_checksum_are_named() {
         let refused = |header: GroupHeader| match GroupHeader::decode(&header.encode(5), 5, 3, 8192)
         {
-            Err(GroupRefusal::Unknown { offset, found, .. }) => (offset, found),
+            Err(GroupDecodeError::Unknown { offset, found, .. }) => (offset, found),
             other => panic!("{other:?}"),
         };
         assert_eq!(refused(GroupHeader { flags: 8, ..header() }), (6, "8".into()));
@@ -439,16 +442,16 @@ mod tests {
         let crc = header_crc(&bytes, 5);
         bytes[60..].copy_from_slice(&crc.to_le_bytes());
         let refusal = GroupHeader::decode(&bytes, 5, 3, 8192).unwrap_err();
-        assert!(matches!(refusal, GroupRefusal::Unknown { offset: 4, .. }), "{refusal}");
+        assert!(matches!(refusal, GroupDecodeError::Unknown { offset: 4, .. }), "{refusal}");
     }
 
     #[test]
     fn every_flipped_bit_is_refused() {
         let bytes = header().encode(5);
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes;
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(GroupHeader::decode(&damaged, 5, 3, 8192).is_err(), "bit {bit}");
+            let mut corrupt = bytes;
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(GroupHeader::decode(&corrupt, 5, 3, 8192).is_err(), "bit {bit}");
         }
     }
 }

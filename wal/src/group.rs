@@ -6,11 +6,11 @@ use std::time::Duration;
 use crate::disk::{ALIGNMENT_MAX, Buffer};
 use crate::envelope::{Bound, ENVELOPE_LEN, Encryption, encrypt};
 use crate::frame::{
-    FLAG_ENCRYPTED, FLAG_LZ4, GROUP_HEADER_LEN, GroupHeader, GroupRefusal, len_on_disk,
+    FLAG_ENCRYPTED, FLAG_LZ4, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, len_on_disk,
 };
 use crate::parts::{self, Checksums, PART_LEN};
 use crate::record::{
-    FORM_AT, Framing, Kind, RECORD_HEADER_LEN, Record, Refusal, encode_header,
+    DecodeError, FORM_AT, Framing, Kind, RECORD_HEADER_LEN, Record, encode_header,
     encode_header_before, encode_header_with,
 };
 use crate::{Lsn, encoding};
@@ -212,7 +212,7 @@ impl Pending {
     fn header(&self, place: &Place, len: usize, body_crc: u32) -> GroupHeader {
         GroupHeader {
             flags: place.flags,
-            incarnation: place.incarnation,
+            sequence: place.sequence,
             offset: place.offset,
             first: self.first,
             count: self.count,
@@ -233,7 +233,7 @@ fn finish(buffer: &mut Buffer, header: &GroupHeader, log_id: u64) {
 /// Where a group goes, and what stands before it.
 pub(crate) struct Place {
     pub flags: u16,
-    pub incarnation: u64,
+    pub sequence: u64,
     pub offset: u64,
     pub durable: Lsn,
     pub chain: u64,
@@ -294,19 +294,19 @@ impl Group {
 ///
 /// # Errors
 ///
-/// [`GroupRefusal::Length`], or [`GroupRefusal::Unknown`] for a record of another make.
-pub(crate) fn check_records(body: &[u8], count: u32) -> Result<(), GroupRefusal> {
+/// [`GroupDecodeError::Length`], or [`GroupDecodeError::Unknown`] for a record of another make.
+pub(crate) fn check_records(body: &[u8], count: u32) -> Result<(), GroupDecodeError> {
     let mut at = 0;
     let mut found = 0;
     while at < body.len() {
         match crate::record::decode(&body[at..]) {
             Ok((_, taken)) => at += taken,
-            Err(Refusal::Reserved) => {
+            Err(DecodeError::Reserved) => {
                 let offset = GROUP_HEADER_LEN + at + FORM_AT;
                 let offset = u64::try_from(offset).expect("it lies in memory");
                 let found = "others".into();
                 let expected = "the form of a record and its reserved bytes, all zero";
-                return Err(GroupRefusal::Unknown { offset, expected, found });
+                return Err(GroupDecodeError::Unknown { offset, expected, found });
             }
             Err(_) => break,
         }
@@ -314,34 +314,34 @@ pub(crate) fn check_records(body: &[u8], count: u32) -> Result<(), GroupRefusal>
     }
     match at == body.len() && found == count {
         true => Ok(()),
-        false => Err(GroupRefusal::Length(u32::try_from(body.len()).unwrap_or(u32::MAX))),
+        false => Err(GroupDecodeError::Length(u32::try_from(body.len()).unwrap_or(u32::MAX))),
     }
 }
 
-/// Checks the body of a group as it stands on disk. What is damaged is named as closely as it is known: the
+/// Checks the body of a group as it stands on disk. What is corrupt is named as closely as it is known: the
 /// first part of a large payload that is not what it was.
 ///
 /// # Errors
 ///
-/// [`GroupRefusal::BodyChecksum`], or [`GroupRefusal::Part`].
-pub(crate) fn check_body(header: &GroupHeader, body: &[u8]) -> Result<(), GroupRefusal> {
+/// [`GroupDecodeError::BodyChecksum`], or [`GroupDecodeError::Part`].
+pub(crate) fn check_body(header: &GroupHeader, body: &[u8]) -> Result<(), GroupDecodeError> {
     header.check_body(body).map_err(|refusal| {
         match header.is_compressed() || header.is_encrypted() {
-            false => damaged_part(header, body).unwrap_or(refusal),
+            false => corrupt_part(header, body).unwrap_or(refusal),
             true => refusal,
         }
     })
 }
 
-/// The first damaged part in a damaged body, as far as the records before it are whole.
-fn damaged_part(header: &GroupHeader, body: &[u8]) -> Option<GroupRefusal> {
+/// The first corrupt part in a corrupt body, as far as the records before it are whole.
+fn corrupt_part(header: &GroupHeader, body: &[u8]) -> Option<GroupDecodeError> {
     let mut rest = body;
     let mut lsn = header.first;
     while lsn < header.end() {
         let framing = Framing::decode(rest).ok()?;
-        let mut parts = framing.damaged_parts();
+        let mut parts = framing.corrupt_parts();
         if let Some(part) = parts.next() {
-            return Some(GroupRefusal::Part { lsn, part, others: parts.count() });
+            return Some(GroupDecodeError::Part { lsn, part, others: parts.count() });
         }
         rest = rest.get(framing.len..)?;
         lsn = lsn.next();
@@ -355,7 +355,7 @@ pub(crate) fn records(
     body: &[u8],
     first: Lsn,
     count: u32,
-) -> impl Iterator<Item = Result<(Lsn, Record<'_>), Refusal>> {
+) -> impl Iterator<Item = Result<(Lsn, Record<'_>), DecodeError>> {
     let mut rest = body;
     let mut found = 0;
     std::iter::from_fn(move || {
@@ -364,7 +364,7 @@ pub(crate) fn records(
         }
         let decoded = match found < count && !rest.is_empty() {
             true => crate::record::decode(rest),
-            false => Err(Refusal::Count { expected: count, found }),
+            false => Err(DecodeError::Count { expected: count, found }),
         };
         Some(match decoded {
             Ok((record, taken)) => {
@@ -397,7 +397,7 @@ mod tests {
                 _ => pending.push(&Framed::new(Kind::ENTRY, payload)),
             }
         }
-        let place = |offset| Place { flags: 0, incarnation: 3, offset, durable: Lsn(4), chain: 9 };
+        let place = |offset| Place { flags: 0, sequence: 3, offset, durable: Lsn(4), chain: 9 };
         let first = pending.seal(7, place(4096));
         let shared = first.bytes.clone();
         let second = first.unseal(true).seal(7, place(8192));

@@ -23,9 +23,9 @@ const IDLE: Duration = Duration::from_millis(20);
 const SENDING: Duration = Duration::from_secs(1);
 
 /// One thread that does the background work of logs, in turn. It runs while there is a log: see
-/// [`Disk::housekeeper`](crate::disk::Disk::housekeeper).
+/// [`Disk::background_worker`](crate::disk::Disk::background_worker).
 #[derive(Default)]
-pub struct Housekeeper {
+pub struct BackgroundWorker {
     state: Mutex<State>,
 }
 
@@ -37,14 +37,14 @@ struct State {
     thread: Option<Thread>,
 }
 
-impl fmt::Debug for Housekeeper {
+impl fmt::Debug for BackgroundWorker {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let is_running = self.lock().thread.is_some();
-        out.debug_struct("Housekeeper").field("is_running", &is_running).finish()
+        out.debug_struct("BackgroundWorker").field("is_running", &is_running).finish()
     }
 }
 
-impl Housekeeper {
+impl BackgroundWorker {
     /// Takes on a log until it is closed, and starts the thread if there is none.
     pub(crate) fn keep(self: Arc<Self>, shared: &Arc<Shared>) -> Result<()> {
         let thread = {
@@ -68,8 +68,8 @@ impl Housekeeper {
             thread
         };
         let mut state = shared.lock();
-        state.housekeeper = Some(thread);
-        state.tell_housekeeper();
+        state.background_worker = Some(thread);
+        state.tell_background_worker();
         Ok(())
     }
 
@@ -149,7 +149,7 @@ impl Kept {
     }
 
     /// Does a turn's share of what is due; `None` if the log has ended. One that is alone may take its time.
-    fn turn(&mut self, keeper: &Housekeeper, is_alone: bool) -> Option<Next> {
+    fn turn(&mut self, keeper: &BackgroundWorker, is_alone: bool) -> Option<Next> {
         let shared = self.log.upgrade()?;
         let (unproven, last) = {
             let mut state = shared.lock();
@@ -158,14 +158,14 @@ impl Kept {
             }
             // Another thread may have taken over, where this one hung.
             let me = std::thread::current().id();
-            if state.housekeeper.as_ref().is_some_and(|other| other.id() != me) {
+            if state.background_worker.as_ref().is_some_and(|other| other.id() != me) {
                 return None;
             }
             let is_told = std::mem::take(&mut state.housekeeping_told);
             if !is_told && self.next == Next::Sleep {
                 return Some(Next::Sleep);
             }
-            state.housekeeper_watches = false;
+            state.background_worker_watches = false;
             let core = &state.core;
             let moves = core.has_pending() || core.in_flight() > 0;
             (core.is_unproven() || moves, core.last())
@@ -175,7 +175,7 @@ impl Kept {
         }
         // First of all: groups may come to the reach of the last one.
         let has_written = shared.write_recovery_point();
-        self.has_marked |= has_written && shared.bell().is_none();
+        self.has_marked |= has_written && shared.event_fd().is_none();
         // Before a spare, which may take its time: opening reads what has no footer.
         shared.write_footers();
         self.tend_spare_directory(&shared);
@@ -193,14 +193,14 @@ impl Kept {
         let is_idle = self.since.elapsed() >= IDLE && shared.lock().core.last() == self.last;
         if unproven && is_idle {
             let _ = shared.mark(false);
-            self.has_marked = shared.bell().is_none();
+            self.has_marked = shared.event_fd().is_none();
         }
         let mut state = shared.lock();
         self.has_marked &= state.core.in_flight() > 0;
         // Where a recovery point had to come first, the marker is due yet.
         let is_due = state.core.is_unproven() || state.loop_waits;
         let watches = (unproven && !is_idle) || is_due || self.has_marked;
-        state.housekeeper_watches = watches;
+        state.background_worker_watches = watches;
         self.next = match (lacks_spares, watches) {
             (true, _) => Next::Again,
             (false, true) => Next::Watch,

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use crate::core::InUse;
 use crate::disk::{Disk, Map};
 use crate::frame::{GROUP_HEADER_LEN, GroupHeader};
-use crate::reader::damaged;
+use crate::reader::corrupt;
 use crate::segment::GROUPS_START;
 use crate::{Error, Lsn, Result, group};
 
@@ -74,7 +74,7 @@ impl MappedSegment {
     ///
     /// # Errors
     ///
-    /// If it, or one on the way there, is damaged or cannot be read.
+    /// If it, or one on the way there, is corrupt or cannot be read.
     pub(crate) fn group_behind(&mut self, next: Lsn) -> Result<(GroupHeader, Range<usize>)> {
         loop {
             let (group, body) = self.group()?;
@@ -92,7 +92,7 @@ impl MappedSegment {
         self.touch(start..body_start)?;
         let header = &self.in_use.header;
         let bytes = self.map.get(start..).unwrap_or(&[]);
-        let group = GroupHeader::decode(bytes, header.log_id, header.incarnation, self.offset)
+        let group = GroupHeader::decode(bytes, header.log_id, header.sequence, self.offset)
             .map_err(|refusal| self.refused(&refusal))?;
         let body_len = usize::try_from(group.body_len).unwrap_or(usize::MAX);
         let body = body_start..body_start.saturating_add(body_len);
@@ -107,7 +107,7 @@ impl MappedSegment {
 
     /// The error for what stands here.
     fn refused(&self, found: &dyn std::fmt::Display) -> Error {
-        damaged(&self.in_use.segment.path, self.offset, found)
+        corrupt(&self.in_use.segment.path, self.offset, found)
     }
 
     /// Brings this range into memory, and with it what follows, so that it can be looked at.

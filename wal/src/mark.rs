@@ -3,9 +3,9 @@
 //! A log may have had other spare directories, whose marks still name it. So a number is drawn whenever two directories are
 //! paired: who brings an earlier one is refused, for the newest records may stand in the one that took its place.
 //!
-//! Both say the same, so one that is damaged can be given back: if everything else in its directory says
+//! Both say the same, so one that is corrupt can be given back: if everything else in its directory says
 //! that it is of the log that the other one names. That is beyond doubt when each segment that still has a
-//! header is of that log, or, where there is none, when the damaged mark still says the same: an identity is 64 random bits. And
+//! header is of that log, or, where there is none, when the corrupt mark still says the same: an identity is 64 random bits. And
 //! a spare directory that the log has left holds no segments. What
 //! is not tied like that is left to a person, for a mark on a directory of another log would make one log of
 //! two.
@@ -53,7 +53,7 @@ pub(crate) enum Mark {
     /// A whole one.
     Of(Pairing),
     /// What is wrong, and what it seems to say.
-    Damaged(Error, Pairing),
+    Corrupt(Error, Pairing),
 }
 
 impl Mark {
@@ -78,7 +78,7 @@ impl Mark {
         if !is_whole {
             let expected = "the mark of a spare directory".into();
             let found = format!("{:02x?}", &bytes[..count]);
-            return Ok(Mark::Damaged(
+            return Ok(Mark::Corrupt(
                 Error::Corruption { path, offset: 0, expected, found },
                 pairing,
             ));
@@ -94,17 +94,17 @@ impl Mark {
     ///
     /// # Errors
     ///
-    /// As for [`look`](Mark::look); [`Error::Corruption`] if it is damaged.
+    /// As for [`look`](Mark::look); [`Error::Corruption`] if it is corrupt.
     pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Pairing>> {
         match Mark::look(disk, dir)? {
             Mark::Absent => Ok(None),
             Mark::Of(pairing) => Ok(Some(pairing)),
-            Mark::Damaged(error, _) => Err(error),
+            Mark::Corrupt(error, _) => Err(error),
         }
     }
 
-    pub(crate) fn is_damaged(&self) -> bool {
-        matches!(self, Mark::Damaged(..))
+    pub(crate) fn is_corrupt(&self) -> bool {
+        matches!(self, Mark::Corrupt(..))
     }
 }
 
@@ -131,7 +131,7 @@ pub(crate) fn inspect(disk: &dyn Disk, path: &Path) -> Result<String> {
 /// What is wrong with the marks of a log at rest.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
-    /// Marks that are damaged.
+    /// Marks that are corrupt.
     pub damages: Vec<Error>,
     /// The directory of the one that can be given back, and what it says.
     pub given_back: Option<(PathBuf, Pairing)>,
@@ -152,19 +152,19 @@ pub(crate) fn examine(disk: &dyn Disk, dir: &Path) -> Result<Marks> {
     let there = Mark::look(disk, &spare)?;
     let mut marks = Marks::default();
     let tie = match (own, there) {
-        (Mark::Damaged(error, claims), Mark::Of(there)) => {
+        (Mark::Corrupt(error, claims), Mark::Of(there)) => {
             marks.damages.push(error);
             // One that the log has left is empty.
             let is_present = claims == there || !logs_in(disk, &spare)?.is_empty();
             let is_tied = is_present && is_tied(disk, dir, claims, there)?;
             is_tied.then(|| (dir.to_path_buf(), there))
         }
-        (Mark::Of(own), Mark::Damaged(error, claims)) => {
+        (Mark::Of(own), Mark::Corrupt(error, claims)) => {
             marks.damages.push(error);
             is_tied(disk, &spare, claims, own)?.then(|| (spare.clone(), own))
         }
         // A log that was closed in order, with nothing in its spare directory, has no mark of its own.
-        (Mark::Absent, Mark::Damaged(error, claims)) => {
+        (Mark::Absent, Mark::Corrupt(error, claims)) => {
             marks.damages.push(error);
             match logs_in(disk, dir)?.as_slice() {
                 [log_id] => {
@@ -176,7 +176,7 @@ pub(crate) fn examine(disk: &dyn Disk, dir: &Path) -> Result<Marks> {
         }
         (own, there) => {
             for mark in [own, there] {
-                if let Mark::Damaged(error, _) = mark {
+                if let Mark::Corrupt(error, _) = mark {
                     marks.damages.push(error);
                 }
             }
@@ -185,7 +185,7 @@ pub(crate) fn examine(disk: &dyn Disk, dir: &Path) -> Result<Marks> {
     };
     if !marks.damages.is_empty() && tie.is_none() {
         marks.unclear = Some(format!(
-            "nothing ties {there} to the log in {own}, for a mark is damaged: name the right spare directory, or, if this \
+            "nothing ties {there} to the log in {own}, for a mark is corrupt: name the right spare directory, or, if this \
              is it, move its segments into {own} and the file {MARK_FILE} of both away",
             there = spare.display(),
             own = dir.display()
@@ -202,19 +202,19 @@ fn alone(own: Mark, dir: &Path) -> Result<Marks> {
         Mark::Of(Pairing { log_id, .. }) => {
             Err(Error::SpareAbsent { path: dir.to_path_buf(), log_id })
         }
-        Mark::Damaged(error, _) => Ok(Marks {
+        Mark::Corrupt(error, _) => Ok(Marks {
             damages: vec![error],
             given_back: None,
             unclear: Some(format!(
-                "the log in {} has a spare directory, or is one, and its mark is damaged: name the spare directory \
-                 (--log-spare-dir), whose own mark can mend this one",
+                "the log in {} has a spare directory, or is one, and its mark is corrupt: name the spare directory \
+                 (--log-spare-dir), whose own mark can repair this one",
                 dir.display()
             )),
         }),
     }
 }
 
-/// Whether everything in `dir` says that it is of the other mark's log, the damaged mark itself if nothing else.
+/// Whether everything in `dir` says that it is of the other mark's log, the corrupt mark itself if nothing else.
 fn is_tied(disk: &dyn Disk, dir: &Path, claims: Pairing, other: Pairing) -> Result<bool> {
     Ok(match logs_in(disk, dir)?.as_slice() {
         [] => claims == other,

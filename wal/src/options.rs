@@ -33,15 +33,15 @@ pub struct Options {
     /// How far apart recovery points are in the segment that is written, in bytes: opening the log after a crash reads
     /// two or three times as much of it, and each is a write of one block more. Behind groups of 512 KiB and more they are
     /// eight times as far apart, and opening reads up to ten times as much. At most 4 GiB. 0 for none: then opening
-    /// reads that segment whole, and meets any damage in it. Default 4 MiB.
+    /// reads that segment whole, and meets any corruption in it. Default 4 MiB.
     pub recovery_step: u64,
     /// Whether a suspect tail is left as it was found until [`Wal::fence`](crate::Wal::fence) is called, or the first append,
     /// for who has to note elsewhere what may be missing before it is voided. Default false.
     pub leaves_suspect: bool,
-    /// Whether a log whose newest segment is damaged is opened all the same, for who can get from elsewhere what is missing:
-    /// the damage is like that in an older segment, and [`Wal::repair`](crate::Wal::repair) mends it. Where nothing sound
+    /// Whether a log whose newest segment is corrupt is opened all the same, for who can get from elsewhere what is missing:
+    /// the corruption is like that in an older segment, and [`Wal::repair`](crate::Wal::repair) repairs it. Where nothing sound
     /// follows it the log is not opened. Default false.
-    pub opens_damaged: bool,
+    pub opens_corrupt: bool,
     /// Whether there is a log already, as whoever builds on it may know: if its files are gone that is an error, and no new log
     /// is begun. Default false.
     pub must_exist: bool,
@@ -85,7 +85,7 @@ impl Default for Options {
             pending_size_max: 64 << 20,
             recovery_step: 4 << 20,
             leaves_suspect: false,
-            opens_damaged: false,
+            opens_corrupt: false,
             must_exist: false,
             background: true,
             events: false,

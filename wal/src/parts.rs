@@ -2,7 +2,7 @@
 //!
 //! A payload of more than [`PART_LEN`] bytes is followed by a table with one checksum for each part of that
 //! many bytes; the checksum in the record's header covers the table in its place. So it can be said which part is
-//! damaged, a part can be checked without the others, and no checksum stands for more bytes than it is good for.
+//! corrupt, a part can be checked without the others, and no checksum stands for more bytes than it is good for.
 //!
 //! ```text
 //! +----------------------+---------+---------+-----+---------+--------------------+
@@ -13,7 +13,7 @@
 //! The payload stays in one piece, and shorter ones know nothing of all this. See `docs/format/log.md`.
 
 use crate::frame::u32_at;
-use crate::record::Refusal;
+use crate::record::DecodeError;
 
 /// Bytes of a part; the last one may have fewer. 64 KiB: large enough that the table and joining the
 /// checksums cost nothing that can be measured beside them.
@@ -62,16 +62,16 @@ pub(crate) fn checksum(payload: &[u8]) -> (crc32fast::Hasher, Vec<u8>) {
 }
 
 /// The parts of a payload that are not what their table says: a refusal for each.
-pub(crate) fn damaged<'a>(
+pub(crate) fn corrupt<'a>(
     payload: &'a [u8],
     table: &'a [u8],
-) -> impl Iterator<Item = Refusal> + 'a {
+) -> impl Iterator<Item = DecodeError> + 'a {
     let stored = table.chunks_exact(CRC_LEN).map(|bytes| u32_at(bytes, 0));
     let of = payload.len().div_ceil(PART_LEN);
     payload.chunks(PART_LEN).zip(stored).enumerate().filter_map(
         move |(number, (part, expected))| {
             let found = crc32fast::hash(part);
-            (found != expected).then_some(Refusal::Part { number, of, expected, found })
+            (found != expected).then_some(DecodeError::Part { number, of, expected, found })
         },
     )
 }
@@ -95,7 +95,7 @@ mod tests {
             let (whole, table) = checksum(&payload);
             assert_eq!(whole.finalize(), crc32fast::hash(&payload), "{len} bytes");
             assert_eq!(table.len(), table_len(len), "{len} bytes");
-            assert_eq!(damaged(&payload, &table).count(), 0, "{len} bytes");
+            assert_eq!(corrupt(&payload, &table).count(), 0, "{len} bytes");
         }
     }
 

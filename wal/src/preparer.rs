@@ -91,7 +91,7 @@ fn fill_at(
     let header = SegmentHeader {
         in_use: false,
         log_id,
-        incarnation: 0,
+        sequence: 0,
         first: Lsn(0),
         chain: 0,
         len,

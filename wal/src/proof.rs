@@ -167,11 +167,11 @@ pub(crate) fn write(
     }
     batch.send()?;
     proof.bytes_rewritten = batch.len_all;
-    // A suspect tail is fenced by a new incarnation, and so is a full segment: no ghost passes that.
+    // A suspect tail is fenced by a new sequence, and so is a full segment: no ghost passes that.
     while !scan.residue && proof.next_offset + BLOCK_LEN <= markers_end {
         let last = Lsn(scan.next.0 - 1);
-        let (incarnation, offset) = (header.incarnation, proof.next_offset);
-        let place = Place { flags: 0, incarnation, offset, durable: last, chain: proof.chain };
+        let (sequence, offset) = (header.sequence, proof.next_offset);
+        let place = Place { flags: 0, sequence, offset, durable: last, chain: proof.chain };
         let marker = Pending::new(Buffer::with_capacity(4096), scan.next, false);
         let marker = marker.seal(header.log_id, place);
         let (file, bytes) = (active.file.clone(), marker.bytes.clone());

@@ -22,8 +22,8 @@ use crate::walk::{Step, Walk};
 use crate::window::Window;
 use crate::{Error, Lsn, Result, canary, group};
 
-/// How much is read at once to find what stands behind damage, in bytes.
-const BEHIND_DAMAGE_LEN: usize = 256 << 10;
+/// How much is read at once to find what stands behind corruption, in bytes.
+const BEHIND_CORRUPTION_LEN: usize = 256 << 10;
 
 /// Reads a log in order. A reader that is behind keeps the segment it reads from being recycled.
 pub struct Reader {
@@ -61,7 +61,8 @@ impl Records {
     /// checksums are right and whose records are not.
     pub fn iter(
         &self,
-    ) -> impl Iterator<Item = std::result::Result<(Lsn, Record<'_>), crate::record::Refusal>> {
+    ) -> impl Iterator<Item = std::result::Result<(Lsn, Record<'_>), crate::record::DecodeError>>
+    {
         let bytes = &(*self.owner).as_ref()[self.body.clone()];
         let (first, end) = (self.first, self.end);
         group::records(bytes, self.body_first, self.body_count).filter(move |record| match record {
@@ -123,7 +124,7 @@ impl Reader {
     /// # Errors
     ///
     /// [`Error::OutOfRange`] if the position has been trimmed, [`Error::Corruption`] if what stands
-    /// there is damaged, [`Error::Io`] if it cannot be read, [`Error::KeyMissing`] or [`Error::WrongTag`] if it
+    /// there is corrupt, [`Error::Io`] if it cannot be read, [`Error::KeyMissing`] or [`Error::WrongTag`] if it
     /// cannot be decrypted, [`Error::Closed`] if the log was closed and it would have to be read from a segment that
     /// this reader is not in yet.
     pub fn next_records(&mut self) -> Result<Option<Records>> {
@@ -240,22 +241,22 @@ impl Reader {
         if let Some(found) = found(&self.ahead) {
             return Ok(found);
         }
-        // Larger than what is read ahead, or damaged: read by itself, it says which.
+        // Larger than what is read ahead, or corrupt: read by itself, it says which.
         let loaded = twice(|| load(file, header, offset, path));
         let (group, bytes) = loaded.map_err(|error| self.trimmed_or(error))?;
         let body = 0..bytes.len();
         Ok((group, Arc::new(bytes), body))
     }
 
-    /// Damage in front of the records hides them only as long as nobody looks behind it.
+    /// Corruption in front of the records hides them only as long as nobody looks behind it.
     fn read_sealed(&mut self, in_use: Arc<InUse>) -> Result<Records> {
         let found = self.read_on(in_use.clone());
-        let is_damage =
+        let is_corruption =
             |error: &Error| matches!(error, Error::Corruption { .. } | Error::Io { .. });
-        if found.as_ref().map_or_else(is_damage, |records| records.first > self.next)
+        if found.as_ref().map_or_else(is_corruption, |records| records.first > self.next)
             && !self.shared.scrubber().is_lost(self.next)
             && let Some(mapped) = self.sealed.as_mut().filter(|mapped| mapped.is_of(&in_use))
-            && let Some(offset) = behind_damage(&in_use, self.next)
+            && let Some(offset) = behind_corruption(&in_use, self.next)
         {
             mapped.go_to(offset);
             return self.walk_sealed();
@@ -277,7 +278,7 @@ impl Reader {
             return found;
         }
         // The place may be told by a footer, which decides nothing: who does not find the records there walks from the
-        // first group. Who came from there and met damage goes on where they are said to be: it may have been a marker.
+        // first group. Who came from there and met corruption goes on where they are said to be: it may have been a marker.
         let mapped = self.sealed.as_mut().expect("it was set above");
         let other = if is_on_its_way { told.max(mapped.offset()) } else { GROUPS_START };
         if other == mapped.offset() {
@@ -339,7 +340,7 @@ impl Reader {
             Ok(Cow::Owned(records)) => Some(records),
             Err(refusal) => {
                 let error = refusal.not_understood(path, header.offset);
-                return Err(error.unwrap_or_else(|| damaged(path, header.offset, &refusal)));
+                return Err(error.unwrap_or_else(|| corrupt(path, header.offset, &refusal)));
             }
         };
         Ok(match decoded {
@@ -367,7 +368,7 @@ impl Reader {
         }
     }
 
-    /// A segment that was trimmed while it was being read is not damaged.
+    /// A segment that was trimmed while it was being read is not corrupt.
     fn trimmed_or(&self, error: Error) -> Error {
         let state = self.shared.lock();
         match self.next < state.core.first() {
@@ -377,10 +378,10 @@ impl Reader {
     }
 }
 
-/// Where the sound group with this position stands, if there is damage between it and the place that leads there.
-fn behind_damage(in_use: &InUse, lsn: Lsn) -> Option<u64> {
+/// Where the sound group with this position stands, if there is corruption between it and the place that leads there.
+fn behind_corruption(in_use: &InUse, lsn: Lsn) -> Option<u64> {
     let (segment, header) = (&in_use.segment, &in_use.header);
-    let mut window = Window::of_len(BEHIND_DAMAGE_LEN);
+    let mut window = Window::of_len(BEHIND_CORRUPTION_LEN);
     let offset = in_use.offset_of(lsn);
     // Any sound group says what belongs there; if it is not sound the next one does.
     let group = read_loose_group(segment, header, offset, &mut window).ok();
@@ -426,22 +427,22 @@ fn load(
 ) -> Result<(GroupHeader, Vec<u8>)> {
     let mut bytes = [0; GROUP_HEADER_LEN];
     file.read_at(&mut bytes, offset)?;
-    let group = GroupHeader::decode(&bytes, header.log_id, header.incarnation, offset)
-        .map_err(|refusal| damaged(path, offset, &refusal))?;
+    let group = GroupHeader::decode(&bytes, header.log_id, header.sequence, offset)
+        .map_err(|refusal| corrupt(path, offset, &refusal))?;
     let body_len = usize::try_from(group.body_len).unwrap_or(usize::MAX);
     if u64::from(group.body_len) > header.len {
-        return Err(damaged(path, offset, &"a body longer than the segment"));
+        return Err(corrupt(path, offset, &"a body longer than the segment"));
     }
     let mut body = vec![0; body_len];
     let header_len = u64::try_from(GROUP_HEADER_LEN).expect("a small constant");
     let count = file.read_at(&mut body, offset + header_len)?;
     body.truncate(count);
-    group::check_body(&group, &body).map_err(|refusal| damaged(path, offset, &refusal))?;
+    group::check_body(&group, &body).map_err(|refusal| corrupt(path, offset, &refusal))?;
     Ok((group, body))
 }
 
 /// The error for what stands in the place of a group that was durable.
-pub(crate) fn damaged(path: &std::path::Path, offset: u64, found: &dyn std::fmt::Display) -> Error {
+pub(crate) fn corrupt(path: &std::path::Path, offset: u64, found: &dyn std::fmt::Display) -> Error {
     Error::Corruption {
         path: path.to_path_buf(),
         offset,

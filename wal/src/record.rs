@@ -27,7 +27,7 @@ const WHOLE: u8 = 0;
 const IN_PARTS: u8 = 1;
 
 /// The largest payload of one record, in bytes. 64 MiB: larger than any value the server takes, and
-/// small enough that a damaged length cannot make a reader allocate without bound.
+/// small enough that a corrupt length cannot make a reader allocate without bound.
 pub const PAYLOAD_LEN_MAX: usize = 64 << 20;
 
 /// What a record is; the numbers are part of the format.
@@ -52,7 +52,7 @@ pub struct Record<'a> {
 
 /// Why bytes are not a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum DecodeError {
     /// Fewer bytes than the header, or than it announces.
     Short {
         /// How many bytes are needed.
@@ -91,22 +91,24 @@ pub enum Refusal {
     },
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for DecodeError {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Refusal::Short { needed, found } => write!(out, "{found} bytes where {needed} belong"),
-            Refusal::Length(length) => write!(out, "a length of {length} bytes"),
-            Refusal::Count { expected, found } => {
+            DecodeError::Short { needed, found } => {
+                write!(out, "{found} bytes where {needed} belong")
+            }
+            DecodeError::Length(length) => write!(out, "a length of {length} bytes"),
+            DecodeError::Count { expected, found } => {
                 write!(out, "not {expected} records as the group says: it differs behind {found}")
             }
-            Refusal::Reserved => write!(out, "a form or a reserved byte that is never written"),
-            Refusal::Part { number, of, expected, found } => write!(
+            DecodeError::Reserved => write!(out, "a form or a reserved byte that is never written"),
+            DecodeError::Part { number, of, expected, found } => write!(
                 out,
                 "part {number} of {of} ({PART_LEN} bytes from {} on) with checksum {found:#010x} where \
                  {expected:#010x} is stored",
                 number * PART_LEN
             ),
-            Refusal::Checksum { expected, found } => {
+            DecodeError::Checksum { expected, found } => {
                 write!(out, "checksum {found:#010x} where {expected:#010x} is stored")
             }
         }
@@ -194,9 +196,9 @@ fn finish_header(
 /// # Errors
 ///
 /// The first reason why there is no valid record.
-pub fn decode(bytes: &[u8]) -> Result<(Record<'_>, usize), Refusal> {
+pub fn decode(bytes: &[u8]) -> Result<(Record<'_>, usize), DecodeError> {
     let framed = Framing::decode(bytes)?;
-    match framed.damaged_parts().next() {
+    match framed.corrupt_parts().next() {
         Some(part) if !crate::canary::is_on(crate::canary::CHECKSUM_NOT_VERIFIED) => Err(part),
         _ => Ok((Record { kind: framed.kind, payload: framed.payload }, framed.len)),
     }
@@ -209,10 +211,10 @@ pub fn decode(bytes: &[u8]) -> Result<(Record<'_>, usize), Refusal> {
 ///
 /// # Errors
 ///
-/// As for [`decode`], and [`Refusal::Short`] if the payload ends before the range does.
-pub fn decode_range(bytes: &[u8], range: Range<usize>) -> Result<&[u8], Refusal> {
+/// As for [`decode`], and [`DecodeError::Short`] if the payload ends before the range does.
+pub fn decode_range(bytes: &[u8], range: Range<usize>) -> Result<&[u8], DecodeError> {
     let framed = Framing::decode(bytes)?;
-    let short = Refusal::Short { needed: range.end, found: framed.payload.len() };
+    let short = DecodeError::Short { needed: range.end, found: framed.payload.len() };
     let wanted = framed.payload.get(range.clone()).ok_or(short)?;
     if framed.table.is_empty() {
         return Ok(wanted);
@@ -221,10 +223,10 @@ pub fn decode_range(bytes: &[u8], range: Range<usize>) -> Result<&[u8], Refusal>
     let end = (parts.end * PART_LEN).min(framed.payload.len());
     let payload = &framed.payload[parts.start * PART_LEN..end];
     let table = &framed.table[4 * parts.start..4 * parts.end];
-    match parts::damaged(payload, table).next() {
-        Some(Refusal::Part { number, expected, found, .. }) => {
+    match parts::corrupt(payload, table).next() {
+        Some(DecodeError::Part { number, expected, found, .. }) => {
             let (number, of) = (parts.start + number, framed.table.len() / 4);
-            Err(Refusal::Part { number, of, expected, found })
+            Err(DecodeError::Part { number, of, expected, found })
         }
         _ => Ok(wanted),
     }
@@ -241,38 +243,38 @@ pub(crate) struct Framing<'a> {
 }
 
 impl<'a> Framing<'a> {
-    pub(crate) fn decode(bytes: &'a [u8]) -> Result<Self, Refusal> {
+    pub(crate) fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         let Some((header, rest)) = bytes.split_first_chunk::<RECORD_HEADER_LEN>() else {
-            return Err(Refusal::Short { needed: RECORD_HEADER_LEN, found: bytes.len() });
+            return Err(DecodeError::Short { needed: RECORD_HEADER_LEN, found: bytes.len() });
         };
         let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
         let payload_len = usize::try_from(length).unwrap_or(usize::MAX);
         if payload_len > PAYLOAD_LEN_MAX {
-            return Err(Refusal::Length(length));
+            return Err(DecodeError::Length(length));
         }
         let is_in_parts = header[FORM_AT] == IN_PARTS;
         let table_len = if is_in_parts { parts::table_len(payload_len) } else { 0 };
         let body_len = payload_len + table_len;
         let Some(body) = rest.get(..body_len) else {
             let needed = RECORD_HEADER_LEN + body_len;
-            return Err(Refusal::Short { needed, found: bytes.len() });
+            return Err(DecodeError::Short { needed, found: bytes.len() });
         };
         let is_known = header[FORM_AT] == WHOLE || table_len > 0;
         if !is_known || header[FORM_AT + 1..] != [0; 2] {
-            return Err(Refusal::Reserved);
+            return Err(DecodeError::Reserved);
         }
         let (payload, table) = body.split_at(payload_len);
         let expected = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
         let found = checksum(header, if is_in_parts { table } else { payload });
         if expected != found && !crate::canary::is_on(crate::canary::CHECKSUM_NOT_VERIFIED) {
-            return Err(Refusal::Checksum { expected, found });
+            return Err(DecodeError::Checksum { expected, found });
         }
         Ok(Self { kind: Kind(header[8]), payload, table, len: RECORD_HEADER_LEN + body_len })
     }
 
     /// A refusal for each part of the payload that is not what its checksum says.
-    pub(crate) fn damaged_parts(&self) -> impl Iterator<Item = Refusal> + 'a {
-        parts::damaged(self.payload, self.table)
+    pub(crate) fn corrupt_parts(&self) -> impl Iterator<Item = DecodeError> + 'a {
+        parts::corrupt(self.payload, self.table)
     }
 }
 
@@ -312,9 +314,9 @@ mod tests {
     fn every_flipped_bit_and_every_cut_is_refused() {
         let bytes = encoded(b"strandline");
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode(&damaged).is_err(), "bit {bit} was not noticed");
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode(&corrupt).is_err(), "bit {bit} was not noticed");
         }
         for end in 0..bytes.len() {
             assert!(decode(&bytes[..end]).is_err(), "cut at {end} was not noticed");
@@ -328,28 +330,30 @@ mod tests {
 
     #[test]
     #[cfg_attr(miri, ignore = "hours: checksums over hundreds of kilobytes, many times")]
-    fn payloads_in_parts_are_decoded_and_name_the_part_that_is_damaged() {
+    fn payloads_in_parts_are_decoded_and_name_the_part_that_is_corrupt() {
         let payload: Vec<u8> = (0..3 * PART_LEN + 100).map(|at| at.to_le_bytes()[1]).collect();
         let bytes = in_parts(&payload);
         assert_eq!(bytes.len(), RECORD_HEADER_LEN + payload.len() + 4 * 4);
         let (record, taken) = decode(&bytes).unwrap();
         assert_eq!((record.payload, taken), (&payload[..], bytes.len()));
         for at in (0..bytes.len()).step_by(4099).chain(0..RECORD_HEADER_LEN) {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 1 << (at % 8);
+            let mut corrupt = bytes.clone();
+            corrupt[at] ^= 1 << (at % 8);
             let in_payload = at.checked_sub(RECORD_HEADER_LEN).filter(|at| *at < payload.len());
-            match (decode(&damaged), in_payload) {
-                (Err(Refusal::Part { number, of: 4, .. }), Some(at)) => {
+            match (decode(&corrupt), in_payload) {
+                (Err(DecodeError::Part { number, of: 4, .. }), Some(at)) => {
                     assert_eq!(number, at / PART_LEN);
                 }
-                (Err(Refusal::Part { .. }) | Ok(_), _) | (Err(_), Some(_)) => panic!("byte {at}"),
+                (Err(DecodeError::Part { .. }) | Ok(_), _) | (Err(_), Some(_)) => {
+                    panic!("byte {at}")
+                }
                 (Err(_), None) => {}
             }
             assert!(decode(&bytes[..at]).is_err(), "cut at {at}");
         }
     }
 
-    /// What is beside the parts that hold the range may be damaged.
+    /// What is beside the parts that hold the range may be corrupt.
     #[test]
     #[cfg_attr(miri, ignore = "hours: checksums over hundreds of kilobytes, many times")]
     fn a_range_is_checked_without_the_rest() {
@@ -359,9 +363,9 @@ mod tests {
         assert_eq!(decode_range(&bytes, 0..2 * PART_LEN), Ok(&payload[..2 * PART_LEN]));
         assert_eq!(decode_range(&bytes, 9..9), Ok(&[][..]));
         let refused = decode_range(&bytes, PART_LEN..2 * PART_LEN + 1);
-        assert!(matches!(refused, Err(Refusal::Part { number: 2, of: 3, .. })), "{refused:?}");
+        assert!(matches!(refused, Err(DecodeError::Part { number: 2, of: 3, .. })), "{refused:?}");
         let refused = decode_range(&bytes, 0..3 * PART_LEN + 1);
-        assert!(matches!(refused, Err(Refusal::Short { .. })), "{refused:?}");
+        assert!(matches!(refused, Err(DecodeError::Short { .. })), "{refused:?}");
         assert_eq!(decode_range(&encoded(b"strandline"), 2..5), Ok(&b"ran"[..]));
     }
 
@@ -371,7 +375,7 @@ mod tests {
         for (at, byte) in [(FORM_AT, IN_PARTS), (FORM_AT, 2), (FORM_AT + 1, 1), (FORM_AT + 2, 1)] {
             let mut bytes = encoded(b"strandline");
             bytes[at] = byte;
-            assert_eq!(decode(&bytes), Err(Refusal::Reserved), "{byte} at {at}");
+            assert_eq!(decode(&bytes), Err(DecodeError::Reserved), "{byte} at {at}");
         }
     }
 }

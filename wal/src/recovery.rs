@@ -6,11 +6,11 @@
 //!
 //! | # | at the first place where no valid group stands | and behind it | then |
 //! |---|---|---|---|
-//! | 1 | nothing of this incarnation | nothing | the end of the log; appends go on here |
-//! | 2 | a group with a damaged header or body | nothing, or groups that do not claim it | *suspect*: fenced |
-//! | 3 | anything | groups of this incarnation that do not claim it | *suspect*: fenced |
-//! | 4 | anything | a valid group that says it was durable | *corruption*: the log refuses, or is opened damaged |
-//! | 5 | nothing of this incarnation | a group that belongs to this segment, and to another place, with records that are missing | *suspect*: fenced |
+//! | 1 | nothing of this sequence | nothing | the end of the log; appends go on here |
+//! | 2 | a group with a corrupt header or body | nothing, or groups that do not claim it | *suspect*: fenced |
+//! | 3 | anything | groups of this sequence that do not claim it | *suspect*: fenced |
+//! | 4 | anything | a valid group that says it was durable | *corruption*: the log refuses, or is opened corrupt |
+//! | 5 | nothing of this sequence | a group that belongs to this segment, and to another place, with records that are missing | *suspect*: fenced |
 //! | 6 | the end of the segment | | the end of the log |
 //! | 7 | anything | the footer of a segment that another one continued | *corruption*: the newest file is missing |
 //!
@@ -25,8 +25,8 @@
 //! very last group cannot be told from one another without another replica; the window is closed by
 //! the marker that follows the last group when the log is idle, because it claims that group.
 //!
-//! "Opened damaged" ([`Options::opens_damaged`]) means that the segment counts up to its last sound group, and a fresh one
-//! continues it: the damage is that of any sealed segment from then on. No position is void that was durable.
+//! "Opened corrupt" ([`Options::opens_corrupt`]) means that the segment counts up to its last sound group, and a fresh one
+//! continues it: the corruption is that of any sealed segment from then on. No position is void that was durable.
 //!
 //! What a crash of the process leaves behind may be in the page cache only, and what a failed write
 //! left may be on the disk and not in the cache. So nothing is built on what was read before it was
@@ -41,7 +41,7 @@ use crate::disk::{ALIGNMENT_MAX, Disk, DurableWrite, WriteQueue, write_now};
 use crate::envelope::{Encryptor, try_keys};
 use crate::footer::{Footer, can_name};
 use crate::proof::{self, Proof};
-use crate::scan::{Scan, read_loose_group, scan, scan_from, scan_over_damage};
+use crate::scan::{Scan, read_loose_group, scan, scan_from, scan_over_corruption};
 use crate::segment::{GROUPS_START, Segment, SegmentHeader, SegmentId, is_left_over, unfinished};
 use crate::survey::{Survey, arrange, survey};
 use crate::window::Window;
@@ -108,7 +108,7 @@ pub(crate) fn recover(
         return create(disk, queue, dir, options, survey);
     };
     let (scan, point) = read_newest(&active, &header, options, &mut window);
-    let (mut scan, is_damaged) = accept(scan, (&active, &header), options, &mut window)?;
+    let (mut scan, is_corrupt) = accept(scan, (&active, &header), options, &mut window)?;
     let (sealed, spares) = arrange(disk, &mut survey, header)?;
     // Before anything is written.
     let keys_read = check_keys((&active, &header), &scan, &sealed, options)?;
@@ -119,8 +119,8 @@ pub(crate) fn recover(
             Tail::Suspect { path: active.path.clone(), offset: scan.end_offset, first: scan.next }
         }
     };
-    // Nothing is appended behind damage.
-    scan.residue |= is_damaged;
+    // Nothing is appended behind corruption.
+    scan.residue |= is_corrupt;
     let trusts = canary::is_on(canary::RECOVERY_TRUSTS_PAGE_CACHE);
     let proof = match trusts {
         true => Proof::none(&scan),
@@ -137,7 +137,7 @@ pub(crate) fn recover(
         // What cannot be read now may be read later: it is not voided before it must be.
         keeps_tail: is_suspect && (options.leaves_suspect || window.unreadable > 0),
         is_unread: is_suspect && window.unreadable > 0,
-        left_behind: if options.spare.is_some() { header.incarnation } else { 0 },
+        left_behind: if options.spare.is_some() { header.sequence } else { 0 },
         ..behind(Start::of(active, header, encryptor(disk, options)?), &scan, &proof)
     };
     let recovery = Recovery {
@@ -150,7 +150,7 @@ pub(crate) fn recover(
     Ok((start, recovery))
 }
 
-/// What the log goes on with of the newest segment as it was scanned, and whether damage was passed over for that.
+/// What the log goes on with of the newest segment as it was scanned, and whether corruption was passed over for that.
 fn accept(
     scan: Scan,
     (active, header): (&Segment, &SegmentHeader),
@@ -161,13 +161,13 @@ fn accept(
     let mut scan = understood(scan)?;
     let corruption = scan.corruption(&active.path);
     let corruption = corruption.filter(|_| !canary::is_on(canary::CORRUPTION_TAKEN_FOR_TORN_TAIL));
-    let is_damaged = corruption.is_some();
+    let is_corrupt = corruption.is_some();
     if let Some(error) = corruption {
-        let rest = options.opens_damaged.then_some(scan);
-        let rest = rest.and_then(|scan| scan_over_damage(scan, active, header, window));
+        let rest = options.opens_corrupt.then_some(scan);
+        let rest = rest.and_then(|scan| scan_over_corruption(scan, active, header, window));
         scan = understood(rest.ok_or(error)?)?;
     }
-    scan.lacks_next(active).map_or(Ok((scan, is_damaged)), Err)
+    scan.lacks_next(active).map_or(Ok((scan, is_corrupt)), Err)
 }
 
 /// The same start, behind what was found in its segment and written there.
@@ -290,7 +290,7 @@ fn create(
     let header = SegmentHeader {
         in_use: true,
         log_id,
-        incarnation: 1,
+        sequence: 1,
         first: Lsn(1),
         chain: 0,
         len: segment.len,

@@ -15,7 +15,7 @@ use crate::{Error, Result};
 /// # Errors
 ///
 /// [`Error::Locked`] if the log is open, [`Error::SpareAbsent`] or [`Error::Foreign`] if the spare directory is not this
-/// log's, [`Error::Corruption`] if a damaged mark hides whose it is, and then nothing is removed; or what the disk refuses.
+/// log's, [`Error::Corruption`] if a corrupt mark hides whose it is, and then nothing is removed; or what the disk refuses.
 pub fn remove(
     disk: Arc<dyn Disk>,
     dir: &Path,

@@ -1,4 +1,4 @@
-//! Mending a damaged segment of an open log with records from elsewhere.
+//! Repairing a corrupt segment of an open log with records from elsewhere.
 //!
 //! The records come from whoever has them: a peer, a backup. What is still known of the place says
 //! whether they are right (`judge.rs`): a group's header that is whole has the checksum of its body; where the
@@ -32,7 +32,7 @@ use crate::{Error, Keyring, Lsn, Result};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Repaired {
-    /// Damaged places that are whole again.
+    /// Corrupt places that are whole again.
     pub places: u64,
     /// Records that were put back.
     pub records: u64,
@@ -58,17 +58,17 @@ struct Form {
 }
 
 impl Wal {
-    /// Mends the log with `records`, which belong at the positions from `first` on. They must cover each
-    /// [`Damage`](crate::Damage) that they touch and all others in its segment; those that are not damaged are
+    /// Repairs the log with `records`, which belong at the positions from `first` on. They must cover each
+    /// [`Corruption`](crate::Corruption) that they touch and all others in its segment; those that are not corrupt are
     /// left. If they reach into the segment that is being written, or nothing was appended since a truncation, the next one is
     /// begun first.
     ///
     /// # Errors
     ///
     /// [`Error::Mismatch`] if they cannot be what was there, or are not what is there, [`Error::OutOfRange`] if
-    /// they reach beyond what is durable or cover a damage in part, [`Error::KeyMissing`] if that cannot be
-    /// told: nothing has changed. [`Error::Full`], [`Error::Io`], [`Error::Closed`]: what was mended before the
-    /// error stays mended.
+    /// they reach beyond what is durable or cover a corruption in part, [`Error::KeyMissing`] if that cannot be
+    /// told: nothing has changed. [`Error::Full`], [`Error::Io`], [`Error::Closed`]: what was repaired before the
+    /// error stays repaired.
     pub fn repair(&self, first: Lsn, records: &[Record<'_>]) -> Result<Repaired> {
         self.shared.repair(first, records)
     }
@@ -168,7 +168,7 @@ impl Shared {
     fn seal_before(self: &Arc<Self>, end: Lsn) -> Result<()> {
         let holds = |core: &Core| core.active.header.first < end && end <= core.durable().next();
         match self.seal_while(|core| holds(core) || core.truncated.is_some()) {
-            // What was sealed before it stopped can be mended.
+            // What was sealed before it stopped can be repaired.
             Err(Error::Poisoned { .. }) if self.lock().core.truncated.is_none() => Ok(()),
             sealed => sealed,
         }
@@ -220,8 +220,8 @@ impl Shared {
             let (group, bytes) = match piece {
                 Piece::Sound(group) => again(old, *group, log_id, offset, chain, &mut window)?,
                 Piece::New { first, end, form } => {
-                    let incarnation = header.incarnation;
-                    let place = Place { flags: 0, incarnation, offset, durable: Lsn(0), chain };
+                    let sequence = header.sequence;
+                    let place = Place { flags: 0, sequence, offset, durable: Lsn(0), chain };
                     // The keyring was asked when this was planned, and does not forget the key in use.
                     let encryption = encryptor.as_mut().filter(|_| form.encrypt);
                     let by = encryption.and_then(|encryptor| encryptor.next());
@@ -257,7 +257,7 @@ impl Shared {
     }
 }
 
-/// What a segment is to hold when it is mended with what is offered; none if nothing in it is damaged. What
+/// What a segment is to hold when it is repaired with what is offered; none if nothing in it is corrupt. What
 /// is put back is compressed if the log is, or what stands there: it has to fit again. It is encrypted if what stood
 /// there was, or where that is not known, if the log is, or what stands before it.
 fn plan(
@@ -272,7 +272,7 @@ fn plan(
     let mut window = Window::new();
     let mut walk = Walk::new(header);
     let mut pieces = Vec::new();
-    let mut is_damaged = false;
+    let mut is_corrupt = false;
     let mut left = None;
     let mut chain = header.chain;
     let Form { mut compress, mut encrypt } = form;
@@ -303,7 +303,7 @@ fn plan(
                     return Err(unencrypted(segment, &gap));
                 }
                 let proven = judge(&gap, chain, offer, in_use, keyring)?;
-                is_damaged = true;
+                is_corrupt = true;
                 done.places += 1;
                 done.records += behind.0 - first.0;
                 done.proven += if proven { behind.0 - first.0 } else { 0 };
@@ -316,7 +316,7 @@ fn plan(
         }
         chain = walk.chain;
     }
-    match (is_damaged, left) {
+    match (is_corrupt, left) {
         (true, Some(error)) => Err(error),
         (true, None) => Ok(Some(pieces)),
         (false, _) => Ok(None),

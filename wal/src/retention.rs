@@ -18,9 +18,9 @@ use crate::{Error, Lsn, Result};
 /// relies on who wrote it for this: it is a part of the format.
 pub(crate) const REUSED_EARLY_MAX: usize = 8;
 
-/// The incarnation that the [`REUSED_EARLY_MAX`] oldest of the `sealed` segments before `newest` lie below, and no other.
+/// The sequence that the [`REUSED_EARLY_MAX`] oldest of the `sealed` segments before `newest` lie below, and no other.
 pub(crate) fn oldest_below(sealed: &VecDeque<Arc<InUse>>, newest: &SegmentHeader) -> u64 {
-    sealed.get(REUSED_EARLY_MAX).map_or(newest, |next| &next.header).incarnation
+    sealed.get(REUSED_EARLY_MAX).map_or(newest, |next| &next.header).sequence
 }
 
 impl Core {
@@ -126,7 +126,7 @@ impl Core {
         for in_use in std::mem::take(&mut self.held) {
             if InUse::is_read(&in_use) {
                 held.push(in_use);
-            } else if self.is_left_alone(in_use.header.incarnation) {
+            } else if self.is_left_alone(in_use.header.sequence) {
                 // Removed when the log is opened again.
             } else if self.fits_as_spare(&in_use)
                 && !self.awaits_header(&in_use)
@@ -152,12 +152,12 @@ impl Core {
 
     /// Whether the file of this held segment will ever be put to use again.
     fn fits_as_spare(&self, held: &InUse) -> bool {
-        self.may_reuse(held.header.incarnation) && held.segment.len == self.options.segment_size
+        self.may_reuse(held.header.sequence) && held.segment.len == self.options.segment_size
     }
 
     /// Whether this held segment is neither among the oldest nor out of the log, by the last durable header.
     fn awaits_header(&self, held: &InUse) -> bool {
-        held.header.incarnation >= self.oldest_below && !self.is_out_on_disk(held)
+        held.header.sequence >= self.oldest_below && !self.is_out_on_disk(held)
     }
 
     /// The trimmed segments that nobody reads.
@@ -177,7 +177,7 @@ impl Core {
     /// Whether the files that go when another header is durable make room for a spare.
     fn header_makes_room(&self) -> bool {
         let goes = |held: &&Arc<InUse>| {
-            !self.is_left_alone(held.header.incarnation) && !self.is_out_on_disk(held)
+            !self.is_left_alone(held.header.sequence) && !self.is_out_on_disk(held)
         };
         let going = self.unheld().filter(goes).map(|held| &held.segment);
         if self.is_at_cap_without(going.clone().count()) {
@@ -231,7 +231,7 @@ impl Shared {
                 if attempt > 0 && state.core.last >= first {
                     // What was appended meanwhile was written elsewhere when the first segment failed: the log has begun anew.
                     state.core.finish_reset(old);
-                    state.tell_housekeeper();
+                    state.tell_background_worker();
                     return Ok(());
                 }
                 let rewrites = state.core.counters.rewrites;
@@ -254,7 +254,7 @@ impl Shared {
             let mut state = self.lock();
             if state.core.counters.rewrites == rewrites {
                 state.core.finish_reset(old);
-                state.tell_housekeeper();
+                state.tell_background_worker();
                 return Ok(());
             }
         }

@@ -1,4 +1,4 @@
-//! Making a damaged log at rest open again, where no other copy is left to mend it from.
+//! Making a corrupt log at rest open again, where no other copy is left to repair it from.
 //!
 //! What can be given back without loss is given back: a segment's header, its length, a marker. Where
 //! positions are missing that somebody needs the log is *cut*: it goes on behind the last position
@@ -13,9 +13,9 @@
 //! 3  the segment that cuts                                                             synced, then named
 //! ```
 //!
-//! A crash leaves a log that is damaged as before, or in parts less so; the same again finishes it. Nothing is
+//! A crash leaves a log that is corrupt as before, or in parts less so; the same again finishes it. Nothing is
 //! ever removed but what an earlier attempt left half written. Positions that the state above the log
-//! already holds are not needed: damage among them costs nothing, and where the log does not open
+//! already holds are not needed: corruption among them costs nothing, and where the log does not open
 //! because of it they are let go in front, as by a trim.
 
 mod extent;
@@ -71,7 +71,7 @@ pub struct Salvage {
     pub cut: Option<Positions>,
     /// What is let go in front: nobody needs it.
     pub let_go: Option<Positions>,
-    /// What cannot be read, is not needed and stays as it is: a copy of it can mend it yet.
+    /// What cannot be read, is not needed and stays as it is: a copy of it can repair it yet.
     pub unreadable: Vec<Positions>,
     /// What remains in front of a segment that is gone. If the log was ever truncated there, as those of
     /// replicas are, this may be what was truncated: only the segment that is gone knew.
@@ -189,7 +189,7 @@ impl Salvage {
         !self.steps.away.is_empty() || !self.steps.rewrites.is_empty() || self.steps.cut.is_some()
     }
 
-    /// The same damage, and nothing that is to be done: only a person can go on, for this reason.
+    /// The same corruption, and nothing that is to be done: only a person can go on, for this reason.
     #[must_use]
     pub fn refused(self, reason: String) -> Salvage {
         let Salvage { damages, tail, .. } = self;

@@ -11,7 +11,7 @@ use std::path::Path;
 use crate::disk::{ALIGNMENT_MAX, Buffer};
 use crate::envelope::Envelope;
 use crate::footer::Footer;
-use crate::frame::{BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupHeader, GroupRefusal};
+use crate::frame::{BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
 use crate::group;
 use crate::segment::{Segment, SegmentHeader};
 use crate::walk::{Step, Walk};
@@ -39,22 +39,22 @@ pub(crate) struct Scan {
     /// Whether the last group is the marker of an orderly close.
     pub closed: bool,
     /// Why there is no valid group at `end_offset`; none at the end of the segment.
-    pub refusal: Option<GroupRefusal>,
+    pub refusal: Option<GroupDecodeError>,
     /// The last group that is encrypted with each key.
     pub encrypted: BTreeMap<KeyId, GroupHeader>,
     /// How many groups are encrypted.
     pub encrypted_groups: usize,
-    /// Whether something of this incarnation stands at or behind `end_offset`.
+    /// Whether something of this sequence stands at or behind `end_offset`.
     pub residue: bool,
     /// Something behind `end_offset` that claims what is missing there, a group or the recovery point: its offset and claim.
     pub claim: Option<(u64, Lsn)>,
     /// A group behind `end_offset` that is whole but not understood.
-    unknown: Option<(u64, GroupRefusal)>,
+    unknown: Option<(u64, GroupDecodeError)>,
     /// The position that the next segment begins with, if the footer says that there was one.
     continued: Option<Lsn>,
     /// The position after the last one of all groups that stand here and belong elsewhere.
     astray: Lsn,
-    /// Whether it goes on behind damage: what stands further behind has been looked at.
+    /// Whether it goes on behind corruption: what stands further behind has been looked at.
     is_rest: bool,
 }
 
@@ -119,9 +119,9 @@ pub(crate) fn scan(
     scan
 }
 
-/// Goes on behind the damage at which `scan` of the newest segment ended, and behind any other, up to its last group; none if
+/// Goes on behind the corruption at which `scan` of the newest segment ended, and behind any other, up to its last group; none if
 /// nothing sound leads up to all that was durable.
-pub(crate) fn scan_over_damage(
+pub(crate) fn scan_over_corruption(
     mut scan: Scan,
     segment: &Segment,
     header: &SegmentHeader,
@@ -141,7 +141,7 @@ pub(crate) fn scan_over_damage(
         rest.look_behind(segment, header, window);
         scan = rest;
     }
-    // What damaged the segment may be its last group, which went astray: its own place looks like one never written.
+    // What corrupt the segment may be its last group, which went astray: its own place looks like one never written.
     scan.residue |= scan.astray > scan.next;
     (scan.next > scan.claimed).then_some(scan)
 }
@@ -265,9 +265,9 @@ pub(crate) fn read_group(
     header: &SegmentHeader,
     at: &Walk,
     window: &mut Window,
-) -> std::result::Result<GroupHeader, GroupRefusal> {
+) -> std::result::Result<GroupHeader, GroupDecodeError> {
     let bytes = window.bytes(segment, at.offset, GROUP_HEADER_LEN);
-    let group = GroupHeader::decode(bytes, header.log_id, header.incarnation, at.offset)?;
+    let group = GroupHeader::decode(bytes, header.log_id, header.sequence, at.offset)?;
     group.check_sequence(at.next, at.chain)?;
     read_body(segment, at.offset, group, window)
 }
@@ -278,9 +278,9 @@ pub(crate) fn read_loose_group(
     header: &SegmentHeader,
     offset: u64,
     window: &mut Window,
-) -> std::result::Result<GroupHeader, GroupRefusal> {
+) -> std::result::Result<GroupHeader, GroupDecodeError> {
     let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN);
-    let group = GroupHeader::decode(bytes, header.log_id, header.incarnation, offset)?;
+    let group = GroupHeader::decode(bytes, header.log_id, header.sequence, offset)?;
     read_body(segment, offset, group, window)
 }
 
@@ -289,9 +289,9 @@ fn read_body(
     offset: u64,
     group: GroupHeader,
     window: &mut Window,
-) -> std::result::Result<GroupHeader, GroupRefusal> {
+) -> std::result::Result<GroupHeader, GroupDecodeError> {
     if group.len_on_disk() > segment.groups_end().saturating_sub(offset) {
-        return Err(GroupRefusal::Length(group.body_len));
+        return Err(GroupDecodeError::Length(group.body_len));
     }
     let body_len = usize::try_from(group.body_len).expect("it fits into a segment");
     let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN + body_len);
@@ -305,7 +305,7 @@ fn read_body(
     Ok(group)
 }
 
-/// Looks behind the last valid group for others of this incarnation, up to offset `end`.
+/// Looks behind the last valid group for others of this sequence, up to offset `end`.
 fn look_on(
     segment: &Segment,
     header: &SegmentHeader,
@@ -314,12 +314,12 @@ fn look_on(
     window: &mut Window,
 ) {
     scan.residue = match &scan.refusal {
-        None | Some(GroupRefusal::Stale(_)) => false,
-        Some(GroupRefusal::NotAGroup) => {
+        None | Some(GroupDecodeError::Stale(_)) => false,
+        Some(GroupDecodeError::NotAGroup) => {
             // The place that a header names, or a block that could not be read: a header was here.
             let bytes = window.bytes(segment, scan.end_offset, GROUP_HEADER_LEN);
             let mut place = [0; 16];
-            place[..8].copy_from_slice(&header.incarnation.to_le_bytes());
+            place[..8].copy_from_slice(&header.sequence.to_le_bytes());
             place[8..].copy_from_slice(&scan.end_offset.to_le_bytes());
             let is_headed = bytes.get(8..24) == Some(&place);
             let is_ones = bytes.iter().all(|byte| *byte == u8::MAX);
@@ -339,18 +339,20 @@ fn look_on(
     let mut offset = scan.end_offset;
     while offset + BLOCK_LEN <= end && !(scan.is_rest && scan.claim.is_some()) {
         let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN);
-        match GroupHeader::decode(bytes, header.log_id, header.incarnation, offset) {
+        match GroupHeader::decode(bytes, header.log_id, header.sequence, offset) {
             Ok(group) => {
                 scan.residue = true;
                 if offset > scan.end_offset && group.durable >= scan.next {
                     scan.claim.get_or_insert((offset, group.durable));
                 }
             }
-            Err(refusal @ (GroupRefusal::Unknown { .. } | GroupRefusal::FormatVersion(_))) => {
+            Err(
+                refusal @ (GroupDecodeError::Unknown { .. } | GroupDecodeError::FormatVersion(_)),
+            ) => {
                 scan.unknown.get_or_insert((offset, refusal));
             }
             // What is missing at its own place stands here: case 5 of module `recovery`.
-            Err(GroupRefusal::Misplaced { .. }) => {
+            Err(GroupDecodeError::Misplaced { .. }) => {
                 let astray = GroupHeader::decode_astray(bytes, header.log_id);
                 scan.astray = scan.astray.max(astray.map_or(Lsn(0), |group| group.end()));
                 scan.residue |= scan.astray > scan.next;
@@ -376,7 +378,7 @@ mod tests {
             let body = [&encode_header(Kind::ENTRY, b"one")[..], b"one", junk].concat();
             let group = GroupHeader {
                 flags: 0,
-                incarnation: 1,
+                sequence: 1,
                 offset: GROUPS_START,
                 first: Lsn(1),
                 count: 1,
@@ -388,7 +390,7 @@ mod tests {
             let header = SegmentHeader {
                 in_use: true,
                 log_id: 7,
-                incarnation: 1,
+                sequence: 1,
                 first: Lsn(1),
                 chain: 0,
                 len: 64 << 10,
@@ -405,7 +407,7 @@ mod tests {
             let scan = scan(&segment, &header, None, &mut Window::new());
             assert_eq!(scan.next, Lsn(1 + count));
             assert_eq!(
-                scan.refusal.is_some_and(|refusal| refusal != GroupRefusal::NotAGroup),
+                scan.refusal.is_some_and(|refusal| refusal != GroupDecodeError::NotAGroup),
                 count == 0
             );
         }

@@ -2,7 +2,7 @@
 //!
 //! Nothing here has a clock or a thread: whoever drives the log calls [`Wal::scrub`] with as many bytes
 //! as may be read now, as often as it likes. That bounds the rate. The sealed segments are read, oldest
-//! first, then the active one as far as it is durable, then it begins anew. What is damaged is told
+//! first, then the active one as far as it is durable, then it begins anew. What is corrupt is told
 //! when it is met, and kept in [`Wal::damages`] until it is [repaired](Wal::repair) or trimmed.
 
 use std::path::PathBuf;
@@ -21,10 +21,10 @@ const SLICE_LEN: std::ops::RangeInclusive<u64> = 64 << 10..=1 << 20;
 /// Damages kept at the most: more than that, and the disk is lost anyway.
 const DAMAGES_MAX: usize = 1024;
 
-/// A damaged place of an open log.
+/// A corrupt place of an open log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Damage {
+pub struct Corruption {
     /// The segment's file.
     pub path: PathBuf,
     /// Where in it, in bytes.
@@ -47,16 +47,16 @@ pub struct Scrub {
     pub position: Lsn,
     /// Whether the end of the log was reached: the next step begins anew.
     pub finished: bool,
-    /// What was found damaged, for the first time.
-    pub damages: Vec<Damage>,
+    /// What was found corrupt, for the first time.
+    pub damages: Vec<Corruption>,
 }
 
 /// Where a verification is.
 pub(crate) struct Scrubber {
-    /// In the segment of this incarnation.
+    /// In the segment of this sequence.
     at: Option<(u64, Walk)>,
     /// Found and not yet repaired, in the order of positions.
-    damages: Vec<Damage>,
+    damages: Vec<Corruption>,
 }
 
 impl Scrubber {
@@ -64,38 +64,41 @@ impl Scrubber {
         Self { at: None, damages: Vec::new() }
     }
 
-    /// Whether this damage was not known before, or not all of it.
-    fn take(&mut self, damage: &Damage) -> bool {
+    /// Whether this corruption was not known before, or not all of it.
+    fn take(&mut self, corruption: &Corruption) -> bool {
         let known = self.damages.iter_mut().find(|other| {
-            (other.first, other.offset, &other.path) == (damage.first, damage.offset, &damage.path)
+            (other.first, other.offset, &other.path)
+                == (corruption.first, corruption.offset, &corruption.path)
         });
         if let Some(known) = known {
-            let has_grown = known.end < damage.end;
-            known.end = known.end.max(damage.end);
+            let has_grown = known.end < corruption.end;
+            known.end = known.end.max(corruption.end);
             return has_grown;
         }
         if self.damages.len() >= DAMAGES_MAX {
             return false;
         }
-        let place = self.damages.partition_point(|other| other.first <= damage.first);
-        self.damages.insert(place, damage.clone());
+        let place = self.damages.partition_point(|other| other.first <= corruption.first);
+        self.damages.insert(place, corruption.clone());
         true
     }
 
     /// Whether it is known that this position cannot be read.
     pub(crate) fn is_lost(&self, lsn: Lsn) -> bool {
-        self.damages.iter().any(|damage| damage.first <= lsn && lsn < damage.end)
+        self.damages.iter().any(|corruption| corruption.first <= lsn && lsn < corruption.end)
     }
 
     /// The log ends there now.
     pub(crate) fn forget_after(&mut self, last: Lsn) {
-        self.damages.retain(|damage| damage.first <= last);
-        self.damages.iter_mut().for_each(|damage| damage.end = damage.end.min(last.next()));
+        self.damages.retain(|corruption| corruption.first <= last);
+        self.damages
+            .iter_mut()
+            .for_each(|corruption| corruption.end = corruption.end.min(last.next()));
     }
 
     /// What lies before `end` and not before `first` has been repaired.
     pub(crate) fn forget(&mut self, first: Lsn, end: Lsn) {
-        self.damages.retain(|damage| damage.first < first || damage.end > end);
+        self.damages.retain(|corruption| corruption.first < first || corruption.end > end);
         // Offsets in a file that was replaced may be others.
         self.at = None;
     }
@@ -128,10 +131,10 @@ impl Core {
         (end > lsn && end > header.first).then_some(Stretch { segment, header, end, sealed: None })
     }
 
-    /// Whether the segment of this incarnation is still a part of the log.
-    fn holds(&self, incarnation: u64) -> bool {
-        self.active.header.incarnation == incarnation
-            || self.sealed.iter().any(|in_use| in_use.header.incarnation == incarnation)
+    /// Whether the segment of this sequence is still a part of the log.
+    fn holds(&self, sequence: u64) -> bool {
+        self.active.header.sequence == sequence
+            || self.sealed.iter().any(|in_use| in_use.header.sequence == sequence)
     }
 }
 
@@ -141,7 +144,7 @@ impl Wal {
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`]. Damage is no error but a finding.
+    /// [`Error::Closed`]. Corruption is no error but a finding.
     pub fn scrub(&self, bytes: u64) -> Result<Scrub> {
         self.shared.scrub(bytes)
     }
@@ -152,11 +155,11 @@ impl Wal {
         self.shared.lock().core.stretch(lsn).map(|stretch| stretch.end)
     }
 
-    /// What verifications of this open log have found damaged and nobody has repaired, ascending.
-    pub fn damages(&self) -> Vec<Damage> {
+    /// What verifications of this open log have found corrupt and nobody has repaired, ascending.
+    pub fn damages(&self) -> Vec<Corruption> {
         let first = self.first();
         let mut scrubber = self.shared.scrubber();
-        scrubber.damages.retain(|damage| damage.end > first || damage.first >= first);
+        scrubber.damages.retain(|corruption| corruption.end > first || corruption.first >= first);
         scrubber.damages.clone()
     }
 }
@@ -184,9 +187,9 @@ impl Shared {
                 done.finished = true;
                 break;
             };
-            let incarnation = stretch.header.incarnation;
+            let sequence = stretch.header.sequence;
             let mut walk = match scrubber.at {
-                Some((at, walk)) if at == incarnation => walk,
+                Some((at, walk)) if at == sequence => walk,
                 _ => Walk::new(&stretch.header),
             };
             let Stretch { segment, header, end, .. } = &stretch;
@@ -196,31 +199,31 @@ impl Shared {
                 let from = walk.offset;
                 let Some(step) = walk.step(segment, header, *end, &mut window) else { break };
                 if let Step::Gap(gap) = step {
-                    let damage = damage(segment, &gap);
-                    // A segment that was dropped while it was being read is not damaged.
-                    let counts = self.lock().core.holds(incarnation);
-                    if counts && scrubber.take(&damage) {
-                        done.damages.push(damage);
+                    let corruption = corruption(segment, &gap);
+                    // A segment that was dropped while it was being read is not corrupt.
+                    let counts = self.lock().core.holds(sequence);
+                    if counts && scrubber.take(&corruption) {
+                        done.damages.push(corruption);
                     }
                 }
                 done.bytes += (walk.offset - from).max(1);
             }
             done.position = walk.next;
             if stretch.sealed.is_none() && walk.offset >= segment.len {
-                // Behind damage at the end of what there was. Where that goes on nobody knows: it is begun anew.
+                // Behind corruption at the end of what there was. Where that goes on nobody knows: it is begun anew.
                 scrubber.at = None;
                 done.finished = true;
                 break;
             }
-            scrubber.at = Some((incarnation, walk));
+            scrubber.at = Some((sequence, walk));
         }
         Ok(done)
     }
 }
 
 /// As others see it.
-pub(crate) fn damage(segment: &Segment, gap: &Gap) -> Damage {
-    Damage {
+pub(crate) fn corruption(segment: &Segment, gap: &Gap) -> Corruption {
+    Corruption {
         path: segment.path.clone(),
         offset: gap.offset,
         first: gap.first,

@@ -1,10 +1,10 @@
 //! One file of the log: its name, and the header that says which part of the log it holds.
 //!
 //! A segment file is made once, written full with zeros, and then put to use again and again. Each
-//! use has a new *incarnation*, a number that rises over the whole log. The header is written anew at
-//! each use; groups name the incarnation they belong to, so old groups are never taken for new.
+//! use has a new *sequence*, a number that rises over the whole log. The header is written anew at
+//! each use; groups name the sequence they belong to, so old groups are never taken for new.
 //! What a segment holds ends where the next use begins: the header of the segment with the next
-//! incarnation names the first position *there*, and whatever stands here from that position on
+//! sequence names the first position *there*, and whatever stands here from that position on
 //! (a torn tail, a truncated suffix) is void. That is how a tail is fenced without overwriting it.
 
 use std::path::{Path, PathBuf};
@@ -51,8 +51,8 @@ pub(crate) const HEADER_LEN: usize = 64;
 /// First bytes of every segment.
 const MAGIC: u32 = u32::from_le_bytes(*b"SLSG");
 
-/// Incarnations above this are never given, so that counting on cannot overflow.
-const INCARNATION_MAX: u64 = u64::MAX / 2;
+/// Sequences above this are never given, so that counting on cannot overflow.
+const SEQUENCE_MAX: u64 = u64::MAX / 2;
 
 const STATE_SPARE: u16 = 1;
 const STATE_IN_USE: u16 = 2;
@@ -87,7 +87,7 @@ pub struct SegmentHeader {
     /// The log it belongs to.
     pub log_id: u64,
     /// Which use this is, counted over the whole log from 1; 0 in a spare never used.
-    pub incarnation: u64,
+    pub sequence: u64,
     /// Position of its first record.
     pub first: Lsn,
     /// The chain at its start.
@@ -96,7 +96,7 @@ pub struct SegmentHeader {
     pub len: u64,
     /// Everything up to here had been trimmed when it was put to use.
     pub trimmed: Lsn,
-    /// Incarnation of the segment that it continues; 0 if nothing before it was held.
+    /// Sequence of the segment that it continues; 0 if nothing before it was held.
     pub previous: u64,
 }
 
@@ -109,12 +109,12 @@ impl SegmentHeader {
         bytes[4..6].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
         bytes[6..8].copy_from_slice(&state.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.log_id.to_le_bytes());
-        bytes[16..24].copy_from_slice(&self.incarnation.to_le_bytes());
+        bytes[16..24].copy_from_slice(&self.sequence.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.first.0.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.chain.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.len.to_le_bytes());
         bytes[48..56].copy_from_slice(&self.trimmed.0.to_le_bytes());
-        let back = if self.previous == 0 { 0 } else { self.incarnation - self.previous };
+        let back = if self.previous == 0 { 0 } else { self.sequence - self.previous };
         let back = u32::try_from(back).expect("fewer than 2^32 uses lie between two segments");
         bytes[56..60].copy_from_slice(&back.to_le_bytes());
         let crc = crc32fast::hash(&bytes[..HEADER_LEN - 4]);
@@ -173,25 +173,25 @@ impl SegmentHeader {
             STATE_IN_USE => true,
             state => return unknown(6, "the state 1 (spare) or 2 (in use)", state.to_string()),
         };
-        let incarnation = u64_at(bytes, 16);
+        let sequence = u64_at(bytes, 16);
         let back = u64::from(u32_at(bytes, 56));
         let header = SegmentHeader {
             in_use,
             log_id: u64_at(bytes, 8),
-            incarnation,
+            sequence,
             first: Lsn(u64_at(bytes, 24)),
             chain: u64_at(bytes, 32),
             len: u64_at(bytes, 40),
             trimmed: Lsn(u64_at(bytes, 48)),
-            previous: if back == 0 { 0 } else { incarnation.saturating_sub(back) },
+            previous: if back == 0 { 0 } else { sequence.saturating_sub(back) },
         };
         // A spare has no place in the log yet, but what it says can be said of a log.
         let is_placed = header.trimmed < header.first
             && header.first <= Lsn::MAX
-            && (1..=INCARNATION_MAX).contains(&header.incarnation);
+            && (1..=SEQUENCE_MAX).contains(&header.sequence);
         let goes_back = back == 0 || header.previous > 0;
         if !goes_back || header.in_use && !is_placed {
-            let expected = "a first position after what was trimmed, and incarnations".into();
+            let expected = "a first position after what was trimmed, and sequences".into();
             return corruption(0, expected, format!("{header:?}"));
         }
         Ok(Some(header))
@@ -246,7 +246,7 @@ mod tests {
         let header = SegmentHeader {
             in_use: true,
             log_id: 7,
-            incarnation: 3,
+            sequence: 3,
             first: Lsn(100),
             chain: 55,
             len: 65536,
@@ -254,7 +254,7 @@ mod tests {
             previous: 1,
         };
         let version_and_state = [(4, 0), (6, 0), (6, 3), (7, 1)];
-        // Incarnation, first position, a trimmed one that is not before it, an incarnation before the
+        // Sequence, first position, a trimmed one that is not before it, an sequence before the
         // first one.
         let numbers = [(16, 0), (23, 0x80), (24, 0), (31, 0x80), (48, 100), (56, 3), (59, 1)];
         for (at, byte) in version_and_state.iter().chain(&numbers) {
@@ -268,13 +268,13 @@ mod tests {
         }
     }
 
-    /// A spare that goes back behind the first incarnation was taken for one that does not go back.
+    /// A spare that goes back behind the first sequence was taken for one that does not go back.
     #[test]
     fn a_spare_that_goes_back_too_far_is_refused() {
         let spare = SegmentHeader {
             in_use: false,
             log_id: 7,
-            incarnation: 3,
+            sequence: 3,
             first: Lsn(0),
             chain: 0,
             len: 65536,
@@ -294,7 +294,7 @@ mod tests {
         let header = SegmentHeader {
             in_use: true,
             log_id: 7,
-            incarnation: 3,
+            sequence: 3,
             first: Lsn(100),
             chain: 55,
             len: 65536,
@@ -305,21 +305,21 @@ mod tests {
         let block = header.encode();
         assert_eq!(SegmentHeader::decode(&block, path).unwrap(), Some(header));
         for bit in 0..HEADER_LEN * 8 {
-            let mut damaged = block.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(SegmentHeader::decode(&damaged, path).is_err(), "bit {bit}");
+            let mut corrupt = block.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(SegmentHeader::decode(&corrupt, path).is_err(), "bit {bit}");
         }
         assert_eq!(SegmentHeader::decode(&[0; 4096], path).unwrap(), None);
     }
 
-    /// A right checksum says that somebody meant what stands there: it is no damage, and a segment
+    /// A right checksum says that somebody meant what stands there: it is no corruption, and a segment
     /// that is not understood must be no spare either.
     #[test]
     fn unknown_states_and_versions_are_named() {
         let header = SegmentHeader {
             in_use: true,
             log_id: 7,
-            incarnation: 3,
+            sequence: 3,
             first: Lsn(100),
             chain: 55,
             len: 65536,

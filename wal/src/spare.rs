@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use crate::core::Core;
 use crate::disk::{Disk, Lock, PairedDisk, VERDICT_FILE};
-use crate::housekeeping::Housekeeper;
+use crate::housekeeping::BackgroundWorker;
 use crate::mark::{self, MARK_FILE, Mark, Pairing, log_in};
 use crate::removal::remove_files;
 use crate::segment::{SegmentId, is_left_over};
@@ -142,7 +142,7 @@ pub(crate) fn whole(disk: Arc<dyn Disk>, dir: &Path) -> Result<Arc<dyn Disk>> {
 
 /// The log in `dir` on `disk` and its spare directory, as one disk on which it is found in `dir`: for
 /// [`verify`](crate::verify), [`Salvage`](crate::Salvage) and all who look at a log that is not open. A mark that is
-/// damaged is theirs to tell of.
+/// corrupt is theirs to tell of.
 ///
 /// # Errors
 ///
@@ -153,9 +153,9 @@ pub fn with_spare(
     dir: &Path,
     spare: &SpareDirectory,
 ) -> Result<Arc<dyn Disk>> {
-    let is_damaged =
-        Mark::look(&*disk, dir)?.is_damaged() || Mark::look(&*spare.disk, &spare.dir)?.is_damaged();
-    match is_damaged {
+    let is_corrupt =
+        Mark::look(&*disk, dir)?.is_corrupt() || Mark::look(&*spare.disk, &spare.dir)?.is_corrupt();
+    match is_corrupt {
         true => both(disk, dir, spare, false),
         false => pair(disk, dir, spare, false),
     }
@@ -248,9 +248,9 @@ fn watch_writes(weak: &Weak<Shared>) {
             }
             if state.core.moved().is_some() {
                 // Told by nobody, it would not know that it is this log's.
-                state.housekeeper = None;
+                state.background_worker = None;
                 drop(state);
-                let _ = Arc::new(Housekeeper::default()).keep(&shared);
+                let _ = Arc::new(BackgroundWorker::default()).keep(&shared);
                 return;
             }
             let is_idle = !state.may_hang();
@@ -316,7 +316,7 @@ impl Shared {
         if mark::write(&*self.disk, &self.dir, pairing).is_ok() {
             let mut state = self.lock();
             state.core.moving.unwritten_mark = None;
-            state.tell_housekeeper();
+            state.tell_background_worker();
         }
     }
 
@@ -337,7 +337,7 @@ impl Shared {
         drop(state);
         // It may have ended long ago, and nobody has looked.
         self.poll();
-        if self.bell().is_some() {
+        if self.event_fd().is_some() {
             // An event loop is not told any more of what was taken here.
             let _ = self.submit_due();
         }

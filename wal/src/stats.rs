@@ -1,6 +1,6 @@
 //! What a log counts.
 
-use crate::disk::Rung;
+use crate::disk::SyncMethod;
 use crate::pacing::Why;
 use crate::{Histogram, Lsn, Moved, Space};
 
@@ -49,7 +49,7 @@ pub struct Stats {
     /// Writes that were given up because they had not ended, and that have not ended yet.
     pub writes_given_up: usize,
     /// How durable writes are made; `None` before the log is open.
-    pub rung: Option<Rung>,
+    pub sync_method: Option<SyncMethod>,
     /// Spare segments ready now.
     pub spares: usize,
     /// Segments that hold a part of the log now.

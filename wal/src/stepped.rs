@@ -29,16 +29,16 @@ impl Wal {
                 Err(Refused::Error(error)) => return Err(error),
                 Err(Refused::Pending) => return Ok(None),
                 Err(Refused::NoSpare) if state.core.is_full || state.core.is_capped => {
-                    state.tell_housekeeper();
+                    state.tell_background_worker();
                     drop(state);
                     let full = Error::Full { path: self.shared.dir.clone() };
                     return Err(self.shared.capped().unwrap_or(full));
                 }
                 Err(Refused::NoSpare) => {}
             }
-            if state.housekeeper.is_some() || is_second {
+            if state.background_worker.is_some() || is_second {
                 state.loop_waits = state.core.options.events;
-                state.tell_housekeeper();
+                state.tell_background_worker();
                 state.tell_watcher();
                 return Ok(None);
             }
@@ -56,7 +56,7 @@ impl Wal {
     /// thread drives. On disks that write in the calling thread everything appended is durable when
     /// it returns. With [`Options::events`](crate::Options::events) nothing is written in the calling
     /// thread: call it again when [`completion_fd`](Wal::completion_fd) is readable, and after each
-    /// turn that appended. What is due is submitted with one system call where the rung can; the hook
+    /// turn that appended. What is due is submitted with one system call where the sync method can; the hook
     /// is called from here. Threads that [`wait`](Wal::wait) for positions meanwhile are woken.
     ///
     /// # Errors
@@ -86,14 +86,14 @@ impl Wal {
     /// trigger; to keep it, duplicate it with `try_clone_to_owned`. `None` without
     /// [`Options::events`](crate::Options::events), and on the simulated disk.
     pub fn completion_fd(&self) -> Option<BorrowedFd<'_>> {
-        self.shared.bell()
+        self.shared.event_fd()
     }
 }
 
 impl Shared {
     /// What tells the event loop that drives this log that writes have ended; none if no event loop does. Beside a spare
     /// directory the queue has one in any case.
-    pub(crate) fn bell(&self) -> Option<BorrowedFd<'_>> {
+    pub(crate) fn event_fd(&self) -> Option<BorrowedFd<'_>> {
         let has_loop = self.lock().core.options.events;
         has_loop.then(|| self.queue.completion_fd()).flatten()
     }

@@ -1,6 +1,6 @@
 //! The segment files of a log at rest: which of them make up the log, and which are free.
 //!
-//! What is damaged here is told from what a crash leaves behind. A crash leaves spares whose first
+//! What is corrupt here is told from what a crash leaves behind. A crash leaves spares whose first
 //! header write was cut off: they have no header, and no group that is newer than all others. A segment that
 //! was put to use had its header and its length, durably, before it took a group. The write of a header
 //! may also have gone astray and left an old one, whole: so the first group of every segment
@@ -31,7 +31,7 @@ const _: () = assert!(
 
 /// The segment files of a directory.
 pub(crate) struct Survey {
-    /// Those in use, by ascending incarnation.
+    /// Those in use, by ascending sequence.
     pub in_use: Vec<(Segment, SegmentHeader)>,
     /// The others.
     pub spares: Vec<Segment>,
@@ -46,7 +46,7 @@ pub(crate) struct Survey {
 pub(crate) fn survey(disk: &dyn Disk, dir: &Path) -> Result<Survey> {
     let mut in_use: Vec<(Segment, SegmentHeader)> = Vec::new();
     let mut spares = Vec::new();
-    let mut damaged = Vec::new();
+    let mut corrupt = Vec::new();
     let mut fronts = BTreeMap::new();
     let mut bytes_read = 0;
     let names = disk.list(dir)?;
@@ -65,12 +65,12 @@ pub(crate) fn survey(disk: &dyn Disk, dir: &Path) -> Result<Survey> {
         match header {
             Ok(Some(header)) if header.in_use => in_use.push((segment, header)),
             Ok(Some(_)) => spares.push(segment),
-            Ok(None) => damaged.push((segment, None)),
-            Err(error @ Error::Corruption { .. }) => damaged.push((segment, Some(error))),
+            Ok(None) => corrupt.push((segment, None)),
+            Err(error @ Error::Corruption { .. }) => corrupt.push((segment, Some(error))),
             Err(error) => return Err(error),
         }
     }
-    in_use.sort_by_key(|(_, header)| header.incarnation);
+    in_use.sort_by_key(|(_, header)| header.sequence);
     if let Some(((_, newest), older)) = in_use.split_last()
         && let Some((segment, other)) = older.iter().find(|(_, h)| h.log_id != newest.log_id)
     {
@@ -80,7 +80,7 @@ pub(crate) fn survey(disk: &dyn Disk, dir: &Path) -> Result<Survey> {
             found: format!("one of log {:016x}", other.log_id),
         });
     }
-    check_incarnations(&in_use)?;
+    check_sequences(&in_use)?;
     let newest = in_use.last().map(|(segment, header)| (segment.id, *header));
     for segment in spares.iter().chain(in_use.iter().map(|(segment, _)| segment)) {
         if let Some(Some(group)) = fronts.get(&segment.id) {
@@ -94,7 +94,7 @@ pub(crate) fn survey(disk: &dyn Disk, dir: &Path) -> Result<Survey> {
         check_block(segment, GROUPS_START, group, newest, &mut None)?;
         bytes_read += window.bytes_read;
     }
-    for (segment, mut error) in damaged {
+    for (segment, mut error) in corrupt {
         bytes_read += check_unheaded(&segment, newest, &mut error)?;
         spares.push(segment);
     }
@@ -113,15 +113,15 @@ fn read_front(segment: &Segment) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// An incarnation is given once. A file that has it twice is a copy, or a header that went astray.
-fn check_incarnations(in_use: &[(Segment, SegmentHeader)]) -> Result<()> {
-    let twice = in_use.windows(2).find(|pair| pair[0].1.incarnation == pair[1].1.incarnation);
+/// An sequence is given once. A file that has it twice is a copy, or a header that went astray.
+fn check_sequences(in_use: &[(Segment, SegmentHeader)]) -> Result<()> {
+    let twice = in_use.windows(2).find(|pair| pair[0].1.sequence == pair[1].1.sequence);
     let Some([(_, header), (segment, _)]) = twice else { return Ok(()) };
     Err(Error::Corruption {
         path: segment.path.clone(),
         offset: 0,
-        expected: "an incarnation that no other segment has".into(),
-        found: format!("incarnation {} for the second time", header.incarnation),
+        expected: "an sequence that no other segment has".into(),
+        found: format!("sequence {} for the second time", header.sequence),
     })
 }
 
@@ -155,11 +155,11 @@ fn check_block(
     error: &mut Option<Error>,
 ) -> Result<()> {
     let Some(bytes) = bytes.first_chunk() else { return Ok(()) };
-    let incarnation = crate::frame::u64_at(bytes, 8);
+    let sequence = crate::frame::u64_at(bytes, 8);
     let is_needed = match newest {
         Some((id, header)) => {
-            let is_its_own = id == segment.id && incarnation == header.incarnation;
-            incarnation >= header.incarnation
+            let is_its_own = id == segment.id && sequence == header.sequence;
+            sequence >= header.sequence
                 && !is_its_own
                 && GroupHeader::decode_astray(bytes, header.log_id).is_some()
         }
@@ -172,7 +172,7 @@ fn check_block(
     Err(error.take().unwrap_or_else(|| Error::Corruption {
         path: segment.path.clone(),
         offset: 0,
-        expected: format!("the header of a segment of incarnation {incarnation}"),
+        expected: format!("the header of a segment of sequence {sequence}"),
         found: "none, or an older one".into(),
     }))
 }
@@ -207,7 +207,7 @@ pub(crate) fn arrange(
     }
     for (segment, header) in survey.in_use.iter().rev().skip(1) {
         let is_trimmed = next.first.0 <= newest.trimmed.0 + 1;
-        let is_continued = header.incarnation == next.previous && header.first < next.first;
+        let is_continued = header.sequence == next.previous && header.first < next.first;
         if is_trimmed || !is_continued {
             free.push(segment.clone());
             continue;
@@ -223,7 +223,7 @@ pub(crate) fn arrange(
             path: path.unwrap_or_default(),
             offset: 0,
             expected: format!(
-                "the segment of incarnation {previous} with the positions up to {}, behind the trimmed \
+                "the segment of sequence {previous} with the positions up to {}, behind the trimmed \
                  position {}",
                 end.0 - 1,
                 newest.trimmed
@@ -291,7 +291,7 @@ mod tests {
         (disk, newest.path.clone())
     }
 
-    /// Damage to the first 8 KiB of the newest segment took its header and its first group. The log
+    /// Corruption to the first 8 KiB of the newest segment took its header and its first group. The log
     /// opened without a word: acknowledged records were gone, and truncated ones were back.
     #[test]
     fn a_header_that_was_lost_with_the_first_group_is_missed() {
@@ -314,7 +314,7 @@ mod tests {
 
     /// A segment that was cut off between two groups read as the end of the log.
     #[test]
-    fn a_segment_that_was_cut_off_is_damaged() {
+    fn a_segment_that_was_cut_off_is_corrupt() {
         let (disk, path) = truncated();
         let content = disk.visible_content(&path).unwrap();
         disk.remove(&path).unwrap();

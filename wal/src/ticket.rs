@@ -213,7 +213,7 @@ impl Shared {
     /// Has `task` told when `lsn` is settled, and sees to it that somebody writes. Returns whether it is
     /// durable if that is known already; the task is not told then.
     fn enlist(self: &Arc<Self>, lsn: Lsn, task: &Arc<Task>) -> Option<bool> {
-        let has_events = self.bell().is_some();
+        let has_events = self.event_fd().is_some();
         let mut state = self.lock_now();
         if lsn <= state.waiters.settled {
             return Some(true);

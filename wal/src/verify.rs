@@ -24,19 +24,19 @@ pub struct Verification {
     pub first: Lsn,
     /// Last position that can be read.
     pub last: Lsn,
-    /// Everything that is damaged.
+    /// Everything that is corrupt.
     pub damages: Vec<Error>,
-    /// The end of the log. A suspect one is no damage: it is what a crash leaves behind, and the
+    /// The end of the log. A suspect one is no corruption: it is what a crash leaves behind, and the
     /// log opens with it.
     pub tail: Tail,
 }
 
 /// Reads the log in `dir` from front to back without opening or changing it. Nothing ends it early: behind
-/// a segment that is gone or a header that is damaged it goes on with what is there.
+/// a segment that is gone or a header that is corrupt it goes on with what is there.
 ///
 /// # Errors
 ///
-/// If the directory cannot be read, or holds something that another program wrote. Damage is not an
+/// If the directory cannot be read, or holds something that another program wrote. Corruption is not an
 /// error but a finding.
 pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Verification> {
     let mut report = Verification {

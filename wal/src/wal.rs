@@ -107,9 +107,9 @@ pub(crate) struct State {
     pub loop_waits: bool,
     /// Whether housekeeping has been told that there is something to do, and whether it looks at the tail by itself, soon.
     pub housekeeping_told: bool,
-    pub housekeeper_watches: bool,
+    pub background_worker_watches: bool,
     /// The thread that prepares spares and marks an idle tail.
-    pub housekeeper: Option<std::thread::Thread>,
+    pub background_worker: Option<std::thread::Thread>,
     /// The thread that looks for writes that do not end, and whether it has to be told of one that begins.
     pub watcher: Option<std::thread::Thread>,
     pub watcher_sleeps: bool,
@@ -136,7 +136,7 @@ impl Wal {
     ///
     /// # Errors
     ///
-    /// [`Error::Locked`] if it is in use, [`Error::Corruption`] if records at its end are damaged that were
+    /// [`Error::Locked`] if it is in use, [`Error::Corruption`] if records at its end are corrupt that were
     /// acknowledged (of others whoever reads them is told), [`Error::FormatVersion`] or [`Error::Foreign`] if it is not ours to read,
     /// [`Error::KeyMissing`] or [`Error::WrongTag`] if its end is encrypted and [`Options::encryption`] does not have
     /// the key, and [`Error::Io`].
@@ -182,8 +182,8 @@ impl Wal {
                 has_tasks: false,
                 is_failing: false,
                 housekeeping_told: false,
-                housekeeper_watches: false,
-                housekeeper: None,
+                background_worker_watches: false,
+                background_worker: None,
                 loop_waits: false,
                 watcher: None,
                 watcher_sleeps: false,
@@ -209,13 +209,13 @@ impl Wal {
         let last_handle = Arc::new(LastHandle(shared.clone()));
         let wal = Wal { shared, _last_handle: last_handle };
         let shared = &wal.shared;
-        // Before anybody is told what is there, and before the housekeeper comes.
+        // Before anybody is told what is there, and before the background worker comes.
         if !shared.lock().core.keeps_tail {
             shared.fence()?;
         }
         shared.prepare_at_opening(background)?;
         if background {
-            shared.disk.housekeeper().unwrap_or_default().keep(shared)?;
+            shared.disk.background_worker().unwrap_or_default().keep(shared)?;
             if watches {
                 spare::watch(shared)?;
             }
@@ -411,7 +411,7 @@ impl Wal {
     pub fn trim(&self, lsn: Lsn) {
         let mut state = self.shared.lock();
         state.core.trim(lsn);
-        state.tell_housekeeper();
+        state.tell_background_worker();
     }
 
     /// Does the background work that is due: writes the footers of sealed segments, makes spare segments,
@@ -450,7 +450,7 @@ impl Wal {
             spares_elsewhere: state.core.spares_elsewhere(),
             segments_elsewhere: self.shared.segments_elsewhere(&state.core),
             writes_given_up: state.core.hanging(),
-            rung: Some(self.shared.disk.profile().rung),
+            sync_method: Some(self.shared.disk.profile().sync_method),
             ..state.core.counters
         }
     }
@@ -467,25 +467,25 @@ impl Wal {
 }
 
 impl State {
-    /// Wakes the housekeeper if something is due that it would not see by itself. While the log is busy it
+    /// Wakes the background worker if something is due that it would not see by itself. While the log is busy it
     /// is not woken for the tail: it looks whether that is idle, every so often.
     pub(crate) fn tell_what_is_due(&mut self) {
         let will_be_unproven = self.core.is_unproven() || self.core.in_flight() > 0;
-        let unseen = will_be_unproven && !self.housekeeper_watches;
+        let unseen = will_be_unproven && !self.background_worker_watches;
         self.tell_watcher();
         let core = &self.core;
         let is_due = core.is_footer_due() || core.is_recovery_point_due();
         if core.spares_missing() > 0 || is_due || unseen {
-            self.tell_housekeeper();
+            self.tell_background_worker();
         }
     }
 
-    /// Wakes the housekeeper, once until it has looked.
-    pub(crate) fn tell_housekeeper(&mut self) {
-        if let Some(housekeeper) = &self.housekeeper
+    /// Wakes the background worker, once until it has looked.
+    pub(crate) fn tell_background_worker(&mut self) {
+        if let Some(background_worker) = &self.background_worker
             && !std::mem::replace(&mut self.housekeeping_told, true)
         {
-            housekeeper.unpark();
+            background_worker.unpark();
         }
     }
 }

@@ -1,14 +1,14 @@
-//! Going through a segment from group to group, over damage and on.
+//! Going through a segment from group to group, over corruption and on.
 //!
 //! Opening a log stops at the first place where no valid group stands: nothing behind it can be used.
-//! Whoever wants to know all that is wrong, or to mend it, goes on: what is missing between two sound
+//! Whoever wants to know all that is wrong, or to repair it, goes on: what is missing between two sound
 //! groups is a [`Gap`].
 
 use std::path::Path;
 
 use crate::encoding::{PREAMBLE_LEN, Preamble};
 use crate::envelope::Envelope;
-use crate::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupHeader, GroupRefusal};
+use crate::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
 use crate::scan::{read_group, read_loose_group};
 use crate::segment::{GROUPS_START, Segment, SegmentHeader};
 use crate::window::Window;
@@ -30,7 +30,7 @@ pub(crate) struct Walk {
 pub(crate) enum Step {
     /// A sound group.
     Group(GroupHeader),
-    /// Damage.
+    /// Corruption.
     Gap(Gap),
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct Gap {
     pub first: Lsn,
     /// The position after the last one that is missing.
     pub end: Lsn,
-    /// The header of the group that stood there, if it is whole: then its body is damaged.
+    /// The header of the group that stood there, if it is whole: then its body is corrupt.
     pub group: Option<GroupHeader>,
     /// What the records of that group were, if they were compressed, not encrypted, and that is whole.
     pub preamble: Option<Preamble>,
@@ -52,7 +52,7 @@ pub(crate) struct Gap {
     /// The chain behind it, if something sound stands there.
     pub chain_after: Option<u64>,
     /// Why there is no group.
-    pub refusal: GroupRefusal,
+    pub refusal: GroupDecodeError,
 }
 
 impl Gap {
@@ -74,7 +74,7 @@ impl Walk {
         Self { offset: GROUPS_START, next: header.first, chain: header.chain }
     }
 
-    /// Goes to the next group, or over what is damaged up to it; none at position `end`, before which
+    /// Goes to the next group, or over what is corrupt up to it; none at position `end`, before which
     /// everything was durable.
     pub(crate) fn step(
         &mut self,
@@ -94,7 +94,7 @@ impl Walk {
                 }
                 Err(refusal) => refusal,
             },
-            false => GroupRefusal::NotAGroup,
+            false => GroupDecodeError::NotAGroup,
         };
         let gap = self.gap(segment, header, end, window, refusal);
         Some(Step::Gap(gap))
@@ -106,14 +106,14 @@ impl Walk {
         self.chain = group.chain_after();
     }
 
-    /// Goes on behind what is damaged here.
+    /// Goes on behind what is corrupt here.
     fn gap(
         &mut self,
         segment: &Segment,
         header: &SegmentHeader,
         end: Lsn,
         window: &mut Window,
-        refusal: GroupRefusal,
+        refusal: GroupDecodeError,
     ) -> Gap {
         let before = *self;
         let mut gap = Gap {
@@ -126,7 +126,7 @@ impl Walk {
             chain_after: None,
             refusal,
         };
-        // A header that is whole says what its damaged body was.
+        // A header that is whole says what its corrupt body was.
         if let Some(group) = self.headed(segment, header, window) {
             self.pass(&group);
             gap.end = self.next.min(end);
@@ -161,8 +161,7 @@ impl Walk {
         window: &mut Window,
     ) -> Option<GroupHeader> {
         let bytes = window.bytes(segment, self.offset, GROUP_HEADER_LEN);
-        let group =
-            GroupHeader::decode(bytes, header.log_id, header.incarnation, self.offset).ok()?;
+        let group = GroupHeader::decode(bytes, header.log_id, header.sequence, self.offset).ok()?;
         group.check_sequence(self.next, self.chain).ok()?;
         let room = segment.groups_end().saturating_sub(self.offset);
         (group.len_on_disk() <= room).then_some(group)

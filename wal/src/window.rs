@@ -11,7 +11,7 @@ const WINDOW_LEN: usize = 4 << 20;
 /// How much of what was passed stays at the most, in bytes, if somebody asks for it.
 const KEPT_LEN: u64 = 1 << 20;
 
-/// A slice of a segment, read ahead. Blocks that the disk cannot read look like damage (all ones).
+/// A slice of a segment, read ahead. Blocks that the disk cannot read look like corruption (all ones).
 pub(crate) struct Window {
     /// Offset of `bytes` in the segment.
     start: u64,
@@ -125,7 +125,7 @@ fn fill_block_by_block(segment: &Segment, bytes: &mut [u8], offset: u64) -> u64 
     let mut at = offset;
     let mut unreadable = 0;
     for block in bytes.chunks_mut(block_len) {
-        // Once more, because what is taken for damage here is not asked for again.
+        // Once more, because what is taken for corruption here is not asked for again.
         let read = segment.file.read_at(block, at).or_else(|_| segment.file.read_at(block, at));
         block[*read.as_ref().unwrap_or(&0)..].fill(u8::MAX);
         unreadable += u64::from(read.is_err());

@@ -84,8 +84,8 @@ fn places(disk: &SimulatedDisk) -> BTreeMap<u64, (PathBuf, u64, u64)> {
         let content = disk.visible_content(&file.path).unwrap();
         for offset in (4096..file.len).step_by(4096) {
             let bytes = &content[usize::try_from(offset).unwrap()..];
-            let incarnation = u64::from_le_bytes(bytes[8..16].try_into().unwrap());
-            let Ok(group) = GroupHeader::decode(bytes, LOG_ID, incarnation, offset) else {
+            let sequence = u64::from_le_bytes(bytes[8..16].try_into().unwrap());
+            let Ok(group) = GroupHeader::decode(bytes, LOG_ID, sequence, offset) else {
                 continue;
             };
             if group.count > 0 {
@@ -133,9 +133,9 @@ fn every_record_but_that_of_the_sector_is_read() {
     }
 }
 
-/// It is damage like any other: a scrub finds it, and who has the record puts it back.
+/// It is corruption like any other: a scrub finds it, and who has the record puts it back.
 #[test]
-fn what_a_reader_names_is_found_by_the_scrub_and_mended() {
+fn what_a_reader_names_is_found_by_the_scrub_and_repaired() {
     let disk = SimulatedDisk::new(2);
     let wal = written(&|| disk.mount(), Path::new(DIR));
     let bad = second_segment(&wal).start + 1;

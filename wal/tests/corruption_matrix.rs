@@ -1,10 +1,10 @@
 //! The corruption matrix of the log: every bit of every header field, and every byte of a small log.
 //!
-//! Goal: whatever is damaged, no acknowledged record is lost in silence and no byte is read that was
+//! Goal: whatever is corrupt, no acknowledged record is lost in silence and no byte is read that was
 //! not written. Method: a log with everything in it - groups of one and of several records, empty and
-//! large ones, markers, a suffix that was truncated, a recycled segment, spares - is damaged in one
-//! place, opened and read. Each damage ends in one of four ways: *corruption*, the log refuses to open;
-//! *suspect*, it opens and says where its end is in doubt; *on reading*, the read of what is damaged
+//! large ones, markers, a suffix that was truncated, a recycled segment, spares - is corrupt in one
+//! place, opened and read. Each corruption ends in one of four ways: *corruption*, the log refuses to open;
+//! *suspect*, it opens and says where its end is in doubt; *on reading*, the read of what is corrupt
 //! refuses; *unused*, all is there. A log that was closed, or idle for a moment, answers *suspect* only
 //! where the marker at its end is hit, and nothing is missing then: the marker claims the last group.
 //! One that was killed may answer so for its last group, and lacks that at most.
@@ -34,7 +34,7 @@ const SEGMENT_FIELDS: [(&str, usize, usize); 11] = [
     ("segment.version", 4, 2),
     ("segment.state", 6, 2),
     ("segment.log_id", 8, 8),
-    ("segment.incarnation", 16, 8),
+    ("segment.sequence", 16, 8),
     ("segment.first", 24, 8),
     ("segment.chain", 32, 8),
     ("segment.len", 40, 8),
@@ -47,7 +47,7 @@ const GROUP_FIELDS: [(&str, usize, usize); 12] = [
     ("magic", 0, 4),
     ("version", 4, 2),
     ("flags", 6, 2),
-    ("incarnation", 8, 8),
+    ("sequence", 8, 8),
     ("offset", 16, 8),
     ("first", 24, 8),
     ("count", 32, 4),
@@ -70,7 +70,7 @@ const FOOTER_FIELDS: [(&str, usize, usize); 10] = [
     ("footer.version", 4, 2),
     ("footer.count", 6, 2),
     ("footer.log_id", 8, 8),
-    ("footer.incarnation", 16, 8),
+    ("footer.sequence", 16, 8),
     ("footer.first", 24, 8),
     ("footer.end", 32, 8),
     ("footer.chain", 40, 8),
@@ -97,14 +97,14 @@ enum Outcome {
     Unclosed,
 }
 
-/// Opens and reads a damaged log.
+/// Opens and reads a corrupt log.
 ///
 /// # Panics
 ///
 /// If something acknowledged is gone without a word, or something is read that was not written.
 fn outcome(log: &Log, disk: Arc<SimulatedDisk>, what: &str) -> Outcome {
     let Ok((wal, recovery)) = Wal::open(disk.clone(), Path::new(DIR), options()) else {
-        check_mended(log, &disk, what);
+        check_repaired(log, &disk, what);
         return Outcome::Corruption;
     };
     let mut found = BTreeMap::new();
@@ -141,20 +141,23 @@ fn outcome(log: &Log, disk: Arc<SimulatedDisk>, what: &str) -> Outcome {
         (_, None) => Outcome::Suspect,
         (_, Some(lsn)) => {
             let unclaimed = log.unclaimed.unwrap_or(u64::MAX);
-            assert!(*lsn >= unclaimed, "{what}: position {lsn} was claimed, and is in doubt");
+            assert!(
+                *lsn >= unclaimed,
+                "{what}: position {lsn} was claimed, and is in recovery_status"
+            );
             Outcome::Suspect
         }
     }
 }
 
-/// Opens a log damaged that is refused otherwise, if that can be, and mends it with what had been written.
+/// Opens a log corrupt that is refused otherwise, if that can be, and repairs it with what had been written.
 ///
 /// # Panics
 ///
 /// If it is not the same log then.
-fn check_mended(log: &Log, disk: &Arc<SimulatedDisk>, what: &str) {
-    let damaged = Options { opens_damaged: true, ..options() };
-    let Ok((wal, recovery)) = Wal::open(disk.clone(), Path::new(DIR), damaged) else { return };
+fn check_repaired(log: &Log, disk: &Arc<SimulatedDisk>, what: &str) {
+    let corrupt = Options { opens_corrupt: true, ..options() };
+    let Ok((wal, recovery)) = Wal::open(disk.clone(), Path::new(DIR), corrupt) else { return };
     let last = wal.last().0;
     let is_cut = log.records.range(last + 1..).next().is_some_and(|(lsn, _)| {
         assert!(log.unclaimed.is_some_and(|unclaimed| *lsn >= unclaimed), "{what}: {lsn} is gone");
@@ -162,7 +165,7 @@ fn check_mended(log: &Log, disk: &Arc<SimulatedDisk>, what: &str) {
     });
     assert_eq!(recovery.tail != Tail::Clean, is_cut, "{what}: {recovery:?}");
     while !wal.scrub(1 << 20).unwrap().finished {}
-    assert!(!wal.damages().is_empty(), "{what}: nothing is damaged");
+    assert!(!wal.damages().is_empty(), "{what}: nothing is corrupt");
     let record = |payload| Record { kind: Kind::ENTRY, payload };
     let records = log.records.range(wal.first().0..=last).map(|(_, payload)| record(payload));
     let records: Vec<Record<'_>> = records.collect();
@@ -243,7 +246,7 @@ fn unclosed(matrix: &Matrix) -> u64 {
 type Matrix = BTreeMap<String, BTreeMap<Outcome, u64>>;
 
 fn print(end: End, matrix: &Matrix) {
-    println!("{end:?}: damaged, corruption, suspect, on reading, unused, unclosed");
+    println!("{end:?}: corrupt, corruption, suspect, on reading, unused, unclosed");
     for (name, row) in matrix {
         let of = |outcome| row.get(&outcome).copied().unwrap_or(0);
         println!(

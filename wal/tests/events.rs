@@ -1,4 +1,4 @@
-//! Logs driven by an event loop: completions are announced at a descriptor, on every rung.
+//! Logs driven by an event loop: completions are announced at a descriptor, on every sync method.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use strandline_wal::disk::probe::LADDER;
+use strandline_wal::disk::probe::PREFERENCE_ORDER;
 use strandline_wal::disk::{Buffer, Disk, DurableWrite, OpenMode, RealDisk, Submitted};
 use strandline_wal::{Error, Lsn, Options, Wal};
 
-fn on_every_rung(test: impl Fn(Arc<RealDisk>, &Path)) {
+fn on_every_sync_method(test: impl Fn(Arc<RealDisk>, &Path)) {
     for place in [std::env::temp_dir(), PathBuf::from("/dev/shm")] {
-        for rung in LADDER.into_iter().map(Some).chain([None]) {
+        for sync_method in PREFERENCE_ORDER.into_iter().map(Some).chain([None]) {
             let dir = tempfile::tempdir_in(&place).unwrap();
-            match RealDisk::open(dir.path(), rung) {
+            match RealDisk::open(dir.path(), sync_method) {
                 Ok(disk) => test(Arc::new(disk), dir.path()),
                 Err(error @ Error::InvalidOption { .. }) => eprintln!("skipped: {error}"),
-                Err(error) => panic!("{rung:?} in {}: {error}", place.display()),
+                Err(error) => panic!("{sync_method:?} in {}: {error}", place.display()),
             }
         }
     }
@@ -40,7 +40,7 @@ fn is_readable(descriptor: BorrowedFd<'_>, at_once: bool) -> bool {
 
 #[test]
 fn writes_end_by_themselves_and_the_descriptor_tells() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let queue = disk.event_queue().unwrap();
         let descriptor = queue.completion_fd().expect("queues for events have one");
         assert!(descriptor.as_raw_fd() >= 0);
@@ -75,7 +75,7 @@ fn writes_end_by_themselves_and_the_descriptor_tells() {
 /// A write that is refused says so at once, and those beside it go on.
 #[test]
 fn a_refused_write_among_others_is_told_apart() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let queue = disk.event_queue().unwrap();
         let file = disk.open(&dir.join("log"), OpenMode::CreateLog).unwrap();
         let write = |id, offset| {
@@ -101,7 +101,7 @@ fn a_refused_write_among_others_is_told_apart() {
 /// One thread appends and pumps and learns of everything by the hook; others wait meanwhile.
 #[test]
 fn a_log_is_driven_by_an_event_loop_beside_threads_that_wait() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let options = Options { segment_size: 256 << 10, events: true, ..Options::default() };
         let (wal, _) = Wal::open(disk, &dir.join("log"), options).unwrap();
         let durable = Arc::new(AtomicU64::new(0));
@@ -148,7 +148,7 @@ fn a_log_is_driven_by_an_event_loop_beside_threads_that_wait() {
 /// buffer here is likely to be given the memory of the one before it. And one buffer is used again and grows.
 #[test]
 fn memory_at_an_address_that_was_known_before() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let queue = disk.event_queue().unwrap();
         let file = disk.open(&dir.join("log"), OpenMode::CreateLog).unwrap();
         file.allocate(1 << 20).unwrap();
@@ -189,7 +189,7 @@ fn memory_at_an_address_that_was_known_before() {
 /// waited for the next turn of the loop, whenever that was. Found by reading.
 #[test]
 fn a_thread_that_waited_leaves_nothing_undone() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let options = Options { segment_size: 256 << 10, events: true, ..Options::default() };
         let (wal, _) = Wal::open(disk, &dir.join("log"), options).unwrap();
         let descriptor = wal.completion_fd().unwrap();
@@ -214,7 +214,7 @@ fn a_thread_that_waited_leaves_nothing_undone() {
 /// Also when nothing is in flight any more: segments are made more slowly than they are filled.
 #[test]
 fn a_loop_that_waits_for_a_segment_is_told() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let options = Options { segment_size: 256 << 10, events: true, ..Options::default() };
         let (wal, _) = Wal::open(disk, &dir.join("log"), options).unwrap();
         let descriptor = wal.completion_fd().unwrap();

@@ -2,7 +2,7 @@
 //! acknowledged that is not there after a power cut that keeps nothing, and everybody gets an answer.
 //!
 //! Threads append and wait, so that one writes for the others; callbacks are run by the log's own threads;
-//! and a log that one thread drives is pumped. On the disk as every family of rungs drives it, for a
+//! and a log that one thread drives is pumped. On the disk as every family of sync methods drives it, for a
 //! single failure (which is saved in a fresh segment) and for a disk that fails from then on (which ends
 //! in a stopped log).
 #![allow(clippy::unwrap_used)]

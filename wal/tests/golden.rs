@@ -2,7 +2,7 @@
 //!
 //! Method: a small log that goes through everything the format knows - groups of one and of several
 //! records, a marker, a segment that ends in a truncated suffix, a trimmed beginning, a recycled
-//! segment with the tail of its older incarnation, an orderly close - lies in `testdata/format/v1`
+//! segment with the tail of its older sequence, an orderly close - lies in `testdata/format/v1`
 //! with its description. It is put onto a simulated disk, opened, read, described; and the same steps
 //! are taken anew and the files compared byte for byte. Nothing is drawn: the log's identity is given.
 //!

@@ -9,8 +9,8 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use strandline_wal::disk::{
-    Completion, Disk, DurableWrite, File, Lock, Map, OpenMode, Profile, RealDisk, Rung, Submitted,
-    WriteQueue, WriterThreads,
+    Completion, Disk, DurableWrite, File, Lock, Map, OpenMode, Profile, RealDisk, Submitted,
+    SyncMethod, WriteQueue, WriterThreads,
 };
 use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Lsn, Moved, Options, Result, SpareDirectory, Wal};
@@ -113,13 +113,13 @@ impl Disk for GatedDisk {
 /// real disk may be so slow that the log has moved before.
 fn hang(k: usize) -> bool {
     let (own, spare) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let rung = Some(Rung::BufferedFdatasync);
+    let sync_method = Some(SyncMethod::BufferedFdatasync);
     let gate = Arc::new(Gate::default());
     gate.closes_at.store(usize::MAX, Ordering::Relaxed);
-    let disk = RealDisk::open(own.path(), rung).unwrap();
+    let disk = RealDisk::open(own.path(), sync_method).unwrap();
     let disk: Arc<dyn Disk> =
         Arc::new(GatedDisk { disk, gate: gate.clone(), is_before_files: false });
-    let spare_disk = Arc::new(RealDisk::open(spare.path(), rung).unwrap());
+    let spare_disk = Arc::new(RealDisk::open(spare.path(), sync_method).unwrap());
     let directory = SpareDirectory { disk: spare_disk, dir: spare.path().join("log") };
     let dir = own.path().join("log");
     let options = Options {
@@ -198,9 +198,9 @@ fn a_write_that_hangs_holds_up_nobody() {
 #[test]
 fn a_spare_disk_that_hangs_holds_up_nobody() {
     let (own, spare) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let rung = Some(Rung::BufferedFdatasync);
+    let sync_method = Some(SyncMethod::BufferedFdatasync);
     let gate = Arc::new(Gate::default());
-    let disk = RealDisk::open(spare.path(), rung).unwrap();
+    let disk = RealDisk::open(spare.path(), sync_method).unwrap();
     let spare_disk = Arc::new(GatedDisk { disk, gate: gate.clone(), is_before_files: true });
     let options = Options {
         segment_size: 64 << 10,
@@ -209,7 +209,7 @@ fn a_spare_disk_that_hangs_holds_up_nobody() {
         stall_millis: 100,
         ..Options::default()
     };
-    let disk = Arc::new(RealDisk::open(own.path(), rung).unwrap());
+    let disk = Arc::new(RealDisk::open(own.path(), sync_method).unwrap());
     let (wal, _) = Wal::open(disk, &own.path().join("log"), options).unwrap();
     let (sender, receiver) = std::sync::mpsc::channel();
     let writer = wal.clone();
@@ -230,13 +230,13 @@ fn a_spare_disk_that_hangs_holds_up_nobody() {
 #[test]
 fn a_segment_that_is_never_made_holds_up_nobody() {
     let (own, spare) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let rung = Some(Rung::BufferedFdatasync);
+    let sync_method = Some(SyncMethod::BufferedFdatasync);
     for after in [0, 2, 5] {
         let gate = Arc::new(Gate::default());
         gate.closes_at.store(usize::MAX, Ordering::Relaxed);
-        let disk = RealDisk::open(own.path(), rung).unwrap();
+        let disk = RealDisk::open(own.path(), sync_method).unwrap();
         let disk = Arc::new(GatedDisk { disk, gate: gate.clone(), is_before_files: true });
-        let spare_disk = Arc::new(RealDisk::open(spare.path(), rung).unwrap());
+        let spare_disk = Arc::new(RealDisk::open(spare.path(), sync_method).unwrap());
         let options = Options {
             segment_size: 64 << 10,
             spares: 1,
@@ -300,7 +300,7 @@ fn a_log_at_rest_stays_on_its_own_disk() {
 fn a_truncation_waits_for_a_repair() {
     let dir = tempfile::tempdir().unwrap();
     let gate = Arc::new(Gate { closes_at: usize::MAX.into(), ..Gate::default() });
-    let disk = RealDisk::open(dir.path(), Some(Rung::BufferedFdatasync)).unwrap();
+    let disk = RealDisk::open(dir.path(), Some(SyncMethod::BufferedFdatasync)).unwrap();
     let disk = Arc::new(GatedDisk { disk, gate: gate.clone(), is_before_files: true });
     let options = Options { segment_size: 64 << 10, background: false, ..Options::default() };
     let open = || Wal::open(disk.clone(), dir.path(), options.clone()).unwrap().0;
@@ -314,9 +314,9 @@ fn a_truncation_waits_for_a_repair() {
 
     let passed = gate.passed.load(Ordering::Relaxed);
     gate.closes_at.store(passed, Ordering::Relaxed);
-    let mended = [Record { kind: Kind::ENTRY, payload: &[1; 3000] }];
+    let repaired = [Record { kind: Kind::ENTRY, payload: &[1; 3000] }];
     let last_meanwhile = std::thread::scope(|scope| {
-        let repair = scope.spawn(|| wal.repair(Lsn(1), &mended));
+        let repair = scope.spawn(|| wal.repair(Lsn(1), &repaired));
         while gate.passed.load(Ordering::Relaxed) == passed && !repair.is_finished() {
             std::thread::sleep(Duration::from_millis(1));
         }

@@ -1,19 +1,19 @@
-//! The log on a real disk: what is appended comes back, whatever the rung and the number of threads.
+//! The log on a real disk: what is appended comes back, whatever the sync method and the number of threads.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use strandline_wal::disk::{Disk, RealDisk, Rung, SimulatedDisk};
+use strandline_wal::disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
 use strandline_wal::{Error, Lsn, Options, Tail, Wal};
 
 fn options() -> Options {
     Options { segment_size: 256 << 10, group_size_max: 32 << 10, ..Options::default() }
 }
 
-fn open(dir: &Path, rung: Option<Rung>) -> Option<(Wal, strandline_wal::Recovery)> {
-    match RealDisk::open(dir, rung) {
+fn open(dir: &Path, sync_method: Option<SyncMethod>) -> Option<(Wal, strandline_wal::Recovery)> {
+    match RealDisk::open(dir, sync_method) {
         Ok(disk) => Some(Wal::open(Arc::new(disk), &dir.join("log"), options()).unwrap()),
         Err(error) => {
             eprintln!("skipped: {error}");
@@ -35,17 +35,17 @@ fn contents(wal: &Wal, from: Lsn) -> BTreeMap<u64, Vec<u8>> {
 }
 
 #[test]
-fn many_threads_on_every_rung_lose_nothing() {
-    let rungs = [
-        Rung::IoUring,
-        Rung::Pwritev2,
-        Rung::DirectFdatasync,
-        Rung::BufferedFdatasync,
-        Rung::PortableFsync,
+fn many_threads_on_every_sync_method_lose_nothing() {
+    let sync_methods = [
+        SyncMethod::IoUring,
+        SyncMethod::Pwritev2,
+        SyncMethod::DirectFdatasync,
+        SyncMethod::BufferedFdatasync,
+        SyncMethod::PortableFsync,
     ];
-    for rung in rungs {
+    for sync_method in sync_methods {
         let dir = tempfile::tempdir().unwrap();
-        let Some((wal, _)) = open(dir.path(), Some(rung)) else { continue };
+        let Some((wal, _)) = open(dir.path(), Some(sync_method)) else { continue };
         let acknowledged = Mutex::new(BTreeMap::new());
         std::thread::scope(|scope| {
             for thread in 0..8_usize {
@@ -61,12 +61,16 @@ fn many_threads_on_every_rung_lose_nothing() {
             }
         });
         let acknowledged = acknowledged.into_inner().unwrap();
-        assert_eq!(contents(&wal, Lsn(1)), acknowledged, "{rung}: before it was closed");
+        assert_eq!(contents(&wal, Lsn(1)), acknowledged, "{sync_method}: before it was closed");
         wal.close().unwrap();
         assert!(matches!(wal.append(b"late"), Err(Error::Closed)));
-        let (wal, recovery) = open(dir.path(), Some(rung)).unwrap();
-        assert!(recovery.closed, "{rung}: {recovery:?}");
-        assert_eq!(contents(&wal, Lsn(1)), acknowledged, "{rung}: after it was opened again");
+        let (wal, recovery) = open(dir.path(), Some(sync_method)).unwrap();
+        assert!(recovery.closed, "{sync_method}: {recovery:?}");
+        assert_eq!(
+            contents(&wal, Lsn(1)),
+            acknowledged,
+            "{sync_method}: after it was opened again"
+        );
     }
 }
 

@@ -1,6 +1,6 @@
-//! Every rung of the real disk does what the seam promises.
+//! Every sync method of the real disk does what the seam promises.
 //!
-//! Each test runs on every rung, in the directory for temporary files and in `/dev/shm`. A rung
+//! Each test runs on every sync method, in the directory for temporary files and in `/dev/shm`. A sync method
 //! that the machine refuses is skipped, loudly. What a crash leaves cannot be tested here: that is
 //! the part of the simulated disk.
 
@@ -12,36 +12,39 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use strandline_wal::Error;
-use strandline_wal::disk::probe::LADDER;
+use strandline_wal::disk::probe::PREFERENCE_ORDER;
 use strandline_wal::disk::{
-    ALIGNMENT_MAX, Buffer, Disk, DurableWrite, File, OpenMode, RealDisk, Rung, Submitted,
+    ALIGNMENT_MAX, Buffer, Disk, DurableWrite, File, OpenMode, RealDisk, Submitted, SyncMethod,
     VERDICT_FILE, Verdict, WriteQueue, probe, replace_file,
 };
 
-/// Calls `test` with a disk on every rung that works, and an empty directory for it.
-fn on_every_rung(test: impl Fn(&RealDisk, &Path)) {
+/// Calls `test` with a disk on every sync method that works, and an empty directory for it.
+fn on_every_sync_method(test: impl Fn(&RealDisk, &Path)) {
     for place in [std::env::temp_dir(), PathBuf::from("/dev/shm")] {
         if !place.is_dir() {
             eprintln!("skipped: {} is not there", place.display());
             continue;
         }
-        for rung in LADDER {
+        for sync_method in PREFERENCE_ORDER {
             let dir = tempfile::tempdir_in(&place).unwrap();
-            match RealDisk::open(dir.path(), Some(rung)) {
+            match RealDisk::open(dir.path(), Some(sync_method)) {
                 Ok(disk) => {
-                    assert_eq!(disk.profile().rung, rung);
+                    assert_eq!(disk.profile().sync_method, sync_method);
                     assert!(disk.list(dir.path()).unwrap().is_empty(), "a trial left a file");
                     test(&disk, dir.path());
                 }
                 Err(error @ Error::InvalidOption { .. }) => eprintln!("skipped: {error}"),
-                Err(error) => panic!("{rung} in {}: {error}", place.display()),
+                Err(error) => panic!("{sync_method} in {}: {error}", place.display()),
             }
         }
     }
 }
 
 fn is_direct(disk: &RealDisk) -> bool {
-    matches!(disk.profile().rung, Rung::IoUring | Rung::Pwritev2 | Rung::DirectFdatasync)
+    matches!(
+        disk.profile().sync_method,
+        SyncMethod::IoUring | SyncMethod::Pwritev2 | SyncMethod::DirectFdatasync
+    )
 }
 
 /// `len` bytes that differ from place to place and from seed to seed.
@@ -79,7 +82,7 @@ fn read(file: &dyn File, offset: u64, len: usize) -> Vec<u8> {
 
 #[test]
 fn durable_writes_are_read_back_and_overwritten() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let path = dir.join("log");
         let queue = disk.write_queue().unwrap();
         let file = disk.open(&path, OpenMode::CreateLog).unwrap();
@@ -109,7 +112,7 @@ fn durable_writes_are_read_back_and_overwritten() {
 
 #[test]
 fn a_file_that_ends_inside_a_block_is_read_to_its_end() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let path = dir.join("odd");
         let bytes = pattern(3, 3 << 20);
         for len in [1, 511, 512, 513, 4095, 5000, (1 << 20) + 1, (2 << 20) - 1] {
@@ -133,7 +136,7 @@ fn a_file_that_ends_inside_a_block_is_read_to_its_end() {
 fn many_writes_in_flight_from_many_threads() {
     const THREADS: u64 = 8;
     const WRITES: u64 = 40;
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let file = disk.open(&dir.join("log"), OpenMode::CreateLog).unwrap();
         file.allocate(THREADS * WRITES * 4096).unwrap();
         let queue = disk.write_queue().unwrap();
@@ -179,7 +182,7 @@ fn many_writes_in_flight_from_many_threads() {
 /// submitter does.
 #[test]
 fn submitting_goes_on_while_another_thread_waits() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let file = disk.open(&dir.join("log"), OpenMode::CreateLog).unwrap();
         let queue = disk.write_queue().unwrap();
         let outstanding = AtomicU64::new(200);
@@ -210,7 +213,7 @@ fn submitting_goes_on_while_another_thread_waits() {
 /// first, because what a dropped queue was refused, such as room, nobody is told.
 #[test]
 fn dropping_a_queue_waits_for_what_is_in_flight() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let path = dir.join("log");
         for round in 0..10 {
             let queue = disk.write_queue().unwrap();
@@ -230,8 +233,9 @@ fn dropping_a_queue_waits_for_what_is_in_flight() {
                 let expected = pattern(round * 16 + id, 65536);
                 let found = read(&*file, id * 65536, 65536);
                 let differs = found.iter().zip(&expected[..]).position(|(one, two)| one != two);
-                let rung = disk.profile().rung;
-                let place = format!("{rung} in {}, round {round}, write {id}", dir.display());
+                let sync_method = disk.profile().sync_method;
+                let place =
+                    format!("{sync_method} in {}, round {round}, write {id}", dir.display());
                 let zeros = found.iter().filter(|byte| **byte == 0).count();
                 assert_eq!((found.len(), differs), (65536, None), "{place}, {zeros} zeros");
             }
@@ -243,7 +247,7 @@ fn dropping_a_queue_waits_for_what_is_in_flight() {
 /// The kernel gives up requests of a thread that ends; they must be made again, or have been made.
 #[test]
 fn a_write_outlives_the_thread_that_submitted_it() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let queue = disk.write_queue().unwrap();
         let file = disk.open(&dir.join("log"), OpenMode::CreateLog).unwrap();
         let mut queued = HashMap::new();
@@ -271,7 +275,7 @@ fn a_write_outlives_the_thread_that_submitted_it() {
 
 #[test]
 fn what_is_not_aligned_is_refused_with_an_error() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let file = disk.open(&dir.join("log"), OpenMode::CreateLog).unwrap();
         let queue = disk.write_queue().unwrap();
         for (offset, len) in [(1, 4096), (0, 100), (4095, 4097)] {
@@ -300,7 +304,7 @@ fn what_is_not_aligned_is_refused_with_an_error() {
 
 #[test]
 fn a_file_not_opened_for_durable_writes_is_refused() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let file = disk.open(&dir.join("plain"), OpenMode::Create).unwrap();
         let queue = disk.write_queue().unwrap();
         let write = DurableWrite { id: 1, file, offset: 0, bytes: pattern(1, 4096) };
@@ -310,7 +314,7 @@ fn a_file_not_opened_for_durable_writes_is_refused() {
 
 #[test]
 fn a_failing_write_says_what_failed_and_where() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let path = dir.join("log");
         let file = disk.open(&path, OpenMode::CreateLog).unwrap();
         let queue = disk.write_queue().unwrap();
@@ -331,7 +335,7 @@ fn a_failing_write_says_what_failed_and_where() {
 
 #[test]
 fn allocating_sets_the_length_and_keeps_what_was_written() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let file = disk.open(&dir.join("log"), OpenMode::CreateLog).unwrap();
         for len in [1 << 20, 1 << 16, 0, 4096] {
             file.allocate(len).unwrap();
@@ -346,7 +350,7 @@ fn allocating_sets_the_length_and_keeps_what_was_written() {
 
 #[test]
 fn a_full_disk_is_told() {
-    on_every_rung(|disk, _| {
+    on_every_sync_method(|disk, _| {
         let full = disk.open(Path::new("/dev/full"), OpenMode::Write).unwrap();
         let error = full.write_at(&[1; 4096], 0).unwrap_err();
         assert!(error.is_full(), "{error}");
@@ -355,7 +359,7 @@ fn a_full_disk_is_told() {
 
 #[test]
 fn a_lock_keeps_out_everybody_else_until_it_is_dropped() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let path = dir.join("LOCK");
         let held = disk.lock(&path).unwrap();
         let refused = disk.lock(&path).unwrap_err();
@@ -369,7 +373,7 @@ fn a_lock_keeps_out_everybody_else_until_it_is_dropped() {
 
 #[test]
 fn a_map_outlives_the_name_of_its_file() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let path = dir.join("sealed");
         let bytes = pattern(9, 10_001);
         let file = disk.open(&path, OpenMode::Create).unwrap();
@@ -388,7 +392,7 @@ fn a_map_outlives_the_name_of_its_file() {
 /// The footer of a segment is written behind what readers of the segment have mapped.
 #[test]
 fn what_is_written_behind_a_map_does_not_show() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let path = dir.join("segment");
         let bytes = pattern(9, 5 * ALIGNMENT_MAX);
         let file = disk.open(&path, OpenMode::CreateLog).unwrap();
@@ -411,7 +415,7 @@ fn what_is_written_behind_a_map_does_not_show() {
 
 #[test]
 fn names_are_changed_and_listed() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let deep = dir.join("a/b/c");
         disk.create_dir_all(&deep).unwrap();
         disk.create_dir_all(&deep).unwrap();
@@ -437,7 +441,7 @@ fn names_are_changed_and_listed() {
 
 #[test]
 fn a_file_is_replaced_as_a_whole_even_over_what_a_crash_left() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let path = dir.join("manifest");
         for content in [&b"first"[..], b"", b"the third, which is longer"] {
             std::fs::write(dir.join("manifest.tmp"), "left over from a crash, and rather long")
@@ -450,31 +454,35 @@ fn a_file_is_replaced_as_a_whole_even_over_what_a_crash_left() {
 }
 
 #[test]
-fn a_disk_that_is_not_told_its_rung_finds_one_and_says_why() {
+fn a_disk_that_is_not_told_its_sync_method_finds_one_and_says_why() {
     for place in [std::env::temp_dir(), PathBuf::from("/dev/shm")] {
         let parent = tempfile::tempdir_in(&place).unwrap();
         let dir = parent.path().join("made/by/open");
         let disk = RealDisk::open(&dir, None).unwrap();
-        eprintln!("{}: {} because {}", place.display(), disk.profile().rung, disk.why());
+        eprintln!("{}: {} because {}", place.display(), disk.profile().sync_method, disk.why());
         assert!(!disk.why().is_empty());
         assert_eq!(disk.list(&dir).unwrap(), [VERDICT_FILE], "the trials left a file");
         std::fs::remove_file(dir.join(VERDICT_FILE)).unwrap();
         let report = probe(&dir).unwrap();
         eprintln!("{report}");
-        assert_eq!(report.rungs.iter().map(|one| one.rung).collect::<Vec<_>>(), LADDER);
-        let chosen = report.rungs.iter().find(|one| one.rung == report.chosen).unwrap();
+        assert_eq!(
+            report.sync_methods.iter().map(|one| one.sync_method).collect::<Vec<_>>(),
+            PREFERENCE_ORDER
+        );
+        let chosen =
+            report.sync_methods.iter().find(|one| one.sync_method == report.chosen).unwrap();
         assert!(matches!(chosen.verdict, Verdict::Works(_)));
         assert!(disk.list(&dir).unwrap().is_empty(), "the probe left a file");
     }
 }
 
 #[test]
-fn a_rung_that_cannot_be_had_is_refused_and_nothing_is_made_for_readers() {
+fn a_sync_method_that_cannot_be_had_is_refused_and_nothing_is_made_for_readers() {
     let parent = tempfile::tempdir().unwrap();
-    let refused = RealDisk::open(parent.path(), Some(Rung::Simulated)).unwrap_err();
+    let refused = RealDisk::open(parent.path(), Some(SyncMethod::Simulated)).unwrap_err();
     assert!(matches!(refused, Error::InvalidOption { .. }), "{refused}");
     let missing = parent.path().join("missing");
-    RealDisk::open(&missing, Some(Rung::PortableFsync)).unwrap();
+    RealDisk::open(&missing, Some(SyncMethod::PortableFsync)).unwrap();
     assert!(!missing.exists());
     assert!(probe(&missing).unwrap_err().is_not_found());
 }

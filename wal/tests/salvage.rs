@@ -1,8 +1,8 @@
-//! Making a damaged log at rest open again.
+//! Making a corrupt log at rest open again.
 //!
-//! Goal: whatever is damaged, a plan changes nothing and says all; with consent the log opens, and holds
+//! Goal: whatever is corrupt, a plan changes nothing and says all; with consent the log opens, and holds
 //! everything but what the plan said it would not. Method: the small log of the corruption matrix is
-//! damaged in one place, or in two, planned, mended, opened and read; and at every operation of a salvage
+//! corrupt in one place, or in two, planned, repaired, opened and read; and at every operation of a salvage
 //! the power fails, or the process is killed, or the disk refuses.
 #![allow(clippy::unwrap_used)]
 
@@ -50,8 +50,8 @@ fn is_in(positions: &[Positions], lsn: u64) -> bool {
     positions.iter().any(|range| (range.first.0..=range.last.0).contains(&lsn))
 }
 
-/// Plans, mends with consent, opens and reads.
-fn mend(log: &Log, disk: &Arc<SimulatedDisk>, needed: u64, what: &str) -> Option<Salvage> {
+/// Plans, repairs with consent, opens and reads.
+fn repair(log: &Log, disk: &Arc<SimulatedDisk>, needed: u64, what: &str) -> Option<Salvage> {
     let before = contents(disk);
     let plan = Salvage::plan(&**disk, Path::new(DIR), Lsn(needed)).unwrap();
     assert_eq!(contents(disk), before, "{what}: a plan changes nothing");
@@ -162,7 +162,7 @@ fn a_bit_anywhere() {
                 let disk = log.disk.fork(1);
                 disk.flip_bit(&path, u64::try_from(at * 8 + at % 8).unwrap());
                 let what = format!("{end:?}, {needed} on: byte {at} of {}", path.display());
-                let plan = mend(&log, &disk, needed, &what);
+                let plan = repair(&log, &disk, needed, &what);
                 cuts += u64::from(plan.is_some_and(|plan| plan.cut.is_some()));
             }
         }
@@ -190,19 +190,19 @@ fn a_block_or_a_file() {
                     let disk = log.disk.fork(1);
                     disk.corrupt(&path, offset, &bytes);
                     if is_said(&log, &disk) {
-                        mend(&log, &disk, needed, &format!("{what}: {name}"));
+                        repair(&log, &disk, needed, &format!("{what}: {name}"));
                     }
                 }
                 let disk = log.disk.fork(1);
                 disk.make_unreadable(&path, offset);
-                mend(&log, &disk, needed, &format!("{what}: unreadable"));
+                repair(&log, &disk, needed, &format!("{what}: unreadable"));
             }
             if path == log.newest {
                 continue;
             }
             let disk = log.disk.fork(1);
             disk.remove(&path).unwrap();
-            mend(&log, &disk, needed, &format!("{end:?}: {} gone", path.display()));
+            repair(&log, &disk, needed, &format!("{end:?}: {} gone", path.display()));
         }
     }
 }
@@ -222,7 +222,7 @@ fn a_newest_segment_that_was_cut_off() {
             file.write_at(&content[..len], 0).unwrap();
             file.sync().unwrap();
             disk.sync_dir(Path::new(DIR)).unwrap();
-            let plan = mend(&log, &disk, 1, &format!("{end:?}: cut off at {len}")).unwrap();
+            let plan = repair(&log, &disk, 1, &format!("{end:?}: cut off at {len}")).unwrap();
             assert!(plan.is_needed() && plan.cut.is_none_or(|cut| cut.is_open()), "{plan:?}");
             cuts.push(plan.cut.is_some());
         }
@@ -255,7 +255,7 @@ fn two_places() {
             }
             for needed in [1, 20, 30] {
                 let what = format!("{number}: {} {at}, {} {to}", one.display(), other.display());
-                mend(&log, &disk.fork(1), needed, &what);
+                repair(&log, &disk.fork(1), needed, &what);
             }
         }
     }
@@ -263,7 +263,7 @@ fn two_places() {
 
 /// A log whose newest header, whose first groups and whose middle file are gone, each as it needs a
 /// salvage of another kind.
-fn damaged(log: &Log) -> Vec<(&'static str, Arc<SimulatedDisk>)> {
+fn corrupt(log: &Log) -> Vec<(&'static str, Arc<SimulatedDisk>)> {
     let header = log.disk.fork(1);
     header.corrupt(&log.newest, 0, &[0xff; 64]);
     let group = log.disk.fork(1);
@@ -279,21 +279,21 @@ fn damaged(log: &Log) -> Vec<(&'static str, Arc<SimulatedDisk>)> {
     vec![("header", header), ("group", group), ("both", both), ("middle", middle)]
 }
 
-/// After a fault at every operation the log is damaged as before, or mended; the same again mends it, and
+/// After a fault at every operation the log is corrupt as before, or repaired; the same again repairs it, and
 /// never is less there than the plan said.
 #[test]
 fn a_crash_at_every_operation() {
     for end in [End::Closed, End::Killed] {
         let log = written(end);
-        for (name, damaged) in damaged(&log) {
-            let plan = Salvage::plan(&*damaged, Path::new(DIR), Lsn(1)).unwrap();
+        for (name, corrupt) in corrupt(&log) {
+            let plan = Salvage::plan(&*corrupt, Path::new(DIR), Lsn(1)).unwrap();
             assert!(plan.is_needed(), "{name}: {plan:?}");
             let consent = plan.cut.map(|cut| cut.first);
             for fault in Fault::ALL {
                 for (ahead, survival) in
                     (1..).zip([Survival::NOTHING, Survival::of(500)].iter().cycle())
                 {
-                    let disk = damaged.fork(ahead);
+                    let disk = corrupt.fork(ahead);
                     disk.set_survival(*survival);
                     let at = disk.operations() + ahead;
                     disk.fail_at(at, fault);

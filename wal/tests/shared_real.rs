@@ -1,4 +1,4 @@
-//! A shared queue on every rung of the real disk: every write is performed, and told to its own lane.
+//! A shared queue on every sync method of the real disk: every write is performed, and told to its own lane.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
@@ -9,22 +9,22 @@ use std::sync::Arc;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use strandline_wal::Error;
-use strandline_wal::disk::probe::LADDER;
+use strandline_wal::disk::probe::PREFERENCE_ORDER;
 use strandline_wal::disk::{
     Buffer, Disk, DurableWrite, File, OpenMode, RealDisk, SharedDisk, Submitted, WriteQueue,
 };
 
-/// More than any rung has under way at once.
+/// More than any sync method has under way at once.
 const LANES: usize = 40;
 
-fn on_every_rung(test: impl Fn(&SharedDisk, &Path)) {
+fn on_every_sync_method(test: impl Fn(&SharedDisk, &Path)) {
     for place in [std::env::temp_dir(), PathBuf::from("/dev/shm")] {
-        for rung in LADDER.into_iter().map(Some).chain([None]) {
+        for sync_method in PREFERENCE_ORDER.into_iter().map(Some).chain([None]) {
             let dir = tempfile::tempdir_in(&place).unwrap();
-            match RealDisk::open(dir.path(), rung) {
+            match RealDisk::open(dir.path(), sync_method) {
                 Ok(disk) => test(&SharedDisk::new(Arc::new(disk)), dir.path()),
                 Err(error @ Error::InvalidOption { .. }) => eprintln!("skipped: {error}"),
-                Err(error) => panic!("{rung:?} in {}: {error}", place.display()),
+                Err(error) => panic!("{sync_method:?} in {}: {error}", place.display()),
             }
         }
     }
@@ -76,7 +76,7 @@ fn write_all(queue: &dyn WriteQueue, file: &Arc<dyn File>, lane: usize, count: u
 
 #[test]
 fn many_threads_write_through_lanes_of_one_queue() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let depth = disk.profile().depth_max;
         std::thread::scope(|scope| {
             for lane in 0..LANES {
@@ -94,7 +94,7 @@ fn many_threads_write_through_lanes_of_one_queue() {
 /// What a ring is given at once may be for many files; it knows a few of them beforehand.
 #[test]
 fn writes_that_leave_together_go_to_their_own_files() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let queue = disk.write_queue().unwrap();
         let count = disk.profile().depth_max;
         let files: Vec<_> = (0..count)
@@ -125,7 +125,7 @@ fn writes_that_leave_together_go_to_their_own_files() {
 /// A lane whose file refuses every write, beside others.
 #[test]
 fn a_file_that_fails_fails_its_own_writes_only() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let path = dir.join("read-only");
         drop(disk.open(&path, OpenMode::CreateLog).unwrap());
         let refusing = disk.open(&path, OpenMode::Read).unwrap();
@@ -172,7 +172,7 @@ fn is_readable(descriptor: BorrowedFd<'_>) -> bool {
 /// its own descriptor.
 #[test]
 fn each_event_loop_is_told_by_its_own_descriptor() {
-    on_every_rung(|disk, dir| {
+    on_every_sync_method(|disk, dir| {
         let depth = u64::try_from(disk.profile().depth_max).unwrap();
         let lanes: Vec<_> = (0..6_usize)
             .map(|lane| {

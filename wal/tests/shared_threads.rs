@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use strandline_wal::disk::probe::LADDER;
-use strandline_wal::disk::{RealDisk, Rung, SharedDisk};
+use strandline_wal::disk::probe::PREFERENCE_ORDER;
+use strandline_wal::disk::{RealDisk, SharedDisk, SyncMethod};
 use strandline_wal::{Error, Lsn, Options, Wal};
 
 const LOGS: u64 = 100;
@@ -35,20 +35,20 @@ fn within_a_minute(what: &str, is_so: impl Fn() -> bool) {
     }
 }
 
-/// A hundred logs are opened on a disk on each rung, written to by a thread each, and left alone: every one has its
+/// A hundred logs are opened on a disk on each sync method, written to by a thread each, and left alone: every one has its
 /// spares, and no tail is left unproven. Threads and rings are as many as one log has.
 #[test]
 fn threads_and_rings_do_not_grow_with_the_logs() {
     for place in [std::env::temp_dir(), PathBuf::from("/dev/shm")] {
-        for rung in LADDER {
+        for sync_method in PREFERENCE_ORDER {
             let dir = tempfile::tempdir_in(&place).unwrap();
-            let disk = match RealDisk::open(dir.path(), Some(rung)) {
+            let disk = match RealDisk::open(dir.path(), Some(sync_method)) {
                 Ok(disk) => Arc::new(SharedDisk::new(Arc::new(disk))),
                 Err(error @ Error::InvalidOption { .. }) => {
                     eprintln!("skipped: {error}");
                     continue;
                 }
-                Err(error) => panic!("{rung} in {}: {error}", place.display()),
+                Err(error) => panic!("{sync_method} in {}: {error}", place.display()),
             };
             let options = Options { segment_size: 64 << 10, spares: 2, ..Options::default() };
             let open = |log: u64| {
@@ -58,11 +58,11 @@ fn threads_and_rings_do_not_grow_with_the_logs() {
             };
             assert_eq!((threads(), rings()), (0, 0));
             let mut logs = vec![open(0)];
-            let one = (1, usize::from(rung == Rung::IoUring));
+            let one = (1, usize::from(sync_method == SyncMethod::IoUring));
             // It gives itself its name when it runs.
-            within_a_minute("there is no housekeeper", || (threads(), rings()) == one);
+            within_a_minute("there is no background worker", || (threads(), rings()) == one);
             logs.extend((1..LOGS).map(open));
-            assert_eq!((threads(), rings()), one, "{rung}");
+            assert_eq!((threads(), rings()), one, "{sync_method}");
 
             std::thread::scope(|scope| {
                 for (log, wal) in (0..LOGS).zip(&logs) {
@@ -74,7 +74,7 @@ fn threads_and_rings_do_not_grow_with_the_logs() {
                     });
                 }
             });
-            // Whoever trims has the housekeeper look, and it marks tails that stay as they are.
+            // Whoever trims has the background worker look, and it marks tails that stay as they are.
             logs.iter().for_each(|wal| wal.trim(Lsn(0)));
             for wal in &logs {
                 within_a_minute("a log lacks spares", || wal.stats().spares == 3);
@@ -84,7 +84,7 @@ fn threads_and_rings_do_not_grow_with_the_logs() {
                     stats.groups > 3 && stats.syncs == stats.groups
                 });
             }
-            assert_eq!((threads(), rings()), one, "{rung}");
+            assert_eq!((threads(), rings()), one, "{sync_method}");
 
             // Each log is closed while the others are open, and what it has is there.
             for (log, wal) in (0..LOGS).zip(logs) {

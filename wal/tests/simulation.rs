@@ -102,7 +102,7 @@ fn every_fault_at_every_operation(stride: usize) {
     println!("{runs} runs over {operations} operations, 0 lost");
 }
 
-/// Every bit of a small closed log, in turn: all records are there, or the damage is told.
+/// Every bit of a small closed log, in turn: all records are there, or the corruption is told.
 #[test]
 fn every_flipped_bit_is_noticed_or_harmless() {
     let stride = if cfg!(debug_assertions) { 101 } else { 1 };

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Duration;
 
-use strandline_wal::disk::probe::LADDER;
+use strandline_wal::disk::probe::PREFERENCE_ORDER;
 use strandline_wal::disk::simulated::SimulatedDisk;
 use strandline_wal::disk::{Disk, RealDisk};
 use strandline_wal::{Error, Lsn, Options, Ticket, Wal};
@@ -46,11 +46,11 @@ fn small() -> Options {
 }
 
 #[test]
-fn futures_and_callbacks_beside_threads_that_wait_on_every_rung() {
-    for rung in LADDER {
+fn futures_and_callbacks_beside_threads_that_wait_on_every_sync_method() {
+    for sync_method in PREFERENCE_ORDER {
         for events in [false, true] {
             let dir = tempfile::tempdir().unwrap();
-            let disk = match RealDisk::open(dir.path(), Some(rung)) {
+            let disk = match RealDisk::open(dir.path(), Some(sync_method)) {
                 Ok(disk) => Arc::new(disk),
                 Err(error) => {
                     eprintln!("skipped: {error}");
@@ -264,11 +264,11 @@ fn tickets_keep_the_log_open() {
     assert_eq!(outcome.recv_timeout(Duration::from_secs(60)).unwrap().unwrap(), Lsn(3));
     let (wal, _) = Wal::open(disk, Path::new("/log"), small()).unwrap();
     assert_eq!(wal.last(), Lsn(4));
-    assert_eq!(wal.stats().rung, Some(wal_rung()));
+    assert_eq!(wal.stats().sync_method, Some(wal_sync_method()));
 }
 
-fn wal_rung() -> strandline_wal::disk::Rung {
-    SimulatedDisk::new(1).profile().rung
+fn wal_sync_method() -> strandline_wal::disk::SyncMethod {
+    SimulatedDisk::new(1).profile().sync_method
 }
 
 /// More callbacks than the log holds, and nobody else to drive it: whoever gave the next one waited for himself. Found by

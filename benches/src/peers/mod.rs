@@ -65,9 +65,9 @@ pub fn replicated() -> Vec<Peer> {
     ]
 }
 
-/// Our own log on each rung, to see whether the probe chooses well.
-pub fn rungs() -> Vec<Peer> {
-    strandline::LOG_BY_RUNG.map(Peer::durable).to_vec()
+/// Our own log on each sync method, to see whether the probe chooses well.
+pub fn sync_methods() -> Vec<Peer> {
+    strandline::LOG_BY_SYNC_METHOD.map(Peer::durable).to_vec()
 }
 
 /// Those that are an ordered map.

@@ -1,4 +1,4 @@
-//! Ourselves: the log alone, and the store over it. Default settings, the rung that the probe chooses.
+//! Ourselves: the log alone, and the store over it. Default settings, the sync method that the probe chooses.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Db, DbOptions, KeyspaceId};
-use strandline_wal::disk::{Disk, RealDisk, Rung};
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 use strandline_wal::{Lsn, Options, Wal};
 
 use crate::workload::{KEY_LEN, Opener, Store, Writer};
@@ -21,23 +21,29 @@ const LAP_BLOCK_LEN: usize = 1 << 20;
 /// How long its first spare segments are waited for; on a full disk they do not come.
 const SPARES_WAIT: Duration = Duration::from_secs(30);
 
-/// The log, on the rung that the probe chooses.
+/// The log, on the sync method that the probe chooses.
 pub const LOG: Opener = Opener { name: NAME, open: |dir| open_log(dir, None) };
 
-/// The log, on each rung that can be forced.
-pub const LOG_BY_RUNG: [Opener; 4] = [
-    Opener { name: "io_uring", open: |dir| open_log(dir, Some(Rung::IoUring)) },
-    Opener { name: "pwritev2", open: |dir| open_log(dir, Some(Rung::Pwritev2)) },
-    Opener { name: "direct-fdatasync", open: |dir| open_log(dir, Some(Rung::DirectFdatasync)) },
-    Opener { name: "buffered-fdatasync", open: |dir| open_log(dir, Some(Rung::BufferedFdatasync)) },
+/// The log, on each sync method that can be forced.
+pub const LOG_BY_SYNC_METHOD: [Opener; 4] = [
+    Opener { name: "io_uring", open: |dir| open_log(dir, Some(SyncMethod::IoUring)) },
+    Opener { name: "pwritev2", open: |dir| open_log(dir, Some(SyncMethod::Pwritev2)) },
+    Opener {
+        name: "direct-fdatasync",
+        open: |dir| open_log(dir, Some(SyncMethod::DirectFdatasync)),
+    },
+    Opener {
+        name: "buffered-fdatasync",
+        open: |dir| open_log(dir, Some(SyncMethod::BufferedFdatasync)),
+    },
 ];
 
-fn open_log(dir: &Path, rung: Option<Rung>) -> Result<Box<dyn Store>> {
-    let disk = RealDisk::open(dir, rung).map_err(Error::store(NAME, "open the disk"))?;
-    let rung = disk.profile().rung;
+fn open_log(dir: &Path, sync_method: Option<SyncMethod>) -> Result<Box<dyn Store>> {
+    let disk = RealDisk::open(dir, sync_method).map_err(Error::store(NAME, "open the disk"))?;
+    let sync_method = disk.profile().sync_method;
     let (wal, _) = Wal::open(Arc::new(disk), dir, Options::default())
         .map_err(Error::store(NAME, "open the log"))?;
-    let log = Log { wal, rung, trimmed: AtomicU64::new(0) };
+    let log = Log { wal, sync_method, trimmed: AtomicU64::new(0) };
     // What is compared is a log that runs, not one that begins: its segments have gone round, and it fills no more of them.
     log.await_spares();
     let block = vec![1; LAP_BLOCK_LEN];
@@ -54,39 +60,39 @@ pub const ENGINE: Opener = Opener { name: NAME, open: open_engine };
 fn open_engine(dir: &Path) -> Result<Box<dyn Store>> {
     // The store would probe for itself and not tell; so it is told what a probe has just chosen.
     let disk = RealDisk::open(dir, None).map_err(Error::store(NAME, "open the disk"))?;
-    let rung = disk.profile().rung;
+    let sync_method = disk.profile().sync_method;
     drop(disk);
-    let options = DbOptions { rung: Some(rung), ..DbOptions::default() };
+    let options = DbOptions { sync_method: Some(sync_method), ..DbOptions::default() };
     let db = Db::open(dir, options).map_err(Error::store(NAME, "open"))?;
-    Ok(Box::new(Engine { db, rung }))
+    Ok(Box::new(Engine { db, sync_method }))
 }
 
-/// The system call behind a rung.
-fn system_call(rung: Rung) -> &'static str {
-    match rung {
-        Rung::IoUring => "io_uring write(RWF_DSYNC, O_DIRECT)",
-        Rung::Pwritev2 => "pwritev2(RWF_DSYNC, O_DIRECT)",
-        Rung::DirectFdatasync => "pwrite(O_DIRECT) + fdatasync",
-        Rung::BufferedFdatasync => "fdatasync",
-        Rung::PortableFsync => "fsync",
-        Rung::Simulated => "nothing (simulated)",
+/// The system call behind a sync method.
+fn system_call(sync_method: SyncMethod) -> &'static str {
+    match sync_method {
+        SyncMethod::IoUring => "io_uring write(RWF_DSYNC, O_DIRECT)",
+        SyncMethod::Pwritev2 => "pwritev2(RWF_DSYNC, O_DIRECT)",
+        SyncMethod::DirectFdatasync => "pwrite(O_DIRECT) + fdatasync",
+        SyncMethod::BufferedFdatasync => "fdatasync",
+        SyncMethod::PortableFsync => "fsync",
+        SyncMethod::Simulated => "nothing (simulated)",
     }
 }
 
 /// The system call that makes a server's writes below `dir` durable, by a probe of our own: on a
-/// disk where two rungs are close, the server's own probe may have chosen the other.
+/// disk where two sync methods are close, the server's own probe may have chosen the other.
 ///
 /// # Errors
 ///
 /// If the disk cannot be probed.
 pub fn durable_by(dir: &Path) -> Result<String> {
     let disk = RealDisk::open(dir, None).map_err(Error::store(NAME, "open the disk"))?;
-    Ok(system_call(disk.profile().rung).into())
+    Ok(system_call(disk.profile().sync_method).into())
 }
 
 struct Log {
     wal: Wal,
-    rung: Rung,
+    sync_method: SyncMethod,
     /// Everything up to here has been trimmed.
     trimmed: AtomicU64,
 }
@@ -103,7 +109,7 @@ impl Log {
 
 impl Store for Log {
     fn durable_by(&self) -> String {
-        system_call(self.rung).into()
+        system_call(self.sync_method).into()
     }
 
     fn syncs(&self) -> Option<u64> {
@@ -138,12 +144,12 @@ impl Writer for &Log {
 
 struct Engine {
     db: Db,
-    rung: Rung,
+    sync_method: SyncMethod,
 }
 
 impl Store for Engine {
     fn durable_by(&self) -> String {
-        system_call(self.rung).into()
+        system_call(self.sync_method).into()
     }
 
     fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {

@@ -124,7 +124,7 @@ impl Compaction {
     ///
     /// # Errors
     ///
-    /// If an input is damaged or the disk refuses; then it can only be abandoned.
+    /// If an input is corrupt or the disk refuses; then it can only be abandoned.
     pub(crate) fn step(&mut self, budget: usize) -> Result<bool> {
         if !self.is_started {
             self.cursor.first()?;
@@ -146,7 +146,7 @@ impl Compaction {
     ///
     /// # Errors
     ///
-    /// What the disk refuses, or damage; then it can only be abandoned.
+    /// What the disk refuses, or corruption; then it can only be abandoned.
     pub(crate) fn finish(&mut self) -> Result<Edit> {
         let written = self.sink.finish()?;
         let mut edit = Edit { removed: self.inputs.tables.clone(), ..Edit::default() };

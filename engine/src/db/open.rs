@@ -10,12 +10,12 @@ use strandline_wal::{Lsn, Options as WalOptions, Recovery, Wal};
 use super::{Commit, Db, DbOptions, Inner};
 use crate::background::Background;
 use crate::commit::{Committer, panicked};
-use crate::{Changes, Engine, Entry, Error, Index, Machine, Result, Worked};
+use crate::{Changes, Engine, Entry, Error, Index, Result, StateMachine, Worked};
 
 /// A store without commands of its own: batches only.
 struct Batches;
 
-impl Machine for Batches {
+impl StateMachine for Batches {
     fn apply(&mut self, entry: &Entry<'_>, _: &mut Changes<'_>) -> Result<()> {
         Err(Error::Malformed {
             what: "entry",
@@ -53,9 +53,9 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// If the directory is in use, damaged, foreign or newer than this program, or cannot be read.
+    /// If the directory is in use, corrupt, foreign or newer than this program, or cannot be read.
     pub fn open(dir: &Path, options: DbOptions) -> Result<Db> {
-        let disk = RealDisk::open(dir, options.rung)?;
+        let disk = RealDisk::open(dir, options.sync_method)?;
         Db::open_with(Arc::new(disk), dir, options, Box::new(Batches))
     }
 
@@ -68,7 +68,7 @@ impl Db {
         disk: Arc<dyn Disk>,
         dir: &Path,
         options: DbOptions,
-        machine: Box<dyn Machine>,
+        machine: Box<dyn StateMachine>,
     ) -> Result<Db> {
         let log = Db::open_log(disk.clone(), dir, &options)?;
         Db::open_on(log, disk, dir, options, machine)
@@ -88,9 +88,9 @@ impl Db {
         // Where there are tables there was a log. A replica that has lost its own goes on with what others have.
         let must_exist = options.commit == Commit::WhenDurable
             && disk.exists(&state_dir(dir).join(crate::manifest::CURRENT))?;
-        let (background, opens_damaged) = (options.background, options.opens_damaged);
+        let (background, opens_corrupt) = (options.background, options.opens_corrupt);
         let wal = options.wal.clone();
-        let wal = WalOptions { background, must_exist, opens_damaged, ..wal };
+        let wal = WalOptions { background, must_exist, opens_corrupt, ..wal };
         Ok(Wal::open(disk, &log_dir(dir), wal)?)
     }
 
@@ -104,10 +104,10 @@ impl Db {
         disk: Arc<dyn Disk>,
         dir: &Path,
         options: DbOptions,
-        machine: Box<dyn Machine>,
+        machine: Box<dyn StateMachine>,
     ) -> Result<Db> {
         disk.create_dir_all(&state_dir(dir))?;
-        let engine = match options.opens_damaged {
+        let engine = match options.opens_corrupt {
             true => Engine::open_or_hollow(disk, &state_dir(dir), options.engine, wal.first()),
             false => Engine::open(disk, &state_dir(dir), options.engine),
         };
@@ -132,8 +132,8 @@ impl Db {
                     break;
                 }
                 // On a full disk memory holds what it has to: the open store says so to who writes, and serves
-                // reads. Damage ends compaction only.
-                relieves = flushed.is_ok() && (compacted.is_ok() || engine.is_compaction_damaged());
+                // reads. Corruption ends compaction only.
+                relieves = flushed.is_ok() && (compacted.is_ok() || engine.is_compaction_corrupt());
             }
         })?;
         let hook = (Arc::downgrade(&committer), Arc::downgrade(&background));
@@ -281,9 +281,9 @@ mod tests {
         assert!(matches!(db.confirm(), Err(Error::Closed)));
     }
 
-    /// A compaction that has to come before more is applied meets a damaged table.
+    /// A compaction that has to come before more is applied meets a corrupt table.
     #[test]
-    fn damage_that_compaction_meets_is_no_reason_not_to_open() {
+    fn corruption_that_compaction_meets_is_no_reason_not_to_open() {
         let disk = SimulatedDisk::new(2);
         let db = open(&disk, &Options::default()).unwrap();
         for _ in 0..5 {

@@ -49,7 +49,7 @@ impl Contents {
     ///
     /// # Errors
     ///
-    /// Why they do not, as text for a report of damage.
+    /// Why they do not, as text for a report of corruption.
     pub(crate) fn check(&self, edit: &Edit) -> Result<(), String> {
         for (level, id) in &edit.removed {
             if !self.levels[usize::from(*level)].contains_key(id) {
@@ -108,7 +108,7 @@ impl Contents {
     ///
     /// # Errors
     ///
-    /// Which do not, as text for a report of damage.
+    /// Which do not, as text for a report of corruption.
     pub(crate) fn check_levels(&self) -> Result<(), String> {
         for (level, tables) in self.levels.iter().enumerate().take(LEVELS).skip(1) {
             let mut tables: Vec<&TableMeta> = tables.values().collect();
@@ -135,7 +135,7 @@ impl Contents {
     ///
     /// # Errors
     ///
-    /// Why it does not fit, as text for a report of damage; the contents are then unusable.
+    /// Why it does not fit, as text for a report of corruption; the contents are then unusable.
     pub(crate) fn apply(&mut self, edit: &Edit) -> Result<(), String> {
         self.check(edit)?;
         for (level, id) in &edit.removed {

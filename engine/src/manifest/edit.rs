@@ -28,7 +28,7 @@ const FLAG_FLUSHED: u8 = 2;
 const FLAG_EXTENDED: u8 = 4;
 /// Bytes of every payload: the number, two sequence numbers, the flags and zeros.
 const PREFIX_LEN: usize = 32;
-/// The largest state of a machine, in bytes: what [`Machine::state`](crate::Machine::state) allows,
+/// The largest state of a machine, in bytes: what [`StateMachine::state`](crate::StateMachine::state) allows,
 /// with room.
 pub(crate) const MACHINE_STATE_LEN_MAX: usize = 8 << 20;
 /// More than any value file holds, and so little that sums do not overflow.
@@ -191,7 +191,7 @@ impl Edit {
 ///
 /// # Errors
 ///
-/// What is wrong with it, as text for a report of damage.
+/// What is wrong with it, as text for a report of corruption.
 pub(crate) fn decode(payload: &[u8]) -> Result<Told, String> {
     let mut input = Input { bytes: payload, offset: 0 };
     let place = Place { number: input.u64()?, sequence: input.u64()? };
@@ -425,9 +425,9 @@ pub(crate) mod tests {
     fn no_flipped_bit_makes_the_decoder_panic() {
         let bytes = sample().encode(Place { number: 3, sequence: 17 }, 16);
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            let _ = decode(&damaged);
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            let _ = decode(&corrupt);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A manifest as text, for people; as much as can be read of a damaged one.
+//! A manifest as text, for people; as much as can be read of a corrupt one.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -10,7 +10,7 @@ use super::replay::{HEADER_LEN, Header, proof_of_durability, said_at};
 use super::{VALUES, read_file};
 use crate::Result;
 
-/// Describes the manifest at `path`, record by record. What is damaged is named and stepped over.
+/// Describes the manifest at `path`, record by record. What is corrupt is named and stepped over.
 ///
 /// # Errors
 ///
@@ -63,7 +63,7 @@ pub(super) fn describe(path: &Path, bytes: &[u8]) -> String {
                 let next = (offset + 1..bytes.len()).find(|next| said_at(bytes, *next).is_ok());
                 let proof =
                     expected.and_then(|place| proof_of_durability(bytes, offset + 1, place));
-                let verdict = if proof.is_some() { "damaged" } else { "torn tail, or damaged" };
+                let verdict = if proof.is_some() { "corrupt" } else { "torn tail, or corrupt" };
                 let end = next.unwrap_or(bytes.len());
                 line(&mut out, offset, format!("{verdict}, {} bytes: {reason}", end - offset));
                 offset = end;

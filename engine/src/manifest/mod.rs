@@ -108,7 +108,7 @@ pub(crate) struct Manifest {
     contents: Contents,
     health: Health,
     /// Whether what there was before could not be used, and stays as it is until the first edit.
-    is_hollow: bool,
+    is_without_tables: bool,
 }
 
 impl Manifest {
@@ -117,10 +117,10 @@ impl Manifest {
     ///
     /// # Errors
     ///
-    /// Damage, a newer format, or what the disk refuses.
+    /// Corruption, a newer format, or what the disk refuses.
     pub(crate) fn open(disk: &Arc<dyn Disk>, dir: &Path, names: &[String]) -> Result<Manifest> {
         let mut manifest = Manifest::hollow(disk, dir, names, Contents::new());
-        manifest.is_hollow = false;
+        manifest.is_without_tables = false;
         if !names.iter().any(|name| name == CURRENT) {
             manifest.check_never_used(names)?;
             manifest.begin()?;
@@ -174,7 +174,7 @@ impl Manifest {
             durable: 0,
             contents,
             health: Health::Retired,
-            is_hollow: true,
+            is_without_tables: true,
         }
     }
 
@@ -205,7 +205,7 @@ impl Manifest {
         self.contents = replayed.contents;
         self.offset = to_u64(bytes.len());
         self.base_len = self.offset;
-        // An older program would call our edits damage in a file whose header says that it knows them.
+        // An older program would call our edits corruption in a file whose header says that it knows them.
         let is_ours = replayed.version == FORMAT_VERSION;
         if is_ours && !replayed.was_appended_to && replayed.torn_at.is_none() {
             // Nothing is written by that: it is a read of what is stored, as the one before it.
@@ -272,14 +272,14 @@ impl Manifest {
     pub(crate) fn append(&mut self, edit: &Edit) -> Result<()> {
         self.check()?;
         self.contents.check(edit).expect("an edit is made from the contents that it changes");
-        if self.is_hollow || edit.added.len() > TABLES_PER_EDIT {
+        if self.is_without_tables || edit.added.len() > TABLES_PER_EDIT {
             // Old state or new one, and never the emptiness between; and a record has a bound.
             let mut contents = self.contents.clone();
             contents.apply(edit).expect("it was checked just above");
             let before = std::mem::replace(&mut self.contents, contents);
             return match self.begin() {
                 Ok(()) => {
-                    self.is_hollow = false;
+                    self.is_without_tables = false;
                     Ok(())
                 }
                 Err(error) => {

@@ -8,12 +8,12 @@
 //! ```
 //!
 //! The records are framed like the log's, see [`record`]. The first `base records` of them were
-//! written and synced before the file was put to use, so damage among them is always corruption.
+//! written and synced before the file was put to use, so corruption among them is always corruption.
 //! After them, the first invalid record is a torn tail, an edit that was never acknowledged, unless a
-//! valid record behind it tells that the damaged one had been durable: that is corruption. A valid
+//! valid record behind it tells that the corrupt one had been durable: that is corruption. A valid
 //! record alone tells nothing, for of two unsynced writes the later one may survive a power cut
 //! without the earlier. A marker follows every edit as soon as the edit is synced and tells so, which
-//! makes damage to the last edit of a quiet manifest visible.
+//! makes corruption to the last edit of a quiet manifest visible.
 
 use std::path::Path;
 
@@ -117,7 +117,7 @@ impl Header {
     }
 }
 
-/// An error of damage.
+/// An error of corruption.
 pub(crate) fn corruption(
     path: &Path,
     offset: usize,
@@ -199,7 +199,7 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> strandline_wal::Result<Replay
     })
 }
 
-/// The same record, if it belongs here. One that does not is no better than a damaged one: a file
+/// The same record, if it belongs here. One that does not is no better than a corrupt one: a file
 /// whose length survived a power cut without its data may show a piece of a manifest that was deleted.
 fn in_place(said: (Told, usize), place: Place) -> Result<(Told, usize), String> {
     let found = said.0.place;

@@ -91,13 +91,13 @@ fn a_torn_tail_is_ignored_and_never_written_over() {
 }
 
 #[test]
-fn damage_before_a_valid_record_is_corruption() {
+fn corruption_before_a_valid_record_is_corruption() {
     let bytes = filled().visible_content(&path(1)).unwrap();
     let marker = records(&bytes).last().unwrap().0;
     for bit in 0..bytes.len() * 8 {
-        let mut damaged = bytes.clone();
-        damaged[bit / 8] ^= 1 << (bit % 8);
-        match open(&with_bytes(&damaged)) {
+        let mut corrupt = bytes.clone();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        match open(&with_bytes(&corrupt)) {
             Ok(manifest) => {
                 assert!(bit / 8 >= marker, "bit {bit} was taken for a torn tail");
                 assert_eq!(manifest.contents().flushed, Index(41));
@@ -109,7 +109,7 @@ fn damage_before_a_valid_record_is_corruption() {
             Err(error) => panic!("bit {bit}: {error}"),
         }
         // The description is made of whatever is left.
-        assert!(!describe(&path(1), &damaged).is_empty());
+        assert!(!describe(&path(1), &corrupt).is_empty());
     }
 }
 
@@ -156,7 +156,7 @@ fn a_record_at_a_wrong_place_does_not_count() {
 /// newest bytes did not; the blocks had belonged to a manifest that was deleted, whose records are
 /// whole and say that they were durable - in another file.
 #[test]
-fn a_piece_of_a_deleted_manifest_in_a_torn_tail_is_no_damage() {
+fn a_piece_of_a_deleted_manifest_in_a_torn_tail_is_no_corruption() {
     let disk = filled();
     let deleted = disk.visible_content(&path(1)).unwrap();
     let expected = open(&disk).unwrap().contents().clone();

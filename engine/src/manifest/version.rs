@@ -118,7 +118,7 @@ impl Version {
     ///
     /// # Errors
     ///
-    /// If a table is damaged or cannot be read.
+    /// If a table is corrupt or cannot be read.
     pub(crate) fn get(&self, full_key: &[u8], at: Index) -> Result<Option<Found>> {
         let hash = crate::table::hash(full_key);
         for table in self.levels[0].iter() {

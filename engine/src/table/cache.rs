@@ -47,7 +47,7 @@ pub(crate) struct BlockCache {
     shards: Box<[RwLock<Shard>]>,
     /// The next number for one who opens a table.
     owner_next: AtomicU64,
-    /// What was found damaged in tables that read through the cache.
+    /// What was found corrupt in tables that read through the cache.
     pub(crate) findings: Findings,
 }
 

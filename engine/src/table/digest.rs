@@ -1,7 +1,7 @@
 //! The digest of a table: 64 bits that tell it from another one of the same number and size.
 //!
 //! The CRC-32 over the whole file does not. Each section ends in its own CRC-32, and bytes that are followed by theirs
-//! always leave the same remainder: so that of the file shows damage, and is the same for all sound tables whose sections
+//! always leave the same remainder: so that of the file shows corruption, and is the same for all sound tables whose sections
 //! are equally long. The digest is taken over the checksums of the blocks, by other arithmetic.
 
 use super::reader::Table;
@@ -45,6 +45,6 @@ impl Table {
             return Ok(());
         }
         let expected = format!("a table with the digest {expected:016x}");
-        Err(self.damaged_as_a_whole(expected, format!("{found:016x}")))
+        Err(self.corrupt_as_a_whole(expected, format!("{found:016x}")))
     }
 }

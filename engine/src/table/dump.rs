@@ -1,7 +1,7 @@
 //! A table as annotated text, for `inspect table` and for the golden files.
 //!
 //! Shows what stands in the file, section by section, and what is wrong where. It reads as much of a
-//! damaged table as it can: a bad block is named and stepped over; if the footer or the block index
+//! corrupt table as it can: a bad block is named and stepped over; if the footer or the block index
 //! is lost, the blocks are found one after the other by their checksums, up to the first that is bad.
 
 use std::fmt::Write;
@@ -12,7 +12,7 @@ use strandline_wal::disk::Disk;
 
 use super::TableId;
 use super::block::Block;
-use super::damage::Damage;
+use super::corruption::Corruption;
 use super::footer::{FOOTER_LEN, Footer, HEADER_LEN, decode_header};
 use super::reader::Parts;
 use super::trailer::{self, Extent, TRAILER_LEN};
@@ -24,7 +24,7 @@ const CELLS_SHOWN_MAX: u64 = 10_000;
 /// Bytes of a key or value shown at most.
 const BYTES_SHOWN_MAX: usize = 48;
 
-/// The table at `path`, annotated. Damage is part of the text.
+/// The table at `path`, annotated. Corruption is part of the text.
 ///
 /// # Errors
 ///
@@ -55,9 +55,9 @@ impl Dump<'_> {
         self.text.push('\n');
     }
 
-    fn damage(&mut self, damage: &Damage) {
+    fn corruption(&mut self, corruption: &Corruption) {
         self.damages += 1;
-        self.line(format_args!("  {damage}"));
+        self.line(format_args!("  {corruption}"));
     }
 
     fn all(&mut self) {
@@ -81,12 +81,12 @@ impl Dump<'_> {
                 }
                 self.sections(&parts);
             }
-            Err(damage) => {
-                self.damage(&damage);
+            Err(corruption) => {
+                self.corruption(&corruption);
                 self.found_by_checksum();
                 match Footer::decode(self.file, id) {
                     Ok(footer) => self.footer(&footer),
-                    Err(damage) => self.damage(&damage),
+                    Err(corruption) => self.corruption(&corruption),
                 }
             }
         }
@@ -126,9 +126,9 @@ impl Dump<'_> {
         });
         let (how, decoded) = match decoded {
             Ok(decoded) => decoded,
-            Err(damage) => {
+            Err(corruption) => {
                 self.line(format_args!("{offset} block ({len} + {TRAILER_LEN} bytes):"));
-                return self.damage(&damage);
+                return self.corruption(&corruption);
             }
         };
         let decoded_len = decoded.len();
@@ -137,7 +137,7 @@ impl Dump<'_> {
         ));
         if let Err(malformed) = self.block_cells(&decoded) {
             let found = format!("other bytes at {} of the decoded block", malformed.offset);
-            self.damage(&Damage::new(offset, malformed.expected, found));
+            self.corruption(&Corruption::new(offset, malformed.expected, found));
         }
     }
 

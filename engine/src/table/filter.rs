@@ -11,7 +11,7 @@
 //! The hash is part of the format. It is not secret: who chooses keys can make them all pass, which
 //! costs time and never an answer.
 
-use super::damage::Damage;
+use super::corruption::Corruption;
 use super::trailer::Extent;
 
 /// Bytes of a line: one cache line, and aligned to one when the file is mapped.
@@ -142,25 +142,25 @@ impl Filter {
     /// # Errors
     ///
     /// If the section is not a filter.
-    pub(super) fn decode(section: &[u8], extent: Extent) -> Result<Self, Damage> {
-        let damage = |what: &'static str| Damage::new(extent.offset, "a filter", what);
+    pub(super) fn decode(section: &[u8], extent: Extent) -> Result<Self, Corruption> {
+        let corruption = |what: &'static str| Corruption::new(extent.offset, "a filter", what);
         let pad = pad_at(extent.offset);
         let (start, body) = match (extent.range(), section.get(pad..)) {
             (Some(range), Some(body)) => (range.start + pad, body),
-            _ => return Err(damage("a section too short")),
+            _ => return Err(corruption("a section too short")),
         };
         let Some((lines, tail)) = body.split_last_chunk::<TAIL_LEN>() else {
-            return Err(damage("a section too short"));
+            return Err(corruption("a section too short"));
         };
         if lines.is_empty() || !lines.len().is_multiple_of(LINE_LEN) {
-            return Err(damage("a broken line"));
+            return Err(corruption("a broken line"));
         }
         if section[..pad].iter().chain(&tail[1..]).any(|&byte| byte != 0) {
-            return Err(damage("reserved bytes that are not 0"));
+            return Err(corruption("reserved bytes that are not 0"));
         }
         let probes = u32::from(tail[0]);
         if probes == 0 || probes > PROBES_MAX {
-            return Err(damage("a count of probes that is not 1 to 7"));
+            return Err(corruption("a count of probes that is not 1 to 7"));
         }
         Ok(Self { start, lines: lines.len() / LINE_LEN, probes })
     }

@@ -1,4 +1,4 @@
-//! What readers have found damaged or could not read, for who has it replaced.
+//! What readers have found corrupt or could not read, for who has it replaced.
 //!
 //! Whoever reads gets the error; a replica also has to learn that one was met, on whatever thread. The
 //! last one of each table is kept, for a few tables: one is reason enough to replace the state.
@@ -36,7 +36,7 @@ impl Findings {
         self.is_any.store(true, Ordering::Release);
     }
 
-    /// The first damage of a table that counts.
+    /// The first corruption of a table that counts.
     pub(crate) fn find(&self, counts: impl Fn(TableId) -> bool) -> Option<Error> {
         if !self.is_any.load(Ordering::Acquire) {
             return None;

@@ -17,12 +17,12 @@
 //! gap: every byte of the file is under some checksum. A filter of length 0 is no filter.
 //!
 //! The header is the same in all format versions to come, so that an older program can say "too new"
-//! instead of "damaged".
+//! instead of "corrupt".
 
 use std::path::Path;
 
 use super::TableId;
-use super::damage::{Bytes, Damage};
+use super::corruption::{Bytes, Corruption};
 use super::trailer::Extent;
 use strandline_wal::Error;
 
@@ -79,7 +79,7 @@ pub(super) fn decode_header(file: &[u8], path: &Path) -> Result<TableId, crate::
     let Some(header) = file.first_chunk::<HEADER_LEN>() else {
         let found = format!("{} bytes", file.len());
         return Err(
-            Damage::new(0, format!("a table of at least {HEADER_LEN} bytes"), found).of(path)
+            Corruption::new(0, format!("a table of at least {HEADER_LEN} bytes"), found).of(path)
         );
     };
     if header[..VERSION_AT] != MAGIC {
@@ -92,7 +92,7 @@ pub(super) fn decode_header(file: &[u8], path: &Path) -> Result<TableId, crate::
     let crc_expected = Bytes(header).u32(HEADER_CRC_AT);
     let crc_found = crc32fast::hash(&header[..HEADER_CRC_AT]);
     if crc_expected != crc_found {
-        return Err(Damage::checksum(0, crc_expected, crc_found).of(path));
+        return Err(Corruption::checksum(0, crc_expected, crc_found).of(path));
     }
     let version = Bytes(header).u16(VERSION_AT);
     if version > FORMAT_VERSION {
@@ -103,7 +103,9 @@ pub(super) fn decode_header(file: &[u8], path: &Path) -> Result<TableId, crate::
         .iter()
         .chain(&header[HEADER_PAD_AT..HEADER_CRC_AT]);
     if version == 0 || reserved.copied().any(|byte| byte != 0) {
-        return Err(Damage::new(0, "format version 1 and reserved bytes of 0", "others").of(path));
+        return Err(
+            Corruption::new(0, "format version 1 and reserved bytes of 0", "others").of(path)
+        );
     }
     Ok(TableId(Bytes(header).u64(HEADER_ID_AT)))
 }
@@ -148,19 +150,19 @@ impl Footer {
     ///
     /// # Errors
     ///
-    /// If it is damaged, or if the sections do not fill the file.
-    pub(super) fn decode(file: &[u8], id: TableId) -> Result<Self, Damage> {
+    /// If it is corrupt, or if the sections do not fill the file.
+    pub(super) fn decode(file: &[u8], id: TableId) -> Result<Self, Corruption> {
         let Some((body, footer)) = file.split_last_chunk::<FOOTER_LEN>() else {
-            return Err(Damage::new(0, "a footer", format!("{} bytes", file.len())));
+            return Err(Corruption::new(0, "a footer", format!("{} bytes", file.len())));
         };
         let offset = u64::try_from(body.len()).expect("a length is a word");
         if footer[FOOTER_MAGIC_AT..] != FOOTER_MAGIC {
             let found = format!("{}", footer[FOOTER_MAGIC_AT..].escape_ascii());
-            return Err(Damage::new(offset, "the end of a table", found));
+            return Err(Corruption::new(offset, "the end of a table", found));
         }
         let crc_expected = Bytes(footer).u32(FOOTER_CRC_AT);
         if crc_expected != checksum(footer) {
-            return Err(Damage::checksum(offset, crc_expected, checksum(footer)));
+            return Err(Corruption::checksum(offset, crc_expected, checksum(footer)));
         }
         let extent_at = |at: usize| Extent {
             offset: Bytes(footer).u64(at),
@@ -176,11 +178,11 @@ impl Footer {
         };
         // Encoding it again checks format version, reserved bytes and a filter's offset at once.
         if decoded.encode() != *footer {
-            return Err(Damage::new(offset, "a footer of format version 1", "something else"));
+            return Err(Corruption::new(offset, "a footer of format version 1", "something else"));
         }
         if decoded.id != id {
             let expected = format!("a footer of table {}", id.0);
-            return Err(Damage::new(offset, expected, format!("one of {}", decoded.id.0)));
+            return Err(Corruption::new(offset, expected, format!("one of {}", decoded.id.0)));
         }
         let filter_end = decoded.filter.map_or(Some(decoded.index.offset), Extent::end);
         let contiguous = filter_end == Some(decoded.index.offset)
@@ -188,7 +190,7 @@ impl Footer {
             && decoded.properties.end() == Some(offset)
             && usize::try_from(decoded.blocks_end()).is_ok_and(|end| end >= HEADER_LEN);
         if !contiguous {
-            return Err(Damage::new(offset, "sections one after the other", "others"));
+            return Err(Corruption::new(offset, "sections one after the other", "others"));
         }
         Ok(decoded)
     }
@@ -211,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_tell_foreign_from_new_from_damaged() {
+    fn headers_tell_foreign_from_new_from_corrupt() {
         let path = Path::new("t");
         let header = encode_header(TableId(12));
         assert_eq!(decode_header(&header, path).unwrap(), TableId(12));

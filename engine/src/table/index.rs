@@ -18,7 +18,7 @@
 use std::cmp::Ordering;
 
 use super::block::common_prefix_len;
-use super::damage::{Bytes, Damage};
+use super::corruption::{Bytes, Corruption};
 use super::trailer::{Compression, Extent};
 use crate::Index;
 use crate::key::compare;
@@ -130,37 +130,40 @@ impl BlockIndex {
         count: u64,
         lead: &[u8],
         blocks: std::ops::Range<u64>,
-    ) -> Result<Self, Damage> {
-        let damage = |at: usize, expected: &'static str| {
+    ) -> Result<Self, Corruption> {
+        let corruption = |at: usize, expected: &'static str| {
             let at = u64::try_from(at).expect("a length is a word");
-            Damage::new(extent.offset + at, expected, "something else")
+            Corruption::new(extent.offset + at, expected, "something else")
         };
         let keys_start = usize::try_from(count)
             .ok()
             .and_then(|count| count.checked_mul(ENTRY_LEN))
             .filter(|&start| start <= section.len() && start > 0)
-            .ok_or_else(|| damage(0, "as many entries as blocks"))?;
+            .ok_or_else(|| corruption(0, "as many entries as blocks"))?;
         let mut heads = Vec::with_capacity(keys_start / ENTRY_LEN);
         let mut block_offset = blocks.start;
         for number in 0..keys_start / ENTRY_LEN {
             let at = number * ENTRY_LEN;
             let entry = entry(section, keys_start, number)
                 .filter(|_| section[at + RESERVED_AT..at + ENTRY_LEN] == [0; 3])
-                .ok_or_else(|| damage(at, "an entry of the block index"))?;
+                .ok_or_else(|| corruption(at, "an entry of the block index"))?;
             let end = entry.extent.end().filter(|_| entry.extent.offset == block_offset);
-            block_offset = end.ok_or_else(|| damage(at, "a block behind the one before"))?;
+            block_offset = end.ok_or_else(|| corruption(at, "a block behind the one before"))?;
             // Only what follows is compared later.
             if !entry.separator.0.starts_with(lead) {
-                return Err(damage(at, "a separator that begins as all keys do"));
+                return Err(corruption(at, "a separator that begins as all keys do"));
             }
             heads.push(head(entry.separator.0, lead.len()));
         }
         if block_offset != blocks.end {
-            return Err(damage(keys_start - ENTRY_LEN, "a last block that ends with the blocks"));
+            return Err(corruption(
+                keys_start - ENTRY_LEN,
+                "a last block that ends with the blocks",
+            ));
         }
         let keys_end = Bytes(section).u64(keys_start - ENTRY_LEN + KEY_END_AT);
         if usize::try_from(keys_end).ok() != Some(section.len() - keys_start) {
-            return Err(damage(keys_start, "separator keys to the section's end"));
+            return Err(corruption(keys_start, "separator keys to the section's end"));
         }
         Ok(Self { extent, lead: lead.len(), heads: heads.into() })
     }
@@ -188,7 +191,7 @@ impl BlockIndex {
         file: &[u8],
         key: &[u8],
         index: Index,
-    ) -> Result<Option<usize>, Damage> {
+    ) -> Result<Option<usize>, Corruption> {
         let wanted = head(key, self.lead);
         let mut low = self.heads.partition_point(|&head| head < wanted);
         // Mostly the heads decide. Only blocks whose head is that of the key need a look at keys.
@@ -201,7 +204,11 @@ impl BlockIndex {
         while low < high {
             let middle = low + (high - low) / 2;
             let Some(entry) = self.entry(file, middle) else {
-                return Err(Damage::new(self.extent.offset, "a block index", "other bytes now"));
+                return Err(Corruption::new(
+                    self.extent.offset,
+                    "a block index",
+                    "other bytes now",
+                ));
             };
             match compare(entry.separator, (key, index)) {
                 Ordering::Less => low = middle + 1,

@@ -37,8 +37,8 @@
 
 mod block;
 mod cache;
+mod corruption;
 mod cursor;
-mod damage;
 mod digest;
 mod dump;
 mod filter;
@@ -52,9 +52,9 @@ mod verify;
 mod writer;
 
 #[cfg(test)]
-mod crash_tests;
+mod corruption_tests;
 #[cfg(test)]
-mod damage_tests;
+mod crash_tests;
 #[cfg(test)]
 mod golden_tests;
 #[cfg(test)]
@@ -92,7 +92,7 @@ pub(crate) struct TableMeta {
     pub written_as: TableId,
     /// Of its file, in bytes.
     pub size: u64,
-    /// CRC-32 over the whole file: it shows damage, and does not tell sound tables apart.
+    /// CRC-32 over the whole file: it shows corruption, and does not tell sound tables apart.
     pub checksum: u32,
     /// Its [`digest`], which does; 0 for a table from a manifest of format version 1.
     pub digest: u64,

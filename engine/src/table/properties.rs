@@ -7,7 +7,7 @@
 //! +-----------+-----------+-------+------------+--------------+-------------+----------+---------+
 //! ```
 
-use super::damage::{Bytes, Damage};
+use super::corruption::{Bytes, Corruption};
 use super::{TableId, TableMeta};
 use crate::Index;
 
@@ -45,13 +45,13 @@ pub(super) fn decode(
     offset: u64,
     id: TableId,
     size: u64,
-) -> Result<TableMeta, Damage> {
-    let damage = || Damage::new(offset, "the properties of a table", "something else");
-    let (fixed, keys) = section.split_at_checked(KEYS_AT).ok_or_else(damage)?;
+) -> Result<TableMeta, Corruption> {
+    let corruption = || Corruption::new(offset, "the properties of a table", "something else");
+    let (fixed, keys) = section.split_at_checked(KEYS_AT).ok_or_else(corruption)?;
     let fixed = Bytes(fixed);
-    let smallest_len = usize::try_from(fixed.u32(SMALLEST_LEN_AT)).map_err(|_| damage())?;
-    let largest_len = usize::try_from(fixed.u32(LARGEST_LEN_AT)).map_err(|_| damage())?;
-    let (smallest, largest) = keys.split_at_checked(smallest_len).ok_or_else(damage)?;
+    let smallest_len = usize::try_from(fixed.u32(SMALLEST_LEN_AT)).map_err(|_| corruption())?;
+    let largest_len = usize::try_from(fixed.u32(LARGEST_LEN_AT)).map_err(|_| corruption())?;
+    let (smallest, largest) = keys.split_at_checked(smallest_len).ok_or_else(corruption)?;
     let meta = TableMeta {
         id,
         written_as: id,
@@ -71,5 +71,5 @@ pub(super) fn decode(
         && meta.index_min <= meta.index_max
         && meta.tombstones <= meta.cells
         && meta.cells > 0;
-    if sane { Ok(meta) } else { Err(damage()) }
+    if sane { Ok(meta) } else { Err(corruption()) }
 }

@@ -14,8 +14,8 @@ use strandline_wal::disk::{Disk, Map, twice};
 
 use super::block::{Block, Malformed, common_prefix_len};
 use super::cache::DecodedBlock;
+use super::corruption::Corruption;
 use super::cursor::TableCursor;
-use super::damage::Damage;
 use super::filter::Filter;
 use super::footer::{FOOTER_LEN, Footer, HEADER_LEN, decode_header};
 use super::index::BlockIndex;
@@ -96,7 +96,7 @@ impl Table {
     /// # Errors
     ///
     /// If the disk refuses; `Foreign` if the file is no table or another one; `FormatVersion` if it
-    /// is too new; `Corruption` if it is damaged outside its blocks, or not what `meta` says.
+    /// is too new; `Corruption` if it is corrupt outside its blocks, or not what `meta` says.
     pub(crate) fn open(
         disk: &Arc<dyn Disk>,
         dir: &Path,
@@ -117,18 +117,18 @@ impl Table {
         let size = u64::try_from(map.len()).expect("a length is a word");
         if size != meta.size {
             let expected = format!("a table of {} bytes", meta.size);
-            return Err(Damage::new(size, expected, format!("{size} bytes")).of(&path));
+            return Err(Corruption::new(size, expected, format!("{size} bytes")).of(&path));
         }
         touch_end(&map, id)?;
-        let parts = Parts::decode(&map, id).map_err(|damage| damage.of(&path))?;
+        let parts = Parts::decode(&map, id).map_err(|corruption| corruption.of(&path))?;
         if !parts.says(&meta) {
             let offset = parts.footer.properties.offset;
-            let damage = Damage::new(
+            let corruption = Corruption::new(
                 offset,
                 format!("as in the manifest: {meta:?}"),
                 format!("{:?}", parts.meta),
             );
-            return Err(damage.of(&path));
+            return Err(corruption.of(&path));
         }
         let words = parts.index.count().div_ceil(64);
         Ok(Arc::new(Table {
@@ -152,7 +152,7 @@ impl Table {
     ///
     /// # Errors
     ///
-    /// If the block that would hold it is damaged.
+    /// If the block that would hold it is corrupt.
     pub(crate) fn get(&self, full_key: &[u8], at: Index) -> Result<Option<Found>> {
         self.get_hashed(full_key, super::filter::hash(full_key), at)
     }
@@ -217,7 +217,7 @@ impl Table {
     ///
     /// # Errors
     ///
-    /// If they cannot be read, which is remembered as damage is.
+    /// If they cannot be read, which is remembered as corruption is.
     pub(crate) fn touch(&self, range: Range<usize>) -> Result<()> {
         touch(&self.file.0, range).map_err(|error| self.refused(error))
     }
@@ -237,7 +237,7 @@ impl Table {
         if key > self.meta.largest.as_slice() {
             return Ok(None);
         }
-        self.index.find(self.bytes(), key, index).map_err(|damage| self.damaged(damage))
+        self.index.find(self.bytes(), key, index).map_err(|corruption| self.corrupt(corruption))
     }
 
     /// The bytes of block `number`, checked; `keep` says whether to leave them in the cache.
@@ -259,7 +259,7 @@ impl Table {
                     return Ok(BlockBytes::Decoded(block));
                 }
                 let section = self.check_block(extent, compression)?;
-                let decoded = section.decode().map_err(|damage| self.damaged(damage))?;
+                let decoded = section.decode().map_err(|corruption| self.corrupt(corruption))?;
                 let block = Arc::new(DecodedBlock(decoded));
                 if keep {
                     self.cache.insert(key, &block);
@@ -286,11 +286,11 @@ impl Table {
             self.touch(range.start..range.end.saturating_add(trailer::TRAILER_LEN))?;
         }
         let section = trailer::check(self.bytes(), self.meta.written_as, extent);
-        let section = section.map_err(|damage| self.damaged(damage))?;
+        let section = section.map_err(|corruption| self.corrupt(corruption))?;
         if section.compression != compression {
             let found = format!("{:?}", section.compression);
             let expected = format!("a block stored as {compression:?}, as the block index says");
-            return Err(self.damaged(Damage::new(extent.offset, expected, found)));
+            return Err(self.corrupt(Corruption::new(extent.offset, expected, found)));
         }
         Ok(section)
     }
@@ -299,27 +299,27 @@ impl Table {
     pub(crate) fn check_file(&self, found: u32) {
         if found != self.meta.checksum {
             let expected = format!("a file with the checksum {:#010x}", self.meta.checksum);
-            let _ = self.damaged_as_a_whole(expected, format!("{found:#010x}"));
+            let _ = self.corrupt_as_a_whole(expected, format!("{found:#010x}"));
         }
     }
 
     /// The error for what a reader has found, which is also remembered.
     #[cold]
-    pub(super) fn damaged(&self, damage: Damage) -> crate::Error {
-        let error = damage.of(&self.path);
+    pub(super) fn corrupt(&self, corruption: Corruption) -> crate::Error {
+        let error = corruption.of(&self.path);
         self.cache.findings.note(self.meta.id, &error);
         error
     }
 
     /// The error for a table that is not what the manifest says, though no place in it is wrong.
     #[cold]
-    pub(crate) fn damaged_as_a_whole(&self, expected: String, found: String) -> crate::Error {
-        self.damaged(Damage::new(0, expected, found))
+    pub(crate) fn corrupt_as_a_whole(&self, expected: String, found: String) -> crate::Error {
+        self.corrupt(Corruption::new(0, expected, found))
     }
 
     /// The error for a cell that is not what it should be, though its block is sound.
     #[cold]
-    pub(crate) fn damaged_at(
+    pub(crate) fn corrupt_at(
         &self,
         full_key: &[u8],
         index: Index,
@@ -328,7 +328,7 @@ impl Table {
     ) -> crate::Error {
         let number = self.find_block(full_key, index).ok().flatten();
         let entry = number.and_then(|number| self.block_entry(number).ok());
-        self.damaged(Damage::new(entry.map_or(0, |(extent, _)| extent.offset), expected, found))
+        self.corrupt(Corruption::new(entry.map_or(0, |(extent, _)| extent.offset), expected, found))
     }
 
     /// The error for what the disk has said, which is remembered too if something is lost that was stored.
@@ -348,14 +348,14 @@ impl Table {
     pub(super) fn malformed(&self, number: usize, malformed: Malformed) -> crate::Error {
         let offset = self.block_entry(number).map_or(0, |(extent, _)| extent.offset);
         let found = format!("other bytes at {} of the decoded block", malformed.offset);
-        self.damaged(Damage::new(offset, malformed.expected, found))
+        self.corrupt(Corruption::new(offset, malformed.expected, found))
     }
 
     /// The error for a block index that is not any more what it was when the table was opened.
     #[cold]
     fn index_changed(&self) -> crate::Error {
         let offset = self.index.extent().offset;
-        self.damaged(Damage::new(offset, "the block index as it was opened", "other bytes"))
+        self.corrupt(Corruption::new(offset, "the block index as it was opened", "other bytes"))
     }
 }
 
@@ -375,7 +375,7 @@ fn touch_end(map: &Map, id: TableId) -> strandline_wal::Result<()> {
 pub(crate) fn meta_of(disk: &Arc<dyn Disk>, path: &Path) -> Result<TableMeta> {
     let map = disk.map(path)?;
     let id = decode_header(&map, path)?;
-    let meta = Parts::decode(&map, id).map_err(|damage| damage.of(path))?.meta;
+    let meta = Parts::decode(&map, id).map_err(|corruption| corruption.of(path))?.meta;
     Ok(TableMeta { checksum: crc32fast::hash(&map), ..meta })
 }
 
@@ -397,7 +397,7 @@ impl Parts {
     }
 
     /// Decodes them from the whole file of a table written as `id`.
-    pub(super) fn decode(file: &[u8], id: TableId) -> std::result::Result<Self, Damage> {
+    pub(super) fn decode(file: &[u8], id: TableId) -> std::result::Result<Self, Corruption> {
         let footer = Footer::decode(file, id)?;
         let section = |extent| trailer::check(file, id, extent)?.raw();
         let size = u64::try_from(file.len()).expect("a length is a word");

@@ -16,7 +16,7 @@
 //! stored as they are it equals the stored length. It is believed only after the checksum matched.
 
 use super::TableId;
-use super::damage::{Bytes, Damage};
+use super::corruption::{Bytes, Corruption};
 use crate::{KEY_LEN_MAX, VALUE_LEN_MAX};
 
 /// Bytes of a trailer.
@@ -30,7 +30,7 @@ const CRC_AT: usize = 8;
 const _: () = assert!(CRC_AT + size_of::<u32>() == TRAILER_LEN, "the checksum ends the trailer");
 
 /// The longest compressed section after decoding: a block is over its target size only if it holds a
-/// single cell, and no cell is this large. A damaged length can so not make a reader allocate more.
+/// single cell, and no cell is this large. A corrupt length can so not make a reader allocate more.
 pub(super) const DECODED_LEN_MAX: usize = 64 << 20;
 
 const _: () = assert!(VALUE_LEN_MAX + KEY_LEN_MAX + 4096 < DECODED_LEN_MAX, "every cell fits");
@@ -127,8 +127,13 @@ pub(super) fn encode(
 /// # Errors
 ///
 /// The first reason why these are not the bytes that were written there.
-pub(super) fn check(file: &[u8], table: TableId, extent: Extent) -> Result<Section<'_>, Damage> {
-    let outside = || Damage::new(extent.offset, format!("{} bytes", extent.len), "the file's end");
+pub(super) fn check(
+    file: &[u8],
+    table: TableId,
+    extent: Extent,
+) -> Result<Section<'_>, Corruption> {
+    let outside =
+        || Corruption::new(extent.offset, format!("{} bytes", extent.len), "the file's end");
     let range = extent.range().ok_or_else(outside)?;
     let stored = file.get(range.clone()).ok_or_else(outside)?;
     let trailer = file
@@ -139,14 +144,14 @@ pub(super) fn check(file: &[u8], table: TableId, extent: Extent) -> Result<Secti
     let crc_expected = Bytes(trailer).u32(CRC_AT);
     let crc_found = checksum(table, extent.offset, stored, &trailer[..CRC_AT]);
     if crc_expected != crc_found {
-        return Err(Damage::checksum(extent.offset, crc_expected, crc_found));
+        return Err(Corruption::checksum(extent.offset, crc_expected, crc_found));
     }
     let Some(compression) = Compression::of_code(trailer[COMPRESSION_AT]) else {
         let found = format!("{}", trailer[COMPRESSION_AT]);
-        return Err(Damage::new(trailer_offset, "compression 0 or 1", found));
+        return Err(Corruption::new(trailer_offset, "compression 0 or 1", found));
     };
     if trailer[RESERVED_AT..DECODED_LEN_AT] != [0; DECODED_LEN_AT - RESERVED_AT] {
-        return Err(Damage::new(trailer_offset, "reserved bytes of 0", "others"));
+        return Err(Corruption::new(trailer_offset, "reserved bytes of 0", "others"));
     }
     let decoded_len = usize::try_from(Bytes(trailer).u32(DECODED_LEN_AT)).unwrap_or(usize::MAX);
     let decoded_len_max = match compression {
@@ -156,7 +161,7 @@ pub(super) fn check(file: &[u8], table: TableId, extent: Extent) -> Result<Secti
     if decoded_len > decoded_len_max {
         let found = format!("{decoded_len}");
         let expected = format!("a decoded length of at most {decoded_len_max}");
-        return Err(Damage::new(trailer_offset, expected, found));
+        return Err(Corruption::new(trailer_offset, expected, found));
     }
     Ok(Section { stored, compression, decoded_len, offset: extent.offset })
 }
@@ -167,10 +172,10 @@ impl<'a> Section<'a> {
     /// # Errors
     ///
     /// If it is.
-    pub(super) fn raw(self) -> Result<&'a [u8], Damage> {
+    pub(super) fn raw(self) -> Result<&'a [u8], Corruption> {
         match self.compression {
             Compression::None => Ok(self.stored),
-            Compression::Lz4 => Err(Damage::new(self.offset, "a section as it is", "LZ4")),
+            Compression::Lz4 => Err(Corruption::new(self.offset, "a section as it is", "LZ4")),
         }
     }
 
@@ -179,19 +184,19 @@ impl<'a> Section<'a> {
     /// # Errors
     ///
     /// If they cannot be had back.
-    pub(super) fn decode(self) -> Result<Box<[u8]>, Damage> {
+    pub(super) fn decode(self) -> Result<Box<[u8]>, Corruption> {
         match self.compression {
             Compression::None => Ok(self.stored.into()),
             Compression::Lz4 => {
                 let mut decoded = vec![0; self.decoded_len].into_boxed_slice();
                 match lz4_flex::block::decompress_into(self.stored, &mut decoded) {
                     Ok(len) if len == self.decoded_len => Ok(decoded),
-                    Ok(len) => Err(Damage::new(
+                    Ok(len) => Err(Corruption::new(
                         self.offset,
                         format!("{} decoded bytes", self.decoded_len),
                         format!("{len}"),
                     )),
-                    Err(error) => Err(Damage::new(self.offset, "LZ4", error.to_string())),
+                    Err(error) => Err(Corruption::new(self.offset, "LZ4", error.to_string())),
                 }
             }
         }
@@ -263,9 +268,9 @@ mod tests {
         assert_eq!(find(&file, TableId(7), 6), Some(extent));
         assert_eq!(find(&file, TableId(8), 6), None);
         for bit in 6 * 8..file.len() * 8 {
-            let mut damaged = file.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(check(&damaged, TableId(7), extent).is_err(), "bit {bit} was not noticed");
+            let mut corrupt = file.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(check(&corrupt, TableId(7), extent).is_err(), "bit {bit} was not noticed");
         }
         for end in 0..file.len() {
             assert!(check(&file[..end], TableId(7), extent).is_err(), "cut at {end}");

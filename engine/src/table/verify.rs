@@ -5,7 +5,7 @@
 //! the check: its error names the place, and the table has to be replaced as a whole anyway.
 
 use super::block::{Block, EncodedCell};
-use super::damage::Damage;
+use super::corruption::Corruption;
 use super::filter;
 use super::footer::decode_header;
 use super::reader::{Parts, Table};
@@ -31,11 +31,12 @@ impl Table {
     ///
     /// # Errors
     ///
-    /// The first damage.
+    /// The first corruption.
     pub(crate) fn verify(&self) -> Result<u64> {
         self.touch(0..self.bytes().len())?;
         let id = decode_header(self.bytes(), self.path())?;
-        let parts = Parts::decode(self.bytes(), id).map_err(|damage| self.damaged(damage))?;
+        let parts =
+            Parts::decode(self.bytes(), id).map_err(|corruption| self.corrupt(corruption))?;
         let mut seen = Seen::default();
         for number in 0..parts.index.count() {
             self.verify_block(&parts, number, &mut seen)?;
@@ -52,7 +53,7 @@ impl Table {
         if !as_said {
             let offset = parts.footer.properties.offset;
             let found = format!("{:?} and {seen:?}", parts.meta);
-            return Err(self.damaged(Damage::new(offset, format!("{meta:?}"), found)));
+            return Err(self.corrupt(Corruption::new(offset, format!("{meta:?}"), found)));
         }
         self.check_digest()?;
         Ok(seen.cells)
@@ -61,12 +62,12 @@ impl Table {
     fn verify_block(&self, parts: &Parts, number: usize, seen: &mut Seen) -> Result<()> {
         let (extent, compression) = self.block_entry(number)?;
         let section = self.check_block(extent, compression)?;
-        let decoded = section.decode().map_err(|damage| self.damaged(damage))?;
+        let decoded = section.decode().map_err(|corruption| self.corrupt(corruption))?;
         let malformed = |malformed| self.malformed(number, malformed);
         let block = Block::new(&decoded).map_err(malformed)?;
-        let damage = |expected: String| {
+        let corruption = |expected: String| {
             let found = format!("block {number} otherwise");
-            Err(self.damaged(Damage::new(extent.offset, expected, found)))
+            Err(self.corrupt(Corruption::new(extent.offset, expected, found)))
         };
         let entry = parts.index.entry(self.bytes(), number);
         let separator_before = match number.checked_sub(1) {
@@ -79,29 +80,29 @@ impl Table {
             let cell = block.cell_at(offset).map_err(malformed)?;
             cell.extend_key(&mut key).map_err(malformed)?;
             if seen.cells > 0 && compare((&seen.key, seen.index), (&key, cell.index)).is_ge() {
-                return damage("cells in ascending order".into());
+                return corruption("cells in ascending order".into());
             }
             if offset == 0
                 && separator_before
                     .is_some_and(|before| compare(before, (&key, cell.index)).is_ge())
             {
-                return damage("a first cell after the separator before".into());
+                return corruption("a first cell after the separator before".into());
             }
             // A walk from a restart and a search from the top must agree about every cell.
             let found = block.seek(&key, cell.index).map_err(malformed)?;
             if found.map(|(at, _)| at) != Some(offset) {
-                return damage("cells that a search finds".into());
+                return corruption("cells that a search finds".into());
             }
             let hash = filter::hash(&key);
             if parts.filter.is_some_and(|filter| !filter.may_contain(self.bytes(), hash)) {
-                return damage(format!("the filter to have the key {}", key.escape_ascii()));
+                return corruption(format!("the filter to have the key {}", key.escape_ascii()));
             }
             seen.add(&key, &cell);
             offset = cell.value.end;
         }
         match entry {
             Some(entry) if compare((&seen.key, seen.index), entry.separator).is_le() => Ok(()),
-            _ => damage("a last cell at or before the separator".into()),
+            _ => corruption("a last cell at or before the separator".into()),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of the engine as a whole: against a model, through crashes, over damage, and with readers.
+//! Tests of the engine as a whole: against a model, through crashes, over corruption, and with readers.
 //!
 //! The log that a real engine stands on is a list of entries here: what was "written" to it is never
 //! lost, so after a crash the entries after `flushed` are replayed from it.
@@ -11,12 +11,12 @@ use strandline_wal::disk::simulated::{Random, SimulatedDisk};
 use strandline_wal::disk::{Disk, OpenMode};
 
 use crate::{
-    Batch, Changes, Checkpoint, Compression, Engine, Entry, Error, Index, KeyspaceId, Machine,
-    Options, Range, Read, Result,
+    Batch, Changes, Checkpoint, Compression, Engine, Entry, Error, Index, KeyspaceId, Options,
+    Range, Read, Result, StateMachine,
 };
 
+mod corruption;
 mod crash;
-mod damage;
 mod measure;
 mod measure_values;
 mod model;
@@ -118,7 +118,7 @@ fn apply(engine: &Engine, index: Index, entry: &Logged) {
 /// A store's machine that refuses commands: batches are the engine's own.
 pub(crate) struct BatchesOnly;
 
-impl Machine for BatchesOnly {
+impl StateMachine for BatchesOnly {
     fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> Result<()> {
         Err(Error::InvalidOption { reason: "there are only batches".into() })
     }

@@ -1,11 +1,11 @@
-//! Goal: what the disk cannot read is never answered wrongly, is damage if it is not a matter of a
+//! Goal: what the disk cannot read is never answered wrongly, is corruption if it is not a matter of a
 //! moment, and nothing else is. Method: every sector of every file of a small engine fails in turn, once and
 //! for good, before the engine is opened and after.
 
 use strandline_wal::disk::simulated::Fault;
-use strandline_wal::{Error as Damage, Lsn};
+use strandline_wal::{Error as Corruption, Lsn};
 
-use super::damage::filled;
+use super::corruption::filled;
 use super::*;
 use crate::Error;
 
@@ -24,7 +24,7 @@ fn is_table(path: &Path) -> bool {
 
 /// That this names the sector, as something that could not be read.
 fn check_named(error: &Error, path: &Path, sector: u64) {
-    let Error::Wal(error @ Damage::Io { path: named, offset, .. }) = error else {
+    let Error::Wal(error @ Corruption::Io { path: named, offset, .. }) = error else {
         panic!("{error} is of another kind")
     };
     assert!(error.is_unreadable(), "{error}");
@@ -60,7 +60,7 @@ fn a_sector_that_is_bad_before_opening_is_named_or_opens_hollow() {
         let met = match open(&fork) {
             Ok(engine) => read_all(&engine, &model).and_then(|()| {
                 scrub_round(&engine);
-                engine.damage().map_or(Ok(()), |damage| Err(damage.into()))
+                engine.corruption().map_or(Ok(()), |corruption| Err(corruption.into()))
             }),
             Err(error) => Err(error),
         };
@@ -70,13 +70,13 @@ fn a_sector_that_is_bad_before_opening_is_named_or_opens_hollow() {
         let dir = Path::new(DIR);
         let options = tiny();
         let engine = Engine::open_or_hollow(fork.clone(), dir, options, Lsn(61)).unwrap();
-        if engine.is_hollow() {
+        if engine.is_without_tables() {
             hollow += 1;
             assert!(read_all(&engine, &model).is_err());
         } else {
             scrub_round(&engine);
         }
-        check_named(&Error::Wal(engine.damage().unwrap()), &path, sector);
+        check_named(&Error::Wal(engine.corruption().unwrap()), &path, sector);
     }
     assert!(hollow > 3, "{hollow}");
 }
@@ -98,7 +98,7 @@ fn a_sector_that_becomes_bad_while_it_is_open_is_found() {
                 0 => {
                     if let Err(error) = read_all(&engine, &model) {
                         check_named(&error, &path, sector);
-                        assert!(engine.damage().is_some());
+                        assert!(engine.corruption().is_some());
                         by_reading += 1;
                     }
                 }
@@ -113,7 +113,7 @@ fn a_sector_that_becomes_bad_while_it_is_open_is_found() {
                     }
                     let has_ended = engine.stats().compaction_error.is_some();
                     by_compacting += usize::from(has_ended);
-                    assert!(!has_ended || engine.damage().is_some());
+                    assert!(!has_ended || engine.corruption().is_some());
                     if !engine.state().version.tables().any(|table| table.path() == path) {
                         continue;
                     }
@@ -121,7 +121,7 @@ fn a_sector_that_becomes_bad_while_it_is_open_is_found() {
                 _ => {}
             }
             scrub_round(&engine);
-            check_named(&Error::Wal(engine.damage().unwrap()), &path, sector);
+            check_named(&Error::Wal(engine.corruption().unwrap()), &path, sector);
             assert!(!engine.verify().unwrap().is_clean());
         }
     }
@@ -129,7 +129,7 @@ fn a_sector_that_becomes_bad_while_it_is_open_is_found() {
 }
 
 #[test]
-fn a_read_that_fails_once_is_no_damage() {
+fn a_read_that_fails_once_is_no_corruption() {
     let (disk, model) = filled(33);
     for (path, sector) in sectors(&disk) {
         for opened_before in [true, false] {
@@ -144,12 +144,12 @@ fn a_read_that_fails_once_is_no_damage() {
             }
             read_all(&engine, &model).unwrap();
             scrub_round(&engine);
-            assert!(engine.damage().is_none());
+            assert!(engine.corruption().is_none());
         }
     }
 }
 
-/// An opening in which any one operation fails is refused or goes well: what fails once is no damage, whether it
+/// An opening in which any one operation fails is refused or goes well: what fails once is no corruption, whether it
 /// reads, or opens a file that it is going to write to. Found by the cluster simulator, profile `state`, seed 31028442.
 #[test]
 fn no_operation_that_fails_once_opens_hollow() {
@@ -168,7 +168,11 @@ fn no_operation_that_fails_once_opens_hollow() {
             fork.fail_at(at, Fault::Eio);
             match open(&fork) {
                 Ok(engine) => {
-                    assert!(engine.damage().is_none(), "{at}: {}", engine.damage().unwrap());
+                    assert!(
+                        engine.corruption().is_none(),
+                        "{at}: {}",
+                        engine.corruption().unwrap()
+                    );
                     read_all(&engine, &model).unwrap();
                     opened += 1;
                 }
@@ -184,7 +188,7 @@ fn no_operation_that_fails_once_opens_hollow() {
 /// What fails is an operation of any kind, once: reading is tried again, and a write that fails says
 /// nothing of what is stored.
 #[test]
-fn no_write_that_fails_is_damage() {
+fn no_write_that_fails_is_corruption() {
     let run = |disk: &Arc<SimulatedDisk>| -> Result<()> {
         let engine = open(disk)?;
         for index in 61..=100 {
@@ -194,7 +198,7 @@ fn no_write_that_fails_is_damage() {
                 engine.seal(machine_state(engine.applied()));
             }
             let worked = engine.work(Index(index));
-            assert!(engine.damage().is_none() && engine.stats().compaction_error.is_none());
+            assert!(engine.corruption().is_none() && engine.stats().compaction_error.is_none());
             worked?;
         }
         Ok(())
@@ -222,13 +226,13 @@ fn a_byte_that_flips_while_the_table_is_open_is_found() {
             fork.flip_bit(&file.path, 8 * offset);
             let _ = read_all(&engine, &model);
             scrub_round(&engine);
-            let damage = engine.damage().expect("it was found").to_string();
-            assert!(damage.contains(&file.path.display().to_string()), "{damage}");
+            let corruption = engine.corruption().expect("it was found").to_string();
+            assert!(corruption.contains(&file.path.display().to_string()), "{corruption}");
         }
         let fork = disk.fork(1);
         let engine = open(&fork).unwrap();
         fork.remove(&file.path).unwrap();
         scrub_round(&engine);
-        assert!(engine.damage().unwrap().to_string().contains("no such file"));
+        assert!(engine.corruption().unwrap().to_string().contains("no such file"));
     }
 }

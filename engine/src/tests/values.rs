@@ -1,6 +1,6 @@
 //! Goal: a large value is written by its flush and by no compaction, is read back whatever happens around it, and gives
 //! its space back when nothing points at it. Method: workloads whose bytes can be counted; the model, the crashes and the
-//! damage of the other tests have value files, too.
+//! corruption of the other tests have value files, too.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::manifest::VALUES;
 use crate::manifest::edit::Edit;
 use crate::value::garbage::{Usage, weight};
 use crate::value::pointer;
-use crate::{Adopted, Worked, verify_state};
+use crate::{InstallProgress, Worked, verify_state};
 
 const LEN: usize = 1000;
 
@@ -285,9 +285,13 @@ fn a_checkpoint_brings_its_value_files_and_their_garbage() {
     store.fill(0, 500..550);
     let staging = Path::new("/staging");
     stage(&store.disk, staging, &source.engine.checkpoint()).unwrap();
-    let (mut adoption, mut checked) = (store.engine.adopt(staging).unwrap(), BTreeSet::new());
-    while !matches!(store.engine.adopt_slice(&mut adoption, &mut checked).unwrap(), Adopted::All) {}
-    store.engine.install_adoption(&adoption).unwrap();
+    let (mut adoption, mut checked) =
+        (store.engine.begin_install(staging).unwrap(), BTreeSet::new());
+    while !matches!(
+        store.engine.continue_install(&mut adoption, &mut checked).unwrap(),
+        InstallProgress::All
+    ) {}
+    store.engine.finish_install(&adoption).unwrap();
     store.model = source.model;
     assert_eq!(store.engine.stats().values, source.engine.stats().values);
     store.check();
@@ -297,7 +301,7 @@ fn a_checkpoint_brings_its_value_files_and_their_garbage() {
 }
 
 #[test]
-fn a_damaged_value_is_an_error_that_names_its_file_and_is_not_rewritten() {
+fn a_corrupt_value_is_an_error_that_names_its_file_and_is_not_rewritten() {
     let mut store = Store::new();
     store.make_garbage();
     let path = store.engine.state().version.values.all()[0].table.path().to_path_buf();
@@ -306,9 +310,9 @@ fn a_damaged_value_is_an_error_that_names_its_file_and_is_not_rewritten() {
     let engine = Engine::open(store.disk.mount(), Path::new(DIR), Store::options()).unwrap();
     let error = engine.get(KeyspaceId::DEFAULT, b"key0000").unwrap_err();
     assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
-    assert!(engine.damage().is_some(), "a replica has its state replaced");
+    assert!(engine.corruption().is_some(), "a replica has its state replaced");
     assert_eq!(engine.get(KeyspaceId::DEFAULT, b"key0004").unwrap().unwrap().len(), LEN);
-    assert_eq!(engine.verify().unwrap().damage.len(), 1);
+    assert_eq!(engine.verify().unwrap().corruption.len(), 1);
     while matches!(engine.compact_work(), Ok(Worked::Done)) {}
     assert!(engine.stats().compaction_error.is_some());
     engine.get(KeyspaceId::DEFAULT, b"key0000").unwrap_err();
@@ -316,14 +320,14 @@ fn a_damaged_value_is_an_error_that_names_its_file_and_is_not_rewritten() {
 
 /// All checksums are right: only who follows the pointers finds it.
 #[test]
-fn a_pointer_without_its_value_is_damage() {
+fn a_pointer_without_its_value_is_corruption() {
     let mut store = Store::new();
     store.fill(0, 0..50);
     let removed = vec![(VALUES, store.engine.state().version.values.all()[0].table.meta().id)];
     store.engine.install(Edit { removed, ..Edit::default() }, &[], |_| ()).unwrap();
     let error = store.engine.get(KeyspaceId::DEFAULT, b"key0007").unwrap_err();
     assert!(error.to_string().contains("no value file"), "{error}");
-    assert!(store.engine.damage().is_some());
+    assert!(store.engine.corruption().is_some());
     assert!(!store.engine.verify().unwrap().is_clean());
     let disk: Arc<dyn Disk> = store.disk.mount();
     assert!(!verify_state(&disk, Path::new(DIR)).unwrap().is_clean());

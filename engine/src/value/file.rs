@@ -64,7 +64,7 @@ impl ValueFiles {
     ///
     /// # Errors
     ///
-    /// If it has not, as damage of the first of them.
+    /// If it has not, as corruption of the first of them.
     pub(crate) fn check_rewrite(
         &self,
         inputs: &[(u8, TableId)],
@@ -80,6 +80,6 @@ impl ValueFiles {
             return Ok(());
         }
         let expected = format!("{live} bytes of the entries {from} to {to} that tables point at");
-        Err(first.table.damaged_as_a_whole(expected, format!("{} bytes, or others", written.bytes)))
+        Err(first.table.corrupt_as_a_whole(expected, format!("{} bytes, or others", written.bytes)))
     }
 }

@@ -32,7 +32,7 @@ impl Version {
     ///
     /// # Errors
     ///
-    /// If the value file is damaged or cannot be read, or has no such value.
+    /// If the value file is corrupt or cannot be read, or has no such value.
     pub(crate) fn follow(&self, full_key: &[u8], index: Index, pointer: &[u8]) -> Result<Value> {
         let found = match self.values.covering(index) {
             Some(file) => file.table.get(full_key, index)?,
@@ -53,7 +53,7 @@ impl Version {
     ///
     /// # Errors
     ///
-    /// If a table is damaged or cannot be read.
+    /// If a table is corrupt or cannot be read.
     pub(crate) fn pointing_at(&self, full_key: &[u8], index: Index) -> Result<Option<&Arc<Table>>> {
         let hash = table::hash(full_key);
         let sorted = self.levels[1..].iter().filter_map(|level| table_for(level, full_key));
@@ -68,7 +68,7 @@ impl Version {
         Ok(None)
     }
 
-    /// The error for a pointer without its value: damage of the table that holds it, for there may be no value file.
+    /// The error for a pointer without its value: corruption of the table that holds it, for there may be no value file.
     #[cold]
     fn dangling(&self, full_key: &[u8], index: Index) -> Error {
         let expected = format!("a pointer to a value that entry {index} wrote");
@@ -77,7 +77,7 @@ impl Version {
             None => "no value file of that entry".to_owned(),
         };
         match self.pointing_at(full_key, index) {
-            Ok(Some(table)) => table.damaged_at(full_key, index, expected, found),
+            Ok(Some(table)) => table.corrupt_at(full_key, index, expected, found),
             // A walk has met the cell, and a search does not.
             Ok(None) => Error::Malformed { what: "table", offset: 0, reason: found },
             Err(error) => error,

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_engine::{
-    Batch, Changes, Db, DbOptions, Durability, Entry, Error, KeyspaceId, Machine, Options, Range,
-    Read, Result, Worked,
+    Batch, Changes, Db, DbOptions, Durability, Entry, Error, KeyspaceId, Options, Range, Read,
+    Result, StateMachine, Worked,
 };
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
@@ -25,7 +25,7 @@ pub(crate) fn options() -> DbOptions {
             ..strandline_wal::Options::default()
         },
         engine: Options { memtable_size: 64 << 10, ..Options::default() },
-        rung: None,
+        sync_method: None,
         background: false,
         ..DbOptions::default()
     }
@@ -34,7 +34,7 @@ pub(crate) fn options() -> DbOptions {
 /// Batches only.
 pub(crate) struct Nothing;
 
-impl Machine for Nothing {
+impl StateMachine for Nothing {
     fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> Result<()> {
         Ok(())
     }
@@ -186,7 +186,7 @@ pub(crate) fn check(
     }
     compare(&db, &found)?;
     let report = db.verify().map_err(|error| format!("verify: {error}"))?;
-    if let Some(error) = report.damage.first() {
+    if let Some(error) = report.corruption.first() {
         return Err(format!("verify: {error}"));
     }
     model.states = vec![found];

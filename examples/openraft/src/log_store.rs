@@ -66,7 +66,7 @@ where
     ///
     /// # Errors
     ///
-    /// If the directory is in use, damaged or foreign, or cannot be read.
+    /// If the directory is in use, corrupt or foreign, or cannot be read.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,

@@ -48,17 +48,17 @@ impl<N: NodeId> State<N> {
         let mut bytes = vec![0; len];
         let read = file.read_at(&mut bytes, 0)?;
         bytes.truncate(read);
-        let damaged = |found: String| Error::Corruption {
+        let corrupt = |found: String| Error::Corruption {
             path: path.clone(),
             offset: 0,
             expected: "one record with vote, committed and purged log id".into(),
             found,
         };
-        let (record, _) = record::decode(&bytes).map_err(|refusal| damaged(refusal.to_string()))?;
+        let (record, _) = record::decode(&bytes).map_err(|refusal| corrupt(refusal.to_string()))?;
         if record.kind != KIND {
-            return Err(damaged(format!("a record of kind {}", record.kind.0)));
+            return Err(corrupt(format!("a record of kind {}", record.kind.0)));
         }
-        postcard::from_bytes(record.payload).map_err(|error| damaged(error.to_string()))
+        postcard::from_bytes(record.payload).map_err(|error| corrupt(error.to_string()))
     }
 
     /// Writes it; durable when this returns.

@@ -108,7 +108,7 @@ async fn entries_can_be_read_before_they_are_durable() {
 
 /// A state file that was changed from outside is not believed.
 #[tokio::test]
-async fn a_damaged_state_file_is_refused() {
+async fn a_corrupt_state_file_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let open = || {
         let disk = Arc::new(RealDisk::open(dir.path(), None).unwrap());

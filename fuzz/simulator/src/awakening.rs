@@ -81,7 +81,7 @@ impl Simulation {
             Awakening::Succeeded { first, second } => {
                 let ids = self.nodes.keys().copied();
                 let others: Vec<ReplicaId> = ids
-                    .filter(|id| ![first, second].contains(id) && self.may_damage(*id))
+                    .filter(|id| ![first, second].contains(id) && self.may_corruption(*id))
                     .collect();
                 if others.is_empty() {
                     return self.awakening_ends(first);

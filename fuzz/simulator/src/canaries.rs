@@ -146,7 +146,7 @@ pub const CANARIES: &[Canary] = &[
         number: 25,
         name: "a node with an empty disk votes under its old identity",
         seeds: 500,
-        profile: "damage",
+        profile: "corruption",
         by: &[Agreement, Election, Durability, Identity, Promises],
     },
     Canary {

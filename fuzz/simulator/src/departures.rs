@@ -8,7 +8,7 @@
 //! A cluster stands that once all members agree who they are: nobody is in doubt, and no change is under way. The
 //! operator makes no other change then before the one who is gone has been taken out, perhaps for a new one.
 
-use strandline_replication::{Doubt, Membership, ReplicaId, Status};
+use strandline_replication::{Membership, RecoveryStatus, ReplicaId, Status};
 
 use crate::node::Node;
 use crate::simulation::Simulation;
@@ -21,12 +21,12 @@ impl Simulation {
         let agrees = |status: &Status| {
             status.membership == leader.membership
                 && !status.is_changing
-                && !status.is_wounded
-                && status.doubt == Doubt::Nothing
+                && !status.is_log_corrupt
+                && status.recovery_status == RecoveryStatus::Normal
         };
         let mut nodes = leader.membership.members.iter().map(|member| &self.nodes[&member.id]);
         let is_well = |node: &Node| {
-            let replica = node.replica().filter(|_| !node.health.is_damaged);
+            let replica = node.replica().filter(|_| !node.health.is_corrupt);
             replica.is_some_and(|replica| agrees(&replica.status()))
         };
         nodes.all(is_well).then_some(leader.membership)
@@ -70,7 +70,7 @@ impl Simulation {
         node.is_gone = true;
     }
 
-    /// Whether no disk may be damaged because members come, go, or are gone. One at a time may be, also while the members
+    /// Whether no disk may be corrupt because members come, go, or are gone. One at a time may be, also while the members
     /// change: what is acknowledged is on two disks at least, if there never was a single voter.
     pub(crate) fn spares_disks(&self) -> bool {
         let mut nodes = self.nodes.values();
@@ -78,7 +78,7 @@ impl Simulation {
             return nodes.any(|node| node.is_gone);
         }
         let votes = self.newest_members().map_or(0, |members| members.voters().len());
-        let is_one_lost = nodes.any(|node| node.health.is_damaged) || self.gone_member().is_some();
+        let is_one_lost = nodes.any(|node| node.health.is_corrupt) || self.gone_member().is_some();
         votes < 3 || self.swarm.shape.replicas < 2 || is_one_lost
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use strandline_engine::Index;
-use strandline_replication::{Doubt, MembershipChange, ReplicaId};
+use strandline_replication::{MembershipChange, RecoveryStatus, ReplicaId};
 
 use crate::checkers::{durability, linearizability, staleness};
 use crate::node::Node;
@@ -17,7 +17,7 @@ impl Simulation {
         self.agenda.after(100 * MILLISECOND, Happening::Looks);
         match self.phase {
             Phase::Trouble => {
-                self.forgive_damage();
+                self.forgive_corruption();
                 let running = self.running();
                 if !running.is_empty() && self.random.chance(200) {
                     let id = running[self.random.index(running.len())];
@@ -56,7 +56,7 @@ impl Simulation {
 
     /// A replica that lacks a part of its log which nobody else has stays apart, and with another one in
     /// doubt of its tail nobody may lead. Whoever runs the cluster does what the manual says: puts an empty
-    /// disk under it. It is damaged already, so no more is damaged then than before.
+    /// disk under it. It is corrupt already, so no more is corrupt then than before.
     ///
     /// Who is in doubt may have to hear all voters. If one of them is gone for good it is taken out, or begins anew with an
     /// empty disk where nobody leads.
@@ -65,19 +65,20 @@ impl Simulation {
             return Ok(());
         }
         let mut statuses = self.nodes.values().filter_map(|node| Some(node.replica()?.status()));
-        let in_doubt = statuses.find(|status| status.doubt != Doubt::Nothing);
-        let missed = in_doubt.and_then(|_| self.gone_member());
+        let is_recovering =
+            statuses.find(|status| status.recovery_status != RecoveryStatus::Normal);
+        let missed = is_recovering.and_then(|_| self.gone_member());
         if let Some(leader) = self.leader() {
             let Some(gone) = missed else { return Ok(()) };
             return self.ask_for_members(leader, vec![MembershipChange::Remove(gone)]);
         }
-        let mut nodes = self.nodes.values().filter(|node| node.health.is_damaged);
-        let is_wounded = |node: &&Node| {
+        let mut nodes = self.nodes.values().filter(|node| node.health.is_corrupt);
+        let is_log_corrupt = |node: &&Node| {
             node.replica()
                 .map(strandline_replication::Replica::status)
-                .is_some_and(|status| status.is_wounded || status.state_damage.is_some())
+                .is_some_and(|status| status.is_log_corrupt || status.state_corruption.is_some())
         };
-        if let Some(id) = nodes.find(is_wounded).map(|node| node.id) {
+        if let Some(id) = nodes.find(is_log_corrupt).map(|node| node.id) {
             self.lose(id);
         } else if let Some(id) = missed.or_else(|| self.removed_in_vain()) {
             self.replaces(id);
@@ -95,18 +96,18 @@ impl Simulation {
             .values()
             .filter(|node| members.contains(&node.id))
             .map(|node| (node.id, node.replica().map_or(Index(0), |r| r.db().applied())))
-            .filter(|(id, applied)| *applied < last || self.has_damaged_state(*id))
+            .filter(|(id, applied)| *applied < last || self.has_corrupt_state(*id))
             .collect();
         let is_quiet =
             !matches!(self.phase, Phase::LastSettling { .. }) || self.is_at_rest(&members);
-        if waiting == 0 && behind.is_empty() && !self.meets_damage() && is_quiet {
+        if waiting == 0 && behind.is_empty() && !self.meets_corruption() && is_quiet {
             return Ok(true);
         }
         if self.agenda.now() < until {
             return Ok(false);
         }
         let mut reason = format!(
-            "all is mended for long, and {waiting} of {} clients still wait; the last command is \
+            "all is repaired for long, and {waiting} of {} clients still wait; the last command is \
              at index {last}",
             self.clients.len()
         );
@@ -124,8 +125,8 @@ impl Simulation {
                         status.applied,
                         status.durable,
                         status.last,
-                        status.doubt,
-                        if status.is_wounded { ", wounded" } else { "" }
+                        status.recovery_status,
+                        if status.is_log_corrupt { ", wounded" } else { "" }
                     )
                 }
             };
@@ -146,14 +147,14 @@ impl Simulation {
         let mut statuses = replicas.map(strandline_replication::Replica::status);
         statuses.all(|status| {
             let is_written = status.last == status.durable && status.last == status.committed;
-            is_written && status.doubt == Doubt::Nothing
+            is_written && status.recovery_status == RecoveryStatus::Normal
         })
     }
 
-    /// Whether a disk was damaged where nobody has read since: then that state is replaced first.
-    fn meets_damage(&self) -> bool {
-        let damaged = self.nodes.values().filter(|node| node.health.is_damaged);
-        damaged.into_iter().any(|node| node.pairs().is_err() && self.has_damaged_state(node.id))
+    /// Whether a disk was corrupt where nobody has read since: then that state is replaced first.
+    fn meets_corruption(&self) -> bool {
+        let corrupt = self.nodes.values().filter(|node| node.health.is_corrupt);
+        corrupt.into_iter().any(|node| node.pairs().is_err() && self.has_corrupt_state(node.id))
     }
 
     /// The members as the leader has them, without those that are gone. Whoever has been taken away may stay behind for ever.

@@ -8,7 +8,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use strandline_engine::{
-    Changes, Entry, EntryKind, Error, Index, KeyspaceId, Machine, Read, Result, Skipped,
+    Changes, Entry, EntryKind, Error, Index, KeyspaceId, Read, Result, Skipped, StateMachine,
 };
 
 use crate::hash::Hash;
@@ -95,7 +95,7 @@ pub fn link(chain: u64, index: Index, term: u64, command: &[u8], answer: Answer)
     hash.bytes(command).bytes(&answer.bytes()).get()
 }
 
-impl Machine for Registers {
+impl StateMachine for Registers {
     fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
         let Some(operation) = Operation::decode(entry.command) else {
             return Err(malformed("entry", format!("index {} holds no operation", entry.index)));

@@ -1,11 +1,11 @@
 //! What goes wrong, and when: each class of faults strikes by itself, again and again, until trouble ends.
 //!
 //! The stronger a class is, the shorter are the pauses between its strikes. Bounds are kept here: at
-//! most a minority of the disks is ever damaged, because no replicated store can outlive more.
+//! most a minority of the disks is ever corrupt, because no replicated store can outlive more.
 
 use std::path::{Path, PathBuf};
 
-use strandline_replication::{Doubt, Event, Replica, ReplicaId, Role};
+use strandline_replication::{Event, RecoveryStatus, Replica, ReplicaId, Role};
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
 use crate::network::Cut;
@@ -131,7 +131,7 @@ impl Simulation {
                 self.node(id).hang = hang;
             }
             Class::Rot | Class::StateRot | Class::MisdirectedWrites | Class::Wipes => {
-                self.damage(class, id);
+                self.corruption(class, id);
             }
             Class::ClockJumps => {
                 let hour = 3_600_000;
@@ -287,11 +287,11 @@ impl Simulation {
         }
     }
 
-    /// Whether no more than a minority of the disks is damaged when this one is, too.
-    pub(crate) fn may_damage(&self, id: ReplicaId) -> bool {
-        let damaged = self.nodes.values().filter(|node| node.health.is_damaged).count();
+    /// Whether no more than a minority of the disks is corrupt when this one is, too.
+    pub(crate) fn may_corruption(&self, id: ReplicaId) -> bool {
+        let corrupt = self.nodes.values().filter(|node| node.health.is_corrupt).count();
         let node = &self.nodes[&id];
-        let has_room = node.health.is_damaged || damaged + 1 < self.nodes.len().div_ceil(2);
+        let has_room = node.health.is_corrupt || corrupt + 1 < self.nodes.len().div_ceil(2);
         has_room && !self.spares_disks() && !matches!(node.state, State::Lost)
     }
 
@@ -305,10 +305,10 @@ impl Simulation {
     }
 
     /// Damages a disk, if that may be.
-    fn damage(&mut self, class: Class, id: ReplicaId) {
-        // Where members come and go disks are lost as a whole, and no others are damaged.
+    fn corruption(&mut self, class: Class, id: ReplicaId) {
+        // Where members come and go disks are lost as a whole, and no others are corrupt.
         let is_spared = class != Class::Wipes && self.swarm.strength(Class::Membership).is_some();
-        if is_spared || !self.may_damage(id) {
+        if is_spared || !self.may_corruption(id) {
             return;
         }
         match class {
@@ -332,31 +332,34 @@ impl Simulation {
                     return;
                 }
                 self.figures.damages += 1;
-                self.node(id).health.damaged();
+                self.node(id).health.corrupt();
             }
             _ => {
                 let to = self.stream(class).below(16) * 4096;
                 let node = self.node(id);
                 node.disk.misdirect_next_write(to);
-                node.health.damaged();
+                node.health.corrupt();
                 self.figures.damages += 1;
             }
         }
     }
 
     /// A replica that began with an empty disk, is sure of itself and has everything again has lost nothing: from then
-    /// on another disk may be damaged.
-    pub(crate) fn forgive_damage(&mut self) {
+    /// on another disk may be corrupt.
+    pub(crate) fn forgive_corruption(&mut self) {
         let last = self.truth.last();
         for node in self.nodes.values_mut() {
-            if !node.health.is_damaged || !node.health.is_blank {
+            if !node.health.is_corrupt || !node.health.is_blank {
                 continue;
             }
             let Some(status) = node.replica().map(Replica::status) else { continue };
             let is_whole =
-                !status.is_wounded && status.damaged == 0 && status.state_damage.is_none();
-            if is_whole && status.doubt == Doubt::Nothing && status.durable >= last {
-                node.health.is_damaged = false;
+                !status.is_log_corrupt && status.corrupt == 0 && status.state_corruption.is_none();
+            if is_whole
+                && status.recovery_status == RecoveryStatus::Normal
+                && status.durable >= last
+            {
+                node.health.is_corrupt = false;
                 node.health.stops = 0;
             }
         }
@@ -368,7 +371,7 @@ impl Simulation {
         self.process_if_ready(leader, Event::Transfer { to })
     }
 
-    /// All trouble is over: everything is mended that can be.
+    /// All trouble is over: everything is repaired that can be.
     pub(crate) fn trouble_ends(&mut self, settles_within: u64) -> Verdict {
         self.tell(|| "all trouble is over".to_owned());
         self.phase = Phase::Settling { until: self.agenda.now().after(settles_within) };

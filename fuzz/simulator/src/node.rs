@@ -2,7 +2,7 @@
 //!
 //! The disk is the machine's; a replica is a process on it. A crash ends the process and all its
 //! handles, and what is left on the disk is what the disk says. The next process is the node's next
-//! *life*. A node whose disk was damaged may refuse to open; then it is *lost*, for good.
+//! *life*. A node whose disk was corrupt may refuse to open; then it is *lost*, for good.
 //!
 //! A process does one thing after the other. While it is busy, paused, or waits for a sync outside of
 //! the log, everything else waits for it: that is [`Node::ready_at`].
@@ -46,7 +46,7 @@ pub(crate) enum State {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health {
     /// It has rotted, a write went astray, or it came back empty: what it holds may be refused.
-    pub(crate) is_damaged: bool,
+    pub(crate) is_corrupt: bool,
     /// It was replaced by an empty one.
     pub(crate) is_wiped: bool,
     /// That it came back empty is all that is wrong with it.
@@ -65,8 +65,8 @@ pub(crate) struct Health {
 
 impl Health {
     /// Something on the disk is not what was written there.
-    pub(crate) fn damaged(&mut self) {
-        (self.is_damaged, self.is_blank) = (true, false);
+    pub(crate) fn corrupt(&mut self) {
+        (self.is_corrupt, self.is_blank) = (true, false);
     }
 }
 
@@ -275,7 +275,7 @@ impl Node {
     pub(crate) fn wipe(&mut self) {
         self.crash(Fault::PowerCut);
         self.disk = new_disk(self.random.next_u64());
-        self.health.is_damaged = true;
+        self.health.is_corrupt = true;
         self.health.is_wiped = true;
         self.health.is_blank = true;
     }
@@ -391,7 +391,7 @@ fn new_disk(seed: u64) -> Arc<SimulatedDisk> {
     disk
 }
 
-/// Whether an error says that the replica knows its disk to be damaged, or not to be its own.
+/// Whether an error says that the replica knows its disk to be corrupt, or not to be its own.
 pub(crate) fn is_detection(error: &Error) -> bool {
     matches!(error, Error::Identity { .. } | Error::Corruption { .. })
         || matches!(error, Error::Wal(_) | Error::Engine(_))
@@ -399,12 +399,12 @@ pub(crate) fn is_detection(error: &Error) -> bool {
 
 /// Whether something that belongs to its state could not be read, or is not what was written.
 pub(crate) fn is_of_state(error: &Error) -> bool {
-    use strandline_wal::Error as Damage;
+    use strandline_wal::Error as Corruption;
     let Error::Engine(strandline_engine::Error::Wal(error)) = error else { return false };
     match error {
-        Damage::Io { path, .. } | Damage::Corruption { path, .. } => {
+        Corruption::Io { path, .. } | Corruption::Corruption { path, .. } => {
             let is_state = path.parent().is_some_and(|dir| dir.ends_with("state"));
-            is_state && (error.is_unreadable() || matches!(error, Damage::Corruption { .. }))
+            is_state && (error.is_unreadable() || matches!(error, Corruption::Corruption { .. }))
         }
         _ => false,
     }

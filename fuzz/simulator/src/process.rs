@@ -13,7 +13,7 @@ use crate::swarm::Class;
 use crate::time::{MILLISECOND, SECOND};
 use crate::violation::{Checker, Verdict, Violation};
 
-/// How often a replica on a damaged disk may stop before it is given up.
+/// How often a replica on a corrupt disk may stop before it is given up.
 const STOPS_MAX: u32 = 5;
 
 /// How often a sound disk may be refused before that is a fault of the replica: the first time a
@@ -49,12 +49,12 @@ impl Simulation {
             }
             Ok(()) if faults < READS && self.has_lost_its_state(id) => {
                 let reason =
-                    format!("the state of replica {id} is damaged although its disk is sound");
+                    format!("the state of replica {id} is corrupt although its disk is sound");
                 Err(Violation::new(Checker::Opening, reason))
             }
             Ok(()) => {
                 if self.has_lost_its_state(id) {
-                    self.node(id).health.damaged();
+                    self.node(id).health.corrupt();
                 }
                 let life = self.nodes[&id].life;
                 let tick = self.nodes[&id].clock.span(self.swarm.shape.tick);
@@ -75,7 +75,7 @@ impl Simulation {
         node.crash(Fault::Kill);
         let is_replaceable = self.swarm.strength(Class::Membership).is_none() && is_of_state(error);
         let node = self.node(id);
-        if node.health.is_damaged && is_detection(error) && !has_met_fault {
+        if node.health.is_corrupt && is_detection(error) && !has_met_fault {
             if is_replaceable {
                 let reason =
                     format!("replica {id} does not open, and others have its state: {error}");
@@ -125,7 +125,7 @@ impl Simulation {
         let span = span + self.random.below(late + span);
         self.agenda.after(span, Happening::Work { node: id, life });
         match worked {
-            Err(error) if !error.is_full() && !self.has_damaged_state(id) => {
+            Err(error) if !error.is_full() && !self.has_corrupt_state(id) => {
                 self.stops(id, &error.into())
             }
             _ if self.nodes[&id].disk.is_down() => self.dies(id, "in background work"),
@@ -334,13 +334,13 @@ impl Simulation {
     }
 
     fn outcome(&mut self, id: ReplicaId, outcome: &Outcome) -> Verdict {
-        if !matches!(outcome, Outcome::Committed(_) | Outcome::Everywhere(_)) {
+        if !matches!(outcome, Outcome::Committed(_) | Outcome::MinMatchIndex(_)) {
             self.tell(|| format!("{id} {outcome:?}"));
         }
         self.hash = match outcome {
             // By far the most.
             Outcome::Committed(index) => self.hash.word(1).word(index.0),
-            Outcome::Everywhere(index) => self.hash.word(2).word(index.0),
+            Outcome::MinMatchIndex(index) => self.hash.word(2).word(index.0),
             _ => self.hash.bytes(format!("{outcome:?}").as_bytes()),
         };
         match outcome {
@@ -399,8 +399,8 @@ impl Simulation {
         if self.nodes[&id].disk.is_down() {
             return self.dies(id, "while it stopped");
         }
-        let is_damaged = self.nodes[&id].health.is_damaged;
-        let is_excused = self.nodes[&id].has_met_fault() || is_damaged && is_detection(error);
+        let is_corrupt = self.nodes[&id].health.is_corrupt;
+        let is_excused = self.nodes[&id].has_met_fault() || is_corrupt && is_detection(error);
         if !is_excused {
             let reason = format!("replica {id} stops although nothing failed: {error}");
             return Err(Violation::new(Checker::Opening, reason));
@@ -408,8 +408,8 @@ impl Simulation {
         let fault = if self.random.chance(500) { Fault::PowerCut } else { Fault::Kill };
         let health = &mut self.node(id).health;
         health.stops += 1;
-        if is_damaged && health.stops > STOPS_MAX {
-            // It knows of the damage and starts in vain: whoever runs it takes it away.
+        if is_corrupt && health.stops > STOPS_MAX {
+            // It knows of the corruption and starts in vain: whoever runs it takes it away.
             self.node(id).crash(fault);
             self.lose(id);
             return Ok(());
@@ -470,23 +470,23 @@ impl Simulation {
                 self.figures.states_compared += 1;
                 self.truth.compare(&format!("replica {id}"), index, digest)
             }
-            // It has met damage in its state, and the leader's is going to take its place.
-            Err(_) if self.has_damaged_state(id) => Ok(()),
+            // It has met corruption in its state, and the leader's is going to take its place.
+            Err(_) if self.has_corrupt_state(id) => Ok(()),
             Err(error) => self.stops(id, &error.into()),
         }
     }
 
-    /// Whether the state was opened damaged, and nothing was done to its disk: a bug must not be healed.
+    /// Whether the state was opened corrupt, and nothing was done to its disk: a bug must not be healed.
     fn has_lost_its_state(&self, id: ReplicaId) -> bool {
         let node = &self.nodes[&id];
-        let damage = node.replica().and_then(|replica| replica.status().state_damage);
-        damage.is_some() && !node.health.is_damaged
+        let corruption = node.replica().and_then(|replica| replica.status().state_corruption);
+        corruption.is_some() && !node.health.is_corrupt
     }
 
-    /// Whether a replica knows its state to be damaged.
-    pub(crate) fn has_damaged_state(&self, id: ReplicaId) -> bool {
+    /// Whether a replica knows its state to be corrupt.
+    pub(crate) fn has_corrupt_state(&self, id: ReplicaId) -> bool {
         let node = &self.nodes[&id];
-        let knows = node.replica().is_some_and(|replica| replica.db().damage().is_some());
-        knows && node.health.is_damaged && !node.disk.is_down()
+        let knows = node.replica().is_some_and(|replica| replica.db().corruption().is_some());
+        knows && node.health.is_corrupt && !node.disk.is_down()
     }
 }

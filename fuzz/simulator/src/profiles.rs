@@ -249,7 +249,7 @@ pub const ALL: &[Profile] = &[
         },
     },
     Profile {
-        name: "damage",
+        name: "corruption",
         about: "disks rot, lose writes, or come back empty",
         others: Bias::Free,
         biases: &[
@@ -266,7 +266,7 @@ pub const ALL: &[Profile] = &[
     },
     Profile {
         name: "state",
-        about: "tables and manifests are damaged, lost or unreadable, in the midst of everything",
+        about: "tables and manifests are corrupt, lost or unreadable, in the midst of everything",
         others: Bias::Free,
         biases: &[
             (Class::StateRot, Bias::Strong),

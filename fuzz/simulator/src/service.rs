@@ -1,7 +1,7 @@
 //! What clients do, and how nodes serve them.
 
 use strandline_engine::Index;
-use strandline_replication::{Event, Refusal, ReplicaId, open_session_entry};
+use strandline_replication::{Event, RejectReason, ReplicaId, open_session_entry};
 
 use crate::checkers::staleness::StaleRead;
 use crate::client::{Ongoing, Reply};
@@ -131,11 +131,11 @@ impl Simulation {
         self.agenda.after(distance, Happening::Told { client, token, reply });
     }
 
-    pub(crate) fn refused(&mut self, id: ReplicaId, token: u64, reason: &Refusal) {
+    pub(crate) fn refused(&mut self, id: ReplicaId, token: u64, reason: &RejectReason) {
         self.node(id).reads.remove(&token);
         self.node(id).stale.remove(&token);
         let leader = match reason {
-            Refusal::NotLeader { leader } => *leader,
+            RejectReason::NotLeader { leader } => *leader,
             _ => None,
         };
         self.reply(token, Reply::Refused { leader });
@@ -152,7 +152,7 @@ impl Simulation {
                 self.reply(token, Reply::Found(value));
                 Ok(())
             }
-            Err(_) if self.has_damaged_state(id) => {
+            Err(_) if self.has_corrupt_state(id) => {
                 self.node(id).stale.remove(&token);
                 self.reply(token, Reply::Refused { leader: None });
                 Ok(())

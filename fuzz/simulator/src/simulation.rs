@@ -1,7 +1,7 @@
 //! One run: what happens, in order of time, until it has ended well or a promise was broken.
 //!
 //! A run has three parts. In the first there is *trouble*: faults strike, clients work. Then everything
-//! is mended, and each client finishes what it began and writes once more: the cluster must *settle*
+//! is repaired, and each client finishes what it began and writes once more: the cluster must *settle*
 //! within bounded time. Then all nodes lose power at once and settle once more; that is where lies come
 //! to light. Last come the checks that need the whole history.
 //!
@@ -82,7 +82,7 @@ pub(crate) enum Happening {
 pub(crate) enum Phase {
     /// Faults strike.
     Trouble,
-    /// Everything is mended: until when the cluster has to settle.
+    /// Everything is repaired: until when the cluster has to settle.
     Settling { until: Time },
     /// After the power cut at the end: until when it has to settle again.
     LastSettling { until: Time },
@@ -150,7 +150,7 @@ pub(crate) struct Simulation {
     pub(crate) output: Output,
 }
 
-/// How long the cluster has to settle once everything is mended. An election takes a second at the
+/// How long the cluster has to settle once everything is repaired. An election takes a second at the
 /// most, a lost write of a client a second or two; a snapshot or a long log some more.
 const SETTLES_WITHIN: u64 = 60 * SECOND;
 

@@ -108,7 +108,7 @@ classes! {
     LostLinks "lost-links",
     /// Logs are compressed: of all nodes, or of those with an odd number.
     CompressedLogs "compressed-logs",
-    /// Tables and manifests are damaged, lost, or cannot be read.
+    /// Tables and manifests are corrupt, lost, or cannot be read.
     StateRot "state-rot",
     /// A leader that stood still wakes, and a disk has been lost since.
     Awakenings "awakenings",

@@ -18,12 +18,12 @@ pub enum Checker {
     /// What was acknowledged is there.
     Durability,
     /// What was refused, or lost its place, is not there.
-    Refusal,
+    RejectReason,
     /// No request is executed twice.
     ExactlyOnce,
     /// When all faults are over everything goes on in bounded time.
     Liveness,
-    /// A replica whose disk was not damaged opens.
+    /// A replica whose disk was not corrupt opens.
     Opening,
     /// A replica whose disk has lost everything is not let in under its old identity.
     Identity,
@@ -43,7 +43,7 @@ impl Checker {
             Checker::Linearizability => "linearizability",
             Checker::Staleness => "staleness",
             Checker::Durability => "durability",
-            Checker::Refusal => "refusal",
+            Checker::RejectReason => "refusal",
             Checker::ExactlyOnce => "exactly-once",
             Checker::Liveness => "liveness",
             Checker::Opening => "opening",

@@ -1,4 +1,4 @@
-//! Taking up the log of a store when a replica is opened, over what is damaged.
+//! Taking up the log of a store when a replica is opened, over what is corrupt.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -7,12 +7,12 @@ use bytes::Bytes;
 use strandline_engine::{Db, Index};
 use strandline_wal::Lsn;
 
-use super::{Log, damaged, header_of};
+use super::{Log, corrupt, header_of};
 use crate::Result;
 use crate::machine::Replicated;
 use crate::terms::Terms;
 
-/// Bytes read at a time when the whole log is searched for damage.
+/// Bytes read at a time when the whole log is searched for corruption.
 const SCRUB_LEN: u64 = 1 << 20;
 
 impl Log {
@@ -38,7 +38,7 @@ impl Log {
             let Some((_, end)) = log.hole_at(log.last + 1)? else { return Err(error) };
             log.has_holes = true;
             // What is behind it is there, but not what leads up to it. Nothing rests on the terms of what is
-            // missing until it is mended, but the last entry has to have one.
+            // missing until it is repaired, but the last entry has to have one.
             (log.last, next) = (end - 1, end);
             let known = log.terms.last().unwrap_or(1);
             log.terms.push(end - 1, known);
@@ -53,7 +53,7 @@ impl Log {
         let mut reader = self.db.log().reader(Lsn(next));
         while let Some(records) = reader.next_records()? {
             for record in records.iter() {
-                let (lsn, record) = record.map_err(damaged)?;
+                let (lsn, record) = record.map_err(corrupt)?;
                 self.note(lsn.0, Bytes::copy_from_slice(record.payload))?;
             }
             self.shrink();
@@ -61,16 +61,16 @@ impl Log {
         Ok(())
     }
 
-    /// The damage at which reading from `next` on has ended, and the end of its segment; none if the
-    /// log is not damaged there, or damaged where it cannot be mended. Reads the whole log.
+    /// The corruption at which reading from `next` on has ended, and the end of its segment; none if the
+    /// log is not corrupt there, or corrupt where it cannot be repaired. Reads the whole log.
     fn hole_at(&self, next: u64) -> Result<Option<(u64, u64)>> {
         let wal = self.db.log();
         while !wal.scrub(SCRUB_LEN)?.finished {}
         // Of a group without records only the place is known, and what follows in its segment is there.
-        let damages = wal.damages().into_iter().filter(|damage| damage.end.0 >= next);
-        let mut holes = damages.filter_map(|damage| {
-            let end = wal.segment_end(damage.first)?;
-            Some((damage.first.0, end.0.max(damage.end.0)))
+        let damages = wal.damages().into_iter().filter(|corruption| corruption.end.0 >= next);
+        let mut holes = damages.filter_map(|corruption| {
+            let end = wal.segment_end(corruption.first)?;
+            Some((corruption.first.0, end.0.max(corruption.end.0)))
         });
         Ok(holes.find(|(_, end)| *end > next))
     }

@@ -3,7 +3,7 @@
 //! Parts are fetched in the order of the files, several at a time; those that come early wait in memory. When nothing comes
 //! the first that lacks is asked for again, alone: a link that is slow must not be filled with what is under way already.
 //! What is here, and stays here when the process dies, is the business of [`staging`](super::staging).
-//! When all files are here they are taken over, a table at each tick; one that is found damaged then is
+//! When all files are here they are taken over, a table at each tick; one that is found corrupt then is
 //! fetched again, alone.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use strandline_engine::{Adopted, Adoption, Index};
+use strandline_engine::{CheckpointInstall, Index, InstallProgress};
 use strandline_wal::disk::Disk;
 
 use super::staging::{self, Staging, Wrote};
@@ -62,7 +62,7 @@ struct Receiving {
     /// How many parts have come twice: they were slow, and not lost.
     repeated: u32,
     /// All files were here, and are being taken over.
-    adoption: Option<Adoption>,
+    adoption: Option<CheckpointInstall>,
     /// All is taken over; the consensus has been told.
     is_complete: bool,
     /// All is taken over, and the log agrees with it: it is to stand still for a moment.
@@ -128,7 +128,7 @@ impl Receiver {
     }
 
     /// The checkpoint that is complete here, to be installed. Who has sent it, and its name.
-    pub(crate) fn take_complete(&mut self) -> Option<(ReplicaId, u64, Adoption)> {
+    pub(crate) fn take_complete(&mut self) -> Option<(ReplicaId, u64, CheckpointInstall)> {
         let receiving = self.current.take()?;
         receiving.adoption.map(|adoption| (receiving.from, receiving.id, adoption))
     }
@@ -223,7 +223,7 @@ impl Receiving {
         Ok(true)
     }
 
-    /// Writes what follows what is there. `false` if a file came damaged too often.
+    /// Writes what follows what is there. `false` if a file came corrupt too often.
     fn write(&mut self) -> Result<bool> {
         while let Some(at) = self.staging.incomplete_from(0) {
             let (_, here) = self.staging.extent(at).expect("it is one of the files");
@@ -284,7 +284,7 @@ impl Replica {
         files: Vec<FileOffer>,
         output: &mut Output,
     ) -> Result<()> {
-        let replaces = self.is_damaged() && index >= self.db().applied();
+        let replaces = self.is_corrupt() && index >= self.db().applied();
         if index <= self.consensus.committed() && !replaces {
             self.say(from, SnapshotBody::Done { id, installed: true }, output);
             return Ok(());
@@ -347,7 +347,7 @@ impl Replica {
             return Ok(());
         }
         receiving.staging.seal()?;
-        match self.consensus.log().db().adopt(&self.receiver.dir) {
+        match self.consensus.log().db().begin_install(&self.receiver.dir) {
             Ok(adoption) => receiving.adoption = Some(adoption),
             Err(error) => self.give_up(&error, output)?,
         }
@@ -365,7 +365,7 @@ impl Replica {
         }
     }
 
-    /// What came is of no use: it was damaged where it was read or on the way, or a newer program wrote it.
+    /// What came is of no use: it was corrupt where it was read or on the way, or a newer program wrote it.
     fn give_up(&mut self, why: &dyn Display, output: &mut Output) -> Result<()> {
         let Some(receiving) = &self.receiver.current else { return Ok(()) };
         let (to, done) =
@@ -414,13 +414,13 @@ impl Replica {
             // The consensus had no use for it: the log went on meanwhile.
             return self.receiver.clear();
         }
-        match self.consensus.log().db().adopt_slice(adoption, &mut self.receiver.checked) {
-            Ok(Adopted::Part) => {
+        match self.consensus.log().db().continue_install(adoption, &mut self.receiver.checked) {
+            Ok(InstallProgress::Part) => {
                 receiving.ticks = 0;
                 return Ok(());
             }
-            Ok(Adopted::All) => {}
-            Ok(Adopted::Damaged { name, error }) => {
+            Ok(InstallProgress::All) => {}
+            Ok(InstallProgress::Corrupt { name, error }) => {
                 if !receiving.staging.reject(&name)? {
                     return self.give_up(&error, output);
                 }

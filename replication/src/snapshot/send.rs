@@ -33,8 +33,8 @@ pub(crate) struct Sender {
     /// Who has installed a checkpoint and lacks entries behind it that are in tables here: up to where its log goes, and for
     /// how many ticks it has been like that.
     behind: BTreeMap<ReplicaId, (Index, u64)>,
-    /// Whose state is damaged, and was not replaced since.
-    damaged: BTreeSet<ReplicaId>,
+    /// Whose state is corrupt, and was not replaced since.
+    corrupt: BTreeSet<ReplicaId>,
     /// Bytes that may still be sent in this tick; below zero: that many were sent of what later ones may.
     budget: i64,
     /// How many were begun.
@@ -80,7 +80,7 @@ impl Sender {
     pub(crate) fn clear(&mut self) {
         self.sending.clear();
         self.behind.clear();
-        self.damaged.clear();
+        self.corrupt.clear();
     }
 
     /// The log has grown too long: it is not kept for checkpoints any more. These are sent to their ends all the same, for a
@@ -99,14 +99,14 @@ impl Sender {
             self.behind.insert(peer, (sending.checkpoint.index(), 0));
         }
         // If it could not take it, it asks again.
-        self.damaged.remove(&peer);
+        self.corrupt.remove(&peer);
         self.sending.remove(&peer);
         true
     }
 
-    /// Whether the peer has asked for a state because its own is damaged.
-    pub(crate) fn is_damaged(&self, peer: ReplicaId) -> bool {
-        self.damaged.contains(&peer)
+    /// Whether the peer has asked for a state because its own is corrupt.
+    pub(crate) fn is_corrupt(&self, peer: ReplicaId) -> bool {
+        self.corrupt.contains(&peer)
     }
 
     /// How far the peer has got.
@@ -202,13 +202,13 @@ impl Replica {
         self.sender.sending.insert(to, sending);
     }
 
-    /// A peer whose state is damaged wants a checkpoint that goes up to `index`; its log is sound, so the
+    /// A peer whose state is corrupt wants a checkpoint that goes up to `index`; its log is sound, so the
     /// consensus does not know.
     pub(crate) fn state_wanted(&mut self, from: ReplicaId, index: Index, output: &mut Output) {
         if !self.consensus.is_leader() || !self.shared.lock().membership.contains(from) {
             return;
         }
-        self.sender.damaged.insert(from);
+        self.sender.corrupt.insert(from);
         if self.lacks_state() {
             return;
         }
@@ -239,7 +239,7 @@ impl Replica {
         }
     }
 
-    /// A part of a checkpoint cannot be read. If it is one of the state, that counts as damaged from now on, and another
+    /// A part of a checkpoint cannot be read. If it is one of the state, that counts as corrupt from now on, and another
     /// is going to lead. If it is only kept for the checkpoint, a newer one does without it.
     fn give_up_unreadable(&mut self, peer: ReplicaId, output: &mut Output) {
         if let Some(sending) = self.sender.sending.remove(&peer) {

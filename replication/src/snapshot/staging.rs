@@ -59,7 +59,7 @@ struct Staged {
     part: Option<Arc<dyn File>>,
     is_complete: bool,
     /// How often it had to be thrown away.
-    damaged: u32,
+    corrupt: u32,
 }
 
 /// What became of a part that was written.
@@ -119,7 +119,7 @@ impl Staging {
             } else if let Some(found) = state.get(name) {
                 match disk.link(found, &path) {
                     Ok(()) => staged.is_complete = true,
-                    // Of a damaged state, or removed meanwhile: it is fetched.
+                    // Of a corrupt state, or removed meanwhile: it is fetched.
                     Err(error) if error.is_not_found() => {}
                     Err(error) => return Err(error.into()),
                 }
@@ -226,8 +226,8 @@ impl Staging {
         };
         self.disk.remove(&path)?;
         let file = &mut self.files[at];
-        let damaged = file.damaged + 1;
-        *file = Staged { damaged, ..Staged::new(file.offer.clone()) };
+        let corrupt = file.corrupt + 1;
+        *file = Staged { corrupt, ..Staged::new(file.offer.clone()) };
         Ok(())
     }
 
@@ -241,10 +241,10 @@ impl Staging {
         Ok(!self.is_hopeless(at))
     }
 
-    /// Whether a file came damaged again and again.
+    /// Whether a file came corrupt again and again.
     pub(crate) fn is_hopeless(&self, at: usize) -> bool {
         // Once for a file that was here already, once for the way; then it is the sender's.
-        self.files[at].damaged > 2
+        self.files[at].corrupt > 2
     }
 
     /// Makes the names of all files durable.
@@ -262,7 +262,7 @@ impl Staged {
             checksum: Hasher::new(),
             part: None,
             is_complete: false,
-            damaged: 0,
+            corrupt: 0,
         }
     }
 

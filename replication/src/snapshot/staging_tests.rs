@@ -117,7 +117,7 @@ fn a_newer_offer_takes_what_an_older_one_has_brought() {
 }
 
 #[test]
-fn what_is_damaged_while_nobody_looks_is_fetched_again() {
+fn what_is_corrupt_while_nobody_looks_is_fetched_again() {
     let contents = contents();
     let disk = SimulatedDisk::new(1);
     let mut staging = begin(&disk, &contents).unwrap();
@@ -130,11 +130,11 @@ fn what_is_damaged_while_nobody_looks_is_fetched_again() {
     let mut fetched = 0;
     let staging = fetch(&disk, &contents, &mut fetched).unwrap();
     assert_eq!(staging.transfer().bytes_reused, 0, "the prefix is not what its note says");
-    check(&disk, &contents, "after the damage");
+    check(&disk, &contents, "after the corruption");
 }
 
 #[test]
-fn damage_on_the_way_is_found_at_the_end_of_the_file() {
+fn corruption_on_the_way_is_found_at_the_end_of_the_file() {
     let contents = contents();
     let disk = SimulatedDisk::new(1);
     let mut staging = begin(&disk, &contents).unwrap();

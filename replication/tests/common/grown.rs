@@ -1,13 +1,13 @@
 //! A cluster that has grown from a single node, which loses the end of its log.
 
-use strandline_replication::{Doubt, MemberRole};
+use strandline_replication::{MemberRole, RecoveryStatus};
 
 use super::log_groups::log_groups;
 use super::{Cluster, options, set, voters};
 
 /// Node 1 has founded it, and node 2 votes, too. Both have acknowledged an entry since. Then both lose power, and node 1 the
-/// end of its log, from the change on that gave node 2 its vote, and what `damage` takes. It alone is open again.
-pub fn founder_without_the_newest_members(seed: u64, damage: impl FnOnce(&Cluster)) -> Cluster {
+/// end of its log, from the change on that gave node 2 its vote, and what `corruption` takes. It alone is open again.
+pub fn founder_without_the_newest_members(seed: u64, corruption: impl FnOnce(&Cluster)) -> Cluster {
     let mut cluster = Cluster::empty(seed);
     cluster.add(options(1, &voters(&[1]), seed));
     assert_eq!(cluster.elect(), 1);
@@ -21,7 +21,9 @@ pub fn founder_without_the_newest_members(seed: u64, damage: impl FnOnce(&Cluste
     done(&mut cluster, token);
     let token = cluster.propose(1, &[b"early"]);
     done(&mut cluster, token);
-    cluster.until("sure", |cluster| cluster.replica(2).hard_state().doubt == Doubt::Nothing);
+    cluster.until("sure", |cluster| {
+        cluster.replica(2).hard_state().recovery_status == RecoveryStatus::Normal
+    });
     cluster.rounds(20);
     let change = cluster.replica(1).status().last.0 + 1;
     let token = cluster.change(vec![set(2, MemberRole::Voter)]);
@@ -31,7 +33,7 @@ pub fn founder_without_the_newest_members(seed: u64, damage: impl FnOnce(&Cluste
     cluster.crash(2, true);
     cluster.crash(1, true);
     cut_log(&cluster, 1, change);
-    damage(&cluster);
+    corruption(&cluster);
     cluster.open(1).unwrap();
     assert!(cluster.replica(1).status().last.0 < change);
     cluster

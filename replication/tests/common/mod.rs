@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use strandline_engine::Index;
 use strandline_replication::{
-    Envelope, Error, Event, Options, Outcome, Output, Refusal, Replica, ReplicaId, Request, Role,
-    decode, encode,
+    Envelope, Error, Event, Options, Outcome, Output, RejectReason, Replica, ReplicaId, Request,
+    Role, decode, encode,
 };
 use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::disk::simulated::Random;
@@ -42,7 +42,7 @@ pub struct Node {
     pub noted: u64,
     /// The error that stopped it.
     pub stopped: Option<Error>,
-    /// Whether a test damages its state; else one that is damaged is a bug.
+    /// Whether a test damages its state; else one that is corrupt is a bug.
     pub rots: bool,
 }
 
@@ -168,8 +168,8 @@ impl Cluster {
         let opened = Replica::open(disk, Path::new(DIR), node.options.clone(), Box::new(machine));
         node.disk.set_stepped(true);
         let opened = opened?;
-        let damage = opened.status().state_damage;
-        assert!(damage.is_none() || node.rots, "the state of {id} is lost: {damage:?}");
+        let corruption = opened.status().state_corruption;
+        assert!(corruption.is_none() || node.rots, "the state of {id} is lost: {corruption:?}");
         node.replica = Some(opened);
         node.stopped = None;
         Ok(())
@@ -339,7 +339,7 @@ impl Cluster {
         token
     }
 
-    pub fn refusal(&self, id: u64, token: u64) -> Option<Refusal> {
+    pub fn refusal(&self, id: u64, token: u64) -> Option<RejectReason> {
         self.nodes[&id].outcomes.iter().find_map(|outcome| match outcome {
             Outcome::Refused { token: refused, reason } if *refused == token => {
                 Some(reason.clone())

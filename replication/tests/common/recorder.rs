@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use strandline_engine::{Changes, DbOptions, Entry, EntryHeader, EntryKind, KeyspaceId, Machine};
+use strandline_engine::{
+    Changes, DbOptions, Entry, EntryHeader, EntryKind, KeyspaceId, StateMachine,
+};
 use strandline_replication::{Member, MemberRole, Options, ReplicaId};
 
 /// What was applied where: index to term and command.
@@ -20,7 +22,7 @@ pub struct Recorder {
     pub count: u64,
 }
 
-impl Machine for Recorder {
+impl StateMachine for Recorder {
     fn observe(&mut self, entry: &Entry<'_>) {
         let seen = (entry.header.term, entry.command.to_vec());
         let before = self.applied.lock().unwrap().insert(entry.index.0, seen.clone());

@@ -1,8 +1,8 @@
-//! Clusters whose states are damaged, and what their states are made of.
+//! Clusters whose states are corrupt, and what their states are made of.
 
 use std::path::{Path, PathBuf};
 
-use strandline_replication::{Event, Options, Refusal, Role};
+use strandline_replication::{Event, Options, RejectReason, Role};
 use strandline_wal::disk::simulated::Random;
 
 use super::{Cluster, options, voters};
@@ -69,15 +69,15 @@ pub fn files(cluster: &Cluster, id: u64) -> Vec<(PathBuf, u64)> {
     files
 }
 
-pub fn is_damaged(cluster: &Cluster, id: u64) -> bool {
-    cluster.replica(id).status().state_damage.is_some()
+pub fn is_corrupt(cluster: &Cluster, id: u64) -> bool {
+    cluster.replica(id).status().state_corruption.is_some()
 }
 
 pub fn replaced(cluster: &Cluster, id: u64) -> u64 {
     cluster.replica(id).status().states_replaced
 }
 
-/// A reader meets what is damaged, sooner or later.
+/// A reader meets what is corrupt, sooner or later.
 pub fn read_all(cluster: &Cluster, id: u64) {
     let _ = cluster.replica(id).db().digest();
 }
@@ -89,12 +89,12 @@ pub fn check_sound(cluster: &mut Cluster, id: u64, context: &str) {
     assert!(cluster.replica(id).db().verify().unwrap().is_clean(), "{context}");
 }
 
-/// This leader has met damage: it takes nothing more, and another one leads.
+/// This leader has met corruption: it takes nothing more, and another one leads.
 pub fn hands_over(cluster: &mut Cluster, id: u64) {
     cluster.step(id, Event::Tick);
-    assert!(is_damaged(cluster, id));
+    assert!(is_corrupt(cluster, id));
     let token = cluster.propose(id, &[b"too late"]);
-    assert_eq!(cluster.refusal(id, token), Some(Refusal::NotLeader { leader: None }));
+    assert_eq!(cluster.refusal(id, token), Some(RejectReason::NotLeader { leader: None }));
     cluster.until("another leads", |cluster| {
         cluster.replica(id).status().role != Role::Leader && cluster.leader().is_some()
     });

@@ -4,7 +4,7 @@
 use crate::common;
 
 use common::Cluster;
-use strandline_replication::{Doubt, Event, Term};
+use strandline_replication::{Event, RecoveryStatus, Term};
 use strandline_wal::disk::simulated::Fault;
 
 /// Who took part.
@@ -64,7 +64,7 @@ fn a_leader_does_not_speak_for_a_log_that_was_lost() {
         cluster.rounds(20);
         // It is not stuck either: the second finds out what it has.
         cluster.until("it is sure again", |cluster| {
-            cluster.replica(replaced).hard_state().doubt == Doubt::Nothing
+            cluster.replica(replaced).hard_state().recovery_status == RecoveryStatus::Normal
         });
         check(&mut cluster);
     }
@@ -82,7 +82,7 @@ fn what_was_taken_in_doubt_of_everything_is_not_acknowledged_later() {
         cluster.heal();
         cluster.cut.extend([(first, second), (second, first)]);
         cluster.until("it has heard both", |cluster| {
-            cluster.replica(replaced).hard_state().doubt == Doubt::Tail
+            cluster.replica(replaced).hard_state().recovery_status == RecoveryStatus::RecoveringTail
         });
         cluster.hangs = 0;
         cluster.rounds(5);
@@ -110,7 +110,10 @@ fn the_term_is_kept_with_the_lesser_doubt() {
         }
         disk.clear_faults();
         if cluster.nodes[&replaced].stopped.is_none() {
-            assert_eq!(cluster.replica(replaced).hard_state().doubt, Doubt::Tail);
+            assert_eq!(
+                cluster.replica(replaced).hard_state().recovery_status,
+                RecoveryStatus::RecoveringTail
+            );
             assert!(at > 1, "no power cut");
             return;
         }
@@ -118,6 +121,9 @@ fn the_term_is_kept_with_the_lesser_doubt() {
         disk.restart();
         cluster.open(replaced).unwrap();
         let hard = cluster.replica(replaced).hard_state();
-        assert!(hard.doubt == Doubt::Everything || hard.term >= term, "cut at {at}: {hard:?}");
+        assert!(
+            hard.recovery_status == RecoveryStatus::RecoveringAll || hard.term >= term,
+            "cut at {at}: {hard:?}"
+        );
     }
 }

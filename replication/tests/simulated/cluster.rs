@@ -5,7 +5,7 @@ use crate::common;
 
 use common::{Cluster, options, voters};
 use strandline_replication::{
-    Body, Envelope, Event, Options, Outcome, Refusal, ReplicaId, Role, VoteKind,
+    Body, Envelope, Event, Options, Outcome, RejectReason, ReplicaId, Role, VoteKind,
 };
 
 #[test]
@@ -18,7 +18,7 @@ fn a_leader_is_elected_and_entries_reach_everybody() {
     let status = cluster.replica(leader).status();
     assert_eq!(status.committed, status.last);
     cluster.rounds(5);
-    assert_eq!(cluster.replica(leader).status().everywhere, status.last);
+    assert_eq!(cluster.replica(leader).status().min_match_index, status.last);
     for node in cluster.nodes.values() {
         let db = node.replica.as_ref().unwrap().db();
         let value = db.get(strandline_engine::KeyspaceId::DEFAULT, b"b").unwrap();
@@ -33,7 +33,7 @@ fn a_follower_refuses_proposals_and_names_the_leader() {
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let token = cluster.propose(follower, &[b"a"]);
     let leader = Some(ReplicaId(leader));
-    assert_eq!(cluster.refusal(follower, token), Some(Refusal::NotLeader { leader }));
+    assert_eq!(cluster.refusal(follower, token), Some(RejectReason::NotLeader { leader }));
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn a_deposed_leader_reads_nothing() {
     cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
     // It steps down by itself, because it hears from nobody.
     cluster.until("stepped down", |cluster| cluster.replica(first).status().role != Role::Leader);
-    assert_eq!(cluster.refusal(first, stale), Some(Refusal::NoQuorum));
+    assert_eq!(cluster.refusal(first, stale), Some(RejectReason::NoQuorum));
     let fresh = cluster.read(second);
     cluster.until("readable", |cluster| !cluster.reads.contains_key(&fresh));
     assert_eq!(cluster.reads_done, 1);
@@ -192,7 +192,7 @@ fn a_disk_that_fails_stops_the_replica_and_not_the_group() {
     }
     assert!(cluster.nodes[&leader].stopped.is_some());
     let token = cluster.propose(leader, &[b"x"]);
-    assert_eq!(cluster.refusal(leader, token), Some(Refusal::Stopped));
+    assert_eq!(cluster.refusal(leader, token), Some(RejectReason::Stopped));
     cluster.until("another leader", |cluster| {
         let others = cluster.nodes.values().filter(|node| node.id != leader);
         others.into_iter().any(|node| node.replica.as_ref().unwrap().status().role == Role::Leader)

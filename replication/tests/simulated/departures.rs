@@ -6,7 +6,8 @@ use crate::membership::{acknowledged, changed, votes};
 
 use common::{Cluster, options, set, voters};
 use strandline_replication::{
-    Body, Doubt, Envelope, Event, MemberRole, MembershipChange, Options, Refusal, ReplicaId, Role,
+    Body, Envelope, Event, MemberRole, MembershipChange, Options, RecoveryStatus, RejectReason,
+    ReplicaId, Role,
 };
 use strandline_wal::disk::simulated::Survival;
 
@@ -59,7 +60,7 @@ fn a_new_voter_is_refused_that_would_wait_for_one_who_is_gone() {
     cluster.add(options(4, &[], 37));
     for role in [MemberRole::Voter, MemberRole::Witness] {
         let token = cluster.change(vec![set(4, role)]);
-        let unheard = Refusal::Unheard { voter: ReplicaId(gone) };
+        let unheard = RejectReason::Unheard { voter: ReplicaId(gone) };
         assert_eq!(cluster.refusal(leader, token), Some(unheard));
     }
     for change in [MembershipChange::Remove(ReplicaId(gone)), set(4, MemberRole::Voter)] {
@@ -111,7 +112,9 @@ fn who_lost_its_disk_also_asks_those_who_are_about_to_vote() {
     cluster.add(options(3, &[], 39));
     let token = cluster.change(vec![set(3, MemberRole::Learner)]);
     changed(&mut cluster, token);
-    cluster.until("sure", |cluster| cluster.replica(3).hard_state().doubt == Doubt::Nothing);
+    cluster.until("sure", |cluster| {
+        cluster.replica(3).hard_state().recovery_status == RecoveryStatus::Normal
+    });
     cluster.change(vec![set(3, MemberRole::Voter)]);
     let left = cluster.replica(first).status().last.0 + 1;
     while cluster.replica(behind).status().durable.0 < left {
@@ -165,7 +168,7 @@ fn nothing_is_acknowledged_by_members_that_are_about_to_change() {
     let token = cluster.change(vec![MembershipChange::Remove(ReplicaId(removed))]);
     assert!(cluster.replica(leader).is_changing());
     let early = cluster.propose(leader, &[b"early"]);
-    assert_eq!(cluster.refusal(leader, early), Some(Refusal::Overloaded));
+    assert_eq!(cluster.refusal(leader, early), Some(RejectReason::Overloaded));
     changed(&mut cluster, token);
     // Who is removed does not help any more.
     cluster.isolate(removed);
@@ -238,7 +241,9 @@ fn who_is_filled_again_does_not_lead_alone() {
     for role in [MemberRole::Learner, MemberRole::Voter] {
         let token = cluster.change(vec![set(2, role)]);
         changed(&mut cluster, token);
-        cluster.until("sure", |cluster| cluster.replica(2).hard_state().doubt == Doubt::Nothing);
+        cluster.until("sure", |cluster| {
+            cluster.replica(2).hard_state().recovery_status == RecoveryStatus::Normal
+        });
     }
     let token = cluster.propose(1, &[b"kept"]);
     acknowledged(&mut cluster, token);
@@ -272,7 +277,9 @@ fn old_changes_change_the_first_members() {
     cluster.add(Options { message_len_max: 1, ..options(4, &[], 51) });
     let token = cluster.change(vec![set(4, MemberRole::Learner)]);
     changed(&mut cluster, token);
-    cluster.until("sure", |cluster| cluster.replica(4).hard_state().doubt == Doubt::Nothing);
+    cluster.until("sure", |cluster| {
+        cluster.replica(4).hard_state().recovery_status == RecoveryStatus::Normal
+    });
     cluster.rounds(5);
     cluster.crash(5, true);
     for change in [set(4, MemberRole::Voter), MembershipChange::Remove(ReplicaId(6))] {
@@ -422,8 +429,10 @@ fn who_is_left_alone_in_doubt_is_told_by_who_has_gone() {
     let leader = cluster.elect();
     let left = 3 - leader;
     cluster.replace_disk(left);
-    let doubt = |cluster: &Cluster| cluster.replica(left).hard_state().doubt;
-    slowly(&mut cluster, &[1, 2], |cluster| doubt(cluster) == Doubt::Tail);
+    let recovery_status = |cluster: &Cluster| cluster.replica(left).hard_state().recovery_status;
+    slowly(&mut cluster, &[1, 2], |cluster| {
+        recovery_status(cluster) == RecoveryStatus::RecoveringTail
+    });
     cluster.reopen(left, true);
     cluster.change(vec![MembershipChange::Remove(ReplicaId(leader))]);
     while cluster.replica(leader).status().role == Role::Leader {
@@ -433,7 +442,7 @@ fn who_is_left_alone_in_doubt_is_told_by_who_has_gone() {
         cluster.deliver();
         cluster.turn_disks();
     }
-    assert_eq!(doubt(&cluster), Doubt::Tail);
+    assert_eq!(recovery_status(&cluster), RecoveryStatus::RecoveringTail);
     cluster.until("who is left leads", |cluster| cluster.leader() == Some(left));
     let token = cluster.propose(left, &[b"after"]);
     acknowledged(&mut cluster, token);
@@ -445,7 +454,7 @@ fn who_is_left_alone_in_doubt_is_told_by_who_has_gone() {
 #[test]
 fn who_has_lost_its_newest_members_does_not_lead_alone() {
     let mut cluster = common::grown::founder_without_the_newest_members(57, |_| ());
-    assert_eq!(cluster.replica(1).hard_state().doubt, Doubt::Tail);
+    assert_eq!(cluster.replica(1).hard_state().recovery_status, RecoveryStatus::RecoveringTail);
     for _ in 0..200 {
         cluster.round();
         assert_ne!(cluster.replica(1).status().role, Role::Leader);

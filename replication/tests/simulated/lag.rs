@@ -4,7 +4,7 @@
 use crate::common;
 
 use common::{Cluster, options, voters};
-use strandline_replication::{Options, PeerStatus, Refusal};
+use strandline_replication::{Options, PeerStatus, RejectReason};
 
 const BOUND: u64 = 12 << 10;
 
@@ -33,7 +33,7 @@ fn flood(cluster: &mut Cluster, leader: u64, id: u64, rounds: u32) -> (u32, u64)
             let token = cluster.propose(leader, &[&cluster.token.to_le_bytes(), &[3; 1000]]);
             match cluster.refusal(leader, token) {
                 None => {}
-                Some(Refusal::Overloaded) => refused += 1,
+                Some(RejectReason::Overloaded) => refused += 1,
                 Some(other) => panic!("{other:?}"),
             }
         }
@@ -186,14 +186,14 @@ fn what_a_lost_disk_had_is_not_everywhere() {
     }
     let has_all = |cluster: &Cluster| {
         let status = cluster.replica(leader).status();
-        status.everywhere == status.last
+        status.min_match_index == status.last
     };
-    cluster.until("it is everywhere", has_all);
+    cluster.until("it is min_match_index", has_all);
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     cluster.replace_disk(follower);
     cluster.hangs = follower;
     cluster.rounds(20);
     assert!(!has_all(&cluster));
     cluster.hangs = 0;
-    cluster.until("it is everywhere again", has_all);
+    cluster.until("it is min_match_index again", has_all);
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use common::rotting::{check_sound, cluster, fill, follower, replaced, tables, write};
 use common::{Cluster, options, set, voters};
-use strandline_replication::{Doubt, Event, MemberRole, Options, ReplicaId, Role};
+use strandline_replication::{Event, MemberRole, Options, RecoveryStatus, ReplicaId, Role};
 use strandline_wal::disk::Disk as _;
 
 /// Files of a replica whose path contains this.
@@ -40,7 +40,10 @@ fn who_has_lost_its_log_does_not_elect_who_lacks_entries() {
         cluster.crash(id, true);
         remove(&cluster, id, "/log/");
         cluster.open(id).unwrap();
-        assert_eq!(cluster.replica(id).hard_state().doubt, Doubt::Tail);
+        assert_eq!(
+            cluster.replica(id).hard_state().recovery_status,
+            RecoveryStatus::RecoveringTail
+        );
         cluster.heal();
         cluster.isolate(leader);
         cluster.queue.clear();
@@ -80,10 +83,10 @@ fn a_founder_without_its_manifest_is_filled_by_whom_it_does_not_know() {
     check_sound(&mut cluster, 1, "replaced");
 }
 
-/// A cold table of the leader was damaged, and nobody looked: it offered its state again and again to who could not use it.
+/// A cold table of the leader was corrupt, and nobody looked: it offered its state again and again to who could not use it.
 /// Found by reading.
 #[test]
-fn a_leader_whose_state_nobody_can_use_looks_for_the_damage() {
+fn a_leader_whose_state_nobody_can_use_looks_for_the_corruption() {
     let mut cluster = cluster(63);
     fill(&mut cluster);
     let (leader, id) = (cluster.elect(), follower(&cluster));
@@ -117,23 +120,25 @@ fn half_a_hard_state_is_enough() {
         let [path] = &files_of(&cluster, id, "hard-state")[..] else { panic!("there is one") };
         cluster.nodes[&id].disk.make_unreadable(path, slot * 4096);
         cluster.open(id).unwrap();
-        assert_eq!(cluster.replica(id).hard_state().doubt, Doubt::Everything);
-        cluster.until("sure", |cluster| cluster.replica(id).hard_state().doubt == Doubt::Nothing);
+        assert_eq!(cluster.replica(id).hard_state().recovery_status, RecoveryStatus::RecoveringAll);
+        cluster.until("sure", |cluster| {
+            cluster.replica(id).hard_state().recovery_status == RecoveryStatus::Normal
+        });
     }
     cluster.elect();
     cluster.converge();
 }
 
-/// The newest place of the hard state is damaged as well as the end of the log: only one of the two knew that there had been a
+/// The newest place of the hard state is corrupt as well as the end of the log: only one of the two knew that there had been a
 /// change of members. Found by reading.
 #[test]
 fn both_places_know_of_later_members() {
     for slot in [0, 1] {
-        let damage = |cluster: &Cluster| {
+        let corruption = |cluster: &Cluster| {
             let [path] = &files_of(cluster, 1, "hard-state")[..] else { panic!("there is one") };
             cluster.nodes[&1].disk.flip_bit(path, 8 * (4096 * slot + 30));
         };
-        let mut cluster = common::grown::founder_without_the_newest_members(65, damage);
+        let mut cluster = common::grown::founder_without_the_newest_members(65, corruption);
         for _ in 0..200 {
             cluster.round();
             assert_ne!(cluster.replica(1).status().role, Role::Leader, "slot {slot}");

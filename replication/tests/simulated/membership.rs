@@ -5,7 +5,7 @@ use crate::common;
 
 use common::{Cluster, command, options, set, voters};
 use strandline_replication::{
-    Doubt, Event, MemberRole, MembershipChange, Options, ReplicaId, Request, Role,
+    Event, MemberRole, MembershipChange, Options, RecoveryStatus, ReplicaId, Request, Role,
     open_session_entry,
 };
 
@@ -206,7 +206,7 @@ fn a_new_voter_learns_from_its_leader_whom_to_ask() {
     let token = cluster.change(vec![set(4, MemberRole::Voter)]);
     acknowledged(&mut cluster, token);
     cluster.until("it is sure of itself", |cluster| {
-        cluster.replica(4).hard_state().doubt == Doubt::Nothing
+        cluster.replica(4).hard_state().recovery_status == RecoveryStatus::Normal
     });
     cluster.converge();
 }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use common::log_groups::log_groups;
 use common::{Cluster, options, set, voters};
 use strandline_replication::{
-    Doubt, Event, MemberRole, MembershipChange, Options, ReplicaId, Role,
+    Event, MemberRole, MembershipChange, Options, RecoveryStatus, ReplicaId, Role,
 };
 use strandline_wal::disk::simulated::Fault;
 use strandline_wal::disk::simulated::Random;
@@ -28,7 +28,11 @@ fn founders_elect_their_first_leader_together() {
     cluster.elect();
     cluster.rounds(20);
     for id in 1..=3 {
-        assert_eq!(cluster.replica(id).hard_state().doubt, Doubt::Nothing, "replica {id}");
+        assert_eq!(
+            cluster.replica(id).hard_state().recovery_status,
+            RecoveryStatus::Normal,
+            "replica {id}"
+        );
     }
 }
 
@@ -53,7 +57,7 @@ fn an_empty_disk_does_not_vote_under_its_old_identity() {
         cluster.elect();
         cluster.converge();
         cluster.rounds(20);
-        assert_eq!(cluster.replica(others[0]).hard_state().doubt, Doubt::Nothing);
+        assert_eq!(cluster.replica(others[0]).hard_state().recovery_status, RecoveryStatus::Normal);
         assert!(cluster.history.values().any(|(_, command)| command == b"precious"));
     }
 }
@@ -61,7 +65,7 @@ fn an_empty_disk_does_not_vote_under_its_old_identity() {
 /// All have elected the leader, which is paused; the others elect another one, and go on. One of the two loses its disk and
 /// the other is away when the first wakes, and believes that it leads. It told the replaced one that all had elected it, as
 /// if that one's vote could not be of an earlier disk: so the two acknowledged entries in place of others. Found by
-/// the cluster simulator, profile `damage`, seed 44015298.
+/// the cluster simulator, profile `corruption`, seed 44015298.
 #[test]
 fn who_was_elected_by_all_before_the_disk_was_replaced_proves_nothing() {
     for seed in 0..10 {
@@ -83,7 +87,7 @@ fn a_leader_of_long_ago_does_not_know_who_votes() {
         cluster.add(options(4, &[], seed));
         cluster.change(vec![set(4, MemberRole::Learner)]);
         cluster.until("the learner is sure", |cluster| {
-            cluster.replica(4).hard_state().doubt == Doubt::Nothing
+            cluster.replica(4).hard_state().recovery_status == RecoveryStatus::Normal
         });
         cluster.converge();
         let second = cluster.pause_leader();
@@ -132,14 +136,14 @@ fn a_replaced_disk_is_filled_by_the_leader() {
     cluster.replace_disk(follower);
     acknowledged(&mut cluster, leader, b"meanwhile");
     cluster.until("it is sure again", |cluster| {
-        cluster.replica(follower).hard_state().doubt == Doubt::Nothing
+        cluster.replica(follower).hard_state().recovery_status == RecoveryStatus::Normal
     });
     cluster.converge();
 }
 
 /// The newest slot of the hard state has gone bad: the vote in it is forgotten.
 #[test]
-fn a_damaged_hard_state_raises_doubt_until_the_group_has_answered() {
+fn a_corrupt_hard_state_raises_doubt_until_the_group_has_answered() {
     let mut cluster = Cluster::new(3, 3);
     let leader = cluster.elect();
     cluster.rounds(20);
@@ -148,10 +152,13 @@ fn a_damaged_hard_state_raises_doubt_until_the_group_has_answered() {
     let path = std::path::Path::new(common::DIR).join("groups/1/hard-state");
     cluster.nodes[&follower].disk.flip_bit(&path, 8 * 33);
     cluster.open(follower).unwrap();
-    assert_eq!(cluster.replica(follower).hard_state().doubt, Doubt::Everything);
+    assert_eq!(
+        cluster.replica(follower).hard_state().recovery_status,
+        RecoveryStatus::RecoveringAll
+    );
     acknowledged(&mut cluster, leader, b"meanwhile");
     cluster.until("it is sure again", |cluster| {
-        cluster.replica(follower).hard_state().doubt == Doubt::Nothing
+        cluster.replica(follower).hard_state().recovery_status == RecoveryStatus::Normal
     });
     cluster.converge();
 }
@@ -179,7 +186,7 @@ fn a_log_that_lost_its_end_is_filled_again() {
 
 /// The leader was elected by two; then both others lose their disks. Nobody can vouch for what they have promised, so
 /// they acknowledge nothing, and hear the leader all the same: it led in vain for ever. It has itself elected by
-/// all. Found by the cluster simulator, profile `damage`, seed 31065959.
+/// all. Found by the cluster simulator, profile `corruption`, seed 31065959.
 #[test]
 fn who_leads_in_vain_is_elected_by_all() {
     for seed in 0..10 {
@@ -198,7 +205,11 @@ fn who_leads_in_vain_is_elected_by_all() {
         cluster.converge();
         cluster.rounds(20);
         for id in 1..=3 {
-            assert_eq!(cluster.replica(id).hard_state().doubt, Doubt::Nothing, "replica {id}");
+            assert_eq!(
+                cluster.replica(id).hard_state().recovery_status,
+                RecoveryStatus::Normal,
+                "replica {id}"
+            );
         }
         assert!(cluster.history.values().any(|(_, command)| command == b"precious"));
     }
@@ -248,7 +259,8 @@ fn last_group(cluster: &Cluster, id: u64) -> (PathBuf, u64) {
 
 fn is_settled(cluster: &Cluster) -> bool {
     let at = |id| cluster.replica(id).status();
-    (1..=3).all(|id| at(id).applied == at(1).last && at(id).doubt == Doubt::Nothing)
+    (1..=3)
+        .all(|id| at(id).applied == at(1).last && at(id).recovery_status == RecoveryStatus::Normal)
 }
 
 /// Three that are down, of which only the witness, 3, has the end of the log.
@@ -280,7 +292,10 @@ fn without_a_tail(cluster: &mut Cluster, gone: u64, follower: u64) {
     }
     cluster.rounds(100);
     cluster.open(follower).unwrap();
-    assert_eq!(cluster.replica(follower).hard_state().doubt, Doubt::Tail);
+    assert_eq!(
+        cluster.replica(follower).hard_state().recovery_status,
+        RecoveryStatus::RecoveringTail
+    );
 }
 
 /// One of three was gone, and a follower lost power: nobody was elected, though two were there with their disks, and the one that
@@ -329,7 +344,10 @@ fn the_end_that_only_a_witness_has_is_taken_from_it() {
         let mut cluster = end_on_the_witness(seed);
         (1..=3).for_each(|id| cluster.open(id).unwrap());
         for id in [1, 2] {
-            assert_eq!(cluster.replica(id).hard_state().doubt, Doubt::Tail);
+            assert_eq!(
+                cluster.replica(id).hard_state().recovery_status,
+                RecoveryStatus::RecoveringTail
+            );
         }
         cluster.elect();
         cluster.until("all have it again", is_settled);
@@ -355,25 +373,25 @@ fn a_witness_leads_to_hand_on_what_it_alone_has() {
         cluster.heal();
         assert!(cluster.replica(other).status().last < cluster.replica(3).status().last);
         cluster.until("the other leads", |cluster| cluster.leader() == Some(other));
-        assert_eq!(cluster.replica(other).hard_state().doubt, Doubt::Nothing);
+        assert_eq!(cluster.replica(other).hard_state().recovery_status, RecoveryStatus::Normal);
         cluster.check_acknowledged();
         let leader = cluster.elect();
         acknowledged(&mut cluster, leader, b"and on it goes");
     }
 }
 
-/// The log is read anew with the end that was taken, and a part of it has been damaged since the replica was opened.
+/// The log is read anew with the end that was taken, and a part of it has been corrupt since the replica was opened.
 /// It went on as if its log were whole, stood for election, and ended with a panic when it led. It is wounded, as one that
-/// finds this when it is opened, until that is mended. Found by the cluster simulator, profile `damage`, seed 78010781.
+/// finds this when it is opened, until that is repaired. Found by the cluster simulator, profile `corruption`, seed 78010781.
 #[test]
-fn who_finds_damage_when_it_takes_an_end_is_wounded() {
+fn who_finds_corruption_when_it_takes_an_end_is_wounded() {
     let mut cluster = end_on_the_witness(0);
     [1, 3].into_iter().for_each(|id| cluster.open(id).unwrap());
     let (path, _) = last_group(&cluster, 1);
     // Behind what it applies at once.
     cluster.nodes[&1].disk.corrupt(&path, 5 * 4096 + 100, &[0xff; 100]);
-    cluster.until("mended", |cluster| cluster.replica(1).status().mended > 0);
-    cluster.until("whole", |cluster| !cluster.replica(1).status().is_wounded);
+    cluster.until("repaired", |cluster| cluster.replica(1).status().repaired > 0);
+    cluster.until("whole", |cluster| !cluster.replica(1).status().is_log_corrupt);
     cluster.open(2).unwrap();
     cluster.elect();
     cluster.until("all have it again", is_settled);
@@ -399,9 +417,9 @@ fn the_doubt_is_noted_before_the_log_begins_anew() {
     for offset in [offset + 100, offset + 4096, offset + 8192] {
         cluster.nodes[&1].disk.corrupt(&path, offset, &[0xff; 100]);
     }
-    let damaged = cluster.nodes[&1].disk.clone();
+    let corrupt = cluster.nodes[&1].disk.clone();
     for at in 1.. {
-        let disk = damaged.fork(at);
+        let disk = corrupt.fork(at);
         disk.fail_at(disk.operations() + at, Fault::PowerCut);
         cluster.node(1).disk = disk.clone();
         let is_cut = cluster.open(1).is_err();
@@ -410,7 +428,11 @@ fn the_doubt_is_noted_before_the_log_begins_anew() {
             disk.restart();
             cluster.open(1).unwrap();
         }
-        assert_ne!(cluster.replica(1).hard_state().doubt, Doubt::Nothing, "power cut at {at}");
+        assert_ne!(
+            cluster.replica(1).hard_state().recovery_status,
+            RecoveryStatus::Normal,
+            "power cut at {at}"
+        );
         cluster.crash(1, false);
         if !is_cut {
             return;
@@ -468,7 +490,7 @@ fn votes_for_an_earlier_life_elect_nobody() {
     let real: Vec<_> = cluster.queue.drain(..).collect();
     cluster.replace_disk(stands);
     cluster.until("it knows what it promised", |cluster| {
-        cluster.replica(stands).hard_state().doubt == Doubt::Tail
+        cluster.replica(stands).hard_state().recovery_status == RecoveryStatus::RecoveringTail
     });
     // What it asks for itself is late; what it had asked for comes.
     let mut was_candidate = false;

@@ -1,4 +1,4 @@
-//! Replicas whose state is damaged, and replaced by the leader's.
+//! Replicas whose state is corrupt, and replaced by the leader's.
 #![allow(clippy::unwrap_used)]
 
 use crate::common;
@@ -6,17 +6,17 @@ use crate::common;
 use std::path::Path;
 
 use common::rotting::{
-    check_sound, cluster, cluster_of, files, fill, follower, hands_over, is_damaged, read_all,
+    check_sound, cluster, cluster_of, files, fill, follower, hands_over, is_corrupt, read_all,
     replaced, tables, write,
 };
-use strandline_replication::{Body, Event, Refusal, Replica, ReplicaId};
+use strandline_replication::{Body, Event, RejectReason, Replica, ReplicaId};
 use strandline_wal::disk::Disk as _;
 use strandline_wal::disk::simulated::{Fault, Survival};
 
 /// Every file of the state in turn: a byte of it at its beginning, in its middle or at its end, or all
 /// of it. Whatever it is, it is found when the replica is opened or read, and replaced.
 #[test]
-fn whatever_is_damaged_is_replaced() {
+fn whatever_is_corrupt_is_replaced() {
     let mut cluster = cluster(1);
     fill(&mut cluster);
     let mut count = 0;
@@ -39,15 +39,19 @@ fn whatever_is_damaged_is_replaced() {
             let hard = cluster.replica(id).hard_state();
             read_all(&cluster, id);
             cluster.step(id, Event::Tick);
-            if is_damaged(&cluster, id) {
+            if is_corrupt(&cluster, id) {
                 count += 1;
                 read_all(&cluster, id);
                 let token = cluster.read(id);
-                assert_eq!(cluster.refusal(id, token), Some(Refusal::Damaged), "{context}");
+                assert_eq!(cluster.refusal(id, token), Some(RejectReason::Corrupt), "{context}");
             }
-            cluster.until(&context, |cluster| !is_damaged(cluster, id));
+            cluster.until(&context, |cluster| !is_corrupt(cluster, id));
             assert!(cluster.replica(id).hard_state().term >= hard.term);
-            assert_eq!(cluster.replica(id).hard_state().doubt, hard.doubt, "{context}");
+            assert_eq!(
+                cluster.replica(id).hard_state().recovery_status,
+                hard.recovery_status,
+                "{context}"
+            );
             check_sound(&mut cluster, id, &context);
             write(&mut cluster, 3);
         }
@@ -78,9 +82,9 @@ fn a_leader_hands_over() {
     check_sound(&mut cluster, id, "replaced");
 }
 
-/// Of two peers the one is damaged and has as much of the log: the other one leads next.
+/// Of two peers the one is corrupt and has as much of the log: the other one leads next.
 #[test]
-fn who_is_damaged_is_no_successor() {
+fn who_is_corrupt_is_no_successor() {
     for seed in 40..44 {
         let mut cluster = cluster(seed);
         fill(&mut cluster);
@@ -93,7 +97,7 @@ fn who_is_damaged_is_no_successor() {
         let is_known = |cluster: &common::Cluster| {
             let status = cluster.replica(leader).status();
             let peer = status.peers.iter().find(|peer| peer.id == ReplicaId(id));
-            peer.is_some_and(|peer| peer.is_damaged && peer.is_active)
+            peer.is_some_and(|peer| peer.is_corrupt && peer.is_active)
         };
         for _ in 0..200 {
             // No state comes.
@@ -112,9 +116,9 @@ fn who_is_damaged_is_no_successor() {
     }
 }
 
-/// Nobody reads what is damaged: it is found all the same.
+/// Nobody reads what is corrupt: it is found all the same.
 #[test]
-fn damage_at_rest_is_found() {
+fn corruption_at_rest_is_found() {
     let mut cluster = cluster(9);
     fill(&mut cluster);
     let id = follower(&cluster);
@@ -123,14 +127,14 @@ fn damage_at_rest_is_found() {
     cluster.crash(id, true);
     cluster.nodes[&id].disk.flip_bit(&path, 8 * 60);
     cluster.open(id).unwrap();
-    assert!(!is_damaged(&cluster, id));
+    assert!(!is_corrupt(&cluster, id));
     cluster.until("replaced", |cluster| replaced(cluster, id) == 1);
     check_sound(&mut cluster, id, "replaced");
 }
 
 /// Its log is sound: as long as its state is on the way it is one of the two that make up a majority.
 #[test]
-fn who_is_damaged_acknowledges_and_votes() {
+fn who_is_corrupt_acknowledges_and_votes() {
     let mut cluster = cluster(3);
     fill(&mut cluster);
     let id = follower(&cluster);
@@ -139,7 +143,7 @@ fn who_is_damaged_acknowledges_and_votes() {
     cluster.crash(id, true);
     cluster.nodes[&id].disk.flip_bit(&path, 8 * (len - 9));
     cluster.open(id).unwrap();
-    assert!(is_damaged(&cluster, id));
+    assert!(is_corrupt(&cluster, id));
     let third = (1..=3).find(|other| *other != id && *other != leader).unwrap();
     cluster.crash(third, false);
     cluster.reopen(leader, false);
@@ -165,13 +169,13 @@ fn who_is_damaged_acknowledges_and_votes() {
         }
     }
     assert_eq!(cluster.acknowledged.len(), before + 20);
-    assert!(is_damaged(&cluster, id), "it was not done before");
+    assert!(is_corrupt(&cluster, id), "it was not done before");
     cluster.open(third).unwrap();
     cluster.until("replaced", |cluster| replaced(cluster, id) == 1);
     cluster.converge();
 }
 
-/// Only what is damaged is sent, and kept beside the new state.
+/// Only what is corrupt is sent, and kept beside the new state.
 #[test]
 fn sound_tables_are_not_sent() {
     let mut cluster = cluster(4);
@@ -215,7 +219,7 @@ fn a_replica_alone_refuses() {
 
 /// The power is cut at every operation of the replacement, and beyond.
 #[test]
-fn a_power_cut_leaves_the_damage_or_a_sound_state() {
+fn a_power_cut_leaves_the_corruption_or_a_sound_state() {
     let mut replacements = 0;
     // Every other operation for one of the three; in debug builds a third of them.
     let stride = if cfg!(debug_assertions) { 18 } else { 6 };
@@ -228,15 +232,15 @@ fn a_power_cut_leaves_the_damage_or_a_sound_state() {
                 let name = path.file_name().unwrap().display().to_string();
                 lost.is_some_and(|lost| name.starts_with(lost))
             };
-            let damaged = match files(&cluster, id).into_iter().find(|(path, _)| is_lost(path)) {
+            let corrupt = match files(&cluster, id).into_iter().find(|(path, _)| is_lost(path)) {
                 Some((path, _)) => path,
                 None => tables(&cluster, id)[0].0.clone(),
             };
             cluster.crash(id, true);
             let disk = cluster.nodes[&id].disk.clone();
             match lost {
-                Some(_) => disk.remove(&damaged).unwrap(),
-                None => disk.flip_bit(&damaged, 8 * 60),
+                Some(_) => disk.remove(&corrupt).unwrap(),
+                None => disk.flip_bit(&corrupt, 8 * 60),
             }
             cluster.open(id).unwrap();
             read_all(&cluster, id);
@@ -257,7 +261,7 @@ fn a_power_cut_leaves_the_damage_or_a_sound_state() {
             cluster.open(id).unwrap();
             read_all(&cluster, id);
             cluster.step(id, Event::Tick);
-            cluster.until("sound", |cluster| !is_damaged(cluster, id));
+            cluster.until("sound", |cluster| !is_corrupt(cluster, id));
             cluster.elect();
             cluster.converge();
             assert!(cluster.replica(id).db().verify().unwrap().is_clean(), "{lost:?} at {at}");
@@ -288,12 +292,12 @@ fn a_whole_log_is_enough() {
             false => disk.flip_bit(&path, 8 * (len - 9)),
         }
         cluster.open(id).unwrap();
-        assert!(cluster.replica(id).db().rebuilt().is_some() && !is_damaged(&cluster, id));
+        assert!(cluster.replica(id).db().rebuilt().is_some() && !is_corrupt(&cluster, id));
         cluster.elect();
         cluster.converge();
         write(&mut cluster, 60);
         cluster.reopen(id, true);
-        assert!(cluster.replica(id).db().rebuilt().is_none() && !is_damaged(&cluster, id));
+        assert!(cluster.replica(id).db().rebuilt().is_none() && !is_corrupt(&cluster, id));
         cluster.elect();
         cluster.converge();
         assert!(cluster.replica(id).db().verify().unwrap().is_clean());
@@ -302,7 +306,7 @@ fn a_whole_log_is_enough() {
 
 /// It alone has the end of the log, and the others are away or know less: it leads until one of them has it.
 #[test]
-fn who_is_damaged_leads_as_the_last_resort() {
+fn who_is_corrupt_leads_as_the_last_resort() {
     let mut cluster = cluster(8);
     fill(&mut cluster);
     let leader = cluster.leader().unwrap();
@@ -321,7 +325,7 @@ fn who_is_damaged_leads_as_the_last_resort() {
             cluster.isolate(id);
         }
     }
-    // One of the two comes back: it cannot be elected, and the damaged one can.
+    // One of the two comes back: it cannot be elected, and the corrupt one can.
     cluster.cut.clear();
     let other = (1..=3).find(|id| *id != leader).unwrap();
     let third = (1..=3).find(|id| *id != leader && *id != other).unwrap();

@@ -1,4 +1,4 @@
-//! Replicas whose disks cannot read their state any more: it is replaced as one that is damaged.
+//! Replicas whose disks cannot read their state any more: it is replaced as one that is corrupt.
 #![allow(clippy::unwrap_used)]
 
 use crate::common;
@@ -6,11 +6,11 @@ use crate::common;
 use std::path::{Path, PathBuf};
 
 use common::rotting::{
-    check_sound, cluster, cluster_of, files, fill, follower, hands_over, is_damaged, read_all,
+    check_sound, cluster, cluster_of, files, fill, follower, hands_over, is_corrupt, read_all,
     replaced, tables, write,
 };
 use common::{Cluster, options, voters};
-use strandline_replication::{Event, Options, Refusal, Replica, ReplicaId};
+use strandline_replication::{Event, Options, RejectReason, Replica, ReplicaId};
 use strandline_wal::disk::Disk as _;
 use strandline_wal::disk::simulated::{Fault, Survival};
 
@@ -62,14 +62,18 @@ fn whatever_cannot_be_read_is_replaced() {
                 read_all(&cluster, id);
                 cluster.step(id, Event::Tick);
             }
-            if is_damaged(&cluster, id) {
+            if is_corrupt(&cluster, id) {
                 read_all(&cluster, id);
                 let token = cluster.read(id);
-                assert_eq!(cluster.refusal(id, token), Some(Refusal::Damaged), "{context}");
+                assert_eq!(cluster.refusal(id, token), Some(RejectReason::Corrupt), "{context}");
             }
             cluster.until(&context, |cluster| replaced(cluster, id) > before);
             count += 1;
-            assert_eq!(cluster.replica(id).hard_state().doubt, hard.doubt, "{context}");
+            assert_eq!(
+                cluster.replica(id).hard_state().recovery_status,
+                hard.recovery_status,
+                "{context}"
+            );
             // Files that were replaced while they were open go when there is time.
             cluster.rounds(10);
             check_whole(&mut cluster, id, path, &context);
@@ -135,7 +139,7 @@ fn what_fails_once_is_not_replaced() {
             read_all(&cluster, id);
             cluster.replica(id).db().scrub_tables(1 << 30);
             cluster.step(id, Event::Tick);
-            assert!(!is_damaged(&cluster, id), "{} at {offset}", path.display());
+            assert!(!is_corrupt(&cluster, id), "{} at {offset}", path.display());
             cluster.elect();
             // The next opening has this manifest, and not a new one in its place.
             if !cluster.nodes[&id].disk.exists(&path).unwrap() {
@@ -160,7 +164,7 @@ fn a_replica_alone_refuses() {
     let error = cluster.replica(1).db().digest().unwrap_err().to_string();
     assert!(error.contains(&format!("{} at offset 1024 failed", path.display())), "{error}");
     cluster.round();
-    assert!(!is_damaged(&cluster, 1) && cluster.nodes[&1].stopped.is_none());
+    assert!(!is_corrupt(&cluster, 1) && cluster.nodes[&1].stopped.is_none());
     write(&mut cluster, 3);
     cluster.crash(1, true);
     disk.make_unreadable(&path, len - 9);
@@ -205,7 +209,7 @@ fn a_power_cut_leaves_the_bad_sector_or_a_sound_state() {
             cluster.open(id).unwrap();
             read_all(&cluster, id);
             cluster.step(id, Event::Tick);
-            cluster.until("sound", |cluster| !is_damaged(cluster, id));
+            cluster.until("sound", |cluster| !is_corrupt(cluster, id));
             cluster.rounds(10);
             check_whole(&mut cluster, id, &path, &format!("kind {kind} at {at}"));
         }
@@ -215,7 +219,7 @@ fn a_power_cut_leaves_the_bad_sector_or_a_sound_state() {
 
 /// What cannot be read is a table that is kept only for a checkpoint that is being sent: the state does without it,
 /// so nobody was going to lead instead, and the peer asked for it for ever. Found by the cluster simulator, profile
-/// `damage`, seed 41003676.
+/// `corruption`, seed 41003676.
 #[test]
 fn a_checkpoint_that_cannot_be_read_gives_way_to_a_newer_one() {
     let mut cluster = Cluster::empty(9);
@@ -252,5 +256,5 @@ fn a_checkpoint_that_cannot_be_read_gives_way_to_a_newer_one() {
     cluster.heal();
     cluster.until("it has a newer one", |cluster| cluster.replica(away).status().applied > last);
     cluster.converge();
-    assert!(!is_damaged(&cluster, leader));
+    assert!(!is_corrupt(&cluster, leader));
 }

@@ -7,7 +7,7 @@ use crate::membership::acknowledged;
 use common::Cluster;
 use common::log_groups::log_groups;
 use strandline_replication::{
-    Body, Doubt, Envelope, Event, Index, Message, Options, ReplicaId, Term,
+    Body, Envelope, Event, Index, Message, Options, RecoveryStatus, ReplicaId, Term,
 };
 
 /// Two voters and a witness: one voter may go, and the witness stores nothing.
@@ -66,13 +66,20 @@ fn a_witness_is_whole_when_the_others_are() {
         cluster.cut.remove(&pair);
     }
     cluster.replace_disk(3);
-    cluster.until("it is heard", |cluster| cluster.replica(3).status().doubt == Doubt::Tail);
+    cluster.until("it is heard", |cluster| {
+        cluster.replica(3).status().recovery_status == RecoveryStatus::RecoveringTail
+    });
     cluster.isolate(other);
     cluster.rounds(200);
     let witness = cluster.replica(3).status();
-    assert_eq!((witness.doubt, witness.last), (Doubt::Tail, strandline_engine::Index(0)));
+    assert_eq!(
+        (witness.recovery_status, witness.last),
+        (RecoveryStatus::RecoveringTail, strandline_engine::Index(0))
+    );
     cluster.heal();
-    cluster.until("whole", |cluster| cluster.replica(3).status().doubt == Doubt::Nothing);
+    cluster.until("whole", |cluster| {
+        cluster.replica(3).status().recovery_status == RecoveryStatus::Normal
+    });
     cluster.crash(leader, true);
     cluster.until("the other leads", |cluster| cluster.leader() == Some(other));
     cluster.check_acknowledged();
@@ -118,7 +125,7 @@ fn one_lags(seed: u64) -> (Cluster, u64, u64, Index) {
 }
 
 /// Has a byte of a group of the witness go bad: the last that begins at or before this entry.
-fn damage(cluster: &Cluster, index: Index) {
+fn corruption(cluster: &Cluster, index: Index) {
     let groups = log_groups(cluster, 3).into_iter().filter(|group| group.has_entries);
     let group = groups.filter(|group| group.first <= index.0).max_by_key(|group| group.first);
     let group = group.unwrap();
@@ -128,11 +135,11 @@ fn damage(cluster: &Cluster, index: Index) {
 /// One bad block had the witness let go of the segment, and of all before, as if there were tables that have it. It was the
 /// only one left that had what the other lacked. Found by reading.
 #[test]
-fn a_witness_keeps_the_segment_that_nobody_can_mend() {
+fn a_witness_keeps_the_segment_that_nobody_can_repair() {
     let (mut cluster, leader, other, last) = one_lags(41);
     cluster.crash(leader, true);
-    damage(&cluster, last);
-    cluster.until("it is found", |cluster| cluster.replica(3).status().damaged > 0);
+    corruption(&cluster, last);
+    cluster.until("it is found", |cluster| cluster.replica(3).status().corrupt > 0);
     cluster.rounds(200);
     assert!(cluster.replica(3).status().first <= last, "it keeps what the other lacks");
     cluster.open(other).unwrap();
@@ -140,17 +147,17 @@ fn a_witness_keeps_the_segment_that_nobody_can_mend() {
     cluster.check_acknowledged();
 }
 
-/// A witness whose log cannot be mended let go of all of it, also of what stood in front of the damage. Found by reading.
+/// A witness whose log cannot be repaired let go of all of it, also of what stood in front of the corruption. Found by reading.
 #[test]
-fn a_witness_gives_up_no_more_than_what_is_damaged() {
+fn a_witness_gives_up_no_more_than_what_is_corrupt() {
     let (mut cluster, leader, other, last) = one_lags(42);
     cluster.flood(leader, 100, &[4; 100]);
     cluster.rounds(20);
     cluster.crash(3, true);
     let lost = Index(cluster.replica(leader).status().last.0 - 20);
-    damage(&cluster, lost);
+    corruption(&cluster, lost);
     cluster.open(3).unwrap();
-    assert!(cluster.replica(3).status().is_wounded);
+    assert!(cluster.replica(3).status().is_log_corrupt);
     // The leader says that it has let go of what is asked for.
     let asks = |envelope: &Envelope| {
         let is_request = matches!(envelope.message.body, Body::RepairRequest { .. });
@@ -172,8 +179,10 @@ fn a_witness_gives_up_no_more_than_what_is_damaged() {
     let (from, to, group) = (ReplicaId(leader), ReplicaId(3), 1);
     cluster.step(3, Event::Received(Envelope { from, to, group, message }));
     let witness = cluster.replica(3).status();
-    assert!(!witness.is_wounded && witness.first <= last, "{witness:?}");
-    cluster.until("it is whole", |cluster| cluster.replica(3).status().doubt == Doubt::Nothing);
+    assert!(!witness.is_log_corrupt && witness.first <= last, "{witness:?}");
+    cluster.until("it is whole", |cluster| {
+        cluster.replica(3).status().recovery_status == RecoveryStatus::Normal
+    });
     cluster.rounds(50);
     cluster.crash(leader, true);
     cluster.open(other).unwrap();
@@ -181,9 +190,9 @@ fn a_witness_gives_up_no_more_than_what_is_damaged() {
     cluster.check_acknowledged();
 }
 
-/// Behind damage that is kept although nobody has what belongs there stood some that the leader could mend: it was never asked.
+/// Behind corruption that is kept although nobody has what belongs there stood some that the leader could repair: it was never asked.
 #[test]
-fn a_witness_is_mended_behind_what_nobody_has() {
+fn a_witness_is_repaired_behind_what_nobody_has() {
     let (mut cluster, leader, _, last) = one_lags(43);
     cluster.node(leader).options.retention_bytes_max = 64 << 10;
     cluster.reopen(leader, false);
@@ -195,9 +204,9 @@ fn a_witness_is_mended_behind_what_nobody_has() {
     }
     cluster.rounds(20);
     let first = cluster.replica(leader).status().first;
-    assert!(first > last, "the leader has let go of what is damaged first");
-    damage(&cluster, last);
-    damage(&cluster, Index(first.0 + 30));
-    cluster.until("the second is mended", |cluster| cluster.replica(3).status().mended > 0);
+    assert!(first > last, "the leader has let go of what is corrupt first");
+    corruption(&cluster, last);
+    corruption(&cluster, Index(first.0 + 30));
+    cluster.until("the second is repaired", |cluster| cluster.replica(3).status().repaired > 0);
     assert!(cluster.replica(3).status().first <= last);
 }

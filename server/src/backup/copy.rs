@@ -9,7 +9,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_engine::{Adopted, Adoption, Db, Error, Index, Result, log_dir, state_dir};
+use strandline_engine::{
+    CheckpointInstall, Db, Error, Index, InstallProgress, Result, log_dir, state_dir,
+};
 use strandline_wal::SpareDirectory;
 use strandline_wal::disk::{Disk, File, OpenMode};
 
@@ -136,7 +138,7 @@ impl Incoming {
     ///
     /// # Errors
     ///
-    /// If something is missing or damaged, or what the disk refuses.
+    /// If something is missing or corrupt, or what the disk refuses.
     pub fn finish(self, db: &Db, is_wanted: impl Fn() -> bool) -> Result<(Index, Lineage)> {
         let is_whole = self.received == self.len();
         if !is_whole {
@@ -157,17 +159,17 @@ impl Incoming {
 }
 
 /// Checks every file of the copy in `dir` and gives it a name in the store.
-fn adopt(db: &Db, dir: &Path, is_wanted: impl Fn() -> bool) -> Result<Adoption> {
-    let mut adoption = db.adopt(dir)?;
+fn adopt(db: &Db, dir: &Path, is_wanted: impl Fn() -> bool) -> Result<CheckpointInstall> {
+    let mut adoption = db.begin_install(dir)?;
     let mut checked = BTreeSet::new();
     loop {
         if !is_wanted() {
             return Err(Error::Closed);
         }
-        match db.adopt_slice(&mut adoption, &mut checked)? {
-            Adopted::Part => {}
-            Adopted::All => return Ok(adoption),
-            Adopted::Damaged { error, .. } => return Err(error),
+        match db.continue_install(&mut adoption, &mut checked)? {
+            InstallProgress::Part => {}
+            InstallProgress::All => return Ok(adoption),
+            InstallProgress::Corrupt { error, .. } => return Err(error),
         }
     }
 }
@@ -200,7 +202,7 @@ pub fn make_room(file: &StandingFile, dir: &Path, spare: Option<&SpareDirectory>
 ///
 /// # Errors
 ///
-/// If it is damaged, or what the disk refuses: opening again begins anew.
+/// If it is corrupt, or what the disk refuses: opening again begins anew.
 pub fn take_over(file: &mut StandingFile, db: &Db) -> Result<()> {
     let Some(index) = file.get().copy else {
         discard(&**file.disk(), file.dir());
@@ -221,7 +223,7 @@ pub fn take_over(file: &mut StandingFile, db: &Db) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use strandline_engine::{
-        Batch, Changes, DbOptions, Durability, Entry, KeyspaceId, Machine, group_dir,
+        Batch, Changes, DbOptions, Durability, Entry, KeyspaceId, StateMachine, group_dir,
     };
     use strandline_wal::disk::SimulatedDisk;
     use strandline_wal::disk::simulated::{Fault, Survival};
@@ -234,7 +236,7 @@ mod tests {
     /// Batches are the engine's own.
     struct NoCommands;
 
-    impl Machine for NoCommands {
+    impl StateMachine for NoCommands {
         fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> Result<()> {
             panic!("there are only batches")
         }

@@ -55,7 +55,7 @@ impl std::fmt::Display for Ended {
             Ended::Store(error) => write!(out, "this node's store: {error}"),
             Ended::Copy(target, error) => write!(
                 out,
-                "the state that the primary at {target} has sent is damaged: {error}; look at the primary's directory with \
+                "the state that the primary at {target} has sent is corrupt: {error}; look at the primary's directory with \
                  strandline verify"
             ),
             Ended::Refused(text) => out.write_str(text),
@@ -92,7 +92,7 @@ pub enum Plan {
 
 /// Why this node does not follow a primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum FollowError {
     /// It follows this node, or is it.
     Circle(String),
     /// This node would have to discard.
@@ -123,9 +123,9 @@ pub fn plan(
     target: &Target,
     hello: &Hello,
     may_discard: bool,
-) -> Result<Plan, Refusal> {
+) -> Result<Plan, FollowError> {
     if hello.path.contains(&server.run_id) {
-        return Err(Refusal::Circle(match hello.path.first() == Some(&server.run_id) {
+        return Err(FollowError::Circle(match hello.path.first() == Some(&server.run_id) {
             true => "this node is there itself: it cannot follow itself".to_owned(),
             false => follows_here(target),
         }));
@@ -136,7 +136,7 @@ pub fn plan(
         Relation::Prefix if last.0 + 1 >= hello.first.0 => Ok(Plan::Entries(Index(last.0 + 1))),
         Relation::Prefix => Ok(Plan::Copy { last }),
         Relation::Apart { .. } if may_discard || !has_keys(server) => Ok(Plan::Discard),
-        Relation::Apart { common } => Err(Refusal::Apart(refusal(target, common, last, hello))),
+        Relation::Apart { common } => Err(FollowError::Apart(refusal(target, common, last, hello))),
     }
 }
 
@@ -170,7 +170,7 @@ fn next_pause(before: Duration, took: Duration, was_copying: bool) -> Duration {
     }
 }
 
-/// Why a copy came to nothing. Frames have checksums: what is damaged has been so before it came.
+/// Why a copy came to nothing. Frames have checksums: what is corrupt has been so before it came.
 fn failed_copy(target: &Target, error: Error) -> Ended {
     match error {
         Error::Malformed { .. } | Error::Wal(strandline_wal::Error::Corruption { .. }) => {
@@ -223,8 +223,8 @@ fn follow(server: &Arc<Server>, order: &Order) -> Result<Never, Ended> {
     server.store.wait(last)?;
     let has = |leave| hello.lineage.list().iter().any(|generation| generation.id == leave);
     let plan = plan(server, &order.target, &hello, order.leave.is_some_and(has));
-    let plan =
-        plan.map_err(|(Refusal::Circle(text) | Refusal::Apart(text))| Ended::Refused(text))?;
+    let plan = plan
+        .map_err(|(FollowError::Circle(text) | FollowError::Apart(text))| Ended::Refused(text))?;
     if plan != Plan::Discard && !standing.end_leave(order.epoch, last)? {
         return Err(Ended::Changed);
     }
@@ -450,16 +450,16 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_copy_is_its_senders() {
+    fn a_corrupt_copy_is_its_senders() {
         let target = Target { host: "far".into(), port: 7 };
-        let damaged = strandline_wal::Error::Corruption {
+        let corrupt = strandline_wal::Error::Corruption {
             path: "1.table".into(),
             offset: 5,
             expected: "a checksum".into(),
             found: "another".into(),
         };
         let full = strandline_wal::Error::Full { path: "/node".into() };
-        assert!(failed_copy(&target, damaged.into()).to_string().contains("primary at far:7"));
+        assert!(failed_copy(&target, corrupt.into()).to_string().contains("primary at far:7"));
         assert!(failed_copy(&target, full.into()).to_string().starts_with("this node's store"));
     }
 }

@@ -189,7 +189,7 @@ impl Frame<'_> {
 ///
 /// # Errors
 ///
-/// If it is damaged or unknown.
+/// If it is corrupt or unknown.
 pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
     let header = frame.first_chunk::<HEADER_LEN>().ok_or("a frame that is cut short")?;
     if body_len(header)? + HEADER_LEN != frame.len() {
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_back_and_damaged_ones_do_not() {
+    fn frames_come_back_and_corrupt_ones_do_not() {
         let generation = Generation { id: 1 << 90 | 3, first: Index(5) };
         let lineage = Lineage::from_list(vec![generation]).unwrap();
         let files = vec![

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_engine::{
-    Batch, Changes, Db, DbOptions, Durability, Entry, Index, KeyspaceId, Machine, Result,
+    Batch, Changes, Db, DbOptions, Durability, Entry, Index, KeyspaceId, Result, StateMachine,
 };
 use strandline_wal::Lsn;
 use strandline_wal::disk::SimulatedDisk;
@@ -25,7 +25,7 @@ const STEPS: usize = 60;
 /// Batches are the engine's own.
 struct NoCommands;
 
-impl Machine for NoCommands {
+impl StateMachine for NoCommands {
     fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> Result<()> {
         panic!("there are only batches")
     }

@@ -14,7 +14,7 @@ use strandline_engine::Index;
 use tokio::sync::oneshot;
 
 use super::feeds::Feed;
-use super::follower::{self, Refusal};
+use super::follower::{self, FollowError};
 use super::lineage::Relation;
 use super::link::Link;
 use super::standing::gate;
@@ -35,7 +35,7 @@ pub enum Wish {
     /// Follow nobody.
     Lead,
     /// Have a backup take the lead, and follow it.
-    HandOver {
+    TransferLeadership {
         /// Which; none: the one that lacks least.
         to: Option<Target>,
         /// How long it may take to catch up.
@@ -70,7 +70,9 @@ pub async fn obey(server: &Arc<Server>, wish: Wish) -> Result<String, String> {
         }
         let done = match wish {
             Wish::Lead => lead(&server).await,
-            Wish::HandOver { to, timeout } => hand_over(&server, to, timeout, &asker).await,
+            Wish::TransferLeadership { to, timeout } => {
+                transfer_leadership(&server, to, timeout, &asker).await
+            }
             Wish::Follow { target, may_discard } => follow(&server, target, may_discard).await,
         };
         // Nobody may wait any more.
@@ -165,8 +167,8 @@ async fn shut_and_decide(
         if let Some(hello) = hello {
             let plan = follower::plan(&on, &target, &hello, leave.is_some());
             plan.map_err(|refusal| match refusal {
-                Refusal::Circle(text) => format!("ERR {text}"),
-                Refusal::Apart(text) => format!("DIVERGED {text}"),
+                FollowError::Circle(text) => format!("ERR {text}"),
+                FollowError::Apart(text) => format!("DIVERGED {text}"),
             })?;
         }
         let kept = on.store.standing().follow(target, &password, leave);
@@ -196,7 +198,7 @@ async fn shut(server: &Arc<Server>) -> Result<(), String> {
 
 /// A planned change of sides: writes are refused until the backup has everything, it is told to lead, and
 /// this node follows it. Other backups go on following this one.
-async fn hand_over(
+async fn transfer_leadership(
     server: &Arc<Server>,
     to: Option<Target>,
     timeout: Duration,

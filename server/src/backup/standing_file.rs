@@ -69,7 +69,7 @@ pub struct StandingFile {
 ///
 /// # Errors
 ///
-/// If it is damaged, newer than this program, or cannot be read.
+/// If it is corrupt, newer than this program, or cannot be read.
 pub fn read(disk: &dyn Disk, path: &Path) -> Result<Content, Refused> {
     let file = disk.open(path, OpenMode::Read)?;
     let len = file.len()?.min(FILE_LEN_MAX);
@@ -96,7 +96,7 @@ fn refused(path: &Path, offset: usize, reason: &str) -> Refused {
     let advice = match path.ends_with(group_dir(Path::new("")).join(STANDING_FILE)) {
         true => remedy(path),
         false => {
-            "this is no standing file, or a damaged copy: a store's own is DIR/groups/1/standing"
+            "this is no standing file, or a corrupt copy: a store's own is DIR/groups/1/standing"
                 .into()
         }
     };
@@ -131,7 +131,7 @@ impl StandingFile {
     ///
     /// # Errors
     ///
-    /// If it is damaged, newer than this program, or cannot be read.
+    /// If it is corrupt, newer than this program, or cannot be read.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, node: u128) -> Result<Self, Refused> {
         let dir = group_dir(dir);
         disk.create_dir_all(&dir)?;
@@ -453,9 +453,9 @@ mod tests {
             assert!(decode(&bytes[..len]).is_err(), "cut at {len}");
         }
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode(&damaged).is_err(), "bit {bit}");
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode(&corrupt).is_err(), "bit {bit}");
         }
     }
 }

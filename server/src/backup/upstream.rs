@@ -273,7 +273,7 @@ impl Upstream {
     ///
     /// # Errors
     ///
-    /// If the link is lost or silent, a frame is damaged, or `take` fails.
+    /// If the link is lost or silent, a frame is corrupt, or `take` fails.
     pub fn take_frames<T>(
         &mut self,
         mut take: impl FnMut(&mut TcpStream, Frame<'_>, bool) -> Result<Option<T>, Error>,

@@ -1,4 +1,4 @@
-//! A store that is not running, for the verbs that verify and mend one: its disk and its locks.
+//! A store that is not running, for the verbs that verify and repair one: its disk and its locks.
 //!
 //! Nothing is created or written by opening it. Shared locks keep nodes out as long as it is held. The log of a
 //! store may have a spare directory, of which the store's own directory does not know the name: it comes from
@@ -104,7 +104,7 @@ impl StoreAtRest {
         Ok(StoreAtRest { dir, log, disk, lock, _spare_lock })
     }
 
-    /// Lets go of the log, for whoever mends it takes its lock alone. Its spare directory stays locked.
+    /// Lets go of the log, for whoever repairs it takes its lock alone. Its spare directory stays locked.
     pub(crate) fn release_log(&mut self) {
         self.lock = None;
     }

@@ -25,7 +25,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use strandline_wal::disk::Rung;
+use strandline_wal::disk::SyncMethod;
 
 use super::error::{self, Error, Result};
 use super::scratch;
@@ -40,13 +40,13 @@ const SECONDS_MAX: u64 = 3600;
 /// The largest value: larger ones measure the memory.
 const VALUE_BYTES_MAX: u64 = 16 << 20;
 
-/// The rungs that can be asked for, best first.
-const LADDER: [Rung; 5] = [
-    Rung::IoUring,
-    Rung::Pwritev2,
-    Rung::DirectFdatasync,
-    Rung::BufferedFdatasync,
-    Rung::PortableFsync,
+/// The sync methods that can be asked for, best first.
+const PREFERENCE_ORDER: [SyncMethod; 5] = [
+    SyncMethod::IoUring,
+    SyncMethod::Pwritev2,
+    SyncMethod::DirectFdatasync,
+    SyncMethod::BufferedFdatasync,
+    SyncMethod::PortableFsync,
 ];
 
 /// Measure durable writes of ourselves.
@@ -118,8 +118,8 @@ pub(crate) struct LoadArgs {
     pub(crate) dir: Option<PathBuf>,
     /// How durable writes are made: io_uring, pwritev2, direct-fdatasync, buffered-fdatasync or fsync;
     /// probed by default.
-    #[arg(long, value_parser = parse_rung)]
-    pub(crate) rung: Option<Rung>,
+    #[arg(long = "wal-sync-method", value_parser = parse_sync_method)]
+    pub(crate) sync_method: Option<SyncMethod>,
     /// Print one JSON object.
     #[arg(long)]
     pub(crate) json: bool,
@@ -150,7 +150,7 @@ pub(crate) struct ServerArgs {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub(crate) pipeline: u64,
     /// Measure a server that is running there, instead of one of our own. It keeps the keys.
-    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["dir", "rung", "durability"])]
+    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["dir", "sync_method", "durability"])]
     pub(crate) connect: Option<SocketAddr>,
 }
 
@@ -184,12 +184,15 @@ fn to_usize(number: u64) -> usize {
     usize::try_from(number).expect("bounded by the parser of arguments")
 }
 
-/// A rung by its name.
-fn parse_rung(name: &str) -> std::result::Result<Rung, Error> {
-    let found = LADDER.into_iter().find(|rung| rung.name() == name);
+/// A sync method by its name.
+fn parse_sync_method(name: &str) -> std::result::Result<SyncMethod, Error> {
+    let found = PREFERENCE_ORDER.into_iter().find(|sync_method| sync_method.name() == name);
     found.ok_or_else(|| {
-        let names: Vec<&str> = LADDER.iter().map(|rung| rung.name()).collect();
-        Error::Usage { reason: format!("there is no such rung; there are {}", names.join(", ")) }
+        let names: Vec<&str> =
+            PREFERENCE_ORDER.iter().map(|sync_method| sync_method.name()).collect();
+        Error::Usage {
+            reason: format!("there is no such sync method; there are {}", names.join(", ")),
+        }
     })
 }
 
@@ -226,9 +229,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rungs_are_found_by_name() {
-        assert_eq!(parse_rung("pwritev2").expect("there is one"), Rung::Pwritev2);
-        let error = parse_rung("simulated").expect_err("only for tests");
+    fn sync_methods_are_found_by_name() {
+        assert_eq!(parse_sync_method("pwritev2").expect("there is one"), SyncMethod::Pwritev2);
+        let error = parse_sync_method("simulated").expect_err("only for tests");
         assert!(error.to_string().contains("io_uring"), "{error}");
     }
 }

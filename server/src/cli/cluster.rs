@@ -90,7 +90,7 @@ fn status(args: &StatusArgs) -> Result<bool> {
             "leader_id": number("leader_id"),
             "term": number("term"),
             "committed": number("committed"),
-            "everywhere": number("everywhere"),
+            "min_match_index": number("min_match_index"),
             "nodes": members.iter().map(view::Member::json).collect::<Vec<_>>(),
         });
         say_line!("{object}");
@@ -100,7 +100,7 @@ fn status(args: &StatusArgs) -> Result<bool> {
         say_line!("cluster     {}", get("cluster_id"));
         say_line!("leader      node {} in term {}", get("leader_id"), get("term"));
         say_line!("committed   {}", get("committed"));
-        say_line!("everywhere  {}", get("everywhere"));
+        say_line!("min_match_index  {}", get("min_match_index"));
     } else {
         let asked = &args.target.node;
         say_line!("no leader is known to {asked}: is a majority of the nodes running?");
@@ -110,7 +110,7 @@ fn status(args: &StatusArgs) -> Result<bool> {
     }
     if !leads {
         say_line!(
-            "each node knows only its own doubt: ask every one with --node; what to do is in docs/cluster.md, \"When something is wrong\""
+            "each node knows only its own recovery_status: ask every one with --node; what to do is in docs/cluster.md, \"When something is wrong\""
         );
     }
     Ok(leads)

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use clap::Args;
 use rustix::process::{Resource, getrlimit};
 use serde_json::{Value, json};
-use strandline_wal::disk::{ProbeReport, Rung, Verdict, probe};
+use strandline_wal::disk::{ProbeReport, SyncMethod, Verdict, probe};
 
 use super::error::{self, Error, Result};
 
@@ -118,7 +118,9 @@ impl Report {
             }
             _ => {}
         }
-        if !matches!(disk.chosen, Rung::IoUring | Rung::Pwritev2) && !disk.file_system.in_memory {
+        if !matches!(disk.chosen, SyncMethod::IoUring | SyncMethod::Pwritev2)
+            && !disk.file_system.in_memory
+        {
             advice.push(format!(
                 "only {} works well here: ext4 or xfs on a local disk allow better ways",
                 disk.chosen
@@ -145,7 +147,8 @@ impl Report {
     }
 
     fn advice_on_speed(&self) -> Option<String> {
-        let chosen = self.disk.rungs.iter().find(|one| one.rung == self.disk.chosen)?;
+        let chosen =
+            self.disk.sync_methods.iter().find(|one| one.sync_method == self.disk.chosen)?;
         let Verdict::Works(timing) = &chosen.verdict else { return None };
         if timing.median_micros > MEDIAN_MICROS_MAX {
             return Some(format!(
@@ -194,30 +197,30 @@ impl Report {
 
     fn json(&self) -> Value {
         let disk = &self.disk;
-        let rungs: Vec<Value> = disk
-            .rungs
+        let sync_methods: Vec<Value> = disk
+            .sync_methods
             .iter()
             .map(|one| match &one.verdict {
                 Verdict::Works(timing) => json!({
-                    "rung": one.rung.name(),
+                    "sync_method": one.sync_method.name(),
                     "works": true,
                     "median_us": timing.median_micros,
                     "p99_us": timing.p99_micros,
                     "writes_per_s": timing.per_second,
                 }),
                 Verdict::Refused { reason } => {
-                    json!({"rung": one.rung.name(), "works": false, "reason": reason})
+                    json!({"sync_method": one.sync_method.name(), "works": false, "reason": reason})
                 }
                 Verdict::NotTried { reason } => {
-                    json!({"rung": one.rung.name(), "works": null, "reason": reason})
+                    json!({"sync_method": one.sync_method.name(), "works": null, "reason": reason})
                 }
             })
             .collect();
         json!({
             "dir": disk.dir.display().to_string(),
-            "rung": disk.chosen.name(),
+            "sync_method": disk.chosen.name(),
             "why": disk.why,
-            "rungs": rungs,
+            "sync_methods": sync_methods,
             "io_uring_allowed": disk.io_uring_refused.is_none(),
             "direct_alignment": disk.direct_alignment,
             "device": disk.device.as_ref().map(|device| json!({
@@ -263,8 +266,8 @@ mod tests {
         }
         assert!(report.text().contains("advice: this file system is in memory"));
         let json = report.json();
-        assert_eq!(json["rung"], report.disk.chosen.name());
-        assert_eq!(json["rungs"].as_array().map(Vec::len), Some(5));
+        assert_eq!(json["sync_method"], report.disk.chosen.name());
+        assert_eq!(json["sync_methods"].as_array().map(Vec::len), Some(5));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Why a verb of the command line could not do its work.
 //!
 //! The text is the one line that the user sees, so it says what to do. What was asked wrongly ends
-//! with exit code 2, everything else with 3; a bad *answer* (lost writes, damage found) is no error
+//! with exit code 2, everything else with 3; a bad *answer* (lost writes, corruption found) is no error
 //! and has exit code 1.
 
 use std::fmt;
@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 use super::{output, permission};
 
-/// Exit code for an answer that is bad: lost writes, damage found.
+/// Exit code for an answer that is bad: lost writes, corruption found.
 pub(crate) const EXIT_BAD: u8 = 1;
 /// Exit code for wrong usage.
 pub(crate) const EXIT_USAGE: u8 = 2;

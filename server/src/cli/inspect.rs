@@ -1,6 +1,6 @@
 //! `inspect wal|table|manifest|hard-state|standing PATH`: a file as annotated text.
 //!
-//! Reads only, and as much as can be read of a damaged file. The text is for people; the formats are
+//! Reads only, and as much as can be read of a corrupt file. The text is for people; the formats are
 //! described in `docs/format/`. No lock is taken: the file may belong to a running node, and then the
 //! end of the text is what was there at this moment.
 
@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
-use strandline_wal::disk::{Disk, RealDisk, Rung};
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use super::error::{self, Error, Result};
 use crate::backup::standing_file;
@@ -87,13 +87,13 @@ fn describe(args: &InspectArgs) -> Result<String> {
     Ok(text)
 }
 
-/// A disk for reading only: this rung needs no trial, so nothing is created or written.
+/// A disk for reading only: this sync method needs no trial, so nothing is created or written.
 ///
 /// # Errors
 ///
 /// None today; the disk may refuse.
 pub(crate) fn reading_disk(path: &Path) -> Result<Arc<dyn Disk>> {
-    Ok(Arc::new(RealDisk::open(path, Some(Rung::PortableFsync))?))
+    Ok(Arc::new(RealDisk::open(path, Some(SyncMethod::PortableFsync))?))
 }
 
 #[cfg(test)]
@@ -109,8 +109,9 @@ mod tests {
     #[test]
     fn a_segment_is_described() {
         let scratch = Scratch::create(None, "test").expect("there is a temporary directory");
-        let disk =
-            Arc::new(RealDisk::open(scratch.path(), Some(Rung::PortableFsync)).expect("opens"));
+        let disk = Arc::new(
+            RealDisk::open(scratch.path(), Some(SyncMethod::PortableFsync)).expect("opens"),
+        );
         let options = Options { segment_size: 1 << 20, ..Options::default() };
         let (wal, _) = Wal::open(disk, scratch.path(), options).expect("it is empty");
         let lsn = wal.append(b"record").expect("there is room");

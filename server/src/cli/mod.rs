@@ -38,7 +38,7 @@ use crate::start;
 /// Why a verb did not end well.
 #[derive(Debug)]
 pub enum Trouble {
-    /// The answer is bad: something was lost, damaged, or over its bound.
+    /// The answer is bad: something was lost, corrupt, or over its bound.
     Bad(String),
     /// The verb was used wrongly.
     Usage(String),
@@ -129,7 +129,7 @@ enum Verb {
     Inspect(inspect::InspectArgs),
     /// Check every checksum of a store that is not running.
     Verify(verify::VerifyArgs),
-    /// Say what is wrong with a store that is not running, and mend its log.
+    /// Say what is wrong with a store that is not running, and repair its log.
     Repair(repair::RepairArgs),
 }
 

@@ -1,11 +1,11 @@
-//! `repair DIR`: what is wrong with a store's log, what can be mended, and what that costs.
+//! `repair DIR`: what is wrong with a store's log, what can be repaired, and what that costs.
 //!
 //! Without `--apply` nothing is changed: the plan is printed. What loses nothing (a header, a length or a
-//! marker that can be given back, damage among what the tables hold) is mended with `--apply` alone. To end
-//! the log before what is damaged, acknowledged entries and all, the first position that is given up has to be
+//! marker that can be given back, corruption among what the tables hold) is repaired with `--apply` alone. To end
+//! the log before what is corrupt, acknowledged entries and all, the first position that is given up has to be
 //! named, as the plan names it: `--lose-from 1234`. Where another node has the entries this refuses: a
-//! replica is mended by its peers when it is started, a backup by its primary. Whatever a file held
-//! before is kept beside it. Tables and manifest are not mended: then the whole directory is restored from a backup.
+//! replica is repaired by its peers when it is started, a backup by its primary. Whatever a file held
+//! before is kept beside it. Tables and manifest are not repaired: then the whole directory is restored from a backup.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -18,11 +18,11 @@ use strandline_wal::{Lsn, Positions, Salvage, Tail};
 
 use super::at_rest::{StoreArgs, StoreAtRest};
 use super::error::{self, Result};
-use super::verify::{self, Damage, HARD_STATE_FILE, reach, verify_store};
+use super::verify::{self, Corruption, HARD_STATE_FILE, reach, verify_store};
 use crate::backup::standing_file;
 use crate::shell::quoted;
 
-/// Say what is wrong with the log of a store that is not running, and mend it.
+/// Say what is wrong with the log of a store that is not running, and repair it.
 #[derive(Debug, Args)]
 pub(crate) struct RepairArgs {
     #[command(flatten)]
@@ -36,7 +36,7 @@ pub(crate) struct RepairArgs {
     /// Consent to losing acknowledged entries: the first position that is given up, as the plan names it.
     #[arg(long, value_name = "POSITION", requires = "apply")]
     pub(crate) lose_from: Option<u64>,
-    /// Go on although a peer or a primary could mend it: because none is left.
+    /// Go on although a peer or a primary could repair it: because none is left.
     #[arg(long)]
     pub(crate) without_peers: bool,
     /// Print one JSON object.
@@ -44,7 +44,7 @@ pub(crate) struct RepairArgs {
     pub(crate) json: bool,
 }
 
-/// Repairs: exit code 0 if nothing was wrong or all is mended without loss, 1 if something is wrong, remains
+/// Repairs: exit code 0 if nothing was wrong or all is repaired without loss, 1 if something is wrong, remains
 /// so or was given up, 3 if it could not run.
 pub(crate) fn run(args: RepairArgs) -> ExitCode {
     let outcome = repair(&args).map(|report| {
@@ -65,10 +65,10 @@ const NO_MANIFEST: &str = "the manifest of the tables cannot be read, so nobody 
 /// What may be all that is wrong where files are missing.
 const MOUNT: &str = "if a volume is not mounted, mount it; otherwise ";
 
-/// What remains where nothing can be mended. An older file may pass for whole, and lacks what was written since.
+/// What remains where nothing can be repaired. An older file may pass for whole, and lacks what was written since.
 const RESTORE: &str = "restore the whole directory from one backup, never single files";
 
-/// What is left to do without a backup where tables are damaged. A store that runs trims its log, which may have the only good copy.
+/// What is left to do without a backup where tables are corrupt. A store that runs trims its log, which may have the only good copy.
 const COPY_OUT: &str =
     "copy the directory away, start the store, and if it opens copy out what can still be read";
 
@@ -81,20 +81,20 @@ pub(crate) const TAKE_IN_AGAIN: &str = "move the directory away, and start the n
 struct Report {
     salvage: Salvage,
     /// What is wrong with the log.
-    damages: Vec<Damage>,
+    damages: Vec<Corruption>,
     /// What is wrong with everything else; it stays so.
-    others: Vec<Damage>,
-    /// Who could mend it.
+    others: Vec<Corruption>,
+    /// Who could repair it.
     peer: Option<String>,
     /// The last position that the tables hold; none if nobody knows.
     flushed: Option<u64>,
-    /// What is damaged after it was mended, and needed.
+    /// What is corrupt after it was repaired, and needed.
     left: usize,
-    /// Somebody has started the store since it was mended: it has said itself what is damaged, if anything is.
+    /// Somebody has started the store since it was repaired: it has said itself what is corrupt, if anything is.
     is_started: bool,
     /// A backup was taking over its primary's state when it ended, and goes on with that.
     is_unfinished: bool,
-    /// What to do about all that is damaged beside the log, if that comes back without a backup.
+    /// What to do about all that is corrupt beside the log, if that comes back without a backup.
     remedy: Option<String>,
     /// What was typed, for advice that can be pasted.
     command: String,
@@ -104,17 +104,17 @@ fn repair(args: &RepairArgs) -> Result<Report> {
     let mut store = StoreAtRest::open(&args.store)?;
     let found = verify_store(&store)?;
     let state = state_dir(&store.dir);
-    let is_state_damaged = found.others.iter().any(|one| one.is_in(&state));
-    // Of what damaged tables hold, the log may have the only good copy.
-    let held = found.flushed.filter(|_| !is_state_damaged).unwrap_or(0);
+    let is_state_corrupt = found.others.iter().any(|one| one.is_in(&state));
+    // Of what corrupt tables hold, the log may have the only good copy.
+    let held = found.flushed.filter(|_| !is_state_corrupt).unwrap_or(0);
     let needed = Lsn(held.saturating_add(1));
     // The log takes that for no loss, for it is asked for nothing that the tables have. What came after them was in the files that
     // are missing.
-    let is_short = found.is_short && !is_state_damaged;
+    let is_short = found.is_short && !is_state_corrupt;
     let judged = |mut salvage: Salvage| match (found.flushed, salvage.cut) {
         (None, Some(_)) => salvage.refused(NO_MANIFEST.into()),
-        (Some(_), Some(_)) if is_state_damaged => {
-            salvage.refused(both_damaged(&found, &state, &args.store.command("repair")))
+        (Some(_), Some(_)) if is_state_corrupt => {
+            salvage.refused(both_corrupt(&found, &state, &args.store.command("repair")))
         }
         (_, None) if is_short && salvage.changes_segments() => {
             salvage.cut = Some(Positions { first: needed, last: Lsn(u64::MAX / 2) });
@@ -123,7 +123,7 @@ fn repair(args: &RepairArgs) -> Result<Report> {
         _ => salvage,
     };
     let salvage = judged(Salvage::plan(&*store.disk, &store.log, needed)?);
-    // Nobody else has a copy of a mark, and with a damaged one nothing is started.
+    // Nobody else has a copy of a mark, and with a corrupt one nothing is started.
     let is_of_mark_alone = salvage.is_needed() && !salvage.changes_segments();
     let peer = peer(&*store.disk, &store.dir).filter(|_| !args.without_peers);
     let mut report = Report {
@@ -140,12 +140,12 @@ fn repair(args: &RepairArgs) -> Result<Report> {
         salvage,
     };
     for error in &report.salvage.damages {
-        report.damages.push(Damage::of(error.duplicate())?);
+        report.damages.push(Corruption::of(error.duplicate())?);
     }
     let consents = !is_short || args.lose_from.is_some_and(|from| from <= needed.0);
     if args.apply && consents && report.peer.is_none() && report.salvage.is_needed() {
         store.release_log();
-        let is_known = found.flushed.is_some() && !is_state_damaged;
+        let is_known = found.flushed.is_some() && !is_state_corrupt;
         let lose_from = args.lose_from.filter(|_| is_known).map(Lsn);
         let salvage = Salvage::apply(&*store.disk, &store.log, needed, lose_from)?;
         report.salvage = judged(salvage);
@@ -154,7 +154,7 @@ fn repair(args: &RepairArgs) -> Result<Report> {
             let left = verify_store(&store)?;
             report.left = left.others.len();
             report.remedy = peer.or_else(|| remedy(&left, &store.dir));
-            // What is damaged in the log and in the tables is not missed.
+            // What is corrupt in the log and in the tables is not missed.
             if !left.damages.is_empty()
                 && Salvage::plan(&*store.disk, &store.log, needed)?.is_needed()
             {
@@ -171,7 +171,7 @@ fn move_aside(state: &Path) -> String {
     format!("`mv {} {}`", quoted(state), quoted(&state.with_extension("aside")))
 }
 
-/// How all that is damaged beside the log comes back without a backup, if it does: tables from a log that is sound and was
+/// How all that is corrupt beside the log comes back without a backup, if it does: tables from a log that is sound and was
 /// never trimmed.
 fn remedy(found: &verify::Report, dir: &Path) -> Option<String> {
     let (state, standing) = (state_dir(dir), group_dir(dir).join(standing_file::STANDING_FILE));
@@ -198,8 +198,8 @@ fn remedy(found: &verify::Report, dir: &Path) -> Option<String> {
     (is_all && !steps.is_empty()).then(|| steps.join("; "))
 }
 
-/// Why nothing of the log is given up or let go while tables are damaged, and what to do.
-fn both_damaged(found: &verify::Report, state: &Path, command: &str) -> String {
+/// Why nothing of the log is given up or let go while tables are corrupt, and what to do.
+fn both_corrupt(found: &verify::Report, state: &Path, command: &str) -> String {
     let from_log = match found.first {
         0 | 1 => {
             format!(
@@ -210,7 +210,7 @@ fn both_damaged(found: &verify::Report, state: &Path, command: &str) -> String {
         _ => String::new(),
     };
     format!(
-        "tables are damaged as well, and of what they hold the log may have the only good copy, so nothing of it is let go: \
+        "tables are corrupt as well, and of what they hold the log may have the only good copy, so nothing of it is let go: \
          {RESTORE}; if there is none, {COPY_OUT}{from_log}"
     )
 }
@@ -220,7 +220,7 @@ fn peer(disk: &dyn Disk, dir: &Path) -> Option<String> {
     let group = group_dir(dir);
     if group.join(HARD_STATE_FILE).exists() {
         return Some(format!(
-            "this is a replica of a cluster: start it, and its peers send what is damaged; if it does not start, {TAKE_IN_AGAIN}"
+            "this is a replica of a cluster: start it, and its peers send what is corrupt; if it does not start, {TAKE_IN_AGAIN}"
         ));
     }
     let follows =
@@ -234,9 +234,9 @@ fn peer(disk: &dyn Disk, dir: &Path) -> Option<String> {
 
 impl Report {
     fn is_good(&self) -> bool {
-        let is_mended = self.salvage.is_applied && self.salvage.cut.is_none() && self.left == 0;
+        let is_repaired = self.salvage.is_applied && self.salvage.cut.is_none() && self.left == 0;
         let is_sound = self.damages.is_empty() && self.others.is_empty();
-        is_mended || (is_sound && !self.salvage.is_needed())
+        is_repaired || (is_sound && !self.salvage.is_needed())
     }
 
     /// What to do now.
@@ -246,14 +246,14 @@ impl Report {
             return match (salvage.cut, self.left) {
                 (_, 1..) => {
                     let remedy = self.remedy.as_deref().unwrap_or(RESTORE);
-                    format!("mended as far as it goes, and something is left damaged: {remedy}")
+                    format!("repaired as far as it goes, and something is left corrupt: {remedy}")
                 }
                 (None, _) if self.is_started => {
-                    "mended without loss; the store has been started".into()
+                    "repaired without loss; the store has been started".into()
                 }
-                (None, _) => "mended without loss: start the store".into(),
+                (None, _) => "repaired without loss: start the store".into(),
                 (Some(cut), _) => format!(
-                    "mended: the log goes on at position {}; what is left of that which was given up is kept in the \
+                    "repaired: the log goes on at position {}; what is left of that which was given up is kept in the \
                      files named above",
                     cut.first
                 ),
@@ -285,17 +285,18 @@ impl Report {
                 cut.first
             ),
             (None, true) if self.others.is_empty() => {
-                format!("nothing was changed; `{} --apply` mends it without loss", self.command)
+                format!("nothing was changed; `{} --apply` repairs it without loss", self.command)
             }
             (None, true) => format!(
-                "nothing was changed; `{} --apply` mends the log without loss, and says what to do about the rest",
+                "nothing was changed; `{} --apply` repairs the log without loss, and says what to do about the rest",
                 self.command
             ),
             (None, false) if self.others.is_empty() && self.damages.is_empty() => {
-                "there is nothing to mend".into()
+                "there is nothing to repair".into()
             }
             (None, false) if self.others.is_empty() => {
-                "nothing has to be mended: what is damaged is in the tables; start the store".into()
+                "nothing has to be repaired: what is corrupt is in the tables; start the store"
+                    .into()
             }
             (None, false) => {
                 let remedy = self.remedy.clone();
@@ -309,8 +310,8 @@ impl Report {
     fn text(&self) -> String {
         let salvage = &self.salvage;
         let mut text = String::new();
-        for damage in self.damages.iter().chain(&self.others) {
-            text += &damage.line();
+        for corruption in self.damages.iter().chain(&self.others) {
+            text += &corruption.line();
         }
         text += &format!("the tables hold everything up to {}\n", reach(self.flushed));
         if let Tail::Suspect { path, offset, first } = &salvage.tail {
@@ -338,7 +339,7 @@ impl Report {
             }
         }
         for (positions, words) in [
-            (salvage.cut, "given up: the damage, and all that stands behind it"),
+            (salvage.cut, "given up: the corruption, and all that stands behind it"),
             (salvage.let_go, "let go, as by a trim: they are in the tables"),
             (
                 salvage.doubtful,
@@ -371,7 +372,7 @@ impl Report {
         let pair = |range: &Positions| json!([range.first.0, last(range)]);
         let all = |ranges: &[Positions]| ranges.iter().map(pair).collect::<Vec<_>>();
         let one = |range: Option<Positions>| range.as_ref().map_or(Value::Null, pair);
-        let damages = self.damages.iter().chain(&self.others).map(Damage::json);
+        let damages = self.damages.iter().chain(&self.others).map(Corruption::json);
         let suspect = match &salvage.tail {
             Tail::Suspect { path, offset, first } => {
                 json!({"file": path.display().to_string(), "offset": offset, "first": first.0})
@@ -398,7 +399,7 @@ impl Report {
             "peer": self.peer,
             "needed": salvage.is_needed(),
             "applied": salvage.is_applied,
-            "left_damaged": self.left,
+            "left_corrupt": self.left,
             "advice": self.advice(),
         })
     }

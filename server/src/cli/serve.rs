@@ -57,8 +57,8 @@ pub(super) struct Arguments {
     cluster_tls_ca: Option<String>,
     /// How durable writes are made: auto, io_uring, pwritev2, direct-fdatasync, buffered-fdatasync,
     /// fsync.
-    #[arg(long, value_name = "RUNG")]
-    rung: Option<String>,
+    #[arg(long, value_name = "SYNC_METHOD")]
+    wal_sync_method: Option<String>,
     /// When writes are acknowledged: disk (default) or memory.
     #[arg(long, value_name = "LEVEL")]
     durability: Option<String>,
@@ -94,7 +94,7 @@ pub(super) fn run(arguments: &Arguments) -> Outcome {
         ("--cluster-tls-cert", "cluster-tls-cert", arguments.cluster_tls_cert.as_deref()),
         ("--cluster-tls-key", "cluster-tls-key", arguments.cluster_tls_key.as_deref()),
         ("--cluster-tls-ca", "cluster-tls-ca", arguments.cluster_tls_ca.as_deref()),
-        ("--rung", "rung", arguments.rung.as_deref()),
+        ("--wal-sync-method", "wal-sync-method", arguments.wal_sync_method.as_deref()),
         ("--durability", "durability", arguments.durability.as_deref()),
     ];
     for (flag, name, value) in flags {

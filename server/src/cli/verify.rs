@@ -1,6 +1,6 @@
 //! `verify DIR`: reads every checksum of a store that no process has open.
 //!
-//! The log, the manifest and every table are read from front to back, and everything that is damaged
+//! The log, the manifest and every table are read from front to back, and everything that is corrupt
 //! is listed: file, offset, what belongs there, what stands there. Nothing is changed. A shared lock
 //! keeps a node from opening the directory meanwhile; while one has it open, this refuses, since
 //! files come and go then.
@@ -36,7 +36,7 @@ pub(crate) struct VerifyArgs {
     pub(crate) json: bool,
 }
 
-/// Verifies: exit code 0 if nothing is damaged, 1 if something is, 3 if it could not run.
+/// Verifies: exit code 0 if nothing is corrupt, 1 if something is, 3 if it could not run.
 pub(crate) fn run(args: VerifyArgs) -> ExitCode {
     let outcome = verify(&args.store).map(|report| {
         match args.json {
@@ -67,44 +67,44 @@ pub(crate) struct Report {
     /// The end of the log.
     pub(crate) tail: Tail,
     /// What is wrong with the log.
-    pub(crate) damages: Vec<Damage>,
+    pub(crate) damages: Vec<Corruption>,
     /// What is wrong with everything else.
-    pub(crate) others: Vec<Damage>,
+    pub(crate) others: Vec<Corruption>,
     /// Up to where a state goes that this backup was taking over when it ended.
     pub(crate) copy: Option<u64>,
     /// Where a server keeps who the node is, if nothing of that is there.
     pub(crate) lacks_standing: Option<PathBuf>,
 }
 
-/// One damage. Where an error tells no file or offset, the fields are empty.
+/// One corruption. Where an error tells no file or offset, the fields are empty.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Damage {
+pub(crate) struct Corruption {
     file: String,
     offset: u64,
     expected: String,
     found: String,
 }
 
-impl Damage {
-    /// What an error says of damage.
+impl Corruption {
+    /// What an error says of corruption.
     ///
     /// # Errors
     ///
-    /// The error itself if it speaks of no damage: then the answer is not known.
-    pub(crate) fn of(error: strandline_wal::Error) -> Result<Damage> {
+    /// The error itself if it speaks of no corruption: then the answer is not known.
+    pub(crate) fn of(error: strandline_wal::Error) -> Result<Corruption> {
         use strandline_wal::Error as Log;
         let is_unreadable = error.is_unreadable();
         match error {
             Log::Corruption { path, offset, expected, found } => {
-                Ok(Damage { file: path.display().to_string(), offset, expected, found })
+                Ok(Corruption { file: path.display().to_string(), offset, expected, found })
             }
             Log::Foreign { path, expected, found } => {
-                Ok(Damage { file: path.display().to_string(), offset: 0, expected, found })
+                Ok(Corruption { file: path.display().to_string(), offset: 0, expected, found })
             }
             Log::Io { operation, path, offset, source }
                 if is_unreadable || source.kind() == std::io::ErrorKind::NotFound =>
             {
-                Ok(Damage {
+                Ok(Corruption {
                     file: path.display().to_string(),
                     offset,
                     expected: "bytes that can be read".into(),
@@ -124,7 +124,7 @@ fn verify(args: &StoreArgs) -> Result<Report> {
 ///
 /// # Errors
 ///
-/// What keeps the answer from being known; damage is none.
+/// What keeps the answer from being known; corruption is none.
 pub(crate) fn verify_store(store: &StoreAtRest) -> Result<Report> {
     let StoreAtRest { dir, log, disk, .. } = store;
     let mut report = Report {
@@ -151,8 +151,8 @@ pub(crate) fn verify_store(store: &StoreAtRest) -> Result<Report> {
         report.tables = found.tables;
         report.cells = found.checked;
         has_manifest = found.manifest;
-        report.flushed = (has_manifest || found.damage.is_empty()).then_some(found.flushed.0);
-        for error in found.damage {
+        report.flushed = (has_manifest || found.corruption.is_empty()).then_some(found.flushed.0);
+        for error in found.corruption {
             report.others.push(of_store(error, &state)?);
         }
     }
@@ -171,7 +171,7 @@ pub(crate) fn verify_store(store: &StoreAtRest) -> Result<Report> {
     let is_replica = !matches!(identity, Ok(None));
     if let Err(error) = identity {
         let file = group_dir(dir).join(HARD_STATE_FILE).display().to_string();
-        report.others.push(Damage { file, found: error.to_string(), ..Damage::default() });
+        report.others.push(Corruption { file, found: error.to_string(), ..Corruption::default() });
     }
     if log.is_dir() {
         let found = strandline_wal::verify(&**disk, log)?;
@@ -182,14 +182,14 @@ pub(crate) fn verify_store(store: &StoreAtRest) -> Result<Report> {
         report.last = found.last.0;
         report.tail = found.tail;
         for error in found.damages {
-            report.damages.push(Damage::of(error)?);
+            report.damages.push(Corruption::of(error)?);
         }
     }
     if !is_replica && !standing.exists() && report.last > 0 {
         if is_servers(&**disk, log, &state) {
             let found = "there is no such file, and no server starts without it".into();
             let file = standing.display().to_string();
-            report.others.push(Damage { file, found, ..Damage::default() });
+            report.others.push(Corruption { file, found, ..Corruption::default() });
         }
         report.lacks_standing = Some(standing);
     }
@@ -224,19 +224,19 @@ fn is_servers(disk: &dyn Disk, log: &Path, state: &Path) -> bool {
     files(log).any(makes) || files(state).filter(|path| !is_table(path)).any(names)
 }
 
-/// What an error of the store says of damage to `path`.
-fn of_store(error: strandline_engine::Error, path: &Path) -> Result<Damage> {
+/// What an error of the store says of corruption to `path`.
+fn of_store(error: strandline_engine::Error, path: &Path) -> Result<Corruption> {
     match error {
-        strandline_engine::Error::Wal(error) => Damage::of(error),
-        other => Ok(Damage {
+        strandline_engine::Error::Wal(error) => Corruption::of(error),
+        other => Ok(Corruption {
             file: path.display().to_string(),
             found: other.to_string(),
-            ..Damage::default()
+            ..Corruption::default()
         }),
     }
 }
 
-impl Damage {
+impl Corruption {
     /// Whether it is of something in `dir`, or of that itself.
     pub(crate) fn is_in(&self, dir: &Path) -> bool {
         Path::new(&self.file).starts_with(dir)
@@ -244,10 +244,10 @@ impl Damage {
 
     /// For people.
     pub(crate) fn line(&self) -> String {
-        let Damage { file, offset, expected, found } = self;
+        let Corruption { file, offset, expected, found } = self;
         match expected.is_empty() {
-            true => format!("DAMAGED {file}: {found}\n"),
-            false => format!("DAMAGED {file} at {offset}: expected {expected}, found {found}\n"),
+            true => format!("CORRUPT {file}: {found}\n"),
+            false => format!("CORRUPT {file} at {offset}: expected {expected}, found {found}\n"),
         }
     }
 
@@ -271,7 +271,7 @@ impl Report {
         // The log of a store that has no state yet begins with the first position.
         if !has_manifest && first > 1 {
             self.flushed = None;
-            self.others.push(Damage {
+            self.others.push(Corruption {
                 file: state_dir(dir).display().to_string(),
                 offset: 0,
                 expected: format!(
@@ -285,11 +285,11 @@ impl Report {
         // The log is made first, and never without a segment.
         let is_gone = has_manifest && self.segments == 0;
         self.is_short = last < flushed && !is_replica;
-        // A log that is damaged anyway has been told of.
+        // A log that is corrupt anyway has been told of.
         if !self.damages.is_empty() || !(is_gone || self.is_short || first > flushed + 1) {
             return;
         }
-        self.others.push(Damage {
+        self.others.push(Corruption {
             file: log_dir(dir).display().to_string(),
             offset: 0,
             expected: format!("a log that goes on behind position {flushed}, where the tables end"),
@@ -320,8 +320,8 @@ impl Report {
                 path.display()
             );
         }
-        for damage in self.damages.iter().chain(&self.others) {
-            text += &damage.line();
+        for corruption in self.damages.iter().chain(&self.others) {
+            text += &corruption.line();
         }
         // A segment gets its footer when the next one has begun, and not durably.
         let lacking = self.segments.saturating_sub(self.footers + 1);
@@ -349,7 +349,7 @@ impl Report {
                 format!("every record before position {first} and every table is right\n")
             }
             (count, _) => format!(
-                "{count} damaged; `{}` says what can be mended and what that costs\n",
+                "{count} corrupt; `{}` says what can be repaired and what that costs\n",
                 store.command("repair")
             ),
         };
@@ -358,7 +358,7 @@ impl Report {
 
     fn json(&self, dir: &Path) -> Value {
         let damages: Vec<Value> =
-            self.damages.iter().chain(&self.others).map(Damage::json).collect();
+            self.damages.iter().chain(&self.others).map(Corruption::json).collect();
         let suspect = match &self.tail {
             Tail::Suspect { path, offset, first } => {
                 json!({"file": path.display().to_string(), "offset": offset, "first": first.0})
@@ -422,7 +422,7 @@ mod tests {
     }
 
     /// Turns a bit of the first file in `dir` whose name ends like this.
-    fn damage(dir: &Path, ending: &str, offset: u64) {
+    fn corruption(dir: &Path, ending: &str, offset: u64) {
         let mut entries = fs::read_dir(dir).expect("it is there").flatten();
         let path = entries
             .find(|entry| entry.file_name().to_string_lossy().ends_with(ending))
@@ -461,7 +461,7 @@ mod tests {
     #[test]
     fn a_turned_bit_in_a_table_is_found() {
         let scratch = store();
-        damage(&state_dir(scratch.path()), ".table", 100);
+        corruption(&state_dir(scratch.path()), ".table", 100);
         let report = verify(&scratch).expect("it can be read");
         assert_eq!(report.others.len(), 1, "{report:?}");
         assert!(report.others[0].file.ends_with(".table"));

@@ -1,34 +1,34 @@
 //! What clients are told of what was not done.
 
-use strandline_replication::Refusal;
+use strandline_replication::RejectReason;
 
 use crate::refusal::{DISK_FULL, THROTTLED};
 
 /// The answer to what was not done, in words that clients act on: they retry `CLUSTERDOWN`.
-pub(super) fn refusal_text(reason: &Refusal) -> String {
+pub(super) fn refusal_text(reason: &RejectReason) -> String {
     match reason {
-        Refusal::NotLeader { leader: None } => {
+        RejectReason::NotLeader { leader: None } => {
             "CLUSTERDOWN no node is known to lead: nothing was done; try again".into()
         }
-        Refusal::NotLeader { leader: Some(leader) } => format!(
+        RejectReason::NotLeader { leader: Some(leader) } => format!(
             "CLUSTERDOWN node {leader} leads and cannot be reached from here: nothing was done; try \
              again"
         ),
-        Refusal::NoQuorum => {
+        RejectReason::NoQuorum => {
             "CLUSTERDOWN no majority of the nodes answers: nothing was done; try again".into()
         }
-        Refusal::Unheard { voter } => format!(
+        RejectReason::Unheard { voter } => format!(
             "NOREPLICAS node {voter} has not answered lately, and without it a new voter cannot tell what it may \
              acknowledge: nothing was done; start node {voter}, or remove it first if it is lost"
         ),
-        Refusal::Overloaded => THROTTLED.into(),
-        Refusal::Full => DISK_FULL.into(),
-        Refusal::Damaged => {
-            "CLUSTERDOWN the state of this node is damaged and is being replaced by the leader's: ask \
+        RejectReason::Overloaded => THROTTLED.into(),
+        RejectReason::Full => DISK_FULL.into(),
+        RejectReason::Corrupt => {
+            "CLUSTERDOWN the state of this node is corrupt and is being replaced by the leader's: ask \
              another node, or try again"
                 .into()
         }
-        Refusal::Stopped => {
+        RejectReason::Stopped => {
             "CLUSTERDOWN this replica has stopped, see its log: nothing was done".into()
         }
         other => format!("ERR {other:?}: nothing was done"),

@@ -21,7 +21,7 @@
 //! ```
 //!
 //! Little-endian; the list is text as on the command line. The checksum is the first 8 bytes of the
-//! SHA-256 of all that follows it. A file that is damaged is left aside: the book comes again from others.
+//! SHA-256 of all that follows it. A file that is corrupt is left aside: the book comes again from others.
 
 use std::path::Path;
 
@@ -92,7 +92,7 @@ impl Book {
         file.read_at(&mut bytes, 0).ok()?;
         let book = Book::decode(&bytes);
         if book.is_none() {
-            tracing::warn!(path = %path.display(), "damaged; the others tell who the nodes are");
+            tracing::warn!(path = %path.display(), "corrupt; the others tell who the nodes are");
         }
         book
     }

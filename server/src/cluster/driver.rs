@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::Index;
 use strandline_replication::{
-    Body, Error, Event, Outcome, Output, Refusal, Replica, ReplicaId, Role, Term, decode_shared,
-    encode,
+    Body, Error, Event, Outcome, Output, RejectReason, Replica, ReplicaId, Role, Term,
+    decode_shared, encode,
 };
 use tokio::sync::oneshot;
 
@@ -149,7 +149,7 @@ impl Driver {
                 break;
             }
         }
-        self.hand_over();
+        self.transfer_leadership();
     }
 
     pub(super) fn finish_round(&mut self, next_tick: &mut Instant) {
@@ -260,7 +260,7 @@ impl Driver {
             let nodes = self.group.nodes();
             let text = match leader.and_then(|leader| nodes.get(leader)) {
                 Some(node) => format!("READONLY node {} leads: ask {}", node.id, node.address),
-                None => refusal_text(&Refusal::NotLeader { leader: None }),
+                None => refusal_text(&RejectReason::NotLeader { leader: None }),
             };
             let _ = sender.send(Err(text));
             return;
@@ -385,7 +385,7 @@ impl Driver {
             Outcome::Overwritten { .. }
             | Outcome::Unknown { .. }
             | Outcome::Committed(_)
-            | Outcome::Everywhere(_) => {}
+            | Outcome::MinMatchIndex(_) => {}
         }
     }
 }

@@ -9,7 +9,7 @@
 
 use std::time::{Duration, Instant};
 
-use strandline_replication::{Refusal, Replica, Role, Status};
+use strandline_replication::{RejectReason, Replica, Role, Status};
 use strandline_wal::{Space, Stats};
 
 use super::driver::Driver;
@@ -65,8 +65,8 @@ pub struct Health {
     has_memory: bool,
     /// When it handed over last.
     handed_over: Option<Instant>,
-    /// Whether damage of the state has been reported.
-    is_damage_known: bool,
+    /// Whether corruption of the state has been reported.
+    is_corruption_known: bool,
     /// Whether it has been reported that there is no room for the leader's state.
     is_lack_known: bool,
     /// Whether it has been reported that the leader's state cannot be taken over.
@@ -83,15 +83,15 @@ impl Health {
             looked: None,
             has_memory: true,
             handed_over: None,
-            is_damage_known: false,
+            is_corruption_known: false,
             is_lack_known: false,
             is_unusable_known: false,
         }
     }
 
     /// A proposal was refused.
-    pub(super) fn refused(&mut self, reason: &Refusal) {
-        if *reason == Refusal::Full {
+    pub(super) fn refused(&mut self, reason: &RejectReason) {
+        if *reason == RejectReason::Full {
             self.disk = Some(Unfit::Full);
         }
     }
@@ -107,22 +107,22 @@ impl Health {
         }
     }
 
-    /// Says what is damaged of the state, and when it has been replaced.
+    /// Says what is corrupt of the state, and when it has been replaced.
     pub(super) fn note_state(&mut self, status: &Status) {
-        match &status.state_damage {
-            Some(damage) if !self.is_damage_known => tracing::error!(
-                damage,
-                "the state is damaged: this node answers no reads, does not lead, and asks the leader for \
-                 another one; its log is sound, so it goes on acknowledging and voting; what is damaged is \
+        match &status.state_corruption {
+            Some(corruption) if !self.is_corruption_known => tracing::error!(
+                corruption,
+                "the state is corrupt: this node answers no reads, does not lead, and asks the leader for \
+                 another one; its log is sound, so it goes on acknowledging and voting; what is corrupt is \
                  kept as *.aside-1"
             ),
-            None if self.is_damage_known => tracing::warn!(
+            None if self.is_corruption_known => tracing::warn!(
                 applied = status.applied.0,
-                "the damaged state has been replaced by the leader's; check the disk"
+                "the corrupt state has been replaced by the leader's; check the disk"
             ),
             _ => {}
         }
-        self.is_damage_known = status.state_damage.is_some();
+        self.is_corruption_known = status.state_corruption.is_some();
         if status.lacks_room && !self.is_lack_known {
             tracing::error!(
                 "the leader's state does not fit on this disk beside the node's own, both of which are needed until it is whole: \
@@ -136,7 +136,7 @@ impl Health {
             tracing::error!(
                 reason,
                 "the leader's state cannot be taken over, and is asked for again: if its format is newer, give this node the \
-                 leader's version of the program; if it is damaged or cannot be read, check this node's disk and the leader's"
+                 leader's version of the program; if it is corrupt or cannot be read, check this node's disk and the leader's"
             );
         }
         self.is_unusable_known = status.unusable_snapshot.is_some();
@@ -183,10 +183,10 @@ impl Health {
 
 /// Says what opening has found and needs nobody else for.
 pub(super) fn note_opening(replica: &Replica) {
-    if let Some(damage) = replica.db().rebuilt() {
+    if let Some(corruption) = replica.db().rebuilt() {
         tracing::error!(
-            %damage,
-            "the state is damaged; the log has everything, and it is applied again from the beginning"
+            %corruption,
+            "the state is corrupt; the log has everything, and it is applied again from the beginning"
         );
     }
 }
@@ -253,9 +253,9 @@ mod tests {
     #[test]
     fn a_full_disk_and_little_memory_are_found_and_there_is_a_pause() {
         let (mut health, now) = health();
-        health.refused(&Refusal::Overloaded);
+        health.refused(&RejectReason::Overloaded);
         assert_eq!(health.look(now, &at(5, 5, 5), || PLENTY), None);
-        health.refused(&Refusal::Full);
+        health.refused(&RejectReason::Full);
         assert_eq!(health.look(now, &at(5, 5, 5), || PLENTY), Some(Unfit::Full));
         assert_eq!(health.look(now, &at(5, 5, 5), || PLENTY), None, "it was not refused again");
         let later = now + SECOND;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use strandline_engine::{EntryHeader, EntryKind, Index};
 use strandline_replication::{
-    Event, Member, MemberRole, MembershipChange, Outcome, PeerState, PeerStatus, Refusal,
+    Event, Member, MemberRole, MembershipChange, Outcome, PeerState, PeerStatus, RejectReason,
     ReplicaId, Role, Status,
 };
 use strandline_wal::disk::Disk;
@@ -165,7 +165,7 @@ impl Driver {
         match self.offer_entries(vec![payload]) {
             Some(Outcome::Accepted { .. }) => Ok(()),
             Some(Outcome::Refused { reason, .. }) => Err(refusal_text(&reason)),
-            _ => Err(refusal_text(&Refusal::Stopped)),
+            _ => Err(refusal_text(&RejectReason::Stopped)),
         }
     }
 }
@@ -235,7 +235,7 @@ fn refuses_removal(status: &Status, id: ReplicaId, force: bool) -> Option<String
 #[cfg(test)]
 pub(super) mod tests {
     use strandline_engine::Index;
-    use strandline_replication::{Doubt, Membership, PeerStatus, Role, Term};
+    use strandline_replication::{Membership, PeerStatus, RecoveryStatus, Role, Term};
 
     use super::*;
 
@@ -253,26 +253,26 @@ pub(super) mod tests {
             lag_bytes: 0,
             lag_ticks: 0,
             is_active: active.contains(id),
-            is_damaged: false,
+            is_corrupt: false,
             sending: None,
         };
         Status {
-            is_wounded: false,
-            state_damage: None,
+            is_log_corrupt: false,
+            state_corruption: None,
             states_replaced: 0,
-            damaged: 0,
-            mended: 0,
+            corrupt: 0,
+            repaired: 0,
             id: ReplicaId(1),
             role: Role::Leader,
             term: Term(1),
             leader: Some(ReplicaId(1)),
             committed: Index(1),
-            everywhere: Index(1),
+            min_match_index: Index(1),
             applied: Index(1),
             last: Index(1),
             durable: Index(1),
             first: Index(1),
-            doubt: Doubt::Nothing,
+            recovery_status: RecoveryStatus::Normal,
             membership: Membership::new(&members),
             is_changing: false,
             peers: voters.iter().filter(|id| **id != 1).map(peer).collect(),

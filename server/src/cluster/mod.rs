@@ -13,7 +13,6 @@ pub mod book;
 pub mod driver;
 mod forward;
 pub mod group;
-mod hand_over;
 pub mod health;
 pub mod link;
 pub mod members;
@@ -25,6 +24,7 @@ pub mod secret;
 pub mod time;
 #[cfg(feature = "tls")]
 pub mod tls;
+mod transfer_leadership;
 pub mod watch;
 
 pub use book::Book;

@@ -114,7 +114,7 @@ impl fmt::Display for Error {
             }
             Error::OwnMissing(id) => write!(
                 out,
-                "--cluster: node {id} is not in the list; name this node there too, or mend --node-id"
+                "--cluster: node {id} is not in the list; name this node there too, or repair --node-id"
             ),
             Error::TooMany(count) => {
                 write!(out, "--cluster: {count} nodes are listed, {NODES_MAX} at the most can be")

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use strandline_engine::{EntryHeader, Index};
-use strandline_replication::{Outcome, Output, Refusal, ReplicaId, Role, Term};
+use strandline_replication::{Outcome, Output, RejectReason, ReplicaId, Role, Term};
 
 use super::Frame;
 use super::answer::refusal_text;
@@ -63,12 +63,12 @@ impl Driver {
                 return None;
             }
         } else if self.prepared_in != self.term() {
-            self.refuse(run, &Refusal::Overloaded);
+            self.refuse(run, &RejectReason::Overloaded);
             return None;
         }
         let mut entries = payloads.iter_mut();
         if let Err(error) = entries.try_for_each(|entry| EntryHeader::stamp_time(entry, now_ms)) {
-            self.refuse(run, &Refusal::Invalid { reason: error.to_string() });
+            self.refuse(run, &RejectReason::Invalid { reason: error.to_string() });
             return None;
         }
         Some(Proposal { payloads, run })
@@ -87,7 +87,7 @@ impl Driver {
                 self.health.refused(&reason);
                 reason
             }
-            _ => Refusal::Stopped,
+            _ => RejectReason::Stopped,
         };
         for (_, run) in offer.runs {
             self.refuse(run, &reason);
@@ -120,19 +120,19 @@ impl Driver {
         // Nobody forwards for others twice, and housekeeping is the leader's own.
         let Some(run) = run else { return };
         if Arc::ptr_eq(&run.mailbox, &self.remote) {
-            return self.refuse(Some(run), &Refusal::NotLeader { leader: None });
+            return self.refuse(Some(run), &RejectReason::NotLeader { leader: None });
         }
         let id = self.token();
         let forward = Forward { id, protocol: run.protocol, payloads };
         if self.peers.send(leader, Frame::Forward(forward.encode())) {
             self.forwarded.insert(id, run, leader);
         } else {
-            self.refuse(Some(run), &Refusal::NotLeader { leader: Some(leader) });
+            self.refuse(Some(run), &RejectReason::NotLeader { leader: Some(leader) });
         }
     }
 
     /// Answers a run of which nothing was proposed.
-    pub(super) fn refuse(&self, run: Option<Run>, reason: &Refusal) {
+    pub(super) fn refuse(&self, run: Option<Run>, reason: &RejectReason) {
         let Some(run) = run else { return };
         self.answer(run, refusal_text(reason).as_bytes());
     }

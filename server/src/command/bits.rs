@@ -4,7 +4,7 @@ use super::numbers;
 use super::string::inclusive_range;
 use crate::apply::Apply;
 use crate::reader::Reader;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 use crate::value::{PAYLOAD_LEN_MAX, Stored};
 
@@ -12,8 +12,8 @@ use crate::value::{PAYLOAD_LEN_MAX, Stored};
 const REDIS_LEN_MAX: usize = 512 << 20;
 
 /// A bit's byte, and its mask there.
-fn parse_offset(argument: &[u8], len_max: usize) -> Result<(usize, u8), Refusal> {
-    let out_of_range = Refusal::other("ERR bit offset is not an integer or out of range");
+fn parse_offset(argument: &[u8], len_max: usize) -> Result<(usize, u8), CommandError> {
+    let out_of_range = CommandError::other("ERR bit offset is not an integer or out of range");
     let offset = numbers::integer(argument).ok().and_then(|offset| usize::try_from(offset).ok());
     let offset = offset.ok_or(out_of_range.clone())?;
     if offset / 8 >= len_max {
@@ -36,18 +36,18 @@ pub(super) fn getbit(
     Ok(())
 }
 
-fn parse_setbit(args: Args<'_>) -> Result<(usize, u8, bool), Refusal> {
+fn parse_setbit(args: Args<'_>) -> Result<(usize, u8, bool), CommandError> {
     let (byte, mask) = parse_offset(args.at(2), PAYLOAD_LEN_MAX)?;
     let bit = match args.at(3) {
         b"0" => false,
         b"1" => true,
-        _ => return Err(Refusal::other("ERR bit is not an integer or out of range")),
+        _ => return Err(CommandError::other("ERR bit is not an integer or out of range")),
     };
     Ok((byte, mask, bit))
 }
 
 /// Refuses a bit that is none.
-pub(super) fn check_setbit(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_setbit(args: Args<'_>) -> Result<(), CommandError> {
     parse_setbit(args).map(drop)
 }
 
@@ -87,7 +87,7 @@ pub(super) fn bitcount(
     let (start, end) = match args.len() {
         2 => (0, -1),
         4 | 5 => (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?),
-        _ => return Err(Refusal::Syntax.into()),
+        _ => return Err(CommandError::Syntax.into()),
     };
     if start < 0 && end < 0 && start > end {
         // Redis says so before it looks at the unit.
@@ -96,7 +96,7 @@ pub(super) fn bitcount(
     }
     let by_bit = match args.len() {
         5 if args.is(4, "bit") => true,
-        5 if !args.is(4, "byte") => return Err(Refusal::Syntax.into()),
+        5 if !args.is(4, "byte") => return Err(CommandError::Syntax.into()),
         _ => false,
     };
     let count: usize = if by_bit {

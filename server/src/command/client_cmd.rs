@@ -7,17 +7,17 @@ use super::object::{help, subcommand_arity, unknown_subcommand};
 use super::{Next, numbers};
 use crate::client::Client;
 use crate::clock;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 use crate::session::{Connection, ReplyMode};
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 
 /// A client's name, which has neither spaces nor line ends nor special characters.
-pub(super) fn checked_name(name: &[u8]) -> std::result::Result<String, Refusal> {
+pub(super) fn checked_name(name: &[u8]) -> std::result::Result<String, CommandError> {
     match std::str::from_utf8(name) {
         Ok(name) if name.bytes().all(|byte| byte.is_ascii_graphic()) => Ok(name.to_owned()),
-        _ => Err(Refusal::other(
+        _ => Err(CommandError::other(
             "ERR Client names cannot contain spaces, newlines or special characters.",
         )),
     }
@@ -100,22 +100,22 @@ const HELP: &[&str] = &[
     "    Print this help.",
 ];
 
-fn on_or_off(argument: &[u8]) -> std::result::Result<bool, Refusal> {
+fn on_or_off(argument: &[u8]) -> std::result::Result<bool, CommandError> {
     match argument.to_ascii_lowercase().as_slice() {
         b"on" => Ok(true),
         b"off" => Ok(false),
-        _ => Err(Refusal::Syntax),
+        _ => Err(CommandError::Syntax),
     }
 }
 
 /// Whether clients of this type are meant; there is only one type here.
-fn is_normal(argument: &[u8]) -> std::result::Result<bool, Refusal> {
+fn is_normal(argument: &[u8]) -> std::result::Result<bool, CommandError> {
     match argument.to_ascii_lowercase().as_slice() {
         b"normal" => Ok(true),
         b"master" | b"replica" | b"slave" | b"pubsub" => Ok(false),
         _ => {
             let name = String::from_utf8_lossy(argument);
-            Err(Refusal::Other(format!("ERR Unknown client type '{name}'").into()))
+            Err(CommandError::Other(format!("ERR Unknown client type '{name}'").into()))
         }
     }
 }
@@ -127,17 +127,17 @@ fn list(connection: &Connection<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
             clients.clear();
         }
     } else if args.len() > 3 && args.is(2, "id") {
-        let ids: std::result::Result<Vec<u64>, Refusal> = args
+        let ids: std::result::Result<Vec<u64>, CommandError> = args
             .from(3)
             .map(|id| {
                 let id = numbers::integer(id).ok().and_then(|id| u64::try_from(id).ok());
-                id.ok_or(Refusal::other("ERR Invalid client ID"))
+                id.ok_or(CommandError::other("ERR Invalid client ID"))
             })
             .collect();
         let ids = ids?;
         clients.retain(|client| ids.contains(&client.id));
     } else if args.len() != 2 {
-        return Err(Refusal::Syntax.into());
+        return Err(CommandError::Syntax.into());
     }
     let line = |client: &Arc<Client>| {
         client.line((client.id == connection.client.id).then_some(args)) + "\n"
@@ -153,12 +153,14 @@ fn set_info(connection: &Connection<'_>, args: Args<'_>, reply: &mut Reply<'_>) 
     let is_name = args.is(2, "lib-name");
     if !is_name && !args.is(2, "lib-ver") {
         let option = String::from_utf8_lossy(args.at(2));
-        return Err(Refusal::Other(format!("ERR Unrecognized option '{option}'").into()).into());
+        return Err(
+            CommandError::Other(format!("ERR Unrecognized option '{option}'").into()).into()
+        );
     }
     let Some(value) = value else {
         let text = "cannot contain spaces, newlines or special characters.";
         let option = if is_name { "lib-name" } else { "lib-ver" };
-        return Err(Refusal::Other(format!("ERR {option} {text}").into()).into());
+        return Err(CommandError::Other(format!("ERR {option} {text}").into()).into());
     };
     let mut identity = connection.client.identity();
     if is_name {
@@ -180,18 +182,18 @@ struct Filter {
 }
 
 impl Filter {
-    fn parse(args: Args<'_>) -> std::result::Result<Self, Refusal> {
+    fn parse(args: Args<'_>) -> std::result::Result<Self, CommandError> {
         let mut filter =
             Self { id: None, address: None, local_address: None, normal: true, skips_me: true };
         if args.len() % 2 == 1 {
-            return Err(Refusal::Syntax);
+            return Err(CommandError::Syntax);
         }
         for at in (2..args.len()).step_by(2) {
             let value = args.at(at + 1);
             let text = String::from_utf8_lossy(value).into_owned();
             if args.is(at, "id") {
                 let id = numbers::integer(value).ok().and_then(|id| u64::try_from(id).ok());
-                let refusal = Refusal::other("ERR client-id should be greater than 0");
+                let refusal = CommandError::other("ERR client-id should be greater than 0");
                 filter.id = Some(id.filter(|id| *id > 0).ok_or(refusal)?);
             } else if args.is(at, "addr") {
                 filter.address = Some(text);
@@ -201,16 +203,16 @@ impl Filter {
                 filter.normal = is_normal(value)?;
             } else if args.is(at, "user") {
                 if text != "default" {
-                    return Err(Refusal::Other(format!("ERR No such user '{text}'").into()));
+                    return Err(CommandError::Other(format!("ERR No such user '{text}'").into()));
                 }
             } else if args.is(at, "skipme") {
                 filter.skips_me = match text.to_ascii_lowercase().as_str() {
                     "yes" => true,
                     "no" => false,
-                    _ => return Err(Refusal::Syntax),
+                    _ => return Err(CommandError::Syntax),
                 };
             } else {
-                return Err(Refusal::Syntax);
+                return Err(CommandError::Syntax);
             }
         }
         Ok(filter)
@@ -241,7 +243,7 @@ fn kill(connection: &Connection<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
     let meant: Vec<Arc<Client>> =
         all.into_iter().filter(|client| filter.means(client, own_id)).collect();
     if is_old_form && meant.is_empty() {
-        return Err(Refusal::other("ERR No such client").into());
+        return Err(CommandError::other("ERR No such client").into());
     }
     for client in meant.iter().filter(|client| client.id != own_id) {
         client.kill();
@@ -257,12 +259,15 @@ fn kill(connection: &Connection<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
 
 fn pause(connection: &Connection<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
     let timeout = numbers::integer(args.at(2)).ok().and_then(|ms| u64::try_from(ms).ok());
-    let timeout = timeout.ok_or(Refusal::other("ERR timeout is not an integer or out of range"))?;
+    let timeout =
+        timeout.ok_or(CommandError::other("ERR timeout is not an integer or out of range"))?;
     let all = match args.get(3) {
         None => true,
         Some(_) if args.is(3, "all") => true,
         Some(_) if args.is(3, "write") => false,
-        Some(_) => return Err(Refusal::other("ERR CLIENT PAUSE mode must be WRITE or ALL").into()),
+        Some(_) => {
+            return Err(CommandError::other("ERR CLIENT PAUSE mode must be WRITE or ALL").into());
+        }
     };
     let pause = &connection.server.pause;
     pause.all.store(all, Ordering::Relaxed);
@@ -281,7 +286,7 @@ fn set_reply_mode(
         b"off" => ReplyMode::Off,
         b"skip" if connection.state.reply_mode == ReplyMode::Off => ReplyMode::Off,
         b"skip" => ReplyMode::SkipNext,
-        _ => return Err(Refusal::Syntax.into()),
+        _ => return Err(CommandError::Syntax.into()),
     };
     reply.ok();
     Ok(())

@@ -2,7 +2,7 @@
 
 use super::object::{help, subcommand_arity, unknown_subcommand};
 use super::{Command, Next, pattern, table};
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 use crate::session::Connection;
 
@@ -106,15 +106,16 @@ fn docs(args: Args<'_>, reply: &mut Reply<'_>) {
 }
 
 fn get_keys(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
-    let command = table::find(args.at(2)).ok_or(Refusal::other("ERR Invalid command specified"))?;
+    let command =
+        table::find(args.at(2)).ok_or(CommandError::other("ERR Invalid command specified"))?;
     let count = args.len() - 2;
     if !command.takes(count) {
         let text = "ERR Invalid number of arguments specified for command";
-        return Err(Refusal::other(text).into());
+        return Err(CommandError::other(text).into());
     }
     let places: Vec<usize> = command.key_places(count).collect();
     if places.is_empty() {
-        return Err(Refusal::other("ERR The command has no key arguments").into());
+        return Err(CommandError::other("ERR The command has no key arguments").into());
     }
     reply.array(places.len());
     for place in places {
@@ -139,7 +140,7 @@ fn list(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
                 group => command.group.as_bytes() == group,
             })
         }
-        _ => return Err(Refusal::Syntax.into()),
+        _ => return Err(CommandError::Syntax.into()),
     };
     let names: Vec<&str> = table::COMMANDS
         .iter()

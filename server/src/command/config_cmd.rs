@@ -3,7 +3,7 @@
 use super::object::{help, subcommand_arity, unknown_subcommand};
 use super::{Next, pattern};
 use crate::config::{ConfigError, Origin};
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 use crate::session::Connection;
 
@@ -24,7 +24,7 @@ pub(super) fn config(
             reply.ok();
         }
         (b"rewrite", 2) => {
-            return Err(Refusal::other(
+            return Err(CommandError::other(
                 "ERR The server does not change its configuration file: write the settings there \
                  yourself, `strandline config check` tells whether they are understood",
             )
@@ -100,15 +100,15 @@ fn set(connection: &Connection<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Re
         Err(ConfigError::Unknown { name, origin: Origin::Command }) => {
             let text =
                 format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'");
-            Err(Refusal::Other(text.into()).into())
+            Err(CommandError::Other(text.into()).into())
         }
         Err(ConfigError::Invalid { name, expected, .. }) => Err(failed(name, &expected)),
         Err(ConfigError::Fixed { name }) => Err(failed(name, "can't set immutable config")),
-        Err(error) => Err(Refusal::Other(format!("ERR {error}").into()).into()),
+        Err(error) => Err(CommandError::Other(format!("ERR {error}").into()).into()),
     }
 }
 
 fn failed(name: &str, reason: &str) -> Failure {
     let text = format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}");
-    Refusal::Other(text.into()).into()
+    CommandError::Other(text.into()).into()
 }

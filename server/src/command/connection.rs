@@ -4,7 +4,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use super::{Next, numbers};
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Protocol, Reply};
 use crate::session::{Connection, ReplyMode};
 
@@ -18,7 +18,7 @@ pub(super) fn ping(_: &mut Connection<'_>, args: Args<'_>, reply: &mut Reply<'_>
     match args.len() {
         1 => reply.simple("PONG"),
         2 => reply.bulk(args.at(1)),
-        _ => return Err(Refusal::Arity("ping".into()).into()),
+        _ => return Err(CommandError::Arity("ping".into()).into()),
     }
     Ok(Next::Continue)
 }
@@ -76,14 +76,14 @@ pub(super) fn auth(
     reply: &mut Reply<'_>,
 ) -> Result {
     if args.len() > 3 {
-        return Err(Refusal::Syntax.into());
+        return Err(CommandError::Syntax.into());
     }
     let (user, password) = match args.len() {
         2 => (None, args.at(1)),
         _ => (Some(args.at(1)), args.at(2)),
     };
     if user.is_none() && !connection.server.needs_password() {
-        return Err(Refusal::other(
+        return Err(CommandError::other(
             "ERR AUTH <password> called without any password configured for the default user. Are \
              you sure your configuration is correct?",
         )
@@ -98,14 +98,14 @@ fn authenticate(
     connection: &mut Connection<'_>,
     user: &[u8],
     given: &[u8],
-) -> std::result::Result<(), Refusal> {
+) -> std::result::Result<(), CommandError> {
     let is_right = {
         let password = connection.server.password.read().unwrap_or_else(PoisonError::into_inner);
         // Without a password every one is right, as with Redis' user that needs none.
         password.is(given) || !password.is_needed()
     };
     if user != b"default" || !is_right {
-        return Err(Refusal::other(
+        return Err(CommandError::other(
             "WRONGPASS invalid username-password pair or user is disabled.",
         ));
     }
@@ -125,10 +125,10 @@ pub(super) fn hello(
         protocol = Some(match numbers::integer(version) {
             Ok(2) => Protocol::Resp2,
             Ok(3) => Protocol::Resp3,
-            Ok(_) => return Err(Refusal::other("NOPROTO unsupported protocol version").into()),
+            Ok(_) => return Err(CommandError::other("NOPROTO unsupported protocol version").into()),
             Err(_) => {
                 let text = "ERR Protocol version is not an integer or out of range";
-                return Err(Refusal::other(text).into());
+                return Err(CommandError::other(text).into());
             }
         });
     }
@@ -144,14 +144,14 @@ pub(super) fn hello(
         } else {
             let option = String::from_utf8_lossy(args.at(at));
             let text = format!("ERR Syntax error in HELLO option '{option}'");
-            return Err(Refusal::Other(text.into()).into());
+            return Err(CommandError::Other(text.into()).into());
         }
     }
     if let Some((user, password)) = credentials {
         authenticate(connection, user, password)?;
     }
     if !connection.state.is_authenticated {
-        return Err(Refusal::other(
+        return Err(CommandError::other(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
              HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and \
              select the RESP protocol version at the same time",

@@ -3,7 +3,7 @@
 use super::float::Float;
 use super::numbers::integer;
 use crate::apply::Apply;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply, push_decimal};
 
 /// `INCR key`
@@ -25,7 +25,7 @@ pub(super) fn decr(
 }
 
 /// Refuses an increment that is no number.
-pub(super) fn check_incrby(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_incrby(args: Args<'_>) -> Result<(), CommandError> {
     integer(args.at(2)).map(drop)
 }
 
@@ -38,12 +38,12 @@ pub(super) fn incrby(
     add(apply, args, integer(args.at(2))?, reply)
 }
 
-fn parse_decrement(args: Args<'_>) -> Result<i64, Refusal> {
-    integer(args.at(2))?.checked_neg().ok_or(Refusal::other("ERR decrement would overflow"))
+fn parse_decrement(args: Args<'_>) -> Result<i64, CommandError> {
+    integer(args.at(2))?.checked_neg().ok_or(CommandError::other("ERR decrement would overflow"))
 }
 
 /// Refuses a decrement that is no number, or has no negative.
-pub(super) fn check_decrby(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_decrby(args: Args<'_>) -> Result<(), CommandError> {
     parse_decrement(args).map(drop)
 }
 
@@ -64,7 +64,7 @@ fn add(
 ) -> Result<(), Failure> {
     let place = apply.find(args.at(1))?;
     let before = place.live().map(|stored| integer(stored.payload())).transpose()?.unwrap_or(0);
-    let after = before.checked_add(increment).ok_or(Refusal::Overflow)?;
+    let after = before.checked_add(increment).ok_or(CommandError::Overflow)?;
     let mut payload = Vec::with_capacity(20);
     push_decimal(&mut payload, after);
     apply.put(&place, &payload, place.expire_ms())?;
@@ -73,8 +73,8 @@ fn add(
 }
 
 /// Refuses an increment that is no number.
-pub(super) fn check_incrbyfloat(args: Args<'_>) -> Result<(), Refusal> {
-    Float::parse(args.at(2)).map(drop).ok_or(Refusal::NotFloat)
+pub(super) fn check_incrbyfloat(args: Args<'_>) -> Result<(), CommandError> {
+    Float::parse(args.at(2)).map(drop).ok_or(CommandError::NotFloat)
 }
 
 /// `INCRBYFLOAT key increment`
@@ -85,11 +85,11 @@ pub(super) fn incrbyfloat(
 ) -> Result<(), Failure> {
     let place = apply.find(args.at(1))?;
     let before = match place.live() {
-        Some(stored) => Float::parse(stored.payload()).ok_or(Refusal::NotFloat)?,
+        Some(stored) => Float::parse(stored.payload()).ok_or(CommandError::NotFloat)?,
         None => Float::ZERO,
     };
-    let increment = Float::parse(args.at(2)).ok_or(Refusal::NotFloat)?;
-    let after = before.add(increment).ok_or(Refusal::NanOrInfinity)?.to_string();
+    let increment = Float::parse(args.at(2)).ok_or(CommandError::NotFloat)?;
+    let after = before.add(increment).ok_or(CommandError::NanOrInfinity)?.to_string();
     apply.put(&place, after.as_bytes(), place.expire_ms())?;
     reply.bulk(after.as_bytes());
     Ok(())

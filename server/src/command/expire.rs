@@ -5,7 +5,7 @@
 use super::numbers;
 use crate::apply::Apply;
 use crate::reader::Reader;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 use crate::value::Stored;
 
@@ -32,9 +32,9 @@ impl Expiry {
         unit: TimeUnit,
         is_relative: bool,
         name: &'static str,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, CommandError> {
         let expiry = Self::parse_any(argument, unit, is_relative, name)?;
-        if expiry.ms <= 0 { Err(Refusal::InvalidExpire(name)) } else { Ok(expiry) }
+        if expiry.ms <= 0 { Err(CommandError::InvalidExpire(name)) } else { Ok(expiry) }
     }
 
     fn parse_any(
@@ -42,23 +42,23 @@ impl Expiry {
         unit: TimeUnit,
         is_relative: bool,
         name: &'static str,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, CommandError> {
         let time = numbers::integer(argument)?;
         let ms = match unit {
             TimeUnit::Milliseconds => Some(time),
             TimeUnit::Seconds => time.checked_mul(1000),
         };
-        let ms = ms.ok_or(Refusal::InvalidExpire(name))?;
+        let ms = ms.ok_or(CommandError::InvalidExpire(name))?;
         Ok(Self { ms, is_relative })
     }
 
     /// The absolute time in milliseconds since 1970; 0 stands for all times before that.
-    pub(super) fn at_ms(self, now_ms: u64, name: &'static str) -> Result<u64, Refusal> {
+    pub(super) fn at_ms(self, now_ms: u64, name: &'static str) -> Result<u64, CommandError> {
         if !self.is_relative {
             return Ok(u64::try_from(self.ms).unwrap_or(0));
         }
         let now_ms = i64::try_from(now_ms).unwrap_or(i64::MAX);
-        let at_ms = now_ms.checked_add(self.ms).ok_or(Refusal::InvalidExpire(name))?;
+        let at_ms = now_ms.checked_add(self.ms).ok_or(CommandError::InvalidExpire(name))?;
         Ok(u64::try_from(at_ms).unwrap_or(0))
     }
 }
@@ -74,7 +74,7 @@ pub(super) struct ExpiryOption<'a> {
 
 impl<'a> ExpiryOption<'a> {
     /// The option at `at`, and the value after it.
-    pub(super) fn find(args: Args<'a>, at: usize) -> Result<Self, Refusal> {
+    pub(super) fn find(args: Args<'a>, at: usize) -> Result<Self, CommandError> {
         let options = [
             ("ex", TimeUnit::Seconds, true),
             ("px", TimeUnit::Milliseconds, true),
@@ -86,12 +86,12 @@ impl<'a> ExpiryOption<'a> {
             (Some((_, unit, is_relative)), Some(argument)) => {
                 Ok(Self { argument, unit, is_relative })
             }
-            _ => Err(Refusal::Syntax),
+            _ => Err(CommandError::Syntax),
         }
     }
 
     /// The expiry.
-    pub(super) fn parse(self, name: &'static str) -> Result<Expiry, Refusal> {
+    pub(super) fn parse(self, name: &'static str) -> Result<Expiry, CommandError> {
         Expiry::parse(self.argument, self.unit, self.is_relative, name)
     }
 }
@@ -106,7 +106,7 @@ struct Conditions {
 }
 
 impl Conditions {
-    fn parse(args: Args<'_>) -> Result<Self, Refusal> {
+    fn parse(args: Args<'_>) -> Result<Self, CommandError> {
         let mut conditions = Self::default();
         for (at, word) in args.from(3).enumerate().map(|(at, word)| (at + 3, word)) {
             if args.is(at, "nx") {
@@ -119,16 +119,16 @@ impl Conditions {
                 conditions.lt = true;
             } else {
                 let word = String::from_utf8_lossy(word);
-                return Err(Refusal::Other(format!("ERR Unsupported option {word}").into()));
+                return Err(CommandError::Other(format!("ERR Unsupported option {word}").into()));
             }
         }
         if conditions.nx && (conditions.xx || conditions.gt || conditions.lt) {
-            return Err(Refusal::other(
+            return Err(CommandError::other(
                 "ERR NX and XX, GT or LT options at the same time are not compatible",
             ));
         }
         if conditions.gt && conditions.lt {
-            return Err(Refusal::other(
+            return Err(CommandError::other(
                 "ERR GT and LT options at the same time are not compatible",
             ));
         }
@@ -145,7 +145,7 @@ impl Conditions {
 }
 
 /// Refuses conditions that do not fit together, and times that are none.
-pub(super) fn check_expire(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_expire(args: Args<'_>) -> Result<(), CommandError> {
     Conditions::parse(args)?;
     numbers::integer(args.at(2)).map(drop)
 }

@@ -4,7 +4,7 @@ use super::numbers;
 use crate::apply::Apply;
 use crate::databases::DATABASE_COUNT;
 use crate::reader::Reader;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 
 /// `EXISTS key [key ...]` and `TOUCH`: a key that is named twice counts twice.
@@ -66,7 +66,7 @@ pub(super) fn rename(
     reply: &mut Reply<'_>,
 ) -> Result<(), Failure> {
     let place = apply.find(args.at(1))?;
-    let stored = place.live().ok_or(Refusal::NoSuchKey)?;
+    let stored = place.live().ok_or(CommandError::NoSuchKey)?;
     if args.at(1) != args.at(2) {
         apply.delete(&place)?;
         let target = apply.find(args.at(2))?;
@@ -83,7 +83,7 @@ pub(super) fn renamenx(
     reply: &mut Reply<'_>,
 ) -> Result<(), Failure> {
     let place = apply.find(args.at(1))?;
-    let stored = place.live().ok_or(Refusal::NoSuchKey)?;
+    let stored = place.live().ok_or(CommandError::NoSuchKey)?;
     let target = apply.find(args.at(2))?;
     let is_free = target.live().is_none();
     if is_free {
@@ -95,7 +95,7 @@ pub(super) fn renamenx(
 }
 
 /// Where `COPY` copies to, and whether over what is there.
-fn parse_copy(args: Args<'_>) -> Result<(Option<usize>, bool), Refusal> {
+fn parse_copy(args: Args<'_>) -> Result<(Option<usize>, bool), CommandError> {
     let (mut database, mut replaces) = (None, false);
     let mut at = 3;
     while at < args.len() {
@@ -105,7 +105,7 @@ fn parse_copy(args: Args<'_>) -> Result<(Option<usize>, bool), Refusal> {
             database = Some(numbers::database(args.at(at + 1))?);
             at += 1;
         } else {
-            return Err(Refusal::Syntax);
+            return Err(CommandError::Syntax);
         }
         at += 1;
     }
@@ -113,7 +113,7 @@ fn parse_copy(args: Args<'_>) -> Result<(Option<usize>, bool), Refusal> {
 }
 
 /// Refuses options that do not exist.
-pub(super) fn check_copy(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_copy(args: Args<'_>) -> Result<(), CommandError> {
     parse_copy(args).map(drop)
 }
 
@@ -126,7 +126,7 @@ pub(super) fn copy(
     let (database, replaces) = parse_copy(args)?;
     let database = database.unwrap_or(apply.database);
     if database == apply.database && args.at(1) == args.at(2) {
-        return Err(Refusal::other("ERR source and destination objects are the same").into());
+        return Err(CommandError::other("ERR source and destination objects are the same").into());
     }
     let place = apply.find(args.at(1))?;
     let target = apply.find_in(database, args.at(2))?;
@@ -142,7 +142,7 @@ pub(super) fn copy(
 }
 
 /// Refuses a database that does not exist.
-pub(super) fn check_move(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_move(args: Args<'_>) -> Result<(), CommandError> {
     numbers::database(args.at(2)).map(drop)
 }
 
@@ -154,7 +154,7 @@ pub(super) fn move_key(
 ) -> Result<(), Failure> {
     let database = numbers::database(args.at(2))?;
     if database == apply.database {
-        return Err(Refusal::other("ERR source and destination objects are the same").into());
+        return Err(CommandError::other("ERR source and destination objects are the same").into());
     }
     let place = apply.find(args.at(1))?;
     let target = apply.find_in(database, args.at(1))?;
@@ -171,11 +171,11 @@ pub(super) fn move_key(
 }
 
 /// Refuses options that do not exist. `SYNC` and `ASYNC` make no difference here.
-pub(super) fn check_flush(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_flush(args: Args<'_>) -> Result<(), CommandError> {
     match args.len() {
         1 => Ok(()),
         2 if args.is(1, "sync") || args.is(1, "async") => Ok(()),
-        _ => Err(Refusal::Syntax),
+        _ => Err(CommandError::Syntax),
     }
 }
 
@@ -203,15 +203,15 @@ pub(super) fn flushall(
     Ok(())
 }
 
-fn parse_swapdb(args: Args<'_>) -> Result<(usize, usize), Refusal> {
+fn parse_swapdb(args: Args<'_>) -> Result<(usize, usize), CommandError> {
     for (at, text) in [(1, "ERR invalid first DB index"), (2, "ERR invalid second DB index")] {
-        numbers::integer(args.at(at)).map_err(|_| Refusal::other(text))?;
+        numbers::integer(args.at(at)).map_err(|_| CommandError::other(text))?;
     }
     Ok((numbers::database(args.at(1))?, numbers::database(args.at(2))?))
 }
 
 /// Refuses databases that do not exist.
-pub(super) fn check_swapdb(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_swapdb(args: Args<'_>) -> Result<(), CommandError> {
     parse_swapdb(args).map(drop)
 }
 

@@ -1,7 +1,7 @@
 //! `LCS`: the longest common subsequence of two strings.
 
 use crate::reader::Reader;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 use crate::value::Stored;
 
@@ -17,7 +17,7 @@ struct Options {
     with_match_len: bool,
 }
 
-fn parse(args: Args<'_>) -> Result<Options, Refusal> {
+fn parse(args: Args<'_>) -> Result<Options, CommandError> {
     let mut options = Options::default();
     let mut at = 3;
     while at < args.len() {
@@ -32,12 +32,12 @@ fn parse(args: Args<'_>) -> Result<Options, Refusal> {
             options.match_len_min = usize::try_from(min).unwrap_or(0);
             at += 1;
         } else {
-            return Err(Refusal::Syntax);
+            return Err(CommandError::Syntax);
         }
         at += 1;
     }
     if options.len && options.idx {
-        return Err(Refusal::other(
+        return Err(CommandError::other(
             "ERR If you want both the length and indexes, please just use IDX.",
         ));
     }
@@ -51,10 +51,12 @@ struct Lengths {
 }
 
 impl Lengths {
-    fn new(one: &[u8], other: &[u8]) -> Result<Self, Refusal> {
+    fn new(one: &[u8], other: &[u8]) -> Result<Self, CommandError> {
         let width = other.len() + 1;
         let cells = width.checked_mul(one.len() + 1).filter(|cells| *cells <= CELLS_MAX).ok_or(
-            Refusal::other("ERR Insufficient memory, transient memory for LCS exceeds the limit"),
+            CommandError::other(
+                "ERR Insufficient memory, transient memory for LCS exceeds the limit",
+            ),
         )?;
         let mut lengths = Self { cells: vec![0; cells], width };
         for i in 1..=one.len() {

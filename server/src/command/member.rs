@@ -18,7 +18,7 @@ use super::Next;
 use crate::cluster::driver::TICK;
 use crate::cluster::group::Command;
 use crate::cluster::nodes::{Node, Nodes};
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 use crate::session::Connection;
 
@@ -29,7 +29,7 @@ pub(super) fn member(
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
     let Some(group) = connection.server.store.group() else {
-        return Err(Refusal::other("ERR this node stands alone: it has no cluster").into());
+        return Err(CommandError::other("ERR this node stands alone: it has no cluster").into());
     };
     if args.is(1, "list") && args.len() == 2 {
         let nodes = group.nodes();
@@ -41,7 +41,7 @@ pub(super) fn member(
     let command = match args.len() {
         3 if args.is(1, "add") => {
             let node = Node::parse(&String::from_utf8_lossy(args.at(2)));
-            Command::Add(node.map_err(|error| Refusal::Other(format!("ERR {error}").into()))?)
+            Command::Add(node.map_err(|error| CommandError::Other(format!("ERR {error}").into()))?)
         }
         3 if args.is(1, "promote") => Command::Promote(id(args.at(2))?),
         3 if args.is(1, "remove") => Command::Remove { id: id(args.at(2))?, force: false },
@@ -51,17 +51,17 @@ pub(super) fn member(
         _ => {
             let text = "ERR MEMBER LIST | ADD ID=HOST:PORT@PEERPORT[+witness] | PROMOTE ID | REMOVE \
                         ID [FORCE]";
-            return Err(Refusal::other(text).into());
+            return Err(CommandError::other(text).into());
         }
     };
     Ok(Next::Command(command))
 }
 
-fn id(argument: &[u8]) -> Result<ReplicaId, Refusal> {
+fn id(argument: &[u8]) -> Result<ReplicaId, CommandError> {
     let id = std::str::from_utf8(argument).ok().and_then(|text| text.parse().ok());
     match id {
         Some(id) if id > 0 => Ok(ReplicaId(id)),
-        _ => Err(Refusal::other("ERR a node's number is 1 or more")),
+        _ => Err(CommandError::other("ERR a node's number is 1 or more")),
     }
 }
 
@@ -100,15 +100,19 @@ fn line(id: ReplicaId, node: Option<&Node>, status: &Status, peer: Option<&PeerS
         let lag_ms = peer.lag_ticks.saturating_mul(u64::try_from(TICK.as_millis()).unwrap_or(1));
         let _ = write!(line, ",state={},matched={}", state(peer), peer.matched);
         let _ = write!(line, ",lag_entries={},lag_bytes={}", peer.lag_entries, peer.lag_bytes);
-        let _ = write!(line, ",lag_ms={lag_ms},state_damaged={}", u8::from(peer.is_damaged));
+        let _ = write!(line, ",lag_ms={lag_ms},state_corrupt={}", u8::from(peer.is_corrupt));
         if let Some(transfer) = peer.sending {
             let (sent, all) = (transfer.bytes, transfer.bytes_total);
             let _ = write!(line, ",snapshot_sent={sent},snapshot_bytes={all}");
         }
     }
     if id == status.id {
-        let _ = write!(line, ",doubt={}", super::replication::doubt(status.doubt));
-        let _ = write!(line, ",state_damaged={}", u8::from(status.state_damage.is_some()));
+        let _ = write!(
+            line,
+            ",recovery_status={}",
+            super::replication::recovery_status(status.recovery_status)
+        );
+        let _ = write!(line, ",state_corrupt={}", u8::from(status.state_corruption.is_some()));
         if let Some(transfer) = status.receiving {
             let (received, all) = (transfer.bytes, transfer.bytes_total);
             let reused = transfer.bytes_reused;

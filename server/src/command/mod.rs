@@ -44,7 +44,7 @@ use std::fmt;
 use crate::apply::Apply;
 use crate::key::USER_KEY_LEN_MAX;
 use crate::reader::Reader;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 use crate::session::Connection;
 
@@ -52,7 +52,7 @@ use crate::session::Connection;
 pub type ReadHandler =
     fn(&mut Reader<'_>, Args<'_>, &mut Reply<'_>) -> std::result::Result<(), Failure>;
 /// Refuses a write command that cannot succeed.
-pub type CheckHandler = fn(Args<'_>) -> std::result::Result<(), Refusal>;
+pub type CheckHandler = fn(Args<'_>) -> std::result::Result<(), CommandError>;
 /// Executes a write command. A handler that refuses has changed nothing.
 pub type ApplyHandler =
     fn(&mut Apply<'_, '_>, Args<'_>, &mut Reply<'_>) -> std::result::Result<(), Failure>;
@@ -158,14 +158,14 @@ impl Command {
     /// # Errors
     ///
     /// The answer for the client.
-    pub fn check_shape(&self, args: Args<'_>) -> std::result::Result<(), Refusal> {
+    pub fn check_shape(&self, args: Args<'_>) -> std::result::Result<(), CommandError> {
         if !self.takes(args.len()) {
-            return Err(Refusal::Arity(self.name.to_owned()));
+            return Err(CommandError::Arity(self.name.to_owned()));
         }
         for place in self.key_places(args.len()) {
             let len = args.at(place).len();
             if len > USER_KEY_LEN_MAX {
-                return Err(Refusal::KeyTooLong { len });
+                return Err(CommandError::KeyTooLong { len });
             }
         }
         Ok(())

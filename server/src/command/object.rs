@@ -2,7 +2,7 @@
 
 use crate::key::PREFIX_LEN;
 use crate::reader::Reader;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply, parse_integer};
 use crate::value::HEADER_LEN;
 
@@ -12,17 +12,17 @@ const EMBEDDED_LEN_MAX: usize = 44;
 const OVERHEAD_LEN: usize = 32;
 
 /// The refusal of a subcommand that does not exist.
-pub(super) fn unknown_subcommand(args: Args<'_>) -> Refusal {
+pub(super) fn unknown_subcommand(args: Args<'_>) -> CommandError {
     let name = String::from_utf8_lossy(args.at(0)).to_uppercase();
     let subcommand = String::from_utf8_lossy(&args.at(1)[..args.at(1).len().min(128)]);
-    Refusal::Other(format!("ERR unknown subcommand '{subcommand}'. Try {name} HELP.").into())
+    CommandError::Other(format!("ERR unknown subcommand '{subcommand}'. Try {name} HELP.").into())
 }
 
 /// The refusal of a subcommand with too few or too many arguments.
-pub(super) fn subcommand_arity(args: Args<'_>) -> Refusal {
+pub(super) fn subcommand_arity(args: Args<'_>) -> CommandError {
     let name = String::from_utf8_lossy(args.at(0)).to_lowercase();
     let subcommand = String::from_utf8_lossy(args.at(1)).to_lowercase();
-    Refusal::Arity(format!("{name}|{subcommand}"))
+    CommandError::Arity(format!("{name}|{subcommand}"))
 }
 
 /// Answers `HELP`.
@@ -83,7 +83,7 @@ pub(super) fn object(
     } else if args.is(1, "idletime") {
         reply.integer(0);
     } else {
-        return Err(Refusal::other(
+        return Err(CommandError::other(
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please \
              note that when switching between policies at runtime LRU and LFU data will take some \
              time to adjust.",
@@ -102,9 +102,12 @@ pub(super) fn memory(
     if args.is(1, "usage") {
         let has_samples = args.len() == 5 && args.is(3, "samples");
         if args.len() != 3 && !has_samples {
-            return Err(
-                if args.len() == 2 { subcommand_arity(args) } else { Refusal::Syntax }.into()
-            );
+            return Err(if args.len() == 2 {
+                subcommand_arity(args)
+            } else {
+                CommandError::Syntax
+            }
+            .into());
         }
         if has_samples {
             super::numbers::integer(args.at(4))?;

@@ -11,7 +11,7 @@ use crate::backup::frame;
 use crate::backup::link::Link;
 use crate::backup::order::Wish;
 use crate::backup::standing_file::Target;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 use crate::server::Server;
 use crate::session::Connection;
@@ -23,15 +23,15 @@ fn text(args: Args<'_>, at: usize) -> String {
 }
 
 /// What `REPLICAOF NO ONE` or `REPLICAOF host port [DISCARD]` wishes.
-pub(super) fn wish(args: Args<'_>) -> std::result::Result<Wish, Refusal> {
+pub(super) fn wish(args: Args<'_>) -> std::result::Result<Wish, CommandError> {
     if args.is(1, "no") && args.is(2, "one") && args.len() == 3 {
         return Ok(Wish::Lead);
     }
     if args.len() > 4 || args.len() == 4 && !args.is(3, "discard") {
-        return Err(Refusal::Syntax);
+        return Err(CommandError::Syntax);
     }
     let target = Target::parse(&format!("{} {}", text(args, 1), text(args, 2)));
-    let target = target.ok_or(Refusal::other("ERR Invalid master port"))?;
+    let target = target.ok_or(CommandError::other("ERR Invalid master port"))?;
     Ok(Wish::Follow { target, may_discard: args.len() == 4 })
 }
 
@@ -44,7 +44,7 @@ pub(super) fn follow(
 ) -> Result {
     let server = connection.server;
     if server.store.group().is_some() {
-        return Err(Refusal::other(
+        return Err(CommandError::other(
             "ERR this node is one of a cluster, which has no backups outside of it: add a node to it \
              instead",
         )
@@ -54,7 +54,7 @@ pub(super) fn follow(
     if version != frame::VERSION.to_string() {
         let known = frame::VERSION;
         let text = format!("ERR version {version} of FOLLOW is not known here, {known} is");
-        return Err(Refusal::Other(text.into()).into());
+        return Err(CommandError::Other(text.into()).into());
     }
     if args.is(1, "hello") && args.len() == 4 {
         let db = server.store.db();
@@ -91,8 +91,10 @@ pub(super) fn follow(
     {
         return Ok(Next::Feed(Request::Copy { node }));
     }
-    Err(Refusal::other("ERR FOLLOW is what backups say; type REPLICAOF host port on the backup")
-        .into())
+    Err(CommandError::other(
+        "ERR FOLLOW is what backups say; type REPLICAOF host port on the backup",
+    )
+    .into())
 }
 
 /// The longest chain of backups whose members know each other.
@@ -102,28 +104,33 @@ const PATH_LEN_MAX: usize = 16;
 const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
 /// What `FAILOVER [TO host port] [TIMEOUT ms]` says: to whom, and how long that may take.
-pub(super) fn failover(args: Args<'_>) -> std::result::Result<(Option<Target>, Duration), Refusal> {
+pub(super) fn failover(
+    args: Args<'_>,
+) -> std::result::Result<(Option<Target>, Duration), CommandError> {
     let (mut to, mut timeout) = (None, CATCH_UP_MAX);
     let mut at = 1;
     while at < args.len() {
         match args.len() - at {
             3.. if args.is(at, "to") => {
                 let words = format!("{} {}", text(args, at + 1), text(args, at + 2));
-                to = Some(Target::parse(&words).ok_or(Refusal::other("ERR Invalid master port"))?);
+                to = Some(
+                    Target::parse(&words).ok_or(CommandError::other("ERR Invalid master port"))?,
+                );
                 at += 3;
             }
             2.. if args.is(at, "timeout") => {
                 let ms = text(args, at + 1).parse().ok().filter(|ms| *ms > 0);
-                let ms = ms.ok_or(Refusal::other("ERR FAILOVER timeout must be greater than 0"))?;
+                let ms =
+                    ms.ok_or(CommandError::other("ERR FAILOVER timeout must be greater than 0"))?;
                 timeout = Duration::from_millis(ms);
                 at += 2;
             }
             _ if args.is(at, "force") => {
                 let text = "ERR FAILOVER FORCE is not here: it would leave acknowledged writes behind. On \
                             the backup type REPLICAOF NO ONE";
-                return Err(Refusal::other(text));
+                return Err(CommandError::other(text));
             }
-            _ => return Err(Refusal::Syntax),
+            _ => return Err(CommandError::Syntax),
         }
     }
     Ok((to, timeout))

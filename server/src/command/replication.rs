@@ -3,14 +3,14 @@
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
-use strandline_replication::{Doubt, PeerStatus, ReplicaId, Role, Status};
+use strandline_replication::{PeerStatus, RecoveryStatus, ReplicaId, Role, Status};
 
 use super::{Next, member, numbers, primary_backup};
 use crate::backup::order::Wish;
 use crate::backup::standing_file::Target;
 use crate::cluster::group::Command;
 use crate::cluster::nodes::{Node, Nodes};
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 use crate::server::Server;
 use crate::session::Connection;
@@ -72,7 +72,7 @@ pub(super) fn replicaof(
     let nodes = group.nodes();
     let leader = leader.and_then(|leader| nodes.get(leader));
     let own = group.own;
-    let refusal = |text: String| Err(Refusal::Other(text.into()).into());
+    let refusal = |text: String| Err(CommandError::Other(text.into()).into());
     let leads = leader.map_or("no node is known to lead".to_owned(), |node| {
         format!("node {} at {} leads", node.id, node.address)
     });
@@ -128,19 +128,20 @@ pub(super) fn failover(
 ) -> Result {
     if args.len() == 2 && args.is(1, "abort") {
         if !connection.server.store.standing().catching_up.swap(false, Ordering::AcqRel) {
-            return Err(Refusal::other("ERR No failover in progress.").into());
+            return Err(CommandError::other("ERR No failover in progress.").into());
         }
         reply.ok();
         return Ok(Next::Continue);
     }
     let (to, timeout) = primary_backup::failover(args)?;
     let Some(group) = connection.server.store.group() else {
-        return Ok(Next::Follow(Wish::HandOver { to, timeout }));
+        return Ok(Next::Follow(Wish::TransferLeadership { to, timeout }));
     };
     let Some(to) = to else { return Ok(Next::Command(Command::StepDown)) };
     let nodes = group.nodes();
     let node = nodes.all().find(|node| is_at(node, &to) && !node.is_witness);
-    let node = node.ok_or(Refusal::other("ERR FAILOVER target HOST and PORT is not a replica."))?;
+    let node =
+        node.ok_or(CommandError::other("ERR FAILOVER target HOST and PORT is not a replica."))?;
     Ok(Next::Command(Command::Transfer(node.id)))
 }
 
@@ -189,7 +190,9 @@ pub(super) fn waitaof(
 ) -> Result {
     let local = numbers::integer(args.at(1))?;
     if !(0..=1).contains(&local) {
-        return Err(Refusal::other("ERR value is out of range, must be between 0 and 1").into());
+        return Err(
+            CommandError::other("ERR value is out of range, must be between 0 and 1").into()
+        );
     }
     let wanted = numbers::integer(args.at(2))?;
     let timeout_ms = timeout(args.at(3))?;
@@ -200,11 +203,14 @@ pub(super) fn waitaof(
 }
 
 /// A backup takes no writes, so there is nothing to wait for.
-fn refuse_backups(connection: &Connection<'_>, name: &str) -> std::result::Result<(), Refusal> {
+fn refuse_backups(
+    connection: &Connection<'_>,
+    name: &str,
+) -> std::result::Result<(), CommandError> {
     if connection.server.store.standing().follows().is_none() {
         return Ok(());
     }
-    Err(Refusal::Other(
+    Err(CommandError::Other(
         format!(
             "ERR {name} cannot be used with replica instances. Please also note that since Redis 4.0 if a \
              replica is configured to be writable (which is not the default) writes to replicas are just \
@@ -214,10 +220,10 @@ fn refuse_backups(connection: &Connection<'_>, name: &str) -> std::result::Resul
     ))
 }
 
-fn timeout(argument: &[u8]) -> std::result::Result<u64, Refusal> {
+fn timeout(argument: &[u8]) -> std::result::Result<u64, CommandError> {
     let timeout = numbers::integer(argument)
-        .map_err(|_| Refusal::other("ERR timeout is not an integer or out of range"))?;
-    u64::try_from(timeout).map_err(|_| Refusal::other("ERR timeout is negative"))
+        .map_err(|_| CommandError::other("ERR timeout is not an integer or out of range"))?;
+    u64::try_from(timeout).map_err(|_| CommandError::other("ERR timeout is negative"))
 }
 
 fn integer_of(number: u64) -> i64 {
@@ -300,10 +306,15 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "cluster_id:{}\r\nnode_id:{}\r\n", group.nodes().group, group.own)?;
     write!(out, "leader_id:{}\r\n", number(status.leader))?;
     write!(out, "term:{}\r\ncommitted:{}\r\n", status.term, status.committed)?;
-    write!(out, "everywhere:{}\r\napplied:{applied}\r\n", status.everywhere)?;
+    write!(out, "min_match_index:{}\r\napplied:{applied}\r\n", status.min_match_index)?;
     write!(out, "durable:{}\r\nlast:{}\r\n", status.durable, status.last)?;
-    write!(out, "first:{}\r\ndoubt:{}\r\n", status.first, doubt(status.doubt))?;
-    write!(out, "state_damage:{}\r\n", status.state_damage.as_deref().unwrap_or("none"))?;
+    write!(
+        out,
+        "first:{}\r\nrecovery_status:{}\r\n",
+        status.first,
+        recovery_status(status.recovery_status)
+    )?;
+    write!(out, "state_corruption:{}\r\n", status.state_corruption.as_deref().unwrap_or("none"))?;
     write!(out, "states_replaced:{}\r\n", status.states_replaced)?;
     let age_us_max = server.live.stale_read_max_us.load(Ordering::Relaxed);
     // -1: it is not known yet; who asks has it found out.
@@ -314,11 +325,11 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
 }
 
 /// What a replica cannot be sure of, in one word.
-pub(super) fn doubt(doubt: Doubt) -> &'static str {
-    match doubt {
-        Doubt::Nothing => "nothing",
-        Doubt::Tail => "tail",
-        Doubt::Everything => "everything",
+pub(super) fn recovery_status(recovery_status: RecoveryStatus) -> &'static str {
+    match recovery_status {
+        RecoveryStatus::Normal => "normal",
+        RecoveryStatus::RecoveringTail => "recovering_tail",
+        RecoveryStatus::RecoveringAll => "recovering_all",
     }
 }
 

@@ -7,7 +7,7 @@ use strandline_engine::{Direction, Range};
 use super::{numbers, pattern};
 use crate::key;
 use crate::reader::Reader;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply, parse_unsigned};
 use crate::value::Stored;
 
@@ -32,24 +32,24 @@ struct ScanOptions<'a> {
     any: bool,
 }
 
-fn parse_scan(args: Args<'_>) -> Result<(u64, ScanOptions<'_>), Refusal> {
+fn parse_scan(args: Args<'_>) -> Result<(u64, ScanOptions<'_>), CommandError> {
     let cursor = parse_unsigned(args.at(1)).filter(|cursor| *cursor <= key::CURSOR_MAX);
-    let cursor = cursor.ok_or(Refusal::other("ERR invalid cursor"))?;
+    let cursor = cursor.ok_or(CommandError::other("ERR invalid cursor"))?;
     let mut options = ScanOptions { pattern: None, count: 10, any: true };
     let mut count = SCAN_COUNT;
     for at in (2..args.len()).step_by(2) {
-        let value = args.get(at + 1).ok_or(Refusal::Syntax)?;
+        let value = args.get(at + 1).ok_or(CommandError::Syntax)?;
         if args.is(at, "match") {
             options.pattern = (value != b"*").then_some(value);
         } else if args.is(at, "count") {
             count = numbers::integer(value)?;
             if count < 1 {
-                return Err(Refusal::Syntax);
+                return Err(CommandError::Syntax);
             }
         } else if args.is(at, "type") {
             options.any = value.eq_ignore_ascii_case(b"string");
         } else {
-            return Err(Refusal::Syntax);
+            return Err(CommandError::Syntax);
         }
     }
     options.count = usize::try_from(count.min(SCAN_COUNT_MAX)).expect("checked to be positive");
@@ -117,7 +117,7 @@ pub(super) fn keys(
         }
         if len > KEYS_LEN_MAX {
             let text = "ERR too many keys for one answer: use SCAN";
-            return Err(Refusal::Other(text.into()).into());
+            return Err(CommandError::Other(text.into()).into());
         }
     }
     reply.array(found.len());

@@ -4,7 +4,7 @@ use super::connection::REDIS_VERSION;
 use super::object::{help, subcommand_arity, unknown_subcommand};
 use super::{Next, numbers};
 use crate::clock;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 use crate::session::Connection;
 
@@ -39,7 +39,7 @@ pub(super) fn slowlog(
             let count = args.get(2).map(numbers::integer).transpose()?.unwrap_or(10);
             if count < -1 {
                 let text = "ERR count should be greater than or equal to -1";
-                return Err(Refusal::other(text).into());
+                return Err(CommandError::other(text).into());
             }
             let count = usize::try_from(count).unwrap_or(usize::MAX).min(slow.entries().len());
             reply.array(count);
@@ -83,7 +83,7 @@ pub(super) fn debug(
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
         (b"sleep", 3) => {
             let seconds = std::str::from_utf8(args.at(2)).ok().and_then(|text| text.parse().ok());
-            let seconds: f64 = seconds.ok_or(Refusal::NotFloat)?;
+            let seconds: f64 = seconds.ok_or(CommandError::NotFloat)?;
             let slept = std::time::Duration::try_from_secs_f64(seconds.clamp(0.0, SLEEP_MAX_S));
             reply.ok();
             let ms = slept.map_or(0, |slept| u64::try_from(slept.as_millis()).unwrap_or(0));
@@ -98,10 +98,9 @@ pub(super) fn debug(
                 "active-expire".to_owned(),
                 if args.at(2) == b"0" { "no" } else { "yes" }.to_owned(),
             );
-            connection
-                .server
-                .change_config(&[change])
-                .map_err(|error| Failure::from(Refusal::Other(format!("ERR {error}").into())))?;
+            connection.server.change_config(&[change]).map_err(|error| {
+                Failure::from(CommandError::Other(format!("ERR {error}").into()))
+            })?;
             reply.ok();
         }
         // There is no other form of the data to load from, and no layout to choose.
@@ -142,7 +141,7 @@ fn protocol(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
                 reply.boolean(number == 1);
             }
         }
-        _ => return Err(Refusal::Syntax.into()),
+        _ => return Err(CommandError::Syntax.into()),
     }
     Ok(())
 }
@@ -151,10 +150,10 @@ fn protocol(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
 pub(super) fn shutdown(_: &mut Connection<'_>, args: Args<'_>, _: &mut Reply<'_>) -> Result {
     let words = ["nosave", "save", "now", "force"];
     if args.is(1, "abort") {
-        return Err(Refusal::other("ERR No shutdown in progress.").into());
+        return Err(CommandError::other("ERR No shutdown in progress.").into());
     }
     if (1..args.len()).any(|at| !words.iter().any(|word| args.is(at, word))) {
-        return Err(Refusal::Syntax.into());
+        return Err(CommandError::Syntax.into());
     }
     Ok(Next::Shutdown)
 }

@@ -115,9 +115,13 @@ fn persistence(server: &Server, out: &mut String) -> std::fmt::Result {
 
 /// What the log counts; sizes in bytes, times in microseconds.
 fn log(log: &strandline_wal::Stats, out: &mut String) -> std::fmt::Result {
-    let rung = log.rung.map_or("none", strandline_wal::disk::Rung::name);
+    let sync_method = log.sync_method.map_or("none", strandline_wal::disk::SyncMethod::name);
     let space = if log.is_full { "full" } else { "ok" };
-    write!(out, "log_rung:{rung}\r\nlog_space:{space}\r\nlog_spares:{}\r\n", log.spares)?;
+    write!(
+        out,
+        "wal_sync_method:{sync_method}\r\nlog_space:{space}\r\nlog_spares:{}\r\n",
+        log.spares
+    )?;
     write!(out, "log_segments:{}\r\nlog_depth:{}\r\n", log.segments_in_use, log.depth)?;
     write!(out, "log_depth_max_seen:{}\r\nlog_pending:{}\r\n", log.depth_max, log.pending_bytes)?;
     write!(out, "log_syncs:{}\r\nlog_groups:{}\r\n", log.syncs, log.groups)?;
@@ -216,7 +220,7 @@ fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
     let (engine, wal) = store.db().stats();
     let stopped =
         store.shared().stopped.get().map_or("", String::as_str).replace(['\r', '\n'], " ");
-    write!(out, "durability:{:?}\r\nrung:{}\r\n", store.durability(), store.rung())?;
+    write!(out, "durability:{:?}\r\nsync_method:{}\r\n", store.durability(), store.sync_method())?;
     write!(
         out,
         "applied_index:{}\r\ndurable_index:{}\r\n",

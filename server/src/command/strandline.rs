@@ -17,7 +17,7 @@ use super::numbers::integer;
 use super::{Command, Handler, table};
 use crate::apply::{ANSWERS, Apply};
 use crate::first_answer::{self, FirstAnswer, Kept};
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Protocol, Reply};
 
 /// What an argument costs in a batch beyond its bytes, at most; see `session/admission.rs`.
@@ -33,13 +33,13 @@ enum Asked<'a> {
     Do { request: Request, command: &'static Command, args: Args<'a> },
 }
 
-fn parse(args: Args<'_>) -> Result<Asked<'_>, Refusal> {
+fn parse(args: Args<'_>) -> Result<Asked<'_>, CommandError> {
     let is_open = args.is(2, "open") && args.len() == 3;
     let is_do = args.is(2, "do") && args.len() > COMMAND_AT;
     if !args.is(1, "session") || !(is_open || is_do) {
         let text = "ERR unknown subcommand, or wrong number of arguments. Try STRANDLINE SESSION OPEN, or \
                     STRANDLINE SESSION DO session number command [argument ...].";
-        return Err(Refusal::other(text));
+        return Err(CommandError::other(text));
     }
     if is_open {
         return Ok(Asked::Open);
@@ -49,7 +49,7 @@ fn parse(args: Args<'_>) -> Result<Asked<'_>, Refusal> {
         u64::try_from(number)
             .ok()
             .filter(|number| *number > 0)
-            .ok_or(Refusal::other("ERR session and number are whole numbers from 1 on"))
+            .ok_or(CommandError::other("ERR session and number are whole numbers from 1 on"))
     };
     let request = Request { session: number(3)?, number: number(4)? };
     let inner = args.rest(COMMAND_AT);
@@ -59,19 +59,19 @@ fn parse(args: Args<'_>) -> Result<Asked<'_>, Refusal> {
             command.check_shape(inner)?;
             Ok(Asked::Do { request, command, args: inner })
         }
-        _ => Err(Refusal::other(
+        _ => Err(CommandError::other(
             "ERR only a command that writes is numbered: send others as they are",
         )),
     }
 }
 
 /// Refuses what cannot be numbered, and what the command itself refuses.
-pub(super) fn check(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check(args: Args<'_>) -> Result<(), CommandError> {
     let Asked::Do { command, args, .. } = parse(args)? else { return Ok(()) };
     let len: usize = args.from(1).map(|one| one.len() + ARGUMENT_LEN).sum();
     let keys: usize = command.key_places(args.len()).map(|place| args.at(place).len()).sum();
     if len + keys + ANSWERS_LEN > BATCH_LEN_MAX {
-        return Err(Refusal::CommandTooLarge);
+        return Err(CommandError::CommandTooLarge);
     }
     match command.handler {
         Handler::Write { check, .. } => check(args),
@@ -213,7 +213,7 @@ fn forget(
 
 #[cfg(test)]
 mod tests {
-    use strandline_engine::Machine as _;
+    use strandline_engine::StateMachine as _;
     use strandline_replication::SESSIONS_MAX;
 
     use super::*;

@@ -3,12 +3,12 @@
 use super::numbers;
 use crate::apply::Apply;
 use crate::reader::Reader;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 use crate::value::{PAYLOAD_LEN_MAX, Stored};
 
 /// Nothing to check beyond the arity.
-pub(super) fn check_none(_: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_none(_: Args<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
@@ -44,7 +44,7 @@ pub(super) fn mget(
             let text = format!(
                 "ERR the values are over the limit of {VALUES_LEN_MAX} bytes for one answer: ask for fewer keys at a time"
             );
-            return Err(Refusal::Other(text.into()).into());
+            return Err(CommandError::Other(text.into()).into());
         }
         match found {
             Some(stored) => reply.bulk(stored.payload()),
@@ -94,12 +94,12 @@ pub(super) fn inclusive_range(len: usize, start: i64, end: i64) -> std::ops::Ran
 }
 
 /// Refuses `MSET` and `MSETNX` with a key that lacks its value.
-pub(super) fn check_mset(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_mset(args: Args<'_>) -> Result<(), CommandError> {
     if args.len() % 2 == 1 {
         return Ok(());
     }
     let name = args.at(0).to_ascii_lowercase();
-    Err(Refusal::Arity(String::from_utf8_lossy(&name).into_owned()))
+    Err(CommandError::Arity(String::from_utf8_lossy(&name).into_owned()))
 }
 
 /// `MSET key value [key value ...]`
@@ -147,7 +147,7 @@ pub(super) fn append(
     let place = apply.find(args.at(1))?;
     let tail = args.at(2);
     if place.payload().len() + tail.len() > PAYLOAD_LEN_MAX {
-        return Err(Refusal::StringTooLong.into());
+        return Err(CommandError::StringTooLong.into());
     }
     let joined = [place.payload(), tail].concat();
     if !tail.is_empty() || place.live().is_none() {
@@ -158,18 +158,18 @@ pub(super) fn append(
 }
 
 /// Where `SETRANGE` writes.
-fn parse_setrange(args: Args<'_>) -> Result<usize, Refusal> {
+fn parse_setrange(args: Args<'_>) -> Result<usize, CommandError> {
     let offset = numbers::integer(args.at(2))?;
     let offset =
-        usize::try_from(offset).map_err(|_| Refusal::other("ERR offset is out of range"))?;
+        usize::try_from(offset).map_err(|_| CommandError::other("ERR offset is out of range"))?;
     if !args.at(3).is_empty() && offset.saturating_add(args.at(3).len()) > PAYLOAD_LEN_MAX {
-        return Err(Refusal::StringTooLong);
+        return Err(CommandError::StringTooLong);
     }
     Ok(offset)
 }
 
 /// Refuses a `SETRANGE` at no place or beyond the longest string.
-pub(super) fn check_setrange(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_setrange(args: Args<'_>) -> Result<(), CommandError> {
     parse_setrange(args).map(drop)
 }
 

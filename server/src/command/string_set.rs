@@ -2,7 +2,7 @@
 
 use super::expire::{Expiry, ExpiryOption, TimeUnit};
 use crate::apply::Apply;
-use crate::refusal::{Failure, Refusal};
+use crate::refusal::{CommandError, Failure};
 use crate::resp::{Args, Reply};
 
 /// Whether the key must be there.
@@ -25,7 +25,7 @@ struct SetOptions {
     expiry: Option<Expiry>,
 }
 
-fn parse_set(args: Args<'_>) -> Result<SetOptions, Refusal> {
+fn parse_set(args: Args<'_>) -> Result<SetOptions, CommandError> {
     let mut options = SetOptions::default();
     let mut expiry = None;
     let mut at = 3;
@@ -42,7 +42,7 @@ fn parse_set(args: Args<'_>) -> Result<SetOptions, Refusal> {
             expiry = Some(ExpiryOption::find(args, at)?);
             at += 1;
         } else {
-            return Err(Refusal::Syntax);
+            return Err(CommandError::Syntax);
         }
         at += 1;
     }
@@ -51,7 +51,7 @@ fn parse_set(args: Args<'_>) -> Result<SetOptions, Refusal> {
 }
 
 /// Refuses options that do not fit together.
-pub(super) fn check_set(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_set(args: Args<'_>) -> Result<(), CommandError> {
     if args.len() == 3 {
         return Ok(());
     }
@@ -101,12 +101,12 @@ pub(super) fn setnx(
 }
 
 /// Refuses an expiry that cannot be.
-pub(super) fn check_setex(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_setex(args: Args<'_>) -> Result<(), CommandError> {
     Expiry::parse(args.at(2), TimeUnit::Seconds, true, "setex").map(drop)
 }
 
 /// Refuses an expiry that cannot be.
-pub(super) fn check_psetex(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_psetex(args: Args<'_>) -> Result<(), CommandError> {
     Expiry::parse(args.at(2), TimeUnit::Milliseconds, true, "psetex").map(drop)
 }
 
@@ -181,17 +181,17 @@ enum NewExpiry<'a> {
     Set(ExpiryOption<'a>),
 }
 
-fn parse_getex(args: Args<'_>) -> Result<NewExpiry<'_>, Refusal> {
+fn parse_getex(args: Args<'_>) -> Result<NewExpiry<'_>, CommandError> {
     match args.len() {
         2 => Ok(NewExpiry::Keep),
         3 if args.is(2, "persist") => Ok(NewExpiry::Remove),
         4 => Ok(NewExpiry::Set(ExpiryOption::find(args, 2)?)),
-        _ => Err(Refusal::Syntax),
+        _ => Err(CommandError::Syntax),
     }
 }
 
 /// Refuses options that do not fit together.
-pub(super) fn check_getex(args: Args<'_>) -> Result<(), Refusal> {
+pub(super) fn check_getex(args: Args<'_>) -> Result<(), CommandError> {
     parse_getex(args).map(drop)
 }
 

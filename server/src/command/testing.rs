@@ -5,8 +5,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use strandline_engine::{
-    Batch, Changes, Direction, Entry, EntryHeader, EntryKind, Index, KeyspaceId,
-    Machine as EngineMachine, Pair, Range, Read, Result, Value,
+    Batch, Changes, Direction, Entry, EntryHeader, EntryKind, Index, KeyspaceId, Pair, Range, Read,
+    Result, StateMachine as EngineMachine, Value,
 };
 
 use super::{Handler, table};
@@ -95,7 +95,7 @@ impl Fixture {
         let mut reply = Reply::new(&mut out, Protocol::Resp2);
         let done = match command.handler {
             _ if !command.takes(args.len()) => {
-                Err(crate::refusal::Refusal::Arity(command.name.into()).into())
+                Err(crate::refusal::CommandError::Arity(command.name.into()).into())
             }
             Handler::Session(_) => panic!("{} needs a session", command.name),
             Handler::Read(handler) => {

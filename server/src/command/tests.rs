@@ -7,7 +7,7 @@ use super::testing::Fixture;
 use crate::clock::Randomness;
 use crate::machine::{OPCODE_NODES, OPCODE_SWEEP, SLICE_BYTES_MAX, SLICE_KEYS_MAX};
 use crate::resp::{Limits, Parser};
-use strandline_engine::Machine as _;
+use strandline_engine::StateMachine as _;
 
 /// Runs lines and compares their replies, without the last line end.
 fn check(fixture: &mut Fixture, cases: &[(&str, &str)]) {
@@ -337,7 +337,7 @@ fn random_keys_are_keys() {
 
 #[test]
 fn the_book_of_nodes_comes_by_an_entry_and_with_the_state() {
-    use strandline_engine::Machine;
+    use strandline_engine::StateMachine;
     let mut fixture = Fixture::new();
     let id_last = 4_u64.to_le_bytes();
     let list = "1=a:1@2,4=b:1@2";

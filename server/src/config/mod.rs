@@ -2,7 +2,7 @@
 //!
 //! There is one table of settings (`settings`). A setting is kept as normalised text beside where it
 //! came from, so that `config show --origin` and `CONFIG GET` show what is in force and errors name
-//! the line, variable or flag to mend. A setting that is not in the table is an error: a typing error
+//! the line, variable or flag to repair. A setting that is not in the table is an error: a typing error
 //! in a file must not silently mean the default.
 //!
 //! A file is TOML or a subset of redis.conf, told apart by its content (see `file`). Variables are

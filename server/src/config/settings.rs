@@ -127,7 +127,7 @@ const fn shown(name: &'static str, kind: Kind, default: &'static str) -> Setting
 
 const COUNT: Kind = Kind::Number(0, i64::MAX);
 const ANY: Kind = Kind::Number(i64::MIN, i64::MAX);
-const RUNGS: Kind = Kind::Choice(&[
+const SYNC_METHODS: Kind = Kind::Choice(&[
     "auto",
     "io_uring",
     "pwritev2",
@@ -213,7 +213,7 @@ pub static SETTINGS: &[Setting] = &[
         "a backup without its primary serves reads",
     ),
     fixed("replica-read-only", Kind::Choice(&["yes"]), "yes", "always: a backup takes no writes"),
-    fixed("rung", RUNGS, "auto", "how durable writes are made"),
+    fixed("wal-sync-method", SYNC_METHODS, "auto", "how durable writes are made"),
     fixed(
         "log-spare-dir",
         Kind::Text,

@@ -12,7 +12,7 @@ use super::{Session, State};
 use crate::backup::standing::gate;
 use crate::command::{Command, Handler};
 use crate::config;
-use crate::refusal::{DISK_FULL, Refusal};
+use crate::refusal::{CommandError, DISK_FULL};
 use crate::resp::Args;
 use crate::value::PAYLOAD_LEN_MAX;
 
@@ -24,9 +24,9 @@ const OPERATION_LEN: usize = 100;
 pub(super) const NO_AUTH: &str = "NOAUTH Authentication required.";
 
 /// Whether a request may be executed, as far as that can be said without looking at the data.
-pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<(), Refusal> {
+pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<(), CommandError> {
     if !state.is_authenticated && !command.flags.contains(&"no_auth") {
-        return Err(Refusal::other(NO_AUTH));
+        return Err(CommandError::other(NO_AUTH));
     }
     command.check_shape(args)?;
     let Handler::Write { check, .. } = command.handler else { return Ok(()) };
@@ -39,10 +39,10 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
     }
     len += command.key_places(args.len()).map(|place| args.at(place).len()).sum::<usize>();
     if len_max > PAYLOAD_LEN_MAX {
-        return Err(Refusal::StringTooLong);
+        return Err(CommandError::StringTooLong);
     }
     if len > BATCH_LEN_MAX {
-        return Err(Refusal::CommandTooLarge);
+        return Err(CommandError::CommandTooLarge);
     }
     check(args)
 }

@@ -133,11 +133,12 @@ impl Cluster {
         let began = Instant::now();
         let is_sure = |place: &usize| {
             let client = self.try_client(*place);
-            client
-                .is_some_and(|mut client| client.ask("info replication").contains("doubt:nothing"))
+            client.is_some_and(|mut client| {
+                client.ask("info replication").contains("recovery_status:normal")
+            })
         };
         while !places.iter().all(is_sure) {
-            assert!(began.elapsed() < PATIENCE, "a node is in doubt");
+            assert!(began.elapsed() < PATIENCE, "a node is in recovery_status");
             std::thread::sleep(Duration::from_millis(20));
         }
         self.leader_among(&places)

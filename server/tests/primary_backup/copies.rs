@@ -9,7 +9,7 @@ use strandline_engine::DbOptions;
 use strandline_server::config::{Config, Origin};
 use strandline_server::start::{Node, Opened, start_with};
 use strandline_server::store::Store;
-use strandline_wal::disk::{RealDisk, Rung};
+use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use crate::directory::Directory;
 use crate::harness::{Process, client_of};
@@ -27,7 +27,7 @@ fn short_log(dir: &Directory) -> Node {
         options.wal.segment_size = 256 << 10;
         options.wal.group_size_max = 64 << 10;
         options.engine.memtable_size = 128 << 10;
-        let disk = RealDisk::open(dir, Some(Rung::BufferedFdatasync)).unwrap();
+        let disk = RealDisk::open(dir, Some(SyncMethod::BufferedFdatasync)).unwrap();
         Ok(Opened::alone(Store::open_on(Arc::new(disk), dir, options)?))
     };
     start_with(config, open).unwrap()

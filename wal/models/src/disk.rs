@@ -16,8 +16,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use strandline_wal::disk::{
-    Buffer, Completion, Disk, DurableWrite, File, Lock, Map, OpenMode, Profile, Rung, Submitted,
-    WriteQueue,
+    Buffer, Completion, Disk, DurableWrite, File, Lock, Map, OpenMode, Profile, Submitted,
+    SyncMethod, WriteQueue,
 };
 use strandline_wal::frame::{GROUP_HEADER_LEN, GroupHeader};
 use strandline_wal::{Error, Lsn, Result, SegmentHeader, record};
@@ -180,7 +180,7 @@ fn number(write: &DurableWrite) -> usize {
 }
 
 fn records(bytes: &Buffer, header: &SegmentHeader, offset: u64) -> Vec<(u64, Vec<u8>)> {
-    let group = GroupHeader::decode(bytes, header.log_id, header.incarnation, offset);
+    let group = GroupHeader::decode(bytes, header.log_id, header.sequence, offset);
     let group = group.expect("it is a group");
     let body_len = usize::try_from(group.body_len).expect("it is in memory");
     let mut body = &bytes[GROUP_HEADER_LEN..GROUP_HEADER_LEN + body_len];
@@ -301,7 +301,7 @@ impl Disk for ModelDisk {
     }
 
     fn profile(&self) -> Profile {
-        Profile { rung: Rung::Simulated, alignment: 4096, depth_max: self.depth_max }
+        Profile { sync_method: SyncMethod::Simulated, alignment: 4096, depth_max: self.depth_max }
     }
 
     fn now(&self) -> Duration {

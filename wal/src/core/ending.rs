@@ -11,8 +11,8 @@ use crate::segment::{Segment, SegmentHeader, SegmentId};
 /// The segments that have ended and have no footer yet.
 #[derive(Default)]
 pub(crate) struct Footless {
-    /// Their incarnations, in the order in which they lack it.
-    incarnations: VecDeque<u64>,
+    /// Their sequences, in the order in which they lack it.
+    sequences: VecDeque<u64>,
     /// How many of those may get it: behind them there is a durable header.
     due: usize,
     /// Those that ended last, with their headers as they stand on the disk: one, and all after it in which a write failed.
@@ -23,18 +23,18 @@ impl Footless {
     /// What an opening has found: the newest `sealed` segment, if it has no footer; and the one right before the active
     /// segment, if that is a `spare` now.
     pub(crate) fn found(sealed: Option<&InUse>, spare: Option<(Segment, SegmentHeader)>) -> Self {
-        let sealed = sealed.map(|sealed| sealed.header.incarnation).into_iter();
-        let incarnations: VecDeque<u64> =
-            sealed.chain(spare.iter().map(|(_, header)| header.incarnation)).collect();
-        Self { due: incarnations.len(), incarnations, ended_last: Vec::from_iter(spare) }
+        let sealed = sealed.map(|sealed| sealed.header.sequence).into_iter();
+        let sequences: VecDeque<u64> =
+            sealed.chain(spare.iter().map(|(_, header)| header.sequence)).collect();
+        Self { due: sequences.len(), sequences, ended_last: Vec::from_iter(spare) }
     }
 
-    /// The incarnation of the next one that may get its footer, and the segment if it is among those that ended last.
+    /// The sequence of the next one that may get its footer, and the segment if it is among those that ended last.
     fn take_due(&mut self) -> Option<(u64, Option<(Segment, SegmentHeader)>)> {
         self.due = self.due.checked_sub(1)?;
-        let incarnation = self.incarnations.pop_front()?;
-        let mut ended = self.ended_last.extract_if(.., |(_, one)| one.incarnation == incarnation);
-        Some((incarnation, ended.next()))
+        let sequence = self.sequences.pop_front()?;
+        let mut ended = self.ended_last.extract_if(.., |(_, one)| one.sequence == sequence);
+        Some((sequence, ended.next()))
     }
 }
 
@@ -44,21 +44,21 @@ impl Core {
         if !has_failed {
             self.footless.ended_last.clear();
         }
-        let incarnation = in_use.header.incarnation;
-        let written = self.truncated.filter(|header| header.incarnation == incarnation);
+        let sequence = in_use.header.sequence;
+        let written = self.truncated.filter(|header| header.sequence == sequence);
         self.footless.ended_last.push((in_use.segment.clone(), written.unwrap_or(in_use.header)));
-        self.footless.incarnations.push_back(incarnation);
+        self.footless.sequences.push_back(sequence);
     }
 
     /// A header is durable: all segments before it have ended for good.
     pub(super) fn footers_fall_due(&mut self) {
-        self.footless.due = self.footless.incarnations.len();
+        self.footless.due = self.footless.sequences.len();
     }
 
     /// A sealed segment was written anew, without its footer.
     pub(crate) fn lacks_footer_anew(&mut self, id: SegmentId) {
         if let Some(in_use) = self.sealed.iter().find(|one| one.segment.id == id) {
-            self.footless.incarnations.push_back(in_use.header.incarnation);
+            self.footless.sequences.push_back(in_use.header.sequence);
         }
         // Not where the active segment takes no more groups: its own header may have failed, or the log was truncated,
         // and no header says so yet.
@@ -78,12 +78,11 @@ impl Core {
     /// Nothing is kept from being reused meanwhile. A footer that comes too late names a use of the file
     /// that is over, and hits no group: its block is kept free in each use.
     pub(crate) fn next_footer(&mut self) -> Option<(Footer, u64, Arc<dyn File>)> {
-        while let Some((incarnation, ended_last)) = self.footless.take_due() {
-            if self.is_left_alone(incarnation) {
+        while let Some((sequence, ended_last)) = self.footless.take_due() {
+            if self.is_left_alone(sequence) {
                 continue;
             }
-            let Some(at) =
-                self.sealed.iter().rposition(|one| one.header.incarnation == incarnation)
+            let Some(at) = self.sealed.iter().rposition(|one| one.header.sequence == sequence)
             else {
                 let Some((segment, header)) = ended_last else { continue };
                 // No footer is of nothing, and none is read for places here.

@@ -36,7 +36,7 @@ impl Core {
         Some((self.submit_group(marker, if closing { FLAG_CLOSED } else { 0 }), true))
     }
 
-    /// Ends the active segment, so that what it holds can be mended, and begins the next one. Nothing may
+    /// Ends the active segment, so that what it holds can be repaired, and begins the next one. Nothing may
     /// be in flight or pending. None if there is no spare for it.
     pub(crate) fn seal_active(&mut self) -> Option<DurableWrite> {
         assert!(

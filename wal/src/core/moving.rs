@@ -24,7 +24,7 @@ pub(crate) struct Moving {
     elsewhere: Vec<Segment>,
     /// Why it has.
     why: Option<Moved>,
-    /// Files of this incarnation and older ones are never put to use again: a write may yet land in them.
+    /// Files of this sequence and older ones are never put to use again: a write may yet land in them.
     left_behind: u64,
     /// Writes that were given up because they did not end.
     given_up: Vec<u64>,
@@ -69,19 +69,19 @@ impl Core {
         }
         // Spares of its own directory are left alone like the rest, until the log is opened again.
         self.spares = std::mem::take(&mut self.moving.elsewhere);
-        self.moving.left_behind = self.incarnation;
+        self.moving.left_behind = self.sequence;
         self.moving.why = Some(why);
         true
     }
 
     /// Whether the file of this use is put to use once more when it is trimmed.
-    pub(crate) fn may_reuse(&self, incarnation: u64) -> bool {
-        incarnation > self.moving.left_behind
+    pub(crate) fn may_reuse(&self, sequence: u64) -> bool {
+        sequence > self.moving.left_behind
     }
 
     /// Whether files of this use are left alone for as long as this log is open.
-    pub(crate) fn is_left_alone(&self, incarnation: u64) -> bool {
-        self.moving.why.is_some() && !self.may_reuse(incarnation)
+    pub(crate) fn is_left_alone(&self, sequence: u64) -> bool {
+        self.moving.why.is_some() && !self.may_reuse(sequence)
     }
 
     /// Whether a write has not ended for this long, or a segment that is waited for was not made in a multiple of it, as far as is

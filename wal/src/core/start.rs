@@ -25,7 +25,7 @@ pub(crate) struct Start {
     pub is_unread: bool,
     /// What is known of the active segment's recovery point.
     pub reach: Reach,
-    /// Files of this incarnation and older ones are never put to use again.
+    /// Files of this sequence and older ones are never put to use again.
     pub left_behind: u64,
     /// Gives groups their nonces, if the log has keys.
     pub encryptor: Option<Encryptor>,

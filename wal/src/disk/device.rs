@@ -15,7 +15,7 @@ use rustix::fs::{
     statx,
 };
 
-use super::{Rung, io_error};
+use super::{SyncMethod, io_error};
 use crate::Result;
 
 /// The block device that holds a directory.
@@ -70,13 +70,13 @@ pub struct FileSystem {
 }
 
 impl FileSystem {
-    /// Why a rung is not taken here although it seems to work, if that is so.
-    pub(super) fn objection(&self, rung: Rung) -> Option<String> {
+    /// Why a sync method is not taken here although it seems to work, if that is so.
+    pub(super) fn objection(&self, sync_method: SyncMethod) -> Option<String> {
         let name = &self.name;
-        if rung.is_direct() && self.lands_late {
+        if sync_method.is_direct() && self.lands_late {
             return Some(format!("on {name} a direct write may land after its process was killed"));
         }
-        let is_forgotten = rung.relies_on_marks() && !self.keeps_marks;
+        let is_forgotten = sync_method.relies_on_marks() && !self.keeps_marks;
         is_forgotten.then(|| format!("{name} does not promise that a write marked durable is that"))
     }
 }
@@ -209,7 +209,7 @@ const FILE_SYSTEMS: [(u64, &str); 15] = [
 #[cfg(test)]
 mod tests {
     use super::super::OpenMode;
-    use super::super::probe::LADDER;
+    use super::super::probe::PREFERENCE_ORDER;
     use super::super::real_file::{Access, RealFile};
     use super::*;
 
@@ -232,10 +232,10 @@ mod tests {
     }
 
     #[test]
-    fn a_network_takes_no_direct_rung_and_a_forgetful_file_system_no_marks() {
+    fn a_network_takes_no_direct_sync_method_and_a_forgetful_file_system_no_marks() {
         let refused = |magic| {
             let file_system = describe_file_system(magic, 0);
-            LADDER.map(|rung| file_system.objection(rung).is_some())
+            PREFERENCE_ORDER.map(|sync_method| file_system.objection(sync_method).is_some())
         };
         assert_eq!(refused(0xef53), [false; 5]);
         assert_eq!(refused(FUSE), [true, true, false, false, false]);
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn a_log_file_on_btrfs_is_written_in_place() {
         let dir = tempfile::tempdir().unwrap();
-        let access = Access::of(Rung::BufferedFdatasync, 1);
+        let access = Access::of(SyncMethod::BufferedFdatasync, 1);
         let file = RealFile::open(&dir.path().join("log"), OpenMode::CreateLog, access).unwrap();
         match file_system_of(dir.path()).unwrap().name.as_str() {
             "btrfs" => assert!(ioctl_getflags(&file).unwrap().contains(IFlags::NOCOW)),

@@ -1,4 +1,4 @@
-//! The lower rungs: write, then a sync of the whole file.
+//! The lower sync methods: write, then a sync of the whole file.
 //!
 //! Three of them share this queue: direct write and `fdatasync`, buffered write and `fdatasync`,
 //! buffered write and `fsync`. Which it is lies in how the file was opened.

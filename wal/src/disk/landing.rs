@@ -116,7 +116,7 @@ mod tests {
 
     use super::super::lock_file::lock;
     use super::super::real_file::{Access, RealFile};
-    use super::super::{OpenMode, Rung};
+    use super::super::{OpenMode, SyncMethod};
     use super::*;
 
     /// Another open file of this process stands for that of one that was killed: the kernel makes no difference.
@@ -155,7 +155,7 @@ mod tests {
     fn a_descriptor_that_a_child_has_keeps_no_file_from_being_marked() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("segment");
-        let access = Access::of(Rung::BufferedFdatasync, 1);
+        let access = Access::of(SyncMethod::BufferedFdatasync, 1);
         let file = RealFile::open(&path, OpenMode::CreateLog, access).unwrap();
         let is_marked = || {
             let other = fs::File::open(&path).unwrap();
@@ -186,7 +186,7 @@ mod tests {
     fn who_has_closed_a_file_does_not_keep_the_next_one_waiting() {
         let dir = tempfile::tempdir().unwrap();
         let (path, lock_path) = (dir.path().join("segment"), dir.path().join("LOCK"));
-        let access = Access::of(Rung::BufferedFdatasync, 1);
+        let access = Access::of(SyncMethod::BufferedFdatasync, 1);
         let file = RealFile::open(&path, OpenMode::CreateLog, access).unwrap();
         file.mark();
         // The same open file, as the ring has it.

@@ -5,7 +5,7 @@
 //! the submitter is busy the worker waits for it, twice, and the disk idles. A writer thread is woken
 //! for each write, but goes on wherever a processor is free. So a small write that has the disk to
 //! itself goes to the ring: few clients wait, and their wait is short. The others go to
-//! [writer threads](super::writer_threads). Both ring one bell.
+//! [writer threads](super::writer_threads). Both ring one event fd.
 //!
 //! On a machine whose processors are all busy the kernel's worker may wait for milliseconds where a thread
 //! would not: a write of the ring that was late, measured by those of the threads, has the ring left
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, poll};
 
-use super::bell::Bell;
+use super::event_fd::EventFd;
 use super::uring::UringQueue;
 use super::writer_threads::WriterThreads;
 use super::{ALIGNMENT_MAX, Completion, DurableWrite, Submitted, WriteQueue};
@@ -37,7 +37,7 @@ const PAUSE_MAX: u32 = 16 << 10;
 pub(super) struct MixedQueue {
     ring: UringQueue,
     threads: WriterThreads,
-    bell: Bell,
+    event_fd: EventFd,
     /// Writes that were submitted and not fetched.
     in_flight: AtomicUsize,
     choice: Mutex<Choice>,
@@ -96,10 +96,16 @@ impl MixedQueue {
     ///
     /// [`Error::Io`](crate::Error::Io) if the kernel has no io_uring or forbids it.
     pub(super) fn new(inner: Box<dyn WriteQueue>, writers_max: usize, dir: &Path) -> Result<Self> {
-        let bell = Bell::new(dir)?;
-        let ring = UringQueue::with_bell(bell.clone(), dir)?;
-        let threads = WriterThreads::with_bell(inner, writers_max, bell.clone());
-        Ok(Self { ring, threads, bell, in_flight: AtomicUsize::new(0), choice: Mutex::default() })
+        let event_fd = EventFd::new(dir)?;
+        let ring = UringQueue::with_event_fd(event_fd.clone(), dir)?;
+        let threads = WriterThreads::with_event_fd(inner, writers_max, event_fd.clone());
+        Ok(Self {
+            ring,
+            threads,
+            event_fd,
+            in_flight: AtomicUsize::new(0),
+            choice: Mutex::default(),
+        })
     }
 
     /// Takes note of writes that have ended.
@@ -143,13 +149,13 @@ impl WriteQueue for MixedQueue {
                 return self.ended(vec![own]);
             }
             // An error is a signal's; whatever it is, looking again is right.
-            let _ = poll(&mut [PollFd::new(&self.bell, PollFlags::IN)], None);
+            let _ = poll(&mut [PollFd::new(&self.event_fd, PollFlags::IN)], None);
         }
     }
 
     fn poll(&self) -> Vec<Completion> {
-        // First: a bell that rings from here on is for what is not taken below.
-        self.bell.silence();
+        // First: a event fd that rings from here on is for what is not taken below.
+        self.event_fd.silence();
         let mut ended = self.ring.fetch();
         ended.extend(self.threads.fetch());
         self.ended(ended)
@@ -160,11 +166,11 @@ impl WriteQueue for MixedQueue {
     }
 
     fn completion_fd(&self) -> Option<BorrowedFd<'_>> {
-        Some(self.bell.as_fd())
+        Some(self.event_fd.as_fd())
     }
 
     fn ring(&self) {
-        self.bell.ring();
+        self.event_fd.ring();
     }
 }
 

@@ -1,7 +1,7 @@
 //! The seam between Strandline and a disk.
 //!
 //! All file access of every crate goes through [`Disk`], [`File`] and [`WriteQueue`]. Two families
-//! implement them: the real disk ([`real`], one rung for each way of making a
+//! implement them: the real disk ([`real`], one sync method for each way of making a
 //! write durable) and the [simulated] disk, which tears, loses and refuses.
 //!
 //! What an operation means in a crash:
@@ -32,7 +32,7 @@
 //! ```
 //!
 //! On io_uring the kernel itself signals the descriptor and no thread is involved. On the other real
-//! rungs a few writer threads, asleep until told, make blocking writes and signal. On `pwritev2`, unless
+//! sync methods a few writer threads, asleep until told, make blocking writes and signal. On `pwritev2`, unless
 //! it was asked for by name, a small write that is alone goes to a ring.
 
 use std::any::Any;
@@ -43,14 +43,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use crate::{Housekeeper, Result};
+use crate::{BackgroundWorker, Result};
 
 mod atomic_file;
-mod bell;
 mod buffer;
 mod device;
 mod directory;
 mod durable_writes;
+mod event_fd;
 mod fdatasync;
 mod landing;
 mod lock_file;
@@ -82,7 +82,7 @@ pub use buffer::Buffer;
 pub(crate) use durable_writes::{write_all, write_now};
 pub use map::Map;
 pub(crate) use paired::PairedDisk;
-pub use probe::{ProbeReport, RungReport, Verdict, probe};
+pub use probe::{ProbeReport, SyncMethodReport, Verdict, probe};
 pub use real::RealDisk;
 pub use remembered::VERDICT_FILE;
 pub(crate) use remembered::inspect_verdict;
@@ -100,7 +100,7 @@ pub enum OpenMode {
     Write,
     /// A new file, for reading and buffered writing. Fails with `AlreadyExists`.
     Create,
-    /// An existing file for the durable writes of a [`WriteQueue`]: opened with `O_DIRECT` on rungs
+    /// An existing file for the durable writes of a [`WriteQueue`]: opened with `O_DIRECT` on sync methods
     /// that use it, so that offsets, lengths and memory of its writes are multiples of
     /// [`Profile::alignment`]. Reads of it are unaligned as usual.
     Log,
@@ -159,7 +159,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
         self.write_queue()
     }
     /// Who does the background work of the logs that are opened here; `None` if each has a thread of its own.
-    fn housekeeper(&self) -> Option<Arc<Housekeeper>> {
+    fn background_worker(&self) -> Option<Arc<BackgroundWorker>> {
         None
     }
     /// What this disk needs and bears.
@@ -246,7 +246,7 @@ pub struct Completion {
 pub trait WriteQueue: Send + Sync + fmt::Debug {
     /// Starts or performs a durable write.
     fn submit(&self, write: DurableWrite) -> Submitted;
-    /// As [`submit`](WriteQueue::submit) for several writes, with one system call where the rung can;
+    /// As [`submit`](WriteQueue::submit) for several writes, with one system call where the sync method can;
     /// the outcomes are in the order of the writes.
     fn submit_all(&self, writes: Vec<DurableWrite>) -> Vec<Submitted> {
         writes.into_iter().map(|write| self.submit(write)).collect()
@@ -281,7 +281,7 @@ pub trait Lock: Send + Sync + fmt::Debug {}
 
 /// One way of making a write durable. See `docs/durability.md` for the ladder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Rung {
+pub enum SyncMethod {
     /// io_uring, `WriteFixed` or `Write` with `RWF_DSYNC`, `O_DIRECT`.
     IoUring,
     /// `pwritev2(RWF_DSYNC)` with `O_DIRECT`, from several threads.
@@ -296,31 +296,31 @@ pub enum Rung {
     Simulated,
 }
 
-impl Rung {
-    /// The name used by `--rung`, by `doctor` and in reports.
+impl SyncMethod {
+    /// The name used by `--wal-sync-method`, by `doctor` and in reports.
     pub fn name(self) -> &'static str {
         match self {
-            Rung::IoUring => "io_uring",
-            Rung::Pwritev2 => "pwritev2",
-            Rung::DirectFdatasync => "direct-fdatasync",
-            Rung::BufferedFdatasync => "buffered-fdatasync",
-            Rung::PortableFsync => "fsync",
-            Rung::Simulated => "simulated",
+            SyncMethod::IoUring => "io_uring",
+            SyncMethod::Pwritev2 => "pwritev2",
+            SyncMethod::DirectFdatasync => "direct-fdatasync",
+            SyncMethod::BufferedFdatasync => "buffered-fdatasync",
+            SyncMethod::PortableFsync => "fsync",
+            SyncMethod::Simulated => "simulated",
         }
     }
 
     /// Whether its writes bypass the page cache, with `O_DIRECT`.
     fn is_direct(self) -> bool {
-        matches!(self, Rung::IoUring | Rung::Pwritev2 | Rung::DirectFdatasync)
+        matches!(self, SyncMethod::IoUring | SyncMethod::Pwritev2 | SyncMethod::DirectFdatasync)
     }
 
     /// Whether it marks writes as durable, and syncs nothing.
     fn relies_on_marks(self) -> bool {
-        matches!(self, Rung::IoUring | Rung::Pwritev2)
+        matches!(self, SyncMethod::IoUring | SyncMethod::Pwritev2)
     }
 }
 
-impl fmt::Display for Rung {
+impl fmt::Display for SyncMethod {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(self.name())
     }
@@ -330,11 +330,11 @@ impl fmt::Display for Rung {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Profile {
     /// How durable writes are made.
-    pub rung: Rung,
+    pub sync_method: SyncMethod,
     /// Offsets, lengths and memory of durable writes are multiples of this many bytes; a power of
     /// two, at most [`ALIGNMENT_MAX`].
     pub alignment: usize,
-    /// How many durable writes of one log may be in flight. 1 on rungs whose sync covers the whole
+    /// How many durable writes of one log may be in flight. 1 on sync methods whose sync covers the whole
     /// file: there the error of one write could be reported to another one's sync.
     pub depth_max: usize,
 }

@@ -1,7 +1,7 @@
 //! The two directories of a log, its own and its spare one, each on its disk, as one.
 //!
 //! The log's own directory lists the files of both; [`Disk::locate`] says where one of them stands, and a path
-//! is the business of the disk that it leads to. So whoever opens, verifies or mends a log need not know
+//! is the business of the disk that it leads to. So whoever opens, verifies or repairs a log need not know
 //! that it has two. Names are given once over both; a name that stands in both is refused.
 //!
 //! Each disk has its queue, and a write goes to the one of its file's disk. A thread that waits for
@@ -94,11 +94,11 @@ impl PairedDisk {
             self.queue(self.at(Place::Own), is_apart)?,
             self.queue(self.at(Place::Spare), is_apart)?,
         ];
-        let bell = match (lanes[0].queue.completion_fd(), lanes[1].queue.completion_fd()) {
+        let event_fd = match (lanes[0].queue.completion_fd(), lanes[1].queue.completion_fd()) {
             (Some(own), Some(spare)) => Some(both(&[own, spare], &self.own.1)?),
             _ => None,
         };
-        Ok(Box::new(PairedQueue { lanes, bell }))
+        Ok(Box::new(PairedQueue { lanes, event_fd }))
     }
 }
 
@@ -200,7 +200,7 @@ impl Disk for PairedDisk {
     fn profile(&self) -> Profile {
         let (own, spare) = (self.own.0.profile(), self.spare.0.profile());
         Profile {
-            rung: own.rung,
+            sync_method: own.sync_method,
             alignment: own.alignment.max(spare.alignment),
             depth_max: own.depth_max.min(spare.depth_max),
         }
@@ -285,7 +285,7 @@ impl Drop for Lane {
 struct PairedQueue {
     lanes: [Lane; 2],
     /// Readable when one of them may have something; none if they do not tell.
-    bell: Option<OwnedFd>,
+    event_fd: Option<OwnedFd>,
 }
 
 impl WriteQueue for PairedQueue {
@@ -306,7 +306,7 @@ impl WriteQueue for PairedQueue {
     }
 
     fn complete(&self) -> Vec<Completion> {
-        let Some(bell) = &self.bell else {
+        let Some(event_fd) = &self.event_fd else {
             // A log goes on in its spare directory only, so what is in flight there is what is waited for.
             let lane = self.lanes.iter().rev().find(|lane| !lane.is_idle());
             return lane.map(|lane| lane.fetched(lane.queue.complete())).unwrap_or_default();
@@ -317,7 +317,7 @@ impl WriteQueue for PairedQueue {
                 return ended;
             }
             // An error is a signal's; whatever it is, looking again is right.
-            let _ = poll(&mut [PollFd::new(bell, PollFlags::IN)], None);
+            let _ = poll(&mut [PollFd::new(event_fd, PollFlags::IN)], None);
         }
     }
 
@@ -331,7 +331,7 @@ impl WriteQueue for PairedQueue {
     }
 
     fn completion_fd(&self) -> Option<BorrowedFd<'_>> {
-        self.bell.as_ref().map(AsFd::as_fd)
+        self.event_fd.as_ref().map(AsFd::as_fd)
     }
 
     fn ring(&self) {

@@ -1,17 +1,17 @@
-//! Which rung of the ladder to stand on: tried on the spot, and explained.
+//! Which sync method of the ladder to stand on: tried on the spot, and explained.
 //!
-//! [`probe`] tries every rung in a directory, measures it, and reads what the system tells of the
+//! [`probe`] tries every sync method in a directory, measures it, and reads what the system tells of the
 //! disk; [`ProbeReport`] is what `doctor` prints. Opening a disk goes the same way with less
-//! effort: a few writes, and no rung below one that works. What it finds is remembered while the machine
+//! effort: a few writes, and no sync method below one that works. What it finds is remembered while the machine
 //! runs ([`VERDICT_FILE`](super::VERDICT_FILE)).
 //!
 //! The rule, from the design: io_uring where a durable write costs the device no cache flush, or
 //! where it was measured clearly faster than `pwritev2`; else `pwritev2`; else what works, from the
-//! top. A file system in memory gets buffered writes: direct ones gain nothing there. All rungs
+//! top. A file system in memory gets buffered writes: direct ones gain nothing there. All sync methods
 //! make the same files, so another choice next time is no harm.
 //!
 //! A full disk cannot be probed, and must not keep a log from being opened. Then the choice is the
-//! rung that works everywhere.
+//! sync method that works everywhere.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -23,16 +23,16 @@ pub use super::trial::{TOGETHER, Timing};
 use super::device::{device_of, file_system_of};
 use super::real::queue_of;
 use super::trial::{Effort, TrialFile};
-use super::{Rung, io_error};
+use super::{SyncMethod, io_error};
 use crate::{Error, Result};
 
-/// The real rungs, best first.
-pub const LADDER: [Rung; 5] = [
-    Rung::IoUring,
-    Rung::Pwritev2,
-    Rung::DirectFdatasync,
-    Rung::BufferedFdatasync,
-    Rung::PortableFsync,
+/// The real sync methods, best first.
+pub const PREFERENCE_ORDER: [SyncMethod; 5] = [
+    SyncMethod::IoUring,
+    SyncMethod::Pwritev2,
+    SyncMethod::DirectFdatasync,
+    SyncMethod::BufferedFdatasync,
+    SyncMethod::PortableFsync,
 ];
 
 /// For people, who wait a second or two.
@@ -43,10 +43,10 @@ const THOROUGH: Effort =
 const QUICK: Effort =
     Effort { alone: 2, together: 32, rounds: 2, time_max: Duration::from_millis(10) };
 
-/// For a rung that was asked for: only whether it works.
+/// For a sync method that was asked for: only whether it works.
 const ONCE: Effort = Effort { alone: 1, together: 0, rounds: 0, time_max: Duration::ZERO };
 
-/// What became of trying a rung.
+/// What became of trying a sync method.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// It works, this fast.
@@ -63,11 +63,11 @@ pub enum Verdict {
     },
 }
 
-/// One rung in one directory.
+/// One sync method in one directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RungReport {
+pub struct SyncMethodReport {
     /// Which.
-    pub rung: Rung,
+    pub sync_method: SyncMethod,
     /// What became of it.
     pub verdict: Verdict,
 }
@@ -77,8 +77,8 @@ pub struct RungReport {
 pub struct ProbeReport {
     /// The directory.
     pub dir: PathBuf,
-    /// Every rung, best first.
-    pub rungs: Vec<RungReport>,
+    /// Every sync method, best first.
+    pub sync_methods: Vec<SyncMethodReport>,
     /// Whether the kernel lets us set up a ring; if not, what it said.
     pub io_uring_refused: Option<String>,
     /// Alignment of direct I/O in bytes; `None` if there is none here, or it could not be tried.
@@ -87,13 +87,13 @@ pub struct ProbeReport {
     pub device: Option<Device>,
     /// The file system.
     pub file_system: FileSystem,
-    /// The rung to stand on.
-    pub chosen: Rung,
+    /// The sync method to stand on.
+    pub chosen: SyncMethod,
     /// Why that one.
     pub why: String,
 }
 
-/// Tries and measures every rung in `dir`, which must exist. Takes a second or two and leaves
+/// Tries and measures every sync method in `dir`, which must exist. Takes a second or two and leaves
 /// nothing behind.
 ///
 /// # Errors
@@ -111,31 +111,34 @@ pub fn probe(dir: &Path) -> Result<ProbeReport> {
     examine(dir, THOROUGH, true)
 }
 
-/// Like [`probe`], quickly: rungs below one that works are not tried.
+/// Like [`probe`], quickly: sync methods below one that works are not tried.
 pub(super) fn probe_quickly(dir: &Path) -> Result<ProbeReport> {
     examine(dir, QUICK, false)
 }
 
-/// Makes sure that a rung that was asked for works in `dir`; returns the alignment it needs.
+/// Makes sure that a sync method that was asked for works in `dir`; returns the alignment it needs.
 ///
 /// # Errors
 ///
 /// [`Error::InvalidOption`] if it does not work, saying why; [`Error::Io`] if no file can be made.
-pub(super) fn demand(dir: &Path, rung: Rung) -> Result<usize> {
+pub(super) fn demand(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
     let refuse = |reason: String| Error::InvalidOption {
-        reason: format!("the rung {rung} does not work in {}: {reason}", dir.display()),
+        reason: format!(
+            "the sync method {sync_method} does not work in {}: {reason}",
+            dir.display()
+        ),
     };
-    if rung == Rung::Simulated {
+    if sync_method == SyncMethod::Simulated {
         return Err(refuse("it is for tests on a simulated disk".into()));
     }
     let file = match TrialFile::create(dir) {
         Ok(file) => file,
-        // Nothing can be tried, and whoever names a rung knows that it works there.
+        // Nothing can be tried, and whoever names a sync method knows that it works there.
         Err(error) if error.is_full() => return Ok(super::ALIGNMENT_MAX),
         Err(error) => return Err(error),
     };
-    let queue = queue_of(rung, dir).map_err(|error| refuse(error.to_string()))?;
-    file.measure(rung, &*queue, ONCE).map_err(refuse)?;
+    let queue = queue_of(sync_method, dir).map_err(|error| refuse(error.to_string()))?;
+    file.measure(sync_method, &*queue, ONCE).map_err(refuse)?;
     Ok(file.direct_alignment().unwrap_or(super::trial::SECTOR))
 }
 
@@ -147,32 +150,33 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
         Err(error) if error.is_full() => None,
         Err(error) => return Err(error),
     };
-    let mut rungs: Vec<RungReport> = Vec::new();
-    for rung in LADDER {
-        let needless = |report: &RungReport| {
-            report.rung != Rung::IoUring && matches!(report.verdict, Verdict::Works(_))
+    let mut sync_methods: Vec<SyncMethodReport> = Vec::new();
+    for sync_method in PREFERENCE_ORDER {
+        let needless = |report: &SyncMethodReport| {
+            report.sync_method != SyncMethod::IoUring && matches!(report.verdict, Verdict::Works(_))
         };
         let verdict = match &file {
             None => Verdict::NotTried { reason: "the disk is full".into() },
-            Some(_) if !all && rungs.iter().any(needless) => {
+            Some(_) if !all && sync_methods.iter().any(needless) => {
                 Verdict::NotTried { reason: "a better one works".into() }
             }
-            Some(file) => match file_system.objection(rung) {
+            Some(file) => match file_system.objection(sync_method) {
                 Some(reason) => Verdict::Refused { reason },
-                None => examine_rung(dir, file, rung, effort),
+                None => examine_sync_method(dir, file, sync_method, effort),
             },
         };
-        rungs.push(RungReport { rung, verdict });
+        sync_methods.push(SyncMethodReport { sync_method, verdict });
     }
-    let io_uring_refused = queue_of(Rung::IoUring, dir).err().map(|error| error.to_string());
+    let io_uring_refused = queue_of(SyncMethod::IoUring, dir).err().map(|error| error.to_string());
     let direct_alignment = file.and_then(|file| file.direct_alignment().ok());
-    let (chosen, why) = choose(&rungs, device.as_ref(), &file_system).ok_or_else(|| {
-        let refusals = rungs.iter().map(RungReport::to_string).collect::<Vec<_>>().join("; ");
+    let (chosen, why) = choose(&sync_methods, device.as_ref(), &file_system).ok_or_else(|| {
+        let refusals =
+            sync_methods.iter().map(SyncMethodReport::to_string).collect::<Vec<_>>().join("; ");
         io_error("durable write", dir, 0, std::io::Error::other(refusals))
     })?;
     Ok(ProbeReport {
         dir: dir.to_path_buf(),
-        rungs,
+        sync_methods,
         io_uring_refused,
         direct_alignment,
         device,
@@ -182,9 +186,14 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
     })
 }
 
-fn examine_rung(dir: &Path, file: &TrialFile, rung: Rung, effort: Effort) -> Verdict {
-    let queue = queue_of(rung, dir).map_err(|error| error.to_string());
-    match queue.and_then(|queue| file.measure(rung, &*queue, effort)) {
+fn examine_sync_method(
+    dir: &Path,
+    file: &TrialFile,
+    sync_method: SyncMethod,
+    effort: Effort,
+) -> Verdict {
+    let queue = queue_of(sync_method, dir).map_err(|error| error.to_string());
+    match queue.and_then(|queue| file.measure(sync_method, &*queue, effort)) {
         Ok(timing) => Verdict::Works(timing),
         Err(reason) => Verdict::Refused { reason },
     }
@@ -193,54 +202,59 @@ fn examine_rung(dir: &Path, file: &TrialFile, rung: Rung, effort: Effort) -> Ver
 /// Applies the rule at the head of the file; `None` if nothing works. What was found may have been found elsewhere: another file
 /// system may have the number of that device by now.
 pub(super) fn choose(
-    rungs: &[RungReport],
+    sync_methods: &[SyncMethodReport],
     device: Option<&Device>,
     file_system: &FileSystem,
-) -> Option<(Rung, String)> {
-    let timing = |rung: Rung| {
-        rungs.iter().find(|report| report.rung == rung).and_then(|report| match &report.verdict {
-            Verdict::Works(timing) => {
-                Some(timing).filter(|_| file_system.objection(rung).is_none())
+) -> Option<(SyncMethod, String)> {
+    let timing = |sync_method: SyncMethod| {
+        sync_methods.iter().find(|report| report.sync_method == sync_method).and_then(|report| {
+            match &report.verdict {
+                Verdict::Works(timing) => {
+                    Some(timing).filter(|_| file_system.objection(sync_method).is_none())
+                }
+                _ => None,
             }
-            _ => None,
         })
     };
-    if rungs.iter().all(|report| matches!(report.verdict, Verdict::NotTried { .. })) {
-        let why = "nothing could be tried, and this rung works everywhere";
-        return Some((Rung::BufferedFdatasync, why.into()));
+    if sync_methods.iter().all(|report| matches!(report.verdict, Verdict::NotTried { .. })) {
+        let why = "nothing could be tried, and this sync method works min_match_index";
+        return Some((SyncMethod::BufferedFdatasync, why.into()));
     }
-    let refused = |rung: Rung| {
-        let of_rung = |report: &&RungReport| report.rung == rung;
-        let verdict = rungs.iter().find(of_rung).map(|report| &report.verdict);
+    let refused = |sync_method: SyncMethod| {
+        let of_sync_method = |report: &&SyncMethodReport| report.sync_method == sync_method;
+        let verdict = sync_methods.iter().find(of_sync_method).map(|report| &report.verdict);
         matches!(verdict, Some(Verdict::Refused { .. }))
     };
-    if file_system.in_memory && !refused(Rung::BufferedFdatasync) {
+    if file_system.in_memory && !refused(SyncMethod::BufferedFdatasync) {
         let why = format!("{} is memory: it makes nothing durable in any way", file_system.name);
-        return Some((Rung::BufferedFdatasync, why));
+        return Some((SyncMethod::BufferedFdatasync, why));
     }
-    if let (Some(ring), Some(call)) = (timing(Rung::IoUring), timing(Rung::Pwritev2)) {
+    if let (Some(ring), Some(call)) = (timing(SyncMethod::IoUring), timing(SyncMethod::Pwritev2)) {
         return Some(choose_of_two(ring, call, device));
     }
-    let first = LADDER.into_iter().find(|rung| timing(*rung).is_some())?;
+    let first = PREFERENCE_ORDER.into_iter().find(|sync_method| timing(*sync_method).is_some())?;
     Some((first, "the best that works here".into()))
 }
 
 /// io_uring or `pwritev2`, where both work.
-fn choose_of_two(ring: &Timing, call: &Timing, device: Option<&Device>) -> (Rung, String) {
+fn choose_of_two(ring: &Timing, call: &Timing, device: Option<&Device>) -> (SyncMethod, String) {
     if let Some(device) = device.filter(|device| device.needs_no_flush()) {
-        return (Rung::IoUring, format!("a durable write needs no cache flush on {device}"));
+        return (SyncMethod::IoUring, format!("a durable write needs no cache flush on {device}"));
     }
     let disk = device.map_or_else(|| "an unknown device".to_string(), Device::to_string);
     let (ring, call) = (ring.per_second.unwrap_or(0), call.per_second.unwrap_or(0));
     let measured = format!("{ring} durable writes per second against {call} with pwritev2");
     // A short trial on a shared machine is too noisy to decide by: it flipped from one opening to the
     // next, and a wrong choice cost far more than a right one gained.
-    (Rung::Pwritev2, format!("{disk} must flush its cache for each write; measured: {measured}"))
+    (
+        SyncMethod::Pwritev2,
+        format!("{disk} must flush its cache for each write; measured: {measured}"),
+    )
 }
 
-impl fmt::Display for RungReport {
+impl fmt::Display for SyncMethodReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{:<19}", self.rung.name())?;
+        write!(out, "{:<19}", self.sync_method.name())?;
         match &self.verdict {
             Verdict::Works(timing) => {
                 let Timing { writes, median_micros, p99_micros, per_second } = timing;
@@ -273,7 +287,7 @@ impl fmt::Display for ProbeReport {
             Some(reason) => writeln!(out, "io_uring           refused: {reason}")?,
             None => writeln!(out, "io_uring           allowed")?,
         }
-        for report in &self.rungs {
+        for report in &self.sync_methods {
             writeln!(out, "{report}")?;
         }
         write!(out, "chosen             {}: {}", self.chosen, self.why)
@@ -284,20 +298,24 @@ impl fmt::Display for ProbeReport {
 mod tests {
     use super::*;
 
-    fn works(rung: Rung, per_second: u64) -> RungReport {
+    fn works(sync_method: SyncMethod, per_second: u64) -> SyncMethodReport {
         let timing =
             Timing { writes: 1, median_micros: 1, p99_micros: 1, per_second: Some(per_second) };
-        RungReport { rung, verdict: Verdict::Works(timing) }
+        SyncMethodReport { sync_method, verdict: Verdict::Works(timing) }
     }
 
-    fn refused(rung: Rung) -> RungReport {
-        RungReport { rung, verdict: Verdict::Refused { reason: "no".into() } }
+    fn refused(sync_method: SyncMethod) -> SyncMethodReport {
+        SyncMethodReport { sync_method, verdict: Verdict::Refused { reason: "no".into() } }
     }
 
-    fn chosen(rungs: &[RungReport], fua: Option<bool>, in_memory: bool) -> Option<Rung> {
+    fn chosen(
+        sync_methods: &[SyncMethodReport],
+        fua: Option<bool>,
+        in_memory: bool,
+    ) -> Option<SyncMethod> {
         let device = Device { name: "d".into(), volatile_cache: Some(true), fua };
         let file_system = FileSystem { in_memory, ..file_system() };
-        choose(rungs, Some(&device), &file_system).map(|(rung, _)| rung)
+        choose(sync_methods, Some(&device), &file_system).map(|(sync_method, _)| sync_method)
     }
 
     fn file_system() -> FileSystem {
@@ -307,51 +325,55 @@ mod tests {
 
     #[test]
     fn follows_the_rule() {
-        let both = |ring| [works(Rung::IoUring, ring), works(Rung::Pwritev2, 1000)];
-        assert_eq!(chosen(&both(500), Some(true), false), Some(Rung::IoUring));
-        assert_eq!(chosen(&both(1100), Some(false), false), Some(Rung::Pwritev2));
-        assert_eq!(chosen(&both(9000), Some(false), false), Some(Rung::Pwritev2));
-        assert_eq!(chosen(&both(1000), None, false), Some(Rung::Pwritev2));
-        assert_eq!(chosen(&both(5000), None, true), Some(Rung::BufferedFdatasync));
+        let both = |ring| [works(SyncMethod::IoUring, ring), works(SyncMethod::Pwritev2, 1000)];
+        assert_eq!(chosen(&both(500), Some(true), false), Some(SyncMethod::IoUring));
+        assert_eq!(chosen(&both(1100), Some(false), false), Some(SyncMethod::Pwritev2));
+        assert_eq!(chosen(&both(9000), Some(false), false), Some(SyncMethod::Pwritev2));
+        assert_eq!(chosen(&both(1000), None, false), Some(SyncMethod::Pwritev2));
+        assert_eq!(chosen(&both(5000), None, true), Some(SyncMethod::BufferedFdatasync));
     }
 
     #[test]
     fn takes_the_best_that_works_and_nothing_if_nothing_does() {
-        let mut rungs: Vec<_> = LADDER.into_iter().map(refused).collect();
-        assert_eq!(chosen(&rungs, None, false), None);
-        rungs[4] = works(Rung::PortableFsync, 1);
-        assert_eq!(chosen(&rungs, None, true), Some(Rung::PortableFsync));
-        rungs[1] = works(Rung::Pwritev2, 1);
-        assert_eq!(chosen(&rungs, None, false), Some(Rung::Pwritev2));
+        let mut sync_methods: Vec<_> = PREFERENCE_ORDER.into_iter().map(refused).collect();
+        assert_eq!(chosen(&sync_methods, None, false), None);
+        sync_methods[4] = works(SyncMethod::PortableFsync, 1);
+        assert_eq!(chosen(&sync_methods, None, true), Some(SyncMethod::PortableFsync));
+        sync_methods[1] = works(SyncMethod::Pwritev2, 1);
+        assert_eq!(chosen(&sync_methods, None, false), Some(SyncMethod::Pwritev2));
     }
 
     /// What is remembered passed by what the file system is known for.
     #[test]
     fn what_worked_earlier_is_not_taken_where_it_cannot_be_relied_on() {
-        let not_tried =
-            |rung| RungReport { rung, verdict: Verdict::NotTried { reason: "no need".into() } };
-        let mut rungs: Vec<_> = LADDER.into_iter().map(not_tried).collect();
-        rungs[0] = works(Rung::IoUring, 2);
-        rungs[1] = works(Rung::Pwritev2, 1);
-        let choose = |rungs: &[RungReport], file_system| {
-            choose(rungs, None, &file_system).map(|(rung, _)| rung)
+        let not_tried = |sync_method| SyncMethodReport {
+            sync_method,
+            verdict: Verdict::NotTried { reason: "no need".into() },
         };
-        assert_eq!(choose(&rungs, file_system()), Some(Rung::Pwritev2));
+        let mut sync_methods: Vec<_> = PREFERENCE_ORDER.into_iter().map(not_tried).collect();
+        sync_methods[0] = works(SyncMethod::IoUring, 2);
+        sync_methods[1] = works(SyncMethod::Pwritev2, 1);
+        let choose = |sync_methods: &[SyncMethodReport], file_system| {
+            choose(sync_methods, None, &file_system).map(|(sync_method, _)| sync_method)
+        };
+        assert_eq!(choose(&sync_methods, file_system()), Some(SyncMethod::Pwritev2));
         let forgetful = || FileSystem { keeps_marks: false, ..file_system() };
         let network = || FileSystem { lands_late: true, ..file_system() };
-        assert_eq!(choose(&rungs, forgetful()), None, "all is tried anew");
-        assert_eq!(choose(&rungs, network()), None);
-        rungs[2] = works(Rung::DirectFdatasync, 1);
-        rungs[3] = works(Rung::BufferedFdatasync, 1);
-        assert_eq!(choose(&rungs, forgetful()), Some(Rung::DirectFdatasync));
-        assert_eq!(choose(&rungs, network()), Some(Rung::BufferedFdatasync));
+        assert_eq!(choose(&sync_methods, forgetful()), None, "all is tried anew");
+        assert_eq!(choose(&sync_methods, network()), None);
+        sync_methods[2] = works(SyncMethod::DirectFdatasync, 1);
+        sync_methods[3] = works(SyncMethod::BufferedFdatasync, 1);
+        assert_eq!(choose(&sync_methods, forgetful()), Some(SyncMethod::DirectFdatasync));
+        assert_eq!(choose(&sync_methods, network()), Some(SyncMethod::BufferedFdatasync));
     }
 
     #[test]
     fn a_full_disk_can_be_opened() {
-        let not_tried =
-            |rung| RungReport { rung, verdict: Verdict::NotTried { reason: "full".into() } };
-        let rungs: Vec<_> = LADDER.into_iter().map(not_tried).collect();
-        assert_eq!(chosen(&rungs, None, false), Some(Rung::BufferedFdatasync));
+        let not_tried = |sync_method| SyncMethodReport {
+            sync_method,
+            verdict: Verdict::NotTried { reason: "full".into() },
+        };
+        let sync_methods: Vec<_> = PREFERENCE_ORDER.into_iter().map(not_tried).collect();
+        assert_eq!(chosen(&sync_methods, None, false), Some(SyncMethod::BufferedFdatasync));
     }
 }

@@ -1,4 +1,4 @@
-//! The second rung: `pwritev2` with `RWF_DSYNC` on an `O_DIRECT` file.
+//! The second sync method: `pwritev2` with `RWF_DSYNC` on an `O_DIRECT` file.
 //!
 //! One system call writes the bytes and returns when they are durable. It happens in the thread
 //! that submits; several writes are in flight when several threads submit. Each call answers for

@@ -1,16 +1,16 @@
-//! The real disk: files of the operating system, and a rung of the ladder for durable writes.
+//! The real disk: files of the operating system, and a sync method of the ladder for durable writes.
 //!
-//! The rung and what goes with it are settled once, when the disk is opened: see
+//! The sync method and what goes with it are settled once, when the disk is opened: see
 //! [`probe`](mod@super::probe) for how, and `verdicts.rs` for how that is remembered. Everything else is spread over files of one noun each: open
 //! files, directories, the lock file, maps, and one queue for each way of writing durably. For event
-//! loops io_uring signals its completions itself; the other rungs are put behind writer threads.
+//! loops io_uring signals its completions itself; the other sync methods are put behind writer threads.
 //!
 //! ```
 //! use strandline_wal::disk::{Disk, OpenMode, RealDisk};
 //!
 //! # let dir = std::env::temp_dir().join(format!("strandline-doc-{}", std::process::id()));
 //! let disk = RealDisk::open(&dir, None)?;
-//! println!("{}: {}", disk.profile().rung, disk.why());
+//! println!("{}: {}", disk.profile().sync_method, disk.why());
 //! let path = dir.join("greeting");
 //! let file = disk.open(&path, OpenMode::Create)?;
 //! file.write_at(b"hello", 0)?;
@@ -26,7 +26,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::bell::Bell;
+use super::event_fd::EventFd;
 use super::fdatasync::SyncQueue;
 use super::mixed::MixedQueue;
 use super::pwritev2::Pwritev2Queue;
@@ -36,8 +36,8 @@ use super::uring::UringQueue;
 use super::verdicts::{Settled, VERDICTS};
 use super::writer_threads::WriterThreads;
 use super::{
-    Disk, File, Lock, Map, OpenMode, Profile, Rung, WriteQueue, directory, fdatasync, io_error,
-    lock_file, mapped_file, probe, pwritev2, real_file, uring,
+    Disk, File, Lock, Map, OpenMode, Profile, SyncMethod, WriteQueue, directory, fdatasync,
+    io_error, lock_file, mapped_file, probe, pwritev2, real_file, uring,
 };
 use crate::{Error, Result};
 
@@ -50,69 +50,78 @@ pub struct RealDisk {
     /// Where it was opened, for errors that concern no file.
     dir: PathBuf,
     /// How durable writes are made.
-    rung: Rung,
+    sync_method: SyncMethod,
     /// How files are opened.
     access: Access,
-    /// Why this rung.
+    /// Why this sync method.
     why: String,
-    /// Whether the rung was found by probing, not asked for.
+    /// Whether the sync method was found by probing, not asked for.
     is_probed: bool,
 }
 
 impl RealDisk {
     /// The disk under `dir`, which is created, durably, if it does not exist. `None` tries the
-    /// rungs there, quickly, and takes the best one; what was found is kept in the file
+    /// sync methods there, quickly, and takes the best one; what was found is kept in the file
     /// [`VERDICT_FILE`](super::VERDICT_FILE), and while the machine runs it is only proven again, by a single
-    /// write. `Some` takes that one, after a single trial write. [`Rung::PortableFsync`] needs no trial, so that with it nothing is created or
+    /// write. `Some` takes that one, after a single trial write. [`SyncMethod::PortableFsync`] needs no trial, so that with it nothing is created or
     /// written: this is how tools open what they only read.
     ///
     /// A full disk, where nothing can be tried, is opened nevertheless.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidOption`] if the wanted rung does not work there, saying why; [`Error::Io`]
+    /// [`Error::InvalidOption`] if the wanted sync method does not work there, saying why; [`Error::Io`]
     /// if the directory cannot be created or no file can be written in it.
-    pub fn open(dir: &Path, wanted: Option<Rung>) -> Result<RealDisk> {
-        let (rung, alignment, why) = match wanted {
-            Some(Rung::PortableFsync) => (Rung::PortableFsync, SECTOR, "it was asked for".into()),
-            Some(rung) => {
+    pub fn open(dir: &Path, wanted: Option<SyncMethod>) -> Result<RealDisk> {
+        let (sync_method, alignment, why) = match wanted {
+            Some(SyncMethod::PortableFsync) => {
+                (SyncMethod::PortableFsync, SECTOR, "it was asked for".into())
+            }
+            Some(sync_method) => {
                 directory::create_all(dir)?;
-                (rung, probe::demand(dir, rung)?, "it was asked for".into())
+                (sync_method, probe::demand(dir, sync_method)?, "it was asked for".into())
             }
             None => {
                 directory::create_all(dir)?;
-                let Settled { rung, alignment, mut why, is_remembered } = VERDICTS.settle(dir)?;
+                let Settled { sync_method, alignment, mut why, is_remembered } =
+                    VERDICTS.settle(dir)?;
                 if is_remembered {
                     why += "; found earlier, since the machine was started, and proven now";
                 }
-                (rung, alignment.unwrap_or(SECTOR), why)
+                (sync_method, alignment.unwrap_or(SECTOR), why)
             }
         };
-        let access = Access::of(rung, alignment);
-        Ok(RealDisk { dir: dir.to_path_buf(), rung, access, why, is_probed: wanted.is_none() })
+        let access = Access::of(sync_method, alignment);
+        Ok(RealDisk {
+            dir: dir.to_path_buf(),
+            sync_method,
+            access,
+            why,
+            is_probed: wanted.is_none(),
+        })
     }
 
-    /// Why this rung was taken, in words for people.
+    /// Why this sync method was taken, in words for people.
     pub fn why(&self) -> &str {
         &self.why
     }
 }
 
-/// The queue of a rung. `dir` is for errors.
+/// The queue of a sync method. `dir` is for errors.
 ///
 /// # Errors
 ///
-/// [`Error::Io`] if the kernel refuses what the rung needs; [`Error::InvalidOption`] if the rung is
+/// [`Error::Io`] if the kernel refuses what the sync method needs; [`Error::InvalidOption`] if the sync method is
 /// not one of the real disk.
-pub(super) fn queue_of(rung: Rung, dir: &Path) -> Result<Box<dyn WriteQueue>> {
-    match rung {
-        Rung::IoUring => Ok(Box::new(UringQueue::new(dir)?)),
-        Rung::Pwritev2 => Ok(Box::new(Pwritev2Queue)),
-        Rung::DirectFdatasync | Rung::BufferedFdatasync | Rung::PortableFsync => {
+pub(super) fn queue_of(sync_method: SyncMethod, dir: &Path) -> Result<Box<dyn WriteQueue>> {
+    match sync_method {
+        SyncMethod::IoUring => Ok(Box::new(UringQueue::new(dir)?)),
+        SyncMethod::Pwritev2 => Ok(Box::new(Pwritev2Queue)),
+        SyncMethod::DirectFdatasync | SyncMethod::BufferedFdatasync | SyncMethod::PortableFsync => {
             Ok(Box::new(SyncQueue::default()))
         }
-        Rung::Simulated => Err(Error::InvalidOption {
-            reason: format!("the rung {rung} is not one of the real disk"),
+        SyncMethod::Simulated => Err(Error::InvalidOption {
+            reason: format!("the sync method {sync_method} is not one of the real disk"),
         }),
     }
 }
@@ -159,19 +168,19 @@ impl Disk for RealDisk {
     }
 
     fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        queue_of(self.rung, &self.dir)
+        queue_of(self.sync_method, &self.dir)
     }
 
     fn event_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        if self.rung == Rung::IoUring {
-            return Ok(Box::new(UringQueue::with_bell(Bell::new(&self.dir)?, &self.dir)?));
+        if self.sync_method == SyncMethod::IoUring {
+            return Ok(Box::new(UringQueue::with_event_fd(EventFd::new(&self.dir)?, &self.dir)?));
         }
-        let inner = queue_of(self.rung, &self.dir)?;
+        let inner = queue_of(self.sync_method, &self.dir)?;
         let writers_max = self.profile().depth_max;
-        if self.rung == Rung::Pwritev2 && self.is_probed {
+        if self.sync_method == SyncMethod::Pwritev2 && self.is_probed {
             // Where the ring is forbidden threads do it all.
             if let Ok(mixed) =
-                MixedQueue::new(queue_of(self.rung, &self.dir)?, writers_max, &self.dir)
+                MixedQueue::new(queue_of(self.sync_method, &self.dir)?, writers_max, &self.dir)
             {
                 return Ok(Box::new(mixed));
             }
@@ -180,12 +189,12 @@ impl Disk for RealDisk {
     }
 
     fn profile(&self) -> Profile {
-        let depth_max = match self.rung {
-            Rung::IoUring => uring::DEPTH_MAX,
-            Rung::Pwritev2 => pwritev2::DEPTH_MAX,
+        let depth_max = match self.sync_method {
+            SyncMethod::IoUring => uring::DEPTH_MAX,
+            SyncMethod::Pwritev2 => pwritev2::DEPTH_MAX,
             _ => fdatasync::DEPTH_MAX,
         };
-        Profile { rung: self.rung, alignment: self.access.alignment, depth_max }
+        Profile { sync_method: self.sync_method, alignment: self.access.alignment, depth_max }
     }
 
     fn readers_max(&self) -> usize {

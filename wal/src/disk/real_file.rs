@@ -8,7 +8,7 @@
 //! A direct write must be aligned in offset and length, which is the caller's part and checked
 //! here; where only its memory is not aligned, the bytes are copied into memory that is.
 //!
-//! [`File::sync`] is one `fdatasync` (or `fsync` on the portable rung), never repeated, not even
+//! [`File::sync`] is one `fdatasync` (or `fsync` on the portable sync method), never repeated, not even
 //! after a signal: a second sync that succeeds says nothing about what the first one lost.
 
 use std::fs;
@@ -26,7 +26,7 @@ use super::landing;
 use super::mapped_file::{self, Identity};
 use super::transfer::write_fully;
 use super::trial::SECTOR;
-use super::{ALIGNMENT_MAX, Buffer, DurableWrite, File, OpenMode, Rung, io_error};
+use super::{ALIGNMENT_MAX, Buffer, DurableWrite, File, OpenMode, SyncMethod, io_error};
 use crate::{Error, Result};
 
 /// The largest piece that goes through a bounce buffer at once: large enough that the copy, not the
@@ -44,7 +44,7 @@ pub(super) enum SyncCall {
     Fsync,
 }
 
-/// How the disk opens its files; a property of the rung and the directory.
+/// How the disk opens its files; a property of the sync method and the directory.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Access {
     /// Whether log files are opened with `O_DIRECT`.
@@ -57,15 +57,15 @@ pub(super) struct Access {
 }
 
 impl Access {
-    /// That of a rung, where direct I/O is aligned to so many bytes.
-    pub(super) fn of(rung: Rung, alignment: usize) -> Self {
-        let direct = rung.is_direct();
+    /// That of a sync method, where direct I/O is aligned to so many bytes.
+    pub(super) fn of(sync_method: SyncMethod, alignment: usize) -> Self {
+        let direct = sync_method.is_direct();
         // A buffered disk needs no alignment; by the sector, no two writes share what can tear.
         let alignment = if direct { alignment } else { SECTOR };
         assert!(alignment.is_power_of_two(), "an alignment is a power of two");
         assert!(alignment <= ALIGNMENT_MAX, "blocks of the log are aligned for every disk");
-        let sync = match rung {
-            Rung::PortableFsync => SyncCall::Fsync,
+        let sync = match sync_method {
+            SyncMethod::PortableFsync => SyncCall::Fsync,
             _ => SyncCall::Fdatasync,
         };
         Self { direct, alignment, sync }

@@ -9,7 +9,7 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use super::probe::{LADDER, ProbeReport, RungReport, Timing, Verdict};
+use super::probe::{PREFERENCE_ORDER, ProbeReport, SyncMethodReport, Timing, Verdict};
 use super::trial::SECTOR;
 use super::{ALIGNMENT_MAX, Buffer, Disk, OpenMode};
 use crate::frame::{u32_at, u64_at};
@@ -21,18 +21,18 @@ pub const VERDICT_FILE: &str = "PROBE";
 /// First bytes of the file.
 const MAGIC: u32 = u32::from_le_bytes(*b"SLPV");
 const FORMAT_VERSION: u16 = 1;
-/// To be raised when rungs are tried or measured otherwise: then what was found before is no news.
+/// To be raised when sync methods are tried or measured otherwise: then what was found before is no news.
 const PROBE_VERSION: u32 = 1;
-/// Bytes of the file: one block, which a rung can be tried on.
+/// Bytes of the file: one block, which a sync method can be tried on.
 const LEN: usize = ALIGNMENT_MAX;
 const BOOT_LEN: usize = 16;
-/// Where the rungs begin.
-const RUNGS_START: usize = 40;
-/// Bytes of a rung.
-const RUNG_LEN: usize = 32;
-/// Where the checksum stands: behind the rungs.
-const CRC_START: usize = RUNGS_START + LADDER.len() * RUNG_LEN;
-const _: () = assert!(CRC_START == 200, "five rungs, as the format's page says");
+/// Where the sync methods begin.
+const SYNC_METHODS_START: usize = 40;
+/// Bytes of a sync method.
+const SYNC_METHOD_LEN: usize = 32;
+/// Where the checksum stands: behind the sync methods.
+const CRC_START: usize = SYNC_METHODS_START + PREFERENCE_ORDER.len() * SYNC_METHOD_LEN;
+const _: () = assert!(CRC_START == 200, "five sync methods, as the format's page says");
 
 const STATE_NOT_TRIED: u32 = 0;
 const STATE_WORKS: u32 = 1;
@@ -55,18 +55,18 @@ pub(super) struct Remembered {
     pub(super) place: Place,
     /// Alignment of direct I/O in bytes, if there is any.
     pub(super) alignment: Option<usize>,
-    /// Every rung, best first.
-    pub(super) rungs: Vec<RungReport>,
+    /// Every sync method, best first.
+    pub(super) sync_methods: Vec<SyncMethodReport>,
 }
 
 impl Remembered {
     /// What is worth remembering of a report: none if nothing could be tried.
     pub(super) fn of(place: Place, report: &ProbeReport) -> Option<Self> {
-        let works = |report: &RungReport| matches!(report.verdict, Verdict::Works(_));
-        report.rungs.iter().any(works).then(|| Self {
+        let works = |report: &SyncMethodReport| matches!(report.verdict, Verdict::Works(_));
+        report.sync_methods.iter().any(works).then(|| Self {
             place,
             alignment: report.direct_alignment,
-            rungs: report.rungs.clone(),
+            sync_methods: report.sync_methods.clone(),
         })
     }
 
@@ -80,9 +80,9 @@ impl Remembered {
         bytes[24..32].copy_from_slice(&self.place.device.to_le_bytes());
         bytes[32..36].copy_from_slice(&PROBE_VERSION.to_le_bytes());
         bytes[36..40].copy_from_slice(&alignment.to_le_bytes());
-        let places = bytes[RUNGS_START..CRC_START].chunks_exact_mut(RUNG_LEN);
-        for (report, place) in self.rungs.iter().zip(places) {
-            encode_rung(&report.verdict, place);
+        let places = bytes[SYNC_METHODS_START..CRC_START].chunks_exact_mut(SYNC_METHOD_LEN);
+        for (report, place) in self.sync_methods.iter().zip(places) {
+            encode_sync_method(&report.verdict, place);
         }
         let crc = crc32fast::hash(&bytes[..CRC_START]);
         bytes[CRC_START..CRC_START + 4].copy_from_slice(&crc.to_le_bytes());
@@ -113,17 +113,21 @@ impl Remembered {
                 bytes.is_power_of_two() && (SECTOR..=ALIGNMENT_MAX).contains(bytes)
             })?),
         };
-        let mut rungs = Vec::with_capacity(LADDER.len());
-        for (rung, place) in LADDER.into_iter().zip(bytes[RUNGS_START..].chunks_exact(RUNG_LEN)) {
-            rungs.push(RungReport { rung, verdict: decode_rung(place)? });
+        let mut sync_methods = Vec::with_capacity(PREFERENCE_ORDER.len());
+        for (sync_method, place) in PREFERENCE_ORDER
+            .into_iter()
+            .zip(bytes[SYNC_METHODS_START..].chunks_exact(SYNC_METHOD_LEN))
+        {
+            sync_methods
+                .push(SyncMethodReport { sync_method, verdict: decode_sync_method(place)? });
         }
         let boot = bytes[8..8 + BOOT_LEN].try_into().ok()?;
         let place = Place { boot, device: u64_at(bytes, 24) };
-        Some(Self { place, alignment, rungs })
+        Some(Self { place, alignment, sync_methods })
     }
 }
 
-fn encode_rung(verdict: &Verdict, place: &mut [u8]) {
+fn encode_sync_method(verdict: &Verdict, place: &mut [u8]) {
     let (state, timing) = match verdict {
         Verdict::NotTried { .. } => (STATE_NOT_TRIED, None),
         Verdict::Works(timing) => (STATE_WORKS, Some(timing)),
@@ -139,7 +143,7 @@ fn encode_rung(verdict: &Verdict, place: &mut [u8]) {
     place[24..32].copy_from_slice(&rate.to_le_bytes());
 }
 
-fn decode_rung(place: &[u8]) -> Option<Verdict> {
+fn decode_sync_method(place: &[u8]) -> Option<Verdict> {
     let timing = Timing {
         writes: usize::try_from(u32_at(place, 4)).ok()?,
         median_micros: u64_at(place, 8),
@@ -176,7 +180,7 @@ pub(crate) fn inspect_verdict(disk: &dyn Disk, path: &Path) -> Result<String> {
         Some(bytes) => writeln!(text, "direct I/O aligned to {bytes} bytes"),
         None => writeln!(text, "no direct I/O"),
     };
-    for report in &found.rungs {
+    for report in &found.sync_methods {
         let _ = writeln!(text, "{report}");
     }
     Ok(text)
@@ -203,11 +207,13 @@ mod tests {
             Verdict::Refused { reason: "earlier".into() },
             Verdict::NotTried { reason: "nor earlier".into() },
         ];
-        let rungs = LADDER.into_iter().zip(verdicts);
+        let sync_methods = PREFERENCE_ORDER.into_iter().zip(verdicts);
         Remembered {
             place: Place { boot: *b"0123456789abcdef", device: 0xfe00 },
             alignment: Some(512),
-            rungs: rungs.map(|(rung, verdict)| RungReport { rung, verdict }).collect(),
+            sync_methods: sync_methods
+                .map(|(sync_method, verdict)| SyncMethodReport { sync_method, verdict })
+                .collect(),
         }
     }
 
@@ -228,9 +234,9 @@ mod tests {
     #[test]
     fn every_flipped_bit_and_every_other_length_is_refused() {
         for bit in 0..LEN * 8 {
-            let mut damaged = KEPT.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Remembered::decode(&damaged), None, "bit {bit}");
+            let mut corrupt = KEPT.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(Remembered::decode(&corrupt), None, "bit {bit}");
         }
         assert_eq!(Remembered::decode(&KEPT[..LEN - 1]), None);
         assert_eq!(Remembered::decode(&[KEPT, &[0]].concat()), None);
@@ -239,10 +245,10 @@ mod tests {
 
     #[test]
     fn what_was_never_written_is_not_believed_behind_a_right_checksum() {
-        // Version, reserved bytes, version of the probe, alignment, state, figures of a rung that was refused.
-        let refused = RUNGS_START + 3 * RUNG_LEN;
+        // Version, reserved bytes, version of the probe, alignment, state, figures of a sync method that was refused.
+        let refused = SYNC_METHODS_START + 3 * SYNC_METHOD_LEN;
         for (at, byte) in
-            [(4, 2), (6, 1), (32, 2), (36, 1), (38, 1), (RUNGS_START, 3), (refused + 4, 1)]
+            [(4, 2), (6, 1), (32, 2), (36, 1), (38, 1), (SYNC_METHODS_START, 3), (refused + 4, 1)]
         {
             let mut bytes = KEPT.to_vec();
             bytes[at] = byte;

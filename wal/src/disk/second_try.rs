@@ -2,7 +2,7 @@
 //!
 //! By then the device and the system have tried for seconds, and a third time would tell no more. What a
 //! second one finds is a path to the device that was lost for a moment: a cable, a controller that was
-//! reset. To take that for damage would cost a whole state. To open what is stored is to read, also where it is
+//! reset. To take that for corruption would cost a whole state. To open what is stored is to read, also where it is
 //! going to be written to. Writes and syncs are never tried again: what a failed one has left nobody knows.
 
 use crate::Result;

@@ -7,13 +7,13 @@
 //! those of several logs leave together, and no log starves another one. Everything else goes straight to the
 //! disk inside.
 //!
-//! One [`Housekeeper`] makes the spare segments of all of them, writes footers and marks idle tails, one log
+//! One [`BackgroundWorker`] makes the spare segments of all of them, writes footers and marks idle tails, one log
 //! after the other.
 //!
 //! Logs for event loops and logs for threads that wait complete differently: where a process has both, there
 //! are two queues. The queue ends with its last log and is made anew with the next.
 //!
-//! Not shared is what is no queue: on rungs that write in the calling thread the threads that wait are the
+//! Not shared is what is no queue: on sync methods that write in the calling thread the threads that wait are the
 //! queue, and the kernel is fair between them. And where the sync of one write covers a whole file, so that
 //! one write at a time is all that a queue bears, each log keeps its own: its file is another one.
 //!
@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use super::shared_queue::SharedQueue;
 use super::{Disk, File, Lock, Map, OpenMode, Profile, WriteQueue};
-use crate::{Housekeeper, Result};
+use crate::{BackgroundWorker, Result};
 
 /// See the [module](self)'s documentation. A cheap handle: clones share as well.
 ///
@@ -56,7 +56,7 @@ use crate::{Housekeeper, Result};
 pub struct SharedDisk {
     inner: Arc<dyn Disk>,
     queues: Arc<Queues>,
-    housekeeper: Arc<Housekeeper>,
+    background_worker: Arc<BackgroundWorker>,
 }
 
 /// The queues that logs have joined.
@@ -71,7 +71,7 @@ struct Queues {
 impl SharedDisk {
     /// Lets the logs that are opened on it share `inner`.
     pub fn new(inner: Arc<dyn Disk>) -> SharedDisk {
-        SharedDisk { inner, queues: Arc::default(), housekeeper: Arc::default() }
+        SharedDisk { inner, queues: Arc::default(), background_worker: Arc::default() }
     }
 }
 
@@ -149,8 +149,8 @@ impl Disk for SharedDisk {
         join(&self.queues.events, || self.inner.event_queue())
     }
 
-    fn housekeeper(&self) -> Option<Arc<Housekeeper>> {
-        Some(self.housekeeper.clone())
+    fn background_worker(&self) -> Option<Arc<BackgroundWorker>> {
+        Some(self.background_worker.clone())
     }
 
     fn profile(&self) -> Profile {

@@ -30,7 +30,7 @@ use std::fmt;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, PoisonError};
 
-use super::bell::{Bell, Bells};
+use super::event_fd::{Bells, EventFd};
 use super::{Completion, DurableWrite, Submitted, WriteQueue};
 use crate::canary;
 use crate::sync::{Condvar, Mutex, MutexGuard, yield_now};
@@ -74,7 +74,7 @@ struct LaneState {
     /// Wakes the sleeper.
     awake: Arc<Condvar>,
     /// Tells the event loop of what others have put into the mailbox.
-    bell: Option<Bell>,
+    event_fd: Option<EventFd>,
 }
 
 impl State {
@@ -147,8 +147,8 @@ impl State {
             if lane.is_asleep {
                 lane.awake.notify_one();
             }
-            if let Some(bell) = &lane.bell {
-                bell.ring();
+            if let Some(event_fd) = &lane.event_fd {
+                event_fd.ring();
             }
         }
     }
@@ -193,12 +193,12 @@ impl SharedQueue {
     /// [`Error::Io`](crate::Error::Io) if the process may open no more descriptors.
     pub(super) fn join(self: Arc<Self>) -> crate::Result<Lane> {
         let bells = self.inner.completion_fd().map(Bells::new).transpose()?;
-        let bell = bells.as_ref().map(|bells| bells.own().clone());
+        let event_fd = bells.as_ref().map(|bells| bells.own().clone());
         let number = {
             let mut state = self.lock();
             state.lane_last += 1;
             let number = state.lane_last;
-            state.lanes.insert(number, LaneState { bell, ..LaneState::default() });
+            state.lanes.insert(number, LaneState { event_fd, ..LaneState::default() });
             number
         };
         Ok(Lane { number, bells, queue: self })
@@ -373,7 +373,7 @@ impl WriteQueue for Lane {
 
     fn poll(&self) -> Vec<Completion> {
         if let Some(bells) = &self.bells {
-            // First: a bell that rings from here on is for what is not taken below.
+            // First: a event fd that rings from here on is for what is not taken below.
             bells.own().silence();
         }
         self.queue.poll(self.number)

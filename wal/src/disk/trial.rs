@@ -1,4 +1,4 @@
-//! Trying a rung on the spot: does it work in this directory, and how fast.
+//! Trying a sync method on the spot: does it work in this directory, and how fast.
 //!
 //! The trials share one small file that has no name any more when they begin, so that nothing is
 //! left behind, whatever happens to the process. Its blocks are written and synced first: the first
@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use super::device::{DirectAlignment, direct_alignment};
 use super::real_file::{self, Access, RealFile, SyncCall};
 use super::{
-    ALIGNMENT_MAX, Buffer, DurableWrite, File, OpenMode, Rung, Submitted, WriteQueue, io_error,
-    write_now,
+    ALIGNMENT_MAX, Buffer, DurableWrite, File, OpenMode, Submitted, SyncMethod, WriteQueue,
+    io_error, write_now,
 };
 use crate::{Error, Result};
 
@@ -52,14 +52,14 @@ pub struct Timing {
     pub median_micros: u64,
     /// 99th percentile (the longest, if there were fewer than a hundred).
     pub p99_micros: u64,
-    /// Writes per second with [`TOGETHER`] in flight, on rungs that bear it.
+    /// Writes per second with [`TOGETHER`] in flight, on sync methods that bear it.
     pub per_second: Option<u64>,
 }
 
 /// How many writes are in flight when throughput is measured.
 pub const TOGETHER: usize = 4;
 
-/// The nameless file of the trials, opened in the ways that rungs need.
+/// The nameless file of the trials, opened in the ways that sync methods need.
 pub(super) struct TrialFile {
     buffered: Arc<dyn File>,
     /// Opened with `O_DIRECT`, with the alignment that works; else why there is none.
@@ -90,29 +90,31 @@ impl TrialFile {
         self.direct.as_ref().map(|(_, alignment)| *alignment).map_err(String::as_str)
     }
 
-    /// Measures a rung through its queue.
+    /// Measures a sync method through its queue.
     ///
     /// # Errors
     ///
-    /// Why the rung does not work here, in words.
+    /// Why the sync method does not work here, in words.
     pub(super) fn measure(
         &self,
-        rung: Rung,
+        sync_method: SyncMethod,
         queue: &dyn WriteQueue,
         effort: Effort,
     ) -> std::result::Result<Timing, String> {
-        let file = match rung {
-            Rung::IoUring | Rung::Pwritev2 | Rung::DirectFdatasync => &self.direct.as_ref()?.0,
+        let file = match sync_method {
+            SyncMethod::IoUring | SyncMethod::Pwritev2 | SyncMethod::DirectFdatasync => {
+                &self.direct.as_ref()?.0
+            }
             _ => &self.buffered,
         };
         let mut micros = self::alone(file, queue, effort).map_err(|error| error.to_string())?;
         micros.sort_unstable();
         let at = |share: usize| micros[(micros.len() * share / 100).min(micros.len() - 1)];
-        let bears_depth = matches!(rung, Rung::IoUring | Rung::Pwritev2);
+        let bears_depth = matches!(sync_method, SyncMethod::IoUring | SyncMethod::Pwritev2);
         let mut per_second = None;
         for _ in 0..if bears_depth { effort.rounds } else { 0 } {
-            let measured = match rung {
-                Rung::IoUring => ring_together(file, queue, effort),
+            let measured = match sync_method {
+                SyncMethod::IoUring => ring_together(file, queue, effort),
                 _ => threads_together(file, queue, effort),
             };
             per_second = per_second.max(Some(measured.map_err(|error| error.to_string())?));

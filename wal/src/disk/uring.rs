@@ -1,4 +1,4 @@
-//! The first rung: io_uring, one `WriteFixed` or `Write` with `RWF_DSYNC` on an `O_DIRECT` file for each
+//! The first sync method: io_uring, one `WriteFixed` or `Write` with `RWF_DSYNC` on an `O_DIRECT` file for each
 //! write. Files and large buffers are [registered](super::registered).
 //!
 //! Any thread submits, under a lock: it takes a free slot, puts one entry into the ring and tells
@@ -40,7 +40,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use io_uring::{EnterFlags, IoUring, opcode, types};
 use rustix::io::ReadWriteFlags;
 
-use super::bell::Bell;
+use super::event_fd::EventFd;
 use super::pwritev2::write_durably;
 use super::real_file::RealFile;
 use super::registered::{BUFFER_LEN_MAX, BUFFER_LEN_MIN, Slots};
@@ -66,8 +66,8 @@ struct State {
 
 /// Durable writes through one ring.
 pub(super) struct UringQueue {
-    /// Rung by the kernel at each completion, for event loops.
-    bell: Option<Bell>,
+    /// SyncMethod by the kernel at each completion, for event loops.
+    event_fd: Option<EventFd>,
     /// Invariant: the submission side is touched only under `state`, the completion side only under
     /// `waiter`.
     ring: IoUring,
@@ -95,21 +95,21 @@ impl UringQueue {
         let files = Slots::for_files(|count| ring.submitter().register_files_sparse(count));
         let buffers = Slots::for_buffers(|count| ring.submitter().register_buffers_sparse(count));
         let state = Mutex::new(State { slots, refused: false, files, buffers });
-        Ok(Self { bell: None, ring, state, waiter: Mutex::new(()) })
+        Ok(Self { event_fd: None, ring, state, waiter: Mutex::new(()) })
     }
 
-    /// As [`UringQueue::new`], with a bell that tells an event loop of completions. The kernel
+    /// As [`UringQueue::new`], with a event fd that tells an event loop of completions. The kernel
     /// signals at all of them: its variant for "asynchronous" ones leaves out what was not handed to
     /// a worker thread, and so nearly every direct write.
     ///
     /// # Errors
     ///
     /// As for [`UringQueue::new`].
-    pub(super) fn with_bell(bell: Bell, dir: &Path) -> Result<Self> {
+    pub(super) fn with_event_fd(event_fd: EventFd, dir: &Path) -> Result<Self> {
         let mut queue = Self::new(dir)?;
-        let registered = queue.ring.submitter().register_eventfd(bell.as_fd().as_raw_fd());
+        let registered = queue.ring.submitter().register_eventfd(event_fd.as_fd().as_raw_fd());
         registered.map_err(|error| io_error("io_uring_register", dir, 0, error))?;
-        queue.bell = Some(bell);
+        queue.event_fd = Some(event_fd);
         Ok(queue)
     }
 
@@ -263,7 +263,7 @@ impl UringQueue {
         }
     }
 
-    /// Takes what the kernel has finished, and leaves the bell alone.
+    /// Takes what the kernel has finished, and leaves the event fd alone.
     pub(super) fn fetch(&self) -> Vec<Completion> {
         let _turn = self.waiter.lock().unwrap_or_else(PoisonError::into_inner);
         if self.is_busy() { self.take() } else { Vec::new() }
@@ -349,9 +349,9 @@ impl WriteQueue for UringQueue {
     }
 
     fn poll(&self) -> Vec<Completion> {
-        if let Some(bell) = &self.bell {
-            // First: a bell that rings from here on is for what is not taken below.
-            bell.silence();
+        if let Some(event_fd) = &self.event_fd {
+            // First: a event fd that rings from here on is for what is not taken below.
+            event_fd.silence();
         }
         self.fetch()
     }
@@ -361,11 +361,11 @@ impl WriteQueue for UringQueue {
     }
 
     fn completion_fd(&self) -> Option<BorrowedFd<'_>> {
-        self.bell.as_ref().map(Bell::as_fd)
+        self.event_fd.as_ref().map(EventFd::as_fd)
     }
 
     fn ring(&self) {
-        self.bell.iter().for_each(Bell::ring);
+        self.event_fd.iter().for_each(EventFd::ring);
     }
 }
 

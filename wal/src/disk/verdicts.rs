@@ -3,13 +3,13 @@
 //! Probing takes some 20 ms, and whoever opens a log after a crash waits for it. So what it found is kept in the
 //! process, for the next log on the same device, and [in a file](super::remembered) of the directory, for
 //! the next process. It counts while the machine has not been started anew, for the same device, and for
-//! probes of the same version; what is damaged, foreign or old is probed anew and written anew. That it
+//! probes of the same version; what is corrupt, foreign or old is probed anew and written anew. That it
 //! cannot be written is no failure.
 //!
-//! **Nothing is durable because of it.** Every rung makes a write durable by itself, so what is taken from the
+//! **Nothing is durable because of it.** Every sync method makes a write durable by itself, so what is taken from the
 //! measurements is speed. What could cost more is established at every opening: what the device says
-//! of its cache is read, and the rung is proven by one durable write, of the file itself, and one read at
-//! the alignment. A rung that does not work here now is not taken, whatever was found earlier; then all is
+//! of its cache is read, and the sync method is proven by one durable write, of the file itself, and one read at
+//! the alignment. A sync method that does not work here now is not taken, whatever was found earlier; then all is
 //! tried anew.
 //!
 //! ```text
@@ -32,7 +32,7 @@ use super::real::queue_of;
 use super::real_file::{self, Access};
 use super::remembered::{Place, Remembered, VERDICT_FILE};
 use super::trial::SECTOR;
-use super::{Buffer, DurableWrite, OpenMode, Rung, write_now};
+use super::{Buffer, DurableWrite, OpenMode, SyncMethod, write_now};
 use crate::Result;
 
 /// Names the time since the machine was started; changes with every start.
@@ -48,10 +48,10 @@ pub(super) struct Verdicts {
     known: Mutex<BTreeMap<Place, Remembered>>,
 }
 
-/// The rung for a directory.
+/// The sync method for a directory.
 #[derive(Debug)]
 pub(super) struct Settled {
-    pub(super) rung: Rung,
+    pub(super) sync_method: SyncMethod,
     /// Alignment of direct I/O in bytes, if there is any.
     pub(super) alignment: Option<usize>,
     /// Why that one.
@@ -65,7 +65,7 @@ impl Verdicts {
         Self { boot, known: Mutex::new(BTreeMap::new()) }
     }
 
-    /// The rung for `dir`, which must exist: remembered and proven, or found by probing.
+    /// The sync method for `dir`, which must exist: remembered and proven, or found by probing.
     ///
     /// # Errors
     ///
@@ -86,7 +86,7 @@ impl Verdicts {
             self.lock().insert(found.place, found);
         }
         Ok(Settled {
-            rung: report.chosen,
+            sync_method: report.chosen,
             alignment: report.direct_alignment,
             why: report.why,
             is_remembered: false,
@@ -113,18 +113,18 @@ impl Verdicts {
     }
 }
 
-/// The rung to stand on by what was found earlier, if it works here now.
+/// The sync method to stand on by what was found earlier, if it works here now.
 fn confirm(known: &Remembered, is_written: bool, dir: &Path) -> Option<Settled> {
     let file_system = file_system_of(dir).ok()?;
-    let (rung, why) = choose(&known.rungs, device_of(dir).as_ref(), &file_system)?;
-    prove(known, is_written, rung, dir).ok()?;
+    let (sync_method, why) = choose(&known.sync_methods, device_of(dir).as_ref(), &file_system)?;
+    prove(known, is_written, sync_method, dir).ok()?;
     let alignment = known.alignment;
-    Some(Settled { rung, alignment, why, is_remembered: true })
+    Some(Settled { sync_method, alignment, why, is_remembered: true })
 }
 
-/// Makes one durable write with the rung, and reads it back at the alignment. The file is made first if it does not
+/// Makes one durable write with the sync method, and reads it back at the alignment. The file is made first if it does not
 /// hold these bytes already.
-fn prove(known: &Remembered, is_written: bool, rung: Rung, dir: &Path) -> Result<()> {
+fn prove(known: &Remembered, is_written: bool, sync_method: SyncMethod, dir: &Path) -> Result<()> {
     let path = dir.join(VERDICT_FILE);
     let refuse = |error: io::Error| super::io_error("probe", &path, 0, error);
     let block = known.encode();
@@ -132,10 +132,10 @@ fn prove(known: &Remembered, is_written: bool, rung: Rung, dir: &Path) -> Result
         write(dir, &block).map_err(refuse)?;
     }
     let alignment = known.alignment.unwrap_or(SECTOR);
-    let file = real_file::open(&path, OpenMode::Log, Access::of(rung, alignment))?;
+    let file = real_file::open(&path, OpenMode::Log, Access::of(sync_method, alignment))?;
     let block = Arc::new(block);
     let write = DurableWrite { id: 0, file: file.clone(), offset: 0, bytes: block.clone() };
-    write_now(&*queue_of(rung, dir)?, write)?;
+    write_now(&*queue_of(sync_method, dir)?, write)?;
     // Memory and offset that are aligned to this much and to no more.
     let from = alignment % block.len();
     let mut memory = Buffer::with_capacity(2 * alignment);
@@ -198,7 +198,7 @@ mod tests {
     use std::os::unix::fs::symlink;
     use std::path::PathBuf;
 
-    use super::super::probe::{LADDER, RungReport, Timing, Verdict};
+    use super::super::probe::{PREFERENCE_ORDER, SyncMethodReport, Timing, Verdict};
     use super::*;
 
     fn first() -> Option<[u8; 16]> {
@@ -230,7 +230,10 @@ mod tests {
         for dir in [dir.path(), other.path()] {
             let settled = settle(dir, first);
             assert!(settled.is_remembered);
-            assert_eq!((settled.rung, settled.alignment), (probed.rung, probed.alignment));
+            assert_eq!(
+                (settled.sync_method, settled.alignment),
+                (probed.sync_method, probed.alignment)
+            );
             assert_eq!(fs::read_dir(dir).unwrap().count(), 1, "one file, and nothing of a trial");
         }
         // What another process has found stays in its file.
@@ -265,14 +268,14 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_byte_anywhere_is_probed_anew() {
+    fn a_corrupt_byte_anywhere_is_probed_anew() {
         let dir = tempfile::tempdir().unwrap();
         settle(dir.path(), first);
         let kept = fs::read(file_of(dir.path())).unwrap();
         for at in (0..kept.len()).step_by(211) {
-            let mut damaged = kept.clone();
-            damaged[at] ^= 0x40;
-            fs::write(file_of(dir.path()), &damaged).unwrap();
+            let mut corrupt = kept.clone();
+            corrupt[at] ^= 0x40;
+            fs::write(file_of(dir.path()), &corrupt).unwrap();
             assert!(!settle(dir.path(), first).is_remembered, "byte {at}");
         }
     }
@@ -292,24 +295,25 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let probed = settle(dir.path(), first);
         let found = Remembered::decode(&fs::read(file_of(dir.path())).unwrap()).unwrap();
-        let lies = |alignment: Option<usize>, best: Rung| {
+        let lies = |alignment: Option<usize>, best: SyncMethod| {
             let timing =
                 Timing { writes: 9, median_micros: 1, p99_micros: 1, per_second: Some(1 << 40) };
-            let verdict = |rung| match rung == best {
+            let verdict = |sync_method| match sync_method == best {
                 true => Verdict::Works(timing.clone()),
                 false => Verdict::Refused { reason: "a lie".into() },
             };
-            let rungs = LADDER.map(|rung| RungReport { rung, verdict: verdict(rung) });
-            Remembered { alignment, rungs: rungs.to_vec(), ..found.clone() }
+            let sync_methods = PREFERENCE_ORDER
+                .map(|sync_method| SyncMethodReport { sync_method, verdict: verdict(sync_method) });
+            Remembered { alignment, sync_methods: sync_methods.to_vec(), ..found.clone() }
         };
         for alignment in [None, Some(512), Some(4096)] {
-            for best in LADDER {
+            for best in PREFERENCE_ORDER {
                 fs::write(file_of(dir.path()), &*lies(alignment, best).encode()).unwrap();
                 let settled = settle(dir.path(), first);
                 // It was proven to work, or everything was tried.
                 match settled.is_remembered {
-                    true => assert_eq!(settled.rung, best),
-                    false => assert_eq!(settled.rung, probed.rung),
+                    true => assert_eq!(settled.sync_method, best),
+                    false => assert_eq!(settled.sync_method, probed.sync_method),
                 }
             }
         }

@@ -1,12 +1,12 @@
-//! Blocking writes as completions: for event loops on rungs that have none of their own.
+//! Blocking writes as completions: for event loops on sync methods that have none of their own.
 //!
-//! The queue of a rung is put behind a few threads, as many as writes may be in flight, started when
+//! The queue of a sync method is put behind a few threads, as many as writes may be in flight, started when
 //! they are first needed. Each sleeps until there is a write, performs it, and puts its outcome where
-//! [`poll`](WriteQueue::poll) finds it. The first outcome that lies there rings the [`Bell`]; those
+//! [`poll`](WriteQueue::poll) finds it. The first outcome that lies there rings the [`EventFd`]; those
 //! that join it need not.
 //!
 //! ```text
-//! submit -> waiting -> writer: inner.submit (blocks) -> ended, bell -> poll
+//! submit -> waiting -> writer: inner.submit (blocks) -> ended, event fd -> poll
 //! ```
 //!
 //! Who waits for completions need not wait for a writer to get up: it performs what none has begun.
@@ -20,7 +20,7 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
-use super::bell::Bell;
+use super::event_fd::EventFd;
 use super::{Completion, DurableWrite, Submitted, WriteQueue};
 use crate::Result;
 
@@ -42,7 +42,7 @@ struct Shared {
     work: Condvar,
     /// Something has ended.
     done: Condvar,
-    bell: Bell,
+    event_fd: EventFd,
 }
 
 #[derive(Default)]
@@ -69,17 +69,21 @@ impl WriterThreads {
     ///
     /// [`Error::Io`](crate::Error::Io) if the process may open no more descriptors.
     pub fn new(inner: Box<dyn WriteQueue>, writers_max: usize, dir: &Path) -> Result<Self> {
-        Ok(Self::with_bell(inner, writers_max, Bell::new(dir)?))
+        Ok(Self::with_event_fd(inner, writers_max, EventFd::new(dir)?))
     }
 
-    /// As [`new`](WriterThreads::new), with a bell that others ring as well.
-    pub(super) fn with_bell(inner: Box<dyn WriteQueue>, writers_max: usize, bell: Bell) -> Self {
+    /// As [`new`](WriterThreads::new), with a event fd that others ring as well.
+    pub(super) fn with_event_fd(
+        inner: Box<dyn WriteQueue>,
+        writers_max: usize,
+        event_fd: EventFd,
+    ) -> Self {
         let shared = Arc::new(Shared {
             inner,
             state: Mutex::default(),
             work: Condvar::new(),
             done: Condvar::new(),
-            bell,
+            event_fd,
         });
         Self { shared, writers_max, writers: Mutex::default() }
     }
@@ -96,7 +100,7 @@ impl WriterThreads {
         }
     }
 
-    /// Takes what has ended, and leaves the bell alone.
+    /// Takes what has ended, and leaves the event fd alone.
     pub(super) fn fetch(&self) -> Vec<Completion> {
         std::mem::take(&mut self.shared.lock().ended)
     }
@@ -140,7 +144,7 @@ impl Shared {
                 let waiters = state.waiters;
                 drop(state);
                 if is_first {
-                    self.bell.ring();
+                    self.event_fd.ring();
                 }
                 if waiters > 0 {
                     self.done.notify_all();
@@ -201,8 +205,8 @@ impl WriteQueue for WriterThreads {
     }
 
     fn poll(&self) -> Vec<Completion> {
-        // First: a bell that rings from here on is for what is not taken below.
-        self.shared.bell.silence();
+        // First: a event fd that rings from here on is for what is not taken below.
+        self.shared.event_fd.silence();
         self.fetch()
     }
 
@@ -211,11 +215,11 @@ impl WriteQueue for WriterThreads {
     }
 
     fn completion_fd(&self) -> Option<BorrowedFd<'_>> {
-        Some(self.shared.bell.as_fd())
+        Some(self.shared.event_fd.as_fd())
     }
 
     fn ring(&self) {
-        self.shared.bell.ring();
+        self.shared.event_fd.ring();
     }
 }
 

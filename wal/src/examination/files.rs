@@ -14,7 +14,7 @@ use crate::{Error, Lsn, Result};
 /// The files of a directory, by what their headers say.
 #[derive(Default)]
 pub(super) struct Files {
-    /// In use, by ascending incarnation; whether the header was given back.
+    /// In use, by ascending sequence; whether the header was given back.
     pub headed: Vec<(Segment, SegmentHeader, bool)>,
     pub spares: Vec<Segment>,
     /// Those whose header says nothing: why, and whether it is that of another file.
@@ -28,7 +28,7 @@ impl Files {
             let Some(id) = SegmentId::from_file_name(&name) else { continue };
             found.id_max = found.id_max.max(id.0);
             let segment = Segment::open(disk, dir, id)?;
-            // Once more: what fails for a moment is no damage.
+            // Once more: what fails for a moment is no corruption.
             let header = match segment.read_header() {
                 Err(Error::Io { .. }) => segment.read_header(),
                 header => header,
@@ -43,17 +43,17 @@ impl Files {
                 Err(error) => return Err(error),
             }
         }
-        files.headed.sort_by_key(|(_, header, _)| header.incarnation);
-        found.incarnation = files.headed.last().map_or(0, |(_, header, _)| header.incarnation);
+        files.headed.sort_by_key(|(_, header, _)| header.sequence);
+        found.sequence = files.headed.last().map_or(0, |(_, header, _)| header.sequence);
         Ok(files)
     }
 
-    /// Of files with one incarnation the one counts whose first group agrees with its header.
+    /// Of files with one sequence the one counts whose first group agrees with its header.
     pub(super) fn part_twins(&mut self, found: &mut Examination, window: &mut Window) {
         let mut at = 0;
         while at + 1 < self.headed.len() {
             let (one, other) = (&self.headed[at], &self.headed[at + 1]);
-            if one.1.incarnation != other.1.incarnation {
+            if one.1.sequence != other.1.sequence {
                 at += 1;
                 continue;
             }
@@ -72,8 +72,8 @@ impl Files {
             let error = Error::Corruption {
                 path: segment.path.clone(),
                 offset: 0,
-                expected: "an incarnation that no other segment has".into(),
-                found: format!("incarnation {} for the second time", header.incarnation),
+                expected: "an sequence that no other segment has".into(),
+                found: format!("sequence {} for the second time", header.sequence),
             };
             self.unheaded.push((segment, Some(error), true));
         }
@@ -83,20 +83,20 @@ impl Files {
     /// never replaced. So has one whose first group is of the newest header, which stands in another file: it is taken
     /// for a twin of that one.
     pub(super) fn set_aside_old_headers(&mut self, newest: SegmentHeader, found: &mut Examination) {
-        let incarnation_in = |segment: &Segment| {
+        let sequence_in = |segment: &Segment| {
             let group = GroupHeader::decode_astray(&first_group(segment), newest.log_id);
-            group.map_or(0, |group| group.incarnation)
+            group.map_or(0, |group| group.sequence)
         };
-        let is_old = |segment: &Segment| incarnation_in(segment) >= newest.incarnation;
+        let is_old = |segment: &Segment| sequence_in(segment) >= newest.sequence;
         let mut old = self.spares.extract_if(.., |segment| is_old(segment)).collect::<Vec<_>>();
         let others = self.headed.extract_if(.., |(segment, header, _)| {
-            header.incarnation != newest.incarnation && is_old(segment)
+            header.sequence != newest.sequence && is_old(segment)
         });
         old.extend(others.map(|(segment, ..)| segment));
         for segment in old {
-            let incarnation = incarnation_in(&segment);
-            found.incarnation = found.incarnation.max(incarnation);
-            match incarnation == newest.incarnation {
+            let sequence = sequence_in(&segment);
+            found.sequence = found.sequence.max(sequence);
+            match sequence == newest.sequence {
                 true => self.headed.push((segment, newest, true)),
                 false => self.unheaded.push((segment, None, false)),
             }
@@ -118,17 +118,17 @@ impl Files {
                 (segment, error, is_twin, groups)
             })
             .collect();
-        lost.sort_by_key(|(.., groups)| groups.iter().map(|group| group.incarnation).max());
+        lost.sort_by_key(|(.., groups)| groups.iter().map(|group| group.sequence).max());
         for (segment, error, is_twin, groups) in lost {
-            let incarnation = groups.iter().map(|group| group.incarnation).max().unwrap_or(0);
-            found.incarnation = found.incarnation.max(incarnation);
+            let sequence = groups.iter().map(|group| group.sequence).max().unwrap_or(0);
+            found.sequence = found.sequence.max(sequence);
             // A header that is newer and names one that is older passes it by: it was truncated.
             let is_passed_by = self.headed.iter().any(|(_, header, is_given_back)| {
-                header.incarnation > incarnation && header.previous < incarnation && !is_given_back
+                header.sequence > sequence && header.previous < sequence && !is_given_back
             });
-            let is_there = self.headed.iter().any(|one| one.1.incarnation == incarnation);
+            let is_there = self.headed.iter().any(|one| one.1.sequence == sequence);
             let is_trimmed = groups.iter().all(|group| group.end().0 <= newest.trimmed.0 + 1);
-            if incarnation == 0 || is_there || is_trimmed || is_passed_by {
+            if sequence == 0 || is_there || is_trimmed || is_passed_by {
                 // What cannot be read stands in the way, and so does a header that is another one's.
                 let is_in_the_way = is_twin || matches!(error, Some(Error::Io { .. }));
                 if is_in_the_way {
@@ -140,19 +140,19 @@ impl Files {
             found.damages.push(error.unwrap_or_else(|| Error::Corruption {
                 path: segment.path.clone(),
                 offset: 0,
-                expected: format!("the header of a segment of incarnation {incarnation}"),
+                expected: format!("the header of a segment of sequence {sequence}"),
                 found: "none, or an older one".into(),
             }));
-            match self.header_of(&segment, incarnation, newest, window) {
+            match self.header_of(&segment, sequence, newest, window) {
                 Some(header) => {
-                    let at = self.headed.partition_point(|one| one.1.incarnation < incarnation);
+                    let at = self.headed.partition_point(|one| one.1.sequence < sequence);
                     self.headed.insert(at, (segment, header, true));
                 }
                 None => {
-                    let ends = groups.iter().filter(|group| group.incarnation == incarnation);
+                    let ends = groups.iter().filter(|group| group.sequence == sequence);
                     let end = ends.map(GroupHeader::end).max().unwrap_or(Lsn(1));
                     found.seen = found.seen.max(end);
-                    found.unplaced.push((incarnation, segment));
+                    found.unplaced.push((sequence, segment));
                 }
             }
         }
@@ -162,14 +162,14 @@ impl Files {
     fn header_of(
         &self,
         segment: &Segment,
-        incarnation: u64,
+        sequence: u64,
         newest: SegmentHeader,
         window: &mut Window,
     ) -> Option<SegmentHeader> {
         let bytes = first_group(segment);
-        let group = GroupHeader::decode(&bytes, newest.log_id, incarnation, GROUPS_START).ok()?;
+        let group = GroupHeader::decode(&bytes, newest.log_id, sequence, GROUPS_START).ok()?;
         let (first, chain) = (group.first, group.chain);
-        if first.0 <= newest.trimmed.0 && incarnation > newest.incarnation {
+        if first.0 <= newest.trimmed.0 && sequence > newest.sequence {
             return None;
         }
         let len = segment.len.max(newest.len);
@@ -177,7 +177,7 @@ impl Files {
         let mut header = SegmentHeader {
             in_use: true,
             log_id: newest.log_id,
-            incarnation,
+            sequence,
             first,
             chain,
             len,
@@ -185,13 +185,12 @@ impl Files {
             previous: 0,
         };
         let before = self.headed.iter().rev();
-        let mut before =
-            before.filter(|one| one.1.incarnation < incarnation && one.1.first < first);
+        let mut before = before.filter(|one| one.1.sequence < sequence && one.1.first < first);
         let proven = before.find(|(segment, header, _)| {
             let scan = scan(segment, header, Some(first), window);
             scan.next >= first && scan.chain == chain
         });
-        header.previous = proven.map_or(0, |(_, one, _)| one.incarnation);
+        header.previous = proven.map_or(0, |(_, one, _)| one.sequence);
         Some(header)
     }
 }

@@ -1,6 +1,6 @@
 //! Whether records that are offered for a repair are those that belong there.
 //!
-//! A sound group holds its records. Of a damaged one what is left of its header and envelope tells, or the
+//! A sound group holds its records. Of a corrupt one what is left of its header and envelope tells, or the
 //! chain behind it. Of an encrypted group the checksum is that of what stands on the disk, so judging it takes its
 //! envelope and its key.
 
@@ -33,7 +33,7 @@ pub(super) fn agrees(
         return Ok(());
     }
     let segment = &in_use.segment;
-    let damaged = |found: &dyn std::fmt::Display| Error::Corruption {
+    let corrupt = |found: &dyn std::fmt::Display| Error::Corruption {
         path: segment.path.clone(),
         offset: group.offset,
         expected: format!("the group of position {}", group.first),
@@ -45,11 +45,11 @@ pub(super) fn agrees(
     let body = group.decode_with(in_use.header.log_id, body, keyring);
     let body = body.map_err(|refusal| {
         let not_understood = refusal.not_understood(&segment.path, group.offset);
-        not_understood.unwrap_or_else(|| damaged(&refusal))
+        not_understood.unwrap_or_else(|| corrupt(&refusal))
     })?;
     let mut rest = &body[..];
     for lsn in group.first.0..common.end {
-        let (there, len) = record::decode(rest).map_err(|refusal| damaged(&refusal))?;
+        let (there, len) = record::decode(rest).map_err(|refusal| corrupt(&refusal))?;
         rest = &rest[len..];
         if lsn >= common.start && offer.record(Lsn(lsn)) != &there {
             return Err(Error::Mismatch {
@@ -76,7 +76,7 @@ pub(super) fn judge(
     keyring: Option<&Keyring>,
 ) -> Result<bool> {
     let encrypted = |compress, by: Option<&Encryption>| {
-        let place = Place { flags: 0, incarnation: 0, offset: gap.offset, durable: Lsn(0), chain };
+        let place = Place { flags: 0, sequence: 0, offset: gap.offset, durable: Lsn(0), chain };
         let log_id = in_use.header.log_id;
         offer.group((gap.first, gap.end), log_id, place, compress, by).header
     };

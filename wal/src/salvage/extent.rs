@@ -1,4 +1,4 @@
-//! What remains of a damaged log: from where to where, and in which segments.
+//! What remains of a corrupt log: from where to where, and in which segments.
 
 use crate::Lsn;
 use crate::examination::{Examination, Hole, Part};
@@ -28,7 +28,7 @@ impl<'a> Extent<'a> {
         let newest = &found.parts[found.parts.len() - 1];
         let real = || found.holes.iter().filter(|hole| is_real(hole));
         let hole = real().find(|hole| hole.end > needed);
-        // Damage in front of what is needed there goes, too: over that in its newest segment no log opens alone, and in
+        // Corruption in front of what is needed there goes, too: over that in its newest segment no log opens alone, and in
         // others every reader has to look behind it.
         let blocking = real().filter(|hole| {
             let is_before =
@@ -88,12 +88,12 @@ impl<'a> Extent<'a> {
         SegmentHeader {
             in_use: true,
             log_id: newest.log_id,
-            incarnation: self.found.incarnation + 1,
+            sequence: self.found.sequence + 1,
             first: self.end,
             chain,
             len: newest.len,
             trimmed: self.trimmed,
-            previous: base.map_or(0, |(_, part)| part.header.incarnation),
+            previous: base.map_or(0, |(_, part)| part.header.sequence),
         }
     }
 }

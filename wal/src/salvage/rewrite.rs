@@ -14,7 +14,7 @@ use crate::{Error, Lsn, Result};
 /// What is copied at once, in bytes.
 const SLICE_LEN: u64 = 1 << 20;
 
-/// A segment that gets another header, its full length, or no damaged marker any more.
+/// A segment that gets another header, its full length, or no corrupt marker any more.
 #[derive(Debug)]
 pub(super) struct Rewrite {
     pub segment: Segment,
@@ -97,7 +97,7 @@ impl Rewrite {
             path: self.segment.path.clone(),
             offset: gap.offset,
             expected: format!("the group of position {}, which was there", gap.first),
-            found: "damage; nothing of this file was changed, try again".into(),
+            found: "corruption; nothing of this file was changed, try again".into(),
         })
     }
 }

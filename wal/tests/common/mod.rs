@@ -21,7 +21,7 @@ use strandline_wal::{Error, Keyring, Lsn, Options, Records, Wal};
 /// Where the log lives.
 pub(crate) const DIR: &str = "/log";
 
-/// How a disk is driven: one for each family of rungs.
+/// How a disk is driven: one for each family of sync methods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Family {
     /// `pwritev2`: each write in the thread that asks for it, several at once.
@@ -284,7 +284,7 @@ pub(crate) fn run(seed: u64) -> Result<Outcome, String> {
     run_on(seed, None)
 }
 
-/// The same on a disk that is driven like one family of rungs, or one that the seed draws.
+/// The same on a disk that is driven like one family of sync methods, or one that the seed draws.
 pub(crate) fn run_on(seed: u64, family: Option<Family>) -> Result<Outcome, String> {
     let mut random = Random::new(seed);
     let disk = SimulatedDisk::new(seed);
@@ -316,7 +316,7 @@ pub(crate) fn run_on(seed: u64, family: Option<Family>) -> Result<Outcome, Strin
         disk.clear_faults();
         disk.set_full(false);
         if let Err(error @ Error::Corruption { .. }) = ended {
-            return Err(format!("a crash was taken for damage: {error}"));
+            return Err(format!("a crash was taken for corruption: {error}"));
         }
         outcome.crashes += 1;
         match random.below(3) {
@@ -352,8 +352,8 @@ fn written(disk: &Arc<SimulatedDisk>, random: &mut Random, count: u64) -> BTreeM
     payloads
 }
 
-/// Reads a damaged log: it must show all records, or say that it is damaged; never less, never other.
-fn read_damaged(
+/// Reads a corrupt log: it must show all records, or say that it is corrupt; never less, never other.
+fn read_corrupt(
     disk: &Arc<SimulatedDisk>,
     payloads: &BTreeMap<u64, Vec<u8>>,
     suspect_is_word: bool,
@@ -389,13 +389,13 @@ pub fn flip(seed: u64, bit: Option<u64>, family: Family) -> Result<bool, String>
     let mut random = Random::new(seed);
     let disk = SimulatedDisk::new(seed);
     family.set_up(&disk);
-    // With a recovery point only damage at the very end is met when the log is opened.
+    // With a recovery point only corruption at the very end is met when the log is opened.
     RECOVERY_STEP.set(if seed.is_multiple_of(4) { 8 << 10 } else { 0 });
     let payloads = written(&disk, &mut random, 8);
     let path = Path::new(DIR).join("0000000000000001.segment");
     let bit = bit.unwrap_or_else(|| random.below(10 * 4096 * 8));
     disk.flip_bit(&path, bit);
-    read_damaged(&disk, &payloads, false).map_err(|reason| format!("bit {bit}: {reason}"))
+    read_corrupt(&disk, &payloads, false).map_err(|reason| format!("bit {bit}: {reason}"))
 }
 
 /// The last write lands, whole, on an older group of the same segment; then the process is killed.
@@ -421,5 +421,5 @@ pub fn misdirect(seed: u64, family: Family) -> Result<bool, String> {
     disk.kill();
     drop(wal);
     // Nothing claims the last group: a suspect tail is all that one disk can say.
-    read_damaged(&disk, &payloads, true)
+    read_corrupt(&disk, &payloads, true)
 }

@@ -33,9 +33,9 @@ pub(crate) fn group_of(disk: &SimulatedDisk, log_id: u64, lsn: u64) -> (PathBuf,
     for path in files.filter(|path| path.extension().is_some_and(|name| name == "segment")) {
         let content = disk.visible_content(&path).unwrap();
         for at in (BLOCK..content.len()).step_by(BLOCK) {
-            let incarnation = u64::from_le_bytes(content[at + 8..at + 16].try_into().unwrap());
+            let sequence = u64::from_le_bytes(content[at + 8..at + 16].try_into().unwrap());
             let offset = u64::try_from(at).unwrap();
-            let group = GroupHeader::decode(&content[at..], log_id, incarnation, offset);
+            let group = GroupHeader::decode(&content[at..], log_id, sequence, offset);
             if let Ok(group) = group
                 && group.count > 0
                 && group.first.0 == lsn

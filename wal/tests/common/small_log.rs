@@ -1,4 +1,4 @@
-//! A log with everything in it, for those that damage it: groups of one and of several records, empty and
+//! A log with everything in it, for those that corruption it: groups of one and of several records, empty and
 //! large ones, markers, a suffix that was truncated, a recycled segment, spares.
 
 use std::collections::BTreeMap;

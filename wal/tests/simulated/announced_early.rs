@@ -1,7 +1,7 @@
 //! A write that ends before the call that submits it has returned, and is announced, or is not.
 //!
-//! It happened on a fast disk: the log's housekeeper submitted its marker, the event loop heard the bell,
-//! found that nothing was queued, and went to sleep. Nothing was written any more. So it was where the housekeeper
+//! It happened on a fast disk: the log's background worker submitted its marker, the event loop heard the event fd,
+//! found that nothing was queued, and went to sleep. Nothing was written any more. So it was where the background worker
 //! performed the write itself, and the event loop's next group had to wait for it.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]

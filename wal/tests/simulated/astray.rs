@@ -2,7 +2,7 @@
 //!
 //! The header of a segment that was just put to use was not: the segment still looked like a spare, so
 //! its records were given up in silence, and the log ended before them. Found by the cluster simulator,
-//! profile `damage`, seed 50386.
+//! profile `corruption`, seed 50386.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -35,7 +35,7 @@ fn append(wal: &Wal, count: u8) {
 
 #[test]
 fn every_write_that_goes_astray_is_found_out() {
-    // The log is cut back first, so that segments of several incarnations are there.
+    // The log is cut back first, so that segments of several sequences are there.
     for (before, truncated) in (0..40).flat_map(|before| [(before, false), (before, true)]) {
         let disk = SimulatedDisk::new(u64::from(before));
         let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options()).unwrap();
@@ -88,8 +88,8 @@ fn the_last_write_that_goes_astray_is_found_out() {
         drop(wal);
         // Who has to note it first finds it again after another crash.
         for opening in 1..=3 {
-            // A replica goes over the damage, and has to know all the same.
-            let options = Options { leaves_suspect: true, opens_damaged: opening > 1, ..options() };
+            // A replica goes over the corruption, and has to know all the same.
+            let options = Options { leaves_suspect: true, opens_corrupt: opening > 1, ..options() };
             match Wal::open(disk.mount(), Path::new(DIR), options) {
                 Err(Error::Corruption { .. }) => {}
                 Err(error) => panic!("{before} appends before, to block {to}: {error}"),
@@ -133,12 +133,12 @@ fn a_header_that_lands_on_another_file_is_found_out() {
     disk.kill();
     drop(wal);
     let header = |path: &Path| disk.visible_content(path).unwrap()[..4096].to_vec();
-    let incarnation = |path: &Path| u64::from(header(path)[16]);
+    let sequence = |path: &Path| u64::from(header(path)[16]);
     let files = disk.files().into_iter().map(|file| file.path);
     let mut files: Vec<_> = files.filter(|path| path.extension().is_some()).collect();
-    files.sort_by_key(|path| incarnation(path));
+    files.sort_by_key(|path| sequence(path));
     let (spare, newest) = (&files[0], &files[files.len() - 1]);
-    assert_eq!((incarnation(spare), incarnation(newest)), (0, 2));
+    assert_eq!((sequence(spare), sequence(newest)), (0, 2));
     let (old, new) = (header(spare), header(newest));
     disk.corrupt(spare, 0, &new);
     disk.corrupt(newest, 0, &old);

@@ -1,4 +1,4 @@
-//! Compressed groups: what is written is read from everywhere, takes less room, and is mended.
+//! Compressed groups: what is written is read from everywhere, takes less room, and is repaired.
 //!
 //! The faults have their places elsewhere: `simulation.rs` and `corruption_matrix.rs` run with and
 //! without compression.
@@ -171,9 +171,9 @@ fn repair(wal: &Wal, lsn: u64, payload: &[u8]) -> Result<strandline_wal::Repaire
     wal.repair(Lsn(lsn), &[Record { kind: Kind::ENTRY, payload }])
 }
 
-/// Damage to the block, to the preamble, to the header: found by position, and mended with proof.
+/// Corruption to the block, to the preamble, to the header: found by position, and repaired with proof.
 #[test]
-fn damage_is_found_and_mended_and_wrong_records_are_refused() {
+fn corruption_is_found_and_repaired_and_wrong_records_are_refused() {
     for (at, is_judged) in [(1000, true), (64, false), (76, false), (20, false)] {
         let disk = SimulatedDisk::new(4);
         let wal = sealed(&disk);

@@ -354,11 +354,11 @@ fn scrubbed(wal: &Wal) -> usize {
     }
 }
 
-/// Damage to the ciphertext, to the tag, to the envelope, to the header: found without a key, mended with proof
+/// Corruption to the ciphertext, to the tag, to the envelope, to the header: found without a key, repaired with proof
 /// where the envelope is whole, encrypted again with a nonce of its own, in a segment whose other groups move
 /// as they are.
 #[test]
-fn damage_is_mended_and_stays_encrypted() {
+fn corruption_is_repaired_and_stays_encrypted() {
     for (at, is_judged) in
         [(1000, true), (64 + 45, true), (64 + 3, false), (64 + 20, false), (20, false)]
     {
@@ -392,9 +392,9 @@ fn damage_is_mended_and_stays_encrypted() {
     }
 }
 
-/// Who has no key to encrypt with, or none to judge with, mends nothing, and changes nothing.
+/// Who has no key to encrypt with, or none to judge with, repairs nothing, and changes nothing.
 #[test]
-fn nothing_is_mended_without_its_key() {
+fn nothing_is_repaired_without_its_key() {
     set_keyring(Some(keyring(1)));
     let disk = SimulatedDisk::new(4);
     written(&disk);
@@ -423,7 +423,7 @@ fn nothing_is_mended_without_its_key() {
     let error = repair(&wal, 6, 6).unwrap_err();
     assert!(matches!(error, Error::KeyMissing { key: 1, .. }), "{error}");
     let of = |files: &[(PathBuf, Vec<u8>)]| files.iter().find(|file| file.0 == path).cloned();
-    assert!(of(&before) == of(&content(&disk)), "the damaged segment is as it was");
+    assert!(of(&before) == of(&content(&disk)), "the corrupt segment is as it was");
 }
 
 /// Verifying, describing and salvaging ask for no key: they say and move what they cannot read.

@@ -1,7 +1,7 @@
 //! A durable write that fails, at every one of them in turn: nothing is acknowledged that is not there
 //! after a power cut that keeps nothing, nobody waits for ever, and what was durable can be read.
 //!
-//! On the disk as every family of rungs drives it, for a single failure, for two in a row (the
+//! On the disk as every family of sync methods drives it, for a single failure, for two in a row (the
 //! rewrite fails too) and for a disk that fails from then on, each with the failed sectors lost, half
 //! lost and all on the disk.
 #![allow(clippy::unwrap_used)]
@@ -102,7 +102,7 @@ fn run(family: Family, k: u64, count: u64, survival: Survival) -> Run {
 }
 
 #[test]
-fn at_every_durable_write_on_every_family_of_rungs() {
+fn at_every_durable_write_on_every_family_of_sync_methods() {
     for family in Family::ALL {
         let (mut runs, mut stops) = (0, 0);
         for count in [1, 2, u64::MAX] {

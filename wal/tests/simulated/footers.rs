@@ -1,7 +1,7 @@
 //! Footers of sealed segments: what they are good for, and that nothing relies on them.
 //!
-//! Method: a log of several segments is closed or killed, its footers are damaged, exchanged or forged, and
-//! it is opened again. Whether a reader goes by a footer is told by damage in front of the place where it
+//! Method: a log of several segments is closed or killed, its footers are corrupt, exchanged or forged, and
+//! it is opened again. Whether a reader goes by a footer is told by corruption in front of the place where it
 //! seeks: who walks from the first group meets it.
 #![allow(clippy::unwrap_used)]
 
@@ -67,7 +67,7 @@ fn killed(disk: &Arc<SimulatedDisk>, wal: Wal) -> Arc<SimulatedDisk> {
     disk.mount()
 }
 
-/// The segments in use, oldest first, by their incarnations.
+/// The segments in use, oldest first, by their sequences.
 fn segments(disk: &SimulatedDisk) -> Vec<PathBuf> {
     let mut found: Vec<_> = disk
         .files()
@@ -109,22 +109,26 @@ fn end_of_oldest(wal: &Wal) -> u64 {
 fn readers_of_old_segments_seek_by_the_footer() {
     let disk = written();
     let oldest = segments(&disk)[0].clone();
-    let damaged = disk.fork(1);
-    damaged.flip_bit(&oldest, (BLOCK + 100) * 8);
-    let wal = open(&damaged).unwrap();
+    let corrupt = disk.fork(1);
+    corrupt.flip_bit(&oldest, (BLOCK + 100) * 8);
+    let wal = open(&corrupt).unwrap();
     let end = end_of_oldest(&wal);
-    assert_eq!(read(&wal, end - 1).unwrap(), RECORDS - end + 2, "it does not come by the damage");
+    assert_eq!(
+        read(&wal, end - 1).unwrap(),
+        RECORDS - end + 2,
+        "it does not come by the corruption"
+    );
     let mut found = 0;
     for lsn in 1..end {
         found += u64::from(read_one(&wal, lsn));
     }
-    // The first group is damaged. A group of the middle is reached from one close before it.
+    // The first group is corrupt. A group of the middle is reached from one close before it.
     assert!(found + 80 > end, "{found} of {end}");
     assert!(matches!(read(&wal, 1), Err(Error::Corruption { .. })), "it is not hidden");
     drop(wal);
-    // Without the footer every reader of this segment meets the damage, and looks behind it.
-    damaged.corrupt(&oldest, SEGMENT - BLOCK, &[0; 4096]);
-    let wal = open(&damaged).unwrap();
+    // Without the footer every reader of this segment meets the corruption, and looks behind it.
+    corrupt.corrupt(&oldest, SEGMENT - BLOCK, &[0; 4096]);
+    let wal = open(&corrupt).unwrap();
     assert_eq!(
         (1..end).filter(|lsn| read_one(&wal, *lsn)).count(),
         usize::try_from(found).unwrap()
@@ -141,33 +145,33 @@ fn read_one(wal: &Wal, lsn: u64) -> bool {
 
 /// Every byte of a footer in turn, and all of it: nothing is refused, nothing is missing.
 #[test]
-fn damaged_footers_are_as_good_as_none() {
+fn corrupt_footers_are_as_good_as_none() {
     let disk = written();
     let paths = segments(&disk);
     let old = footer(&disk, &paths[0]);
     let entries = 64..64 + 8 * usize::from(u16::from_le_bytes([old[6], old[7]]));
     assert!(entries.len() > 8);
     for byte in (0..entries.end).step_by(7).chain([4095]) {
-        let damaged = disk.fork(1);
-        damaged.corrupt(
+        let corrupt = disk.fork(1);
+        corrupt.corrupt(
             &paths[1],
             SEGMENT - BLOCK + u64::try_from(byte).unwrap(),
             &[old[byte] ^ 0x55],
         );
-        let wal = open(&damaged).unwrap();
+        let wal = open(&corrupt).unwrap();
         let end = end_of_oldest(&wal);
         assert!((end..end + 100).all(|lsn| read_one(&wal, lsn)), "byte {byte}");
     }
     for content in [vec![0; 4096], vec![0xff; 4096], old] {
         // The last one is that of another segment: a write that went astray.
-        let damaged = disk.fork(1);
+        let corrupt = disk.fork(1);
         for path in &paths[1..] {
-            damaged.corrupt(path, SEGMENT - BLOCK, &content);
+            corrupt.corrupt(path, SEGMENT - BLOCK, &content);
         }
-        let found = verify(&*damaged, Path::new(DIR)).unwrap();
+        let found = verify(&*corrupt, Path::new(DIR)).unwrap();
         assert!(found.damages.is_empty(), "{:?}", found.damages);
         assert_eq!(found.footers, 1);
-        let wal = open(&damaged).unwrap();
+        let wal = open(&corrupt).unwrap();
         assert_eq!(read(&wal, 1).unwrap(), RECORDS);
     }
     let unreadable = disk.fork(1);
@@ -258,20 +262,20 @@ fn a_truncation_holds_against_the_footer() {
     assert_eq!(read(&wal, 1).unwrap(), last + 50);
 }
 
-/// A segment that was mended has a footer again.
+/// A segment that was repaired has a footer again.
 #[test]
-fn a_mended_segment_gets_its_footer_anew() {
+fn a_repaired_segment_gets_its_footer_anew() {
     let disk = written();
     let oldest = segments(&disk)[0].clone();
     disk.flip_bit(&oldest, (8 * BLOCK + 100) * 8);
     let wal = open(&disk).unwrap();
     while !wal.scrub(SEGMENT).unwrap().finished {}
-    let damage = wal.damages()[0].clone();
-    let payloads: Vec<_> = (damage.first.0..damage.end.0).map(payload).collect();
+    let corruption = wal.damages()[0].clone();
+    let payloads: Vec<_> = (corruption.first.0..corruption.end.0).map(payload).collect();
     let kind = strandline_wal::record::Kind::ENTRY;
     let records: Vec<_> =
         payloads.iter().map(|payload| strandline_wal::record::Record { kind, payload }).collect();
-    wal.repair(damage.first, &records).unwrap();
+    wal.repair(corruption.first, &records).unwrap();
     let end = end_of_oldest(&wal);
     wal.close().unwrap();
     let found = verify(&*disk, Path::new(DIR)).unwrap();
@@ -324,7 +328,7 @@ fn inspection_shows_the_footer() {
     let paths = segments(&disk);
     let text = inspect_segment(&*disk, &paths[0]).unwrap();
     let line = text.lines().last().unwrap();
-    assert!(line.starts_with("1044480: footer of incarnation 1, positions 1 to "), "{line}");
+    assert!(line.starts_with("1044480: footer of sequence 1, positions 1 to "), "{line}");
     let newest = inspect_segment(&*disk, paths.last().unwrap()).unwrap();
     assert!(!newest.contains("footer"), "{newest}");
 }
@@ -363,7 +367,7 @@ fn the_newest_segment_is_missed_by_the_footer_before_it() {
 }
 
 /// No footer says so before the header of the next segment is durable. Here that header's write fails, twice; then a
-/// sealed segment is mended, which makes its footer due.
+/// sealed segment is repaired, which makes its footer due.
 #[test]
 fn a_footer_waits_for_a_header_that_failed() {
     let disk = written();
@@ -372,18 +376,18 @@ fn a_footer_waits_for_a_header_that_failed() {
     disk.set_survival(Survival::NOTHING);
     let wal = open(&disk).unwrap();
     while !wal.scrub(SEGMENT).unwrap().finished {}
-    let damage = wal.damages()[0].clone();
+    let corruption = wal.damages()[0].clone();
     let repair = |first: u64, end: u64| {
         let payloads: Vec<_> = (first..end).map(payload).collect();
         let kind = Kind::ENTRY;
         let records: Vec<_> = payloads.iter().map(|payload| Record { kind, payload }).collect();
         wal.repair(Lsn(first), &records)
     };
-    // What is being written is not mended before it has ended.
+    // What is being written is not repaired before it has ended.
     disk.fail_writes_from(0, 2);
     repair(RECORDS, RECORDS + 1).unwrap_err();
     disk.clear_faults();
-    assert_eq!(repair(damage.first.0, damage.end.0).unwrap().places, 1);
+    assert_eq!(repair(corruption.first.0, corruption.end.0).unwrap().places, 1);
     wal.prepare(false).unwrap();
     disk.kill();
     assert_eq!(open(&disk.mount()).unwrap().last(), Lsn(RECORDS));

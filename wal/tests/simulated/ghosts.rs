@@ -39,12 +39,12 @@ fn contents(wal: &Wal) -> BTreeMap<u64, Vec<u8>> {
 }
 
 /// How many headers are newer in the cache than on the disk, and the other way round.
-fn in_doubt(disk: &SimulatedDisk) -> (usize, usize) {
-    let incarnation = |content: &[u8]| content.get(16..24).map(<[u8]>::to_vec);
+fn is_recovering(disk: &SimulatedDisk) -> (usize, usize) {
+    let sequence = |content: &[u8]| content.get(16..24).map(<[u8]>::to_vec);
     let (mut cached, mut ghosts) = (0, 0);
     for file in disk.files() {
-        let seen = incarnation(&disk.visible_content(&file.path).unwrap());
-        let durable = incarnation(&disk.durable_content(&file.path).unwrap());
+        let seen = sequence(&disk.visible_content(&file.path).unwrap());
+        let durable = sequence(&disk.durable_content(&file.path).unwrap());
         // Little-endian, and all of them small.
         cached += usize::from(seen > durable);
         ghosts += usize::from(seen < durable);
@@ -112,7 +112,7 @@ fn headers_fail(sealed: usize, trimmed_and_read: Option<usize>) {
         disk.clear_faults();
         disk.kill();
         drop((held, wal));
-        let (cached, ghosts) = in_doubt(&disk);
+        let (cached, ghosts) = is_recovering(&disk);
         met = (met.0 + cached, met.1 + ghosts);
 
         disk.set_survival(Survival::NOTHING);

@@ -1,7 +1,7 @@
-//! Goal: a damaged mark of a spare directory is told of like every other damage, and given back from the other
+//! Goal: a corrupt mark of a spare directory is told of like every other corruption, and given back from the other
 //! mark if everything says that both directories are of one log; else a person is told what to do.
 //!
-//! Method: a log that has moved, closed in order, on two simulated disks; one mark or both are damaged, and
+//! Method: a log that has moved, closed in order, on two simulated disks; one mark or both are corrupt, and
 //! the directories are mixed up with those of another log.
 #![allow(clippy::unwrap_used)]
 
@@ -46,7 +46,7 @@ fn contents(pair: &Pair) -> Vec<(PathBuf, Vec<u8>)> {
         paths.map(|path| (path.clone(), disk.visible_content(&path).unwrap())).collect::<Vec<_>>()
     };
     let mut all = [of(&pair.own), of(&pair.spare)].concat();
-    // Whoever mends takes the lock.
+    // Whoever repairs takes the lock.
     all.retain(|(path, _)| !path.ends_with("LOCK"));
     all
 }
@@ -75,21 +75,21 @@ fn told(pair: &Pair) -> (Vec<PathBuf>, bool) {
 #[test]
 fn one_mark_is_given_back_from_the_other_whatever_became_of_it() {
     for (at, dir) in [DIR, SPARE].into_iter().enumerate() {
-        for damage in 0..MARK_LEN + 2 {
+        for corruption in 0..MARK_LEN + 2 {
             let mut pair = moved(77);
             let disk = [&pair.own, &pair.spare][at].clone();
             let path = mark_of(dir);
             let whole = disk.visible_content(&path).unwrap();
             assert_eq!(whole.len(), MARK_LEN);
-            let mut damaged = whole.clone();
-            match damage {
-                MARK_LEN => damaged.fill(0),
-                21 => damaged.truncate(7),
-                byte => damaged[byte] ^= 0x10,
+            let mut corrupt = whole.clone();
+            match corruption {
+                MARK_LEN => corrupt.fill(0),
+                21 => corrupt.truncate(7),
+                byte => corrupt[byte] ^= 0x10,
             }
             disk.remove(&path).unwrap();
             let file = disk.open(&path, OpenMode::Create).unwrap();
-            file.write_at(&damaged, 0).unwrap();
+            file.write_at(&corrupt, 0).unwrap();
             file.sync().unwrap();
             assert!(matches!(pair.open(), Err(Error::Corruption { .. })), "it does not open");
             assert_eq!(told(&pair), (vec![path.clone()], false));
@@ -98,7 +98,7 @@ fn one_mark_is_given_back_from_the_other_whatever_became_of_it() {
             assert!(salvage.is_applied && !salvage.changes_segments(), "{salvage:?}");
             assert_eq!(salvage.given_back, std::slice::from_ref(&path));
             assert_eq!(salvage.aside.len(), 1);
-            assert_eq!(disk.visible_content(&salvage.aside[0].1).unwrap(), damaged, "it is kept");
+            assert_eq!(disk.visible_content(&salvage.aside[0].1).unwrap(), corrupt, "it is kept");
             assert_eq!(disk.visible_content(&path).unwrap(), whole);
             assert_eq!(told(&pair), (vec![], false));
             pair.reopen("given back").close().unwrap();
@@ -144,12 +144,12 @@ fn what_is_not_tied_together_is_left_to_a_person() {
         assert!(!salvage.is_applied && !salvage.is_needed(), "{salvage:?}");
         assert_eq!(contents(pair), before);
     };
-    // Both are damaged.
+    // Both are corrupt.
     let pair = moved(77);
     pair.own.corrupt(&mark_of(DIR), 9, &[0xff]);
     pair.spare.corrupt(&mark_of(SPARE), 9, &[0xff]);
     refuse(&pair, &[mark_of(DIR), mark_of(SPARE)]);
-    // The spare directory is that of another log, and either mark is damaged.
+    // The spare directory is that of another log, and either mark is corrupt.
     for (at, dir) in [DIR, SPARE].into_iter().enumerate() {
         let mut pair = moved(77);
         pair.spare = moved(78).spare;
@@ -173,7 +173,7 @@ fn what_is_not_tied_together_is_left_to_a_person() {
 }
 
 #[test]
-fn without_the_spare_directory_a_damaged_mark_is_told_of_and_nothing_else() {
+fn without_the_spare_directory_a_corrupt_mark_is_told_of_and_nothing_else() {
     let pair = moved(77);
     pair.own.corrupt(&mark_of(DIR), 0, b"x");
     assert!(matches!(pair.open_alone(), Err(Error::Corruption { .. })));

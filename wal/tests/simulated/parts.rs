@@ -1,4 +1,4 @@
-//! Large payloads, which are checksummed part by part: what is damaged is named, and nothing else changes.
+//! Large payloads, which are checksummed part by part: what is corrupt is named, and nothing else changes.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -101,9 +101,9 @@ fn the_largest_payload_fits() {
 }
 
 /// A flipped bit anywhere in the group: told by position, and by part where it hit the large payload; the rest
-/// is read; and records that are proven mend it.
+/// is read; and records that are proven repair it.
 #[test]
-fn verify_says_which_part_of_which_record_is_damaged() {
+fn verify_says_which_part_of_which_record_is_corrupt() {
     let (disk, wal) = written(false);
     wal.close().unwrap();
     drop(wal);
@@ -136,7 +136,7 @@ fn verify_says_which_part_of_which_record_is_damaged() {
 }
 
 #[test]
-fn an_open_log_finds_the_part_and_is_mended() {
+fn an_open_log_finds_the_part_and_is_repaired() {
     for compress in [false, true] {
         let (disk, wal) = written(compress);
         wal.close().unwrap();
@@ -145,10 +145,10 @@ fn an_open_log_finds_the_part_and_is_mended() {
         disk.flip_bit(&first(), u64::try_from(8 * (PAYLOAD + 2 * PART_LEN + 5)).unwrap());
         let step = wal.scrub(8 << 20).unwrap();
         assert_eq!(step.damages.len(), 1, "{step:?}");
-        let damage = &step.damages[0];
-        assert_eq!((damage.first, damage.end), (Lsn(2), Lsn(4)));
+        let corruption = &step.damages[0];
+        assert_eq!((corruption.first, corruption.end), (Lsn(2), Lsn(4)));
         // A block of compressed records has no parts.
-        assert_eq!(damage.found.contains("part 2 of 5"), !compress, "{}", damage.found);
+        assert_eq!(corruption.found.contains("part 2 of 5"), !compress, "{}", corruption.found);
         let error = read(&wal, 2).unwrap_err().to_string();
         assert_eq!(error.contains("part 2 of 5"), !compress, "{error}");
         assert_eq!(read(&wal, 4).unwrap(), [4]);

@@ -1,7 +1,7 @@
-//! Recovery points: what they save, and that no damage is missed because of them.
+//! Recovery points: what they save, and that no corruption is missed because of them.
 //!
 //! Method: a log is killed in the midst of a segment in which recovery points stand. It is opened as it is, with the point
-//! damaged, gone or old, and with damage in front of what the point names, in it, behind it and beyond its reach.
+//! corrupt, gone or old, and with corruption in front of what the point names, in it, behind it and beyond its reach.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -94,7 +94,7 @@ fn little_of_the_newest_segment_is_read_and_every_position_is_found() {
 
 /// Nothing relies on it: what is found without it is the same.
 #[test]
-fn a_point_that_is_damaged_or_gone_changes_nothing() {
+fn a_point_that_is_corrupt_or_gone_changes_nothing() {
     let (disk, path) = killed(300);
     let content = disk.visible_content(&path).unwrap();
     for at in [0, 5, 7, 16, 50, 62, 64, 80, 4095] {
@@ -112,7 +112,7 @@ fn a_point_that_is_damaged_or_gone_changes_nothing() {
 
 /// What was durable when the point was written is missed, also where nothing else claims it.
 #[test]
-fn damage_is_met_wherever_it_is() {
+fn corruption_is_met_wherever_it_is() {
     let (disk, path) = killed(300);
     let (offset, reach) = point(&disk, &path);
     let end = 301 * BLOCK;
@@ -182,7 +182,7 @@ fn an_old_point_hides_nothing_behind_its_reach() {
     let Outdated { disk, path, reach, .. } = Outdated::new();
     let (wal, recovery) = open(&disk.fork(1)).unwrap();
     assert_eq!((recovery.last, read(&wal, 1).unwrap()), (Lsn(400), 400));
-    // A damaged group behind the old reach, and groups behind it that claim it.
+    // A corrupt group behind the old reach, and groups behind it that claim it.
     disk.flip_bit(&path, (reach + 10 * BLOCK + 100) * 8);
     assert!(matches!(open(&disk), Err(Error::Corruption { .. })));
 }
@@ -282,10 +282,10 @@ fn a_point_that_could_not_be_written_is_no_ghost() {
     }
 }
 
-/// A marker holds no records. Where damage took one in front of what an opening reads, the records behind it could be
+/// A marker holds no records. Where corruption took one in front of what an opening reads, the records behind it could be
 /// read, and could not when the log was opened the next time. Found by the fuzz target `segment`.
 #[test]
-fn what_could_be_read_behind_a_damaged_marker_can_be_read_again() {
+fn what_could_be_read_behind_a_corrupt_marker_can_be_read_again() {
     let disk = SimulatedDisk::new(1);
     let options = || Options { segment_size: 64 << 10, recovery_step: 8 << 10, ..options() };
     let open = || Wal::open(disk.clone(), Path::new(DIR), options()).unwrap().0;
@@ -323,7 +323,7 @@ fn a_log_goes_on_with_any_other_step() {
     }
 }
 
-/// The end of the log is damaged a little before the reach, and what claims it stands behind: with groups of several writes
+/// The end of the log is corrupt a little before the reach, and what claims it stands behind: with groups of several writes
 /// in flight, or where the next recovery point was lost.
 #[test]
 fn nothing_is_taken_for_torn_before_all_is_looked_at() {
@@ -436,13 +436,13 @@ fn a_log_that_was_closed_says_elsewhere_how_far_it_went() {
             assert!(recovery.closed);
             append(&wal, count);
             wal.close().unwrap();
-            let damaged = disk.fork(life);
+            let corrupt = disk.fork(life);
             // A marker stands between the two lives.
             let last = count * life + (life - 1);
             let path = Path::new(DIR).join("0000000000000001.segment");
-            damaged.corrupt(&path, last * BLOCK, &[0; 3 * 4096]);
-            assert_eq!(verify(&*damaged, Path::new(DIR)).unwrap().damages.len(), 1);
-            let opened = open(&damaged).map(|(_, recovery)| recovery);
+            corrupt.corrupt(&path, last * BLOCK, &[0; 3 * 4096]);
+            assert_eq!(verify(&*corrupt, Path::new(DIR)).unwrap().damages.len(), 1);
+            let opened = open(&corrupt).map(|(_, recovery)| recovery);
             assert!(matches!(opened, Err(Error::Corruption { .. })), "{count}: {opened:?}");
         }
     }

@@ -137,11 +137,11 @@ fn a_marker_that_was_in_the_cache_only_is_written_once_more() {
     assert!(in_the_cache_only > 0, "the case was not met");
 }
 
-/// Lost: everything. The log's identity in the header of the only segment was damaged; its groups
+/// Lost: everything. The log's identity in the header of the only segment was corrupt; its groups
 /// did not check under that identity, so the file was taken for a spare that was cut off, and the log
-/// started over, empty. Whatever is damaged there, the log refuses.
+/// started over, empty. Whatever is corrupt there, the log refuses.
 #[test]
-fn the_only_header_damaged_is_no_reason_to_start_over() {
+fn the_only_header_corrupt_is_no_reason_to_start_over() {
     for bit in 0..64 * 8 {
         let disk = disk(2);
         let (wal, _) = open(&disk).unwrap();

@@ -1,4 +1,4 @@
-//! Damage in a sealed segment of an open log: found while the log is in use, and mended with records
+//! Corruption in a sealed segment of an open log: found while the log is in use, and repaired with records
 //! from elsewhere.
 #![allow(clippy::unwrap_used)]
 
@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::record::{Kind, Record};
-use strandline_wal::{Damage, Error, Lsn, Wal};
+use strandline_wal::{Corruption, Error, Lsn, Wal};
 
 use crate::common;
 use common::{DIR, options};
@@ -63,7 +63,7 @@ fn is_whole(wal: &Wal) -> bool {
 }
 
 /// A whole round of verification, a little at a time.
-fn scrub(wal: &Wal) -> Vec<Damage> {
+fn scrub(wal: &Wal) -> Vec<Corruption> {
     let mut damages = Vec::new();
     loop {
         let step = wal.scrub(3 * BLOCK).unwrap();
@@ -106,12 +106,12 @@ fn a_sound_log_is_gone_through_and_nothing_is_found() {
     assert_eq!(scrub(&wal), vec![]);
     assert_eq!(scrub(&wal), vec![], "and once more");
     let records = repair(&wal, Lsn(1), Lsn(3)).unwrap();
-    assert_eq!(records.places, 0, "there is nothing to mend");
+    assert_eq!(records.places, 0, "there is nothing to repair");
 }
 
 /// Bits of the body, of the header, of a marker, and a block that cannot be read.
 #[test]
-fn damage_is_found_and_mended_and_the_records_are_proven() {
+fn corruption_is_found_and_repaired_and_the_records_are_proven() {
     for (lsn, bit, first, end) in [
         (10, 8 * 100, 10, 11),
         (10, 8 * 4200, 10, 11),
@@ -144,7 +144,7 @@ fn damage_is_found_and_mended_and_the_records_are_proven() {
 
 /// Whoever read it before may come to have either file mapped, so that neither may be written meanwhile.
 #[test]
-fn a_mended_segment_is_not_used_again_while_it_is_read() {
+fn a_repaired_segment_is_not_used_again_while_it_is_read() {
     let disk = SimulatedDisk::new(9);
     let wal = written(&disk);
     let mut reader = wal.reader(Lsn(10));
@@ -164,7 +164,7 @@ fn a_mended_segment_is_not_used_again_while_it_is_read() {
 /// was whole waited for ever: nothing else would have ended it. Found by the cluster simulator,
 /// profile `default`, seed 380.
 #[test]
-fn damage_in_the_active_segment_is_mended_too() {
+fn corruption_in_the_active_segment_is_repaired_too() {
     for is_full in [false, true] {
         let disk = SimulatedDisk::new(6);
         let wal = written(&disk);
@@ -196,7 +196,7 @@ fn damage_in_the_active_segment_is_mended_too() {
 
 /// Several groups in a row with their headers: nothing proves what stood there.
 #[test]
-fn a_run_of_lost_groups_is_mended_on_trust() {
+fn a_run_of_lost_groups_is_repaired_on_trust() {
     let disk = SimulatedDisk::new(3);
     let wal = written(&disk);
     let (path, offset) = place(&disk, 10);
@@ -213,11 +213,11 @@ fn a_run_of_lost_groups_is_mended_on_trust() {
     assert_eq!(scrub(&wal), vec![]);
 }
 
-/// Damage in the segments beside is left as it is: what was offered for one was refused for what nobody had found
+/// Corruption in the segments beside is left as it is: what was offered for one was refused for what nobody had found
 /// yet in the next one. In the same segment nothing is written around it. Found by the cluster simulator, profile
-/// `damage`, seed 31107702.
+/// `corruption`, seed 31107702.
 #[test]
-fn damage_that_nothing_is_offered_for_stays() {
+fn corruption_that_nothing_is_offered_for_stays() {
     let disk = SimulatedDisk::new(7);
     let wal = written(&disk);
     let end = wal.segment_end(Lsn(10)).unwrap();
@@ -256,9 +256,9 @@ fn what_cannot_have_been_there_is_refused() {
     }
 }
 
-/// Whoever has another record where a sound one stands has others where damaged ones stood, too. A peer had
+/// Whoever has another record where a sound one stands has others where corrupt ones stood, too. A peer had
 /// what was committed, and this log what was not: one of three was put between the two that were whole. Found by
-/// the cluster simulator, profile `damage`, seed 31127943.
+/// the cluster simulator, profile `corruption`, seed 31127943.
 #[test]
 fn what_is_offered_for_sound_records_is_what_stands_there() {
     let disk = SimulatedDisk::new(4);
@@ -303,11 +303,11 @@ fn a_full_disk_refuses_a_repair_and_nothing_else() {
     assert!(is_whole(&wal));
 }
 
-/// Every fault at every operation of a repair: the damaged segment or the mended one is there, and
+/// Every fault at every operation of a repair: the corrupt segment or the repaired one is there, and
 /// the log goes on. Afterwards the segment is trimmed and put to use again.
 #[test]
 fn a_repair_that_is_cut_off_leaves_one_or_the_other() {
-    let mut mended = 0;
+    let mut repaired = 0;
     for fault in Fault::ALL {
         for ahead in 1.. {
             let disk = SimulatedDisk::new(ahead);
@@ -346,7 +346,7 @@ fn a_repair_that_is_cut_off_leaves_one_or_the_other() {
                 assert_eq!(wal.last(), last, "{fault:?} at {ahead}");
                 let left = disk.files().iter().any(|file| file.path.ends_with("replacement"));
                 assert!(!left, "nothing is left over");
-                mended += u32::from(is_whole(&wal));
+                repaired += u32::from(is_whole(&wal));
                 repair(&wal, Lsn(10), Lsn(11)).unwrap();
                 assert!(is_whole(&wal), "{fault:?} at {ahead}");
             }
@@ -355,13 +355,13 @@ fn a_repair_that_is_cut_off_leaves_one_or_the_other() {
             }
         }
     }
-    assert!(mended > 0);
+    assert!(repaired > 0);
 }
 
 /// The header of the last group had gone bad. Where the segment goes on behind it was forgotten, and every record that
-/// came later was taken for damaged. Found by reading.
+/// came later was taken for corrupt. Found by reading.
 #[test]
-fn what_is_written_behind_damage_is_sound() {
+fn what_is_written_behind_corruption_is_sound() {
     let disk = SimulatedDisk::new(7);
     let wal = written(&disk);
     let last = wal.last();
@@ -376,25 +376,25 @@ fn what_is_written_behind_damage_is_sound() {
     }
     (0..3).for_each(|_| drop(scrub(&wal)));
     let damages = wal.damages();
-    assert!(damages.iter().all(|damage| damage.end <= last.next()), "{damages:?}");
+    assert!(damages.iter().all(|corruption| corruption.end <= last.next()), "{damages:?}");
 }
 
-/// Damage in what was dropped is nobody's concern any more: a replica that was mended still took itself for wounded. Found by
+/// Corruption in what was dropped is nobody's concern any more: a replica that was repaired still took itself for wounded. Found by
 /// reading.
 #[test]
-fn damage_goes_with_what_is_dropped() {
+fn corruption_goes_with_what_is_dropped() {
     for is_reset in [false, true] {
         let disk = SimulatedDisk::new(1);
         let wal = written(&disk);
         let (path, offset) = place(&disk, 10);
         disk.corrupt(&path, offset, &[0xa5; 100]);
-        let damage = &scrub(&wal)[0];
-        let last = Lsn(damage.first.0 - 1);
+        let corruption = &scrub(&wal)[0];
+        let last = Lsn(corruption.first.0 - 1);
         match is_reset {
             true => wal.reset(last.next()).unwrap(),
             false => wal.truncate(last).unwrap(),
         }
-        while wal.last() < damage.end {
+        while wal.last() < corruption.end {
             wal.wait(wal.append(&payload(wal.last().0 + 1)).unwrap()).unwrap();
         }
         assert_eq!(wal.damages(), []);

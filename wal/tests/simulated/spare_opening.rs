@@ -118,7 +118,7 @@ fn a_log_that_moved_has_marks_whatever_befell_its_first_opening() {
 }
 
 #[test]
-fn damage_in_either_directory_is_found() {
+fn corruption_in_either_directory_is_found() {
     let pair = moved();
     let dir = Path::new(DIR);
     for (disk, under) in [(&pair.own, DIR), (&pair.spare, SPARE)] {
@@ -188,12 +188,12 @@ fn a_spare_directory_that_the_log_had_before_is_refused() {
     assert!(matches!(pair.open(), Err(Error::Foreign { .. })));
     let both = with_spare(pair.own.clone(), dir(), &pair.directory());
     assert!(matches!(both, Err(Error::Foreign { .. })));
-    // Nor is a damaged mark given back from there.
+    // Nor is a corrupt mark given back from there.
     pair.own.corrupt(&dir().join("SPARE"), 0, &[0; 20]);
     let both = with_spare(pair.own.clone(), dir(), &pair.directory()).unwrap();
     assert!(Salvage::plan(&*both, dir(), Lsn(1)).unwrap().unclear.is_some());
     pair.spare = now;
-    mend(&pair, None).unwrap();
+    repair(&pair, None).unwrap();
     pair.reopen("with the right one").close().unwrap();
 }
 
@@ -386,15 +386,15 @@ fn what_is_left_of_marks_keeps_no_log_from_opening() {
     pair.reopen("with what is left").close().unwrap();
 }
 
-/// A log in both directories is mended whichever of them is damaged, and whatever befalls the mending: where
+/// A log in both directories is repaired whichever of them is corrupt, and whatever befalls the repairing: where
 /// the power fails on either disk, the same again goes on.
 #[test]
-fn what_is_damaged_in_either_directory_is_mended() {
+fn what_is_corrupt_in_either_directory_is_repaired() {
     let whole = moved();
     let (mut cuts, mut faults) = (0, 0);
-    for (at, damaged) in [&whole.own, &whole.spare].into_iter().enumerate() {
-        let in_use = |path: &PathBuf| damaged.visible_content(path).unwrap()[6] == 2;
-        for path in segments(damaged).into_iter().filter(in_use) {
+    for (at, corrupt) in [&whole.own, &whole.spare].into_iter().enumerate() {
+        let in_use = |path: &PathBuf| corrupt.visible_content(path).unwrap()[6] == 2;
+        for path in segments(corrupt).into_iter().filter(in_use) {
             for offset in [0, 4096 + 70] {
                 for (fails, k) in [(0, 1), (0, 4), (0, 9), (1, 1), (1, 3), (1, 7), (1, u64::MAX)] {
                     let what = format!("{} at {offset}, disk {fails} at {k}", path.display());
@@ -410,9 +410,9 @@ fn what_is_damaged_in_either_directory_is_mended() {
                     drop(both);
                     let failing = [&pair.own, &pair.spare][fails];
                     failing.fail_at(failing.operations().saturating_add(k), Fault::PowerCut);
-                    faults += u64::from(mend(&pair, consent).is_err());
+                    faults += u64::from(repair(&pair, consent).is_err());
                     pair.power_cut(Survival::NOTHING);
-                    let done = mend(&pair, consent).unwrap();
+                    let done = repair(&pair, consent).unwrap();
                     assert!(done.is_applied || !done.is_needed(), "{what}: {done:?}");
                     if let Some(first) = consent {
                         pair.acknowledged = first.0 - 1;
@@ -434,8 +434,8 @@ fn dir() -> &'static Path {
     Path::new(DIR)
 }
 
-/// Mends the log in both directories.
-fn mend(pair: &Pair, consent: Option<Lsn>) -> Result<Salvage, Error> {
+/// Repairs the log in both directories.
+fn repair(pair: &Pair, consent: Option<Lsn>) -> Result<Salvage, Error> {
     let both = with_spare(pair.own.mount(), dir(), &pair.directory())?;
     Salvage::apply(&*both, dir(), Lsn(1), consent)
 }

@@ -150,10 +150,10 @@ fn old_records_of_ones_are_no_unreadable_block() {
     assert_eq!((recovery.closed, recovery.tail), (true, Tail::Clean));
 }
 
-/// The last group cannot be read, and one in the middle is damaged: who goes over the damage has to know that its end is in
+/// The last group cannot be read, and one in the middle is corrupt: who goes over the corruption has to know that its end is in
 /// doubt, although the blocks of both were read at once.
 #[test]
-fn an_end_that_cannot_be_read_is_in_doubt_behind_damage_too() {
+fn an_end_that_cannot_be_read_is_in_doubt_behind_corruption_too() {
     let disk = SimulatedDisk::new(1);
     let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options()).unwrap();
     for number in 0..8_u8 {
@@ -164,7 +164,7 @@ fn an_end_that_cannot_be_read_is_in_doubt_behind_damage_too() {
     drop(wal);
     let path = disk.files().into_iter().find(|file| file.len > 0).unwrap().path;
     disk.corrupt(&path, 3 * 4096 + 100, &[0xff; 8]);
-    let options = || Options { leaves_suspect: true, opens_damaged: true, ..options() };
+    let options = || Options { leaves_suspect: true, opens_corrupt: true, ..options() };
     let (_, recovery) = Wal::open(disk.fork(1), Path::new(DIR), options()).unwrap();
     assert_eq!((recovery.last, recovery.tail), (Lsn(8), Tail::Clean), "the rest is there");
     disk.make_unreadable(&path, 8 * 4096);

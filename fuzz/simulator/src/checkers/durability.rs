@@ -27,7 +27,7 @@ pub fn check_truth(history: &History, truth: &Truth) -> Verdict {
             }
             (Told::Nothing, Some(index)) => {
                 let reason = format!("{} was refused and is executed at index {index}", name(call));
-                return Err(Violation::new(Checker::Refusal, reason));
+                return Err(Violation::new(Checker::RejectReason, reason));
             }
             _ => {}
         }
@@ -59,7 +59,7 @@ pub fn check_state(history: &History, who: &str, pairs: &[(Vec<u8>, Vec<u8>)]) -
             }
             (Told::Nothing, Some(_)) => {
                 let reason = format!("{} was refused and is in the state of {who}", name(call));
-                return Err(Violation::new(Checker::Refusal, reason));
+                return Err(Violation::new(Checker::RejectReason, reason));
             }
             _ => {}
         }
@@ -113,7 +113,7 @@ mod tests {
         let found = check_truth(&told(Told::Done), &none).unwrap_err();
         assert_eq!(found.checker, Checker::Durability);
         let found = check_truth(&told(Told::Nothing), &one).unwrap_err();
-        assert_eq!(found.checker, Checker::Refusal);
+        assert_eq!(found.checker, Checker::RejectReason);
     }
 
     #[test]
@@ -125,6 +125,6 @@ mod tests {
         assert_eq!(found.checker, Checker::Durability);
         assert!(check_state(&told(Told::Differs(3)), "1", &full).is_err(), "another answer");
         let found = check_state(&told(Told::Nothing), "1", &full).unwrap_err();
-        assert_eq!(found.checker, Checker::Refusal);
+        assert_eq!(found.checker, Checker::RejectReason);
     }
 }

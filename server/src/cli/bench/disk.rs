@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_wal::disk::{Buffer, Disk, DurableWrite, OpenMode, RealDisk, Rung, Submitted};
+use strandline_wal::disk::{Buffer, Disk, DurableWrite, OpenMode, RealDisk, Submitted, SyncMethod};
 
 use super::measure::{self, Plan, Times};
 use crate::cli::error::Result;
@@ -23,8 +23,8 @@ const PART: usize = 1 << 20;
 ///
 /// If the file cannot be made or written.
 pub(crate) fn run(scratch: &Scratch, plan: &Plan, value_len: usize) -> Result<(Times, Duration)> {
-    let disk = RealDisk::open(scratch.path(), Some(Rung::Pwritev2))
-        .or_else(|_| RealDisk::open(scratch.path(), Some(Rung::BufferedFdatasync)))?;
+    let disk = RealDisk::open(scratch.path(), Some(SyncMethod::Pwritev2))
+        .or_else(|_| RealDisk::open(scratch.path(), Some(SyncMethod::BufferedFdatasync)))?;
     let len = value_len.next_multiple_of(BLOCK);
     let writes = (PART / len).max(4);
     let path = scratch.path().join("blocks");

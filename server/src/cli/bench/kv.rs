@@ -20,7 +20,7 @@ const _: () = assert!(KEYS.is_power_of_two() && !STRIDE.is_multiple_of(2));
 /// If it cannot be opened or written.
 pub(crate) fn run(args: &LoadArgs) -> Result<Report> {
     let scratch = Scratch::create(args.dir.as_deref(), "bench")?;
-    let options = DbOptions { rung: args.rung, ..DbOptions::default() };
+    let options = DbOptions { sync_method: args.sync_method, ..DbOptions::default() };
     let db = Db::open(scratch.path(), options)?;
     let value = args.value();
     let durability = match args.durability {

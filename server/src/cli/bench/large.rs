@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{Value, json};
 use strandline_engine::{Db, DbOptions, KeyspaceId, Options, Range, Read, Stats, Worked};
-use strandline_wal::disk::Rung;
+use strandline_wal::disk::SyncMethod;
 
 use super::data_set::{DataSet, Found};
 use super::facts::Facts;
-use super::{THREADS_MAX, VALUE_BYTES_MAX, parse_rung, to_usize};
+use super::{THREADS_MAX, VALUE_BYTES_MAX, parse_sync_method, to_usize};
 use crate::cli::error::Result;
 use crate::cli::scratch::{self, Scratch};
 
@@ -46,15 +46,15 @@ pub(crate) struct LargeArgs {
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
     /// How durable writes are made, as for the others.
-    #[arg(long, value_parser = parse_rung)]
-    pub(crate) rung: Option<Rung>,
+    #[arg(long = "wal-sync-method", value_parser = parse_sync_method)]
+    pub(crate) sync_method: Option<SyncMethod>,
     /// Print one JSON object.
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 /// Settings that keep a store within this much memory.
-fn options(memory: u64, rung: Option<Rung>) -> DbOptions {
+fn options(memory: u64, sync_method: Option<SyncMethod>) -> DbOptions {
     let eighth = to_usize(memory / 8);
     DbOptions {
         wal: strandline_wal::Options {
@@ -72,7 +72,7 @@ fn options(memory: u64, rung: Option<Rung>) -> DbOptions {
             level_1_size: memory / 2,
             ..Options::default()
         },
-        rung,
+        sync_method,
         ..DbOptions::default()
     }
 }
@@ -110,7 +110,7 @@ fn measure(
     memory: u64,
 ) -> Result<(Pairs, bool)> {
     let threads = to_usize(args.threads);
-    let options = options(memory, args.rung);
+    let options = options(memory, args.sync_method);
     let db = Db::open(scratch.path(), options.clone())?;
     let started = Instant::now();
     set.write(&db, 0..set.count, 1, threads)?;

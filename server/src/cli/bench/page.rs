@@ -167,9 +167,10 @@ fn table(page: &mut Page, points: &[Point]) {
 fn environment(args: &LoadArgs, asked: &Report) -> Vec<(&'static str, String)> {
     let dir = args.dir.clone().unwrap_or_else(std::env::temp_dir);
     let mut facts = Environment::of(&dir).facts();
-    let rung = asked.facts.iter().find(|(name, _)| *name == "rung");
-    let rung = rung.and_then(|(_, rung)| rung.as_str()).unwrap_or_default();
-    facts.push(("rung", rung.into()));
+    let sync_method = asked.facts.iter().find(|(name, _)| *name == "sync_method");
+    let sync_method =
+        sync_method.and_then(|(_, sync_method)| sync_method.as_str()).unwrap_or_default();
+    facts.push(("sync_method", sync_method.into()));
     let commit = commit(env!("CARGO_MANIFEST_DIR"));
     let version = env!("CARGO_PKG_VERSION");
     let known = if commit.is_empty() { version.into() } else { format!("{version} ({commit})") };
@@ -211,7 +212,7 @@ mod tests {
             rate: None,
             durability: Level::Disk,
             dir: None,
-            rung: Some(strandline_wal::disk::Rung::BufferedFdatasync),
+            sync_method: Some(strandline_wal::disk::SyncMethod::BufferedFdatasync),
             json: true,
         };
         let log = wal::run(&args).expect("it runs");

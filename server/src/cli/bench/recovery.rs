@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{Value, json};
 use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId, Options};
-use strandline_wal::disk::Rung;
+use strandline_wal::disk::SyncMethod;
 
 use super::data_set::{DataSet, Found, STAMP_LEN};
 use super::facts::Facts;
 use super::large::{millis, settled};
-use super::{VALUE_BYTES_MAX, parse_rung};
+use super::{VALUE_BYTES_MAX, parse_sync_method};
 use crate::cli::error::{Error, Result};
 use crate::cli::node::program;
 use crate::cli::scratch::Scratch;
@@ -55,8 +55,8 @@ pub(crate) struct RecoveryArgs {
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
     /// How durable writes are made, as for the others.
-    #[arg(long, value_parser = parse_rung)]
-    pub(crate) rung: Option<Rung>,
+    #[arg(long = "wal-sync-method", value_parser = parse_sync_method)]
+    pub(crate) sync_method: Option<SyncMethod>,
     /// Print one JSON object.
     #[arg(long)]
     pub(crate) json: bool,
@@ -78,13 +78,13 @@ pub(crate) struct WriterArgs {
     #[arg(long)]
     generation: u64,
     /// How durable writes are made.
-    #[arg(long, value_parser = parse_rung)]
-    rung: Option<Rung>,
+    #[arg(long = "wal-sync-method", value_parser = parse_sync_method)]
+    sync_method: Option<SyncMethod>,
 }
 
-fn options(rung: Option<Rung>) -> DbOptions {
+fn options(sync_method: Option<SyncMethod>) -> DbOptions {
     let engine = Options { memtable_size: MEMTABLE_SIZE, ..Options::default() };
-    DbOptions { engine, rung, ..DbOptions::default() }
+    DbOptions { engine, sync_method, ..DbOptions::default() }
 }
 
 /// Measures all pairs of amounts.
@@ -98,7 +98,7 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
     for &stored_mib in &args.stored_mib {
         let scratch = Scratch::create(args.dir.as_deref(), "bench")?;
         let set = DataSet::of_bytes(stored_mib << 20, args.value_bytes);
-        fill(&set, scratch.path(), args.rung)?;
+        fill(&set, scratch.path(), args.sync_method)?;
         // Entries of a later amount have a later version: none may be mistaken for an earlier one.
         let mut least = None;
         for (version, &unflushed) in (2..).zip(&args.unflushed) {
@@ -122,8 +122,8 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
 }
 
 /// A store with this data in tables, closed in order.
-fn fill(set: &DataSet, dir: &Path, rung: Option<Rung>) -> Result<()> {
-    let options = DbOptions { rung, ..DbOptions::default() };
+fn fill(set: &DataSet, dir: &Path, sync_method: Option<SyncMethod>) -> Result<()> {
+    let options = DbOptions { sync_method, ..DbOptions::default() };
     let db = Db::open(dir, options.clone())?;
     set.write(&db, 0..set.count, 1, THREADS)?;
     db.flush()?;
@@ -143,8 +143,8 @@ fn kill_writer(args: &RecoveryArgs, dir: &Path, count: u64, version: u64) -> Res
     {
         command.arg(name).arg(value.to_string());
     }
-    if let Some(rung) = args.rung {
-        command.args(["--rung", rung.name()]);
+    if let Some(sync_method) = args.sync_method {
+        command.args(["--wal-sync-method", sync_method.name()]);
     }
     let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
     let mut writer = Writer(spawned.map_err(|source| Error::Spawn { program, source })?);
@@ -186,7 +186,7 @@ pub(crate) fn write_and_wait(args: &WriterArgs) -> Error {
 }
 
 fn write(args: &WriterArgs) -> Result<Db> {
-    let db = Db::open(&args.dir, options(args.rung))?;
+    let db = Db::open(&args.dir, options(args.sync_method))?;
     let set = DataSet { count: args.count, value_len: args.value_bytes };
     for number in 0..args.count {
         let mut batch = Batch::new();
@@ -248,7 +248,7 @@ fn measure(
 ) -> Result<Run> {
     let open = || {
         let started = Instant::now();
-        let db = Db::open(dir, options(args.rung))?;
+        let db = Db::open(dir, options(args.sync_method))?;
         Ok::<_, Error>((started.elapsed(), db))
     };
     let (first, db) = open()?;

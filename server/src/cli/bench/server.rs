@@ -41,8 +41,8 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
             scratch = Scratch::create(args.load.dir.as_deref(), "bench")?;
             let mut settings =
                 vec!["--durability".to_owned(), args.load.durability.name().to_owned()];
-            if let Some(rung) = args.load.rung {
-                settings.extend(["--rung".to_owned(), rung.name().to_owned()]);
+            if let Some(sync_method) = args.load.sync_method {
+                settings.extend(["--wal-sync-method".to_owned(), sync_method.name().to_owned()]);
             }
             let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
             let log = scratch.path().join("log");

@@ -21,8 +21,8 @@ const TRIM_EVERY: u64 = 10_000;
 /// If it cannot be opened or written.
 pub(crate) fn run(args: &LoadArgs) -> Result<Report> {
     let scratch = Scratch::create(args.dir.as_deref(), "bench")?;
-    let disk = RealDisk::open(scratch.path(), args.rung)?;
-    let rung = disk.profile().rung;
+    let disk = RealDisk::open(scratch.path(), args.sync_method)?;
+    let sync_method = disk.profile().sync_method;
     let (wal, _) = Wal::open(Arc::new(disk), &scratch.path().join("log"), Options::default())?;
     let value = args.value();
     let plan = args.plan();
@@ -49,7 +49,7 @@ pub(crate) fn run(args: &LoadArgs) -> Result<Report> {
         ("value_bytes", args.value_bytes.into()),
         ("rate", args.rate.into()),
         ("durability", args.durability.name().into()),
-        ("rung", rung.name().into()),
+        ("sync_method", sync_method.name().into()),
         ("depth", stats.depth.into()),
         ("depth_max_seen", stats.depth_max.into()),
         ("groups_idle", stats.submitted_idle.into()),
@@ -76,14 +76,14 @@ mod tests {
             rate: Some(50),
             durability: Level::Disk,
             dir: None,
-            rung: Some(strandline_wal::disk::Rung::BufferedFdatasync),
+            sync_method: Some(strandline_wal::disk::SyncMethod::BufferedFdatasync),
             json: true,
         };
         let report = run(&args).expect("there is a temporary directory");
         let json = report.facts().json();
         assert!(json["ops"].as_u64() > Some(0), "{json}");
         assert!(json["syncs"].as_u64() > Some(0), "{json}");
-        assert_eq!(json["rung"], "buffered-fdatasync");
+        assert_eq!(json["sync_method"], "buffered-fdatasync");
         assert_eq!(json["payload_bytes"].as_u64(), json["ops"].as_u64().map(|ops| ops * 100));
     }
 }

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use strandline_replication::ReplicaId;
-use strandline_wal::disk::{Disk, RealDisk, Rung, VERDICT_FILE};
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod, VERDICT_FILE};
 
 use super::certificates;
 use crate::cli::ConfigArguments;
@@ -137,7 +137,7 @@ pub(crate) fn form(order: Form) -> Result<Formed> {
     })?;
     let files = Files { dir: dir.clone() };
     files.check(&nodes)?;
-    let disk = RealDisk::open(&dir, Some(Rung::PortableFsync))?;
+    let disk = RealDisk::open(&dir, Some(SyncMethod::PortableFsync))?;
     disk.create_dir_all(&dir)?;
     let cluster_id = draw_cluster_id()?;
     let mut shared = Vec::new();
@@ -188,7 +188,7 @@ impl Files {
             let dir = self.data(node.id);
             if let Some(found) = first_name(&dir)? {
                 // The better answer, if the directory knows whose it is.
-                let disk = RealDisk::open(&dir, Some(Rung::PortableFsync))?;
+                let disk = RealDisk::open(&dir, Some(SyncMethod::PortableFsync))?;
                 if let Some((group, id)) = strandline_replication::identity(&disk, &dir)? {
                     let formed = strandline_replication::Error::Formed { path: dir, group, id };
                     return Err(formed.into());
@@ -389,7 +389,7 @@ mod tests {
         let scratch = Scratch::create(None, "init").unwrap();
         let formed = form(order(scratch.path(), NODES)).unwrap();
         assert!(formed.cluster_id > 1);
-        let disk = RealDisk::open(scratch.path(), Some(Rung::PortableFsync)).unwrap();
+        let disk = RealDisk::open(scratch.path(), Some(SyncMethod::PortableFsync)).unwrap();
         for (formed_node, id) in formed.nodes.iter().zip(1..) {
             let found = strandline_replication::identity(&disk, &formed_node.dir).unwrap();
             assert_eq!(found, Some((formed.cluster_id, ReplicaId(id))));

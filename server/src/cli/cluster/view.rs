@@ -69,12 +69,12 @@ impl fmt::Display for Member {
         {
             write!(out, ", snapshot {}%", sent * 100 / all.max(1))?;
         }
-        if self.get("state_damaged") == "1" {
-            write!(out, ", its state is damaged")?;
+        if self.get("state_corrupt") == "1" {
+            write!(out, ", its state is corrupt")?;
         }
-        match self.get("doubt") {
-            "" | "nothing" => Ok(()),
-            doubt => write!(out, ", in doubt of {doubt}"),
+        match self.get("recovery_status") {
+            "" | "normal" => Ok(()),
+            recovery_status => write!(out, ", in recovery_status of {recovery_status}"),
         }
     }
 }

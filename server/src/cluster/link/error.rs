@@ -1,6 +1,6 @@
 //! Why a link was not made, or ended.
 //!
-//! The text goes to the log, once for each peer and kind until it is mended, so it says what to do.
+//! The text goes to the log, once for each peer and kind until it is repaired, so it says what to do.
 
 use std::fmt;
 use std::io;
@@ -95,7 +95,7 @@ pub enum Error {
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
-    /// Whether it happens when a node stops or the network fails, and mends itself.
+    /// Whether it happens when a node stops or the network fails, and repairs itself.
     pub fn is_ordinary(&self) -> bool {
         matches!(self, Error::Io { .. } | Error::Late { .. } | Error::Closed { .. } | Error::Idle)
     }

@@ -177,28 +177,28 @@ fn silence_is_given_up() {
 #[test]
 fn what_a_node_says_does_not_prove_the_same_to_itself() {
     let one = identity(1, Some(SECRET));
-    let mirror = async |stream: TcpStream, is_hello_mended: bool| {
+    let mirror = async |stream: TcpStream, is_hello_repaired: bool| {
         let mut stream = Stream::Plain(stream);
         let mut hello: [u8; HELLO_LEN] = read(&mut stream, "hello").await.unwrap();
-        if is_hello_mended {
+        if is_hello_repaired {
             let two = identity(2, Some(SECRET));
             let nonce = Hello::decode(&hello, Role::Dialer).unwrap().nonce;
             hello = two.hello(Role::Acceptor, ReplicaId(1), Verdict::Welcome, nonce).encode();
         }
         stream.write_all(&hello).await.unwrap();
-        if is_hello_mended {
+        if is_hello_repaired {
             let proof: [u8; PROOF_LEN] = read(&mut stream, "proof").await.unwrap();
             stream.write_all(&encode_answer(Verdict::Welcome, &proof)).await.unwrap();
         }
     };
-    for is_hello_mended in [false, true] {
+    for is_hello_repaired in [false, true] {
         let (dialled, ()) = block_on(async {
             let (dialled, accepted) = pair().await;
             let dial = Link::dial(dialled, &one, ReplicaId(2));
-            tokio::join!(dial, mirror(accepted, is_hello_mended))
+            tokio::join!(dial, mirror(accepted, is_hello_repaired))
         });
         let error = dialled.err().unwrap();
-        match is_hello_mended {
+        match is_hello_repaired {
             // Its own hello says that it is from node 1, and is a dialer's.
             false => assert!(matches!(error, Error::Hello { .. }), "{error:?}"),
             true => assert!(matches!(error, Error::Secret), "{error:?}"),

@@ -6,7 +6,7 @@
 //! over; then the cache is what is durable.
 //!
 //! Invariant: cache = durable + unsynced effects, except where a sync or a durable write failed, or
-//! the tester damaged something: those differences belong to no effect, so no later sync heals them
+//! the tester corrupt something: those differences belong to no effect, so no later sync heals them
 //! and the next power cut shows them.
 
 use super::fault::Survival;
@@ -45,7 +45,7 @@ impl Content {
         &self.durable
     }
 
-    /// Both images, for damage that no operation does.
+    /// Both images, for corruption that no operation does.
     pub(super) fn images_mut(&mut self) -> [&mut Image; 2] {
         [&mut self.cache, &mut self.durable]
     }

@@ -296,7 +296,7 @@ impl SimulatedDisk {
     }
 }
 
-/// Damage. Each of these does the same to the cache and to the disk, and is not numbered.
+/// Corruption. Each of these does the same to the cache and to the disk, and is not numbered.
 impl SimulatedDisk {
     /// Makes the sector at this offset return `EIO` until it is written wholly.
     ///
@@ -425,6 +425,6 @@ impl fmt::Debug for SimulatedDisk {
 fn visible_file(state: &State, path: &Path) -> FileId {
     match state.names.file(path) {
         Ok(file) => file,
-        Err(error) => panic!("no file {} to damage: {error}", path.display()),
+        Err(error) => panic!("no file {} to corruption: {error}", path.display()),
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::{Disk, File, Lock, Map, OpenMode, Profile, Rung, WriteQueue, io_error};
+use super::super::{Disk, File, Lock, Map, OpenMode, Profile, SyncMethod, WriteQueue, io_error};
 use super::SimulatedDisk;
 use super::fault::{self, Operation};
 use super::file::{SimulatedFile, SimulatedLock};
@@ -19,7 +19,7 @@ use crate::{Error, Result, canary};
 /// How far the disk's clock goes at each event.
 const EVENT_TIME: Duration = Duration::from_micros(40);
 
-/// How many durable writes may be in flight: as on the fastest real rungs.
+/// How many durable writes may be in flight: as on the fastest real sync methods.
 pub(super) const DEPTH_MAX: usize = 8;
 
 impl SimulatedDisk {
@@ -216,6 +216,6 @@ impl Disk for SimulatedDisk {
 
     fn profile(&self) -> Profile {
         let alignment = enter(&self.state).alignment;
-        Profile { rung: Rung::Simulated, alignment, depth_max: DEPTH_MAX }
+        Profile { sync_method: SyncMethod::Simulated, alignment, depth_max: DEPTH_MAX }
     }
 }

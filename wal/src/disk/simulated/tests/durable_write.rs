@@ -1,7 +1,7 @@
 //! Durable writes: alignment, durability, queues that are stepped.
 
 use super::*;
-use crate::disk::{Completion, Rung};
+use crate::disk::{Completion, SyncMethod};
 use std::io::ErrorKind;
 
 /// Submits to a stepped queue.
@@ -57,7 +57,7 @@ fn a_write_that_extends_the_file_keeps_its_length() {
 #[test]
 fn what_a_real_disk_refuses_is_refused() {
     let disk = disk(1, Survival::NOTHING);
-    assert_eq!(disk.profile().rung, Rung::Simulated);
+    assert_eq!(disk.profile().sync_method, SyncMethod::Simulated);
     assert_eq!((disk.profile().alignment, disk.profile().depth_max), (4096, 8));
     let log = durable_log(&disk, "log", 8192);
     let queue = disk.write_queue().unwrap();

@@ -8,8 +8,8 @@ use crate::disk::{Buffer, Disk, DurableWrite, File, OpenMode, Submitted, WriteQu
 use crate::{Error, Result};
 
 mod content;
+mod corruption;
 mod crash;
-mod damage;
 mod durable_write;
 mod every_operation;
 mod names;

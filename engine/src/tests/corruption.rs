@@ -1,6 +1,6 @@
-//! Goal: no damaged byte makes the engine answer wrongly. Method: every byte of every file of a small
+//! Goal: no corrupt byte makes the engine answer wrongly. Method: every byte of every file of a small
 //! engine is flipped in turn; the engine must refuse to open, or answer reads rightly or with an
-//! error, and verification must name the damage that opening let pass.
+//! error, and verification must name the corruption that opening let pass.
 
 use strandline_wal::Lsn;
 
@@ -23,7 +23,7 @@ pub(super) fn filled(seed: u64) -> (Arc<SimulatedDisk>, Model) {
     (disk, model)
 }
 
-/// Whether the damage was noticed by the time that everything was read and verified.
+/// Whether the corruption was noticed by the time that everything was read and verified.
 fn is_noticed(disk: &Arc<SimulatedDisk>, model: &Model, context: &str) -> bool {
     let Ok(engine) = open(disk) else { return true };
     let view = engine.view();
@@ -46,10 +46,10 @@ fn every_flipped_byte_is_noticed_or_harmless() {
     let mut harmless = 0;
     for file in &files {
         for offset in 0..file.len {
-            let damaged = disk.fork(offset);
-            damaged.flip_bit(&file.path, offset * 8 + offset % 8);
+            let corrupt = disk.fork(offset);
+            corrupt.flip_bit(&file.path, offset * 8 + offset % 8);
             let context = format!("{} at {offset}", file.path.display());
-            if !is_noticed(&damaged, &model, &context) {
+            if !is_noticed(&corrupt, &model, &context) {
                 harmless += 1;
                 // Only a marker at the end of the manifest can go unnoticed: it says nothing.
                 assert!(file.path.to_string_lossy().contains("MANIFEST"), "{context} unnoticed");
@@ -72,7 +72,7 @@ fn a_file_that_is_missing_is_named() {
 }
 
 #[test]
-fn a_damaged_table_ends_compaction_but_not_reads_and_flushes() {
+fn a_corrupt_table_ends_compaction_but_not_reads_and_flushes() {
     let (disk, _) = filled(23);
     let engine = open(&disk).unwrap();
     let mut random = Random::new(23);
@@ -93,7 +93,7 @@ fn a_damaged_table_ends_compaction_but_not_reads_and_flushes() {
         }
         errors += u32::from(engine.work(Index(number)).is_err());
     }
-    assert_eq!(errors, 1, "damage is returned once");
+    assert_eq!(errors, 1, "corruption is returned once");
     assert!(engine.stats().compaction_error.is_some());
     let flushed = engine.flushed();
     while engine.work(Index(300)).unwrap() == crate::Worked::Done {}

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use strandline_replication::{Event, Refusal, Role};
+use strandline_replication::{Event, RejectReason, Role};
 
 use super::driver::{Driver, TICK};
 
@@ -16,7 +16,7 @@ const DRAIN_MAX: Duration = Duration::from_millis(200);
 
 impl Driver {
     /// Before the node stops: another one takes the lead, so that writes go on at once.
-    pub(super) fn hand_over(&mut self) {
+    pub(super) fn transfer_leadership(&mut self) {
         let deadline =
             Instant::now() + HAND_OVER_MAX.max(HAND_OVER_ELECTIONS * self.group.election);
         // Ticks are never nearer to each other than promises are made of.
@@ -46,7 +46,7 @@ impl Driver {
             self.finish_round(&mut next_tick);
         }
         for proposal in std::mem::take(&mut self.held) {
-            self.refuse(proposal.run, &Refusal::Stopped);
+            self.refuse(proposal.run, &RejectReason::Stopped);
         }
         self.peers.drain(DRAIN_MAX);
     }

@@ -1,4 +1,4 @@
-//! A descriptor that an event loop watches: rung when something has ended.
+//! A descriptor that an event loop watches: sync method when something has ended.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -9,12 +9,12 @@ use rustix::event::{EventfdFlags, epoll, eventfd};
 use super::io_error;
 use crate::Result;
 
-/// An `eventfd` that never blocks: rung any number of times, it is silenced once. Clones are one bell.
+/// An `eventfd` that never blocks: sync method any number of times, it is silenced once. Clones are one event fd.
 #[derive(Clone, Debug)]
-pub(super) struct Bell(Arc<OwnedFd>);
+pub(super) struct EventFd(Arc<OwnedFd>);
 
-impl Bell {
-    /// A silent bell. `dir` is for errors.
+impl EventFd {
+    /// A silent event fd. `dir` is for errors.
     ///
     /// # Errors
     ///
@@ -23,7 +23,7 @@ impl Bell {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
         let descriptor = eventfd(0, flags);
         let descriptor = descriptor.map_err(|error| io_error("eventfd", dir, 0, error.into()))?;
-        Ok(Bell(Arc::new(descriptor)))
+        Ok(EventFd(Arc::new(descriptor)))
     }
 
     /// Makes the descriptor readable.
@@ -40,7 +40,7 @@ impl Bell {
     }
 }
 
-impl AsFd for Bell {
+impl AsFd for EventFd {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
@@ -49,31 +49,31 @@ impl AsFd for Bell {
 /// Several bells as one descriptor: one of others, which is not silenced here, and one of our own.
 #[derive(Debug)]
 pub(super) struct Bells {
-    own: Bell,
+    own: EventFd,
     /// Watches both, and is readable while either rings.
     both: OwnedFd,
 }
 
 impl Bells {
-    /// A bell beside the one whose descriptor is `other`. The owner of that one keeps it open for as long.
+    /// A event fd beside the one whose descriptor is `other`. The owner of that one keeps it open for as long.
     ///
     /// # Errors
     ///
     /// [`Error::Io`](crate::Error::Io) if the process may open no more descriptors.
     pub(super) fn new(other: BorrowedFd<'_>) -> Result<Self> {
         let dir = Path::new("");
-        let own = Bell::new(dir)?;
+        let own = EventFd::new(dir)?;
         let failed = |error: rustix::io::Errno| io_error("epoll", dir, 0, error.into());
         let both = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(failed)?;
-        for bell in [other, own.as_fd()] {
+        for event_fd in [other, own.as_fd()] {
             let number = epoll::EventData::new_u64(0);
-            epoll::add(&both, bell, number, epoll::EventFlags::IN).map_err(failed)?;
+            epoll::add(&both, event_fd, number, epoll::EventFlags::IN).map_err(failed)?;
         }
         Ok(Self { own, both })
     }
 
-    /// The bell of our own.
-    pub(super) fn own(&self) -> &Bell {
+    /// The event fd of our own.
+    pub(super) fn own(&self) -> &EventFd {
         &self.own
     }
 }

@@ -1,4 +1,4 @@
-//! Replicas whose logs are damaged, and mended by others.
+//! Replicas whose logs are corrupt, and repaired by others.
 #![allow(clippy::unwrap_used)]
 
 use crate::common;
@@ -7,7 +7,7 @@ use std::path::Path;
 
 use common::{Applied, Cluster, DIR, Once, Recorder, options, voters};
 use strandline_replication::{
-    Body, Doubt, Envelope, Event, Index, Message, Options, Replica, ReplicaId, Term,
+    Body, Envelope, Event, Index, Message, Options, RecoveryStatus, Replica, ReplicaId, Term,
 };
 
 /// Everything stays in the log, and tables are rare.
@@ -32,56 +32,56 @@ pub(crate) fn fill(cluster: &mut Cluster) {
 }
 
 /// Damages the middle of a segment of a replica's log: all groups there, whatever their lengths.
-fn damage(cluster: &Cluster, id: u64, segment: u64) {
+fn corruption(cluster: &Cluster, id: u64, segment: u64) {
     let path = Path::new(DIR).join(format!("groups/1/log/{segment:016}.segment"));
     for offset in (20 << 10..44 << 10).step_by(4096) {
         cluster.nodes[&id].disk.corrupt(&path, offset, &[0xa5; 300]);
     }
 }
 
-pub(crate) fn mended(cluster: &Cluster, id: u64) -> u64 {
-    cluster.replica(id).status().mended
+pub(crate) fn repaired(cluster: &Cluster, id: u64) -> u64 {
+    cluster.replica(id).status().repaired
 }
 
 #[test]
-fn damage_at_rest_is_found_and_mended() {
+fn corruption_at_rest_is_found_and_repaired() {
     let mut cluster = cluster(1, 8 << 10);
     fill(&mut cluster);
-    damage(&cluster, 2, 4);
-    cluster.until("mended", |cluster| mended(cluster, 2) > 0);
-    assert_eq!(cluster.replica(2).status().damaged, 0);
+    corruption(&cluster, 2, 4);
+    cluster.until("repaired", |cluster| repaired(cluster, 2) > 0);
+    assert_eq!(cluster.replica(2).status().corrupt, 0);
     assert!(cluster.replica(2).db().log().damages().is_empty());
     cluster.converge();
     // The log is read again from the beginning.
     cluster.reopen(2, true);
-    assert!(!cluster.replica(2).status().is_wounded);
+    assert!(!cluster.replica(2).status().is_log_corrupt);
     cluster.elect();
     cluster.converge();
 }
 
 #[test]
-fn a_replica_that_opens_with_damage_is_mended_before_it_takes_part() {
+fn a_replica_that_opens_with_corruption_is_repaired_before_it_takes_part() {
     let mut cluster = cluster(2, 0);
     fill(&mut cluster);
     cluster.crash(2, true);
-    damage(&cluster, 2, 3);
-    // Segments side by side are mended together.
-    damage(&cluster, 2, 5);
-    damage(&cluster, 2, 6);
+    corruption(&cluster, 2, 3);
+    // Segments side by side are repaired together.
+    corruption(&cluster, 2, 5);
+    corruption(&cluster, 2, 6);
     cluster.open(2).unwrap();
     let status = cluster.replica(2).status();
-    assert!(status.is_wounded && status.damaged > 0, "{status:?}");
+    assert!(status.is_log_corrupt && status.corrupt > 0, "{status:?}");
     cluster.step(2, Event::Campaign);
-    cluster.until("whole", |cluster| !cluster.replica(2).status().is_wounded);
-    assert!(mended(&cluster, 2) > 0);
+    cluster.until("whole", |cluster| !cluster.replica(2).status().is_log_corrupt);
+    assert!(repaired(&cluster, 2) > 0);
     cluster.elect();
     cluster.converge();
 }
 
-/// Sectors of the log that the disk cannot read are damage like any other, found by the scrub or when the replica is
+/// Sectors of the log that the disk cannot read are corruption like any other, found by the scrub or when the replica is
 /// opened.
 #[test]
-fn what_cannot_be_read_is_mended() {
+fn what_cannot_be_read_is_repaired() {
     for is_open in [true, false] {
         let mut cluster = cluster(10, if is_open { 8 << 10 } else { 0 });
         fill(&mut cluster);
@@ -94,30 +94,30 @@ fn what_cannot_be_read_is_mended() {
         }
         if !is_open {
             cluster.open(2).unwrap();
-            assert!(cluster.replica(2).status().is_wounded);
+            assert!(cluster.replica(2).status().is_log_corrupt);
         }
-        cluster.until("mended", |cluster| mended(cluster, 2) > 0);
+        cluster.until("repaired", |cluster| repaired(cluster, 2) > 0);
         cluster.reopen(2, true);
-        assert!(!cluster.replica(2).status().is_wounded);
+        assert!(!cluster.replica(2).status().is_log_corrupt);
         cluster.elect();
         cluster.converge();
     }
 }
 
-/// More of the segment went bad after the damage in it had been found. The records for what was known were refused,
+/// More of the segment went bad after the corruption in it had been found. The records for what was known were refused,
 /// because they did not cover the rest; nobody looked for that, and the replica stayed wounded. Found by the cluster
-/// simulator, profile `damage`, seed 42069287.
+/// simulator, profile `corruption`, seed 42069287.
 #[test]
-fn damage_that_grows_before_it_is_mended_is_looked_for() {
+fn corruption_that_grows_before_it_is_repaired_is_looked_for() {
     // Right in front of what was found, at the start of the segment, and behind.
     for beside in [12 << 10..20 << 10, 4 << 10..8 << 10, 48 << 10..56 << 10] {
         let mut cluster = cluster(2, 0);
         fill(&mut cluster);
         cluster.crash(2, true);
-        damage(&cluster, 2, 5);
+        corruption(&cluster, 2, 5);
         cluster.isolate(2);
         cluster.open(2).unwrap();
-        assert!(cluster.replica(2).status().is_wounded);
+        assert!(cluster.replica(2).status().is_log_corrupt);
         // What an opening looks for it has found.
         for _ in 0..20 {
             cluster.round();
@@ -127,29 +127,29 @@ fn damage_that_grows_before_it_is_mended_is_looked_for() {
             cluster.nodes[&2].disk.corrupt(&path, offset, &[0xa5; 300]);
         }
         cluster.heal();
-        cluster.until("whole", |cluster| !cluster.replica(2).status().is_wounded);
+        cluster.until("whole", |cluster| !cluster.replica(2).status().is_log_corrupt);
         cluster.elect();
         cluster.converge();
         cluster.reopen(2, true);
-        assert!(!cluster.replica(2).status().is_wounded, "damaged at {beside:?}, too");
+        assert!(!cluster.replica(2).status().is_log_corrupt, "corrupt at {beside:?}, too");
     }
 }
 
 /// Each replica has what another lacks; together they have everything, and lose none of it.
 #[test]
-fn all_are_damaged_each_elsewhere() {
+fn all_are_corrupt_each_elsewhere() {
     let mut cluster = cluster(3, 0);
     fill(&mut cluster);
     for id in 1..=3 {
         cluster.crash(id, true);
-        damage(&cluster, id, id + 3);
+        corruption(&cluster, id, id + 3);
     }
     for id in 1..=3 {
         cluster.open(id).unwrap();
-        assert!(cluster.replica(id).status().is_wounded, "{id}");
+        assert!(cluster.replica(id).status().is_log_corrupt, "{id}");
     }
     cluster.until("all are whole", |cluster| {
-        (1..=3).all(|id| !cluster.replica(id).status().is_wounded)
+        (1..=3).all(|id| !cluster.replica(id).status().is_log_corrupt)
     });
     cluster.elect();
     cluster.converge();
@@ -157,13 +157,13 @@ fn all_are_damaged_each_elsewhere() {
 
 /// Nobody has it: they stay apart, and do not pretend.
 #[test]
-fn the_same_damage_on_a_quorum_stops_the_group() {
+fn the_same_corruption_on_a_quorum_stops_the_group() {
     let mut cluster = cluster(4, 0);
     fill(&mut cluster);
     for id in 1..=3 {
         cluster.crash(id, true);
         for segment in 3..=5 {
-            damage(&cluster, id, segment);
+            corruption(&cluster, id, segment);
         }
     }
     for id in 1..=3 {
@@ -172,12 +172,12 @@ fn the_same_damage_on_a_quorum_stops_the_group() {
     cluster.rounds(300);
     for id in 1..=3 {
         let status = cluster.replica(id).status();
-        assert!(status.is_wounded && status.damaged > 0, "{status:?}");
+        assert!(status.is_log_corrupt && status.corrupt > 0, "{status:?}");
     }
     assert!(cluster.leader().is_none());
 }
 
-/// A peer that is behind is fed from a damaged segment: the leader mends it and goes on.
+/// A peer that is behind is fed from a corrupt segment: the leader repairs it and goes on.
 #[test]
 fn a_read_that_fails_has_the_log_searched() {
     let mut cluster = cluster(5, 0);
@@ -186,10 +186,10 @@ fn a_read_that_fails_has_the_log_searched() {
     cluster.isolate(away);
     fill_apart(&mut cluster, leader, away);
     cluster.crash(leader, true);
-    damage(&cluster, leader, 4);
+    corruption(&cluster, leader, 4);
     cluster.heal();
     cluster.open(leader).unwrap();
-    cluster.until("whole", |cluster| !cluster.replica(leader).status().is_wounded);
+    cluster.until("whole", |cluster| !cluster.replica(leader).status().is_log_corrupt);
     cluster.elect();
     cluster.converge();
 }
@@ -207,7 +207,7 @@ fn fill_apart(cluster: &mut Cluster, leader: u64, away: u64) {
 
 /// What is missing has been trimmed everywhere else: the leader sends its state instead.
 #[test]
-fn who_cannot_be_mended_is_sent_a_snapshot() {
+fn who_cannot_be_repaired_is_sent_a_snapshot() {
     let mut cluster = cluster(6, 0);
     let leader = cluster.elect();
     let away = (1..=3).find(|id| *id != leader).unwrap();
@@ -219,7 +219,7 @@ fn who_cannot_be_mended_is_sent_a_snapshot() {
     cluster.elect();
     fill(&mut cluster);
     cluster.crash(away, true);
-    damage(&cluster, away, 4);
+    corruption(&cluster, away, 4);
     let leader = cluster.elect();
     for at in 0..200_u32 {
         cluster.propose(leader, &[&at.to_le_bytes(), &[6; 1000]]);
@@ -228,18 +228,18 @@ fn who_cannot_be_mended_is_sent_a_snapshot() {
     let first = cluster.replica(leader).status().first;
     cluster.open(away).unwrap();
     let status = cluster.replica(away).status();
-    assert!(status.is_wounded && status.last < first, "{status:?}, {first}");
-    cluster.until("it goes on", |cluster| !cluster.replica(away).status().is_wounded);
-    assert_eq!(cluster.replica(away).status().mended, 0);
+    assert!(status.is_log_corrupt && status.last < first, "{status:?}, {first}");
+    cluster.until("it goes on", |cluster| !cluster.replica(away).status().is_log_corrupt);
+    assert_eq!(cluster.replica(away).status().repaired, 0);
     cluster.converge();
-    assert_eq!(cluster.replica(away).status().doubt, Doubt::Nothing);
+    assert_eq!(cluster.replica(away).status().recovery_status, RecoveryStatus::Normal);
 }
 
-/// What is damaged was never committed: a leader that was cut off had written it, and nobody else has it.
+/// What is corrupt was never committed: a leader that was cut off had written it, and nobody else has it.
 /// The replica asked for it for ever, and took part in nothing. Found by the cluster simulator, profile
 /// `default`, seed 769396000935.
 #[test]
-fn damage_in_what_was_never_committed_is_dropped() {
+fn corruption_in_what_was_never_committed_is_dropped() {
     let mut cluster = cluster(7, 0);
     let first = cluster.elect();
     cluster.rounds(20);
@@ -251,20 +251,20 @@ fn damage_in_what_was_never_committed_is_dropped() {
     }
     cluster.crash(first, true);
     cluster.queue.clear();
-    damage(&cluster, first, 1);
+    corruption(&cluster, first, 1);
     cluster.heal();
     cluster.until("another leader", |cluster| cluster.leader().is_some());
     cluster.open(first).unwrap();
     let status = cluster.replica(first).status();
-    assert!(status.is_wounded && status.last.0 > 20, "{status:?}");
-    cluster.until("it goes on", |cluster| !cluster.replica(first).status().is_wounded);
+    assert!(status.is_log_corrupt && status.last.0 > 20, "{status:?}");
+    cluster.until("it goes on", |cluster| !cluster.replica(first).status().is_log_corrupt);
     cluster.converge();
-    assert_eq!(cluster.replica(first).status().doubt, Doubt::Nothing);
+    assert_eq!(cluster.replica(first).status().recovery_status, RecoveryStatus::Normal);
 }
 
-/// What is committed is given only to who has the same entry behind the damage or, where nothing stands there,
+/// What is committed is given only to who has the same entry behind the corruption or, where nothing stands there,
 /// before it. It was put behind an entry that was never committed, and before one, which so looked as if the
-/// leader had it, and was applied. Found by the cluster simulator, profile `damage`, seeds 31118427 and 31127943.
+/// leader had it, and was applied. Found by the cluster simulator, profile `corruption`, seeds 31118427 and 31127943.
 #[test]
 fn what_is_committed_is_not_put_beside_what_is_not() {
     let mut cluster = cluster(9, 0);
@@ -296,8 +296,8 @@ fn what_is_committed_is_not_put_beside_what_is_not() {
     assert_eq!(given(term, other), Some(0), "what another one follows");
 }
 
-/// All that the log held was damaged, and the segment after it was empty yet: no term of it was known, and
-/// the consensus panicked. Found by the cluster simulator, profile `damage`, seed 5501703.
+/// All that the log held was corrupt, and the segment after it was empty yet: no term of it was known, and
+/// the consensus panicked. Found by the cluster simulator, profile `corruption`, seed 5501703.
 #[test]
 fn a_log_without_any_sound_entry_opens() {
     let mut cluster = Cluster::new(1, 8);
@@ -317,7 +317,7 @@ fn a_log_without_any_sound_entry_opens() {
             let machine = Recorder { applied: Applied::default(), once: Once::default(), count: 0 };
             let options = cluster.nodes[&1].options.clone();
             let opened = Replica::open(disk.mount(), Path::new(DIR), options, Box::new(machine));
-            wounded += u32::from(opened.is_ok_and(|replica| replica.status().is_wounded));
+            wounded += u32::from(opened.is_ok_and(|replica| replica.status().is_log_corrupt));
             cluster.step(1, Event::LogMoved);
         }
     }
@@ -362,7 +362,7 @@ fn who_lacks_what_nobody_can_read_is_sent_the_state() {
         [leader, lost].iter().all(|id| cluster.replica(*id).status().applied == last)
     });
     cluster.crash(lost, true);
-    damage(&cluster, leader, 4);
+    corruption(&cluster, leader, 4);
     cluster.heal();
     let token = cluster.propose(leader, &[b"after"]);
     cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
@@ -377,7 +377,7 @@ fn a_leader_that_cannot_read_what_nobody_has_lets_others_lead() {
         cluster.turn_disks();
         cluster.queue.clear();
     });
-    damage(&cluster, leader, 4);
+    corruption(&cluster, leader, 4);
     cluster.until("another one leads", |cluster| cluster.leader().is_some_and(|id| id != leader));
     cluster.converge();
 }
@@ -413,14 +413,14 @@ fn who_is_wounded_in_a_later_term_goes_on() {
     cluster.queue.clear();
     cluster.paused = 0;
     cluster.heal();
-    damage(&cluster, 3, 4);
+    corruption(&cluster, 3, 4);
     for at in 0..200_u32 {
         cluster.propose(leader, &[&at.to_le_bytes(), &[6; 1000]]);
         cluster.round();
     }
     assert_eq!(cluster.replica(leader).status().term, term);
     cluster.open(3).unwrap();
-    assert!(cluster.replica(3).status().is_wounded);
-    cluster.until("it goes on", |cluster| !cluster.replica(3).status().is_wounded);
+    assert!(cluster.replica(3).status().is_log_corrupt);
+    cluster.until("it goes on", |cluster| !cluster.replica(3).status().is_log_corrupt);
     cluster.converge();
 }

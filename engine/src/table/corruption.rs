@@ -1,6 +1,6 @@
 //! Bytes that are not what was written, before a file's name is put to them.
 //!
-//! Decoders work on slices and know no path. They say what is wrong as [`Damage`]; whoever has the
+//! Decoders work on slices and know no path. They say what is wrong as [`Corruption`]; whoever has the
 //! path turns it into [`Error::Corruption`](strandline_wal::Error::Corruption).
 
 use std::borrow::Cow;
@@ -8,8 +8,8 @@ use std::path::Path;
 
 /// What is wrong, and where in the file.
 #[derive(Debug)]
-pub(super) struct Damage {
-    /// Of the damaged structure, in the file, in bytes.
+pub(super) struct Corruption {
+    /// Of the corrupt structure, in the file, in bytes.
     pub(super) offset: u64,
     /// What should stand there.
     pub(super) expected: Cow<'static, str>,
@@ -17,7 +17,7 @@ pub(super) struct Damage {
     pub(super) found: Cow<'static, str>,
 }
 
-impl Damage {
+impl Corruption {
     /// `found` where `expected` belongs.
     pub(super) fn new(
         offset: u64,
@@ -43,9 +43,9 @@ impl Damage {
     }
 }
 
-impl std::fmt::Display for Damage {
+impl std::fmt::Display for Corruption {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "DAMAGED at {}: expected {}, found {}", self.offset, self.expected, self.found)
+        write!(out, "CORRUPT at {}: expected {}, found {}", self.offset, self.expected, self.found)
     }
 }
 

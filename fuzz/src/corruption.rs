@@ -7,7 +7,7 @@ const EDITS_MAX: usize = 4;
 
 /// How the bytes of a file come to be other ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Damage {
+pub(crate) enum Corruption {
     /// No edit changed anything.
     None,
     /// One bit is inverted: every checksum sees that.
@@ -25,27 +25,27 @@ pub(crate) fn edit(
     file: &mut Vec<u8>,
     unit: usize,
     seal: fn(&mut [u8]),
-) -> Damage {
+) -> Corruption {
     let before = file.clone();
-    let damage = match choices.below(4) {
-        0 => Damage::None,
+    let corruption = match choices.below(4) {
+        0 => Corruption::None,
         1 => {
             let at = place(choices, file.len(), unit);
             let bit: u8 = 1 << choices.below(8);
             file.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= bit);
-            Damage::Bit
+            Corruption::Bit
         }
         2 => {
             (0..1 + choices.below(EDITS_MAX)).for_each(|_| lose(choices, file, unit));
-            Damage::Disk
+            Corruption::Disk
         }
         _ => {
             (0..1 + choices.below(EDITS_MAX)).for_each(|_| choose(choices, file, unit));
             seal(file);
-            Damage::Forged
+            Corruption::Forged
         }
     };
-    if *file == before { Damage::None } else { damage }
+    if *file == before { Corruption::None } else { corruption }
 }
 
 /// A place in a file: near its end, near the beginning of a unit, where the headers are, or anywhere.

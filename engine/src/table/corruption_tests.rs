@@ -102,9 +102,9 @@ fn every_changed_byte_is_noticed() {
         assert!(!ask_everything(bytes.clone(), &meta, &model), "undamaged");
         for at in 0..bytes.len() {
             for change in [0x01, 0x80, 0xff] {
-                let mut damaged = bytes.clone();
-                damaged[at] ^= change;
-                let noticed = ask_everything(damaged, &meta, &model);
+                let mut corrupt = bytes.clone();
+                corrupt[at] ^= change;
+                let noticed = ask_everything(corrupt, &meta, &model);
                 assert!(noticed, "byte {at} of {} ^ {change:#x}, {options:?}", bytes.len());
             }
         }
@@ -182,10 +182,10 @@ fn nonsense_under_right_checksums_is_no_panic() {
             let range = extent.range().unwrap();
             for at in range.start..range.end + 8 {
                 for change in [0x01, 0x10, 0x80, 0xff] {
-                    let mut damaged = bytes.clone();
-                    damaged[at] ^= change;
-                    super::trailer::reseal(&mut damaged, TableId(5), extent);
-                    let (disk, table) = opened(damaged, &meta);
+                    let mut corrupt = bytes.clone();
+                    corrupt[at] ^= change;
+                    super::trailer::reseal(&mut corrupt, TableId(5), extent);
+                    let (disk, table) = opened(corrupt, &meta);
                     let _ = inspect(&disk, &path());
                     let Ok(table) = table else { continue };
                     let _ = table.verify();
@@ -236,7 +236,7 @@ fn a_table_without_its_end_still_shows_its_cells() {
         let (model, meta, bytes) = small_table(&options);
         let (disk, _) = opened(bytes[..bytes.len() - 1].to_vec(), &meta);
         let text = inspect(&disk, &path()).unwrap();
-        assert!(text.contains("DAMAGED"), "{text}");
+        assert!(text.contains("CORRUPT"), "{text}");
         assert!(text.contains(&format!("{} cells read", model.len())), "{text}");
     }
 }

@@ -1,4 +1,4 @@
-//! Damage that no operation does: bad sectors, rot, misdirected writes.
+//! Corruption that no operation does: bad sectors, rot, misdirected writes.
 
 use super::*;
 
@@ -128,7 +128,7 @@ fn a_read_error_at_a_chosen_operation_passes() {
 }
 
 #[test]
-#[should_panic(expected = "no file /db/none to damage")]
-fn damage_to_nothing_is_a_slip_of_the_test() {
+#[should_panic(expected = "no file /db/none to corruption")]
+fn corruption_to_nothing_is_a_slip_of_the_test() {
     disk(1, Survival::NOTHING).flip_bit(&path("none"), 0);
 }
