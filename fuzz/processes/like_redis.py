@@ -2,7 +2,7 @@
 """The same random commands to this server and to a real redis-server: every reply must be the same, to the byte.
 
 Commands, options and values are drawn from few of each, among them what commands choke on: empty keys, the ends of
-the range of integers, words in another case, arguments too many or too few. What differs on purpose (docs/redis.md)
+the range of integers, words in another case, arguments too many or too few. What differs on purpose (docs/reference/redis-compatibility.md)
 is left out, or named below.
 
     like_redis.py                       20,000 commands

@@ -1,6 +1,6 @@
 //! Deliberate bugs that the tests must find, compiled in only with debug assertions or the feature `canary`.
 //!
-//! A canary has the number of its row in `docs/canaries.md`. It is switched on for the whole process
+//! A canary has the number of its row in `docs/internals/canaries.md`. It is switched on for the whole process
 //! with `switch_on`. In a release [`is_on`] is a constant `false` and costs nothing.
 
 /// Whether canaries are compiled in. The server refuses to be built for release when they are.

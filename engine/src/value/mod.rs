@@ -15,7 +15,7 @@
 //! a version, so it needs nothing else; a checkpoint has both kinds of files.
 //!
 //! Keys apart from values are from Lu and others, *WiscKey*, FAST 2016, section 3.2. What this differs in from a
-//! value log, and why: `docs/decisions/0058-large-values-lie-in-value-files.md`.
+//! value log, and why: `docs/decisions/0058-value-files.md`.
 
 pub(crate) mod file;
 pub(crate) mod garbage;

@@ -2,7 +2,7 @@
 //!
 //! Each row says within how many seeds, in which profile, and which checker must catch it; what another
 //! checker finds on the way is no catch, because an unrelated failure must not pass for a find. One
-//! that is missed needs a new way of going wrong (see `docs/simulator.md`), not more seeds.
+//! that is missed needs a new way of going wrong (see `docs/internals/simulator.md`), not more seeds.
 
 use crate::runner::{self, Failure, Plan};
 use crate::violation::Checker;
@@ -10,7 +10,7 @@ use crate::violation::Checker;
 /// A row of the table.
 #[derive(Debug)]
 pub struct Canary {
-    /// Its number in `docs/canaries.md`.
+    /// Its number in `docs/internals/canaries.md`.
     pub number: u8,
     /// What is wrong.
     pub name: &'static str,

@@ -3,7 +3,7 @@
 //! Real `wal`, `engine` and `replication` code runs on simulated disks, a simulated network and
 //! virtual time. One seed decides everything: what goes wrong, when and how much, what clients ask
 //! for, how long anything takes. A failing seed is run again and again until it is understood.
-//! `docs/simulator.md` says how to run it.
+//! `docs/internals/simulator.md` says how to run it.
 //!
 //! ```text
 //!   swarm (which faults, how strong)        clients ---> history ----+

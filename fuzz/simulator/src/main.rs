@@ -1,4 +1,4 @@
-//! The command line of the simulator; `docs/simulator.md` says how it is used.
+//! The command line of the simulator; `docs/internals/simulator.md` says how it is used.
 
 mod arguments;
 mod hunting;

@@ -110,7 +110,7 @@ fn status(args: &StatusArgs) -> Result<bool> {
     }
     if !leads {
         say_line!(
-            "each node knows only its own recovery_status: ask every one with --node; what to do is in docs/cluster.md, \"When something is wrong\""
+            "each node knows only its own recovery_status: ask every one with --node; what to do is in docs/guides/cluster.md, \"When something is wrong\""
         );
     }
     Ok(leads)

@@ -1,7 +1,7 @@
 //! Memory whose start is aligned for direct I/O, without `unsafe`.
 //!
 //! Large buffers lie in huge pages where the system has them. A disk is told of each stretch of physical memory by
-//! itself: writing 1 MiB takes half as long again from 256 scattered pages as from one (`docs/decisions/0053-large-groups-lie-in-huge-pages.md`).
+//! itself: writing 1 MiB takes half as long again from 256 scattered pages as from one (`docs/decisions/0053-huge-pages-for-large-groups.md`).
 
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -279,7 +279,7 @@ pub trait WriteQueue: Send + Sync + fmt::Debug {
 /// A held lock file; dropping it releases the lock.
 pub trait Lock: Send + Sync + fmt::Debug {}
 
-/// One way of making a write durable. See `docs/durability.md` for the ladder.
+/// One way of making a write durable. See `docs/reference/durability.md` for the ladder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SyncMethod {
     /// io_uring, `WriteFixed` or `Write` with `RWF_DSYNC`, `O_DIRECT`.
