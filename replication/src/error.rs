@@ -42,7 +42,7 @@ pub enum Error {
         reason: String,
     },
     /// The directory was made a replica's before, and is not made another's.
-    Formed {
+    AlreadyInitialized {
         /// The file that says so.
         path: PathBuf,
         /// The replication group that it names.
@@ -81,7 +81,7 @@ impl fmt::Display for Error {
                 write!(out, "{} is corrupt: {reason}", path.display())
             }
             Error::Identity { reason } => write!(out, "not this replica's directory: {reason}"),
-            Error::Formed { path, group, id } => write!(
+            Error::AlreadyInitialized { path, group, id } => write!(
                 out,
                 "{} says that this is the directory of node {id} of cluster {group}: it is not overwritten; \
                  take another directory",

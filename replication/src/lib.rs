@@ -34,48 +34,28 @@
 //! whenever [`Replica::set_log_hook`] says so; and sends what each step puts out. The first leader of a new group is elected
 //! by all founders together: see the module `rejoin`.
 
-mod apply;
-mod candidacy;
-mod codec;
 mod consensus;
 mod error;
-mod event;
-mod hard_state;
-mod joining;
-mod lag;
-mod lease;
-mod log;
-mod machine;
-mod membership;
 mod message;
-mod open;
 mod options;
-mod proposal;
 mod read;
-mod refill;
-mod rejoin;
-mod repair;
-mod replace;
+mod recovery;
 mod replica;
-mod session;
 mod snapshot;
-mod status;
-mod terms;
-mod validate;
-mod watermark;
-mod witness;
+mod state;
+mod storage;
 
-pub use codec::{ENVELOPE_HEADER_LEN, decode, decode_shared, encode, frame_len};
 pub use error::{Error, Result};
-pub use event::{Event, Outcome, Output, RejectReason, Request};
-pub use hard_state::{HardState, RecoveryStatus, inspect_hard_state};
-pub use membership::{Member, MemberRole, Membership, MembershipChange};
+pub use message::codec::{ENVELOPE_HEADER_LEN, decode, decode_shared, encode, frame_len};
 pub use message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
-pub use open::{identity, prepare};
 pub use options::{LeaseOptions, Options};
 pub use replica::Replica;
-pub use session::{SESSION_WINDOW, SESSIONS_MAX, Sessions, open_session_entry};
-pub use status::{PeerState, PeerStatus, Role, Status, Transfer};
+pub use replica::event::{Event, Outcome, Output, RejectReason, Request};
+pub use replica::open::{identity, prepare};
+pub use replica::status::{PeerState, PeerStatus, Role, Status, Transfer};
+pub use state::membership::{Member, MemberRole, Membership, MembershipChange};
+pub use state::session::{SESSION_WINDOW, SESSIONS_MAX, Sessions, open_session_entry};
+pub use storage::hard_state::{HardState, RecoveryStatus, inspect_hard_state};
 pub use strandline_engine::Index;
 
 impl Term {

@@ -20,7 +20,7 @@ pub struct Options {
     /// A leader is heard at least once in so many ticks. 2: several may be lost before an election.
     pub heartbeat_ticks: u32,
     /// Has a leader answer reads without asking a quorum while nobody can have taken its place; none: it
-    /// always asks. The driver tells the time then: see [`Replica::tell_time`](crate::Replica::tell_time).
+    /// always asks. The driver tells the time then: see [`Replica::set_time`](crate::Replica::set_time).
     pub lease: Option<LeaseOptions>,
     /// For so many ticks after it was opened a replica neither votes nor stands for election, because it
     /// may have promised that before it fell: at least `election_ticks` wherever a leader may have leases. 0.

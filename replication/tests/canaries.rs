@@ -4,14 +4,14 @@
 #![cfg(any(feature = "canary", debug_assertions))]
 #![allow(clippy::unwrap_used)]
 
+#[path = "replication/common/mod.rs"]
 mod common;
-mod workload;
 
 use std::collections::BTreeSet;
 use std::panic::catch_unwind;
 use std::path::Path;
 
-use common::{Cluster, DIR, options, set, voters};
+use common::{Cluster, DIR, options, set, voters, workload};
 use strandline_replication::{
     Body, Envelope, Event, MemberRole, MembershipChange, Options, ReplicaId, Role, VoteKind,
 };
@@ -400,7 +400,7 @@ fn corrupt_apart(seed: u64) {
 
 /// A leader that all had elected meets an empty disk under an old identity, when others have elected another one.
 fn woken_leader(seed: u64) {
-    common::woken::leader_meets_replaced_disk(seed).converge();
+    common::stale_leader::leader_meets_replaced_disk(seed).converge();
 }
 
 /// Who founded the group has lost the end of its log, with the change that gave another one its vote.

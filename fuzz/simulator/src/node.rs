@@ -192,7 +192,7 @@ impl Node {
     pub(crate) fn tell_time(&mut self, now: Time) {
         let now_us = self.now_us(now);
         if let State::Up(replica) = &mut self.state {
-            replica.tell_time(now_us);
+            replica.set_time(now_us);
         }
     }
 

@@ -8,8 +8,8 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::members::conf_state;
 use crate::ReplicaId;
-use crate::log::Log;
 use crate::snapshot::Point;
+use crate::storage::log::Log;
 
 /// The log as the crate sees it.
 pub(super) struct Store {

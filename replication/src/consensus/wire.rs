@@ -58,7 +58,7 @@ impl Consensus {
                 committed_term,
                 is_transfer: raw.context == CAMPAIGN_TRANSFER,
                 // Filled in by whoever sends it.
-                life: 0,
+                run_id: 0,
             },
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
                 Body::VoteAnswer {
@@ -68,7 +68,7 @@ impl Consensus {
                     committed_term,
                     // Filled in by whoever sends it.
                     lost_in: Term(0),
-                    life: 0,
+                    run_id: 0,
                 }
             }
             MessageType::MsgSnapshot => {

@@ -164,8 +164,8 @@ impl Replica {
         }
         self.sender.count += 1;
         // Unlike any other in this group: of this leader, in this term, in this life.
-        let life = self.hard.get().openings;
-        let name = [self.options.id.0, self.consensus.term().0, life, self.sender.count];
+        let run_id = self.hard.get().open_count;
+        let name = [self.options.id.0, self.consensus.term().0, run_id, self.sender.count];
         let bytes: Vec<u8> = name.iter().flat_map(|word| word.to_le_bytes()).collect();
         let id = u64::from(crc32fast::hash(&bytes)) << 32 | (self.sender.count & 0xffff_ffff);
         let is_witness =

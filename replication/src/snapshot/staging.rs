@@ -338,5 +338,4 @@ fn read_progress(disk: &dyn Disk, dir: &Path) -> BTreeMap<String, (u64, u32)> {
 }
 
 #[cfg(test)]
-#[path = "staging_tests.rs"]
 mod tests;

@@ -299,7 +299,7 @@ impl Driver {
 
     pub(super) fn step(&mut self, event: Event) {
         let mut output = std::mem::take(&mut self.output);
-        self.replica.tell_time(clock::steady_us());
+        self.replica.set_time(clock::steady_us());
         let failed = self.replica.step(event, &mut output);
         self.note_failure(failed);
         self.send(&output);

@@ -190,7 +190,8 @@ impl Files {
                 // The better answer, if the directory knows whose it is.
                 let disk = RealDisk::open(&dir, Some(SyncMethod::PortableFsync))?;
                 if let Some((group, id)) = strandline_replication::identity(&disk, &dir)? {
-                    let formed = strandline_replication::Error::Formed { path: dir, group, id };
+                    let formed =
+                        strandline_replication::Error::AlreadyInitialized { path: dir, group, id };
                     return Err(formed.into());
                 }
                 return Err(Error::Occupied { path: dir, found });
@@ -415,7 +416,9 @@ mod tests {
         let formed = form(order(scratch.path(), NODES)).unwrap();
         let again = form(order(scratch.path(), NODES)).unwrap_err();
         let cluster = formed.cluster_id;
-        let Error::Replica(strandline_replication::Error::Formed { group, .. }) = &again else {
+        let Error::Replica(strandline_replication::Error::AlreadyInitialized { group, .. }) =
+            &again
+        else {
             panic!("{again}");
         };
         assert_eq!(*group, cluster);

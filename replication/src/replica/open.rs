@@ -1,0 +1,288 @@
+//! Opening a replica: whose directory it is, what it promised, and where its log and state are.
+
+use std::collections::VecDeque;
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_engine::{Commit, Db, Index, StateMachine, group_dir};
+use strandline_wal::disk::Disk;
+use strandline_wal::{Recovery, Tail, Wal, canary};
+
+use crate::consensus::Consensus;
+use crate::message::validate::Refusals;
+use crate::read::Reads;
+use crate::read::lease::Lease;
+use crate::recovery::rejoin::Rejoin;
+use crate::recovery::repair::Repair;
+use crate::recovery::replace::Replacement;
+use crate::recovery::tail::Refill;
+use crate::replica::lag::Lag;
+use crate::replica::watermark::Watermarks;
+use crate::snapshot::receive::Receiver;
+use crate::snapshot::send::Sender;
+use crate::state::machine::{ReplicatedMachine, Shared};
+use crate::storage::hard_state::{HARD_STATE_FILE, HardState, HardStateFile};
+use crate::storage::log::Log;
+use crate::{Error, Membership, Options, RecoveryStatus, Replica, ReplicaId, Result};
+
+impl Replica {
+    /// Opens the replica in `dir`, or creates it.
+    ///
+    /// # Errors
+    ///
+    /// If the directory is in use, corrupt, or another replica's; [`Error::InvalidOption`].
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        mut options: Options,
+        machine: Box<dyn StateMachine>,
+    ) -> Result<Replica> {
+        options.validate()?;
+        options.db.commit = match options.is_witness {
+            true => Commit::WithoutState,
+            false => Commit::WhenTold,
+        };
+        let group_dir = group_dir(dir);
+        disk.create_dir_all(&group_dir)?;
+        let shared = Shared::default();
+        shared.lock().membership = Membership::new(&options.members);
+        let machine = ReplicatedMachine::new(machine, shared.clone(), options.is_witness);
+        let has_threads = options.db.background;
+        options.db.opens_corrupt = true;
+        // A replica has to know what it lacks before it votes, and notes it before anything follows.
+        options.db.wal.recovery_step = 0;
+        options.db.wal.leaves_suspect = true;
+        // Nobody else has the directory while it is open.
+        let log = Db::open_log(disk.clone(), dir, &options.db)?;
+        let hard = open_hard_state(&*disk, &group_dir, &log, &options)?;
+        let db = Db::open_on(log, disk.clone(), dir, options.db.clone(), Box::new(machine))?;
+        let hard = match hard {
+            Some(hard) => hard,
+            None => create_hard_state(&*disk, &group_dir, &db, &options)?,
+        };
+        let replacement = Replacement::begin(&db, &hard, &shared, &options)?;
+        let terms = shared.lock().terms.clone();
+        let log = Log::open(db, terms, has_threads)?;
+        let state = hard.get();
+        // What the options say is for a new log.
+        if !shared.lock().is_founded
+            && let Some(founders) = log.founders()
+        {
+            shared.lock().membership = founders;
+        }
+        let membership = shared.lock().membership.clone();
+        let committed = log.db().applied();
+        let repair = Repair::new(log.has_holes());
+        let run_id = name_life(options.seed, state.open_count);
+        let consensus = Consensus::open(&options, log, &state, &membership)?;
+        Ok(Self {
+            reads: Reads::new(options.id, run_id),
+            watermarks: Watermarks::new(committed),
+            lag: Lag::default(),
+            lease: Lease::new(&options),
+            repair,
+            refusals: Refusals::default(),
+            rejoin: Rejoin::new(run_id, state.term),
+            refill: Refill::default(),
+            replacement,
+            sender: Sender::default(),
+            receiver: Receiver::new(disk, &group_dir),
+            consensus,
+            hard,
+            shared,
+            options,
+            stalled: None,
+            unpersisted: VecDeque::new(),
+            committed,
+            unsaved: None,
+            now_us: 0,
+            failure: None,
+        })
+    }
+}
+
+/// Names a life of a replica, unlike any other of its lives. The openings alone do not: an empty disk counts them anew.
+fn name_life(seed: u64, open_count: u64) -> u64 {
+    seed.rotate_left(17) ^ open_count.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+/// Makes a directory that is empty, or is not there, that of replica `id` of `group`: it can be opened as
+/// that and as no other. It is in doubt as any new one is, so it counts in the first election only
+/// together with all others.
+///
+/// # Errors
+///
+/// [`Error::AlreadyInitialized`] if it is a replica's already; those of the disk.
+pub fn prepare(disk: &dyn Disk, dir: &Path, group: u64, id: ReplicaId) -> Result<()> {
+    if let Some((path, state)) = HardStateFile::read(disk, &group_dir(dir))? {
+        return Err(Error::AlreadyInitialized { path, group: state.group, id: state.id });
+    }
+    let dir = group_dir(dir);
+    disk.create_dir_all(&dir)?;
+    HardStateFile::create(disk, &dir, new_hard_state(group, id)).map(|_| ())
+}
+
+/// The replication group and the replica that a directory belongs to; none if it belongs to none.
+///
+/// # Errors
+///
+/// [`Error::Corruption`] if that cannot be told; those of the disk.
+pub fn identity(disk: &dyn Disk, dir: &Path) -> Result<Option<(u64, ReplicaId)>> {
+    let found = HardStateFile::read(disk, &group_dir(dir))?;
+    Ok(found.map(|(_, state)| (state.group, state.id)))
+}
+
+/// Of a replica that was never opened. Nobody can tell one that is new from one whose disk was replaced.
+fn new_hard_state(group: u64, id: ReplicaId) -> HardState {
+    let recovery_status = match canary::is_on(canary::EMPTY_DISK_VOTES) {
+        true => RecoveryStatus::Normal,
+        false => RecoveryStatus::RecoveringAll,
+    };
+    HardState {
+        group,
+        id,
+        recovery_status,
+        was_rebuilt: recovery_status != RecoveryStatus::Normal,
+        ..HardState::default()
+    }
+}
+
+/// The hard state of the directory, if it has one, with the doubt that a suspect tail of the log is reason for.
+fn open_hard_state(
+    disk: &dyn Disk,
+    dir: &Path,
+    (wal, recovery): &(Wal, Recovery),
+    options: &Options,
+) -> Result<Option<HardStateFile>> {
+    let Some(mut hard) = HardStateFile::open(disk, dir)? else { return Ok(None) };
+    let state = hard.get();
+    if (state.group, state.id) != (options.group, options.id) {
+        let reason = format!(
+            "{} says replica {} of group {}, and this is to be replica {} of group {}",
+            hard.path().display(),
+            state.id,
+            state.group,
+            options.id,
+            options.group
+        );
+        return Err(Error::Identity { reason });
+    }
+    if recovery.last.0 == 0 && !state.was_rebuilt {
+        // Its log never had anything, or was lost: what it gets from now on is from others.
+        let recovery_status = state.recovery_status.max(RecoveryStatus::RecoveringTail);
+        hard.save(HardState { recovery_status, was_rebuilt: true, ..state })?;
+    }
+    let state = hard.get();
+    if matches!(recovery.tail, Tail::Suspect { .. }) {
+        if state.recovery_status == RecoveryStatus::Normal {
+            hard.save(HardState { recovery_status: RecoveryStatus::RecoveringTail, ..state })?;
+        }
+        // Only now: a crash between the two would leave a log that looks whole, and no doubt.
+        wal.fence().map_err(strandline_engine::Error::from)?;
+    }
+    Ok(Some(hard))
+}
+
+/// A new hard state, where everything is new.
+fn create_hard_state(
+    disk: &dyn Disk,
+    dir: &Path,
+    db: &Db,
+    options: &Options,
+) -> Result<HardStateFile> {
+    let is_empty = db.applied() == Index(0) && db.log().last().0 == 0;
+    if !is_empty || !options.may_create {
+        let reason = match is_empty {
+            false => format!(
+                "it holds a log, and no file says whose: {} is missing; move the directory away, and take the node in again with an \
+                 empty one, under a new number",
+                dir.join(HARD_STATE_FILE).display()
+            ),
+            true => format!("it is empty, and replica {} exists", options.id),
+        };
+        return Err(Error::Identity { reason });
+    }
+    let state = HardState { open_count: 1, ..new_hard_state(options.group, options.id) };
+    HardStateFile::create(disk, dir, state)
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_engine::{Changes, DbOptions, Entry, Error as EngineError};
+    use strandline_wal::disk::SimulatedDisk;
+    use strandline_wal::disk::simulated::{Fault, Survival};
+
+    use super::*;
+    use crate::{Member, MemberRole};
+
+    struct Nothing;
+
+    impl StateMachine for Nothing {
+        fn apply(
+            &mut self,
+            _: &Entry<'_>,
+            _: &mut Changes<'_>,
+        ) -> std::result::Result<(), EngineError> {
+            Ok(())
+        }
+    }
+
+    const DIR: &str = "/node";
+
+    fn open(disk: &Arc<SimulatedDisk>, group: u64, id: u64) -> Result<Replica> {
+        let members =
+            (1..=3).map(|id| Member { id: ReplicaId(id), role: MemberRole::Voter }).collect();
+        let db = DbOptions { background: false, ..DbOptions::default() };
+        let options = Options { id: ReplicaId(id), group, members, db, ..Options::default() };
+        Replica::open(disk.clone(), Path::new(DIR), options, Box::new(Nothing))
+    }
+
+    #[test]
+    fn a_prepared_directory_is_one_replicas_and_is_in_doubt() {
+        let disk = SimulatedDisk::new(1);
+        let dir = Path::new(DIR);
+        assert_eq!(identity(&*disk, dir).unwrap(), None);
+        prepare(&*disk, dir, 77, ReplicaId(2)).unwrap();
+        disk.power_cut();
+        assert_eq!(identity(&*disk, dir).unwrap(), Some((77, ReplicaId(2))));
+        let again = prepare(&*disk, dir, 78, ReplicaId(2)).unwrap_err();
+        assert!(
+            matches!(again, Error::AlreadyInitialized { group: 77, id: ReplicaId(2), .. }),
+            "{again}"
+        );
+        for (group, id) in [(1, 2), (77, 1)] {
+            let refused = open(&disk, group, id).unwrap_err();
+            assert!(matches!(refused, Error::Identity { .. }), "{refused}");
+        }
+        let replica = open(&disk, 77, 2).unwrap();
+        assert_eq!(replica.hard_state().recovery_status, RecoveryStatus::RecoveringAll);
+        drop(replica);
+        prepare(&*disk, dir, 77, ReplicaId(2)).unwrap_err();
+    }
+
+    #[test]
+    fn whatever_fails_the_directory_is_prepared_or_nobodys() {
+        let operations = {
+            let disk = SimulatedDisk::new(1);
+            prepare(&*disk, Path::new(DIR), 77, ReplicaId(2)).unwrap();
+            disk.operations()
+        };
+        for fault in Fault::ALL {
+            for at in 1..=operations {
+                for survival in [Survival::NOTHING, Survival::of(500), Survival::EVERYTHING] {
+                    let disk = SimulatedDisk::new(at);
+                    disk.set_survival(survival);
+                    disk.fail_at(at, fault);
+                    let prepared = prepare(&*disk, Path::new(DIR), 77, ReplicaId(2));
+                    disk.clear_faults();
+                    if disk.restart().is_none() {
+                        disk.power_cut();
+                    }
+                    let found = identity(&*disk, Path::new(DIR)).unwrap();
+                    assert!(found.is_none_or(|found| found == (77, ReplicaId(2))));
+                    assert!(prepared.is_err() || found.is_some(), "{fault:?} at {at}");
+                }
+            }
+        }
+    }
+}

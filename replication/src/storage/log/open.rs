@@ -1,0 +1,118 @@
+//! Taking up the log of a store when a replica is opened, over what is corrupt.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use strandline_engine::{Db, Index};
+use strandline_wal::Lsn;
+
+use super::{Log, corrupt, header_of};
+use crate::Result;
+use crate::state::machine::Replicated;
+use crate::storage::terms::Terms;
+
+/// Bytes read at a time when the whole log is searched for corruption.
+const SCRUB_LEN: u64 = 1 << 20;
+
+impl Log {
+    /// Takes up the log of a store; `terms` are those up to its flushed index, or a later one.
+    pub(crate) fn open(db: Db, terms: Terms, has_threads: bool) -> Result<Self> {
+        let mut log = Self {
+            terms,
+            cache: VecDeque::new(),
+            memberships: BTreeMap::new(),
+            cursors: RefCell::default(),
+            has_threads,
+            last: db.flushed().0,
+            bytes: 0,
+            marks: VecDeque::new(),
+            has_holes: false,
+            has_failed_read: Cell::new(false),
+            db,
+        };
+        log.terms.truncate(log.last);
+        log.drop_if_foreign()?;
+        let mut next = log.last + 1;
+        while let Err(error) = log.load(next) {
+            let Some((_, end)) = log.hole_at(log.last + 1)? else { return Err(error) };
+            log.has_holes = true;
+            // What is behind it is there, but not what leads up to it. Nothing rests on the terms of what is
+            // missing until it is repaired, but the last entry has to have one.
+            (log.last, next) = (end - 1, end);
+            let known = log.terms.last().unwrap_or(1);
+            log.terms.push(end - 1, known);
+            log.cache.clear();
+        }
+        log.applied(log.db.applied().0);
+        Ok(log)
+    }
+
+    /// Takes note of all entries from `next` on.
+    fn load(&mut self, next: u64) -> Result<()> {
+        let mut reader = self.db.log().reader(Lsn(next));
+        while let Some(records) = reader.next_records()? {
+            for record in records.iter() {
+                let (lsn, record) = record.map_err(corrupt)?;
+                self.note(lsn.0, Bytes::copy_from_slice(record.payload))?;
+            }
+            self.shrink();
+        }
+        Ok(())
+    }
+
+    /// The corruption at which reading from `next` on has ended, and the end of its segment; none if the
+    /// log is not corrupt there, or corrupt where it cannot be repaired. Reads the whole log.
+    fn hole_at(&self, next: u64) -> Result<Option<(u64, u64)>> {
+        let wal = self.db.log();
+        while !wal.scrub(SCRUB_LEN)?.finished {}
+        // Of a group without records only the place is known, and what follows in its segment is there.
+        let damages = wal.damages().into_iter().filter(|corruption| corruption.end.0 >= next);
+        let mut holes = damages.filter_map(|corruption| {
+            let end = wal.segment_end(corruption.first)?;
+            Some((corruption.first.0, end.0.max(corruption.end.0)))
+        });
+        Ok(holes.find(|(_, end)| *end > next))
+    }
+
+    /// A crash after a snapshot was installed and before the log began anew may leave a log that does
+    /// not lead up to the state: none of it counts.
+    fn drop_if_foreign(&mut self) -> Result<()> {
+        let flushed = self.last;
+        let wal = self.db.log();
+        if flushed < wal.first().0 || flushed > wal.last().0 {
+            return Ok(());
+        }
+        let mut read = self.read(flushed, flushed + 1, u64::MAX);
+        if read.is_err() {
+            while !wal.scrub(SCRUB_LEN)?.finished {}
+            // It may have been a matter of a moment.
+            read = self.read(flushed, flushed + 1, u64::MAX);
+        }
+        let entries = match read {
+            Ok(entries) => entries,
+            // Nobody else has ever sent a state to the only member.
+            Err(_) if self.is_only_member()? => return Ok(()),
+            // Whoever has what belongs there has to agree with what stands behind it.
+            Err(_) if !wal.damages().is_empty() => {
+                self.has_holes = flushed < wal.last().0;
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        };
+        let terms = entries.first().map(|payload| header_of(flushed, payload)).transpose()?;
+        if terms.map(|header| header.term) != self.terms.get(flushed) {
+            self.db.reset_log(Index(flushed + 1))?;
+            // They stand in what was dropped.
+            self.forget_places();
+        }
+        Ok(())
+    }
+
+    /// Whether the state knows of no other member.
+    fn is_only_member(&self) -> Result<bool> {
+        let state = self.db.machine_state();
+        let (replicated, _) = Replicated::decode(&state)?;
+        Ok(replicated.membership.members.len() == 1)
+    }
+}

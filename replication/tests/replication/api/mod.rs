@@ -1,0 +1,8 @@
+//! Elections, proposals, reads and message validation.
+
+mod basics;
+mod invalid_messages;
+mod lag;
+mod leases;
+mod random;
+mod reads;

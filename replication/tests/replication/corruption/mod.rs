@@ -1,0 +1,6 @@
+//! Repair of corrupt logs and replacement of corrupt state.
+
+mod log_groups;
+mod log_repair;
+mod state_replacement;
+mod unreadable;

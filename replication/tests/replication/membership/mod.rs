@@ -1,0 +1,5 @@
+//! Membership changes and witnesses.
+
+mod changes;
+mod removal;
+mod witness;

@@ -1,0 +1,3 @@
+//! Replicas on real disks, driven by threads.
+
+mod threads;

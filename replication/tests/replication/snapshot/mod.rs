@@ -1,0 +1,4 @@
+//! Snapshot transfer and installation.
+
+mod install;
+mod transfer;
