@@ -9,7 +9,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use super::{output, permission};
+use super::{advice, output};
 
 /// Exit code for an answer that is bad: lost writes, corruption found.
 pub(crate) const EXIT_BAD: u8 = 1;
@@ -113,10 +113,10 @@ impl Error {
     /// What to add for somebody who lacks a permission.
     fn advice(&self) -> String {
         match self {
-            Error::Path { path, source, .. } => permission::advice(path, source),
-            Error::Log(error) => permission::advice_on(error),
-            Error::Store(error) => permission::advice_on(error),
-            Error::Replica(error) => permission::advice_on(error),
+            Error::Path { path, source, .. } => advice::advice(path, source),
+            Error::Log(error) => advice::advice_on(error),
+            Error::Store(error) => advice::advice_on(error),
+            Error::Replica(error) => advice::advice_on(error),
             _ => String::new(),
         }
     }

@@ -9,22 +9,16 @@
 #[macro_use]
 mod output;
 
-mod at_rest;
+mod advice;
 mod bench;
-mod client;
 mod cluster;
 mod config;
 mod demo;
 mod doctor;
 mod error;
-mod fleet;
-mod inspect;
-mod node;
-mod permission;
-mod repair;
-mod scratch;
+mod harness;
+mod offline;
 mod serve;
-mod verify;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -34,6 +28,7 @@ use clap::{Parser, Subcommand};
 
 use crate::config::{Config, ConfigError};
 use crate::start;
+use offline::{inspect, repair, verify};
 
 /// Why a verb did not end well.
 #[derive(Debug)]
@@ -50,7 +45,7 @@ impl From<ConfigError> for Trouble {
     fn from(error: ConfigError) -> Self {
         match error {
             ConfigError::Unreadable { ref path, ref source } => {
-                let advice = permission::advice(path, source);
+                let advice = advice::advice(path, source);
                 Trouble::CannotRun(format!("{error}{advice}"))
             }
             error => Trouble::Usage(error.to_string()),
@@ -77,18 +72,18 @@ impl From<start::Error> for Trouble {
             })) => Trouble::CannotRun(format!(
                 "no space for the log in {}{}",
                 path.display(),
-                permission::NO_ROOM
+                advice::NO_ROOM
             )),
             error => {
                 let advice = match &error {
                     start::Error::Store(strandline_engine::Error::Wal(
                         strandline_wal::Error::SpareAbsent { .. },
                     )) => SPARE_ABSENT.into(),
-                    start::Error::Store(error) => permission::advice_on(error),
+                    start::Error::Store(error) => advice::advice_on(error),
                     start::Error::Replica(strandline_replication::Error::Corruption { .. }) => {
                         format!("; {}", repair::TAKE_IN_AGAIN)
                     }
-                    start::Error::Replica(error) => permission::advice_on(error),
+                    start::Error::Replica(error) => advice::advice_on(error),
                     _ => String::new(),
                 };
                 Trouble::CannotRun(format!("{error}{advice}"))

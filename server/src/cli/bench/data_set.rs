@@ -9,7 +9,7 @@ use strandline_engine::{Batch, Db, Durability, KeyspaceId};
 
 use super::to_usize;
 use crate::cli::error::Result;
-use crate::cli::scratch;
+use crate::cli::harness::scratch;
 
 /// Odd, so that distinct numbers give distinct keys.
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;

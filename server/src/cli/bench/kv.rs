@@ -5,7 +5,7 @@ use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId};
 use super::measure::{self, Counted, Report};
 use super::{Level, LoadArgs};
 use crate::cli::error::Result;
-use crate::cli::scratch::Scratch;
+use crate::cli::harness::scratch::Scratch;
 
 /// How many keys a thread has; it writes them in a scattered order, again and again.
 const KEYS: u64 = 1 << 20;

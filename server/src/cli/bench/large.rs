@@ -19,7 +19,7 @@ use super::data_set::{DataSet, Found};
 use super::facts::Facts;
 use super::{THREADS_MAX, VALUE_BYTES_MAX, parse_sync_method, to_usize};
 use crate::cli::error::Result;
-use crate::cli::scratch::{self, Scratch};
+use crate::cli::harness::scratch::{self, Scratch};
 
 /// Every so many keys are written a second time.
 const REWRITTEN_EVERY: u64 = 4;

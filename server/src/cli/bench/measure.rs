@@ -9,7 +9,7 @@ use hdrhistogram::Histogram;
 
 use super::facts::Facts;
 use crate::cli::error::{Error, Result};
-use crate::cli::scratch;
+use crate::cli::harness::scratch;
 
 /// The longest time that is told apart: an hour, in nanoseconds.
 const TIME_MAX: u64 = 3_600_000_000_000;

@@ -23,8 +23,8 @@ use super::facts::Facts;
 use super::large::{millis, settled};
 use super::{VALUE_BYTES_MAX, parse_sync_method};
 use crate::cli::error::{Error, Result};
-use crate::cli::node::program;
-use crate::cli::scratch::Scratch;
+use crate::cli::harness::process::program;
+use crate::cli::harness::scratch::Scratch;
 
 /// How many threads fill the store.
 const THREADS: usize = 4;

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use super::measure::{self, Counted, Pace, Report, Times};
 use super::{ServerArgs, to_usize};
-use crate::cli::client::{Connection, Reply};
 use crate::cli::error::{Error, Result};
-use crate::cli::fleet::{Fleet, Task};
-use crate::cli::node::Node;
-use crate::cli::scratch::Scratch;
+use crate::cli::harness::client::{Connection, Reply};
+use crate::cli::harness::pool::{Fleet, Task};
+use crate::cli::harness::process::Node;
+use crate::cli::harness::scratch::Scratch;
 
 /// How many keys there are; written in a scattered order.
 const KEYS: u64 = 1 << 20;

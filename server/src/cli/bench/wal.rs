@@ -8,7 +8,7 @@ use strandline_wal::{Options, Wal};
 use super::measure::{self, Counted, Report};
 use super::{Level, LoadArgs};
 use crate::cli::error::Result;
-use crate::cli::scratch::Scratch;
+use crate::cli::harness::scratch::Scratch;
 
 /// How many writes of a thread lie between two trims: the log stays a few segments long, as it does
 /// under a store that flushes.

@@ -11,8 +11,8 @@ use clap::Args;
 
 use super::view::{self, Member, members};
 use super::{Target, connect, leader_address, leader_fields};
-use crate::cli::client::Reply;
 use crate::cli::error::{Error, Result};
+use crate::cli::harness::client::Reply;
 use crate::cli::output;
 use crate::cluster::Node;
 use crate::cluster::members::LAG_ENTRIES_MAX;

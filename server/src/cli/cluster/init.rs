@@ -375,7 +375,7 @@ impl Formed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::scratch::Scratch;
+    use crate::cli::harness::scratch::Scratch;
 
     fn order(dir: &Path, nodes: &str) -> Form {
         let mut settings = Config::default();

@@ -6,8 +6,8 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use super::Target;
-use crate::cli::client::{Connection, Reply};
 use crate::cli::error::{Error, Result};
+use crate::cli::harness::client::{Connection, Reply};
 
 /// How long a connection attempt may take.
 const CONNECT_MAX: Duration = Duration::from_secs(5);

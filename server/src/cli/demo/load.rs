@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::cli::client::{Connection, Reply};
 use crate::cli::error::{Error, Result};
-use crate::cli::fleet::{Fleet, Task};
-use crate::cli::scratch;
+use crate::cli::harness::client::{Connection, Reply};
+use crate::cli::harness::pool::{Fleet, Task};
+use crate::cli::harness::scratch;
 
 /// Writes in flight per connection. With the number of connections this fills the log's groups.
 const PIPELINE: u64 = 16;

@@ -4,11 +4,11 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::cli::client::{Connection, Reply};
 use crate::cli::cluster;
 use crate::cli::error::{Error, Result};
-use crate::cli::node::Node;
-use crate::cli::scratch::{self, Scratch};
+use crate::cli::harness::client::{Connection, Reply};
+use crate::cli::harness::process::Node;
+use crate::cli::harness::scratch::{self, Scratch};
 use crate::config::Config;
 
 /// How long the nodes may take to elect their first leader.

@@ -1,0 +1,6 @@
+//! Subcommands of the real binary: their output, exit codes and advice.
+
+mod bench;
+mod error_advice;
+mod output;
+mod repair;

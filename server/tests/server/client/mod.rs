@@ -1,0 +1,4 @@
+//! The client protocol, tested over sockets against a standalone node.
+
+mod connection;
+mod redis_crate;

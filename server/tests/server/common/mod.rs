@@ -1,0 +1,4 @@
+//! Helpers shared by all tests.
+
+pub(crate) mod directory;
+pub(crate) mod process;

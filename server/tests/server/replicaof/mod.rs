@@ -1,0 +1,8 @@
+//! `REPLICAOF` replication between real processes.
+
+mod commands;
+mod compression;
+mod full_sync;
+mod harness;
+mod link_faults;
+mod roles;

@@ -1,0 +1,3 @@
+//! The replies that clients get when the storage below a node fails.
+
+mod disk_faults;
