@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::core::InUse;
-use crate::crew::share_out;
+use crate::disk::parallel_map;
 use crate::disk::{ALIGNMENT_MAX, Disk};
 use crate::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupHeader};
 use crate::segment::{FOOTER_LEN, GROUPS_START, HEADER_LEN, Segment, SegmentHeader, SegmentId};
@@ -51,7 +51,7 @@ pub(crate) fn survey(disk: &dyn Disk, dir: &Path) -> Result<Survey> {
     let mut bytes_read = 0;
     let names = disk.list(dir)?;
     let ids: Vec<_> = names.iter().filter_map(|name| SegmentId::from_file_name(name)).collect();
-    let found = share_out(&ids, disk.readers_max(), |id| {
+    let found = parallel_map(&ids, disk.readers_max(), |id| {
         let segment = Segment::open(disk, dir, *id)?;
         let front = read_front(&segment)?;
         Ok((segment, front))
@@ -231,7 +231,7 @@ pub(crate) fn arrange(
             found: "no such file in its directory".into(),
         });
     }
-    let footers = share_out(&continued, disk.readers_max(), |(segment, header, next)| {
+    let footers = parallel_map(&continued, disk.readers_max(), |(segment, header, next)| {
         places(segment, header, next)
     });
     survey.lacks_footer = footers.first().is_some_and(|(_, has_ended)| !has_ended);

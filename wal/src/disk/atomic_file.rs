@@ -15,7 +15,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use super::directory::parent_of;
+use super::real::directory::parent_of;
 use super::{Disk, OpenMode};
 use crate::{Result, canary};
 

@@ -10,9 +10,9 @@
 //!
 //! It is for who has a queue to himself, as when a log is opened: what ends meanwhile is taken for his.
 
+use super::parallel_map;
 use super::{DurableWrite, Submitted, WriteQueue};
 use crate::Result;
-use crate::crew::share_out;
 
 /// Performs one durable write and waits for it.
 ///
@@ -48,7 +48,7 @@ pub(crate) fn write_all(
         }
     };
     let submitted = match queue.places_max() {
-        None => share_out(&writes, depth, |write| queue.submit(write.clone())),
+        None => parallel_map(&writes, depth, |write| queue.submit(write.clone())),
         Some(_) => queue.submit_all(writes),
     };
     let mut queued = 0;

@@ -47,49 +47,34 @@ use crate::{BackgroundWorker, Result};
 
 mod atomic_file;
 mod buffer;
-mod device;
-mod directory;
 mod durable_writes;
-mod event_fd;
-mod fdatasync;
-mod landing;
-mod lock_file;
 mod map;
-#[allow(unsafe_code)]
-mod mapped_file;
-mod mixed;
 mod paired;
+mod parallel;
 pub mod probe;
-mod pwritev2;
 pub mod real;
-mod real_file;
-mod registered;
 mod remembered;
-mod second_try;
+mod retry;
 pub mod shared;
 mod shared_queue;
 pub mod simulated;
-mod transfer;
-mod trial;
-#[allow(unsafe_code)]
-mod uring;
-mod uring_flight;
+mod sync_method;
 mod verdicts;
-mod writer_threads;
 
 pub use atomic_file::replace_file;
 pub use buffer::Buffer;
 pub(crate) use durable_writes::{write_all, write_now};
 pub use map::Map;
 pub(crate) use paired::PairedDisk;
+pub(crate) use parallel::parallel_map;
 pub use probe::{ProbeReport, SyncMethodReport, Verdict, probe};
 pub use real::RealDisk;
 pub use remembered::VERDICT_FILE;
 pub(crate) use remembered::inspect_verdict;
-pub use second_try::twice;
+pub use retry::twice;
 pub use shared::SharedDisk;
 pub use simulated::SimulatedDisk;
-pub use writer_threads::WriterThreads;
+pub use sync_method::writer_threads::WriterThreads;
 
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,8 +9,8 @@
 use std::fmt::Write;
 use std::path::Path;
 
+use super::probe::trial::SECTOR;
 use super::probe::{PREFERENCE_ORDER, ProbeReport, SyncMethodReport, Timing, Verdict};
-use super::trial::SECTOR;
 use super::{ALIGNMENT_MAX, Buffer, Disk, OpenMode};
 use crate::frame::{u32_at, u64_at};
 use crate::{Error, Result};

@@ -30,7 +30,7 @@ use std::fmt;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, PoisonError};
 
-use super::event_fd::{Bells, EventFd};
+use super::sync_method::event_fd::{Bells, EventFd};
 use super::{Completion, DurableWrite, Submitted, WriteQueue};
 use crate::canary;
 use crate::sync::{Condvar, Mutex, MutexGuard, yield_now};

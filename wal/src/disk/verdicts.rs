@@ -26,12 +26,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rustix::fs::OFlags;
 
-use super::device::{device_of, file_system_of};
+use super::probe::device::{device_of, file_system_of};
+use super::probe::trial::SECTOR;
 use super::probe::{choose, probe_quickly};
+use super::real::file::{self, Access};
 use super::real::queue_of;
-use super::real_file::{self, Access};
 use super::remembered::{Place, Remembered, VERDICT_FILE};
-use super::trial::SECTOR;
 use super::{Buffer, DurableWrite, OpenMode, SyncMethod, write_now};
 use crate::Result;
 
@@ -132,7 +132,7 @@ fn prove(known: &Remembered, is_written: bool, sync_method: SyncMethod, dir: &Pa
         write(dir, &block).map_err(refuse)?;
     }
     let alignment = known.alignment.unwrap_or(SECTOR);
-    let file = real_file::open(&path, OpenMode::Log, Access::of(sync_method, alignment))?;
+    let file = file::open(&path, OpenMode::Log, Access::of(sync_method, alignment))?;
     let block = Arc::new(block);
     let write = DurableWrite { id: 0, file: file.clone(), offset: 0, bytes: block.clone() };
     write_now(&*queue_of(sync_method, dir)?, write)?;

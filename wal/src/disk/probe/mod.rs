@@ -3,7 +3,7 @@
 //! [`probe`] tries every sync method in a directory, measures it, and reads what the system tells of the
 //! disk; [`ProbeReport`] is what `doctor` prints. Opening a disk goes the same way with less
 //! effort: a few writes, and no sync method below one that works. What it finds is remembered while the machine
-//! runs ([`VERDICT_FILE`](super::VERDICT_FILE)).
+//! runs ([`VERDICT_FILE`](crate::disk::VERDICT_FILE)).
 //!
 //! The rule, from the design: io_uring where a durable write costs the device no cache flush, or
 //! where it was measured clearly faster than `pwritev2`; else `pwritev2`; else what works, from the
@@ -13,17 +13,20 @@
 //! A full disk cannot be probed, and must not keep a log from being opened. Then the choice is the
 //! sync method that works everywhere.
 
+pub(crate) mod device;
+pub(crate) mod trial;
+
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub use super::device::{Device, FileSystem};
-pub use super::trial::{TOGETHER, Timing};
+pub use self::device::{Device, FileSystem};
+pub use self::trial::{TOGETHER, Timing};
 
-use super::device::{device_of, file_system_of};
-use super::real::queue_of;
-use super::trial::{Effort, TrialFile};
-use super::{SyncMethod, io_error};
+use self::device::{device_of, file_system_of};
+use self::trial::{Effort, TrialFile};
+use crate::disk::real::queue_of;
+use crate::disk::{SyncMethod, io_error};
 use crate::{Error, Result};
 
 /// The real sync methods, best first.
@@ -112,7 +115,7 @@ pub fn probe(dir: &Path) -> Result<ProbeReport> {
 }
 
 /// Like [`probe`], quickly: sync methods below one that works are not tried.
-pub(super) fn probe_quickly(dir: &Path) -> Result<ProbeReport> {
+pub(crate) fn probe_quickly(dir: &Path) -> Result<ProbeReport> {
     examine(dir, QUICK, false)
 }
 
@@ -121,7 +124,7 @@ pub(super) fn probe_quickly(dir: &Path) -> Result<ProbeReport> {
 /// # Errors
 ///
 /// [`Error::InvalidOption`] if it does not work, saying why; [`Error::Io`] if no file can be made.
-pub(super) fn demand(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
+pub(crate) fn demand(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
     let refuse = |reason: String| Error::InvalidOption {
         reason: format!(
             "the sync method {sync_method} does not work in {}: {reason}",
@@ -134,12 +137,12 @@ pub(super) fn demand(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
     let file = match TrialFile::create(dir) {
         Ok(file) => file,
         // Nothing can be tried, and whoever names a sync method knows that it works there.
-        Err(error) if error.is_full() => return Ok(super::ALIGNMENT_MAX),
+        Err(error) if error.is_full() => return Ok(crate::disk::ALIGNMENT_MAX),
         Err(error) => return Err(error),
     };
     let queue = queue_of(sync_method, dir).map_err(|error| refuse(error.to_string()))?;
     file.measure(sync_method, &*queue, ONCE).map_err(refuse)?;
-    Ok(file.direct_alignment().unwrap_or(super::trial::SECTOR))
+    Ok(file.direct_alignment().unwrap_or(self::trial::SECTOR))
 }
 
 fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
@@ -201,7 +204,7 @@ fn examine_sync_method(
 
 /// Applies the rule at the head of the file; `None` if nothing works. What was found may have been found elsewhere: another file
 /// system may have the number of that device by now.
-pub(super) fn choose(
+pub(crate) fn choose(
     sync_methods: &[SyncMethodReport],
     device: Option<&Device>,
     file_system: &FileSystem,

@@ -26,15 +26,15 @@ const BUFFERS: usize = 24;
 const FILES: usize = 2;
 
 /// Smaller buffers are not worth it.
-pub(super) const BUFFER_LEN_MIN: usize = 32 << 10;
+pub(crate) const BUFFER_LEN_MIN: usize = 32 << 10;
 /// Larger ones are not used again.
-pub(super) const BUFFER_LEN_MAX: usize = 3 << 20;
+pub(crate) const BUFFER_LEN_MAX: usize = 3 << 20;
 
 /// After so many look-ups it is judged whether registering pays: every third must have hit.
 const JUDGED_AFTER: u32 = 96;
 
 /// The slots of one kind.
-pub(super) struct Slots {
+pub(crate) struct Slots {
     slots: Vec<Slot>,
     clock: u64,
     /// The clock when the batch began.
@@ -65,12 +65,12 @@ impl fmt::Debug for Slots {
 
 impl Slots {
     /// For buffers, or none if the ring refused the table.
-    pub(super) fn for_buffers(make: impl FnOnce(u32) -> io::Result<()>) -> Self {
+    pub(crate) fn for_buffers(make: impl FnOnce(u32) -> io::Result<()>) -> Self {
         Self::new(BUFFERS, make)
     }
 
     /// For files, or none if the ring refused the table.
-    pub(super) fn for_files(make: impl FnOnce(u32) -> io::Result<()>) -> Self {
+    pub(crate) fn for_files(make: impl FnOnce(u32) -> io::Result<()>) -> Self {
         Self::new(FILES, make)
     }
 
@@ -80,13 +80,13 @@ impl Slots {
     }
 
     /// The kernel has seen all entries so far.
-    pub(super) fn begin_batch(&mut self) {
+    pub(crate) fn begin_batch(&mut self) {
         self.batch = self.clock;
     }
 
     /// Where `len` bytes of `id` are registered; if they are not yet, `register` puts it into the slot that was not used for
     /// longest. `None` if it is not worth it or does not work.
-    pub(super) fn find(
+    pub(crate) fn find(
         &mut self,
         id: u64,
         len: usize,

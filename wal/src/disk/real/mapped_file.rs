@@ -21,18 +21,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use memmap2::{Advice, Mmap, MmapOptions};
 use rustix::io::Errno;
 
-use super::{Map, io_error};
 use crate::Result;
+use crate::disk::{Map, io_error};
 
 /// Which file: no other one has it while this one is open or mapped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Identity {
+pub(crate) struct Identity {
     device: u64,
     inode: u64,
 }
 
 impl Identity {
-    pub(super) fn of(metadata: &fs::Metadata) -> Self {
+    pub(crate) fn of(metadata: &fs::Metadata) -> Self {
         Self { device: metadata.dev(), inode: metadata.ino() }
     }
 }
@@ -46,7 +46,7 @@ fn mapped_files() -> MutexGuard<'static, BTreeMap<Identity, usize>> {
 }
 
 /// Whether anybody in this process has the file mapped.
-pub(super) fn is_mapped(file: Identity) -> bool {
+pub(crate) fn is_mapped(file: Identity) -> bool {
     mapped_files().contains_key(&file)
 }
 
@@ -87,7 +87,7 @@ impl Drop for Listed {
 /// # Errors
 ///
 /// [`Error::Io`](crate::Error::Io) if it cannot be opened or mapped.
-pub(super) fn map_front(path: &Path, len: u64) -> Result<Map> {
+pub(crate) fn map_front(path: &Path, len: u64) -> Result<Map> {
     let file = fs::File::open(path).map_err(|error| io_error("open", path, 0, error))?;
     let metadata = file.metadata().map_err(|error| io_error("stat", path, 0, error))?;
     let len = usize::try_from(metadata.len().min(len)).unwrap_or(usize::MAX);

@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
-use super::io_error;
 use crate::Result;
+use crate::disk::io_error;
 
 /// After so long a disk is said to hang.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -37,7 +37,7 @@ fn marked() -> MutexGuard<'static, Vec<(PathBuf, Weak<fs::File>)>> {
 }
 
 /// Marks an open file as one that the kernel may write to when this process has ended; whether it could.
-pub(super) fn mark(file: &Arc<fs::File>, path: &Path) -> bool {
+pub(crate) fn mark(file: &Arc<fs::File>, path: &Path) -> bool {
     // Where it can never be done the directory could not be locked either.
     if rustix::fs::flock(file, FlockOperation::NonBlockingLockShared).is_err() {
         return false;
@@ -50,12 +50,12 @@ pub(super) fn mark(file: &Arc<fs::File>, path: &Path) -> bool {
 
 /// Takes back the mark of a file that is being closed, and nothing is under way to it. To close the descriptor is not enough:
 /// a program that this process starts elsewhere has it too, for a moment.
-pub(super) fn unmark(file: &fs::File) {
+pub(crate) fn unmark(file: &fs::File) {
     let _ = rustix::fs::flock(file, FlockOperation::Unlock);
 }
 
 /// Takes back the marks of this process on files beside this one. Nothing is under way there.
-pub(super) fn release(lock: &Path) {
+pub(crate) fn release(lock: &Path) {
     let dir = dir_of(lock);
     marked().retain(|(marked, file)| {
         let is_there = marked == dir;
@@ -71,7 +71,7 @@ pub(super) fn release(lock: &Path) {
 /// # Errors
 ///
 /// [`Error::Io`](crate::Error::Io) if that takes more than a minute, or a file cannot be looked at.
-pub(super) fn wait(lock: &Path) -> Result<()> {
+pub(crate) fn wait(lock: &Path) -> Result<()> {
     let (dir, begun) = (dir_of(lock), Instant::now());
     let failed =
         |path: &Path, error| io_error("wait for writes of an earlier process", path, 0, error);
@@ -114,10 +114,10 @@ mod tests {
     use std::os::fd::AsFd as _;
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    use super::super::lock_file::lock;
-    use super::super::real_file::{Access, RealFile};
-    use super::super::{OpenMode, SyncMethod};
     use super::*;
+    use crate::disk::real::file::{Access, RealFile};
+    use crate::disk::real::lock_file::lock;
+    use crate::disk::{OpenMode, SyncMethod};
 
     /// Another open file of this process stands for that of one that was killed: the kernel makes no difference.
     #[test]

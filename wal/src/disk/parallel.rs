@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// What `act` makes of each item, in the order of the items, by up to so many threads, of which the calling one is
 /// one. A single one goes through them in their order. A thread that cannot be started leaves its part to the others.
-pub(crate) fn share_out<T: Sync, R: Send>(
+pub(crate) fn parallel_map<T: Sync, R: Send>(
     items: &[T],
     threads: usize,
     act: impl Fn(&T) -> R + Sync,
@@ -48,7 +48,7 @@ mod tests {
             for threads in [0, 1, 3, 200] {
                 let items: Vec<usize> = (0..count).collect();
                 let expected: Vec<usize> = items.iter().map(|item| item * 2).collect();
-                assert_eq!(share_out(&items, threads, |item| item * 2), expected);
+                assert_eq!(parallel_map(&items, threads, |item| item * 2), expected);
             }
         }
     }
@@ -56,6 +56,6 @@ mod tests {
     #[test]
     fn so_many_are_at_it_at_once() {
         let met = Barrier::new(4);
-        share_out(&[(); 12], 4, |()| met.wait());
+        parallel_map(&[(); 12], 4, |()| met.wait());
     }
 }

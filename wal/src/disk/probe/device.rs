@@ -15,8 +15,8 @@ use rustix::fs::{
     statx,
 };
 
-use super::{SyncMethod, io_error};
 use crate::Result;
+use crate::disk::{SyncMethod, io_error};
 
 /// The block device that holds a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,15 +63,15 @@ pub struct FileSystem {
     pub in_memory: bool,
     /// Whether a write that is marked as durable is that when it ends. Some pass direct writes on and forget the mark:
     /// there only a sync counts.
-    pub(super) keeps_marks: bool,
+    pub(crate) keeps_marks: bool,
     /// Whether a direct write may go on when its process was killed, and land over what the next one wrote. The page cache
     /// keeps the two in order.
-    pub(super) lands_late: bool,
+    pub(crate) lands_late: bool,
 }
 
 impl FileSystem {
     /// Why a sync method is not taken here although it seems to work, if that is so.
-    pub(super) fn objection(&self, sync_method: SyncMethod) -> Option<String> {
+    pub(crate) fn objection(&self, sync_method: SyncMethod) -> Option<String> {
         let name = &self.name;
         if sync_method.is_direct() && self.lands_late {
             return Some(format!("on {name} a direct write may land after its process was killed"));
@@ -82,7 +82,7 @@ impl FileSystem {
 }
 
 /// The device under a directory, if it has one and the system tells.
-pub(super) fn device_of(dir: &Path) -> Option<Device> {
+pub(crate) fn device_of(dir: &Path) -> Option<Device> {
     let number = fs::metadata(dir).ok()?.dev();
     let link = format!("/sys/dev/block/{}:{}", major(number), minor(number));
     let mut node = fs::canonicalize(link).ok()?;
@@ -114,7 +114,7 @@ fn describe(node: &Path) -> Device {
 /// # Errors
 ///
 /// [`Error::Io`](crate::Error::Io) if the directory is not there or cannot be asked.
-pub(super) fn file_system_of(dir: &Path) -> Result<FileSystem> {
+pub(crate) fn file_system_of(dir: &Path) -> Result<FileSystem> {
     let facts = statfs(dir).map_err(|error| io_error("statfs", dir, 0, error.into()))?;
     let magic = u64::try_from(facts.f_type).unwrap_or(0);
     let block = u64::try_from(facts.f_frsize).unwrap_or(0);
@@ -134,7 +134,7 @@ fn describe_file_system(magic: u64, free_bytes: u64) -> FileSystem {
 
 /// Has btrfs write a file in place, which must be empty yet. Else each write of it takes new room, and fails on a full disk
 /// although the file has its blocks. Where it is refused the file is one like others.
-pub(super) fn write_in_place(file: impl AsFd) {
+pub(crate) fn write_in_place(file: impl AsFd) {
     let is_btrfs = fstatfs(&file).is_ok_and(|facts| u64::try_from(facts.f_type) == Ok(BTRFS));
     if is_btrfs {
         let _ =
@@ -144,7 +144,7 @@ pub(super) fn write_in_place(file: impl AsFd) {
 
 /// What direct transfers must be aligned to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DirectAlignment {
+pub(crate) enum DirectAlignment {
     /// To this many bytes, in file and memory.
     Bytes(usize),
     /// The file system says that there is no direct I/O on this file.
@@ -154,7 +154,7 @@ pub(super) enum DirectAlignment {
 }
 
 /// Asks the kernel for the alignment of direct I/O on an open file.
-pub(super) fn direct_alignment(file: impl AsFd) -> DirectAlignment {
+pub(crate) fn direct_alignment(file: impl AsFd) -> DirectAlignment {
     let Ok(facts) = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) else {
         return DirectAlignment::Unknown;
     };
@@ -208,10 +208,10 @@ const FILE_SYSTEMS: [(u64, &str); 15] = [
 
 #[cfg(test)]
 mod tests {
-    use super::super::OpenMode;
-    use super::super::probe::PREFERENCE_ORDER;
-    use super::super::real_file::{Access, RealFile};
     use super::*;
+    use crate::disk::OpenMode;
+    use crate::disk::probe::PREFERENCE_ORDER;
+    use crate::disk::real::file::{Access, RealFile};
 
     fn device(cache: &str, fua: &str) -> Device {
         let dir = tempfile::tempdir().unwrap();

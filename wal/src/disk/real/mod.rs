@@ -1,7 +1,7 @@
 //! The real disk: files of the operating system, and a sync method of the ladder for durable writes.
 //!
 //! The sync method and what goes with it are settled once, when the disk is opened: see
-//! [`probe`](mod@super::probe) for how, and `verdicts.rs` for how that is remembered. Everything else is spread over files of one noun each: open
+//! [`probe`](mod@crate::disk::probe) for how, and `verdicts.rs` for how that is remembered. Everything else is spread over files of one noun each: open
 //! files, directories, the lock file, maps, and one queue for each way of writing durably. For event
 //! loops io_uring signals its completions itself; the other sync methods are put behind writer threads.
 //!
@@ -22,22 +22,30 @@
 //! # Ok::<(), strandline_wal::Error>(())
 //! ```
 
+pub(crate) mod directory;
+pub(crate) mod file;
+mod lock_file;
+#[allow(unsafe_code)]
+mod mapped_file;
+mod orphaned_writes;
+pub(crate) mod transfer;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::event_fd::EventFd;
-use super::fdatasync::SyncQueue;
-use super::mixed::MixedQueue;
-use super::pwritev2::Pwritev2Queue;
-use super::real_file::Access;
-use super::trial::SECTOR;
-use super::uring::UringQueue;
-use super::verdicts::{Settled, VERDICTS};
-use super::writer_threads::WriterThreads;
-use super::{
-    Disk, File, Lock, Map, OpenMode, Profile, SyncMethod, WriteQueue, directory, fdatasync,
-    io_error, lock_file, mapped_file, probe, pwritev2, real_file, uring,
+use self::file::Access;
+use crate::disk::probe::trial::SECTOR;
+use crate::disk::sync_method::event_fd::EventFd;
+use crate::disk::sync_method::fdatasync::SyncQueue;
+use crate::disk::sync_method::mixed::MixedQueue;
+use crate::disk::sync_method::pwritev2::Pwritev2Queue;
+use crate::disk::sync_method::uring::UringQueue;
+use crate::disk::sync_method::writer_threads::WriterThreads;
+use crate::disk::sync_method::{fdatasync, pwritev2, uring};
+use crate::disk::verdicts::{Settled, VERDICTS};
+use crate::disk::{
+    Disk, File, Lock, Map, OpenMode, Profile, SyncMethod, WriteQueue, io_error, probe,
 };
 use crate::{Error, Result};
 
@@ -62,7 +70,7 @@ pub struct RealDisk {
 impl RealDisk {
     /// The disk under `dir`, which is created, durably, if it does not exist. `None` tries the
     /// sync methods there, quickly, and takes the best one; what was found is kept in the file
-    /// [`VERDICT_FILE`](super::VERDICT_FILE), and while the machine runs it is only proven again, by a single
+    /// [`VERDICT_FILE`](crate::disk::VERDICT_FILE), and while the machine runs it is only proven again, by a single
     /// write. `Some` takes that one, after a single trial write. [`SyncMethod::PortableFsync`] needs no trial, so that with it nothing is created or
     /// written: this is how tools open what they only read.
     ///
@@ -113,7 +121,7 @@ impl RealDisk {
 ///
 /// [`Error::Io`] if the kernel refuses what the sync method needs; [`Error::InvalidOption`] if the sync method is
 /// not one of the real disk.
-pub(super) fn queue_of(sync_method: SyncMethod, dir: &Path) -> Result<Box<dyn WriteQueue>> {
+pub(crate) fn queue_of(sync_method: SyncMethod, dir: &Path) -> Result<Box<dyn WriteQueue>> {
     match sync_method {
         SyncMethod::IoUring => Ok(Box::new(UringQueue::new(dir)?)),
         SyncMethod::Pwritev2 => Ok(Box::new(Pwritev2Queue)),
@@ -136,7 +144,7 @@ impl Disk for RealDisk {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
-        real_file::open(path, mode, self.access)
+        file::open(path, mode, self.access)
     }
 
     fn exists(&self, path: &Path) -> Result<bool> {

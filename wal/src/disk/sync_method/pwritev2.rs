@@ -13,17 +13,17 @@ use std::io::IoSlice;
 
 use rustix::io::{ReadWriteFlags, pwritev2};
 
-use super::real_file::RealFile;
-use super::transfer::write_fully;
-use super::{Completion, DurableWrite, Submitted, WriteQueue};
 use crate::Result;
+use crate::disk::real::file::RealFile;
+use crate::disk::real::transfer::write_fully;
+use crate::disk::{Completion, DurableWrite, Submitted, WriteQueue};
 
 /// How many writes of one log may be in flight: the gain was measured up to eight.
-pub(super) const DEPTH_MAX: usize = 8;
+pub(crate) const DEPTH_MAX: usize = 8;
 
 /// Performs each write in the submitting thread.
 #[derive(Debug)]
-pub(super) struct Pwritev2Queue;
+pub(crate) struct Pwritev2Queue;
 
 impl WriteQueue for Pwritev2Queue {
     fn submit(&self, write: DurableWrite) -> Submitted {
@@ -40,7 +40,7 @@ impl WriteQueue for Pwritev2Queue {
 /// # Errors
 ///
 /// Those of [`RealFile::of`], and [`Error::Io`](crate::Error::Io) of the failed call.
-pub(super) fn write_durably(write: &DurableWrite) -> Result<()> {
+pub(crate) fn write_durably(write: &DurableWrite) -> Result<()> {
     let file = RealFile::of(write)?;
     write_fully(file.path(), &write.bytes, write.offset, file.alignment(), |rest, offset| {
         Ok(pwritev2(file, &[IoSlice::new(rest)], offset, ReadWriteFlags::DSYNC)?)

@@ -14,8 +14,8 @@ use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use super::device::{DirectAlignment, direct_alignment};
-use super::real_file::{self, Access, RealFile, SyncCall};
-use super::{
+use crate::disk::real::file::{self, Access, RealFile, SyncCall};
+use crate::disk::{
     ALIGNMENT_MAX, Buffer, DurableWrite, File, OpenMode, Submitted, SyncMethod, WriteQueue,
     io_error, write_now,
 };
@@ -25,22 +25,22 @@ use crate::{Error, Result};
 const BLOCKS: usize = 16;
 
 /// The smallest alignment that a disk asks for: one sector.
-pub(super) const SECTOR: usize = 512;
+pub(crate) const SECTOR: usize = 512;
 
 /// How many names are tried before giving up on finding a free one.
 const NAMES_MAX: u64 = 1000;
 
 /// How much is measured.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Effort {
+pub(crate) struct Effort {
     /// Durable writes one after the other.
-    pub(super) alone: usize,
+    pub(crate) alone: usize,
     /// Durable writes with several in flight, per round; the best round counts.
-    pub(super) together: usize,
+    pub(crate) together: usize,
     /// Rounds of those.
-    pub(super) rounds: usize,
+    pub(crate) rounds: usize,
     /// When to stop each of these measurements early, having made one write at least.
-    pub(super) time_max: Duration,
+    pub(crate) time_max: Duration,
 }
 
 /// How fast durable writes of 4 KiB were.
@@ -60,7 +60,7 @@ pub struct Timing {
 pub const TOGETHER: usize = 4;
 
 /// The nameless file of the trials, opened in the ways that sync methods need.
-pub(super) struct TrialFile {
+pub(crate) struct TrialFile {
     buffered: Arc<dyn File>,
     /// Opened with `O_DIRECT`, with the alignment that works; else why there is none.
     direct: std::result::Result<(Arc<dyn File>, usize), String>,
@@ -73,7 +73,7 @@ impl TrialFile {
     ///
     /// [`Error::Io`] if no file can be created or written there; [`Error::is_full`] tells a full
     /// disk.
-    pub(super) fn create(dir: &Path) -> Result<Self> {
+    pub(crate) fn create(dir: &Path) -> Result<Self> {
         let (path, file) = create_unused(dir)?;
         let opened = open_direct(&path, &file);
         std::fs::remove_file(&path).map_err(|error| io_error("remove", &path, 0, error))?;
@@ -86,7 +86,7 @@ impl TrialFile {
     }
 
     /// The alignment of direct I/O here, or why there is none.
-    pub(super) fn direct_alignment(&self) -> std::result::Result<usize, &str> {
+    pub(crate) fn direct_alignment(&self) -> std::result::Result<usize, &str> {
         self.direct.as_ref().map(|(_, alignment)| *alignment).map_err(String::as_str)
     }
 
@@ -95,7 +95,7 @@ impl TrialFile {
     /// # Errors
     ///
     /// Why the sync method does not work here, in words.
-    pub(super) fn measure(
+    pub(crate) fn measure(
         &self,
         sync_method: SyncMethod,
         queue: &dyn WriteQueue,
@@ -159,7 +159,7 @@ fn open_direct(path: &Path, file: &RealFile) -> std::result::Result<Candidates, 
             return Err(format!("direct I/O here needs an alignment of {alignment} bytes"));
         }
         let access = Access { direct: true, alignment, sync: SyncCall::Fdatasync };
-        let file = real_file::open(path, OpenMode::Log, access);
+        let file = file::open(path, OpenMode::Log, access);
         Ok((file.map_err(|error| error.to_string())?, alignment))
     };
     alignments.into_iter().map(open).collect()

@@ -13,12 +13,12 @@
 use std::io;
 use std::path::Path;
 
-use super::io_error;
+use crate::disk::io_error;
 use crate::{Error, Result};
 
 /// The most bytes given to one system call. Linux takes a little less than 2 GiB; a power of two
 /// below that keeps the rest aligned.
-pub(super) const TRANSFER_MAX: usize = 1 << 30;
+pub(crate) const TRANSFER_MAX: usize = 1 << 30;
 
 /// How many of the `moved` bytes of a transfer of `wanted` bytes need not be written again: all of
 /// them if it was whole, else those in whole pieces of `alignment` bytes.
@@ -26,13 +26,13 @@ pub(super) const TRANSFER_MAX: usize = 1 << 30;
 /// # Panics
 ///
 /// If the kernel claims to have moved more than it was given, which only a broken one does.
-pub(super) fn settled(moved: usize, wanted: usize, alignment: usize) -> usize {
+pub(crate) fn settled(moved: usize, wanted: usize, alignment: usize) -> usize {
     assert!(moved <= wanted, "a transfer of {wanted} bytes cannot have moved {moved}");
     if moved == wanted { moved } else { moved - moved % alignment }
 }
 
 /// The error of a write that ended early and made no progress.
-pub(super) fn no_progress(moved: usize, wanted: usize) -> io::Error {
+pub(crate) fn no_progress(moved: usize, wanted: usize) -> io::Error {
     io::Error::new(
         io::ErrorKind::WriteZero,
         format!("only {moved} of {wanted} bytes were written, and no whole block of them"),
@@ -45,7 +45,7 @@ pub(super) fn no_progress(moved: usize, wanted: usize) -> io::Error {
 ///
 /// The first error of `write_once` other than an interruption by a signal, with the offset that it
 /// was asked to write at.
-pub(super) fn write_fully(
+pub(crate) fn write_fully(
     path: &Path,
     bytes: &[u8],
     offset: u64,
@@ -76,7 +76,7 @@ pub(super) fn write_fully(
 /// # Errors
 ///
 /// [`Error::Io`] of kind `FileTooLarge` past the last offset there is.
-pub(super) fn offset_after(path: &Path, offset: u64, count: usize) -> Result<u64> {
+pub(crate) fn offset_after(path: &Path, offset: u64, count: usize) -> Result<u64> {
     u64::try_from(count).ok().and_then(|count| offset.checked_add(count)).ok_or_else(|| Error::Io {
         operation: "write",
         path: path.to_path_buf(),

@@ -21,8 +21,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use super::event_fd::EventFd;
-use super::{Completion, DurableWrite, Submitted, WriteQueue};
 use crate::Result;
+use crate::disk::{Completion, DurableWrite, Submitted, WriteQueue};
 
 /// See the module's documentation.
 pub struct WriterThreads {
@@ -73,7 +73,7 @@ impl WriterThreads {
     }
 
     /// As [`new`](WriterThreads::new), with a event fd that others ring as well.
-    pub(super) fn with_event_fd(
+    pub(crate) fn with_event_fd(
         inner: Box<dyn WriteQueue>,
         writers_max: usize,
         event_fd: EventFd,
@@ -89,7 +89,7 @@ impl WriterThreads {
     }
 
     /// Performs a write that no writer has begun, in the calling thread: for who would wait for it.
-    pub(super) fn perform_one(&self) -> Option<Completion> {
+    pub(crate) fn perform_one(&self) -> Option<Completion> {
         let write = self.shared.lock().waiting.pop_front()?;
         let id = write.id;
         match self.shared.inner.submit(write) {
@@ -101,7 +101,7 @@ impl WriterThreads {
     }
 
     /// Takes what has ended, and leaves the event fd alone.
-    pub(super) fn fetch(&self) -> Vec<Completion> {
+    pub(crate) fn fetch(&self) -> Vec<Completion> {
         std::mem::take(&mut self.shared.lock().ended)
     }
 

@@ -21,12 +21,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rustix::fs::{FallocateFlags, OFlags};
 
-use super::device::write_in_place;
-use super::landing;
 use super::mapped_file::{self, Identity};
+use super::orphaned_writes;
 use super::transfer::write_fully;
-use super::trial::SECTOR;
-use super::{ALIGNMENT_MAX, Buffer, DurableWrite, File, OpenMode, SyncMethod, io_error};
+use crate::disk::probe::device::write_in_place;
+use crate::disk::probe::trial::SECTOR;
+use crate::disk::{ALIGNMENT_MAX, Buffer, DurableWrite, File, OpenMode, SyncMethod, io_error};
 use crate::{Error, Result};
 
 /// The largest piece that goes through a bounce buffer at once: large enough that the copy, not the
@@ -37,7 +37,7 @@ const _: () = assert!(BOUNCE_MAX.is_multiple_of(ALIGNMENT_MAX), "bounced pieces 
 
 /// What makes written bytes durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SyncCall {
+pub(crate) enum SyncCall {
     /// `fdatasync`: content, and the metadata needed to read it back, the length included.
     Fdatasync,
     /// `fsync`: content and all metadata. Known to every Unix.
@@ -46,19 +46,19 @@ pub(super) enum SyncCall {
 
 /// How the disk opens its files; a property of the sync method and the directory.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Access {
+pub(crate) struct Access {
     /// Whether log files are opened with `O_DIRECT`.
-    pub(super) direct: bool,
+    pub(crate) direct: bool,
     /// What offsets, lengths and memory of direct transfers are multiples of: a power of two, at
     /// most [`ALIGNMENT_MAX`].
-    pub(super) alignment: usize,
+    pub(crate) alignment: usize,
     /// What [`File::sync`] calls.
-    pub(super) sync: SyncCall,
+    pub(crate) sync: SyncCall,
 }
 
 impl Access {
     /// That of a sync method, where direct I/O is aligned to so many bytes.
-    pub(super) fn of(sync_method: SyncMethod, alignment: usize) -> Self {
+    pub(crate) fn of(sync_method: SyncMethod, alignment: usize) -> Self {
         let direct = sync_method.is_direct();
         // A buffered disk needs no alignment; by the sector, no two writes share what can tear.
         let alignment = if direct { alignment } else { SECTOR };
@@ -74,7 +74,7 @@ impl Access {
 
 /// An open file.
 #[derive(Debug)]
-pub(super) struct RealFile {
+pub(crate) struct RealFile {
     /// The descriptor; opened with `O_CLOEXEC`.
     file: Arc<fs::File>,
     /// Whether the kernel may write to it when this process has ended.
@@ -98,7 +98,7 @@ pub(super) struct RealFile {
 impl Drop for RealFile {
     fn drop(&mut self) {
         if *self.is_marked.get_mut() {
-            landing::unmark(&self.file);
+            orphaned_writes::unmark(&self.file);
         }
     }
 }
@@ -109,7 +109,7 @@ impl RealFile {
     /// # Errors
     ///
     /// [`Error::Io`]: whatever the system says to it.
-    pub(super) fn open(path: &Path, mode: OpenMode, access: Access) -> Result<Self> {
+    pub(crate) fn open(path: &Path, mode: OpenMode, access: Access) -> Result<Self> {
         let log = matches!(mode, OpenMode::Log | OpenMode::CreateLog);
         let direct = log && access.direct;
         let mut options = fs::OpenOptions::new();
@@ -142,7 +142,7 @@ impl RealFile {
     }
 
     /// The number of this opening: descriptors are given again, this is not.
-    pub(super) fn opening(&self) -> u64 {
+    pub(crate) fn opening(&self) -> u64 {
         self.opening
     }
 
@@ -152,7 +152,7 @@ impl RealFile {
     ///
     /// [`Error::InvalidOption`] if it is a file of another disk or was not opened for durable
     /// writes; [`Error::Io`] of kind `InvalidInput` if offset, length or memory is not aligned.
-    pub(super) fn of(write: &DurableWrite) -> Result<&RealFile> {
+    pub(crate) fn of(write: &DurableWrite) -> Result<&RealFile> {
         let file: &dyn std::any::Any = &*write.file;
         let file = file.downcast_ref::<RealFile>().ok_or_else(|| Error::InvalidOption {
             reason: format!("a durable write to {:?}, a file of another disk", write.file),
@@ -168,24 +168,25 @@ impl RealFile {
     }
 
     /// To be called before the first write that may land when this process has ended.
-    pub(super) fn mark(&self) {
-        if !self.is_marked.load(Ordering::Relaxed) && landing::mark(&self.file, &self.path) {
+    pub(crate) fn mark(&self) {
+        if !self.is_marked.load(Ordering::Relaxed) && orphaned_writes::mark(&self.file, &self.path)
+        {
             self.is_marked.store(true, Ordering::Relaxed);
         }
     }
 
     /// The name it was opened by.
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// See [`Access::alignment`].
-    pub(super) fn alignment(&self) -> usize {
+    pub(crate) fn alignment(&self) -> usize {
         self.alignment
     }
 
     /// Writes without making durable; for callers that checked the alignment, memory included.
-    pub(super) fn write_aligned(&self, bytes: &[u8], offset: u64) -> Result<()> {
+    pub(crate) fn write_aligned(&self, bytes: &[u8], offset: u64) -> Result<()> {
         let alignment = if self.direct { self.alignment } else { 1 };
         write_fully(&self.path, bytes, offset, alignment, |rest, position| {
             self.file.write_at(rest, position)
@@ -363,6 +364,6 @@ impl File for RealFile {
 /// # Errors
 ///
 /// As [`RealFile::open`].
-pub(super) fn open(path: &Path, mode: OpenMode, access: Access) -> Result<Arc<dyn File>> {
+pub(crate) fn open(path: &Path, mode: OpenMode, access: Access) -> Result<Arc<dyn File>> {
     Ok(Arc::new(RealFile::open(path, mode, access)?))
 }

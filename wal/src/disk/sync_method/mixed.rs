@@ -22,8 +22,8 @@ use rustix::event::{PollFd, PollFlags, poll};
 use super::event_fd::EventFd;
 use super::uring::UringQueue;
 use super::writer_threads::WriterThreads;
-use super::{ALIGNMENT_MAX, Completion, DurableWrite, Submitted, WriteQueue};
 use crate::Result;
+use crate::disk::{ALIGNMENT_MAX, Completion, DurableWrite, Submitted, WriteQueue};
 
 /// A write of more bytes carries so many records that a thread's wake-up is little beside them.
 const SMALL_LEN_MAX: usize = ALIGNMENT_MAX;
@@ -34,7 +34,7 @@ const PAUSE_MAX: u32 = 16 << 10;
 
 /// See the module's documentation.
 #[derive(Debug)]
-pub(super) struct MixedQueue {
+pub(crate) struct MixedQueue {
     ring: UringQueue,
     threads: WriterThreads,
     event_fd: EventFd,
@@ -95,7 +95,7 @@ impl MixedQueue {
     /// # Errors
     ///
     /// [`Error::Io`](crate::Error::Io) if the kernel has no io_uring or forbids it.
-    pub(super) fn new(inner: Box<dyn WriteQueue>, writers_max: usize, dir: &Path) -> Result<Self> {
+    pub(crate) fn new(inner: Box<dyn WriteQueue>, writers_max: usize, dir: &Path) -> Result<Self> {
         let event_fd = EventFd::new(dir)?;
         let ring = UringQueue::with_event_fd(event_fd.clone(), dir)?;
         let threads = WriterThreads::with_event_fd(inner, writers_max, event_fd.clone());

@@ -4,36 +4,37 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use super::real_file::RealFile;
-use super::transfer::{TRANSFER_MAX, no_progress, settled};
-use super::{DurableWrite, io_error};
+use crate::disk::real::file::RealFile;
+use crate::disk::real::transfer::{TRANSFER_MAX, no_progress, settled};
+use crate::disk::{DurableWrite, io_error};
 use crate::{Error, Result};
 
 /// How often an entry that the kernel is too busy to take is offered again, each time after
 /// [`PAUSE`], so that a lasting refusal is an error within 0.1 s; and how often a write that was
 /// cancelled is made again.
-pub(super) const ATTEMPTS_MAX: u32 = 100;
+pub(crate) const ATTEMPTS_MAX: u32 = 100;
 
 /// How long to pause when the kernel refuses for the moment.
-pub(super) const PAUSE: Duration = Duration::from_millis(1);
+pub(crate) const PAUSE: Duration = Duration::from_millis(1);
 
 /// A write that the kernel has.
-pub(super) struct Flight {
-    pub(super) write: DurableWrite,
+pub(crate) struct Flight {
+    pub(crate) write: DurableWrite,
     /// How many of its bytes are durable.
-    pub(super) done: usize,
+    pub(crate) done: usize,
     /// How often it was made again without progress.
-    pub(super) attempts: u32,
+    pub(crate) attempts: u32,
 }
 
 impl Flight {
     /// A write of 8192 bytes at 4096, in a file that needs an alignment of 512.
     #[cfg(test)]
-    pub(super) fn of_8192_bytes(dir: &Path) -> Flight {
-        use super::real_file::{Access, SyncCall};
-        use super::{Buffer, OpenMode, real_file};
+    pub(crate) fn of_8192_bytes(dir: &Path) -> Flight {
+        use crate::disk::real::file::{Access, SyncCall};
+        use crate::disk::{Buffer, OpenMode};
         let access = Access { direct: false, alignment: 512, sync: SyncCall::Fdatasync };
-        let file = real_file::open(&dir.join("log"), OpenMode::CreateLog, access).unwrap();
+        let file =
+            crate::disk::real::file::open(&dir.join("log"), OpenMode::CreateLog, access).unwrap();
         let mut bytes = Buffer::with_capacity(8192);
         bytes.resize(8192);
         let write = DurableWrite { id: 3, file, offset: 4096, bytes: bytes.into() };
@@ -42,7 +43,7 @@ impl Flight {
 
     /// Takes note of how a transfer of the rest ended: `Some` if the write has ended with it,
     /// `None` if what remains is to be started.
-    pub(super) fn advance(&mut self, result: i32) -> Option<Result<()>> {
+    pub(crate) fn advance(&mut self, result: i32) -> Option<Result<()>> {
         let wanted = (self.write.bytes.len() - self.done).min(TRANSFER_MAX);
         let Ok(moved) = usize::try_from(result) else {
             let error = io::Error::from_raw_os_error(-result);
@@ -70,7 +71,7 @@ impl Flight {
         self.failed_at("write", error)
     }
 
-    pub(super) fn failed_at(&self, operation: &'static str, error: io::Error) -> Error {
+    pub(crate) fn failed_at(&self, operation: &'static str, error: io::Error) -> Error {
         let position =
             self.write.offset.saturating_add(u64::try_from(self.done).unwrap_or(u64::MAX));
         let path = RealFile::of(&self.write).map_or(Path::new(""), RealFile::path);
@@ -79,16 +80,16 @@ impl Flight {
 }
 
 /// What a write ends with that the kernel gave up, as when the thread that submitted it ends.
-pub(super) const CANCELED: i32 = rustix::io::Errno::CANCELED.raw_os_error();
+pub(crate) const CANCELED: i32 = rustix::io::Errno::CANCELED.raw_os_error();
 
 /// Whether the same call may succeed if it is simply made again.
-pub(super) fn may_pass(error: &io::Error) -> bool {
+pub(crate) fn may_pass(error: &io::Error) -> bool {
     use io::ErrorKind::{Interrupted, ResourceBusy, WouldBlock};
     matches!(error.kind(), Interrupted | ResourceBusy | WouldBlock)
 }
 
 /// Makes a call again after a signal, and a bounded number of times while the kernel is busy.
-pub(super) fn persist_while_busy(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
+pub(crate) fn persist_while_busy(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
     let mut attempts = 0;
     loop {
         match call() {

@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
 
-use super::{Lock, io_error, landing};
+use super::orphaned_writes;
+use crate::disk::{Lock, io_error};
 use crate::{Error, Result};
 
 /// The held lock.
@@ -33,7 +34,7 @@ impl Lock for LockFile {}
 
 impl Drop for LockFile {
     fn drop(&mut self) {
-        landing::release(&self.path);
+        orphaned_writes::release(&self.path);
         // To close the descriptor is not enough: a program that this process starts elsewhere has it too, for a moment.
         // A copy of the process, which drops all that it has, must not take the lock from it.
         if std::process::id() == self.holder {
@@ -48,7 +49,7 @@ impl Drop for LockFile {
 ///
 /// [`Error::Locked`] while someone holds it, [`Error::Io`] if the file cannot be opened or locked, or a write of an earlier
 /// process does not end.
-pub(super) fn lock(path: &Path) -> Result<Box<dyn Lock>> {
+pub(crate) fn lock(path: &Path) -> Result<Box<dyn Lock>> {
     Ok(Box::new(take(path)?))
 }
 
@@ -70,7 +71,7 @@ fn take(path: &Path) -> Result<LockFile> {
     let holder = std::process::id();
     let text = format!("{holder}\n");
     let _ = file.set_len(0).and_then(|()| file.write_all_at(text.as_bytes(), 0));
-    landing::wait(path)?;
+    orphaned_writes::wait(path)?;
     Ok(LockFile { file, path: path.to_path_buf(), holder })
 }
 

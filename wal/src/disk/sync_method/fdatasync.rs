@@ -10,16 +10,16 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use super::real_file::RealFile;
-use super::{Completion, DurableWrite, File, Submitted, WriteQueue};
 use crate::Result;
+use crate::disk::real::file::RealFile;
+use crate::disk::{Completion, DurableWrite, File, Submitted, WriteQueue};
 
 /// How many writes of one log may be in flight: see the head of the file.
-pub(super) const DEPTH_MAX: usize = 1;
+pub(crate) const DEPTH_MAX: usize = 1;
 
 /// Performs one write after the other, each in the submitting thread.
 #[derive(Debug, Default)]
-pub(super) struct SyncQueue {
+pub(crate) struct SyncQueue {
     /// Held from before a write until after its sync.
     one_at_a_time: Mutex<()>,
 }

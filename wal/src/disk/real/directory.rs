@@ -10,11 +10,11 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::io_error;
+use crate::disk::io_error;
 use crate::{Error, Result};
 
 /// The directory that holds this name.
-pub(super) fn parent_of(path: &Path) -> &Path {
+pub(crate) fn parent_of(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         // A bare name lies in the working directory; the root is its own parent.
@@ -28,7 +28,7 @@ pub(super) fn parent_of(path: &Path) -> &Path {
 /// # Errors
 ///
 /// [`Error::Io`] if it cannot be opened or synced.
-pub(super) fn sync(dir: &Path) -> Result<()> {
+pub(crate) fn sync(dir: &Path) -> Result<()> {
     let file = fs::File::open(dir).map_err(|error| io_error("open directory", dir, 0, error))?;
     rustix::fs::fsync(&file).map_err(|error| io_error("sync directory", dir, 0, error.into()))
 }
@@ -42,7 +42,7 @@ fn is_above_us(kind: io::ErrorKind) -> bool {
 /// # Errors
 ///
 /// [`Error::Io`] if one cannot be created or synced.
-pub(super) fn create_all(dir: &Path) -> Result<()> {
+pub(crate) fn create_all(dir: &Path) -> Result<()> {
     let mut missing: Vec<PathBuf> = Vec::new();
     let mut deepest = dir.to_path_buf();
     while !exists(&deepest)? {
@@ -74,7 +74,7 @@ pub(super) fn create_all(dir: &Path) -> Result<()> {
 /// # Errors
 ///
 /// [`Error::Io`] if that cannot be told.
-pub(super) fn exists(path: &Path) -> Result<bool> {
+pub(crate) fn exists(path: &Path) -> Result<bool> {
     path.try_exists().map_err(|error| io_error("stat", path, 0, error))
 }
 
@@ -83,7 +83,7 @@ pub(super) fn exists(path: &Path) -> Result<bool> {
 /// # Errors
 ///
 /// [`Error::Io`] if it cannot be read, [`Error::Foreign`] if a name is not UTF-8, as ours all are.
-pub(super) fn list(dir: &Path) -> Result<Vec<String>> {
+pub(crate) fn list(dir: &Path) -> Result<Vec<String>> {
     let failed = |error| io_error("list", dir, 0, error);
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed)? {

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use rustix::event::{EventfdFlags, epoll, eventfd};
 
-use super::io_error;
 use crate::Result;
+use crate::disk::io_error;
 
 /// An `eventfd` that never blocks: sync method any number of times, it is silenced once. Clones are one event fd.
 #[derive(Clone, Debug)]
-pub(super) struct EventFd(Arc<OwnedFd>);
+pub(crate) struct EventFd(Arc<OwnedFd>);
 
 impl EventFd {
     /// A silent event fd. `dir` is for errors.
@@ -19,7 +19,7 @@ impl EventFd {
     /// # Errors
     ///
     /// [`Error::Io`](crate::Error::Io) if the process may open no more descriptors.
-    pub(super) fn new(dir: &Path) -> Result<Self> {
+    pub(crate) fn new(dir: &Path) -> Result<Self> {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
         let descriptor = eventfd(0, flags);
         let descriptor = descriptor.map_err(|error| io_error("eventfd", dir, 0, error.into()))?;
@@ -28,13 +28,13 @@ impl EventFd {
 
     /// Makes the descriptor readable.
     #[expect(clippy::host_endian_bytes, reason = "the kernel takes the machine's own order")]
-    pub(super) fn ring(&self) {
+    pub(crate) fn ring(&self) {
         // Only a counter that is nearly full refuses, and then the descriptor is readable.
         let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes());
     }
 
     /// Makes the descriptor unreadable.
-    pub(super) fn silence(&self) {
+    pub(crate) fn silence(&self) {
         // It refuses when it was silent.
         let _ = rustix::io::read(&self.0, &mut [0_u8; 8]);
     }
@@ -48,7 +48,7 @@ impl AsFd for EventFd {
 
 /// Several bells as one descriptor: one of others, which is not silenced here, and one of our own.
 #[derive(Debug)]
-pub(super) struct Bells {
+pub(crate) struct Bells {
     own: EventFd,
     /// Watches both, and is readable while either rings.
     both: OwnedFd,
@@ -60,7 +60,7 @@ impl Bells {
     /// # Errors
     ///
     /// [`Error::Io`](crate::Error::Io) if the process may open no more descriptors.
-    pub(super) fn new(other: BorrowedFd<'_>) -> Result<Self> {
+    pub(crate) fn new(other: BorrowedFd<'_>) -> Result<Self> {
         let dir = Path::new("");
         let own = EventFd::new(dir)?;
         let failed = |error: rustix::io::Errno| io_error("epoll", dir, 0, error.into());
@@ -73,7 +73,7 @@ impl Bells {
     }
 
     /// The event fd of our own.
-    pub(super) fn own(&self) -> &EventFd {
+    pub(crate) fn own(&self) -> &EventFd {
         &self.own
     }
 }

@@ -1,5 +1,5 @@
 //! The first sync method: io_uring, one `WriteFixed` or `Write` with `RWF_DSYNC` on an `O_DIRECT` file for each
-//! write. Files and large buffers are [registered](super::registered).
+//! write. Files and large buffers are [registered](self::registered).
 //!
 //! Any thread submits, under a lock: it takes a free slot, puts one entry into the ring and tells
 //! the kernel at once, so that between two submissions the ring's submission side is empty. One
@@ -31,6 +31,9 @@
 //! any time: none of them may be reported as failed. The completions appear in shared memory
 //! without a call, so then they are looked for every millisecond.
 
+mod in_flight;
+mod registered;
+
 use std::fmt;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -40,18 +43,18 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use io_uring::{EnterFlags, IoUring, opcode, types};
 use rustix::io::ReadWriteFlags;
 
+use self::in_flight::{Flight, PAUSE, persist_while_busy};
+use self::registered::{BUFFER_LEN_MAX, BUFFER_LEN_MIN, Slots};
 use super::event_fd::EventFd;
 use super::pwritev2::write_durably;
-use super::real_file::RealFile;
-use super::registered::{BUFFER_LEN_MAX, BUFFER_LEN_MIN, Slots};
-use super::transfer::{TRANSFER_MAX, offset_after};
-use super::uring_flight::{Flight, PAUSE, persist_while_busy};
-use super::{Buffer, Completion, DurableWrite, Submitted, WriteQueue, io_error};
 use crate::Result;
+use crate::disk::real::file::RealFile;
+use crate::disk::real::transfer::{TRANSFER_MAX, offset_after};
+use crate::disk::{Buffer, Completion, DurableWrite, Submitted, WriteQueue, io_error};
 
 /// How many writes of one log may be in flight: twice what still gained in the measurements behind
 /// the ladder, for devices with deeper queues.
-pub(super) const DEPTH_MAX: usize = 16;
+pub(crate) const DEPTH_MAX: usize = 16;
 
 /// What is shared between submitters and the waiter.
 struct State {
@@ -65,7 +68,7 @@ struct State {
 }
 
 /// Durable writes through one ring.
-pub(super) struct UringQueue {
+pub(crate) struct UringQueue {
     /// SyncMethod by the kernel at each completion, for event loops.
     event_fd: Option<EventFd>,
     /// Invariant: the submission side is touched only under `state`, the completion side only under
@@ -89,7 +92,7 @@ impl UringQueue {
     /// # Errors
     ///
     /// [`Error::Io`] if the kernel has no io_uring or forbids it.
-    pub(super) fn new(dir: &Path) -> Result<Self> {
+    pub(crate) fn new(dir: &Path) -> Result<Self> {
         let ring = set_up().map_err(|error| io_error("io_uring_setup", dir, 0, error))?;
         let slots = std::array::from_fn(|_| None);
         let files = Slots::for_files(|count| ring.submitter().register_files_sparse(count));
@@ -105,7 +108,7 @@ impl UringQueue {
     /// # Errors
     ///
     /// As for [`UringQueue::new`].
-    pub(super) fn with_event_fd(event_fd: EventFd, dir: &Path) -> Result<Self> {
+    pub(crate) fn with_event_fd(event_fd: EventFd, dir: &Path) -> Result<Self> {
         let mut queue = Self::new(dir)?;
         let registered = queue.ring.submitter().register_eventfd(event_fd.as_fd().as_raw_fd());
         registered.map_err(|error| io_error("io_uring_register", dir, 0, error))?;
@@ -264,13 +267,13 @@ impl UringQueue {
     }
 
     /// Takes what the kernel has finished, and leaves the event fd alone.
-    pub(super) fn fetch(&self) -> Vec<Completion> {
+    pub(crate) fn fetch(&self) -> Vec<Completion> {
         let _turn = self.waiter.lock().unwrap_or_else(PoisonError::into_inner);
         if self.is_busy() { self.take() } else { Vec::new() }
     }
 
     /// Whether the kernel has refused a write, so that nothing is submitted to the ring any more.
-    pub(super) fn has_refused(&self) -> bool {
+    pub(crate) fn has_refused(&self) -> bool {
         self.state().refused
     }
 
