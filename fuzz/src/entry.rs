@@ -6,7 +6,7 @@
 use std::sync::{Arc, OnceLock};
 
 use strandline_engine::{Batch, ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Index, Result};
-use strandline_server::entry as command;
+use strandline_redis::state::entry as command;
 use strandline_wal::disk::SimulatedDisk;
 
 use crate::{Choices, store};

@@ -8,7 +8,7 @@ use std::fmt;
 
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
-use strandline_server::resp::{Limits, Parsed, Parser, ProtocolError};
+use strandline_redis::resp::{Limits, Parsed, Parser, ProtocolError};
 
 use crate::Choices;
 

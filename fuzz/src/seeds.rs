@@ -1,7 +1,7 @@
 //! The inputs that a corpus begins with: valid files, and programs that do something of everything.
 
 use strandline_engine::{Batch, EntryHeader, EntryKind, KeyspaceId};
-use strandline_server::entry as command;
+use strandline_redis::state::entry as command;
 use strandline_wal::Lsn;
 use strandline_wal::disk::simulated::Random;
 use strandline_wal::frame::GroupHeader;

@@ -36,6 +36,7 @@
 
 mod consensus;
 mod error;
+pub mod group;
 mod message;
 mod options;
 mod read;

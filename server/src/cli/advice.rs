@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::shell::quoted;
+use crate::cli::shell::quoted;
 
 /// What to add to this error of the log, or of what has one below it; nothing where the error says all.
 pub(crate) fn advice_on(error: &(dyn Error + 'static)) -> String {

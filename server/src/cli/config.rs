@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 use super::{ConfigArguments, Outcome};
 use crate::config::{Config, SETTINGS};
-use crate::start;
+use crate::runtime::start;
 
 /// What to look at.
 #[derive(Debug, Subcommand)]

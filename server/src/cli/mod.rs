@@ -19,6 +19,7 @@ mod error;
 mod harness;
 mod offline;
 mod serve;
+pub(crate) mod shell;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -27,7 +28,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::config::{Config, ConfigError};
-use crate::start;
+use crate::runtime::start;
 use offline::{inspect, repair, verify};
 
 /// Why a verb did not end well.

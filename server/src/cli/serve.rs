@@ -5,8 +5,9 @@ use std::path::PathBuf;
 
 use super::{ConfigArguments, Outcome, Trouble};
 use crate::config::Origin;
-use crate::shutdown::Signals;
-use crate::{descriptors, start};
+use crate::connection::descriptors;
+use crate::runtime::shutdown::Signals;
+use crate::runtime::start;
 
 /// Flags of `serve`. They go over the environment, which goes over the file.
 #[derive(Debug, clap::Args)]

@@ -2,7 +2,7 @@
 
 use strandline_replication::RejectReason;
 
-use crate::refusal::{DISK_FULL, THROTTLED};
+use strandline_redis::error::{DISK_FULL, THROTTLED};
 
 /// The answer to what was not done, in words that clients act on: they retry `CLUSTERDOWN`.
 pub(super) fn refusal_text(reason: &RejectReason) -> String {

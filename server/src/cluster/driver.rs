@@ -30,10 +30,10 @@ use super::health::{self, Health};
 use super::link::PIECE_LEN;
 use super::members::Shelf;
 use super::question::Questions;
-use super::{Book, Frame, Peers};
-use crate::apply::keyspaces_missing;
-use crate::clock::{self, Randomness};
-use crate::submission::{Mailbox, Submissions};
+use super::{Frame, PeerAddresses, Peers};
+use crate::runtime::submission::{Mailbox, Submissions};
+use strandline_node::clock::{self, Randomness};
+use strandline_redis::state::apply::keyspaces_missing;
 
 /// The length of a tick.
 pub const TICK: Duration = Duration::from_millis(10);
@@ -234,7 +234,7 @@ impl Driver {
                 Some(answer) => self.take_answer(&answer),
                 None => tracing::warn!(%from, "an answer that cannot be read"),
             },
-            Frame::Book(bytes) => match Book::decode(&bytes) {
+            Frame::PeerAddresses(bytes) => match PeerAddresses::decode(&bytes) {
                 Some(book) => self.take_book(book),
                 None => tracing::warn!(%from, "a list of nodes that cannot be read"),
             },

@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 use strandline_engine::Index;
 use strandline_replication::ReplicaId;
 
-use super::question::Mark;
-use crate::machine::UNKNOWN_REPLY;
-use crate::resp::Protocol;
-use crate::submission::{Mailbox, Run};
+use super::question::LogId;
+use crate::runtime::machine::UNKNOWN_REPLY;
+use crate::runtime::submission::{Mailbox, ProposalBatch};
+use strandline_redis::resp::Protocol;
 
 /// After so long a forward is forgotten; its session has given up long before.
 const FORWARD_TIME_MAX: Duration = Duration::from_secs(60);
@@ -48,7 +48,7 @@ pub(super) struct Answer<'a> {
     /// Of the forward.
     pub(super) id: u64,
     /// Where its last entry stands.
-    pub(super) mark: Mark,
+    pub(super) mark: LogId,
     /// The replies, or why nothing was proposed.
     pub(super) outcome: Result<&'a [u8], &'a [u8]>,
 }
@@ -57,7 +57,7 @@ pub(super) struct Answer<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Forwards {
     /// By the id of the forward: to whom it went, and until when an answer is waited for.
-    runs: BTreeMap<u64, (Run, ReplicaId, Instant)>,
+    runs: BTreeMap<u64, (ProposalBatch, ReplicaId, Instant)>,
     /// Who leads, and since when that is known.
     leader: Option<ReplicaId>,
     led_since: Option<Instant>,
@@ -65,12 +65,12 @@ pub(super) struct Forwards {
 
 impl Forwards {
     /// A run was sent to `leader`.
-    pub(super) fn insert(&mut self, id: u64, run: Run, leader: ReplicaId) {
+    pub(super) fn insert(&mut self, id: u64, run: ProposalBatch, leader: ReplicaId) {
         self.runs.insert(id, (run, leader, Instant::now() + FORWARD_TIME_MAX));
     }
 
     /// The run of this forward, if it still waits.
-    pub(super) fn take(&mut self, id: u64) -> Option<Run> {
+    pub(super) fn take(&mut self, id: u64) -> Option<ProposalBatch> {
         self.runs.remove(&id).map(|(run, ..)| run)
     }
 
@@ -83,7 +83,7 @@ impl Forwards {
             (self.leader, self.led_since) = (leader, Some(now));
         }
         let had_time = self.led_since.is_some_and(|at| now.duration_since(at) > patience);
-        let is_lost = |(_, to, until): &(Run, ReplicaId, Instant)| {
+        let is_lost = |(_, to, until): &(ProposalBatch, ReplicaId, Instant)| {
             had_time && self.leader != Some(*to) || now >= *until
         };
         let lost: Vec<u64> =
@@ -168,7 +168,7 @@ impl<'a> Answer<'a> {
             [1, 0, 0, 0, 0, 0, 0, 0] => Err(text),
             _ => return None,
         };
-        let mark = Mark { index: Index(u64_at(header, 16)), term: u64_at(header, 24) };
+        let mark = LogId { index: Index(u64_at(header, 16)), term: u64_at(header, 24) };
         Some(Answer { id: u64_at(header, 0), mark, outcome })
     }
 }
@@ -202,7 +202,7 @@ mod tests {
             assert_eq!(Forward::decode(&bytes[..len]), None);
         }
         for outcome in [Ok(&b"+OK\r\n"[..]), Err(&b"no"[..])] {
-            let mark = Mark { index: Index(9), term: 1 << 33 };
+            let mark = LogId { index: Index(9), term: 1 << 33 };
             let bytes = Answer { id: 7, mark, outcome }.encode();
             assert_eq!(Answer::decode(&bytes), Some(Answer { id: 7, mark, outcome }));
             assert_eq!(Answer::decode(&bytes[..ANSWER_HEADER_LEN - 1]), None);

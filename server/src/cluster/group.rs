@@ -12,12 +12,12 @@ use strandline_replication::{ReplicaId, Status};
 use tokio::sync::oneshot;
 
 use super::Frame;
-use super::nodes::{Node, Nodes};
-use super::peers::{Outgoing, Way};
-use super::question::{Mark, Spread};
+use super::nodes::{NodeInfo, NodeList};
+use super::peers::Way;
+use super::question::{LogId, Spread};
 use super::time::LeaderTime;
-use crate::clock;
-use crate::submission::Run;
+use crate::runtime::submission::ProposalBatch;
+use strandline_node::clock;
 
 /// Bytes of peers' frames that wait for the replica at the most. More are dropped, which costs the
 /// peers a retry: a replica that cannot keep up must not run out of memory.
@@ -37,7 +37,7 @@ pub enum Input {
     /// A linearizable read: told when the state may be read.
     Read(oneshot::Sender<Result<(), String>>),
     /// How far the write at this mark has come; told nothing if nobody can tell now.
-    Question(Mark, oneshot::Sender<Option<Spread>>),
+    Question(LogId, oneshot::Sender<Option<Spread>>),
     /// What a peer has sent.
     Frame(ReplicaId, Frame),
     /// A peer's end of a connection was closed.
@@ -60,7 +60,7 @@ pub enum Command {
     /// Hand the lead to any node that is up to date.
     StepDown,
     /// Take a node in, or give one another address.
-    Add(Node),
+    Add(NodeInfo),
     /// Make a learner that has caught up a voter.
     Promote(ReplicaId),
     /// Remove a node.
@@ -78,7 +78,7 @@ pub struct Proposal {
     /// Their payloads.
     pub payloads: Vec<Vec<u8>>,
     /// Who waits for the answers, if anybody does.
-    pub run: Option<Run>,
+    pub run: Option<ProposalBatch>,
 }
 
 /// See the module's documentation.
@@ -92,7 +92,7 @@ pub struct Group {
     /// Whether it votes and has no state.
     is_witness: bool,
     /// The nodes of the cluster, as far as they are known now.
-    nodes: RwLock<Arc<Nodes>>,
+    nodes: RwLock<Arc<NodeList>>,
     /// What is known of the replica.
     board: Mutex<Option<Arc<Status>>>,
     /// Bytes of frames in the channel.
@@ -115,7 +115,7 @@ pub struct Group {
 
 impl Group {
     /// The two ends: for everybody, and for the replica's thread.
-    pub fn new(nodes: Nodes, election: Duration) -> (Arc<Group>, Receiver<Input>) {
+    pub fn new(nodes: NodeList, election: Duration) -> (Arc<Group>, Receiver<Input>) {
         let (inputs, received) = mpsc::channel();
         let group = Group {
             inputs,
@@ -166,7 +166,7 @@ impl Group {
 
     /// Hands over what a peer has sent, if there is room.
     pub fn receive(&self, from: ReplicaId, frame: Frame) {
-        let cost = Outgoing::cost(&frame);
+        let cost = 64 + frame.body().len();
         if self.frames_len.fetch_add(cost, Ordering::Relaxed) > FRAMES_LEN_MAX {
             self.frames_len.fetch_sub(cost, Ordering::Relaxed);
             return;
@@ -176,7 +176,7 @@ impl Group {
 
     /// A frame has been taken out of the channel.
     pub(super) fn taken(&self, frame: &Frame) {
-        self.frames_len.fetch_sub(Outgoing::cost(frame), Ordering::Relaxed);
+        self.frames_len.fetch_sub(64 + frame.body().len(), Ordering::Relaxed);
     }
 
     /// A link to a peer, or from it, has ended.
@@ -219,7 +219,7 @@ impl Group {
     }
 
     /// How far the write at `mark` has come, according to whoever leads; none if nobody can tell now.
-    pub async fn spread(&self, mark: Mark) -> Option<Spread> {
+    pub async fn spread(&self, mark: LogId) -> Option<Spread> {
         // The board is as old as a tick, and what is durable somewhere stays so.
         let known = self.status().and_then(|status| Spread::of(&status, mark));
         if known.is_some() {
@@ -294,12 +294,12 @@ impl Group {
     }
 
     /// The nodes of the cluster, as far as they are known now.
-    pub fn nodes(&self) -> Arc<Nodes> {
+    pub fn nodes(&self) -> Arc<NodeList> {
         self.nodes.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The nodes are these now.
-    pub(super) fn set_nodes(&self, nodes: Arc<Nodes>) {
+    pub(super) fn set_nodes(&self, nodes: Arc<NodeList>) {
         *self.nodes.write().unwrap_or_else(PoisonError::into_inner) = nodes;
     }
 

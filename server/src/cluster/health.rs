@@ -14,7 +14,7 @@ use strandline_wal::{Space, Stats};
 
 use super::driver::Driver;
 use crate::config::Config;
-use crate::memory;
+use strandline_node::memory;
 
 /// How long to wait before handing over again.
 const PAUSE: Duration = Duration::from_secs(5);

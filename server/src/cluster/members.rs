@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use strandline_engine::{EntryHeader, EntryKind, Index};
+use strandline_engine::{EntryHeader, Index};
 use strandline_replication::{
     Event, Member, MemberRole, MembershipChange, Outcome, PeerState, PeerStatus, RejectReason,
     ReplicaId, Role, Status,
@@ -20,14 +20,12 @@ use strandline_replication::{
 use strandline_wal::disk::Disk;
 use tokio::sync::oneshot;
 
-use super::Book;
+use super::PeerAddresses;
 use super::answer::refusal_text;
 use super::driver::Driver;
 use super::group::Proposal;
-use super::nodes::{self, Node, Nodes};
-use crate::clock;
-use crate::entry;
-use crate::machine::{OPCODE_NODES, Shared};
+use super::nodes::{self, NodeInfo, NodeList};
+use crate::runtime::machine::{ADDRESSES, Shared};
 
 /// A learner that lacks no more entries than this is made a voter: at full load it never lacks none.
 pub const LAG_ENTRIES_MAX: u64 = 4096;
@@ -48,7 +46,7 @@ pub(super) type Sender = oneshot::Sender<Result<(), String>>;
 
 impl Driver {
     /// A book has come, from the log or from another node. The newer one counts.
-    pub(super) fn take_book(&self, book: Book) {
+    pub(super) fn take_book(&self, book: PeerAddresses) {
         let Some(nodes) = self.group.nodes().after(&book) else { return };
         if let Err(error) = book.save(&*self.shelf.disk, &self.shelf.dir) {
             // It comes again from the others; without them it would not be of use.
@@ -83,7 +81,7 @@ impl Driver {
     }
 
     /// Takes a node in: as a learner, or as a witness.
-    pub(super) fn add(&mut self, node: &Node, sender: Sender) {
+    pub(super) fn add(&mut self, node: &NodeInfo, sender: Sender) {
         let nodes = self.group.nodes();
         let member = self.replica.status().membership.get(node.id);
         if let Err(reason) = may_add(node, &nodes, member, self.peers.is_protected()) {
@@ -157,11 +155,9 @@ impl Driver {
     fn propose_book(&mut self, list: &str, id_last: u64) -> Result<(), String> {
         // A list that no node can read would stop all of them. This one's own line may be of other addresses than the book's.
         nodes::check_list(list).map_err(|error| format!("ERR {error}"))?;
-        let header =
-            EntryHeader { time_ms: clock::now_ms(), ..EntryHeader::of_kind(EntryKind::COMMAND) };
-        let mut payload = Vec::new();
-        let arguments = [&id_last.to_le_bytes()[..], list.as_bytes()];
-        entry::encode(&mut payload, &header, OPCODE_NODES, arguments.into_iter());
+        let mut payload = EntryHeader::of_kind(ADDRESSES).encode().to_vec();
+        payload.extend_from_slice(&id_last.to_le_bytes());
+        payload.extend_from_slice(list.as_bytes());
         match self.offer_entries(vec![payload]) {
             Some(Outcome::Accepted { .. }) => Ok(()),
             Some(Outcome::Refused { reason, .. }) => Err(refusal_text(&reason)),
@@ -173,8 +169,8 @@ impl Driver {
 /// Whether this node may be added, or given another address. A member that is not in the book is put there again:
 /// another node, added at the same moment, has taken its line.
 fn may_add(
-    node: &Node,
-    nodes: &Nodes,
+    node: &NodeInfo,
+    nodes: &NodeList,
     member: Option<Member>,
     is_protected: bool,
 ) -> Result<(), String> {
@@ -202,7 +198,7 @@ fn may_add(
 
 /// The answer for a node that is not in the book. One that was removed may be asked for again: who steers may have
 /// looked just before it went.
-fn may_be_gone(nodes: &Nodes, id: ReplicaId) -> Result<(), String> {
+fn may_be_gone(nodes: &NodeList, id: ReplicaId) -> Result<(), String> {
     match id.0 <= nodes.id_last {
         true => Ok(()),
         false => Err(format!("ERR node {id} is not of this cluster")),
@@ -287,8 +283,8 @@ pub(super) mod tests {
     /// `cluster remove` ended with an error when the node went between its last look and its next step.
     #[test]
     fn a_node_is_removed_twice_and_one_that_never_was_is_not() {
-        let nodes = Nodes::parse(1, "1=a:1@2,2=a:3@4").unwrap();
-        let book = Book { index: 9, id_last: 3, list: "1=a:1@2".into() };
+        let nodes = NodeList::parse(1, "1=a:1@2,2=a:3@4").unwrap();
+        let book = PeerAddresses { index: 9, id_last: 3, list: "1=a:1@2".into() };
         let nodes = nodes.after(&book).unwrap();
         assert_eq!(may_be_gone(&nodes, ReplicaId(2)), Ok(()));
         assert_eq!(may_be_gone(&nodes, ReplicaId(3)), Ok(()));
@@ -298,10 +294,11 @@ pub(super) mod tests {
     /// Of two nodes that were added at once one was in the book, and the other could never come into it.
     #[test]
     fn a_member_that_the_book_lacks_is_put_there_again() {
-        let nodes = Nodes::parse(1, "1=127.0.0.1:1@2").unwrap();
-        let book = Book { index: 9, id_last: 3, list: "1=127.0.0.1:1@2,3=127.0.0.1:5@6".into() };
+        let nodes = NodeList::parse(1, "1=127.0.0.1:1@2").unwrap();
+        let book =
+            PeerAddresses { index: 9, id_last: 3, list: "1=127.0.0.1:1@2,3=127.0.0.1:5@6".into() };
         let nodes = nodes.after(&book).unwrap();
-        let node = Nodes::parse(2, "2=127.0.0.1:3@4").unwrap().own().clone();
+        let node = NodeList::parse(2, "2=127.0.0.1:3@4").unwrap().own().clone();
         let member = Member { id: ReplicaId(2), role: MemberRole::Learner };
         assert_eq!(may_add(&node, &nodes, Some(member), false), Ok(()));
         assert!(may_add(&node, &nodes, None, false).unwrap_err().contains("was used before"));

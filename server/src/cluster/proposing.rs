@@ -16,10 +16,10 @@ use super::answer::refusal_text;
 use super::driver::Driver;
 use super::forward::{Answer, Forward};
 use super::group::Proposal;
-use super::question::Mark;
-use crate::clock;
-use crate::resp::Reply;
-use crate::submission::{Mailbox, Run};
+use super::question::LogId;
+use crate::runtime::submission::{Mailbox, ProposalBatch};
+use strandline_node::clock;
+use strandline_redis::resp::Reply;
 
 /// Bytes of entries that are offered together at the most. What is larger is offered alone, so that nobody else is
 /// refused because it is too large.
@@ -31,7 +31,7 @@ struct Offer {
     payloads: Vec<Vec<u8>>,
     len: usize,
     /// How many entries each has, and who waits for their answers.
-    runs: Vec<(u64, Option<Run>)>,
+    runs: Vec<(u64, Option<ProposalBatch>)>,
 }
 
 impl Driver {
@@ -104,10 +104,10 @@ impl Driver {
     }
 
     /// The first entry of the first run stands at `first`.
-    fn register(&self, runs: Vec<(u64, Option<Run>)>, mut first: Index, term: Term) {
+    fn register(&self, runs: Vec<(u64, Option<ProposalBatch>)>, mut first: Index, term: Term) {
         let mut submissions = self.submissions.lock();
         for (count, run) in runs {
-            submissions.extend(run.map(|run| Run { first, term: term.0, ..run }));
+            submissions.extend(run.map(|run| ProposalBatch { first, term: term.0, ..run }));
             first.0 += count;
         }
     }
@@ -116,7 +116,7 @@ impl Driver {
         self.replica.hard_state().term
     }
 
-    fn forward(&mut self, leader: ReplicaId, payloads: Vec<Vec<u8>>, run: Option<Run>) {
+    fn forward(&mut self, leader: ReplicaId, payloads: Vec<Vec<u8>>, run: Option<ProposalBatch>) {
         // Nobody forwards for others twice, and housekeeping is the leader's own.
         let Some(run) = run else { return };
         if Arc::ptr_eq(&run.mailbox, &self.remote) {
@@ -132,14 +132,14 @@ impl Driver {
     }
 
     /// Answers a run of which nothing was proposed.
-    pub(super) fn refuse(&self, run: Option<Run>, reason: &RejectReason) {
+    pub(super) fn refuse(&self, run: Option<ProposalBatch>, reason: &RejectReason) {
         let Some(run) = run else { return };
         self.answer(run, refusal_text(reason).as_bytes());
     }
 
-    fn answer(&self, mut run: Run, text: &[u8]) {
+    fn answer(&self, mut run: ProposalBatch, text: &[u8]) {
         if Arc::ptr_eq(&run.mailbox, &self.remote) {
-            let answer = Answer { id: run.number, mark: Mark::default(), outcome: Err(text) };
+            let answer = Answer { id: run.number, mark: LogId::default(), outcome: Err(text) };
             self.peers.send(ReplicaId(run.session), Frame::ForwardAnswer(answer.encode()));
             return;
         }
@@ -152,7 +152,7 @@ impl Driver {
     }
 
     pub(super) fn take_forward(&mut self, from: ReplicaId, forward: Forward) {
-        let run = Run {
+        let run = ProposalBatch {
             first: Index(0),
             term: 0,
             count: u64::try_from(forward.payloads.len()).unwrap_or(u64::MAX),

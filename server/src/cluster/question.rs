@@ -26,17 +26,17 @@ use super::driver::Driver;
 
 /// A place in the replicated log that a client was told of: its last write, or what it may have read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Mark {
+pub struct LogId {
     /// Where the write stands.
     pub index: Index,
     /// In which term it was taken; who leads in this or a later one has it, once it is committed.
     pub term: u64,
 }
 
-impl Mark {
+impl LogId {
     /// The later of two, in each respect.
-    pub fn max(self, other: Mark) -> Mark {
-        Mark { index: self.index.max(other.index), term: self.term.max(other.term) }
+    pub fn max(self, other: LogId) -> LogId {
+        LogId { index: self.index.max(other.index), term: self.term.max(other.term) }
     }
 }
 
@@ -51,7 +51,7 @@ pub struct Spread {
 
 impl Spread {
     /// As far as this replica knows; none if it does not lead, or in an older term.
-    pub fn of(status: &Status, mark: Mark) -> Option<Spread> {
+    pub fn of(status: &Status, mark: LogId) -> Option<Spread> {
         if status.role != Role::Leader || status.term < Term(mark.term) {
             return None;
         }
@@ -70,10 +70,10 @@ pub(super) struct Questions {
 
 impl Driver {
     /// A session asks; told nothing if nobody can tell now.
-    pub(super) fn ask(&mut self, mark: Mark, sender: oneshot::Sender<Option<Spread>>) {
+    pub(super) fn ask(&mut self, mark: LogId, sender: oneshot::Sender<Option<Spread>>) {
         let status = self.replica.status();
         // What was applied here is of no later term than this.
-        let mark = mark.max(Mark { index: Index(0), term: status.term.0 });
+        let mark = mark.max(LogId { index: Index(0), term: status.term.0 });
         let leader = status.leader.filter(|leader| *leader != self.group.own);
         let Some(leader) = leader else {
             let _ = sender.send(Spread::of(&status, mark));
@@ -110,7 +110,7 @@ impl Driver {
     }
 }
 
-fn encode(id: u64, mark: Mark) -> Vec<u8> {
+fn encode(id: u64, mark: LogId) -> Vec<u8> {
     [id, mark.index.0, mark.term].map(u64::to_le_bytes).concat()
 }
 
@@ -121,9 +121,9 @@ fn words<const COUNT: usize>(bytes: &[u8]) -> Option<[u64; COUNT]> {
 }
 
 /// None if the bytes are no question.
-fn decode(bytes: &[u8]) -> Option<(u64, Mark)> {
+fn decode(bytes: &[u8]) -> Option<(u64, LogId)> {
     let [id, index, term] = words(bytes)?;
-    Some((id, Mark { index: Index(index), term }))
+    Some((id, LogId { index: Index(index), term }))
 }
 
 fn encode_answer(id: u64, spread: Option<Spread>) -> Vec<u8> {
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn questions_and_answers_come_back_and_pieces_are_refused() {
-        let mark = Mark { index: Index(1 << 40), term: 7 };
+        let mark = LogId { index: Index(1 << 40), term: 7 };
         let bytes = encode(9, mark);
         assert_eq!(decode(&bytes), Some((9, mark)));
         assert_eq!((decode(&bytes[..23]), decode(&[&bytes[..], b"x"].concat())), (None, None));

@@ -16,7 +16,7 @@ use strandline_replication::{ReplicaId, Role};
 
 use super::Frame;
 use super::driver::Driver;
-use crate::clock;
+use strandline_node::clock;
 
 /// How often a leader says what time it is, in microseconds. In between all clocks go on by themselves.
 const TOLD_EVERY_US: u64 = 200_000;

@@ -321,7 +321,7 @@ impl Config {
             None => u64::try_from(self.number(name)).unwrap_or(0),
             Some(percent) => {
                 let percent = percent.expect("a share is kept in normalised form");
-                crate::memory::total().unwrap_or(0) / 100 * percent
+                strandline_node::memory::total().unwrap_or(0) / 100 * percent
             }
         }
     }

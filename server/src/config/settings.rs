@@ -4,7 +4,7 @@
 //! although they steer nothing here (marked *accepted*), because clients, tools and configuration
 //! files set them.
 
-use crate::backup::standing_file::Target;
+use crate::replicaof::state_file::Target;
 
 /// What values a setting takes.
 #[derive(Clone, Copy, Debug)]

@@ -14,7 +14,7 @@ use super::{Target, connect, leader_address, leader_fields};
 use crate::cli::error::{Error, Result};
 use crate::cli::harness::client::Reply;
 use crate::cli::output;
-use crate::cluster::Node;
+use crate::cluster::NodeInfo;
 use crate::cluster::members::LAG_ENTRIES_MAX;
 
 /// How often to look how far it is.
@@ -70,7 +70,7 @@ enum Step {
 
 pub(super) fn add(args: &AddArgs) -> Result<bool> {
     let node =
-        Node::parse(&args.new).map_err(|error| Error::Usage { reason: error.to_string() })?;
+        NodeInfo::parse(&args.new).map_err(|error| Error::Usage { reason: error.to_string() })?;
     let step = |members: &[Member]| add_step(&node, members);
     let fields = leader_fields(&args.target)?;
     let cluster = fields.get("cluster_id").map_or("1", String::as_str);
@@ -82,7 +82,7 @@ pub(super) fn add(args: &AddArgs) -> Result<bool> {
     change(&args.target, Duration::from_secs(args.seconds), node.id.0, &hint, step)
 }
 
-fn add_step(node: &Node, members: &[Member]) -> Step {
+fn add_step(node: &NodeInfo, members: &[Member]) -> Step {
     let id = node.id.to_string();
     let Some(member) = members.iter().find(|member| member.get("id") == id) else {
         return Step::Ask(vec!["ADD".into(), node.to_string()]);
@@ -233,8 +233,8 @@ fn ask(target: &Target, words: &[String]) -> Result<Option<String>> {
 mod tests {
     use super::*;
 
-    fn node() -> Node {
-        Node::parse("4=h:1@2").expect("a node")
+    fn node() -> NodeInfo {
+        NodeInfo::parse("4=h:1@2").expect("a node")
     }
 
     fn asked(lines: &[&str]) -> String {

@@ -28,7 +28,7 @@ use strandline_wal::disk::{Disk, RealDisk, SyncMethod, VERDICT_FILE};
 use super::certificates;
 use crate::cli::ConfigArguments;
 use crate::cli::error::{Error, Result};
-use crate::cluster::{Node, Nodes};
+use crate::cluster::{NodeInfo, NodeList};
 use crate::config::{Config, Origin};
 
 /// Numbers of clusters are below this: any reader of JSON keeps them whole.
@@ -88,7 +88,7 @@ pub(crate) struct Formed {
 /// What was made for one node.
 #[derive(Debug)]
 pub(crate) struct FormedNode {
-    node: Node,
+    node: NodeInfo,
     dir: PathBuf,
     /// Its file of settings.
     pub(crate) config: PathBuf,
@@ -123,7 +123,7 @@ pub(super) fn init(args: &InitArgs) -> Result<bool> {
 pub(crate) fn form(order: Form) -> Result<Formed> {
     let usage = |reason: String| Error::Usage { reason };
     let first = order.nodes.split('=').next().and_then(|id| id.trim().parse().ok()).unwrap_or(0);
-    let nodes = Nodes::parse(first, &order.nodes).map_err(|error| usage(error.to_string()))?;
+    let nodes = NodeList::parse(first, &order.nodes).map_err(|error| usage(error.to_string()))?;
     let settings = &order.settings;
     if let Some(name) = ONE_NODES.iter().find(|name| !settings.get(name).is_empty()) {
         return Err(usage(format!(
@@ -183,7 +183,7 @@ impl Files {
     }
 
     /// Refuses if anything is there that would be made.
-    fn check(&self, nodes: &Nodes) -> Result<()> {
+    fn check(&self, nodes: &NodeList) -> Result<()> {
         for node in nodes.all() {
             let dir = self.data(node.id);
             if let Some(found) = first_name(&dir)? {
@@ -207,9 +207,15 @@ impl Files {
     }
 
     /// The text of a node's file.
-    fn settings_of(&self, node: &Node, nodes: &Nodes, cluster_id: u64, order: &Form) -> String {
+    fn settings_of(
+        &self,
+        node: &NodeInfo,
+        nodes: &NodeList,
+        cluster_id: u64,
+        order: &Form,
+    ) -> String {
         let (id, dir) = (node.id, self.data(node.id));
-        let list: Vec<String> = nodes.all().map(Node::to_string).collect();
+        let list: Vec<String> = nodes.all().map(NodeInfo::to_string).collect();
         let mut text = format!("# Node {id} of cluster {cluster_id}.\n");
         let mut set = |name: &str, value: &str| {
             let value = toml::Value::String(value.to_owned());
@@ -398,7 +404,7 @@ mod tests {
             assert_eq!(config.number("node-id"), i64::try_from(id).unwrap());
             assert_eq!(config.get("cluster-id"), formed.cluster_id.to_string());
             assert_eq!((config.get("port"), config.get("maxclients")), ("1", "77"));
-            let nodes = Nodes::parse(id, config.get("cluster")).unwrap();
+            let nodes = NodeList::parse(id, config.get("cluster")).unwrap();
             assert!(nodes.get(ReplicaId(3)).unwrap().is_witness);
             crate::cluster::Secret::load(Path::new(config.get("cluster-secret-file"))).unwrap();
         }

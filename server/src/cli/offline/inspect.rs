@@ -11,8 +11,8 @@ use std::sync::Arc;
 use clap::{Args, ValueEnum};
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
-use crate::backup::standing_file;
 use crate::cli::error::{self, Error, Result};
+use crate::replicaof::state_file;
 
 /// Show what stands in a file, as far as it can be read.
 #[derive(Debug, Args)]
@@ -82,7 +82,7 @@ fn describe(args: &InspectArgs) -> Result<String> {
                 },
             )?
         }
-        FileKind::Standing => standing_file::inspect(&*disk, path)?,
+        FileKind::Standing => state_file::inspect(&*disk, path)?,
     };
     Ok(text)
 }

@@ -18,9 +18,9 @@ use strandline_wal::{Lsn, Positions, Salvage, Tail};
 
 use super::store::{StoreArgs, StoreAtRest};
 use super::verify::{self, Corruption, HARD_STATE_FILE, reach, verify_store};
-use crate::backup::standing_file;
 use crate::cli::error::{self, Result};
-use crate::shell::quoted;
+use crate::cli::shell::quoted;
+use crate::replicaof::state_file;
 
 /// Say what is wrong with the log of a store that is not running, and repair it.
 #[derive(Debug, Args)]
@@ -174,11 +174,11 @@ fn move_aside(state: &Path) -> String {
 /// How all that is corrupt beside the log comes back without a backup, if it does: tables from a log that is sound and was
 /// never trimmed.
 fn remedy(found: &verify::Report, dir: &Path) -> Option<String> {
-    let (state, standing) = (state_dir(dir), group_dir(dir).join(standing_file::STANDING_FILE));
+    let (state, standing) = (state_dir(dir), group_dir(dir).join(state_file::STATE_FILE));
     let is_whole = found.first == 1 && found.damages.is_empty() && found.tail == Tail::Clean;
     let mut steps = Vec::new();
     if found.others.iter().any(|one| one.is_in(&standing)) {
-        steps.push(standing_file::remedy(&standing));
+        steps.push(state_file::remedy(&standing));
         if found.lacks_standing.is_some() {
             steps.push(format!(
                 "if it was a node of a cluster, it lacks {HARD_STATE_FILE}: {TAKE_IN_AGAIN}"
@@ -223,8 +223,7 @@ fn peer(disk: &dyn Disk, dir: &Path) -> Option<String> {
             "this is a replica of a cluster: start it, and its peers send what is corrupt; if it does not start, {TAKE_IN_AGAIN}"
         ));
     }
-    let follows =
-        standing_file::read(disk, &group.join(standing_file::STANDING_FILE)).ok()?.follows?;
+    let follows = state_file::read(disk, &group.join(state_file::STATE_FILE)).ok()?.follows?;
     Some(format!(
         "this is a backup of {follows}: move the directory away, start it with an empty one (and an empty spare directory, if it has one), and type there REPLICAOF {} \
          (unless its settings say so; before it CONFIG SET masterauth if the primary has a password): it sends everything",

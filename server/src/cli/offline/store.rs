@@ -17,8 +17,8 @@ use strandline_wal::{SpareDirectory, with_spare};
 
 use super::inspect::reading_disk;
 use crate::cli::error::{Error, Result};
+use crate::cli::shell::quoted;
 use crate::config::{Config, ConfigError};
-use crate::shell::quoted;
 
 /// The file that a log is locked by.
 const LOCK_FILE: &str = "LOCK";

@@ -19,9 +19,9 @@ use strandline_wal::Tail;
 use strandline_wal::disk::Disk;
 
 use super::store::{StoreArgs, StoreAtRest};
-use crate::apply::KEYSPACES;
-use crate::backup::standing_file;
 use crate::cli::error::{self, Result};
+use crate::replicaof::state_file;
+use strandline_redis::state::apply::KEYSPACES;
 
 /// What a replica of a cluster never forgets stands here, beside the log.
 pub(crate) const HARD_STATE_FILE: &str = "hard-state";
@@ -156,10 +156,10 @@ pub(crate) fn verify_store(store: &StoreAtRest) -> Result<Report> {
             report.others.push(of_store(error, &state)?);
         }
     }
-    let standing = group_dir(dir).join(standing_file::STANDING_FILE);
+    let standing = group_dir(dir).join(state_file::STATE_FILE);
     let mut is_being_copied = false;
     if standing.is_file() {
-        match standing_file::read(&**disk, &standing) {
+        match state_file::read(&**disk, &standing) {
             Ok(content) => {
                 is_being_copied = content.copy.is_some();
                 report.copy = content.copy.map(|copy| copy.0).filter(|copy| *copy > 0);

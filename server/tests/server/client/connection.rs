@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use strandline_server::config::{Config, Origin};
-use strandline_server::start::{Error, Node, start};
+use strandline_server::runtime::start::{Error, Node, start};
 
 use crate::common::directory::Directory;
 

@@ -13,7 +13,7 @@ use redis::{
     SetOptions, Value, ValueType,
 };
 use strandline_server::config::{Config, Origin};
-use strandline_server::start::{Node, start};
+use strandline_server::runtime::start::{Node, start};
 
 use crate::common::directory::Directory;
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::DbOptions;
 use strandline_server::config::{Config, Origin};
-use strandline_server::start::{Node, Opened, start_with};
-use strandline_server::store::Store;
+use strandline_server::runtime::start::{Node, Opened, start_with};
+use strandline_server::runtime::store::Store;
 use strandline_wal::Result;
 use strandline_wal::disk::{
     Completion, Disk, DurableWrite, File, Lock, Map, OpenMode, Profile, SimulatedDisk, Submitted,

@@ -1,0 +1,11 @@
+//! Authenticated connections between the nodes of a cluster.
+
+pub mod link;
+pub mod peers;
+pub mod secret;
+#[cfg(feature = "tls")]
+pub mod tls;
+
+pub use link::Frame;
+pub use peers::{Inbox, Peers, Security};
+pub use secret::Secret;

@@ -1,0 +1,3 @@
+//! Integration tests that run nodes over real sockets.
+
+mod links;

@@ -1,0 +1,304 @@
+//! Replies on their way out.
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
+use tokio::time::Instant;
+
+use super::{Connection, KEPT_LEN_MAX};
+use crate::runtime::server::Server;
+use crate::runtime::stats::{SlowCommand, SlowLog};
+
+/// So many bytes of requests are taken from a client that does not read its replies yet.
+const UNREAD_LEN_MAX: usize = 256 << 20;
+/// How often to look what all clients hold.
+const LOOK: Duration = Duration::from_secs(1);
+/// So long a client may go on sending after the last reply.
+const PARTING_MAX: Duration = Duration::from_secs(5);
+
+impl Connection {
+    /// Sends all replies.
+    pub(super) async fn send(&mut self) -> std::io::Result<()> {
+        // Most replies fit into the socket's buffer: the timer is only set up for those that do not.
+        self.send_what_fits();
+        if !self.output.is_empty() {
+            self.count_output(self.output.len());
+            let sent = self.send_while_reading().await;
+            // Also if it failed: what the client has taken it must not get again.
+            self.output.clear();
+            sent?;
+        }
+        if self.output.capacity() > KEPT_LEN_MAX {
+            self.output = Vec::new();
+        }
+        Ok(())
+    }
+
+    /// Sends the replies of a batch that is not over, and lets the other sessions of the thread go first.
+    pub(super) async fn send_in_between(&mut self) -> std::io::Result<()> {
+        // A client that is slow keeps no old state alive, and what it asks next sees the state of then.
+        self.view = None;
+        self.send().await?;
+        behind_the_others().await;
+        self.forget_state();
+        // A client that goes on asking may keep the batch from ending.
+        if 2 * self.taken > self.input.len() {
+            self.input.drain(..self.taken);
+            self.taken = 0;
+        }
+        Ok(())
+    }
+
+    /// Many clients write all requests of a pipeline before they read the first reply: what they write is taken meanwhile, or
+    /// both sides would wait for each other.
+    async fn send_while_reading(&mut self) -> std::io::Result<()> {
+        let stalled = self.server.stall_timeout();
+        let (mut sent, mut has_ended) = (0, !self.state.is_authenticated);
+        // A client that takes no replies, and asks only now and then, is gone, too.
+        let (mut moved, mut deadline) = (0, Instant::now() + stalled);
+        let mut holding = Holding::new(&self.server);
+        while sent < self.output.len() {
+            holding.set(self.output.capacity() + self.input.capacity())?;
+            let reads = !has_ended && self.input.len() - self.taken < UNREAD_LEN_MAX;
+            let wanted =
+                if reads { Interest::READABLE | Interest::WRITABLE } else { Interest::WRITABLE };
+            if moved >= READ_LEN {
+                (moved, deadline) = (0, Instant::now() + stalled);
+            }
+            let look = deadline.min(Instant::now() + LOOK);
+            let ready = match tokio::time::timeout_at(look, self.stream.ready(wanted)).await {
+                Ok(ready) => ready?,
+                Err(_) if Instant::now() < deadline => continue,
+                Err(_) => return Err(ErrorKind::TimedOut.into()),
+            };
+            if ready.is_writable() {
+                match self.stream.try_write(&self.output[sent..]) {
+                    Ok(0) => return Err(ErrorKind::WriteZero.into()),
+                    Ok(len) => {
+                        sent += len;
+                        moved = READ_LEN;
+                    }
+                    Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            if reads && ready.is_readable() {
+                self.make_room();
+                match self.stream.try_read_buf(&mut self.input) {
+                    Ok(len) => {
+                        has_ended = len == 0;
+                        moved += len;
+                        self.has_more |= len > 0;
+                        self.count_input(len);
+                    }
+                    Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The last reply has been sent. If a connection is closed while the client still sends, that is reset, and the reply may
+    /// be lost: why a request was too large. So what comes is read for a while, and dropped.
+    pub(super) async fn part(&mut self) {
+        self.input = Vec::new();
+        // Nobody waits for this when the server stops.
+        self.slot.idle.set(true);
+        if self.stream.shutdown().await.is_err() {
+            return;
+        }
+        let is_over = async {
+            let mut dropped = vec![0; READ_LEN];
+            while self.stream.read(&mut dropped).await.is_ok_and(|len| len > 0) {}
+        };
+        // Who goes on for longer is none that waits for a reply.
+        let _ = tokio::time::timeout(PARTING_MAX, is_over).await;
+    }
+
+    /// Sends the replies that the socket takes at once. What fails here fails again when the rest is sent.
+    pub(super) fn send_what_fits(&mut self) {
+        if self.output.is_empty() {
+            return;
+        }
+        if let Ok(sent) = self.stream.try_write(&self.output) {
+            self.count_output(sent);
+            self.output.drain(..sent);
+        }
+    }
+
+    fn count_output(&self, len: usize) {
+        let len = u64::try_from(len).unwrap_or(u64::MAX);
+        self.server.stats.output_bytes.fetch_add(len, Ordering::Relaxed);
+    }
+}
+
+/// Writes all, unless the other end takes nothing for so long. One that is slow may take its time.
+pub(super) async fn write_all(
+    output: &mut (impl AsyncWrite + Unpin),
+    mut bytes: &[u8],
+    stalled: Duration,
+) -> std::io::Result<()> {
+    while !bytes.is_empty() {
+        let written = tokio::time::timeout(stalled, output.write(bytes)).await;
+        match written.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))?? {
+            0 => return Err(std::io::ErrorKind::WriteZero.into()),
+            count => bytes = &bytes[count..],
+        }
+    }
+    Ok(())
+}
+
+/// Lets the other sessions of the thread that are ready go first.
+///
+/// Replies of many sessions then leave in one go. A client that waits for several of them, on another core,
+/// is woken once and finds most of them there; woken for each, it costs this thread more than
+/// all else that a read of memory needs.
+pub(super) async fn behind_the_others() {
+    let mut has_waited = false;
+    std::future::poll_fn(|context| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Room for what is read at once.
+pub(super) const READ_LEN: usize = 16 << 10;
+/// A client that sends more than there is room for is given room for so many of its requests, up to [`KEPT_LEN_MAX`].
+const REQUESTS_AT_ONCE: usize = 16;
+
+impl Connection {
+    /// Waits for more input; how many bytes came, 0 if the client has closed.
+    pub(super) async fn receive(&mut self) -> std::io::Result<usize> {
+        self.make_room();
+        let len = self.stream.read_buf(&mut self.input).await?;
+        self.count_input(len);
+        Ok(len)
+    }
+
+    pub(super) fn make_room(&mut self) {
+        if self.input.capacity() - self.input.len() < READ_LEN / 2 {
+            // Doubles for a large request: as fast as its bytes arrive, not as it announces.
+            self.input.reserve(READ_LEN.max(self.input.len()));
+        }
+    }
+
+    /// A batch has ended, after so many requests: their bytes go.
+    pub(super) fn drop_taken(&mut self, requests: usize) {
+        let was_full = self.input.len() == self.input.capacity();
+        let wanted = room_for(self.taken, requests);
+        self.input.drain(..self.taken);
+        self.taken = 0;
+        if self.input.is_empty() && self.input.capacity() > KEPT_LEN_MAX {
+            self.input = Vec::new();
+        } else if was_full && self.state.is_authenticated {
+            self.input.reserve_exact(wanted.saturating_sub(self.input.len()));
+        }
+    }
+}
+
+/// The room for a pipeline of requests like these, which took `len` bytes together.
+fn room_for(len: usize, requests: usize) -> usize {
+    len.checked_div(requests).unwrap_or(0).saturating_mul(REQUESTS_AT_ONCE).min(KEPT_LEN_MAX)
+}
+
+impl Connection {
+    pub(super) fn count_input(&self, len: usize) {
+        let len = u64::try_from(len).unwrap_or(u64::MAX);
+        self.server.stats.input_bytes.fetch_add(len, Ordering::Relaxed);
+    }
+
+    /// The command at this place of the table took so long.
+    pub(super) fn count(&self, place: usize, elapsed: Duration) {
+        let nanoseconds = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
+        let stats = &self.server.stats;
+        stats.commands[place].nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
+        let slower_than_us = self.server.live.slower_than_us.load(Ordering::Relaxed);
+        let microseconds = nanoseconds / 1000;
+        if u64::try_from(slower_than_us).is_ok_and(|limit| microseconds >= limit) {
+            let args = self.parser.args(&self.input[self.taken..]);
+            let command = SlowCommand {
+                id: 0,
+                time_s: self.now_ms / 1000,
+                microseconds,
+                arguments: SlowLog::keep(args.from(0)),
+                address: self.client.address.to_string(),
+                name: self.client.identity().name.clone(),
+            };
+            stats.slow().push(command, self.server.live.slow_len_max.load(Ordering::Relaxed));
+        }
+    }
+}
+
+/// Who holds no more than this is not sent away, whatever others hold.
+const SMALL_LEN: u64 = 1 << 20;
+
+/// One client's part.
+pub(super) struct Holding {
+    server: Arc<Server>,
+    len: u64,
+}
+
+impl Holding {
+    pub(super) fn new(server: &Arc<Server>) -> Self {
+        server.stats.holders.fetch_add(1, Ordering::Relaxed);
+        Self { server: server.clone(), len: 0 }
+    }
+
+    /// It is so many bytes now.
+    ///
+    /// # Errors
+    ///
+    /// If all clients together hold more than `maxmemory-clients`, and this one no less than they do on the average: it is to go.
+    pub(super) fn set(&mut self, len: usize) -> io::Result<()> {
+        let len = u64::try_from(len).unwrap_or(u64::MAX);
+        let stats = &self.server.stats;
+        if len != self.len {
+            stats.held_bytes.fetch_add(len, Ordering::Relaxed);
+            stats.held_bytes.fetch_sub(self.len, Ordering::Relaxed);
+            self.len = len;
+        }
+        let total = stats.held_bytes.load(Ordering::Relaxed);
+        let total_max = self.server.live.held_bytes_max.load(Ordering::Relaxed);
+        let is_average = len.saturating_mul(stats.holders.load(Ordering::Relaxed)) >= total;
+        if total_max == 0 || total <= total_max || len <= SMALL_LEN || !is_average {
+            return Ok(());
+        }
+        stats.evicted_clients.fetch_add(1, Ordering::Relaxed);
+        tracing::warn!(
+            held = len,
+            total,
+            "a client that is slow to read was disconnected: all of them together hold more than maxmemory-clients"
+        );
+        Err(io::ErrorKind::OutOfMemory.into())
+    }
+}
+
+impl Drop for Holding {
+    fn drop(&mut self) {
+        self.server.stats.held_bytes.fetch_sub(self.len, Ordering::Relaxed);
+        self.server.stats.holders.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each SET of 16 KiB in a pipeline was a batch of its own, and waited for the disk alone.
+    #[test]
+    fn long_requests_get_room_for_several_and_short_ones_no_more() {
+        assert_eq!(room_for(4 * 4096, 4), 16 * 4096);
+        assert_eq!(room_for(17_000, 1), KEPT_LEN_MAX);
+        assert!(room_for(READ_LEN, 50) <= READ_LEN);
+        assert_eq!(room_for(5, 0), 0);
+    }
+}

@@ -1,0 +1,238 @@
+//! A session's writes: collected, proposed as one run, waited for.
+
+use std::sync::atomic::Ordering;
+
+use strandline_engine::{EntryHeader, EntryKind, Index};
+use tokio::time::Instant;
+
+use super::admission::READ_ONLY;
+use super::{Connection, KEPT_LEN_MAX, NOTED, ReplyMode, Step};
+use crate::cluster::link::BODY_LEN_MAX;
+use crate::replicaof::state::gate;
+use crate::runtime::machine::UNKNOWN_REPLY;
+use crate::runtime::server::PERMIT_LEN;
+use crate::runtime::store;
+use crate::runtime::submission::ProposalBatch;
+use strandline_redis::commands::Command;
+use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::encoding::value::PAYLOAD_LEN_MAX;
+use strandline_redis::error::THROTTLED;
+use strandline_redis::resp::Reply;
+use strandline_redis::state::entry;
+
+/// In so many parts a run is waited for, and in so many at the least if the thread was kept from looking: what was appended is
+/// submitted after some turns, and then applied.
+const WAIT_PARTS: u32 = 16;
+const WAIT_PARTS_MIN: u32 = 6;
+
+/// A run is proposed when it has so many writes, or so many bytes.
+const RUN_COUNT_MAX: usize = 1024;
+const RUN_LEN_MAX: usize = 1 << 20;
+/// Or so many that answer a value, which may be of the largest size: its replies are held until the last write is
+/// answered, and a node that has forwarded it gets them in one frame.
+const RUN_VALUES_MAX: usize = 3;
+const _: () = assert!(RUN_VALUES_MAX * PAYLOAD_LEN_MAX + RUN_COUNT_MAX * 512 < BODY_LEN_MAX);
+
+/// Writes that are collected to be proposed together.
+#[derive(Debug, Default)]
+pub(super) struct Collected {
+    /// Their entries, one after the other.
+    pub(super) entries: Vec<u8>,
+    /// Where each ends.
+    pub(super) ends: Vec<usize>,
+    /// How many of them answer a value.
+    values: usize,
+    /// Takes their replies.
+    pub(super) replies: Vec<u8>,
+}
+
+impl Connection {
+    /// Adds the current request to the writes that are proposed together.
+    pub(super) fn collect(&mut self, opcode: u16, command: &Command) -> Step {
+        let args = self.parser.args(&self.input[self.taken..]);
+        let slot = command.key_places(args.len()).next().map_or(0, |place| slot_of(args.at(place)));
+        let header = EntryHeader {
+            kind: EntryKind::COMMAND,
+            database: u16::try_from(self.state.database).expect("there are 16 databases"),
+            slot,
+            time_ms: self.now_ms,
+            seed: self.randomness.draw(),
+            term: 0,
+        };
+        entry::encode(&mut self.collected.entries, &header, opcode, args.from(1));
+        self.collected.ends.push(self.collected.entries.len());
+        self.collected.values += usize::from(command.answers_value(args));
+        let is_full = self.collected.ends.len() >= RUN_COUNT_MAX
+            || self.collected.values >= RUN_VALUES_MAX
+            || self.collected.entries.len() >= RUN_LEN_MAX
+            || self.state.reply_mode == ReplyMode::SkipNext;
+        if is_full { Step::DoneThenRun } else { Step::Done }
+    }
+
+    /// Proposes what is collected, waits for it, and takes its replies.
+    pub(super) async fn finish_run(&mut self) {
+        if self.collected.ends.is_empty() {
+            return;
+        }
+        self.forget_state();
+        self.send_what_fits();
+        let count = self.collected.ends.len();
+        let mut replies = self.propose().await;
+        if self.state.reply_mode != ReplyMode::On {
+            replies.clear();
+            if self.state.reply_mode == ReplyMode::SkipNext {
+                self.state.reply_mode = ReplyMode::On;
+            }
+        }
+        debug_assert!(count > 0, "an empty run is not proposed");
+        if self.output.is_empty() {
+            std::mem::swap(&mut self.output, &mut replies);
+        } else {
+            self.output.extend_from_slice(&replies);
+        }
+        replies.clear();
+        if replies.capacity() <= KEPT_LEN_MAX {
+            self.collected.replies = replies;
+        }
+        self.collected.entries.clear();
+        if self.collected.entries.capacity() > KEPT_LEN_MAX {
+            self.collected.entries = Vec::new();
+        }
+        self.collected.ends.clear();
+        self.collected.values = 0;
+        self.now_ms = self.server.store.now_ms();
+    }
+
+    /// Proposes what is collected and returns the replies, one for each write.
+    async fn propose(&mut self) -> Vec<u8> {
+        let count = self.collected.ends.len();
+        let kibibytes = self.collected.entries.len().div_ceil(PERMIT_LEN);
+        // A single write may be larger than all the room there is: it waits for all of it.
+        let room = self.server.permits();
+        let cost = u32::try_from(kibibytes.min(room)).unwrap_or(u32::MAX);
+        // Half of the time is for room: a write that finds none is refused, and one that is late is unknown.
+        let (began, timeout) = (Instant::now(), self.server.write_timeout());
+        if !self.take_room(cost, began + timeout / 2).await {
+            let replies = std::mem::take(&mut self.collected.replies);
+            return self.refusals(replies, THROTTLED, count);
+        }
+        if began.elapsed() >= NOTED {
+            self.stamp_anew();
+        }
+        // Whoever has shut the gate has had all permits since: no write is appended behind its back.
+        let refusal = match self.server.store.replication().gate() & gate::READ_ONLY {
+            0 if self.server.store.stands_still() => Some(THROTTLED),
+            0 => None,
+            _ => Some(READ_ONLY),
+        };
+        if let Some(text) = refusal {
+            self.server.in_flight.add_permits(usize::try_from(cost).expect("u32 fits"));
+            let replies = std::mem::take(&mut self.collected.replies);
+            return self.refusals(replies, text, count);
+        }
+        self.run_number += 1;
+        self.slot.expect(self.run_number);
+        let run = ProposalBatch {
+            first: Index(0),
+            term: 0,
+            count: u64::try_from(count).expect("a run is bounded"),
+            answered: 0,
+            protocol: self.state.protocol,
+            session: self.client.id,
+            number: self.run_number,
+            cost,
+            replies: std::mem::take(&mut self.collected.replies),
+            mailbox: self.mailbox.clone(),
+        };
+        let submitted = {
+            let mut start = 0;
+            let entries = &self.collected.entries;
+            let payloads: Vec<&[u8]> = self
+                .collected
+                .ends
+                .iter()
+                .map(|end| &entries[std::mem::replace(&mut start, *end)..*end])
+                .collect();
+            self.server.store.submit(&payloads, run)
+        };
+        if let Err(refused) = submitted {
+            return self.refused(*refused, count);
+        }
+        match self.finished(began + timeout).await {
+            Some(run) => {
+                self.mark = self.mark.max(run.mark());
+                run.replies
+            }
+            None => {
+                if let Some(driving) = self.server.store.driving() {
+                    driving.note_late();
+                }
+                let unknown = u64::try_from(count).unwrap_or(u64::MAX);
+                self.server.stats.unknown_outcomes.fetch_add(unknown, Ordering::Relaxed);
+                UNKNOWN_REPLY.repeat(count)
+            }
+        }
+    }
+
+    /// Waits for the run that was submitted; none if it does not come before `deadline`.
+    async fn finished(&self, deadline: Instant) -> Option<ProposalBatch> {
+        let part = deadline.saturating_duration_since(Instant::now()) / WAIT_PARTS;
+        for waited in 1.. {
+            if let Ok(run) = tokio::time::timeout(part, self.slot.finished()).await {
+                return Some(run);
+            }
+            // However long another session has kept this thread busy, it counts as one part.
+            if waited >= WAIT_PARTS_MIN && Instant::now() >= deadline {
+                break;
+            }
+            // The thread that hears of the disk may be kept busy as well.
+            if let Some(driving) = self.server.store.driving() {
+                driving.request();
+            }
+        }
+        None
+    }
+
+    /// The writes that are collected happen now, not when their requests were read.
+    fn stamp_anew(&mut self) {
+        self.now_ms = self.server.store.now_ms();
+        let mut start = 0;
+        for end in &self.collected.ends {
+            let entry = &mut self.collected.entries[std::mem::replace(&mut start, *end)..*end];
+            EntryHeader::stamp_time(entry, self.now_ms).expect("entries have a header");
+        }
+    }
+
+    /// Takes room among the writes in flight; whether there was any before `deadline`. Writes whose outcome is unknown
+    /// keep theirs until it is known, on a disk that stands still for ever.
+    async fn take_room(&self, cost: u32, deadline: Instant) -> bool {
+        let in_flight = &self.server.in_flight;
+        let permits = match in_flight.try_acquire_many(cost) {
+            Ok(permits) => Ok(permits),
+            Err(_) => match tokio::time::timeout_at(deadline, in_flight.acquire_many(cost)).await {
+                Ok(permits) if Instant::now() < deadline => permits,
+                // What has room too late would have no time left.
+                _ => return false,
+            },
+        };
+        // The semaphore is never closed; were it so, going on would be right.
+        if let Ok(permits) = permits {
+            permits.forget();
+        }
+        true
+    }
+
+    /// The replies of a run that was not proposed, or was registered before the proposal failed.
+    fn refused(&self, refused: store::Refused, count: usize) -> Vec<u8> {
+        let Some(run) = refused.run else { return UNKNOWN_REPLY.repeat(count) };
+        self.server.in_flight.add_permits(usize::try_from(run.cost).expect("u32 fits"));
+        self.refusals(run.replies, &store::refusal_text(&refused.error), count)
+    }
+
+    fn refusals(&self, mut replies: Vec<u8>, text: &str, count: usize) -> Vec<u8> {
+        for _ in 0..count {
+            Reply::new(&mut replies, self.state.protocol).error(text);
+        }
+        replies
+    }
+}

@@ -1,0 +1,325 @@
+//! Who follows this node, and how far each of them is.
+//!
+//! What a feed is told by its backup stands here, for `WAIT`, `INFO`, `ROLE` and `min-replicas-to-write`. A
+//! backup that has gone is remembered for a while: as long as its place is, the log is kept for it.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use strandline_engine::Index;
+use tokio::sync::Notify;
+
+/// How many backups are remembered at the most; when one more comes, the one that has been away longest
+/// is forgotten.
+pub const FEEDS_MAX: usize = 64;
+
+/// A backup that was heard within this time is there.
+const LIVELY: Duration = Duration::from_secs(5);
+
+/// A node that follows this one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Feed {
+    /// Which node.
+    pub node: u128,
+    /// Where it comes from.
+    pub host: String,
+    /// Where its clients reach it.
+    pub port: u16,
+    /// Everything up to here is durable there.
+    pub durable: Index,
+    /// When it said so.
+    pub heard: Instant,
+    /// It was sent the state, and has what that was for when it has everything up to here; 0 if it was not.
+    goal: Index,
+    /// The connection that feeds it; none while it is away.
+    connection: Option<u64>,
+}
+
+impl Feed {
+    /// Whether it is connected.
+    pub fn is_online(&self) -> bool {
+        self.connection.is_some()
+    }
+
+    /// Whether it is, and was heard within this time at `now`. In whole seconds, as in Redis: a backup speaks once a second
+    /// while there is nothing new, and a little later than that.
+    fn is_lively(&self, now: Instant, lag_max: Duration) -> bool {
+        let silence = now.saturating_duration_since(self.heard);
+        self.is_online() && silence.as_secs() <= lag_max.as_secs()
+    }
+}
+
+/// What a backup asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// Entries, from one on.
+    Entries {
+        /// Which node it is.
+        node: u128,
+        /// Where its clients reach it.
+        port: u16,
+        /// The first one that it lacks.
+        from: Index,
+        /// The generation of the entry before.
+        generation: u128,
+    },
+    /// A copy of the whole state.
+    Copy {
+        /// Which node it is.
+        node: u128,
+    },
+}
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub struct Replicas {
+    list: Mutex<Vec<Feed>>,
+    /// How many are connected, for who asks often.
+    online: AtomicUsize,
+    /// Whether it was told that two have one identity.
+    is_told: AtomicBool,
+    /// Woken when there is more to send.
+    moved: Notify,
+}
+
+impl Replicas {
+    fn lock(&self) -> MutexGuard<'_, Vec<Feed>> {
+        // What this lock guards is whole at every step.
+        self.list.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// All that are remembered, in the order in which they first came.
+    pub fn all(&self) -> Vec<Feed> {
+        self.lock().clone()
+    }
+
+    /// A backup has connected, over the connection of this number, and has everything up to `durable`, of what is
+    /// durable here up to `last`. An older connection of the same node is of a process that is gone.
+    pub fn begin(
+        &self,
+        connection: u64,
+        node: u128,
+        host: String,
+        port: u16,
+        durable: Index,
+        last: Index,
+    ) {
+        let is_other = |feed: &&Feed| {
+            let is_elsewhere = (&feed.host, feed.port) != (&host, port);
+            feed.node == node && is_elsewhere && feed.is_lively(Instant::now(), LIVELY)
+        };
+        let is_same = |feed: &&Feed| feed.node == node;
+        let goal = self.lock().iter().find(is_same).map_or(Index(0), |feed| feed.goal.min(last));
+        if let Some(other) = self.lock().iter().find(is_other)
+            && !self.is_told.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                "the backups at {}:{} and {host}:{port} have one identity, and take each other's place: if one was made from a \
+                 copy of the other's directory, start it with an empty one",
+                other.host,
+                other.port
+            );
+        }
+        let connection = Some(connection);
+        self.put(Feed { node, host, port, durable, heard: Instant::now(), goal, connection });
+    }
+
+    /// A node is sent the state as of this entry, and will ask for those behind it: until then it is one that is
+    /// away.
+    pub fn expect(&self, node: u128, durable: Index) {
+        let (host, port, goal) = (String::new(), 0, Index(u64::MAX));
+        self.put(Feed { node, host, port, durable, heard: Instant::now(), goal, connection: None });
+    }
+
+    fn put(&self, feed: Feed) {
+        let mut list = self.lock();
+        match list.iter_mut().find(|other| other.node == feed.node) {
+            Some(other) => *other = feed,
+            None => {
+                if list.len() >= FEEDS_MAX
+                    && let Some(oldest) = away_longest(&list)
+                {
+                    list.remove(oldest);
+                }
+                list.push(feed);
+            }
+        }
+        self.recount(&list);
+    }
+
+    /// What a backup has acknowledged; false if another connection has taken its place.
+    pub fn heard(&self, connection: u64, durable: Index) -> bool {
+        let mut list = self.lock();
+        let Some(feed) = list.iter_mut().find(|feed| feed.connection == Some(connection)) else {
+            return false;
+        };
+        feed.durable = feed.durable.max(durable);
+        feed.heard = Instant::now();
+        true
+    }
+
+    /// The connection has ended.
+    pub fn end(&self, connection: u64) {
+        let mut list = self.lock();
+        for feed in list.iter_mut().filter(|feed| feed.connection == Some(connection)) {
+            feed.connection = None;
+        }
+        self.recount(&list);
+    }
+
+    /// Whether somebody is sent the state, or lacks still what was written meanwhile.
+    pub fn is_copying(&self) -> bool {
+        self.lock().iter().any(|feed| feed.durable < feed.goal)
+    }
+
+    /// Forgets those that are away.
+    pub fn forget_absent(&self) {
+        self.lock().retain(Feed::is_online);
+    }
+
+    fn recount(&self, list: &[Feed]) {
+        let online = list.iter().filter(|feed| feed.is_online()).count();
+        self.online.store(online, Ordering::Release);
+    }
+
+    /// How many have everything up to `index` on their disks.
+    pub fn having(&self, index: Index) -> usize {
+        self.lock().iter().filter(|feed| feed.is_online() && feed.durable >= index).count()
+    }
+
+    /// How many are connected and were heard within `lag_max`.
+    pub fn lively(&self, lag_max: Duration) -> usize {
+        let now = Instant::now();
+        self.lock().iter().filter(|feed| feed.is_lively(now, lag_max)).count()
+    }
+
+    /// The one that lacks least, of those that are there: a connection stays for a while when its other end has lost power.
+    pub fn nearest(&self) -> Option<Feed> {
+        let (list, now) = (self.lock(), Instant::now());
+        let there = list.iter().filter(|feed| feed.is_lively(now, LIVELY));
+        there.max_by_key(|feed| feed.durable).cloned()
+    }
+
+    /// The first entry that one of them lacks; none if nobody is remembered.
+    pub fn needed(&self) -> Option<Index> {
+        self.lock().iter().map(|feed| Index(feed.durable.0 + 1)).min()
+    }
+
+    /// More has become durable. Costs next to nothing while nobody follows.
+    pub fn moved(&self) {
+        if self.online.load(Ordering::Acquire) > 0 {
+            self.moved.notify_waiters();
+        }
+    }
+
+    /// What is woken by [`moved`](Replicas::moved).
+    pub fn notify(&self) -> &Notify {
+        &self.moved
+    }
+}
+
+/// The place of the one that has been away longest; none if all are here.
+fn away_longest(list: &[Feed]) -> Option<usize> {
+    let away = list.iter().enumerate().filter(|(_, feed)| !feed.is_online());
+    away.min_by_key(|(_, feed)| feed.heard).map(|(place, _)| place)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn begin(feeds: &Replicas, connection: u64, node: u128, durable: u64) {
+        feeds.begin(connection, node, "h".into(), 1, Index(durable), Index(100));
+    }
+
+    #[test]
+    fn who_is_away_does_not_count_and_is_waited_for() {
+        let feeds = Replicas::default();
+        assert_eq!(feeds.needed(), None);
+        begin(&feeds, 1, 100, 5);
+        begin(&feeds, 2, 200, 9);
+        assert_eq!((feeds.having(Index(5)), feeds.having(Index(6))), (2, 1));
+        assert!(feeds.heard(1, Index(7)));
+        assert_eq!(feeds.needed(), Some(Index(8)));
+        feeds.end(1);
+        assert_eq!(feeds.having(Index(1)), 1);
+        assert_eq!(feeds.needed(), Some(Index(8)), "its place is kept");
+        // It comes back over another connection; the old one does not speak for it any more.
+        begin(&feeds, 3, 100, 7);
+        begin(&feeds, 4, 100, 8);
+        assert!(!feeds.heard(3, Index(50)));
+        feeds.end(3);
+        assert_eq!(feeds.having(Index(8)), 2);
+        assert_eq!(feeds.lively(Duration::from_secs(60)), 2);
+        feeds.end(4);
+        feeds.forget_absent();
+        assert_eq!(feeds.all().len(), 1);
+        // One that is sent a copy does not count either, and needs what comes behind it.
+        feeds.expect(300, Index(2));
+        assert_eq!((feeds.having(Index(1)), feeds.needed()), (1, Some(Index(3))));
+        begin(&feeds, 5, 300, 2);
+        assert_eq!(feeds.having(Index(1)), 2);
+    }
+
+    /// The log was cut down to what is kept for others as soon as the backup asked for what follows its copy: another copy
+    /// had to come, and another.
+    #[test]
+    fn a_copy_lasts_until_what_was_written_meanwhile_has_come() {
+        let feeds = Replicas::default();
+        begin(&feeds, 1, 100, 5);
+        assert!(!feeds.is_copying(), "it lags, but has no copy to lose");
+        feeds.expect(100, Index(50));
+        assert!(feeds.is_copying());
+        begin(&feeds, 2, 100, 50);
+        assert!(feeds.heard(2, Index(99)) && feeds.is_copying());
+        // The link breaks: it is to have what there was at first, not what there is now.
+        feeds.end(2);
+        feeds.begin(3, 100, "h".into(), 1, Index(99), Index(200));
+        assert!(feeds.is_copying());
+        assert!(feeds.heard(3, Index(100)) && !feeds.is_copying());
+        feeds.end(3);
+        feeds.begin(4, 100, "h".into(), 1, Index(100), Index(300));
+        assert!(!feeds.is_copying());
+    }
+
+    /// With `min-replicas-max-lag 1` writes were refused now and then.
+    #[test]
+    fn who_speaks_once_a_second_lags_by_one() {
+        let feeds = Replicas::default();
+        begin(&feeds, 1, 100, 5);
+        let feed = feeds.all().remove(0);
+        let lag_max = Duration::from_secs(1);
+        assert!(feed.is_lively(feed.heard + Duration::from_millis(1900), lag_max));
+        assert!(!feed.is_lively(feed.heard + Duration::from_millis(2000), lag_max));
+    }
+
+    /// `FAILOVER` chose a backup that had lost power, and waited for it in vain.
+    #[test]
+    fn who_is_silent_is_not_the_nearest() {
+        let feeds = Replicas::default();
+        begin(&feeds, 1, 100, 9);
+        begin(&feeds, 2, 200, 5);
+        let node = |feeds: &Replicas| feeds.nearest().map(|feed| feed.node);
+        assert_eq!(node(&feeds), Some(100));
+        let long_ago = Instant::now().checked_sub(2 * LIVELY).unwrap();
+        feeds.lock()[0].heard = long_ago;
+        assert_eq!(node(&feeds), Some(200));
+        feeds.lock()[1].heard = long_ago;
+        assert_eq!(node(&feeds), None);
+    }
+
+    #[test]
+    fn room_is_made_by_who_has_been_away_longest() {
+        let feeds = Replicas::default();
+        for number in 0..FEEDS_MAX {
+            let number = u64::try_from(number).unwrap();
+            begin(&feeds, number, u128::from(number) + 1, number);
+            feeds.end(number);
+        }
+        begin(&feeds, 1000, 1000, 0);
+        let all = feeds.all();
+        assert_eq!(all.len(), FEEDS_MAX);
+        assert!(all.iter().all(|feed| feed.node != 1));
+    }
+}
