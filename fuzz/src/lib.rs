@@ -11,7 +11,6 @@
 //! is used up, the remaining choices are all 0.
 
 mod choices;
-mod cipher;
 mod corruption;
 mod entry;
 mod log_model;

@@ -12,7 +12,7 @@ use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::disk::simulated::{Fault, Survival};
 use strandline_wal::{Error, Lsn, Options, Reader, Result, Wal};
 
-use crate::{Choices, cipher};
+use crate::Choices;
 
 const DIR: &str = "/log";
 
@@ -47,8 +47,6 @@ struct Run<'a> {
     disk: Arc<SimulatedDisk>,
     /// Whether groups are compressed.
     compress: bool,
-    /// Whether they are encrypted.
-    encrypt: bool,
     wal: Wal,
     model: Model,
     /// A reader that is left behind.
@@ -62,13 +60,13 @@ pub(crate) fn run(input: &[u8]) {
     let mut choices = Choices::new(input);
     let seed = choices.any::<u8>();
     let disk = SimulatedDisk::new(seed.into());
-    let (compress, encrypt) = (seed % 4 == 3, seed % 16 > 12);
+    let compress = seed % 4 == 3;
     disk.set_stepped(choices.any());
-    let wal = open(&disk, compress, encrypt).expect("a new log opens");
+    let wal = open(&disk, compress).expect("a new log opens");
     let branches = vec![Vec::new()];
     let model = Model { branches, acknowledged: 0, fork: 0, trimmed: 0, number: 0 };
     let mut run =
-        Run { choices, disk, compress, encrypt, wal, model, reader: None, may_hide: false };
+        Run { choices, disk, compress, wal, model, reader: None, may_hide: false };
     for _ in 0..STEPS_MAX {
         if run.choices.is_empty() {
             break;
@@ -84,10 +82,9 @@ pub(crate) fn run(input: &[u8]) {
     run.compare();
 }
 
-fn open(disk: &Arc<SimulatedDisk>, compress: bool, encrypt: bool) -> Result<Wal> {
+fn open(disk: &Arc<SimulatedDisk>, compress: bool) -> Result<Wal> {
     let options = Options {
         compress,
-        encryption: encrypt.then(cipher::encrypting),
         segment_size: 64 << 10,
         spares: 1,
         group_size_max: 8 << 10,
@@ -268,7 +265,7 @@ impl Run<'_> {
             self.compare();
             return Ok(());
         }
-        self.wal = open(&self.disk, self.compress, self.encrypt)?;
+        self.wal = open(&self.disk, self.compress)?;
         self.compare_present()
     }
 
@@ -351,7 +348,7 @@ impl Run<'_> {
         self.disk.set_full(false);
         self.reader = None;
         self.wal =
-            open(&self.disk, self.compress, self.encrypt).expect("a log without corruption opens");
+            open(&self.disk, self.compress).expect("a log without corruption opens");
         let found = read(&self.wal).expect("a log without corruption can be read");
         let first = position(self.wal.first());
         let last = position(self.wal.last());

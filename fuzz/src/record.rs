@@ -45,8 +45,6 @@ fn records(bytes: &[u8]) {
             false => record::encode_in_parts(found.kind, payload),
         };
         assert_eq!((header, table), (&expected.0[..], &expected.1[..]), "it was written otherwise");
-        let range = payload.len() / 3..payload.len() - payload.len() / 5;
-        assert!(record::decode_range(rest, range.clone()) == Ok(&payload[range]));
         assert!(table.is_empty() || payload.len() > PART_LEN, "a short payload is in one part");
         rest = &rest[taken..];
     }

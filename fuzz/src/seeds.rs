@@ -75,7 +75,6 @@ fn records() -> Vec<Vec<u8>> {
         after(&log_id.to_le_bytes(), &file[4096..end])
     };
     let compressed = first_group(crate::segment::compressed().first_segment());
-    let encrypted = first_group(crate::segment::encrypted().first_segment());
     vec![
         after(&[0, 0], &body),
         after(&[0, 1], &body),
@@ -85,8 +84,6 @@ fn records() -> Vec<Vec<u8>> {
         after(&[1, 0], &compressed),
         after(&[1, 1], &compressed),
         after(&[0, 1], &[record_in_parts(&[7; 70_000]), record(b"behind it")].concat()),
-        after(&[1, 0], &encrypted),
-        after(&[1, 1], &encrypted),
     ]
 }
 
@@ -102,12 +99,8 @@ fn segments() -> Vec<Vec<u8>> {
     let compressed = crate::segment::compressed().first_segment();
     let end = compressed.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
     inputs.extend([after(&[0, 0], &compressed[..end]), after(&[0, 1], &compressed[..end])]);
-    // The last two of the good logs are the compressed one and the encrypted one.
+    // The last of the good logs is the compressed one.
     inputs.extend(programs(6, 60).into_iter().map(|program| after(&[5], &program)));
-    let encrypted = crate::segment::encrypted().first_segment();
-    let end = encrypted.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
-    inputs.extend([after(&[0, 0], &encrypted[..end]), after(&[0, 1], &encrypted[..end])]);
-    inputs.extend(programs(6, 60).into_iter().map(|program| after(&[6], &program)));
     inputs
 }
 

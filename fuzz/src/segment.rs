@@ -13,7 +13,7 @@ use strandline_wal::frame::GroupHeader;
 use strandline_wal::{Error, Lsn, Options, SegmentHeader, Wal, inspect_segment, verify};
 
 use crate::corruption::{Corruption, edit};
-use crate::{Choices, cipher, seal};
+use crate::{Choices, seal};
 
 const DIR: &str = "/log";
 const SEGMENT_LEN: usize = 64 << 10;
@@ -188,7 +188,6 @@ fn options() -> Options {
         recovery_step: 8 << 10,
         background: false,
         new_log_id: LOG_ID,
-        encryption: Some(cipher::reading()),
         ..Options::default()
     }
 }
@@ -217,7 +216,7 @@ pub(crate) fn replace(disk: &SimulatedDisk, path: &Path, bytes: &[u8]) {
 /// Good logs of all kinds, made once.
 fn logs() -> &'static [Log] {
     static LOGS: OnceLock<Vec<Log>> = OnceLock::new();
-    LOGS.get_or_init(|| vec![short(), torn(), long(), truncated(), compressed(), encrypted()])
+    LOGS.get_or_init(|| vec![short(), torn(), long(), truncated(), compressed()])
 }
 
 fn append(wal: &Wal, count: usize, len: usize) {
@@ -292,13 +291,3 @@ pub(crate) fn compressed() -> Log {
     written_with(Options { compress: true, ..options() }, write, true)
 }
 
-/// Several segments of encrypted groups, some of them compressed, closed.
-pub(crate) fn encrypted() -> Log {
-    let write = |wal: &Wal| {
-        append(wal, 8, 300);
-        wal.truncate(Lsn(7)).expect("it is in the log");
-        append(wal, 19, 5000);
-    };
-    let encryption = Some(cipher::encrypting());
-    written_with(Options { compress: true, encryption, ..options() }, write, true)
-}

@@ -88,8 +88,6 @@ pub const GAP_ACKNOWLEDGED: u8 = 39;
 pub const QUEUE_NOT_HANDED_ON: u8 = 40;
 /// A lane of a shared queue that has more parked than one write loses its turn after the first.
 pub const TURN_FORGOTTEN: u8 = 41;
-/// Every life of a log has the same salt.
-pub const SALT_NOT_DRAWN: u8 = 42;
 /// What is committed is given to repair a log whose entry before the corruption was never committed.
 pub const REPAIRED_BEHIND_ANOTHER_TERM: u8 = 43;
 /// A leader of long ago is believed by who has lost its disk since, and has heard nobody else.

@@ -1,17 +1,12 @@
 //! The end of a log: the marker that says that its tail was durable, voiding one that is suspect, and closing.
 
-use std::sync::{Arc, PoisonError, TryLockError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, PoisonError};
 
 use crate::core::Core;
-use crate::spare::Moved;
-use crate::sync::Mutex;
 use crate::waiters::Reason;
 use crate::wal::{Shared, Wal};
 use crate::{Error, Result};
 
-/// Closing waits so long for who fills a segment beside a spare directory, and ten times as long as for a write.
-const PATIENCE: Duration = Duration::from_secs(10);
 
 impl Wal {
     /// Voids a suspect tail: what stands behind the last record is not part of the log, whatever comes to light of it. A
@@ -34,15 +29,13 @@ impl Shared {
             self.write_footers();
             if self.lock().core.marker_lacks_spare() {
                 // On a full disk the log is closed without.
-                let _ = self.prepare_in_time();
+                let _ = self.prepare();
             }
         }
         let write = {
             // The background worker may have begun with a marker of its own since all was settled.
             let mut state = if closing { self.settled()? } else { self.lock_now() };
-            let write = state.core.marker(closing);
-            state.tell_watcher();
-            write
+            state.core.marker(closing)
         };
         let Some((write, is_marker)) = write else { return Ok(()) };
         self.perform_and_leave(write)?;
@@ -83,10 +76,9 @@ impl Shared {
                 continue;
             }
             let (write, rewrites) = (core.seal_active(), core.counters.rewrites);
-            state.tell_watcher();
             drop(state);
             let Some(write) = write else {
-                let prepared = self.prepare_in_time();
+                let prepared = self.prepare();
                 if !self.lock().core.may_open() {
                     prepared.map_err(|error| self.refusal(error))?;
                 }
@@ -143,65 +135,23 @@ impl Shared {
         if let Some(background_worker) = state.background_worker.take() {
             background_worker.unpark();
         }
-        state.watcher.take().inspect(std::thread::Thread::unpark);
-        let (hangs, moved) = (state.core.hanging() > 0, state.core.moved());
-        // If the header of the active segment may have failed, another one may be the newest on the disk.
-        let is_home =
-            self.segments_elsewhere(&state.core) == 0 && moved.is_none() && !state.core.has_failed;
         drop(state);
         all.wake(Reason::Look);
-        self.notifier.close();
-        // Whoever is making or replacing files ends before the directory is another's. Who does in one that
-        // hangs is not waited for, and the directory stays locked.
-        let hangs_elsewhere = !self.is_left(&self.making_elsewhere);
-        let mut locks =
-            std::mem::take(&mut *self.locks.lock().unwrap_or_else(PoisonError::into_inner));
-        if hangs_elsewhere {
-            locks.pop().into_iter().for_each(std::mem::forget);
-        }
-        let hangs_here = moved == Some(Moved::Stalled) && hangs || !self.is_left(&self.making);
-        if hangs_here {
-            locks.drain(..1).for_each(std::mem::forget);
-        } else {
-            drop(self.layout.lock().unwrap_or_else(PoisonError::into_inner));
-        }
-        if let Some(spare) = &self.spare
-            && marked.is_ok()
-            && is_home
-            && !hangs_elsewhere
-            && !hangs_here
-        {
-            // If it cannot be said, the log is opened with both.
-            let _ = spare.unmark(&*self.disk, &self.dir);
-        }
-        drop(locks);
-        marked.and(failure.map_or(Ok(()), Err))
+        // Wait for threads that create or replace files before another process may take the directory.
+        drop(self.making.lock().unwrap_or_else(PoisonError::into_inner));
+        drop(self.layout.lock().unwrap_or_else(PoisonError::into_inner));
+        drop(self.dir_lock.lock().unwrap_or_else(PoisonError::into_inner).take());
+marked.and(failure.map_or(Ok(()), Err))
     }
 
-    /// Waits until nobody makes a segment there any more, but not for ever where the disk may hang; whether that is so.
-    fn is_left<T>(&self, making: &Mutex<T>) -> bool {
-        let stall = self.lock().core.options.stall_millis;
-        let patience = Duration::from_millis(stall.saturating_mul(10)).max(PATIENCE);
-        let since = Instant::now();
-        loop {
-            match making.try_lock() {
-                Err(TryLockError::WouldBlock) if stall > 0 && since.elapsed() > patience => {
-                    return false;
-                }
-                Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(1)),
-                _ => return true,
-            }
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::path::Path;
-    use std::time::Duration;
 
-    use crate::disk::{Disk, SimulatedDisk};
-    use crate::{Options, SpareDirectory, Wal};
+    use crate::disk::SimulatedDisk;
+    use crate::{Options, Wal};
 
     /// The marker of an idle tail is under way when that of the close is due.
     #[test]
@@ -227,31 +177,6 @@ mod tests {
         assert!(recovery.closed, "{recovery:?}");
     }
 
-    /// The log left a healthy disk: how long a marker took was counted from when the log had last been busy.
-    #[test]
-    fn a_marker_after_a_rest_does_not_hang() {
-        let (disk, spare) = (SimulatedDisk::new(1), SimulatedDisk::new(2));
-        disk.set_stepped(true);
-        let options = Options {
-            segment_size: 64 << 10,
-            spare: Some(SpareDirectory { disk: spare, dir: "/spare".into() }),
-            stall_millis: 2,
-            background: false,
-            ..Options::default()
-        };
-        let (wal, _) = Wal::open(disk.clone(), Path::new("/log"), options).unwrap();
-        let lsn = wal.append(b"last").unwrap();
-        wal.wait(lsn).unwrap();
-        // Its clock goes on by what is done to it.
-        let rested = disk.now() + Duration::from_millis(10);
-        while disk.now() < rested {
-            disk.exists(Path::new("/log")).unwrap();
-        }
-        wal.shared.mark(false).unwrap();
-        assert_eq!(wal.shared.lock().core.in_flight(), 1);
-        wal.shared.give_up_hung();
-        assert_eq!(wal.stats().moved, None);
-    }
 
     /// A marker is laid down while the groups end at the reach of the recovery point: by a background worker that was making
     /// a spare since it looked. It panicked, and the next group stood behind a hole.

@@ -20,7 +20,6 @@ mod ending;
 mod flight;
 mod in_use;
 mod marker;
-mod moving;
 mod reach;
 mod rewrite;
 mod room;
@@ -34,11 +33,9 @@ pub(crate) use crate::core::append::{Append, Bounds, Refused};
 pub(crate) use crate::core::ending::Footless;
 use crate::core::flight::{InFlight, What};
 pub(crate) use crate::core::in_use::InUse;
-use crate::core::moving::Moving;
 pub(crate) use crate::core::reach::Reach;
 pub(crate) use crate::core::start::Start;
 use crate::disk::{Buffer, DurableWrite};
-use crate::envelope::Encryptor;
 use crate::gathering::Gathering;
 use crate::group::{Group, Pending, Place};
 use crate::pacing::{Pacing, Why};
@@ -85,8 +82,6 @@ pub(crate) struct Core {
     sequence: u64,
     /// Segments ready for use.
     pub(crate) spares: Vec<Segment>,
-    /// The spare directory.
-    pub(crate) moving: Moving,
     /// How many spares an append needed that was refused: a batch may fill many segments.
     pub(crate) spares_wanted: usize,
     /// Whether the disk was full when a spare was last to be made; whether the log was at its largest size.
@@ -136,8 +131,6 @@ pub(crate) struct Core {
     pub recent: VecDeque<Group>,
     pub(crate) recent_size: usize,
     pool: Vec<Buffer>,
-    /// Gives groups their nonces, if the log has keys.
-    pub(crate) encryptor: Option<Encryptor>,
     pub counters: Counters,
 }
 
@@ -151,7 +144,7 @@ impl Core {
         let header = start.active.header;
         Self {
             oldest_below: oldest_below(&start.sealed, &header),
-            pacing: Pacing::new(depth_max, options.depth, options.iops_max),
+            pacing: Pacing::new(depth_max, options.depth),
             gathering: Gathering::default(),
             now: Duration::ZERO,
             plan: Plan::new(room, &options, segment_room),
@@ -167,7 +160,6 @@ impl Core {
             is_unread: start.is_unread,
             sequence: header.sequence,
             spares: start.spares,
-            moving: Moving::new(start.left_behind),
             spares_wanted: 0,
             is_full: false,
             is_capped: false,
@@ -196,7 +188,6 @@ impl Core {
             recent: VecDeque::new(),
             recent_size: 0,
             pool: Vec::new(),
-            encryptor: start.encryptor,
             counters: Counters::default(),
         }
     }
@@ -275,7 +266,7 @@ impl Core {
     /// Why the next group is to be submitted, if it is.
     fn why_write(&self) -> Option<Why> {
         let flights = self.flights();
-        if !self.is_running() || !self.has_slot() || !self.pacing.has_room(self.now, flights) {
+        if !self.is_running() || !self.has_slot() || !self.pacing.has_room(flights) {
             return None;
         }
         let (next, why) = match self.ready.front() {

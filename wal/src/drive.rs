@@ -190,8 +190,7 @@ impl Shared {
                 reported
             }
             Submitted::Queued => {
-                let mut state = self.lock();
-                state.waiters.queued += i64::from(state.core.queued(id));
+                self.lock().waiters.queued += 1;
                 Ok(())
             }
         }
@@ -208,18 +207,16 @@ impl Shared {
     /// who may not wait.
     pub(crate) fn perform_all(&self, writes: Vec<DurableWrite>) {
         let ids: Vec<u64> = writes.iter().map(|write| write.id).collect();
-        let mut queued = Vec::new();
+        let mut queued = 0;
         let mut ended = Vec::new();
         for (id, submitted) in ids.into_iter().zip(self.queue.submit_all(writes)) {
             match submitted {
                 Submitted::Done(result) => ended.push((id, self.or_retried(result))),
-                Submitted::Queued => queued.push(id),
+                Submitted::Queued => queued += 1,
             }
         }
         let mut state = self.lock_now();
-        for id in queued {
-            state.waiters.queued += i64::from(state.core.queued(id));
-        }
+state.waiters.queued += queued;
         if ended.is_empty() {
             return;
         }
@@ -259,8 +256,8 @@ impl Shared {
         // In one step with what follows: who saw one without the other would reap what has ended.
         state.waiters.reaping = false;
         for (id, result) in ended {
-            // One that was given up is not counted any more.
-            state.waiters.queued -= i64::from(state.core.completed(id, result));
+state.waiters.queued -= 1;
+state.core.completed(id, result);
         }
         self.settle(state);
     }

@@ -5,7 +5,6 @@ use std::path::Path;
 
 use crate::Result;
 use crate::disk::{Disk, OpenMode, VERDICT_FILE, inspect_verdict};
-use crate::envelope::Envelope;
 use crate::footer::Footer;
 use crate::frame::{
     BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, u32_at, u64_at,
@@ -22,9 +21,6 @@ use crate::window::Window;
 ///
 /// If the file cannot be opened or read at all.
 pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
-    if path.ends_with(crate::mark::MARK_FILE) {
-        return crate::mark::inspect(disk, path);
-    }
     if path.ends_with(VERDICT_FILE) {
         return inspect_verdict(disk, path);
     }
@@ -73,8 +69,7 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
         let Ok(group) = GroupHeader::decode(bytes, header.log_id, header.sequence, offset) else {
             break;
         };
-        let envelope = Envelope::of(&segment, &group, &mut window);
-        line(describe(&group, envelope));
+        line(describe(&group));
         offset += group.len_on_disk();
     }
     match (&found.refusal, found.claim) {
@@ -91,8 +86,7 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
     while found.refusal.is_some() && offset + BLOCK_LEN <= segment.groups_end() {
         match read_loose_group(&segment, &header, offset, &mut window) {
             Ok(group) => {
-                let envelope = Envelope::of(&segment, &group, &mut window);
-                line(describe(&group, envelope));
+                line(describe(&group));
                 offset += group.len_on_disk();
             }
             Err(GroupDecodeError::NotAGroup | GroupDecodeError::Stale(_)) => offset += BLOCK_LEN,
@@ -135,7 +129,7 @@ fn describe_footer(footer: &Footer, segment: &Segment, header: &SegmentHeader) -
     )
 }
 
-fn describe(group: &GroupHeader, envelope: Option<Envelope>) -> String {
+fn describe(group: &GroupHeader) -> String {
     let mut text = format!("{}: ", group.offset);
     // Writing to a string does not fail.
     let _ = match group.count {
@@ -154,13 +148,6 @@ fn describe(group: &GroupHeader, envelope: Option<Envelope>) -> String {
         group.chain,
         group.body_crc
     );
-    // How many records there are is known from the header only: counting them takes the key.
-    let _ = match envelope {
-        Some(envelope) => {
-            write!(text, ", encrypted with key {}, records not counted", envelope.key)
-        }
-        None => Ok(()),
-    };
     text
 }
 

@@ -20,9 +20,8 @@ use std::borrow::Cow;
 use lz4_flex::block::{compress_into, decompress_into, get_maximum_output_size};
 
 use crate::disk::Buffer;
-use crate::envelope::Envelope;
 use crate::frame::{
-    BLOCK_LEN, FLAG_LZ4, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, len_on_disk, u32_at,
+    BLOCK_LEN, FLAG_ENCRYPTED, FLAG_LZ4, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, len_on_disk, u32_at,
 };
 
 /// Bytes before the block.
@@ -68,14 +67,13 @@ pub(crate) fn compress(
     records: &[u8],
     raw_crc: u32,
     mut buffer: Buffer,
-    front: usize,
 ) -> Option<Buffer> {
     let raw_len = u32::try_from(records.len()).ok()?;
     // A group takes a block at least.
     if len_on_disk(raw_len) <= BLOCK_LEN || records.len() > RAW_LEN_MAX {
         return None;
     }
-    let from = GROUP_HEADER_LEN + front;
+    let from = GROUP_HEADER_LEN;
     let start = from + PREAMBLE_LEN;
     buffer.clear();
     buffer.resize(start + get_maximum_output_size(records.len()));
@@ -92,6 +90,10 @@ pub(crate) fn compress(
 }
 
 impl GroupHeader {
+/// Whether an earlier version encrypted the body.
+pub(crate) fn is_encrypted(&self) -> bool { self.flags & FLAG_ENCRYPTED != 0 }
+
+
     /// Whether its records stand compressed in its body.
     pub fn is_compressed(&self) -> bool {
         self.flags & FLAG_LZ4 != 0
@@ -101,11 +103,11 @@ impl GroupHeader {
     ///
     /// # Errors
     ///
-    /// [`GroupDecodeError::Encoding`] if it is not one that this program writes; [`GroupDecodeError::KeyMissing`] if
+    /// [`GroupDecodeError::Encoding`] if it is not one that this program writes; [`GroupDecodeError::Encrypted`] if
     /// it is encrypted.
     pub fn decode_body<'a>(&self, body: &'a [u8]) -> Result<Cow<'a, [u8]>, GroupDecodeError> {
         if self.is_encrypted() {
-            return Err(GroupDecodeError::KeyMissing(Envelope::decode(body)?.key));
+            return Err(GroupDecodeError::Encrypted);
         }
         match self.is_compressed() {
             true => decompress(body).map(Cow::Owned),
@@ -160,7 +162,7 @@ mod tests {
     }
 
     fn compressed(records: &[u8]) -> Option<Vec<u8>> {
-        let buffer = compress(records, crc32fast::hash(records), Buffer::with_capacity(0), 0)?;
+        let buffer = compress(records, crc32fast::hash(records), Buffer::with_capacity(0))?;
         Some(buffer[GROUP_HEADER_LEN..].to_vec())
     }
 

@@ -56,25 +56,6 @@ pub enum Error {
         /// What stands there.
         found: String,
     },
-    /// A group is encrypted with a key that was not given. It is not corrupt, and nothing was changed.
-    KeyMissing {
-        /// The segment's file.
-        path: PathBuf,
-        /// Offset of the group in bytes.
-        offset: u64,
-        /// The id of the key.
-        key: u64,
-    },
-    /// A group is what was written, by its checksum, and does not decrypt: the key that was given under this
-    /// id is another one, or the group was forged or put into another place. Nothing was changed.
-    WrongTag {
-        /// The segment's file.
-        path: PathBuf,
-        /// Offset of the group in bytes.
-        offset: u64,
-        /// The id of the key.
-        key: u64,
-    },
     /// Not a file of ours, or one of another log.
     Foreign {
         /// The file.
@@ -84,13 +65,12 @@ pub enum Error {
         /// What stands there.
         found: String,
     },
-    /// A log has a spare directory, and it was not given, or the one that was given does not hold the log's
-    /// mark. Nothing was changed.
-    SpareAbsent {
-        /// The directory of the log.
+    /// The log uses a feature that this version no longer supports. Nothing was changed.
+    RemovedFeature {
+        /// The file that shows the use of the feature.
         path: PathBuf,
-        /// The log's identity.
-        log_id: u64,
+        /// The name of the feature.
+        feature: &'static str,
     },
     /// Another process, or another handle in this one, uses the directory.
     Locked {
@@ -190,16 +170,8 @@ impl Error {
                 expected: expected.clone(),
                 found: found.clone(),
             },
-            Error::KeyMissing { path, offset, key } => {
-                Error::KeyMissing { path: path.clone(), offset: *offset, key: *key }
-            }
-            Error::WrongTag { path, offset, key } => {
-                Error::WrongTag { path: path.clone(), offset: *offset, key: *key }
-            }
-            Error::SpareAbsent { path, log_id } => {
-                Error::SpareAbsent { path: path.clone(), log_id: *log_id }
-            }
-            Error::Locked { path } => Error::Locked { path: path.clone() },
+            Error::RemovedFeature { path, feature } => Error::RemovedFeature { path: path.clone(), feature },
+Error::Locked { path } => Error::Locked { path: path.clone() },
             Error::Full { path } => Error::Full { path: path.clone() },
             Error::Capped { path, size_max, first, last, held } => Error::Capped {
                 path: path.clone(),
@@ -292,26 +264,13 @@ impl fmt::Display for Error {
                  settings right, and the mounts? It may be another store's",
                 path.display()
             ),
-            Error::KeyMissing { path, offset, key } => write!(
+            Error::RemovedFeature { path, feature } => write!(
                 out,
-                "{} is encrypted with key {key} at offset {offset}, and no such key was given: nothing is \
-                 corrupt and nothing was changed; open the log with a keyring that has it",
+                "{} belongs to a log that uses {feature}, which this version no longer supports; \
+                 nothing was changed: copy the data out with the version that wrote it",
                 path.display()
             ),
-            Error::WrongTag { path, offset, key } => write!(
-                out,
-                "{} has a group at offset {offset} that key {key} does not open, although its checksum is \
-                 right: nothing was changed; see whether another key has this id, and give the one it was \
-                 written with; if that was it, the group was forged: restore it from a backup or a replica",
-                path.display()
-            ),
-            Error::SpareAbsent { path, log_id } => write!(
-                out,
-                "the log in {} may go on in a spare directory, and without it may lack its end: open it \
-                 together with the directory whose file SPARE names log {log_id:016x}",
-                path.display()
-            ),
-            Error::Locked { path } => write!(
+Error::Locked { path } => write!(
                 out,
                 "{} is locked: another process uses this directory; stop it or choose another",
                 path.display()

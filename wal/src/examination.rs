@@ -17,7 +17,6 @@ use std::path::Path;
 
 use crate::disk::Disk;
 use crate::frame::GroupHeader;
-use crate::mark;
 use crate::recovery::Tail;
 use crate::scan::scan;
 use crate::segment::{GROUPS_START, Segment, SegmentHeader};
@@ -43,16 +42,12 @@ pub(crate) struct Examination {
     pub damages: Vec<Error>,
     /// The end of the log.
     pub tail: Tail,
-    /// The directory whose mark can be given back, and the log that it names.
-    pub mark: Option<(std::path::PathBuf, mark::Pairing)>,
     /// Why nobody but a person can say what belongs to the log, if that is so.
     pub unclear: Option<String>,
     /// Everything up to here was trimmed.
     pub trimmed: Lsn,
     /// Sound groups with records.
     pub groups: usize,
-    /// How many of them are encrypted.
-    pub encrypted: usize,
     /// Sealed segments whose footer agrees with their groups.
     pub footers: usize,
     /// The highest sequence that anything names.
@@ -114,25 +109,16 @@ pub(crate) fn examine(disk: &dyn Disk, dir: &Path) -> Result<Option<Examination>
         away: Vec::new(),
         damages: Vec::new(),
         tail: Tail::Clean,
-        mark: None,
         unclear: None,
         trimmed: Lsn(0),
         groups: 0,
-        encrypted: 0,
         footers: 0,
         sequence: 0,
         id_max: 0,
         seen: Lsn(1),
     };
-    let marks = mark::examine(disk, dir)?;
-    if marks.unclear.is_some() {
-        // What would be taken for missing may stand in the other directory, and the other way round.
-        (found.damages, found.unclear) = (marks.damages, marks.unclear);
-        return Ok(Some(found));
-    }
-    examine_segments(disk, dir, &mut found)?;
-    found.mark = marks.given_back;
-    found.damages.extend(marks.damages);
+    crate::segment::refuse_failover_directory(dir, &disk.list(dir)?)?;
+examine_segments(disk, dir, &mut found)?;
     let is_empty = found.parts.is_empty() && found.damages.is_empty();
     Ok((!is_empty).then_some(found))
 }
@@ -262,7 +248,6 @@ impl Examination {
             return Err(error);
         }
         self.groups += found.offsets.len();
-        self.encrypted += found.encrypted_groups;
         let part = &mut self.parts[newest];
         (part.end, part.end_offset, part.chain) = (found.next, found.end_offset, found.chain);
         self.seen = self.seen.max(found.next);
@@ -356,7 +341,6 @@ impl Examination {
 
     fn count(&mut self, group: &GroupHeader) {
         self.groups += usize::from(group.count > 0);
-        self.encrypted += usize::from(group.is_encrypted());
     }
 
     fn walk_sealed(&mut self, at: usize, window: &mut Window) -> Result<()> {

@@ -9,7 +9,7 @@
 use std::path::Path;
 
 use crate::canary;
-use crate::{Error, KeyId, Lsn, disk::ALIGNMENT_MAX};
+use crate::{Error, Lsn, disk::ALIGNMENT_MAX};
 
 /// Groups and segment headers start at multiples of this many bytes.
 pub(crate) const BLOCK_LEN: u64 = 4096;
@@ -30,7 +30,7 @@ pub(crate) const FLAG_CLOSED: u16 = 1;
 /// Set in a group whose records are compressed: see [`encoding`](crate::encoding).
 pub(crate) const FLAG_LZ4: u16 = 2;
 
-/// Set in a group whose body is encrypted: see [`envelope`](crate::envelope).
+/// Reserved. Earlier versions set this flag on encrypted groups, which are now refused.
 pub(crate) const FLAG_ENCRYPTED: u16 = 4;
 
 /// What stands in front of a group's records. A group without records is a *marker*: it only says
@@ -110,11 +110,8 @@ pub enum GroupDecodeError {
     },
     /// The body's checksum matches, and yet its records cannot be had from it.
     Encoding(&'static str),
-    /// The body is encrypted, and the key was not given.
-    KeyMissing(KeyId),
-    /// The body is what was written, by its checksum, and its tag is not right for this key, this log and
-    /// this position.
-    WrongTag(KeyId),
+    /// The body is encrypted, which is no longer supported.
+    Encrypted,
     /// It does not follow the group before it.
     OutOfSequence {
         /// The position that belongs here.
@@ -140,13 +137,8 @@ impl GroupDecodeError {
                 expected: (*expected).into(),
                 found: found.clone(),
             }),
-            GroupDecodeError::KeyMissing(KeyId(key)) => {
-                Some(Error::KeyMissing { path, offset, key: *key })
-            }
-            GroupDecodeError::WrongTag(KeyId(key)) => {
-                Some(Error::WrongTag { path, offset, key: *key })
-            }
-            _ => None,
+            GroupDecodeError::Encrypted => Some(Error::RemovedFeature { path, feature: "encryption" }),
+_ => None,
         }
     }
 }
@@ -178,9 +170,8 @@ impl std::fmt::Display for GroupDecodeError {
                 write!(out, "in position {lsn}, {part}, and {others} others of its parts corrupt")
             }
             GroupDecodeError::Encoding(reason) => write!(out, "a body with {reason}"),
-            GroupDecodeError::KeyMissing(key) => write!(out, "a body encrypted with key {key}"),
-            GroupDecodeError::WrongTag(key) => write!(out, "a tag that is wrong for key {key}"),
-            GroupDecodeError::OutOfSequence { expected, found } => {
+            GroupDecodeError::Encrypted => write!(out, "an encrypted body"),
+GroupDecodeError::OutOfSequence { expected, found } => {
                 write!(out, "first position {found} where {expected} belongs")
             }
             GroupDecodeError::Chain => write!(out, "a hash chain that does not match"),

@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::disk::{ALIGNMENT_MAX, Buffer};
-use crate::envelope::{Bound, ENVELOPE_LEN, Encryption, encrypt};
 use crate::frame::{
-    FLAG_ENCRYPTED, FLAG_LZ4, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, len_on_disk,
+    FLAG_LZ4, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, len_on_disk,
 };
 use crate::parts::{self, Checksums, PART_LEN};
 use crate::record::{
@@ -137,11 +136,11 @@ impl Pending {
 
     /// Bytes that it takes on the disk: as many as before, or else as if it were not compressed, with so many `more` in
     /// its body.
-    pub(crate) fn len_on_disk(&self, more: usize) -> u64 {
+    pub(crate) fn len_on_disk(&self) -> u64 {
         if let Some(failed) = &self.failed {
             return failed.len_on_disk();
         }
-        let body_len = self.records_len() + more;
+        let body_len = self.records_len();
         len_on_disk(u32::try_from(body_len).expect("a group fits into a segment"))
     }
 
@@ -157,7 +156,7 @@ impl Pending {
     pub(crate) fn seal_compressed(self, log_id: u64, place: Place, buffer: Buffer) -> Group {
         let raw_crc = self.crc.clone().finalize();
         let records = &self.buffer[GROUP_HEADER_LEN..];
-        let Some(mut buffer) = encoding::compress(records, raw_crc, buffer, 0) else {
+        let Some(mut buffer) = encoding::compress(records, raw_crc, buffer) else {
             return self.seal(log_id, place);
         };
         let body_crc = crc32fast::hash(&buffer[GROUP_HEADER_LEN..]);
@@ -172,41 +171,6 @@ impl Pending {
         }
     }
 
-    /// The same, encrypted into `buffer`, and compressed before if it may be and that is worth it.
-    pub(crate) fn seal_encrypted(
-        self,
-        log_id: u64,
-        place: Place,
-        mut buffer: Buffer,
-        compress: bool,
-        by: &Encryption,
-    ) -> Group {
-        let records = &self.buffer[GROUP_HEADER_LEN..];
-        let compressed = compress.then(|| {
-            let buffer = std::mem::replace(&mut buffer, Buffer::with_capacity(0));
-            encoding::compress(records, self.crc.clone().finalize(), buffer, ENVELOPE_LEN)
-        });
-        let mut flags = place.flags | FLAG_ENCRYPTED;
-        if let Some(compressed) = compressed.flatten() {
-            flags |= FLAG_LZ4;
-            buffer = compressed;
-        } else {
-            buffer.clear();
-            buffer.resize(GROUP_HEADER_LEN + ENVELOPE_LEN);
-            buffer.extend(records);
-        }
-        let (first, count) = (self.first, self.count);
-        encrypt(&mut buffer, by, &Bound { log_id, flags, first, count });
-        let body_crc = crc32fast::hash(&buffer[GROUP_HEADER_LEN..]);
-        let header = self.header(&Place { flags, ..place }, buffer.len(), body_crc);
-        finish(&mut buffer, &header, log_id);
-        Group {
-            header,
-            records_len: records.len(),
-            bytes: Arc::new(self.buffer),
-            encoded: Some(Arc::new(buffer)),
-        }
-    }
 
     /// The header in front of a body that ends at `len`.
     fn header(&self, place: &Place, len: usize, body_crc: u32) -> GroupHeader {

@@ -19,8 +19,6 @@ use crate::{Error, Lsn, Result, preparer};
 /// How long a log must be quiet before its tail is marked. Long against a sync, short against the
 /// time in which a disk goes bad.
 const IDLE: Duration = Duration::from_millis(20);
-/// How long a spare directory, which may be full, is left alone.
-const SENDING: Duration = Duration::from_secs(1);
 
 /// One thread that does the background work of logs, in turn. It runs while there is a log: see
 /// [`Disk::background_worker`](crate::disk::Disk::background_worker).
@@ -129,8 +127,6 @@ struct Kept {
     /// Whether a marker or a recovery point is under way that nobody may wait for. It has a place of the disk's queue until
     /// somebody looks, and other logs may want that. Where an event loop drives the log that one looks.
     has_marked: bool,
-    /// When somebody was last sent to its spare directory.
-    sent: Option<Instant>,
     /// What its last turn came to.
     next: Next,
 }
@@ -138,15 +134,9 @@ struct Kept {
 impl Kept {
     fn new(log: Weak<Shared>) -> Self {
         let since = Instant::now();
-        Self { log, last: Lsn(0), since, has_marked: false, sent: None, next: Next::Again }
+        Self { log, last: Lsn(0), since, has_marked: false, next: Next::Again }
     }
 
-    /// Has the spare directory tended: it may be needed before there is a spare on the own disk.
-    fn tend_spare_directory(&mut self, shared: &Arc<Shared>) {
-        if self.sent.is_none_or(|sent| sent.elapsed() >= SENDING) {
-            self.sent = shared.send_to_spare_directory().then(Instant::now);
-        }
-    }
 
     /// Does a turn's share of what is due; `None` if the log has ended. One that is alone may take its time.
     fn turn(&mut self, keeper: &BackgroundWorker, is_alone: bool) -> Option<Next> {
@@ -154,11 +144,6 @@ impl Kept {
         let (unproven, last) = {
             let mut state = shared.lock();
             if state.core.failure().is_some() {
-                return None;
-            }
-            // Another thread may have taken over, where this one hung.
-            let me = std::thread::current().id();
-            if state.background_worker.as_ref().is_some_and(|other| other.id() != me) {
                 return None;
             }
             let is_told = std::mem::take(&mut state.housekeeping_told);
@@ -178,7 +163,6 @@ impl Kept {
         self.has_marked |= has_written && shared.event_fd().is_none();
         // Before a spare, which may take its time: opening reads what has no footer.
         shared.write_footers();
-        self.tend_spare_directory(&shared);
         // Errors show where they matter: an append that finds no spare tries by itself.
         let last = Cell::new(0);
         let pace = |left| match is_alone && keeper.lock().joining.is_empty() {
@@ -213,12 +197,7 @@ impl Kept {
 impl Shared {
     /// Writes the recovery point that is due, or begins to; whether there was one. A failure is the core's to handle.
     pub(crate) fn write_recovery_point(&self) -> bool {
-        let write = {
-            let mut state = self.lock_now();
-            let write = state.core.recovery_point();
-            state.tell_watcher();
-            write
-        };
+let write = self.lock_now().core.recovery_point();
         let Some(write) = write else { return false };
         let _ = self.perform_and_leave(write);
         true

@@ -63,8 +63,6 @@
 //! An event loop opens the log with [`Options::events`] and drives it by [`Wal::pump`] whenever
 //! [`Wal::completion_fd`] is readable. `examples/futures.rs` runs a thousand writers on one thread.
 //!
-//! [`Options::encryption`] has groups encrypted at rest, by a [`Cipher`] of the program's own.
-//!
 //! A process with many logs opens them on one [`SharedDisk`](disk::SharedDisk): they share a
 //! ring and the thread that prepares segments, fairly.
 
@@ -76,7 +74,6 @@ pub mod disk;
 mod drive;
 mod dump;
 mod encoding;
-mod envelope;
 mod error;
 mod examination;
 mod filling;
@@ -86,10 +83,7 @@ mod gathering;
 mod group;
 mod histogram;
 mod housekeeping;
-mod keyring;
 mod mapped_segment;
-mod mark;
-mod notifier;
 mod options;
 mod pacing;
 pub mod parts;
@@ -107,7 +101,6 @@ mod scan;
 mod scrub;
 mod segment;
 mod space;
-mod spare;
 mod stats;
 mod stepped;
 mod survey;
@@ -123,7 +116,6 @@ pub use dump::inspect_segment;
 pub use error::{Error, Result};
 pub use histogram::Histogram;
 pub use housekeeping::BackgroundWorker;
-pub use keyring::{Cipher, KeyId, Keyring, NONCE_LEN, TAG_LEN};
 pub use options::Options;
 pub use reader::{Reader, Records};
 pub use recovery::{Recovery, Tail};
@@ -133,7 +125,6 @@ pub use salvage::{Positions, Salvage};
 pub use scrub::{Corruption, Scrub};
 pub use segment::{SegmentHeader, SegmentId};
 pub use space::Space;
-pub use spare::{Moved, SpareDirectory, with_spare};
 pub use stats::Stats;
 pub use ticket::Ticket;
 pub use verify::{Verification, verify};

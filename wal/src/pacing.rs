@@ -91,8 +91,6 @@ struct Setting {
 pub(crate) struct Pacing {
     /// What the disk bears.
     depth_max: usize,
-    /// Writes per second beyond which none goes beside another; 0 for no bound.
-    iops_max: u32,
     /// Whether no other depth is tried.
     is_fixed: bool,
     /// What is in force; during a trial it may be the other one.
@@ -161,12 +159,11 @@ struct Pause {
 impl Pacing {
     /// For a disk that bears this depth. `fixed` is 0 if the depth is to be found, `iops_max` is 0 for
     /// no bound.
-    pub(crate) fn new(depth_max: usize, fixed: usize, iops_max: u32) -> Self {
+    pub(crate) fn new(depth_max: usize, fixed: usize) -> Self {
         assert!(depth_max > 0, "a disk bears one write at least");
         let depth = if fixed > 0 { fixed } else { DEPTH_FIRST }.min(depth_max);
         Self {
             depth_max,
-            iops_max,
             is_fixed: fixed > 0,
             setting: Setting { depth, gives_way: false },
             sync: Duration::ZERO,
@@ -206,18 +203,11 @@ impl Pacing {
     }
 
     /// Whether one more write may go beside those in flight.
-    pub(crate) fn has_room(&self, now: Duration, flights: usize) -> bool {
-        if flights == 0 {
-            return true;
-        }
-        let apart = match self.iops_max {
-            0 => Duration::ZERO,
-            bound => Duration::from_secs(1) / bound,
-        };
-        flights < self.depth() && now.saturating_sub(self.submitted) >= apart
-    }
+    pub(crate) fn has_room(&self, flights: usize) -> bool {
+flights < self.depth()
+}
 
-    /// Why a group of `len` bytes that somebody has waited for since `opened` is to go now, if it is.
+/// Why a group of `len` bytes that somebody has waited for since `opened` is to go now, if it is.
     pub(crate) fn is_due(
         &self,
         now: Duration,

@@ -76,13 +76,6 @@ pub(crate) fn corrupt<'a>(
     )
 }
 
-/// The numbers of the parts that hold these bytes of a payload.
-pub(crate) fn of_range(range: &std::ops::Range<usize>) -> std::ops::Range<usize> {
-    match range.is_empty() {
-        true => 0..0,
-        false => range.start / PART_LEN..range.end.div_ceil(PART_LEN),
-    }
-}
 
 #[cfg(test)]
 mod tests {
@@ -99,12 +92,4 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_range_is_in_the_parts_that_it_touches() {
-        assert_eq!(of_range(&(0..1)), 0..1);
-        assert_eq!(of_range(&(PART_LEN - 1..PART_LEN)), 0..1);
-        assert_eq!(of_range(&(PART_LEN - 1..PART_LEN + 1)), 0..2);
-        assert_eq!(of_range(&(2 * PART_LEN..3 * PART_LEN)), 2..3);
-        assert_eq!(of_range(&(7..7)), 0..0);
-    }
 }

@@ -37,7 +37,7 @@ impl Plan {
     /// have been opened with shorter segments, and what fails here is laid out anew in one of those.
     pub(crate) fn new(room: u64, options: &Options, segment_room: u64) -> Self {
         let group_size_max = u64::try_from(options.group_size_max).unwrap_or(u64::MAX);
-        let head_len = GROUP_HEADER_LEN + options.envelope_len();
+        let head_len = GROUP_HEADER_LEN;
         let head_len = u64::try_from(head_len).expect("small constants");
         let room = (room - room % BLOCK_LEN).min(segment_room);
         Self { group_len: 0, room, group_size_max, segment_room, head_len }

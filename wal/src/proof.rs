@@ -125,7 +125,7 @@ pub(crate) fn write(
     for segment in free {
         segment.file.sync()?;
     }
-    disk.sync_listed(dir)?;
+    disk.sync_dir(dir)?;
     let mut proof = Proof::none(scan);
     let depth = disk.profile().depth_max;
     let mut batch = Batch { queue, depth, writes: Vec::new(), len: 0, len_all: 0 };

@@ -124,7 +124,7 @@ impl Reader {
     /// # Errors
     ///
     /// [`Error::OutOfRange`] if the position has been trimmed, [`Error::Corruption`] if what stands
-    /// there is corrupt, [`Error::Io`] if it cannot be read, [`Error::KeyMissing`] or [`Error::WrongTag`] if it
+    /// there is corrupt, [`Error::Io`] if it cannot be read, [`Error::RemovedFeature`] if it
     /// cannot be decrypted, [`Error::Closed`] if the log was closed and it would have to be read from a segment that
     /// this reader is not in yet.
     pub fn next_records(&mut self) -> Result<Option<Records>> {
@@ -214,7 +214,7 @@ impl Reader {
             let (group, bytes, body) = self.read_active(file, header, offset, durable, path)?;
             offset += group.len_on_disk();
             if group.end() > self.next {
-                return self.decoded(StretchOwner(bytes), body, &group, (header.log_id, path));
+                return self.decoded(StretchOwner(bytes), body, &group, path);
             }
         }
     }
@@ -309,8 +309,8 @@ impl Reader {
     fn walk(&self, mapped: &mut MappedSegment) -> Result<Records> {
         let (group, body) = mapped.group_behind(self.next)?;
         let in_use = mapped.in_use().clone();
-        let (log_id, path) = (in_use.header.log_id, &in_use.segment.path);
-        let mut records = self.decoded(mapped.memory(), body, &group, (log_id, path))?;
+        let path = &in_use.segment.path;
+        let mut records = self.decoded(mapped.memory(), body, &group, path)?;
         // Only now: who gives the key that was missing reads on from here.
         mapped.go_to(group.offset + group.len_on_disk());
         records.end = records.end.min(in_use.end.unwrap_or(records.end));
@@ -332,10 +332,10 @@ impl Reader {
         owner: impl AsRef<[u8]> + Send + Sync + 'static,
         body: Range<usize>,
         header: &GroupHeader,
-        (log_id, path): (u64, &std::path::Path),
+        path: &std::path::Path,
     ) -> Result<Records> {
         let bytes = &owner.as_ref()[body.clone()];
-        let decoded = match header.decode_with(log_id, bytes, self.shared.keyring.as_ref()) {
+        let decoded = match header.decode_body(bytes) {
             Ok(Cow::Borrowed(_)) => None,
             Ok(Cow::Owned(records)) => Some(records),
             Err(refusal) => {

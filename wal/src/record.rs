@@ -11,7 +11,6 @@
 //! bytes and the payload, in that order. In the form that large payloads have in the log it covers a table of
 //! checksums in place of the payload: see `parts`, and `docs/format/log.md`.
 
-use std::ops::Range;
 
 use crate::parts::{self, PART_LEN};
 
@@ -204,33 +203,6 @@ pub fn decode(bytes: &[u8]) -> Result<(Record<'_>, usize), DecodeError> {
     }
 }
 
-/// The bytes `range` of the payload of the record at the start of `bytes`. Of a payload in parts only those are
-/// checked that hold some of them: the bytes from `range.start` rounded down to `range.end` rounded up to a
-/// multiple of [`PART_LEN`]; nothing is said of the others. Any other payload is checked as a whole. The
-/// record must be there as a whole.
-///
-/// # Errors
-///
-/// As for [`decode`], and [`DecodeError::Short`] if the payload ends before the range does.
-pub fn decode_range(bytes: &[u8], range: Range<usize>) -> Result<&[u8], DecodeError> {
-    let framed = Framing::decode(bytes)?;
-    let short = DecodeError::Short { needed: range.end, found: framed.payload.len() };
-    let wanted = framed.payload.get(range.clone()).ok_or(short)?;
-    if framed.table.is_empty() {
-        return Ok(wanted);
-    }
-    let parts = parts::of_range(&range);
-    let end = (parts.end * PART_LEN).min(framed.payload.len());
-    let payload = &framed.payload[parts.start * PART_LEN..end];
-    let table = &framed.table[4 * parts.start..4 * parts.end];
-    match parts::corrupt(payload, table).next() {
-        Some(DecodeError::Part { number, expected, found, .. }) => {
-            let (number, of) = (parts.start + number, framed.table.len() / 4);
-            Err(DecodeError::Part { number, of, expected, found })
-        }
-        _ => Ok(wanted),
-    }
-}
 
 /// A record whose own checksum is right. If its payload is in parts, that says nothing of the payload yet.
 pub(crate) struct Framing<'a> {
@@ -353,21 +325,6 @@ mod tests {
         }
     }
 
-    /// What is beside the parts that hold the range may be corrupt.
-    #[test]
-    #[cfg_attr(miri, ignore = "hours: checksums over hundreds of kilobytes, many times")]
-    fn a_range_is_checked_without_the_rest() {
-        let payload = vec![5; 3 * PART_LEN];
-        let mut bytes = in_parts(&payload);
-        bytes[RECORD_HEADER_LEN + 2 * PART_LEN] ^= 1;
-        assert_eq!(decode_range(&bytes, 0..2 * PART_LEN), Ok(&payload[..2 * PART_LEN]));
-        assert_eq!(decode_range(&bytes, 9..9), Ok(&[][..]));
-        let refused = decode_range(&bytes, PART_LEN..2 * PART_LEN + 1);
-        assert!(matches!(refused, Err(DecodeError::Part { number: 2, of: 3, .. })), "{refused:?}");
-        let refused = decode_range(&bytes, 0..3 * PART_LEN + 1);
-        assert!(matches!(refused, Err(DecodeError::Short { .. })), "{refused:?}");
-        assert_eq!(decode_range(&encoded(b"strandline"), 2..5), Ok(&b"ran"[..]));
-    }
 
     /// One payload has one form in the log: nothing else is taken for it.
     #[test]

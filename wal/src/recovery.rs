@@ -38,11 +38,10 @@ use std::sync::Arc;
 
 use crate::core::{Footless, InUse, Reach, Start};
 use crate::disk::{ALIGNMENT_MAX, Disk, DurableWrite, WriteQueue, write_now};
-use crate::envelope::{Encryptor, try_keys};
 use crate::footer::{Footer, can_name};
 use crate::proof::{self, Proof};
-use crate::scan::{Scan, read_loose_group, scan, scan_from, scan_over_corruption};
-use crate::segment::{GROUPS_START, Segment, SegmentHeader, SegmentId, is_left_over, unfinished};
+use crate::scan::{Scan, scan, scan_from, scan_over_corruption};
+use crate::segment::{refuse_failover_directory, Segment, SegmentHeader, SegmentId, is_left_over, unfinished};
 use crate::survey::{Survey, arrange, survey};
 use crate::window::Window;
 use crate::{Error, Lsn, Options, Result, canary, preparer};
@@ -94,7 +93,7 @@ pub(crate) fn recover(
 ) -> Result<(Start, Recovery)> {
     // To remove a whole segment takes longer than all the rest: that is left to who makes spares, unless the other
     // directory may hang.
-    remove_left_over(disk, dir, options.spare.is_none())?;
+    remove_left_over(disk, dir, true)?;
     let mut survey = survey(disk, dir)?;
     let mut window = Window::of_len(SCAN_LEN);
     let Some((active, header)) = survey.in_use.last().cloned() else {
@@ -110,8 +109,6 @@ pub(crate) fn recover(
     let (scan, point) = read_newest(&active, &header, options, &mut window);
     let (mut scan, is_corrupt) = accept(scan, (&active, &header), options, &mut window)?;
     let (sealed, spares) = arrange(disk, &mut survey, header)?;
-    // Before anything is written.
-    let keys_read = check_keys((&active, &header), &scan, &sealed, options)?;
     let is_suspect = scan.residue;
     let tail = match is_suspect {
         false => Tail::Clean,
@@ -137,13 +134,12 @@ pub(crate) fn recover(
         // What cannot be read now may be read later: it is not voided before it must be.
         keeps_tail: is_suspect && (options.leaves_suspect || window.unreadable > 0),
         is_unread: is_suspect && window.unreadable > 0,
-        left_behind: if options.spare.is_some() { header.sequence } else { 0 },
-        ..behind(Start::of(active, header, encryptor(disk, options)?), &scan, &proof)
+        ..behind(Start::of(active, header), &scan, &proof)
     };
     let recovery = Recovery {
         closed: scan.closed && !scan.residue,
         tail,
-        bytes_read: survey.bytes_read + window.bytes_read + proof.bytes_read + keys_read,
+        bytes_read: survey.bytes_read + window.bytes_read + proof.bytes_read,
         bytes_rewritten: proof.bytes_rewritten,
         last: start.last,
     };
@@ -201,9 +197,11 @@ fn footless(survey: &Survey, sealed: &VecDeque<Arc<InUse>>, spares: &[Segment]) 
 
 /// Removes what a killed process had not finished, but not spares if they `can_wait`.
 fn remove_left_over(disk: &dyn Disk, dir: &Path, can_wait: bool) -> Result<()> {
-    for name in disk.list(dir)? {
+    let names = disk.list(dir)?;
+refuse_failover_directory(dir, &names)?;
+for name in names {
         if is_left_over(&name) && !(can_wait && unfinished(&name).is_some()) {
-            disk.remove(&disk.locate(dir, &name)?)?;
+            disk.remove(&dir.join(name))?;
         }
     }
     Ok(())
@@ -228,29 +226,7 @@ fn read_newest(
     }
 }
 
-/// Sees whether the keys of the log's end are there: it goes on only with them. Those of older groups are asked for
-/// when the groups are read. Returns how many bytes were read.
-fn check_keys(
-    (active, header): (&Segment, &SegmentHeader),
-    scan: &Scan,
-    sealed: &VecDeque<Arc<InUse>>,
-    options: &Options,
-) -> Result<u64> {
-    // Single groups, here and there.
-    let mut window = Window::of_len(ALIGNMENT_MAX);
-    let keyring = options.encryption.as_ref();
-    try_keys(active, header, scan.encrypted.values().copied(), keyring, &mut window)?;
-    if let Some(newest) = sealed.back().filter(|_| scan.offsets.is_empty()) {
-        let (segment, header) = (&newest.segment, &newest.header);
-        let first = read_loose_group(segment, header, GROUPS_START, &mut window).ok();
-        try_keys(segment, header, first, keyring, &mut window)?;
-    }
-    Ok(window.bytes_read)
-}
 
-fn encryptor(disk: &dyn Disk, options: &Options) -> Result<Option<Encryptor>> {
-    options.encryption.as_ref().map(|keyring| Encryptor::draw(disk, keyring)).transpose()
-}
 
 /// Free segments of the right length become spares; the others are removed, and so are those that somebody still
 /// reads who opened the log before, and all of a log with a spare directory: a write that hung in an earlier life may
@@ -262,14 +238,14 @@ fn keep_spares(
     free: Vec<Segment>,
 ) -> Result<Vec<Segment>> {
     let (mut spares, mut others): (Vec<_>, Vec<_>) = free.into_iter().partition(|segment| {
-        segment.len == options.segment_size && options.spare.is_none() && !segment.file.is_mapped()
+        segment.len == options.segment_size && !segment.file.is_mapped()
     });
     others.extend(spares.drain((options.spares + 1).min(spares.len())..));
     for segment in &others {
         disk.remove(&segment.path)?;
     }
     if !others.is_empty() {
-        disk.sync_listed(dir)?;
+        disk.sync_dir(dir)?;
     }
     Ok(spares)
 }
@@ -306,5 +282,5 @@ fn create(
         bytes_rewritten: 0,
         last: Lsn(0),
     };
-    Ok((Start::of(segment, header, encryptor(disk, options)?), recovery))
+    Ok((Start::of(segment, header), recovery))
 }

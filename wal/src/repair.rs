@@ -17,16 +17,15 @@ use std::sync::{Arc, PoisonError};
 use self::judge::{agrees, judge};
 use crate::core::{Core, InUse};
 use crate::disk::{Buffer, Disk, File, OpenMode};
-use crate::envelope::{Encryption, Encryptor};
 use crate::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::group::{Framed, Group, Pending, Place};
 use crate::preparer;
 use crate::record::Record;
 use crate::segment::{GROUPS_START, REPLACEMENT, Segment};
 use crate::wal::{Shared, Wal};
-use crate::walk::{Gap, Step, Walk};
+use crate::walk::{Step, Walk};
 use crate::window::Window;
-use crate::{Error, Keyring, Lsn, Result};
+use crate::{Error, Lsn, Result};
 
 /// What a repair did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,17 +44,9 @@ enum Piece {
     /// A sound group, as it is.
     Sound(GroupHeader),
     /// The records of positions `first` to before `end`.
-    New { first: Lsn, end: Lsn, form: Form },
+    New { first: Lsn, end: Lsn, compress: bool },
 }
 
-/// How the records that are put back stand in their group.
-#[derive(Clone, Copy)]
-struct Form {
-    /// Whether they are compressed where that is worth it.
-    compress: bool,
-    /// Whether they are encrypted.
-    encrypt: bool,
-}
 
 impl Wal {
     /// Repairs the log with `records`, which belong at the positions from `first` on. They must cover each
@@ -66,7 +57,7 @@ impl Wal {
     /// # Errors
     ///
     /// [`Error::Mismatch`] if they cannot be what was there, or are not what is there, [`Error::OutOfRange`] if
-    /// they reach beyond what is durable or cover a corruption in part, [`Error::KeyMissing`] if that cannot be
+    /// they reach beyond what is durable or cover a corruption in part, [`Error::RemovedFeature`] if that cannot be
     /// told: nothing has changed. [`Error::Full`], [`Error::Io`], [`Error::Closed`]: what was repaired before the
     /// error stays repaired.
     pub fn repair(&self, first: Lsn, records: &[Record<'_>]) -> Result<Repaired> {
@@ -105,15 +96,13 @@ impl Offer<'_> {
         log_id: u64,
         place: Place,
         compress: bool,
-        encryption: Option<&Encryption>,
     ) -> Group {
         let mut pending = Pending::new(Buffer::with_capacity(1 << 16), first, false);
         self.framed(first, end).iter().for_each(|record| pending.push(record));
         let buffer = Buffer::with_capacity(0);
-        match encryption {
-            Some(by) => pending.seal_encrypted(log_id, place, buffer, compress, by),
-            None if compress => pending.seal_compressed(log_id, place, buffer),
-            None => pending.seal(log_id, place),
+        match compress {
+            true => pending.seal_compressed(log_id, place, buffer),
+            false => pending.seal(log_id, place),
         }
     }
 }
@@ -145,18 +134,13 @@ impl Shared {
             };
             state.core.sealed.iter().filter(touches).cloned().collect()
         };
-        let keyring = self.keyring.as_ref();
-        let encryptor = keyring.map(|keyring| Encryptor::draw(&*self.disk, keyring));
-        let mut encryptor = encryptor.transpose()?;
-        let encrypt = keyring.is_some_and(|keyring| keyring.current().is_some());
-        let form = Form { compress, encrypt };
         let mut plans = Vec::new();
         for in_use in &sealed {
-            plans.push(plan(in_use, &offer, form, keyring, &mut done)?);
+            plans.push(plan(in_use, &offer, compress, &mut done)?);
         }
         for (in_use, pieces) in sealed.iter().zip(plans) {
             if let Some(pieces) = pieces {
-                self.replace(in_use, &pieces, &offer, encryptor.as_mut())?;
+                self.replace(in_use, &pieces, &offer)?;
             }
         }
         self.scrubber().forget(first, offer.end());
@@ -180,10 +164,9 @@ impl Shared {
         in_use: &Arc<InUse>,
         pieces: &[Piece],
         offer: &Offer<'_>,
-        encryptor: Option<&mut Encryptor>,
     ) -> Result<()> {
         let old = &in_use.segment;
-        let write = |path: &Path| self.write_anew(path, in_use, pieces, offer, encryptor);
+        let write = |path: &Path| self.write_anew(path, in_use, pieces, offer);
         let (new, offsets) = write_and_rename(&*self.disk, &old.path, write)?;
         // From here on the name may stand for either file, and a power cut may bring the old one back:
         // neither must be put to use for something else before the name is durable.
@@ -205,7 +188,6 @@ impl Shared {
         in_use: &InUse,
         pieces: &[Piece],
         offer: &Offer<'_>,
-        mut encryptor: Option<&mut Encryptor>,
     ) -> Result<(Segment, Vec<(Lsn, u64)>)> {
         let header = in_use.header;
         let (old, log_id) = (&in_use.segment, header.log_id);
@@ -219,14 +201,11 @@ impl Shared {
         for piece in pieces {
             let (group, bytes) = match piece {
                 Piece::Sound(group) => again(old, *group, log_id, offset, chain, &mut window)?,
-                Piece::New { first, end, form } => {
+                Piece::New { first, end, compress } => {
                     let sequence = header.sequence;
                     let place = Place { flags: 0, sequence, offset, durable: Lsn(0), chain };
-                    // The keyring was asked when this was planned, and does not forget the key in use.
-                    let encryption = encryptor.as_mut().filter(|_| form.encrypt);
-                    let by = encryption.and_then(|encryptor| encryptor.next());
                     let range = (*first, *end);
-                    let group = offer.group(range, log_id, place, form.compress, by.as_ref());
+                    let group = offer.group(range, log_id, place, *compress);
                     (group.header, group.on_disk().to_vec())
                 }
             };
@@ -263,8 +242,7 @@ impl Shared {
 fn plan(
     in_use: &InUse,
     offer: &Offer<'_>,
-    form: Form,
-    keyring: Option<&Keyring>,
+    mut compress: bool,
     done: &mut Repaired,
 ) -> Result<Option<Vec<Piece>>> {
     let (segment, header) = (&in_use.segment, &in_use.header);
@@ -275,17 +253,19 @@ fn plan(
     let mut is_corrupt = false;
     let mut left = None;
     let mut chain = header.chain;
-    let Form { mut compress, mut encrypt } = form;
     while let Some(step) = walk.step(segment, header, end, &mut window) {
         match step {
             Step::Group(group) => {
-                agrees(&group, offer, in_use, keyring, &mut window)?;
+                agrees(&group, offer, in_use, &mut window)?;
                 compress |= group.is_compressed();
-                encrypt |= group.is_encrypted();
                 pieces.push(Piece::Sound(group));
             }
             Step::Gap(gap) => {
-                let (first, behind) = (gap.first, gap.end);
+                if gap.refusal == crate::frame::GroupDecodeError::Encrypted {
+                    let path = segment.path.clone();
+                    return Err(Error::RemovedFeature { path, feature: "encryption" });
+                }
+let (first, behind) = (gap.first, gap.end);
                 if first < offer.first || behind > offer.end() {
                     let lsn = if first < offer.first { first.0 } else { behind.0 - 1 };
                     let last = offer.end().0.saturating_sub(1);
@@ -298,19 +278,14 @@ fn plan(
                     chain = walk.chain;
                     continue;
                 }
-                let encrypt = gap.group.map_or(encrypt, |group| group.is_encrypted());
-                if first < behind && encrypt && !form.encrypt {
-                    return Err(unencrypted(segment, &gap));
-                }
-                let proven = judge(&gap, chain, offer, in_use, keyring)?;
+                let proven = judge(&gap, chain, offer, in_use)?;
                 is_corrupt = true;
                 done.places += 1;
                 done.records += behind.0 - first.0;
                 done.proven += if proven { behind.0 - first.0 } else { 0 };
                 if first < behind {
                     compress |= gap.group.is_some_and(|group| group.is_compressed());
-                    let form = Form { compress, encrypt };
-                    pieces.push(Piece::New { first, end: behind, form });
+                    pieces.push(Piece::New { first, end: behind, compress });
                 }
             }
         }
@@ -323,17 +298,6 @@ fn plan(
     }
 }
 
-/// What was encrypted is not put back for everybody to read.
-fn unencrypted(segment: &Segment, gap: &Gap) -> Error {
-    Error::InvalidOption {
-        reason: format!(
-            "{} is encrypted at offset {}, and there is no key to encrypt with what is put back: open the log \
-             with a keyring that has one",
-            segment.path.display(),
-            gap.offset
-        ),
-    }
-}
 
 /// A sound group at another place: its header and its bytes, padded.
 ///

@@ -126,8 +126,6 @@ impl Core {
         for in_use in std::mem::take(&mut self.held) {
             if InUse::is_read(&in_use) {
                 held.push(in_use);
-            } else if self.is_left_alone(in_use.header.sequence) {
-                // Removed when the log is opened again.
             } else if self.fits_as_spare(&in_use)
                 && !self.awaits_header(&in_use)
                 && self.spares.len() < spares_max
@@ -152,7 +150,7 @@ impl Core {
 
     /// Whether the file of this held segment will ever be put to use again.
     fn fits_as_spare(&self, held: &InUse) -> bool {
-        self.may_reuse(held.header.sequence) && held.segment.len == self.options.segment_size
+        held.segment.len == self.options.segment_size
     }
 
     /// Whether this held segment is neither among the oldest nor out of the log, by the last durable header.
@@ -177,7 +175,7 @@ impl Core {
     /// Whether the files that go when another header is durable make room for a spare.
     fn header_makes_room(&self) -> bool {
         let goes = |held: &&Arc<InUse>| {
-            !self.is_left_alone(held.header.sequence) && !self.is_out_on_disk(held)
+            !self.is_out_on_disk(held)
         };
         let going = self.unheld().filter(goes).map(|held| &held.segment);
         if self.is_at_cap_without(going.clone().count()) {
@@ -186,11 +184,8 @@ impl Core {
         if !self.is_full {
             return going.count() > 0;
         }
-        let spare = self.options.spare.as_ref();
-        let is_elsewhere = |path| spare.is_some_and(|spare| spare.contains(path));
-        let here = going.filter(|file| is_elsewhere(&file.path) == self.moved().is_some());
         // Others may take what is freed on a disk. A segment that is used again when it is trimmed is the safer way.
-        here.map(|file| file.len).sum::<u64>() >= self.options.segment_size
+        going.map(|file| file.len).sum::<u64>() >= self.options.segment_size
             && !self.sealed.iter().any(|sealed| self.fits_as_spare(sealed))
     }
 
@@ -238,11 +233,10 @@ impl Shared {
                 if let Some((write, sealed)) = state.core.reset(first) {
                     state.waiters.settle_at(Lsn(first.0 - 1));
                     old.extend(sealed);
-                    state.tell_watcher();
                     break (write, rewrites);
                 }
                 drop(state);
-                self.prepare_in_time().map_err(|error| match error.is_full() {
+                self.prepare().map_err(|error| match error.is_full() {
                     true => Error::Full { path: self.dir.clone() },
                     false => error,
                 })?;

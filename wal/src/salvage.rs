@@ -8,7 +8,6 @@
 //!
 //! ```text
 //! 1  copies of every file that will hold less than before, under names of their own    synced
-//!    and a mark of a spare directory that the other one gives back               durable
 //! 2  files with wrong headers or lengths, written anew and renamed over the old ones   synced, each whole
 //! 3  the segment that cuts                                                             synced, then named
 //! ```
@@ -25,7 +24,6 @@ use std::path::{Path, PathBuf};
 
 use crate::disk::{Disk, OpenMode};
 use crate::examination::{Examination, examine};
-use crate::mark::{self, MARK_FILE, Pairing};
 use crate::preparer;
 use crate::recovery::Tail;
 use crate::repair::write_and_rename;
@@ -96,8 +94,6 @@ struct Steps {
     /// Files that get another name, and nothing in their place: the old and the new one.
     away: Vec<(PathBuf, PathBuf)>,
     rewrites: Vec<Rewrite>,
-    /// The directory whose mark is written anew, and the log that it names.
-    mark: Option<(PathBuf, Pairing)>,
     /// The segment that cuts, and whether the chain is that of the last rewrite.
     cut: Option<(SegmentId, SegmentHeader, bool)>,
 }
@@ -123,7 +119,6 @@ impl Salvage {
             if !salvage.is_needed() {
                 salvage.aside.clear();
             }
-            salvage.give_back_mark(found.mark.take());
             salvage.name_copies(disk, dir)?;
         }
         Ok(salvage)
@@ -146,7 +141,7 @@ impl Salvage {
     ) -> Result<Salvage> {
         let _lock = disk.lock(&dir.join(LOCK_FILE))?;
         // What an attempt that was killed has renamed may be so in the cache only.
-        disk.sync_listed(dir)?;
+        disk.sync_dir(dir)?;
         let mut salvage = Salvage::plan(disk, dir, needed)?;
         let consents = |cut: Positions| lose_from.is_some_and(|from| cut.first >= from);
         let is_refused = salvage.unclear.is_some() || !salvage.cut.is_none_or(consents);
@@ -156,12 +151,9 @@ impl Salvage {
         for (from, to) in &salvage.aside {
             rewrite::copy(disk, dir, from, to)?;
         }
-        if let Some((dir, pairing)) = &salvage.steps.mark {
-            mark::write(disk, dir, *pairing)?;
-        }
         for (from, to) in &salvage.steps.away {
             disk.rename(from, to)?;
-            disk.sync_listed(dir)?;
+            disk.sync_dir(dir)?;
         }
         let mut chain = 0;
         for rewrite in &salvage.steps.rewrites {
@@ -180,12 +172,6 @@ impl Salvage {
 
     /// Whether there is anything to do.
     pub fn is_needed(&self) -> bool {
-        self.steps.mark.is_some() || self.changes_segments()
-    }
-
-    /// Whether what is to be done changes segments, of which somebody else may have a copy; else it is the mark of a
-    /// spare directory at the most.
-    pub fn changes_segments(&self) -> bool {
         !self.steps.away.is_empty() || !self.steps.rewrites.is_empty() || self.steps.cut.is_some()
     }
 
@@ -196,14 +182,6 @@ impl Salvage {
         Salvage { damages, tail, unclear: Some(reason), ..Salvage::none() }
     }
 
-    fn give_back_mark(&mut self, mark: Option<(PathBuf, Pairing)>) {
-        if let Some((dir, _)) = &mark {
-            let path = dir.join(MARK_FILE);
-            self.aside.push((path.clone(), PathBuf::new()));
-            self.given_back.push(path);
-        }
-        self.steps.mark = mark;
-    }
 
     fn none() -> Self {
         Self {
@@ -336,5 +314,5 @@ fn begin_segment(disk: &dyn Disk, dir: &Path, id: SegmentId, header: &SegmentHea
         segment.file.write_at(&header.encode(), 0)?;
         segment.file.sync()
     })?;
-    disk.sync_listed(dir)
+    disk.sync_dir(dir)
 }

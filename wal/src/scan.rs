@@ -5,18 +5,17 @@
 //! says, it is no guide, and the segment is read whole. If they lead beyond the reach, the next recovery point was lost: then
 //! all that is behind is looked at, as it is before anything is taken for a torn tail.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::path::Path;
 
 use crate::disk::{ALIGNMENT_MAX, Buffer};
-use crate::envelope::Envelope;
 use crate::footer::Footer;
 use crate::frame::{BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
 use crate::group;
 use crate::segment::{Segment, SegmentHeader};
 use crate::walk::{Step, Walk};
 use crate::window::Window;
-use crate::{Error, KeyId, Lsn};
+use crate::{Error, Lsn};
 
 /// What stands in one segment.
 pub(crate) struct Scan {
@@ -40,10 +39,6 @@ pub(crate) struct Scan {
     pub closed: bool,
     /// Why there is no valid group at `end_offset`; none at the end of the segment.
     pub refusal: Option<GroupDecodeError>,
-    /// The last group that is encrypted with each key.
-    pub encrypted: BTreeMap<KeyId, GroupHeader>,
-    /// How many groups are encrypted.
-    pub encrypted_groups: usize,
     /// Whether something of this sequence stands at or behind `end_offset`.
     pub residue: bool,
     /// Something behind `end_offset` that claims what is missing there, a group or the recovery point: its offset and claim.
@@ -194,8 +189,6 @@ impl Scan {
             unclaimed_offset: at.offset,
             unclaimed: None,
             closed: false,
-            encrypted: BTreeMap::new(),
-            encrypted_groups: 0,
             refusal: None,
             residue: false,
             claim: None,
@@ -225,10 +218,6 @@ impl Scan {
                     if group.count > 0 {
                         self.offsets.push((self.next, self.end_offset));
                         self.last = Some(group);
-                    }
-                    if let Some(envelope) = Envelope::of(segment, &group, window) {
-                        self.encrypted.insert(envelope.key, group);
-                        self.encrypted_groups += 1;
                     }
                     groups.push_back((group, self.end_offset));
                     self.claimed = self.claimed.max(group.durable);
@@ -297,11 +286,7 @@ fn read_body(
     let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN + body_len);
     let body = bytes.get(GROUP_HEADER_LEN..).unwrap_or(&[]);
     group::check_body(&group, body)?;
-    match group.is_encrypted() {
-        // What its records are takes the key: see `try_keys`.
-        true => drop(Envelope::decode(body)?),
-        false => group::check_records(&group.decode_body(body)?, group.count)?,
-    }
+group::check_records(&group.decode_body(body)?, group.count)?;
     Ok(group)
 }
 

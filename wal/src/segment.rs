@@ -46,6 +46,17 @@ pub(crate) fn unfinished(name: &str) -> Option<SegmentId> {
     SegmentId::from_file_name_with(name, UNFINISHED)
 }
 
+/// Refuses a directory whose file `names` show that the log used a WAL failover directory. The
+/// newest records of such a log may be on another disk, so opening it alone could lose them.
+pub(crate) fn refuse_failover_directory(dir: &Path, names: &[String]) -> Result<()> {
+    const MARKER_FILE: &str = "SPARE";
+    if names.iter().any(|name| name == MARKER_FILE) {
+        let feature = "a failover directory (log-spare-dir)";
+        return Err(Error::RemovedFeature { path: dir.join(MARKER_FILE), feature });
+    }
+    Ok(())
+}
+
 /// How many bytes of the header block carry something.
 pub(crate) const HEADER_LEN: usize = 64;
 /// First bytes of every segment.
@@ -217,7 +228,7 @@ pub(crate) struct Segment {
 impl Segment {
     /// Opens the file `id` in `dir`.
     pub(crate) fn open(disk: &dyn Disk, dir: &Path, id: SegmentId) -> Result<Self> {
-        let path = disk.locate(dir, &id.file_name())?;
+        let path = dir.join(id.file_name());
         let file = disk.open(&path, OpenMode::Log)?;
         let len = file.len()?;
         Ok(Self { id, path, file, len })

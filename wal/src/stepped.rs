@@ -39,7 +39,6 @@ impl Wal {
             if state.background_worker.is_some() || is_second {
                 state.loop_waits = state.core.options.events;
                 state.tell_background_worker();
-                state.tell_watcher();
                 return Ok(None);
             }
             drop(state);
@@ -99,7 +98,6 @@ impl Shared {
     }
 
     pub(crate) fn pump(&self) -> Result<()> {
-        self.give_up_hung();
         self.poll();
         self.submit_due()
     }

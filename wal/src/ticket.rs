@@ -17,7 +17,6 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-use crate::notifier::Callback;
 use crate::wal::{Shared, Wal};
 use crate::{Error, Lsn, Result};
 
@@ -30,8 +29,6 @@ pub(crate) struct Task(Mutex<Stage>);
 enum Stage {
     /// A future that was polled last with this waker; `None` once it was dropped.
     Polled(Option<Waker>),
-    /// A callback, and where it will run.
-    Callback(Callback, Arc<Shared>),
     /// It has ended: whether the position is durable.
     Ended(bool),
 }
@@ -47,14 +44,10 @@ impl Task {
     }
 
     /// Tells whoever waits. Only whoever took it out of the list does.
-    pub(crate) fn end(&self, lsn: Lsn, is_durable: bool) {
+    pub(crate) fn end(&self, is_durable: bool) {
         let stage = std::mem::replace(&mut *self.lock(), Stage::Ended(is_durable));
         match stage {
             Stage::Polled(waker) => waker.into_iter().for_each(Waker::wake),
-            Stage::Callback(callback, shared) => {
-                let outcome = if is_durable { Ok(lsn) } else { Err(shared.ended(lsn)) };
-                shared.notifier.call(callback, outcome);
-            }
             Stage::Ended(_) => unreachable!("a task is taken out of its list once"),
         }
     }
@@ -70,9 +63,7 @@ impl Task {
 /// # let (wal, _) = Wal::open(disk, &dir, Options { segment_size: 1 << 20, ..Options::default() })?;
 /// let ticket = wal.submit(&[b"one", b"two"])?; // nothing waits for the disk here
 /// assert_eq!(ticket.lsn().0, 2);
-/// let (told, outcome) = std::sync::mpsc::channel();
-/// ticket.then(move |result| told.send(result).expect("it is awaited below"))?;
-/// assert_eq!(outcome.recv()??.0, 2); // both are on disk
+/// ticket.wait()?; // both are on disk
 /// wal.submit(&[b"three"])?.wait()?; // or wait, or `.await`
 /// # wal.close()?;
 /// # std::fs::remove_dir_all(&dir)?;
@@ -112,26 +103,6 @@ impl Ticket {
         self.wal.wait(self.lsn).map(|()| self.lsn)
     }
 
-    /// Has `callback` called with the outcome, once, on a thread that the log keeps for callbacks: never
-    /// on one that writes or waits for the disk, nor in here. Callbacks run one after the other; while
-    /// 65,536 of one log have not run, this waits.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Io`] if that thread cannot be started; `callback` will not be called then.
-    pub fn then(self, callback: impl FnOnce(Result<Lsn>) + Send + 'static) -> Result<()> {
-        let shared = &self.wal.shared;
-        if shared.notifier.is_full() {
-            // Their positions have to become durable first, and it may be this thread that sees to that.
-            let _ = shared.drain_some();
-        }
-        shared.notifier.reserve()?;
-        let task = Task::new(Stage::Callback(Box::new(callback), shared.clone()));
-        if let Some(is_durable) = shared.enlist(self.lsn, &task) {
-            task.end(self.lsn, is_durable);
-        }
-        Ok(())
-    }
 }
 
 impl Future for Ticket {
@@ -149,7 +120,6 @@ impl Future for Ticket {
                     }
                     None
                 }
-                Stage::Callback(..) => unreachable!("who gives a callback gives the ticket away"),
             },
             None => {
                 let task = Task::new(Stage::Polled(Some(context.waker().clone())));

@@ -15,9 +15,6 @@ pub struct Verification {
     pub segments: usize,
     /// Groups with records, all of whose checksums are right.
     pub groups: usize,
-    /// How many of them are encrypted: it takes their key to say that their records are in order, and no key is
-    /// asked for here.
-    pub encrypted: usize,
     /// Sealed segments whose footer is whole and agrees with their groups. A log needs none.
     pub footers: usize,
     /// First position held; 0 in an empty directory.
@@ -42,7 +39,6 @@ pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Verification> {
     let mut report = Verification {
         segments: 0,
         groups: 0,
-        encrypted: 0,
         footers: 0,
         first: Lsn(0),
         last: Lsn(0),
@@ -52,7 +48,6 @@ pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Verification> {
     let Some(found) = examine(disk, dir)? else { return Ok(report) };
     report.segments = found.parts.len();
     report.groups = found.groups;
-    report.encrypted = found.encrypted;
     report.footers = found.footers;
     // What was trimmed may be there yet; whoever opens the log does without it.
     let is_held = |part: &&Part| part.end.0 > found.trimmed.0 + 1;

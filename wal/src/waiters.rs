@@ -158,7 +158,7 @@ impl Taken {
     pub(crate) fn wake(self, reason: Reason) {
         self.sleepers.iter().for_each(|sleeper| sleeper.wake(reason));
         self.bunks.iter().for_each(|bunk| bunk.wake(reason));
-        self.tasks.iter().for_each(|(lsn, task)| task.end(*lsn, reason == Reason::Settled));
+        self.tasks.iter().for_each(|(_, task)| task.end(reason == Reason::Settled));
     }
 }
 

@@ -14,16 +14,14 @@ use crate::core::{Append, Bounds, Core, InUse, Refused};
 use crate::disk::{ALIGNMENT_MAX, Buffer, Disk, Lock, WriteQueue};
 use crate::frame::GROUP_HEADER_LEN;
 use crate::group::{Framed, Pending};
-use crate::notifier::Notifier;
 use crate::reader::Reader;
 use crate::record::{self, Kind};
 use crate::recovery::{self, Recovery};
 use crate::scrub::Scrubber;
 use crate::segment::{SegmentId, unfinished};
-use crate::spare::{self, SpareDirectory};
 use crate::sync::{Mutex, MutexGuard};
 use crate::waiters::Waiters;
-use crate::{Error, Keyring, Lsn, Options, Result, Stats, canary};
+use crate::{Error, Lsn, Options, Result, Stats, canary};
 
 /// The file whose lock a log holds.
 pub(crate) const LOCK_FILE: &str = "LOCK";
@@ -66,33 +64,23 @@ pub(crate) struct Shared {
     pub(crate) queue: Box<dyn WriteQueue>,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
-    /// Where callbacks run.
-    pub(crate) notifier: Arc<Notifier>,
     /// Called when the durable position has grown.
     pub(crate) hook: std::sync::OnceLock<DurableHook>,
-    /// The spare directory, if the log has one.
-    pub(crate) spare: Option<SpareDirectory>,
     /// The number of the next segment file.
     pub(crate) next_segment: AtomicU64,
     /// Held while spares are made in the log's own directory. Those that an earlier life did not finish are removed first.
     pub(crate) making: Mutex<Vec<PathBuf>>,
-    /// The same for the spare directory.
-    pub(crate) making_elsewhere: Mutex<Vec<PathBuf>>,
     /// How many wait for a spare.
     pub(crate) spares_awaited: AtomicU32,
-    /// Trimmed files there that are to be removed.
-    pub(crate) removable_elsewhere: Mutex<Vec<PathBuf>>,
     /// Held while segments are replaced, or the log is truncated or begun anew.
     pub(crate) layout: Mutex<()>,
     /// Where a verification of the open log is, and what it has found.
     pub(crate) scrubber: Mutex<Scrubber>,
     /// Replaced segments whose new file may lose its name: never used for anything else.
     pub(crate) unsure: Mutex<Vec<Arc<InUse>>>,
-    /// Released when the log is closed: those of its own directory, and of the spare one.
-    pub(crate) locks: Mutex<Vec<Box<dyn Lock>>>,
+    /// The directory lock, released when the log is closed.
+    pub(crate) dir_lock: Mutex<Option<Box<dyn Lock>>>,
     bounds: Bounds,
-    /// What encrypted groups are read with.
-    pub(crate) keyring: Option<Keyring>,
 }
 
 /// What the lock protects.
@@ -110,9 +98,6 @@ pub(crate) struct State {
     pub background_worker_watches: bool,
     /// The thread that prepares spares and marks an idle tail.
     pub background_worker: Option<std::thread::Thread>,
-    /// The thread that looks for writes that do not end, and whether it has to be told of one that begins.
-    pub watcher: Option<std::thread::Thread>,
-    pub watcher_sleeps: bool,
 }
 
 struct LastHandle(Arc<Shared>);
@@ -138,25 +123,13 @@ impl Wal {
     ///
     /// [`Error::Locked`] if it is in use, [`Error::Corruption`] if records at its end are corrupt that were
     /// acknowledged (of others whoever reads them is told), [`Error::FormatVersion`] or [`Error::Foreign`] if it is not ours to read,
-    /// [`Error::KeyMissing`] or [`Error::WrongTag`] if its end is encrypted and [`Options::encryption`] does not have
-    /// the key, and [`Error::Io`].
-    pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Wal, Recovery)> {
+    /// [`Error::RemovedFeature`], and [`Error::Io`].
+pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Wal, Recovery)> {
         options.validate()?;
         disk.create_dir_all(dir)?;
-        let mut locks = vec![disk.lock(&dir.join(LOCK_FILE))?];
-        let disk = match &options.spare {
-            Some(spare) => {
-                locks.push(spare.lock()?);
-                spare::pair(disk, dir, spare, options.stall_millis > 0)?
-            }
-            None => spare::whole(disk, dir)?,
-        };
-        let queue = if options.events { disk.event_queue()? } else { disk.write_queue()? };
+        let dir_lock = disk.lock(&dir.join(LOCK_FILE))?;
+let queue = if options.events { disk.event_queue()? } else { disk.write_queue()? };
         let (start, recovery) = recovery::recover(&*disk, &*queue, dir, &options)?;
-        let unwritten_mark = match &options.spare {
-            Some(spare) => spare.mark(&*disk, dir, start.active.header.log_id)?,
-            None => None,
-        };
         let mut next_segment = 1;
         let mut left_over = Vec::new();
         for name in disk.list(dir)? {
@@ -171,10 +144,8 @@ impl Wal {
             depth_max = depth_max.min(options.depth_max);
         }
         let background = options.background;
-        let (bounds, keyring) = (Bounds::new(&options), options.encryption.clone());
-        let (spare, watches) = (options.spare.clone(), background && options.stall_millis > 0);
-        let mut core = Core::new(options, depth_max, start);
-        core.moving.unwritten_mark = unwritten_mark;
+let bounds = Bounds::new(&options);
+let core = Core::new(options, depth_max, start);
         let shared = Arc::new(Shared {
             state: Mutex::new(State {
                 core,
@@ -185,26 +156,19 @@ impl Wal {
                 background_worker_watches: false,
                 background_worker: None,
                 loop_waits: false,
-                watcher: None,
-                watcher_sleeps: false,
             }),
             queue,
             disk,
             dir: dir.to_path_buf(),
-            notifier: Arc::default(),
             hook: std::sync::OnceLock::new(),
-            spare,
             next_segment: AtomicU64::new(next_segment),
             making: Mutex::new(left_over),
-            making_elsewhere: Mutex::default(),
             spares_awaited: AtomicU32::new(0),
-            removable_elsewhere: Mutex::default(),
             layout: Mutex::new(()),
             scrubber: Mutex::new(Scrubber::new()),
             unsure: Mutex::new(Vec::new()),
-            locks: Mutex::new(locks),
+            dir_lock: Mutex::new(Some(dir_lock)),
             bounds,
-            keyring,
         });
         let last_handle = Arc::new(LastHandle(shared.clone()));
         let wal = Wal { shared, _last_handle: last_handle };
@@ -216,9 +180,6 @@ impl Wal {
         shared.prepare_at_opening(background)?;
         if background {
             shared.disk.background_worker().unwrap_or_default().keep(shared)?;
-            if watches {
-                spare::watch(shared)?;
-            }
         }
         Ok((wal, recovery))
     }
@@ -289,7 +250,7 @@ impl Wal {
             match refused {
                 Refused::Error(error) => return Err(error),
                 Refused::Pending => self.shared.drain_some()?,
-                Refused::NoSpare => match self.shared.prepare_in_time() {
+                Refused::NoSpare => match self.shared.prepare() {
                     Ok(()) => {}
                     // Where there is no more room the last spare may do: see `Core::spares_kept`.
                     Err(error) if error.is_full() && !is_refused => is_refused = true,
@@ -421,7 +382,6 @@ impl Wal {
     ///
     /// The first error; [`Error::is_full`] tells a full disk.
     pub fn prepare(&self, idle: bool) -> Result<()> {
-        self.shared.give_up_hung();
         self.shared.write_footers();
         self.shared.write_recovery_point();
         self.shared.prepare()?;
@@ -446,10 +406,6 @@ impl Wal {
             segments_read: state.core.segments_read(),
             depth: state.core.depth(),
             pending_bytes: state.core.pending_size(),
-            moved: state.core.moved(),
-            spares_elsewhere: state.core.spares_elsewhere(),
-            segments_elsewhere: self.shared.segments_elsewhere(&state.core),
-            writes_given_up: state.core.hanging(),
             sync_method: Some(self.shared.disk.profile().sync_method),
             ..state.core.counters
         }
@@ -472,7 +428,6 @@ impl State {
     pub(crate) fn tell_what_is_due(&mut self) {
         let will_be_unproven = self.core.is_unproven() || self.core.in_flight() > 0;
         let unseen = will_be_unproven && !self.background_worker_watches;
-        self.tell_watcher();
         let core = &self.core;
         let is_due = core.is_footer_due() || core.is_recovery_point_due();
         if core.spares_missing() > 0 || is_due || unseen {

@@ -7,7 +7,6 @@
 use std::path::Path;
 
 use crate::encoding::{PREAMBLE_LEN, Preamble};
-use crate::envelope::Envelope;
 use crate::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
 use crate::scan::{read_group, read_loose_group};
 use crate::segment::{GROUPS_START, Segment, SegmentHeader};
@@ -47,8 +46,6 @@ pub(crate) struct Gap {
     pub group: Option<GroupHeader>,
     /// What the records of that group were, if they were compressed, not encrypted, and that is whole.
     pub preamble: Option<Preamble>,
-    /// With what it was encrypted, if it was and that is whole.
-    pub envelope: Option<Envelope>,
     /// The chain behind it, if something sound stands there.
     pub chain_after: Option<u64>,
     /// Why there is no group.
@@ -122,7 +119,6 @@ impl Walk {
             end,
             group: None,
             preamble: None,
-            envelope: None,
             chain_after: None,
             refusal,
         };
@@ -133,7 +129,6 @@ impl Walk {
             gap.chain_after = Some(self.chain);
             gap.group = Some(group);
             gap.preamble = preamble(segment, &group, window);
-            gap.envelope = Envelope::of(segment, &group, window);
             return gap;
         }
         let mut offset = before.offset + BLOCK_LEN;

@@ -5,12 +5,11 @@
 
 mod common;
 use common::Family;
-use common::cipher::Chacha;
 
 use std::sync::mpsc;
 use std::time::Duration;
 
-use strandline_wal::{KeyId, Keyring, canary};
+use strandline_wal::canary;
 
 /// A seed that does not end is a find of its own: a waiter hangs.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -22,11 +21,6 @@ fn simulation(seed: u64, family: Family) -> Option<String> {
     common::run_on(seed, Some(family)).err()
 }
 
-fn encrypted_simulation(seed: u64, family: Family) -> Option<String> {
-    let cipher = Chacha::of(1);
-    common::set_keyring(Some(Keyring::new(KeyId(1), cipher.clone())));
-    simulation(seed, family).or_else(|| cipher.nonces().err())
-}
 
 fn late(seed: u64, _: Family) -> Option<String> {
     common::late::late(seed).err()
@@ -41,7 +35,7 @@ fn misdirected_write(seed: u64, family: Family) -> Option<String> {
 }
 
 /// Number, budget of seeds, the checker that must find it, and a word of what it says.
-const CANARIES: [(u8, u64, Checker, &str); 13] = [
+const CANARIES: [(u8, u64, Checker, &str); 12] = [
     (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 50, simulation, ""),
     (canary::CORRUPTION_TAKEN_FOR_TORN_TAIL, 200, flipped_bit, "and no word"),
     (canary::SYNC_ERROR_IGNORED, 50, simulation, ""),
@@ -54,7 +48,6 @@ const CANARIES: [(u8, u64, Checker, &str); 13] = [
     (canary::WATERMARK_STANDS_STILL, 50, simulation, "hangs"),
     (canary::POINT_AHEAD_OF_DISK, 200, simulation, ""),
     (canary::LATE_WRITES_NOT_AWAITED, 200, late, ""),
-    (canary::SALT_NOT_DRAWN, 50, encrypted_simulation, "comes twice"),
 ];
 
 /// Runs a checker on a thread of its own, so that one that hangs is found out.

@@ -23,9 +23,8 @@ use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Options, Tail, Wal};
 
 mod common;
-use common::cipher::keyring;
 use common::small_log::{End, Log, written};
-use common::{DIR, options, set_compress, set_keyring};
+use common::{DIR, options, set_compress};
 
 const BLOCK: usize = 4096;
 
@@ -327,11 +326,6 @@ fn every_eleventh_byte_of_a_small_compressed_log() {
     every_byte(11);
 }
 
-#[test]
-fn some_bytes_of_a_small_encrypted_log() {
-    set_keyring(Some(keyring(1)));
-    every_byte(101);
-}
 
 fn every_byte(at_least: usize) {
     for end in [End::Closed, End::Idle, End::Killed] {
@@ -367,11 +361,6 @@ fn every_block_and_every_file_of_a_compressed_log() {
     every_block();
 }
 
-#[test]
-fn every_block_and_every_file_of_an_encrypted_log() {
-    set_keyring(Some(keyring(1)));
-    every_block();
-}
 
 fn every_block() {
     for end in [End::Closed, End::Killed] {

@@ -1,7 +1,7 @@
 //! A disk that fails at every operation in turn, while many wait in every way there is: nothing is
 //! acknowledged that is not there after a power cut that keeps nothing, and everybody gets an answer.
 //!
-//! Threads append and wait, so that one writes for the others; callbacks are run by the log's own threads;
+//! Threads append and wait, so that one writes for the others; futures are run by the log's own threads;
 //! and a log that one thread drives is pumped. On the disk as every family of sync methods drives it, for a
 //! single failure (which is saved in a fresh segment) and for a disk that fails from then on (which ends
 //! in a stopped log).
@@ -9,11 +9,13 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::{Arc, mpsc};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use strandline_wal::disk::simulated::{SimulatedDisk, Survival};
-use strandline_wal::{Error, Lsn, Options, Wal};
+use strandline_wal::{Error, Lsn, Options, Ticket, Wal};
 
 mod common;
 use common::{DIR, Family, options};
@@ -27,7 +29,7 @@ const RECORDS: u8 = 12;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Way {
     Threads,
-    Callbacks,
+    Futures,
     Pumped,
 }
 
@@ -82,30 +84,46 @@ fn threads(wal: &Wal) -> Told {
     all
 }
 
-fn callbacks(wal: &Wal) -> Told {
+fn futures(wal: &Wal) -> Told {
     let mut told = Told::default();
-    let (sender, receiver) = mpsc::channel();
-    let mut asked = 0;
+    let mut tickets = Vec::new();
+    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    let poll = |ticket: &mut Ticket| Pin::new(ticket).poll(&mut Context::from_waker(&waker));
     for (thread, number) in all_records() {
         let payload = payload(thread, number);
         match wal.submit(&[&payload]) {
-            Ok(ticket) => {
+            Ok(mut ticket) => {
                 told.appended.insert(ticket.lsn().0, payload);
-                let sender = sender.clone();
-                // Nobody listens any more if this came too late.
-                let asks = ticket.then(move |outcome| drop(sender.send(outcome)));
-                asked += u8::from(asks.is_ok());
+                // The first poll asks the log's own threads to write the record.
+                let first = poll(&mut ticket);
+                tickets.push((ticket, first));
             }
             Err(error) => expected(&error),
         }
     }
-    for _ in 0..asked {
-        match receiver.recv_timeout(PATIENCE).expect("a callback is called") {
-            Ok(lsn) => told.acknowledged = told.acknowledged.max(lsn.0),
-            Err(error) => expected(&error),
+    for (mut ticket, mut polled) in tickets {
+        if polled.is_pending() {
+            polled = poll(&mut ticket);
+        }
+        while polled.is_pending() {
+            std::thread::park();
+            polled = poll(&mut ticket);
+        }
+        match polled {
+            Poll::Ready(Ok(lsn)) => told.acknowledged = told.acknowledged.max(lsn.0),
+            Poll::Ready(Err(error)) => expected(&error),
+            Poll::Pending => unreachable!("the loop above waits for the result"),
         }
     }
     told
+}
+
+struct Unpark(std::thread::Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
 }
 
 fn pumped(wal: &Wal, disk: &SimulatedDisk) -> Told {
@@ -157,13 +175,13 @@ fn run(family: Family, way: Way, k: u64, count: u64, survival: Survival) -> bool
     let disk = SimulatedDisk::new(k);
     family.set_up(&disk);
     disk.set_survival(survival);
-    let options = Options { background: way == Way::Callbacks, ..options() };
+    let options = Options { background: way == Way::Futures, ..options() };
     let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options).unwrap();
     let at = disk.operations() + k;
     disk.fail_writes_from(at, count);
     let told = match way {
         Way::Threads => threads(&wal),
-        Way::Callbacks => callbacks(&wal),
+        Way::Futures => futures(&wal),
         Way::Pumped => pumped(&wal, &disk),
     };
     let is_met = disk.operations() >= at;
@@ -194,7 +212,7 @@ fn everybody_gets_an_answer_whatever_fails() {
     let (sender, receiver) = mpsc::channel();
     let sender = Arc::new(sender);
     for family in Family::ALL {
-        for way in [Way::Threads, Way::Callbacks, Way::Pumped] {
+        for way in [Way::Threads, Way::Futures, Way::Pumped] {
             let mut runs = 0;
             for count in [1, 2, u64::MAX] {
                 for survival in [Survival::NOTHING, Survival::of(500)] {

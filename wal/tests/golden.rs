@@ -7,7 +7,7 @@
 //! are taken anew and the files compared byte for byte. Nothing is drawn: the log's identity is given.
 //!
 //! Beside it lie a log with a large payload, which is in parts, and one of compressed groups. That one is only read: another compressor may write other bytes
-//! of the same records. And one of encrypted groups: its nonces are drawn by the simulated disk, so it is written the same each time, too.
+//! of the same records. An encrypted log from an earlier version must be refused.
 //!
 //! `cargo test -p strandline-wal --test golden -- --ignored` writes files that are not there yet. It
 //! never writes over one: a changed file needs a new format version.
@@ -19,12 +19,7 @@ use std::sync::Arc;
 
 use strandline_wal::disk::simulated::SimulatedDisk;
 use strandline_wal::disk::{Disk, OpenMode};
-use strandline_wal::{KeyId, Keyring, Lsn, Options, Tail, Wal, inspect_segment};
-
-#[path = "common/cipher.rs"]
-#[allow(dead_code, unreachable_pub)]
-mod cipher;
-use cipher::Chacha;
+use strandline_wal::{Error, Lsn, Options, Tail, Wal, inspect_segment};
 
 const KEPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1");
 const DIR: &str = "/log";
@@ -44,7 +39,6 @@ fn options() -> Options {
         pending_size_max: 32 << 10,
         depth_max: 1,
         depth: 0,
-        iops_max: 0,
         background: false,
         events: false,
         new_log_id: 0x7469_6465_6c6f_6731,
@@ -137,26 +131,6 @@ fn written_in_parts() -> Arc<SimulatedDisk> {
     disk
 }
 
-/// A log of groups without encryption, with one key and with the next one, in two lives.
-fn written_encrypted() -> Arc<SimulatedDisk> {
-    let disk = SimulatedDisk::new(1);
-    let keyring = Keyring::for_reading();
-    let options = || Options { encryption: Some(keyring.clone()), ..options() };
-    let (wal, _) = Wal::open(disk.clone(), Path::new(DIR), options()).unwrap();
-    append(&wal, 2, 1);
-    for id in [1, 2] {
-        keyring.add(KeyId(id.into()), Chacha::of(id)).unwrap();
-        keyring.encrypt_with(KeyId(id.into())).unwrap();
-        append(&wal, 1, 1);
-        append(&wal, 4, 1);
-    }
-    wal.close().unwrap();
-    drop(wal);
-    let (wal, _) = Wal::open(disk.clone(), Path::new(DIR), options()).unwrap();
-    append(&wal, 2, 1);
-    wal.close().unwrap();
-    disk
-}
 
 /// Every file of the log, as text.
 fn inspected(disk: &Arc<SimulatedDisk>) -> String {
@@ -169,10 +143,7 @@ fn inspected(disk: &Arc<SimulatedDisk>) -> String {
 
 /// Every file of the log, as text, and every record.
 fn described(disk: &Arc<SimulatedDisk>) -> String {
-    let keyring = Keyring::for_reading();
-    (1..=2).for_each(|id| keyring.add(KeyId(id.into()), Chacha::of(id)).unwrap());
-    let options = Options { encryption: Some(keyring), ..options() };
-    let (wal, recovery) = Wal::open(disk.fork(1), Path::new(DIR), options).unwrap();
+    let (wal, recovery) = Wal::open(disk.fork(1), Path::new(DIR), options()).unwrap();
     assert!(recovery.closed, "it was closed in order");
     assert_eq!(recovery.tail, Tail::Clean);
     let mut text = inspected(disk);
@@ -224,11 +195,37 @@ fn the_kept_compressed_log_is_read_as_ever() {
 }
 
 #[test]
-fn the_kept_encrypted_log_is_read_as_ever() {
-    read_as_ever(ENCRYPTED);
+fn an_encrypted_log_is_refused_and_left_unchanged() {
+    assert_refused(&disk_with(ENCRYPTED), "encryption");
 }
 
-fn read_as_ever(dir: &str) {
+#[test]
+fn a_log_with_a_failover_directory_is_refused_and_left_unchanged() {
+    let disk = disk_with(KEPT);
+    disk.open(&Path::new(DIR).join("SPARE"), OpenMode::Create).unwrap();
+    assert_refused(&disk, "failover directory");
+}
+
+fn assert_refused(disk: &Arc<SimulatedDisk>, feature: &str) {
+    let contents = || {
+        let segments = disk.files().into_iter().filter(|file| is_segment(&file.path));
+        segments.map(|file| disk.visible_content(&file.path)).collect::<Vec<_>>()
+    };
+    let (before, dir) = (contents(), Path::new(DIR));
+    let errors = [
+        Wal::open(disk.clone(), dir, options()).err(),
+        strandline_wal::verify(&**disk, dir).err(),
+        strandline_wal::Salvage::apply(&**disk, dir, Lsn(1), Some(Lsn(1))).err(),
+    ];
+    for error in errors.map(Option::unwrap) {
+        assert!(matches!(error, Error::RemovedFeature { .. }), "{error}");
+        assert!(error.to_string().contains(feature), "{error}");
+    }
+    assert!(contents() == before);
+}
+
+/// A simulated disk that holds the golden segments of `dir`.
+fn disk_with(dir: &str) -> Arc<SimulatedDisk> {
     let disk = SimulatedDisk::new(2);
     disk.create_dir_all(Path::new(DIR)).unwrap();
     for path in kept_files(dir) {
@@ -237,6 +234,11 @@ fn read_as_ever(dir: &str) {
         file.write_at(&std::fs::read(&path).unwrap(), 0).unwrap();
         file.sync().unwrap();
     }
+disk
+}
+
+fn read_as_ever(dir: &str) {
+let disk = disk_with(dir);
     let expected = std::fs::read_to_string(Path::new(dir).join(DUMP)).unwrap();
     assert_eq!(described(&disk), expected);
     let found = strandline_wal::verify(&*disk, Path::new(DIR)).unwrap();
@@ -250,7 +252,6 @@ fn the_same_steps_write_the_same_bytes() {
     assert_eq!(names.len(), kept_files(KEPT).len(), "as many segments as ever");
     written_as_ever(&disk, KEPT);
     written_as_ever(&written_in_parts(), IN_PARTS);
-    written_as_ever(&written_encrypted(), ENCRYPTED);
 }
 
 fn written_as_ever(disk: &SimulatedDisk, dir: &str) {
@@ -271,7 +272,6 @@ fn write_missing() {
     // Spares say nothing here.
     write_missing_of(IN_PARTS, &written_in_parts(), |content| content[6] == 2);
     write_missing_of(COMPRESSED, &written_compressed(), |content| content[6] == 2);
-    write_missing_of(ENCRYPTED, &written_encrypted(), |content| content[6] == 2);
 }
 
 fn write_missing_of(dir: &str, disk: &Arc<SimulatedDisk>, is_kept: fn(&[u8]) -> bool) {

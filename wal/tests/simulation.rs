@@ -7,10 +7,8 @@ mod common;
 
 use std::sync::Arc;
 
-use common::cipher::{Chacha, keyring};
-use common::{Family, Model, check, flip, misdirect, run, set_compress, set_keyring, work};
+use common::{Family, Model, check, flip, misdirect, run, set_compress, work};
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
-use strandline_wal::{KeyId, Keyring};
 
 fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
@@ -22,10 +20,7 @@ fn nothing_acknowledged_is_lost_whatever_the_seed() {
     let (mut acknowledged, mut crashes) = (0, 0);
     for seed in first..first + count {
         set_compress(seed.is_multiple_of(3));
-        let cipher = Chacha::of(1);
-        let keyring = || Keyring::new(KeyId(1), cipher.clone());
-        set_keyring(seed.is_multiple_of(5).then(keyring));
-        match run(seed).and_then(|outcome| cipher.nonces().map(|_| outcome)) {
+        match run(seed) {
             Ok(outcome) => {
                 acknowledged += outcome.acknowledged;
                 crashes += outcome.crashes;
@@ -45,7 +40,6 @@ fn nothing_acknowledged_is_lost_whatever_the_seed() {
 fn a_seed_runs_the_same_twice() {
     for seed in 1..20 {
         set_compress(seed > 10);
-        set_keyring((seed % 10 > 6).then(|| keyring(1)));
         let once = run(seed).unwrap().event_hash;
         assert_eq!(once, run(seed).unwrap().event_hash, "seed {seed}");
     }
@@ -63,12 +57,6 @@ fn every_fault_at_every_operation_of_a_compressed_workload() {
     every_fault_at_every_operation(41);
 }
 
-#[test]
-fn every_fault_at_every_operation_of_an_encrypted_workload() {
-    set_keyring(Some(keyring(1)));
-    // The cipher is slow where it is not optimised.
-    every_fault_at_every_operation(97);
-}
 
 /// Every one where it is optimised, as in the gate's step of simulations; every `stride`-th else.
 fn every_fault_at_every_operation(stride: usize) {

@@ -1,4 +1,4 @@
-//! Handles to what was appended: waited for, polled, called back; none hangs, whatever fails.
+//! Handles to what was appended: waited for, or polled; none hangs, whatever fails.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Duration;
@@ -46,7 +46,7 @@ fn small() -> Options {
 }
 
 #[test]
-fn futures_and_callbacks_beside_threads_that_wait_on_every_sync_method() {
+fn futures_beside_threads_that_wait_on_every_sync_method() {
     for sync_method in PREFERENCE_ORDER {
         for events in [false, true] {
             let dir = tempfile::tempdir().unwrap();
@@ -59,7 +59,6 @@ fn futures_and_callbacks_beside_threads_that_wait_on_every_sync_method() {
             };
             let options = Options { segment_size: 256 << 10, events, ..Options::default() };
             let (wal, _) = Wal::open(disk, &dir.path().join("log"), options).unwrap();
-            let called = Arc::new(AtomicU64::new(0));
             // With events somebody has to turn the loop.
             let over = std::sync::atomic::AtomicBool::new(false);
             std::thread::scope(|scope| {
@@ -71,27 +70,16 @@ fn futures_and_callbacks_beside_threads_that_wait_on_every_sync_method() {
                 });
                 let workers: Vec<_> = (0..6_u8)
                     .map(|worker| {
-                        let (wal, called) = (&wal, &called);
+                        let wal = &wal;
                         scope.spawn(move || {
                             for round in 0..40_u8 {
                                 let ticket = wal.submit(&[&[worker, round], b"second"]).unwrap();
                                 let lsn = ticket.lsn();
-                                match worker % 3 {
+                                match worker % 2 {
                                     0 => assert_eq!(ticket.wait().unwrap(), lsn),
-                                    1 => assert_eq!(block_on(ticket).unwrap(), lsn),
-                                    _ => {
-                                        let called = called.clone();
-                                        let told = move |outcome: Result<Lsn, Error>| {
-                                            assert_eq!(outcome.unwrap(), lsn);
-                                            let thread = std::thread::current();
-                                            assert_eq!(thread.name(), Some("strandline-notify"));
-                                            called.fetch_add(1, Ordering::AcqRel);
-                                        };
-                                        ticket.then(told).unwrap();
-                                        continue;
-                                    }
-                                }
-                                assert!(wal.durable() >= lsn);
+                                    _ => assert_eq!(block_on(ticket).unwrap(), lsn),
+}
+assert!(wal.durable() >= lsn);
                             }
                         })
                     })
@@ -102,9 +90,6 @@ fn futures_and_callbacks_beside_threads_that_wait_on_every_sync_method() {
                 turned.join().unwrap();
             });
             wal.close().unwrap();
-            while called.load(Ordering::Acquire) < 80 {
-                std::thread::yield_now();
-            }
             assert_eq!(wal.last(), Lsn(6 * 40 * 2));
         }
     }
@@ -188,10 +173,9 @@ fn a_failure_reaches_everybody() {
                     Ok(ticket) => ticket,
                     Err(error) => return told.send(Err(error)).unwrap(),
                 };
-                match kind % 3 {
+                match kind % 2 {
                     0 => told.send(ticket.wait()).unwrap(),
-                    1 => told.send(block_on(ticket)).unwrap(),
-                    _ => ticket.then(move |outcome| told.send(outcome).unwrap()).unwrap(),
+                    _ => told.send(block_on(ticket)).unwrap(),
                 }
             });
         }
@@ -219,27 +203,17 @@ fn a_ticket_for_what_was_truncated_says_so() {
 }
 
 #[test]
-fn closing_ends_what_waits_and_a_callback_that_panics_harms_no_other() {
+fn closing_resolves_every_pending_future() {
     let disk = SimulatedDisk::new(5);
     let (wal, _) = Wal::open(disk, Path::new("/log"), small()).unwrap();
-    let order = Arc::new(Mutex::new(Vec::new()));
-    for number in 0..50 {
-        let order = order.clone();
-        let ticket = wal.submit(&[b"record"]).unwrap();
-        let note = move |outcome: Result<Lsn, Error>| {
-            order.lock().unwrap().push(outcome.unwrap().0);
-            assert!(number != 7, "this callback panics on purpose");
-        };
-        ticket.then(note).unwrap();
-    }
+    let mut tickets: Vec<_> = (0..50).map(|_| wal.submit(&[b"record"]).unwrap()).collect();
+    tickets.retain_mut(|ticket| poll_once(ticket, Waker::noop()).is_pending());
     wal.close().unwrap();
-    while order.lock().unwrap().len() < 50 {
-        std::thread::yield_now();
+    for ticket in tickets {
+        let lsn = ticket.lsn();
+        assert_eq!(block_on(ticket).unwrap(), lsn);
     }
-    // One given to what is durable already may overtake those that are just being told of it.
-    order.lock().unwrap().sort_unstable();
-    assert_eq!(*order.lock().unwrap(), (1..=50).collect::<Vec<_>>());
-    assert!(matches!(wal.submit(&[b"late"]), Err(Error::Closed)));
+assert!(matches!(wal.submit(&[b"late"]), Err(Error::Closed)));
 }
 
 /// The last handle may be a ticket's, and its log is closed with it.
@@ -249,19 +223,14 @@ fn tickets_keep_the_log_open() {
     let (wal, _) = Wal::open(disk.clone(), Path::new("/log"), small()).unwrap();
     let tickets: Vec<_> = (0..4).map(|_| wal.submit(&[b"record"]).unwrap()).collect();
     drop(wal);
-    let (told, outcome) = channel();
     for (number, ticket) in tickets.into_iter().enumerate() {
         match number {
             0 => drop(ticket),
             1 => assert_eq!(block_on(ticket).unwrap(), Lsn(2)),
-            2 => {
-                let told = told.clone();
-                ticket.then(move |outcome| told.send(outcome).unwrap()).unwrap();
-            }
-            _ => assert_eq!(ticket.wait().unwrap(), Lsn(4)),
+2 => assert_eq!(block_on(ticket).unwrap(), Lsn(3)),
+_ => assert_eq!(ticket.wait().unwrap(), Lsn(4)),
         }
     }
-    assert_eq!(outcome.recv_timeout(Duration::from_secs(60)).unwrap().unwrap(), Lsn(3));
     let (wal, _) = Wal::open(disk, Path::new("/log"), small()).unwrap();
     assert_eq!(wal.last(), Lsn(4));
     assert_eq!(wal.stats().sync_method, Some(wal_sync_method()));
@@ -271,22 +240,6 @@ fn wal_sync_method() -> strandline_wal::disk::SyncMethod {
     SimulatedDisk::new(1).profile().sync_method
 }
 
-/// More callbacks than the log holds, and nobody else to drive it: whoever gave the next one waited for himself. Found by
-/// reading.
-#[test]
-fn any_number_of_callbacks_may_be_given_before_the_log_is_driven() {
-    let options = Options { background: false, ..Options::default() };
-    let (wal, _) = Wal::open(SimulatedDisk::new(7), Path::new("/log"), options).unwrap();
-    let (told, outcome) = channel();
-    for _ in 0..70_000 {
-        let told = told.clone();
-        wal.submit(&[b"x"]).unwrap().then(move |outcome| drop(told.send(outcome))).unwrap();
-    }
-    wal.sync().unwrap();
-    for _ in 0..70_000 {
-        outcome.recv_timeout(Duration::from_secs(60)).unwrap().unwrap();
-    }
-}
 
 /// A hook that was told of a position, and had not returned, ran on after that had been taken back and given to a new record: for
 /// whoever goes by the hook that one was durable. Found by reading.

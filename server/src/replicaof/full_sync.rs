@@ -12,7 +12,6 @@ use std::sync::Arc;
 use strandline_engine::{
     CheckpointInstall, Db, Error, Index, InstallProgress, Result, log_dir, state_dir,
 };
-use strandline_wal::SpareDirectory;
 use strandline_wal::disk::{Disk, File, OpenMode};
 
 use super::frame::CopyFile;
@@ -183,18 +182,18 @@ pub fn discard(disk: &dyn Disk, group_dir: &Path) {
     }
 }
 
-/// Before a store is opened: if a copy is to take its place, drops its log, in both of its directories, and
+/// Before a store is opened: if a copy is to take its place, drops its log and
 /// its state.
 ///
 /// # Errors
 ///
-/// If another process has the store open, if the spare directory is another log's, or what the disk refuses.
-pub fn make_room(file: &StateFile, dir: &Path, spare: Option<&SpareDirectory>) -> Result<()> {
+/// If another process has the store open, or what the disk refuses.
+pub fn make_room(file: &StateFile, dir: &Path) -> Result<()> {
     if file.get().copy.is_none() {
         return Ok(());
     }
     let disk = file.disk();
-    let _lock = strandline_wal::remove(disk.clone(), &log_dir(dir), spare)?;
+    let _lock = strandline_wal::remove(&**disk, &log_dir(dir))?;
     clear(&**disk, &state_dir(dir))
 }
 
@@ -242,22 +241,18 @@ mod tests {
         }
     }
 
-    fn spare(disk: &Arc<SimulatedDisk>) -> SpareDirectory {
-        SpareDirectory { disk: disk.clone(), dir: "/spare".into() }
-    }
 
     fn open_db(disk: &Arc<SimulatedDisk>) -> Result<Db> {
         let mut options = DbOptions { background: false, ..DbOptions::default() };
         options.wal.segment_size = 256 << 10;
         options.wal.group_size_max = 16 << 10;
-        options.wal.spare = Some(spare(disk));
         Db::open_with(disk.clone(), Path::new(DIR), options, Box::new(NoCommands))
     }
 
     /// As a store is opened.
     fn open(disk: &Arc<SimulatedDisk>) -> Result<(Db, StateFile)> {
         let mut file = StateFile::open(disk.clone(), Path::new(DIR), 7)?;
-        make_room(&file, Path::new(DIR), Some(&spare(disk)))?;
+        make_room(&file, Path::new(DIR))?;
         let db = open_db(disk)?;
         take_over(&mut file, &db)?;
         Ok((db, file))
@@ -354,32 +349,6 @@ mod tests {
         }
     }
 
-    /// Where the spare directory was the root of a file system the node never opened again. What others had put there was gone,
-    /// and if disks had been swapped another store's newest writes with it.
-    #[test]
-    fn of_a_spare_directory_only_the_own_log_goes() {
-        let [disk, other] = [8, 9].map(|seed| {
-            let disk = SimulatedDisk::new(seed);
-            let (db, mut file) = open(&disk).unwrap();
-            put(&db, "own", 5);
-            let content = Content { copy: Some(Index(0)), ..file.get().clone() };
-            file.save(content).unwrap();
-            db.close().unwrap();
-            for name in [LOST_AND_FOUND, "notes"] {
-                disk.open(&Path::new("/spare").join(name), OpenMode::Create).unwrap();
-            }
-            disk
-        });
-        let names = |disk: &SimulatedDisk| disk.list(Path::new("/spare")).unwrap();
-        let before = names(&other);
-        let file = StateFile::open(disk.clone(), Path::new(DIR), 7).unwrap();
-        let make_room = |of| make_room(&file, Path::new(DIR), Some(&spare(of)));
-        let refused = make_room(&other).unwrap_err().to_string();
-        assert!(refused.contains("does not belong here"), "{refused}");
-        assert_eq!(names(&other), before);
-        make_room(&disk).unwrap();
-        assert_eq!(names(&disk), ["LOCK", LOST_AND_FOUND, "notes"]);
-    }
 
     #[test]
     fn an_empty_copy_leaves_nothing() {

@@ -13,7 +13,6 @@ use std::thread::JoinHandle;
 
 use strandline_engine::{DbOptions, Index};
 use strandline_replication::{LeaseOptions, Member, MemberRole};
-use strandline_wal::SpareDirectory;
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use crate::cluster::driver::{Driver, TICK};
@@ -163,7 +162,7 @@ pub fn start(config: Config) -> Result<Node> {
 fn start_on(config: Config, listeners: Vec<std::net::TcpListener>) -> Result<Node> {
     let sync_method = parse_sync_method(config.get("wal-sync-method"));
     let options =
-        DbOptions { sync_method, wal: log_options(&config, sync_method)?, ..DbOptions::default() };
+        DbOptions { sync_method, wal: log_options(&config), ..DbOptions::default() };
     let Some((nodes, security, tls)) = cluster_of(&config)? else {
         let open = |dir: &Path| Ok(Opened::alone(Store::open(dir, options)?));
         return start_listening(config, listeners, open);
@@ -208,20 +207,10 @@ fn cluster_of(config: &Config) -> Result<Option<(NodeList, Security, Option<tls:
     Ok(Some((nodes, security, tls)))
 }
 
-/// How the log is kept.
-fn log_options(
-    config: &Config,
-    sync_method: Option<SyncMethod>,
-) -> Result<strandline_wal::Options> {
+/// The options of the write-ahead log.
+fn log_options(config: &Config) -> strandline_wal::Options {
     let compress = config.get("log-compression") == "lz4";
-    let mut options = strandline_wal::Options { compress, ..strandline_wal::Options::default() };
-    let dir = Path::new(config.get("log-spare-dir"));
-    if !dir.as_os_str().is_empty() {
-        let disk = RealDisk::open(dir, sync_method).map_err(strandline_engine::Error::from)?;
-        options.spare = Some(SpareDirectory { disk: Arc::new(disk), dir: dir.to_path_buf() });
-        options.stall_millis = u64::try_from(config.number("log-stall-ms")).unwrap_or(0);
-    }
-    Ok(options)
+    strandline_wal::Options { compress, ..strandline_wal::Options::default() }
 }
 
 /// A store that is open, and the threads that it runs on.

@@ -120,7 +120,7 @@ impl Store {
         let machine = Machine::new(Answers::new(submissions.clone()), shared.clone());
         ownership::refuse_replicas(&*disk, dir)?;
         let mut file = StateFile::open(disk.clone(), dir, state::draw())?;
-        full_sync::make_room(&file, dir, options.wal.spare.as_ref())?;
+        full_sync::make_room(&file, dir)?;
         let db = Db::open_with(disk.clone(), dir, options, Box::new(machine))?;
         tell_of_tail(&db);
         db.log().fence()?;

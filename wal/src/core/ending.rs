@@ -79,9 +79,6 @@ impl Core {
     /// that is over, and hits no group: its block is kept free in each use.
     pub(crate) fn next_footer(&mut self) -> Option<(Footer, u64, Arc<dyn File>)> {
         while let Some((sequence, ended_last)) = self.footless.take_due() {
-            if self.is_left_alone(sequence) {
-                continue;
-            }
             let Some(at) = self.sealed.iter().rposition(|one| one.header.sequence == sequence)
             else {
                 let Some((segment, header)) = ended_last else { continue };

@@ -8,7 +8,7 @@ use crate::disk::{Buffer, DurableWrite};
 use crate::footer::can_name;
 use crate::group::Group;
 use crate::pacing::Load;
-use crate::{Lsn, Moved, Result, canary};
+use crate::{Lsn, Result, canary};
 
 /// Groups kept in memory for readers that follow the tail, in bytes. A few of the largest groups:
 /// enough for a reader that is called after each sync.
@@ -43,9 +43,6 @@ pub(super) struct InFlight {
     pub(super) id: u64,
     pub(super) what: What,
     pub(super) outcome: Outcome,
-    /// Whether its end will be announced.
-    pub(super) is_queued: bool,
-    pub(super) offset: u64,
     /// When it was submitted.
     pub(super) since: Duration,
     /// Its bytes.
@@ -57,10 +54,10 @@ impl Core {
         let id = self.next_id;
         self.next_id += 1;
         let (since, outcome) = (self.now, Outcome::Outstanding);
-        let (is_queued, len) = (false, bytes.len());
+        let len = bytes.len();
         let write = DurableWrite { id, file: self.active.segment.file.clone(), offset, bytes };
         let is_paced = !matches!(what, What::RecoveryPoint);
-        let flight = InFlight { id, what, outcome, is_queued, offset, since, len };
+        let flight = InFlight { id, what, outcome, since, len };
         self.in_flight.insert(self.flights(), flight);
         if !is_paced {
             return write;
@@ -75,10 +72,7 @@ impl Core {
 
     /// Takes the outcome of a write that [`Core::next_write`] or [`Core::marker`] gave. Returns whether
     /// anybody waits for it: one that was given up counts as failed, whatever became of it.
-    pub(crate) fn completed(&mut self, id: u64, result: Result<()>) -> bool {
-        if self.ends_late(id) {
-            return false;
-        }
+    pub(crate) fn completed(&mut self, id: u64, result: Result<()>) {
         self.counters.syncs += 1;
         let write = self.in_flight.iter_mut().find(|write| write.id == id);
         let write = write.expect("only writes in flight complete");
@@ -141,10 +135,8 @@ impl Core {
         }
         let waits = self.in_flight.iter().any(|write| write.outcome == Outcome::Outstanding);
         if matches!(self.condition, Condition::Draining(_)) && !waits {
-            self.move_away(Moved::Failed);
             self.rewrite();
         }
-        true
     }
 
     fn keep_recent(&mut self, mut group: Group) {

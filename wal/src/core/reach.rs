@@ -93,7 +93,7 @@ impl Core {
     fn next_len(&self) -> u64 {
         let next = self.ready.front().or(self.filling.as_ref());
         let next = next.filter(|group| !group.new_segment);
-        next.map_or(0, |group| group.len_on_disk(self.options.envelope_len()))
+        next.map_or(0, |group| group.len_on_disk())
     }
 
     /// The write of the next recovery point, if one is due.

@@ -17,19 +17,12 @@ use crate::plan::Placement;
 impl Core {
     /// Gives a group its place, compressed and encrypted if the log is. What is saved is given back.
     pub(super) fn seal(&mut self, group: Pending, place: Place) -> Group {
-        let planned = group.len_on_disk(self.options.envelope_len());
-        // Markers have nothing to hide. What stood readable in a write that failed, since there was no key yet, does so
-        // once more: its room has no place for an envelope.
-        let was_readable = group.failed.is_some_and(|header| !header.is_encrypted());
-        let is_encrypted = group.count > 0 && !was_readable && self.encryptor.is_some();
-        let encryption = is_encrypted.then(|| self.encryptor.as_mut()?.next()).flatten();
-        let compress = self.options.compress;
-        let group = match encryption {
-            None if !compress => group.seal(self.log_id, place),
-            None => group.seal_compressed(self.log_id, place, self.pooled()),
-            Some(by) => group.seal_encrypted(self.log_id, place, self.pooled(), compress, &by),
+        let planned = group.len_on_disk();
+        let group = match self.options.compress {
+            false => group.seal(self.log_id, place),
+            true => group.seal_compressed(self.log_id, place, self.pooled()),
         };
-        let len = group.header.len_on_disk();
+let len = group.header.len_on_disk();
         assert!(len <= planned, "a group takes no more room than was planned");
         self.give_back(planned - len);
         group

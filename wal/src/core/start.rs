@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use super::{Footless, InUse, Reach};
 use crate::Lsn;
-use crate::envelope::Encryptor;
 use crate::segment::{GROUPS_START, Segment, SegmentHeader};
 
 /// What recovery found, or what a new log starts with.
@@ -25,10 +24,6 @@ pub(crate) struct Start {
     pub is_unread: bool,
     /// What is known of the active segment's recovery point.
     pub reach: Reach,
-    /// Files of this sequence and older ones are never put to use again.
-    pub left_behind: u64,
-    /// Gives groups their nonces, if the log has keys.
-    pub encryptor: Option<Encryptor>,
     /// Those whose footers a crash may have kept from being written.
     pub footless: Footless,
 }
@@ -38,7 +33,6 @@ impl Start {
     pub(crate) fn of(
         segment: Segment,
         header: SegmentHeader,
-        encryptor: Option<Encryptor>,
     ) -> Self {
         let last = Lsn(header.first.0 - 1);
         Self {
@@ -53,8 +47,6 @@ impl Start {
             keeps_tail: false,
             is_unread: false,
             reach: Reach::default(),
-            left_behind: 0,
-            encryptor,
             footless: Footless::default(),
         }
     }

@@ -39,7 +39,7 @@ use std::any::Any;
 use std::fmt;
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -49,7 +49,6 @@ mod atomic_file;
 mod buffer;
 mod durable_writes;
 mod map;
-mod paired;
 mod parallel;
 pub mod probe;
 pub mod real;
@@ -65,7 +64,6 @@ pub use atomic_file::replace_file;
 pub use buffer::Buffer;
 pub(crate) use durable_writes::{write_all, write_now};
 pub use map::Map;
-pub(crate) use paired::PairedDisk;
 pub(crate) use parallel::parallel_map;
 pub use probe::{ProbeReport, SyncMethodReport, Verdict, probe};
 pub use real::RealDisk;
@@ -99,14 +97,6 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn create_dir_all(&self, dir: &Path) -> Result<()>;
     /// The names in a directory, sorted.
     fn list(&self, dir: &Path) -> Result<Vec<String>>;
-    /// Where the file stands that `dir` lists under this name: there, unless two directories are one.
-    fn locate(&self, dir: &Path, name: &str) -> Result<PathBuf> {
-        Ok(dir.join(name))
-    }
-    /// The spare directory of the log in `dir`, if this disk is one of both.
-    fn spare_of(&self, _dir: &Path) -> Option<PathBuf> {
-        None
-    }
     /// Opens or creates a file.
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>>;
     /// Whether a file or directory of this name exists.
@@ -119,10 +109,6 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn link(&self, from: &Path, to: &Path) -> Result<()>;
     /// Makes earlier changes of the names in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> Result<()>;
-    /// Makes durable which files `dir` lists, wherever they stand.
-    fn sync_listed(&self, dir: &Path) -> Result<()> {
-        self.sync_dir(dir)
-    }
     /// The content of a sealed file, which nobody writes or truncates any more. What cannot be read of
     /// it is met when it is [touched](Map::touch).
     fn map(&self, path: &Path) -> Result<Map> {
@@ -152,16 +138,6 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// How many threads may gain from reading at once: one where the order of reads is to be the same each time.
     fn readers_max(&self) -> usize {
         1
-    }
-    /// Fills `into` with bytes that nobody can foretell and that nobody else is given, also not after a crash: for the
-    /// nonces of what is encrypted. Drawn from the system's source of randomness by default.
-    fn draw(&self, into: &mut [u8]) -> Result<()> {
-        let failed = |error| io_error("getrandom", Path::new(""), 0, error);
-        let count = rustix::rand::getrandom(&mut *into, rustix::rand::GetRandomFlags::empty());
-        match count.map_err(|errno| failed(errno.into()))? == into.len() {
-            true => Ok(()),
-            false => Err(failed(io::ErrorKind::UnexpectedEof.into())),
-        }
     }
     /// A clock that never goes back, from any start. It decides about speed, never about correctness:
     /// when groups go, and what is reported.

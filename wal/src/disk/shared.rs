@@ -161,9 +161,6 @@ impl Disk for SharedDisk {
         self.inner.readers_max()
     }
 
-    fn draw(&self, into: &mut [u8]) -> Result<()> {
-        self.inner.draw(into)
-    }
 
     fn now(&self) -> Duration {
         self.inner.now()

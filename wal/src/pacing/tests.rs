@@ -23,7 +23,7 @@ fn run(pacing: &mut Pacing, seconds: u64, rate: impl Fn(usize) -> u64) -> Vec<us
 #[test]
 fn finds_the_depth_at_which_most_is_acknowledged() {
     for best in [1_usize, 2, 4, 8, 16] {
-        let mut pacing = Pacing::new(16, 0, 0);
+        let mut pacing = Pacing::new(16, 0);
         let rate = |depth: usize| {
             let distance = depth.ilog2().abs_diff(best.ilog2());
             200_000_000 - u64::from(distance) * 30_000_000
@@ -40,7 +40,7 @@ fn finds_the_depth_at_which_most_is_acknowledged() {
 #[test]
 fn a_noisy_machine_does_not_lead_it_astray() {
     for best in [1_usize, 4] {
-        let mut pacing = Pacing::new(16, 0, 0);
+        let mut pacing = Pacing::new(16, 0);
         let (mut now, mut random) = (Duration::ZERO, 1_u64);
         let (took, mut at_best) = (Duration::from_micros(200), 0);
         for _ in 0..20_000 {
@@ -62,7 +62,7 @@ fn a_noisy_machine_does_not_lead_it_astray() {
 
 #[test]
 fn where_it_makes_no_difference_it_stays_and_tries_ever_more_seldom() {
-    let mut pacing = Pacing::new(16, 0, 0);
+    let mut pacing = Pacing::new(16, 0);
     let changes = run(&mut pacing, 60, |_| 100_000_000).len();
     assert_eq!(pacing.trial.map_or(pacing.setting, |trial| trial.present).depth, DEPTH_FIRST);
     assert!(changes < 400, "{changes} changes in 7,500 windows");
@@ -71,7 +71,7 @@ fn where_it_makes_no_difference_it_stays_and_tries_ever_more_seldom() {
 /// As long as nobody else computes a crowd is faster if it gives way; afterwards it is much slower.
 #[test]
 fn a_crowd_gives_way_as_long_as_that_pays() {
-    let mut pacing = Pacing::new(16, 0, 0);
+    let mut pacing = Pacing::new(16, 0);
     let mut now = Duration::ZERO;
     let mut run = |records: u32, faster: u64| {
         let mut gave_way = 0;
@@ -109,7 +109,7 @@ fn run_threads(pacing: &mut Pacing, threads: u32, windows: u32, bytes: impl Fn(S
 /// It took 256 threads twenty to forty windows, and they were a third slower meanwhile.
 #[test]
 fn a_crowd_that_lacks_processors_has_settled_after_seven_windows() {
-    let mut pacing = Pacing::new(16, 0, 0);
+    let mut pacing = Pacing::new(16, 0);
     run_threads(&mut pacing, 64, 7, |Setting { depth, gives_way }| {
         100 + 20 * u64::from(depth == 1) + 20 * u64::from(gives_way)
     });
@@ -119,7 +119,7 @@ fn a_crowd_that_lacks_processors_has_settled_after_seven_windows() {
 
 #[test]
 fn a_crowd_that_lacks_writes_in_flight_gets_them() {
-    let mut pacing = Pacing::new(8, 0, 0);
+    let mut pacing = Pacing::new(8, 0);
     run_threads(&mut pacing, 64, 60, |setting| 100 + 20 * u64::from(setting.depth.ilog2()));
     assert_eq!(pacing.trial.map_or(pacing.setting, |trial| trial.present).depth, 8);
 }
@@ -127,7 +127,7 @@ fn a_crowd_that_lacks_writes_in_flight_gets_them() {
 /// Beside programs that compute it was tried six times in the first two seconds, which cost an eighth of them.
 #[test]
 fn what_has_lost_by_far_is_tried_again_much_later() {
-    let mut pacing = Pacing::new(1, 0, 0);
+    let mut pacing = Pacing::new(1, 0);
     let gave_way = std::cell::Cell::new(0);
     run_threads(&mut pacing, 64, 200, |setting| {
         gave_way.set(gave_way.get() + u32::from(setting.gives_way));
@@ -138,14 +138,14 @@ fn what_has_lost_by_far_is_tried_again_much_later() {
 
 #[test]
 fn a_few_threads_with_many_records_do_not_begin_anew() {
-    let mut pacing = Pacing::new(16, 0, 0);
+    let mut pacing = Pacing::new(16, 0);
     run_threads(&mut pacing, 2, 2, |_| 100);
     assert_eq!(pacing.depth(), DEPTH_FIRST);
 }
 
 #[test]
 fn a_crowd_keeps_a_fixed_depth() {
-    let mut pacing = Pacing::new(16, 4, 0);
+    let mut pacing = Pacing::new(16, 4);
     run_threads(&mut pacing, 64, 60, |setting| {
         assert_eq!(setting.depth, 4);
         100
@@ -155,7 +155,7 @@ fn a_crowd_keeps_a_fixed_depth() {
 /// Two who wrote now and then went on to give way, because a crowd had been there before, and no window ended any more.
 #[test]
 fn what_a_crowd_has_found_holds_for_crowds_only() {
-    let mut pacing = Pacing::new(16, 0, 0);
+    let mut pacing = Pacing::new(16, 0);
     (pacing.setting.gives_way, pacing.records) = (true, 64 * PARTS);
     let mut now = Duration::ZERO;
     for write in 0..3 {
@@ -174,7 +174,7 @@ fn what_a_crowd_has_found_holds_for_crowds_only() {
 
 #[test]
 fn a_log_that_one_thread_uses_tries_nothing() {
-    let mut pacing = Pacing::new(16, 0, 0);
+    let mut pacing = Pacing::new(16, 0);
     let mut now = Duration::ZERO;
     for _ in 0..100_000 {
         pacing.submitted(now, Load { flights: 1, outstanding: 256 });
@@ -186,7 +186,7 @@ fn a_log_that_one_thread_uses_tries_nothing() {
 
 #[test]
 fn a_group_goes_when_idle_large_or_old() {
-    let mut pacing = Pacing::new(4, 0, 0);
+    let mut pacing = Pacing::new(4, 0);
     let micros = Duration::from_micros;
     pacing.submitted(micros(0), Load { flights: 1, outstanding: 3000 });
     pacing.completed(micros(100), micros(100), 3000, 1);
@@ -198,12 +198,3 @@ fn a_group_goes_when_idle_large_or_old() {
     assert_eq!(due(1, 999, 51), Some(Why::Age));
 }
 
-#[test]
-fn the_ceiling_holds_back_only_what_would_go_beside_another() {
-    let mut pacing = Pacing::new(4, 0, 1000);
-    pacing.submitted(Duration::from_millis(5), Load { flights: 1, outstanding: 1 });
-    assert!(pacing.has_room(Duration::from_millis(5), 0));
-    assert!(!pacing.has_room(Duration::from_micros(5900), 1));
-    assert!(pacing.has_room(Duration::from_millis(6), 1));
-    assert!(!pacing.has_room(Duration::from_millis(6), 2), "the depth to begin with");
-}

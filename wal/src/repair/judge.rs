@@ -6,24 +6,22 @@
 
 use super::Offer;
 use crate::core::InUse;
-use crate::envelope::{Encryption, Envelope};
 use crate::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::group::Place;
 use crate::walk::Gap;
 use crate::window::Window;
-use crate::{Error, Keyring, Lsn, Result, record};
+use crate::{Error, Lsn, Result, record};
 
 /// Holds what is offered against a sound group.
 ///
 /// # Errors
 ///
-/// [`Error::Mismatch`] if the group holds other records, [`Error::KeyMissing`] if that takes a key that is not
+/// [`Error::Mismatch`] if the group holds other records, [`Error::RemovedFeature`] if that takes a key that is not
 /// there.
 pub(super) fn agrees(
     group: &GroupHeader,
     offer: &Offer<'_>,
     in_use: &InUse,
-    keyring: Option<&Keyring>,
     window: &mut Window,
 ) -> Result<()> {
     // What was truncated may stand at the end of the last group: the positions are others' now.
@@ -42,7 +40,7 @@ pub(super) fn agrees(
     let len = usize::try_from(group.body_len).expect("a group was in memory");
     let bytes = window.bytes(segment, group.offset, GROUP_HEADER_LEN + len);
     let body = bytes.get(GROUP_HEADER_LEN..).unwrap_or(&[]);
-    let body = group.decode_with(in_use.header.log_id, body, keyring);
+    let body = group.decode_body(body);
     let body = body.map_err(|refusal| {
         let not_understood = refusal.not_understood(&segment.path, group.offset);
         not_understood.unwrap_or_else(|| corrupt(&refusal))
@@ -67,20 +65,18 @@ pub(super) fn agrees(
 ///
 /// # Errors
 ///
-/// [`Error::Mismatch`] if it is proven not to be, [`Error::KeyMissing`] if that takes a key that is not there.
+/// [`Error::Mismatch`] if it is proven not to be, [`Error::RemovedFeature`] if that takes a key that is not there.
 pub(super) fn judge(
     gap: &Gap,
     chain: u64,
     offer: &Offer<'_>,
     in_use: &InUse,
-    keyring: Option<&Keyring>,
 ) -> Result<bool> {
-    let encrypted = |compress, by: Option<&Encryption>| {
+    let sealed = |compress| {
         let place = Place { flags: 0, sequence: 0, offset: gap.offset, durable: Lsn(0), chain };
         let log_id = in_use.header.log_id;
-        offer.group((gap.first, gap.end), log_id, place, compress, by).header
+        offer.group((gap.first, gap.end), log_id, place, compress).header
     };
-    let sealed = |compress| encrypted(compress, None);
     let raw = sealed(false);
     let Some(group) = &gap.group else {
         // One group, and perhaps a marker behind it or before it: then the chain tells.
@@ -100,11 +96,6 @@ pub(super) fn judge(
     if group.end() > gap.end {
         return Ok(false);
     }
-    if group.is_encrypted() {
-        return judge_encrypted(gap, group, in_use, keyring, |by| {
-            encrypted(group.is_compressed(), Some(by))
-        });
-    }
     // Another compressor may make another block of the same records: the preamble tells, if it is whole.
     let expected = match (group.is_compressed(), gap.preamble) {
         (false, _) => (group.body_len, group.body_crc),
@@ -120,28 +111,6 @@ pub(super) fn judge(
     Err(mismatch(gap, expected, &raw))
 }
 
-/// The same for an encrypted group. The envelope says how what stood there was encrypted: what is offered, done
-/// `again` and written nowhere, tells.
-fn judge_encrypted(
-    gap: &Gap,
-    group: &GroupHeader,
-    in_use: &InUse,
-    keyring: Option<&Keyring>,
-    again: impl Fn(&Encryption) -> GroupHeader,
-) -> Result<bool> {
-    let Some(Envelope { key, nonce }) = gap.envelope else { return Ok(false) };
-    let Some(cipher) = keyring.and_then(|keyring| keyring.cipher(key)) else {
-        let (path, offset) = (in_use.segment.path.clone(), gap.offset);
-        return Err(Error::KeyMissing { path, offset, key: key.0 });
-    };
-    let again = again(&Encryption { key, cipher, nonce });
-    let is_same = (again.body_len, again.body_crc) == (group.body_len, group.body_crc);
-    match is_same || group.is_compressed() {
-        // Another compressor may make another block: then nothing is proven, either way.
-        true => Ok(is_same),
-        false => Err(mismatch(gap, (group.body_len, group.body_crc), &again)),
-    }
-}
 
 fn mismatch(gap: &Gap, expected: (u32, u32), found: &GroupHeader) -> Error {
     Error::Mismatch {

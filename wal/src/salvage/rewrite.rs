@@ -34,7 +34,7 @@ impl Rewrite {
     /// Writes it, durably, and returns the chain behind its last group if it is laid out anew.
     pub(super) fn perform(&self, disk: &dyn Disk, dir: &Path) -> Result<u64> {
         let chain = write_and_rename(disk, &self.segment.path, |path| self.write(disk, path))?;
-        disk.sync_listed(dir)?;
+        disk.sync_dir(dir)?;
         Ok(chain)
     }
 
@@ -119,5 +119,5 @@ pub(super) fn copy(disk: &dyn Disk, dir: &Path, from: &Path, to: &Path) -> Resul
         }
         target.sync()
     })?;
-    disk.sync_listed(dir)
+    disk.sync_dir(dir)
 }

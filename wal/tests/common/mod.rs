@@ -5,9 +5,7 @@
 //! durable survives the next power cut, even if nothing was written in between.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
-pub(crate) mod cipher;
 pub(crate) mod late;
-pub(crate) mod pair;
 pub(crate) mod read_back;
 pub(crate) mod small_log;
 
@@ -16,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
-use strandline_wal::{Error, Keyring, Lsn, Options, Records, Wal};
+use strandline_wal::{Error, Lsn, Options, Records, Wal};
 
 /// Where the log lives.
 pub(crate) const DIR: &str = "/log";
@@ -61,8 +59,6 @@ thread_local! {
     static COMPRESS: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
     /// See [`Options::recovery_step`]. By default there are several recovery points in each segment.
     static RECOVERY_STEP: std::cell::Cell<u64> = const { std::cell::Cell::new(8 << 10) };
-    /// See [`Options::encryption`].
-    static KEYRING: std::cell::RefCell<Option<Keyring>> = const { std::cell::RefCell::new(None) };
 }
 
 /// Records that keep so many of the oldest segments from being used again, if those have four groups each and were written before
@@ -77,10 +73,6 @@ pub(crate) fn set_compress(compress: bool) {
     COMPRESS.set(compress);
 }
 
-/// The keys of the logs of this thread.
-pub(crate) fn set_keyring(keyring: Option<Keyring>) {
-    KEYRING.set(keyring);
-}
 
 /// The logs of this thread are opened with another step than before, as this number has it, or without any.
 fn draw_recovery_step(number: u64) {
@@ -101,7 +93,6 @@ pub(crate) fn options() -> Options {
         new_log_id: 77,
         depth_max: DEPTH_MAX.get(),
         compress: COMPRESS.get(),
-        encryption: KEYRING.with_borrow(Clone::clone),
         ..Options::default()
     }
 }

@@ -13,7 +13,7 @@ use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Error, Lsn, Options, Tail, Wal, inspect_segment, verify};
 
 use crate::common;
-use common::{DIR, cipher, options, read_back, set_compress, set_keyring};
+use common::{DIR, options, read_back, set_compress};
 
 const LOG_ID: u64 = 77;
 
@@ -118,15 +118,14 @@ fn a_group_whose_write_fails_is_compressed_once_more() {
 #[test]
 fn what_was_in_flight_fits_into_one_segment_when_it_failed() {
     set_compress(true);
-    let runs = [(64 << 10, 5000, false), (64 << 10, 5000, true), (1 << 20, 9000, false)];
-    for (segment_size, noise, is_encrypted) in runs {
+    let runs = [(64 << 10, 5000), (1 << 20, 9000)];
+    for (segment_size, noise) in runs {
         // Four blocks, or two or three.
         let payload = |lsn| {
             let mut payload = vec![b'w'; 15_000];
             Random::new(lsn).fill(&mut payload[..noise]);
             payload
         };
-        set_keyring(is_encrypted.then(|| cipher::keyring(1)));
         let disk = SimulatedDisk::new(6);
         let open = |segment_size| {
             let options = Options { segment_size, recovery_step: 0, ..options() };

@@ -6,44 +6,30 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
-use strandline_wal::{Error, Lsn, Options, SpareDirectory, Wal};
+use strandline_wal::{Error, Lsn, Options, Wal};
 
 use crate::common::DIR;
-use crate::common::pair::SPARE;
 use crate::common::read_back::read;
 
 const SEGMENT: u64 = 68 << 10;
 /// Bytes that a log has room for.
 const ROOM: u64 = 12 * SEGMENT;
 
-/// Why none of the files that a log has when it is opened is used again.
-#[derive(Clone, Copy, Debug)]
-enum Unfit {
-    SpareDirectory,
-    OtherSize,
-}
 
-/// A log that was opened without room, and all of whose sealed segments are unfit.
+/// A log that was opened without room, and all of whose sealed segments have another size and cannot be reused.
 struct Cornered {
     disk: Arc<SimulatedDisk>,
-    elsewhere: Arc<SimulatedDisk>,
-    unfit: Unfit,
     is_capped: bool,
 }
 
 impl Cornered {
-    fn each() -> impl Iterator<Item = (Unfit, bool)> {
-        [Unfit::SpareDirectory, Unfit::OtherSize].into_iter().flat_map(|u| [(u, true), (u, false)])
-    }
 
-    fn new(seed: u64, unfit: Unfit, is_capped: bool) -> (Self, Wal) {
-        let (disk, elsewhere) = (SimulatedDisk::new(seed), SimulatedDisk::new(seed + 1));
-        // A block or two for a mark.
+    fn new(seed: u64, is_capped: bool) -> (Self, Wal) {
+        let disk = SimulatedDisk::new(seed);
         disk.set_capacity((!is_capped).then_some(ROOM + 8192));
-        elsewhere.set_capacity(Some(ROOM));
-        let log = Self { disk, elsewhere, unfit, is_capped };
+        let log = Self { disk, is_capped };
         // As many files fit of this size, and so none is made beside the last spare.
-        let segment_size = SEGMENT - if matches!(unfit, Unfit::OtherSize) { 4096 } else { 0 };
+        let segment_size = SEGMENT - 4096;
         let before = Options { segment_size, ..log.options() };
         assert!(fill(&log.open(before)).is_full());
         let wal = log.open(log.options());
@@ -54,11 +40,9 @@ impl Cornered {
     }
 
     fn options(&self) -> Options {
-        let spare = matches!(self.unfit, Unfit::SpareDirectory)
-            .then(|| SpareDirectory { disk: self.elsewhere.mount(), dir: SPARE.into() });
         let log_size_max = if self.is_capped { ROOM } else { 0 };
         let small = Options { segment_size: SEGMENT, spares: 1, ..Options::default() };
-        Options { spare, log_size_max, background: false, new_log_id: 7, ..small }
+        Options { log_size_max, background: false, new_log_id: 7, ..small }
     }
 
     fn open(&self, options: Options) -> Wal {
@@ -92,9 +76,9 @@ fn goes_on(wal: &Wal, what: &str) {
 /// It stayed full for good: its files go only when a header says that they were trimmed, and the last spare was not given for that.
 #[test]
 fn a_full_log_goes_on_although_none_of_its_files_is_used_again() {
-    for (unfit, is_capped) in Cornered::each() {
-        let (_log, wal) = Cornered::new(1, unfit, is_capped);
-        goes_on(&wal, &format!("{unfit:?}, capped: {is_capped}"));
+    for is_capped in [true, false] {
+        let (_log, wal) = Cornered::new(1, is_capped);
+        goes_on(&wal, &format!("capped: {is_capped}"));
     }
 }
 
@@ -113,12 +97,12 @@ fn keeps_its_spare(wal: &Wal, segments: usize) {
 /// The trimmed segment is smaller than a new one.
 #[test]
 fn the_last_spare_is_not_given_for_too_little_room() {
-    keeps_its_spare(&Cornered::new(1, Unfit::OtherSize, false).1, 1);
+    keeps_its_spare(&Cornered::new(1, false).1, 1);
 }
 
 #[test]
 fn nor_if_the_log_stays_at_its_cap() {
-    let (log, wal) = Cornered::new(1, Unfit::OtherSize, true);
+    let (log, wal) = Cornered::new(1, true);
     drop(wal);
     let wal = log.open(Options { log_size_max: ROOM + SEGMENT, ..log.options() });
     assert!(fill(&wal).is_full());
@@ -129,7 +113,7 @@ fn nor_if_the_log_stays_at_its_cap() {
 /// Others may take the room that files give back; nobody takes a segment that is used again.
 #[test]
 fn nor_on_a_full_disk_if_a_later_segment_is_used_again() {
-    let (log, wal) = Cornered::new(1, Unfit::SpareDirectory, false);
+    let (log, wal) = Cornered::new(1, false);
     log.disk.set_capacity(Some(ROOM + 3 * SEGMENT));
     keeps_its_spare(&wal, 2);
 }
@@ -137,7 +121,7 @@ fn nor_on_a_full_disk_if_a_later_segment_is_used_again() {
 /// The price: with no spare left, trimming does not help any more. Room does.
 #[test]
 fn if_others_take_the_room_the_log_is_full_until_there_is_more() {
-    let (log, wal) = Cornered::new(1, Unfit::SpareDirectory, false);
+    let (log, wal) = Cornered::new(1, false);
     let last = wal.last();
     log.disk.set_full(true);
     wal.trim(last);
@@ -150,15 +134,15 @@ fn if_others_take_the_room_the_log_is_full_until_there_is_more() {
 /// Who never waits relies on the log's thread to remove the files and to make the spares.
 #[test]
 fn it_goes_on_for_who_only_tries() {
-    for (unfit, is_capped) in Cornered::each() {
-        let (log, wal) = Cornered::new(1, unfit, is_capped);
+    for is_capped in [true, false] {
+        let (log, wal) = Cornered::new(1, is_capped);
         drop(wal);
         let wal = log.open(Options { background: true, ..log.options() });
         assert!(fill(&wal).is_full());
         let (last, began) = (wal.last(), Instant::now());
         wal.trim(last);
         while wal.last().0 < last.0 + 30 {
-            assert!(began.elapsed() < Duration::from_secs(60), "{unfit:?}, capped: {is_capped}");
+            assert!(began.elapsed() < Duration::from_secs(60), "capped: {is_capped}");
             match wal.try_append_all(&[&payload(wal.last().0 + 1)]) {
                 Ok(Some(_)) => wal.pump().unwrap(),
                 Err(error) if !error.is_full() => panic!("{error}"),
@@ -172,12 +156,12 @@ fn it_goes_on_for_who_only_tries() {
 #[test]
 fn whatever_befalls_the_header_in_the_last_spare() {
     let mut stopped = 0;
-    for (unfit, is_capped) in Cornered::each() {
+    for is_capped in [true, false] {
         for fault in [Fault::PowerCut, Fault::Kill, Fault::Eio] {
             // The header, the first groups, the removal of files, and the making of spares.
             for at in 1..=40 {
-                let what = format!("{unfit:?}, capped: {is_capped}, {fault:?} at {at}");
-                let (log, wal) = Cornered::new(at, unfit, is_capped);
+                let what = format!("capped: {is_capped}, {fault:?} at {at}");
+                let (log, wal) = Cornered::new(at, is_capped);
                 let trimmed = wal.last();
                 wal.trim(trimmed);
                 let kept = wal.first();
@@ -191,7 +175,6 @@ fn whatever_befalls_the_header_in_the_last_spare() {
                 if log.disk.restart().is_none() {
                     log.disk.kill();
                 }
-                log.elsewhere.kill();
                 drop(wal);
                 let wal = log.open(log.options());
                 let found = read(&wal, kept, payload).unwrap();

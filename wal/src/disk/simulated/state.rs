@@ -41,8 +41,6 @@ pub(super) fn enter(shared: &Shared) -> MutexGuard<'_, State> {
 pub(super) struct State {
     /// Every draw of this disk.
     pub(super) random: Random,
-    /// What [`Disk::draw`](crate::disk::Disk::draw) gives, apart, so that it changes no other draw.
-    pub(super) salts: Random,
     /// When late writes land; apart, too.
     pub(super) tides: Random,
     /// Writes under way that a process began which was killed.
@@ -97,7 +95,6 @@ impl State {
         let survival = Survival::draw(&mut random);
         State {
             random,
-            salts: Random::new(!seed),
             tides: Random::new(seed.rotate_left(32)),
             late: Vec::new(),
             survival,
