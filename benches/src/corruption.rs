@@ -245,7 +245,7 @@ fn ours(dir: &Path) -> strandline_wal::Result<(Wal, strandline_wal::Recovery)> {
     let disk = Arc::new(RealDisk::open(dir, Some(SyncMethod::BufferedFdatasync))?);
     let options = Options {
         segment_size: 64 << 10,
-        spares: 1,
+        preallocated_segments: 1,
         group_size_max: 8 << 10,
         background: false,
         ..Options::default()

@@ -58,7 +58,7 @@ pub struct DbOptions {
     /// Whether a store that is corrupt is opened all the same: nothing of a corrupt state is read, and it waits to be
     /// replaced by a checkpoint; the log waits to be [repaired](strandline_wal::Wal::repair). For a replica that has
     /// peers. Default false.
-    pub opens_corrupt: bool,
+    pub allow_corrupt_tail: bool,
     /// Whether the store runs threads of its own. Without them the caller steps it with
     /// [`Db::work`]. Default true.
     pub background: bool,
@@ -71,7 +71,7 @@ impl Default for DbOptions {
             engine: Options::default(),
             sync_method: None,
             commit: Commit::default(),
-            opens_corrupt: false,
+            allow_corrupt_tail: false,
             background: true,
         }
     }

@@ -6,8 +6,8 @@ impl Db {
     /// Takes what the disk has completed, and applies it, without waiting: for an event loop over a log
     /// opened with [`events`](strandline_wal::Options::events), when its
     /// [`completion_fd`](strandline_wal::Wal::completion_fd) is readable. Submit what is due after that.
-    pub fn take_ended(&self) {
-        self.inner.wal.take_ended();
+    pub fn poll_completions(&self) {
+        self.inner.wal.poll_completions();
     }
 
     /// Submits what is due, without waiting: at the end of a turn in which the loop has appended, or has

@@ -86,10 +86,10 @@ fn open(disk: &Arc<SimulatedDisk>, compress: bool) -> Result<Wal> {
     let options = Options {
         compress,
         segment_size: 64 << 10,
-        spares: 1,
+        preallocated_segments: 1,
         group_size_max: 8 << 10,
         pending_size_max: 32 << 10,
-        recovery_step: 8 << 10,
+        tail_hint_interval: 8 << 10,
         background: false,
         new_log_id: 7,
         ..Options::default()

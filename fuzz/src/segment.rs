@@ -184,8 +184,8 @@ fn read(wal: &Wal) -> (Vec<(Lsn, Vec<u8>)>, Option<End>) {
 fn options() -> Options {
     Options {
         segment_size: 64 << 10,
-        spares: 1,
-        recovery_step: 8 << 10,
+        preallocated_segments: 1,
+        tail_hint_interval: 8 << 10,
         background: false,
         new_log_id: LOG_ID,
         ..Options::default()

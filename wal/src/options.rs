@@ -2,10 +2,10 @@
 
 use std::hash::{BuildHasher, RandomState};
 
-use crate::frame::{BLOCK_LEN};
-use crate::parts;
-use crate::record::{PAYLOAD_LEN_MAX, RECORD_HEADER_LEN};
-use crate::segment::segment_room;
+use crate::format::frame::{BLOCK_LEN};
+use crate::format::parts;
+use crate::format::record::{PAYLOAD_LEN_MAX, RECORD_HEADER_LEN};
+use crate::format::segment::segment_room;
 use crate::{Error, Result};
 
 /// Settings of a log. The defaults suit a server with an NVMe disk.
@@ -14,7 +14,7 @@ pub struct Options {
     /// Bytes of one segment file; a multiple of 4096, from 64 KiB to 4 GiB. Default 64 MiB.
     pub segment_size: u64,
     /// How many spare segments are kept ready beside the one reserved for a failing disk. Default 2.
-    pub spares: usize,
+    pub preallocated_segments: usize,
     /// How many durable writes are in flight at the most; 0 takes the disk's own bound, and the bound
     /// is never exceeded. Default 0.
     pub depth_max: usize,
@@ -29,14 +29,14 @@ pub struct Options {
     /// two or three times as much of it, and each is a write of one block more. Behind groups of 512 KiB and more they are
     /// eight times as far apart, and opening reads up to ten times as much. At most 4 GiB. 0 for none: then opening
     /// reads that segment whole, and meets any corruption in it. Default 4 MiB.
-    pub recovery_step: u64,
+    pub tail_hint_interval: u64,
     /// Whether a suspect tail is left as it was found until [`Wal::fence`](crate::Wal::fence) is called, or the first append,
     /// for who has to note elsewhere what may be missing before it is voided. Default false.
-    pub leaves_suspect: bool,
+    pub keep_suspect_tail: bool,
     /// Whether a log whose newest segment is corrupt is opened all the same, for who can get from elsewhere what is missing:
     /// the corruption is like that in an older segment, and [`Wal::repair`](crate::Wal::repair) repairs it. Where nothing sound
     /// follows it the log is not opened. Default false.
-    pub opens_corrupt: bool,
+    pub allow_corrupt_tail: bool,
     /// Whether there is a log already, as whoever builds on it may know: if its files are gone that is an error, and no new log
     /// is begun. Default false.
     pub must_exist: bool,
@@ -62,14 +62,14 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             segment_size: 64 << 20,
-            spares: 2,
+            preallocated_segments: 2,
             depth_max: 0,
             depth: 0,
             group_size_max: 1 << 20,
             pending_size_max: 64 << 20,
-            recovery_step: 4 << 20,
-            leaves_suspect: false,
-            opens_corrupt: false,
+            tail_hint_interval: 4 << 20,
+            keep_suspect_tail: false,
+            allow_corrupt_tail: false,
             must_exist: false,
             background: true,
             events: false,
@@ -94,11 +94,11 @@ impl Options {
         if !self.segment_size.is_multiple_of(BLOCK_LEN) {
             return refuse(format!("segment_size {} is no multiple of 4096", self.segment_size));
         }
-        if self.recovery_step > 4 << 30 {
-            return refuse(format!("recovery_step {} is not 0 to 4 GiB", self.recovery_step));
+        if self.tail_hint_interval > 4 << 30 {
+            return refuse(format!("tail_hint_interval {} is not 0 to 4 GiB", self.tail_hint_interval));
         }
-        if self.spares == 0 || self.spares > 64 {
-            return refuse(format!("spares {} is not 1 to 64", self.spares));
+        if self.preallocated_segments == 0 || self.preallocated_segments > 64 {
+            return refuse(format!("preallocated_segments {} is not 1 to 64", self.preallocated_segments));
         }
         if !(4096..=256 << 20).contains(&self.group_size_max) {
             return refuse(format!(
@@ -110,7 +110,7 @@ impl Options {
             return refuse("pending_size_max is under group_size_max".into());
         }
         // The active segment, the spares, the one kept for a failing write, and one to be trimmed.
-        let files = u64::try_from(self.spares + 3).unwrap_or(u64::MAX);
+        let files = u64::try_from(self.preallocated_segments + 3).unwrap_or(u64::MAX);
         if self.log_size_max > 0 && self.log_size_max / self.segment_size < files {
             let size_max = self.log_size_max;
             return refuse(format!("log_size_max {size_max} has no room for {files} segments"));

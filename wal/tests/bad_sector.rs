@@ -22,7 +22,7 @@ const SECTOR: u64 = 512;
 fn open(disk: Arc<dyn Disk>, dir: &Path) -> Wal {
     let options = Options {
         segment_size: 256 << 10,
-        spares: 1,
+        preallocated_segments: 1,
         background: false,
         new_log_id: LOG_ID,
         ..Options::default()

@@ -155,7 +155,7 @@ fn outcome(log: &Log, disk: Arc<SimulatedDisk>, what: &str) -> Outcome {
 ///
 /// If it is not the same log then.
 fn check_repaired(log: &Log, disk: &Arc<SimulatedDisk>, what: &str) {
-    let corrupt = Options { opens_corrupt: true, ..options() };
+    let corrupt = Options { allow_corrupt_tail: true, ..options() };
     let Ok((wal, recovery)) = Wal::open(disk.clone(), Path::new(DIR), corrupt) else { return };
     let last = wal.last().0;
     let is_cut = log.records.range(last + 1..).next().is_some_and(|(lsn, _)| {

@@ -34,7 +34,7 @@ const ENCRYPTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1
 fn options() -> Options {
     Options {
         segment_size: 64 << 10,
-        spares: 1,
+        preallocated_segments: 1,
         group_size_max: 8 << 10,
         pending_size_max: 32 << 10,
         depth_max: 1,

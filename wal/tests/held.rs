@@ -13,7 +13,7 @@ const SEGMENT: u64 = 64 << 10;
 fn open(dir: &std::path::Path) -> Wal {
     let options = Options {
         segment_size: SEGMENT,
-        spares: 1,
+        preallocated_segments: 1,
         background: false,
         new_log_id: 7,
         ..Options::default()

@@ -13,7 +13,7 @@ use strandline_wal::{Options, Space, Wal};
 fn every_tail_that_becomes_idle_is_marked() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(RealDisk::open(dir.path(), None).unwrap());
-    let options = Options { segment_size: 1 << 20, spares: 1, ..Options::default() };
+    let options = Options { segment_size: 1 << 20, preallocated_segments: 1, ..Options::default() };
     let (wal, _) = Wal::open(disk, &dir.path().join("log"), options).unwrap();
     for round in 1..=3 {
         wal.wait(wal.append(b"the last for a while").unwrap()).unwrap();
@@ -33,7 +33,7 @@ fn every_tail_that_becomes_idle_is_marked() {
 fn a_disk_that_dies_under_an_idle_log_is_told_of() {
     let disk = SimulatedDisk::new(1);
     let options =
-        Options { segment_size: 64 << 10, spares: 1, background: false, ..Options::default() };
+        Options { segment_size: 64 << 10, preallocated_segments: 1, background: false, ..Options::default() };
     let (wal, _) = Wal::open(disk.clone(), Path::new("/log"), options).unwrap();
     wal.wait(wal.append(b"the last for a while").unwrap()).unwrap();
     wal.prepare(false).unwrap();

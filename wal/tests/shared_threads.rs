@@ -50,7 +50,7 @@ fn threads_and_rings_do_not_grow_with_the_logs() {
                 }
                 Err(error) => panic!("{sync_method} in {}: {error}", place.display()),
             };
-            let options = Options { segment_size: 64 << 10, spares: 2, ..Options::default() };
+            let options = Options { segment_size: 64 << 10, preallocated_segments: 2, ..Options::default() };
             let open = |log: u64| {
                 Wal::open(disk.clone(), &dir.path().join(log.to_string()), options.clone())
                     .unwrap()
@@ -77,7 +77,7 @@ fn threads_and_rings_do_not_grow_with_the_logs() {
             // Whoever trims has the background worker look, and it marks tails that stay as they are.
             logs.iter().for_each(|wal| wal.trim(Lsn(0)));
             for wal in &logs {
-                within_a_minute("a log lacks spares", || wal.stats().spares == 3);
+                within_a_minute("a log lacks spares", || wal.stats().preallocated_segments == 3);
                 // Nobody waits for a marker. It does not keep those of other logs waiting.
                 within_a_minute("a tail was not marked", || {
                     let stats = wal.stats();

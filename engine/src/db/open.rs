@@ -75,7 +75,7 @@ impl Db {
     }
 
     /// Opens only the log of the store in `dir`, for [`open_on`](Db::open_on). What it says of its tail can be noted
-    /// before anything is built on it, if [`leaves_suspect`](strandline_wal::Options::leaves_suspect) is set.
+    /// before anything is built on it, if [`keep_suspect_tail`](strandline_wal::Options::keep_suspect_tail) is set.
     ///
     /// # Errors
     ///
@@ -88,9 +88,9 @@ impl Db {
         // Where there are tables there was a log. A replica that has lost its own goes on with what others have.
         let must_exist = options.commit == Commit::WhenDurable
             && disk.exists(&state_dir(dir).join(crate::manifest::CURRENT))?;
-        let (background, opens_corrupt) = (options.background, options.opens_corrupt);
+        let (background, allow_corrupt_tail) = (options.background, options.allow_corrupt_tail);
         let wal = options.wal.clone();
-        let wal = WalOptions { background, must_exist, opens_corrupt, ..wal };
+        let wal = WalOptions { background, must_exist, allow_corrupt_tail, ..wal };
         Ok(Wal::open(disk, &log_dir(dir), wal)?)
     }
 
@@ -107,7 +107,7 @@ impl Db {
         machine: Box<dyn StateMachine>,
     ) -> Result<Db> {
         disk.create_dir_all(&state_dir(dir))?;
-        let engine = match options.opens_corrupt {
+        let engine = match options.allow_corrupt_tail {
             true => Engine::open_or_hollow(disk, &state_dir(dir), options.engine, wal.first()),
             false => Engine::open(disk, &state_dir(dir), options.engine),
         };

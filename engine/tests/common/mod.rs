@@ -18,7 +18,7 @@ pub(crate) fn options() -> DbOptions {
     DbOptions {
         wal: strandline_wal::Options {
             segment_size: 64 << 10,
-            spares: 1,
+            preallocated_segments: 1,
             group_size_max: 8 << 10,
             pending_size_max: 32 << 10,
             new_log_id: 7,

@@ -16,7 +16,7 @@ use strandline_wal::disk::simulated::Survival;
 use strandline_wal::disk::{Disk, RealDisk, SimulatedDisk};
 
 fn options() -> Options {
-    Options { segment_size: 1 << 20, spares: 1, ..Options::default() }
+    Options { segment_size: 1 << 20, preallocated_segments: 1, ..Options::default() }
 }
 
 struct Builder;

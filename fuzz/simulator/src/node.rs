@@ -434,7 +434,7 @@ fn options(id: ReplicaId, swarm: &Swarm, members: &[Member]) -> Options {
     let db = DbOptions {
         wal: strandline_wal::Options {
             segment_size: 64 << 10,
-            spares: 1,
+            preallocated_segments: 1,
             group_size_max: 8 << 10,
             pending_size_max: 64 << 10,
             background: false,

@@ -48,10 +48,10 @@ impl Replica {
         shared.lock().membership = Membership::new(&options.members);
         let machine = ReplicatedMachine::new(machine, shared.clone(), options.is_witness);
         let has_threads = options.db.background;
-        options.db.opens_corrupt = true;
+        options.db.allow_corrupt_tail = true;
         // A replica has to know what it lacks before it votes, and notes it before anything follows.
-        options.db.wal.recovery_step = 0;
-        options.db.wal.leaves_suspect = true;
+        options.db.wal.tail_hint_interval = 0;
+        options.db.wal.keep_suspect_tail = true;
         // Nobody else has the directory while it is open.
         let log = Db::open_log(disk.clone(), dir, &options.db)?;
         let hard = open_hard_state(&*disk, &group_dir, &log, &options)?;

@@ -120,7 +120,7 @@ fn log(log: &strandline_wal::Stats, out: &mut String) -> std::fmt::Result {
     write!(
         out,
         "wal_sync_method:{sync_method}\r\nlog_space:{space}\r\nlog_spares:{}\r\n",
-        log.spares
+        log.preallocated_segments
     )?;
     write!(out, "log_segments:{}\r\nlog_depth:{}\r\n", log.segments_in_use, log.depth)?;
     write!(out, "log_depth_max_seen:{}\r\nlog_pending:{}\r\n", log.depth_max, log.pending_bytes)?;

@@ -190,7 +190,7 @@ impl EventLoop {
             ready = bell.readable() => match ready {
                 Ok(mut ready) => {
                     ready.clear_ready();
-                    self.take_ended();
+                    self.poll_completions();
                 }
                 // Only while the runtime is shut down.
                 Err(error) => tracing::debug!(%error, "the bell is gone"),
@@ -199,11 +199,11 @@ impl EventLoop {
         }
     }
 
-    fn take_ended(&self) {
+    fn poll_completions(&self) {
         if let Some(driving) = self.server.store.driving() {
             // What is delivered from here on is taken without waking this thread for it.
             self.post.mailbox.await_runs();
-            driving.take_ended(&self.post.mailbox);
+            driving.poll_completions(&self.post.mailbox);
         }
     }
 
@@ -294,7 +294,7 @@ impl EventLoop {
                 () = self.told() => self.take_post(),
                 () = tokio::time::sleep(Duration::from_millis(5)) => {
                     // The thread that watches the bell may have ended.
-                    self.take_ended();
+                    self.poll_completions();
                     self.take_post();
                 }
             }

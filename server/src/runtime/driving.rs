@@ -47,7 +47,7 @@ impl Driving {
         (Self { db: db.clone(), unsubmitted, late_from, helper }, thread)
     }
 
-    /// What becomes readable when [`take_ended`](Driving::take_ended) has something to do; none on disks
+    /// What becomes readable when [`poll_completions`](Driving::poll_completions) has something to do; none on disks
     /// that complete at once.
     ///
     /// # Errors
@@ -76,11 +76,11 @@ impl Driving {
 
     /// The bell has sync method: what has become durable is applied, here or by the helper. What is due after
     /// that is submitted before `mailbox`'s thread sleeps.
-    pub fn take_ended(&self, mailbox: &Mailbox) {
+    pub fn poll_completions(&self, mailbox: &Mailbox) {
         if under_way(&self.db) >= HELPED_MIN || self.helper.is_busy() {
             self.helper.ask();
         } else {
-            self.db.take_ended();
+            self.db.poll_completions();
             mailbox.want();
         }
     }
@@ -195,7 +195,7 @@ impl Helper {
                 goes_on = db.wait(Index(db.log().last().0)).is_ok();
             }
             // Bells that were heard meanwhile were for this thread.
-            db.take_ended();
+            db.poll_completions();
             let _ = db.submit_due();
             state = self.lock();
         }

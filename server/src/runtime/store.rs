@@ -113,7 +113,7 @@ impl Store {
     ) -> Result<(Store, Vec<JoinHandle<()>>)> {
         options.wal.events = true;
         // Not before it was told.
-        options.wal.leaves_suspect = true;
+        options.wal.keep_suspect_tail = true;
         let sync_method = disk.profile().sync_method;
         let shared = Arc::new(Shared::default());
         let submissions = Arc::new(Submissions::default());

@@ -312,7 +312,7 @@ impl Checked for Model {
                 let disk = ModelDisk::new(order, depth);
                 let options = Options {
                     segment_size: 64 << 10,
-                    spares: 1,
+                    preallocated_segments: 1,
                     depth,
                     group_size_max: 4096,
                     pending_size_max,

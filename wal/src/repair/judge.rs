@@ -4,13 +4,14 @@
 //! chain behind it. Of an encrypted group the checksum is that of what stands on the disk, so judging it takes its
 //! envelope and its key.
 
-use super::Offer;
-use crate::core::InUse;
-use crate::frame::{GROUP_HEADER_LEN, GroupHeader};
-use crate::group::Place;
-use crate::walk::Gap;
-use crate::window::Window;
-use crate::{Error, Lsn, Result, record};
+use super::online::Offer;
+use crate::write::core::InUse;
+use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
+use crate::format::group::Place;
+use crate::recovery::walk::Gap;
+use crate::recovery::window::Window;
+use crate::{Error, Lsn, Result};
+use crate::format::record;
 
 /// Holds what is offered against a sound group.
 ///

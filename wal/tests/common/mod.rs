@@ -57,7 +57,7 @@ thread_local! {
     static DEPTH_MAX: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
     /// See [`Options::compress`].
     static COMPRESS: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
-    /// See [`Options::recovery_step`]. By default there are several recovery points in each segment.
+    /// See [`Options::tail_hint_interval`]. By default there are several recovery points in each segment.
     static RECOVERY_STEP: std::cell::Cell<u64> = const { std::cell::Cell::new(8 << 10) };
 }
 
@@ -83,12 +83,12 @@ fn draw_recovery_step(number: u64) {
 pub(crate) fn options() -> Options {
     Options {
         segment_size: 64 << 10,
-        spares: 1,
+        preallocated_segments: 1,
         group_size_max: 8 << 10,
         pending_size_max: 32 << 10,
         // As much in flight as the disk bears: more that can go wrong.
         depth: usize::MAX,
-        recovery_step: RECOVERY_STEP.get(),
+        tail_hint_interval: RECOVERY_STEP.get(),
         background: false,
         new_log_id: 77,
         depth_max: DEPTH_MAX.get(),

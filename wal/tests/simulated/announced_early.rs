@@ -55,7 +55,7 @@ impl WriteQueue for EagerQueue {
         let Submitted::Done(result) = self.inner.submit(write) else { panic!("it is not stepped") };
         self.ended.lock().unwrap().push(Completion { id, result });
         if let Some(log) = self.log.0.get().cloned() {
-            std::thread::spawn(move || log.take_ended()).join().unwrap();
+            std::thread::spawn(move || log.poll_completions()).join().unwrap();
         }
         Submitted::Queued
     }

@@ -14,7 +14,7 @@ const CAP: u64 = 8 * SEGMENT;
 fn options() -> Options {
     Options {
         segment_size: SEGMENT,
-        spares: 1,
+        preallocated_segments: 1,
         background: false,
         log_size_max: CAP,
         new_log_id: 7,
@@ -150,7 +150,7 @@ fn a_full_log_goes_on_where_the_oldest_segments_have_another_size() {
         assert!(fill(&wal).is_full());
         wal.trim(Lsn(4));
         assert!(fill(&wal).is_full());
-        assert_eq!(wal.stats().spares, 1);
+        assert_eq!(wal.stats().preallocated_segments, 1);
         goes_on_when_trimmed(&wal);
     }
 }
@@ -174,7 +174,7 @@ fn goes_on_when_trimmed(wal: &Wal) {
     wal.trim(last);
     assert!(fill(wal).is_full());
     assert!(wal.last().0 > last.0 + wal.segment_size() / 9000, "from {last} to {}", wal.last());
-    assert_eq!(wal.stats().spares, 1, "one is left for a write that fails");
+    assert_eq!(wal.stats().preallocated_segments, 1, "one is left for a write that fails");
 }
 
 #[test]

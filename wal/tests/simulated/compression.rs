@@ -128,7 +128,7 @@ fn what_was_in_flight_fits_into_one_segment_when_it_failed() {
         };
         let disk = SimulatedDisk::new(6);
         let open = |segment_size| {
-            let options = Options { segment_size, recovery_step: 0, ..options() };
+            let options = Options { segment_size, tail_hint_interval: 0, ..options() };
             Wal::open(disk.mount(), Path::new(DIR), options).unwrap().0
         };
         open(segment_size).close().unwrap();
@@ -150,7 +150,6 @@ fn what_was_in_flight_fits_into_one_segment_when_it_failed() {
         let found = read_back::read(&open(64 << 10), Lsn(1), payload).unwrap();
         assert_eq!(found, (1..=last).collect::<Vec<_>>());
     }
-    set_keyring(None);
 }
 
 /// A log of some sealed segments, opened anew.

@@ -182,7 +182,7 @@ fn a_group_behind_a_marker_that_failed_does_not_come_to_light_later() {
         disk.set_survival(Survival::EVERYTHING);
         disk.set_stepped(true);
         // Without recovery points, which would keep the record from being written beside the marker.
-        let options = || Options { recovery_step: 0, ..options() };
+        let options = || Options { tail_hint_interval: 0, ..options() };
         let open = || Wal::open(disk.mount(), Path::new(DIR), options()).unwrap().0;
         let wal = open();
         write(&wal, b"before");

@@ -35,13 +35,13 @@ impl Cornered {
         let wal = log.open(log.options());
         let segments = wal.stats().segments;
         assert!(fill(&wal).is_full());
-        assert_eq!((wal.stats().segments, wal.stats().spares), (segments, 1));
+        assert_eq!((wal.stats().segments, wal.stats().preallocated_segments), (segments, 1));
         (log, wal)
     }
 
     fn options(&self) -> Options {
         let log_size_max = if self.is_capped { ROOM } else { 0 };
-        let small = Options { segment_size: SEGMENT, spares: 1, ..Options::default() };
+        let small = Options { segment_size: SEGMENT, preallocated_segments: 1, ..Options::default() };
         Options { log_size_max, background: false, new_log_id: 7, ..small }
     }
 
@@ -70,7 +70,7 @@ fn goes_on(wal: &Wal, what: &str) {
     wal.trim(last);
     assert!(fill(wal).is_full(), "{what}");
     assert!(wal.last().0 > last.0 + 30, "{what}: from {last} to {}", wal.last());
-    assert_eq!(wal.stats().spares, 1, "{what}: one is left for a write that fails");
+    assert_eq!(wal.stats().preallocated_segments, 1, "{what}: one is left for a write that fails");
 }
 
 /// It stayed full for good: its files go only when a header says that they were trimmed, and the last spare was not given for that.
@@ -90,7 +90,7 @@ fn keeps_its_spare(wal: &Wal, segments: usize) {
         wal.trim(Lsn(lsn));
     });
     assert!(fill(wal).is_full());
-    assert_eq!((wal.last(), wal.stats().spares), (last, 1));
+    assert_eq!((wal.last(), wal.stats().preallocated_segments), (last, 1));
     goes_on(wal, "all is trimmed");
 }
 
@@ -126,7 +126,7 @@ fn if_others_take_the_room_the_log_is_full_until_there_is_more() {
     log.disk.set_full(true);
     wal.trim(last);
     assert!(fill(&wal).is_full());
-    assert!(wal.last() > last && wal.stats().spares == 0);
+    assert!(wal.last() > last && wal.stats().preallocated_segments == 0);
     log.disk.set_full(false);
     goes_on(&wal, "there is room");
 }
@@ -194,5 +194,5 @@ fn a_new_log_has_a_spare_when_it_is_open() {
     // Large enough that the thread does not happen to be done.
     let options = Options { segment_size: 16 << 20, ..Options::default() };
     let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options).unwrap();
-    assert!(wal.stats().spares > 0);
+    assert!(wal.stats().preallocated_segments > 0);
 }

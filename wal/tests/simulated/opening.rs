@@ -35,7 +35,7 @@ fn after_a_kill_headers_are_read_and_at_most_one_segment() {
         wal.sync().unwrap();
         wal.prepare(false).unwrap();
         let count = |count: usize| u64::try_from(count).unwrap();
-        let (in_use, spares) = (wal.stats().segments_in_use, wal.stats().spares);
+        let (in_use, spares) = (wal.stats().segments_in_use, wal.stats().preallocated_segments);
         let (sealed, spares) = (count(in_use) - 1, count(spares));
         disk.kill();
         disk.restart();

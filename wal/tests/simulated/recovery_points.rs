@@ -18,7 +18,7 @@ const BLOCK: u64 = 4096;
 fn options() -> Options {
     Options {
         segment_size: SEGMENT,
-        recovery_step: STEP,
+        tail_hint_interval: STEP,
         background: false,
         new_log_id: 7,
         ..Options::default()
@@ -190,13 +190,13 @@ fn an_old_point_hides_nothing_behind_its_reach() {
 /// Large groups have fewer points than small ones behind them; a power cut after either takes nothing.
 #[test]
 fn points_are_further_apart_behind_large_groups() {
-    let options = Options { segment_size: 16 << 20, recovery_step: 512 << 10, ..options() };
+    let options = Options { segment_size: 16 << 20, tail_hint_interval: 512 << 10, ..options() };
     let open = |disk| Wal::open(disk, Path::new(DIR), options.clone()).unwrap();
     let disk = SimulatedDisk::new(1);
     disk.set_survival(Survival::NOTHING);
     let (wal, _) = open(disk.clone());
     let points_of = |count: u64, len: usize| {
-        let before = wal.stats().recovery_points;
+        let before = wal.stats().tail_hints;
         for _ in 0..count {
             wal.wait(wal.append(&vec![7; len]).unwrap()).unwrap();
         }
@@ -204,7 +204,7 @@ fn points_are_further_apart_behind_large_groups() {
         cut.power_cut();
         let (_, recovery) = open(cut.mount());
         assert_eq!((recovery.last, recovery.tail), (wal.last(), Tail::Clean));
-        wal.stats().recovery_points - before
+        wal.stats().tail_hints - before
     };
     let of_large = points_of(12, 512 << 10);
     assert!(of_large <= 3, "{of_large} points for 6 MiB");
@@ -217,7 +217,7 @@ fn points_are_further_apart_behind_large_groups() {
 fn no_fault_between_large_and_small_groups_takes_anything() {
     let lens = [512, 512, 512, 100, 100, 100, 100, 100, 100, 100, 512, 100].map(|kib| kib << 10);
     let payloads: Vec<_> = (1..).zip(lens).map(|(lsn, len)| vec![lsn; len]).collect();
-    let options = Options { spares: 1, ..options() };
+    let options = Options { preallocated_segments: 1, ..options() };
     let open = |disk: &SimulatedDisk| Wal::open(disk.mount(), Path::new(DIR), options.clone());
     let empty = SimulatedDisk::new(1);
     drop(open(&empty).unwrap());
@@ -232,7 +232,7 @@ fn no_fault_between_large_and_small_groups_takes_anything() {
                 |payload: &&Vec<u8>| wal.append(payload).and_then(|lsn| wal.wait(lsn)).is_ok();
             let acknowledged = payloads.iter().take_while(is_acknowledged).count();
             if disk.operations() < failing {
-                assert!(wal.stats().recovery_points >= 3, "{:?}", wal.stats());
+                assert!(wal.stats().tail_hints >= 3, "{:?}", wal.stats());
                 break;
             }
             disk.power_cut();
@@ -256,14 +256,14 @@ fn a_point_that_could_not_be_written_is_no_ghost() {
         disk.set_survival(Survival::of(500));
         let (wal, _) = open(&disk).unwrap();
         append(&wal, 60);
-        let written = wal.stats().recovery_points;
+        let written = wal.stats().tail_hints;
         disk.fail_writes_from(seed % 40, 12);
         let mut last = wal.last();
         while let Ok(lsn) =
             wal.append(&payload(last.0 + 1)).and_then(|lsn| wal.wait(lsn).map(|()| lsn))
         {
             last = lsn;
-            if wal.stats().recovery_points > written + 4 {
+            if wal.stats().tail_hints > written + 4 {
                 break;
             }
         }
@@ -287,7 +287,7 @@ fn a_point_that_could_not_be_written_is_no_ghost() {
 #[test]
 fn what_could_be_read_behind_a_corrupt_marker_can_be_read_again() {
     let disk = SimulatedDisk::new(1);
-    let options = || Options { segment_size: 64 << 10, recovery_step: 8 << 10, ..options() };
+    let options = || Options { segment_size: 64 << 10, tail_hint_interval: 8 << 10, ..options() };
     let open = || Wal::open(disk.clone(), Path::new(DIR), options()).unwrap().0;
     let wal = open();
     append(&wal, 2);
@@ -313,7 +313,7 @@ fn what_could_be_read_behind_a_corrupt_marker_can_be_read_again() {
 fn a_log_goes_on_with_any_other_step() {
     for step in [0, 4096, 512 << 10, 2 << 20, 4 << 30] {
         let (disk, _) = killed(40);
-        let options = Options { recovery_step: step, ..options() };
+        let options = Options { tail_hint_interval: step, ..options() };
         let (wal, _) = Wal::open(disk.clone(), Path::new(DIR), options).unwrap();
         append(&wal, 900);
         wal.close().unwrap();
@@ -338,7 +338,7 @@ fn nothing_is_taken_for_torn_before_all_is_looked_at() {
 fn a_suspect_tail_is_kept_until_its_owner_has_noted_it() {
     let (disk, path) = killed(30);
     disk.flip_bit(&path, (30 * BLOCK + 100) * 8);
-    let options = || Options { leaves_suspect: true, recovery_step: 0, ..options() };
+    let options = || Options { keep_suspect_tail: true, tail_hint_interval: 0, ..options() };
     let open = || Wal::open(disk.clone(), Path::new(DIR), options()).unwrap();
     for _ in 0..3 {
         let (wal, recovery) = open();
@@ -369,7 +369,7 @@ fn what_an_opening_writes_astray_hides_no_group() {
     let block = usize::try_from(BLOCK).unwrap();
     for step in [STEP, 0] {
         let opened = disk.fork(1);
-        let options = Options { recovery_step: step, ..options() };
+        let options = Options { tail_hint_interval: step, ..options() };
         drop(Wal::open(opened.clone(), Path::new(DIR), options).unwrap());
         let content = opened.visible_content(&path).unwrap();
         for written in [&content[..block], &content[content.len() - block..]] {
@@ -410,7 +410,7 @@ fn what_takes_the_place_of_a_point_hides_no_group() {
 fn a_fence_waits_for_appends_and_takes_the_room_there_is() {
     let (disk, path) = killed(30);
     disk.flip_bit(&path, (30 * BLOCK + 100) * 8);
-    let options = Options { leaves_suspect: true, spares: 3, ..options() };
+    let options = Options { keep_suspect_tail: true, preallocated_segments: 3, ..options() };
     for room in [None, Some(2 * SEGMENT + 3 * BLOCK)] {
         let disk = disk.fork(1);
         disk.set_capacity(room.map(|room| disk.used() + room));

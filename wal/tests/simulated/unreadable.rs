@@ -16,7 +16,7 @@ const DIR: &str = "/log";
 fn options() -> Options {
     Options {
         segment_size: 64 << 10,
-        spares: 1,
+        preallocated_segments: 1,
         group_size_max: 8 << 10,
         pending_size_max: 32 << 10,
         background: false,
@@ -164,7 +164,7 @@ fn an_end_that_cannot_be_read_is_in_doubt_behind_corruption_too() {
     drop(wal);
     let path = disk.files().into_iter().find(|file| file.len > 0).unwrap().path;
     disk.corrupt(&path, 3 * 4096 + 100, &[0xff; 8]);
-    let options = || Options { leaves_suspect: true, opens_corrupt: true, ..options() };
+    let options = || Options { keep_suspect_tail: true, allow_corrupt_tail: true, ..options() };
     let (_, recovery) = Wal::open(disk.fork(1), Path::new(DIR), options()).unwrap();
     assert_eq!((recovery.last, recovery.tail), (Lsn(8), Tail::Clean), "the rest is there");
     disk.make_unreadable(&path, 8 * 4096);

@@ -67,7 +67,7 @@ pub fn voters(ids: &[u64]) -> Vec<Member> {
 pub fn options(id: u64, members: &[Member], seed: u64) -> Options {
     let mut db = DbOptions { background: false, ..DbOptions::default() };
     db.wal.segment_size = 64 << 10;
-    db.wal.spares = 2;
+    db.wal.preallocated_segments = 2;
     db.wal.group_size_max = 8 << 10;
     db.wal.pending_size_max = 32 << 10;
     db.wal.background = false;

@@ -143,7 +143,6 @@ impl SimulatedDisk {
     pub fn fork(&self, seed: u64) -> Arc<SimulatedDisk> {
         let mut state = enter(&self.state).clone();
         state.random = Random::new(seed);
-        state.salts = Random::new(!seed);
         state.tides = Random::new(seed.rotate_left(32));
         state.end_flights(Fault::PowerCut);
         state.land(true);

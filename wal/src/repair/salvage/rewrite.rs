@@ -1,0 +1,123 @@
+//! Files that are written anew beside the old ones and take their names; and copies of them.
+
+use std::path::Path;
+
+use crate::disk::{Disk, OpenMode};
+use crate::format::frame::BLOCK_LEN;
+use crate::segments::create;
+use crate::repair::online::{again, write_aligned, write_and_rename};
+use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
+use crate::recovery::walk::{Gap, Step, Walk};
+use crate::recovery::window::Window;
+use crate::{Error, Lsn, Result};
+
+/// What is copied at once, in bytes.
+const SLICE_LEN: u64 = 1 << 20;
+
+/// A segment that gets another header, its full length, or no corrupt marker any more.
+#[derive(Debug)]
+pub(super) struct Rewrite {
+    pub segment: Segment,
+    /// The header that belongs there.
+    pub header: SegmentHeader,
+    /// The one that its groups were written under.
+    pub old: SegmentHeader,
+    /// The position after the last one that counts.
+    pub end: Lsn,
+    /// Whether its groups are laid out anew, one behind the other; else every block stays in its place.
+    pub is_relaid: bool,
+    /// What the plan knows to be missing in it: first positions, and those after the last.
+    pub holes: Vec<(Lsn, Lsn)>,
+}
+
+impl Rewrite {
+    /// Writes it, durably, and returns the chain behind its last group if it is laid out anew.
+    pub(super) fn perform(&self, disk: &dyn Disk, dir: &Path) -> Result<u64> {
+        let chain = write_and_rename(disk, &self.segment.path, |path| self.write(disk, path))?;
+        disk.sync_dir(dir)?;
+        Ok(chain)
+    }
+
+    fn write(&self, disk: &dyn Disk, path: &Path) -> Result<u64> {
+        let (old, header) = (&self.segment, &self.header);
+        let file = disk.open(path, OpenMode::CreateLog)?;
+        let new = create::fill(file, path, old.id, header.len, header.log_id)?;
+        let mut window = Window::new();
+        let mut chain = header.chain;
+        if self.is_relaid {
+            let mut offset = GROUPS_START;
+            let mut walk = Walk::new(&self.old);
+            while let Some(step) = walk.step(old, &self.old, self.end, &mut window) {
+                let group = match step {
+                    Step::Group(group) => group,
+                    Step::Gap(gap) => {
+                        self.check_known(&gap)?;
+                        continue;
+                    }
+                };
+                if group.first < header.first {
+                    continue;
+                }
+                let (group, bytes) = again(old, group, header.log_id, offset, chain, &mut window)?;
+                write_aligned(&*new.file, &bytes, offset)?;
+                chain = group.chain_after();
+                offset += group.len_on_disk();
+            }
+        } else {
+            let mut offset = GROUPS_START;
+            // Whole blocks: a file may have been cut anywhere.
+            while offset + BLOCK_LEN <= old.len.min(new.len) {
+                let left = (old.len.min(new.len) - offset) / BLOCK_LEN * BLOCK_LEN;
+                let len = usize::try_from(left.min(SLICE_LEN)).expect("a slice is small");
+                let bytes = window.bytes(old, offset, len).to_vec();
+                write_aligned(&*new.file, &bytes, offset)?;
+                offset += left.min(SLICE_LEN);
+            }
+            // As long as the old one was: else what was cut off counts once more.
+            let copy = Segment { len: old.len.min(new.len), ..new.clone() };
+            let (mut walk, mut window) = (Walk::new(&self.old), Window::new());
+            while let Some(step) = walk.step(&copy, &self.old, self.end, &mut window) {
+                if let Step::Gap(gap) = step {
+                    self.check_known(&gap)?;
+                }
+            }
+        }
+        new.file.write_at(&header.encode(), 0)?;
+        new.file.sync()?;
+        Ok(chain)
+    }
+
+    /// What could be read when it was planned, and cannot now, may be readable again.
+    fn check_known(&self, gap: &Gap) -> Result<()> {
+        let end = gap.end.min(self.end);
+        if self.holes.iter().any(|hole| hole.0 <= gap.first && end <= hole.1) {
+            return Ok(());
+        }
+        Err(Error::Corruption {
+            path: self.segment.path.clone(),
+            offset: gap.offset,
+            expected: format!("the group of position {}, which was there", gap.first),
+            found: "corruption; nothing of this file was changed, try again".into(),
+        })
+    }
+}
+
+/// Copies a file, durably. Blocks that cannot be read are ones in the copy.
+pub(super) fn copy(disk: &dyn Disk, dir: &Path, from: &Path, to: &Path) -> Result<()> {
+    let source = disk.open(from, OpenMode::Read)?;
+    let len = source.len()?;
+    let segment = Segment { id: crate::SegmentId(0), path: from.to_path_buf(), file: source, len };
+    write_and_rename(disk, to, |path| {
+        let target = disk.open(path, OpenMode::Create)?;
+        let mut window = Window::new();
+        let mut offset = 0;
+        while offset < len {
+            let slice = SLICE_LEN.min(len - offset);
+            let wanted = usize::try_from(slice).expect("a slice is small");
+            target.write_at(window.bytes(&segment, offset, wanted), offset)?;
+            offset += slice;
+        }
+        target.sync()
+    })?;
+    disk.sync_dir(dir)
+}
