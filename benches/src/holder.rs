@@ -145,7 +145,8 @@ fn hold_ours(dir: &Path, records: u64, len: usize) -> Result<()> {
     let open_us = started.elapsed().as_secs_f64() * 1e6;
     let bytes_read = counted("/proc/self/io", "rchar:") - before;
     let stats = wal.stats();
-    let files = u32::try_from(stats.segments_in_use + stats.preallocated_segments).unwrap_or(u32::MAX);
+    let files =
+        u32::try_from(stats.segments_in_use + stats.preallocated_segments).unwrap_or(u32::MAX);
     let segment = f64::from(u32::try_from(segment_size).unwrap_or(u32::MAX));
     // A block of each file for the header, the first group's header and the footer.
     let bytes_promised = Some(f64::from(files) * 3.0 * 4096.0 + segment);

@@ -65,8 +65,7 @@ pub(crate) fn run(input: &[u8]) {
     let wal = open(&disk, compress).expect("a new log opens");
     let branches = vec![Vec::new()];
     let model = Model { branches, acknowledged: 0, fork: 0, trimmed: 0, number: 0 };
-    let mut run =
-        Run { choices, disk, compress, wal, model, reader: None, may_hide: false };
+    let mut run = Run { choices, disk, compress, wal, model, reader: None, may_hide: false };
     for _ in 0..STEPS_MAX {
         if run.choices.is_empty() {
             break;
@@ -347,8 +346,7 @@ impl Run<'_> {
         self.disk.clear_faults();
         self.disk.set_full(false);
         self.reader = None;
-        self.wal =
-            open(&self.disk, self.compress).expect("a log without corruption opens");
+        self.wal = open(&self.disk, self.compress).expect("a log without corruption opens");
         let found = read(&self.wal).expect("a log without corruption can be read");
         let first = position(self.wal.first());
         let last = position(self.wal.last());

@@ -71,7 +71,6 @@ pub(crate) fn group(bytes: &mut [u8], log_id: u64) {
     header[HEADER_CRC_AT..].copy_from_slice(&sum);
 }
 
-
 /// Writes the checksum of what stands before a compressed block. That of the records is left: who changed
 /// the block has to change it, too.
 fn preamble(body: &mut [u8]) {

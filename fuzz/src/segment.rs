@@ -290,4 +290,3 @@ pub(crate) fn compressed() -> Log {
     };
     written_with(Options { compress: true, ..options() }, write, true)
 }
-

@@ -170,8 +170,10 @@ impl Error {
                 expected: expected.clone(),
                 found: found.clone(),
             },
-            Error::RemovedFeature { path, feature } => Error::RemovedFeature { path: path.clone(), feature },
-Error::Locked { path } => Error::Locked { path: path.clone() },
+            Error::RemovedFeature { path, feature } => {
+                Error::RemovedFeature { path: path.clone(), feature }
+            }
+            Error::Locked { path } => Error::Locked { path: path.clone() },
             Error::Full { path } => Error::Full { path: path.clone() },
             Error::Capped { path, size_max, first, last, held } => Error::Capped {
                 path: path.clone(),
@@ -270,7 +272,7 @@ impl fmt::Display for Error {
                  nothing was changed: copy the data out with the version that wrote it",
                 path.display()
             ),
-Error::Locked { path } => write!(
+            Error::Locked { path } => write!(
                 out,
                 "{} is locked: another process uses this directory; stop it or choose another",
                 path.display()

@@ -2,7 +2,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 
-use crate::format::frame::{BLOCK_LEN};
+use crate::format::frame::BLOCK_LEN;
 use crate::format::parts;
 use crate::format::record::{PAYLOAD_LEN_MAX, RECORD_HEADER_LEN};
 use crate::format::segment::segment_room;
@@ -95,10 +95,16 @@ impl Options {
             return refuse(format!("segment_size {} is no multiple of 4096", self.segment_size));
         }
         if self.tail_hint_interval > 4 << 30 {
-            return refuse(format!("tail_hint_interval {} is not 0 to 4 GiB", self.tail_hint_interval));
+            return refuse(format!(
+                "tail_hint_interval {} is not 0 to 4 GiB",
+                self.tail_hint_interval
+            ));
         }
         if self.preallocated_segments == 0 || self.preallocated_segments > 64 {
-            return refuse(format!("preallocated_segments {} is not 1 to 64", self.preallocated_segments));
+            return refuse(format!(
+                "preallocated_segments {} is not 1 to 64",
+                self.preallocated_segments
+            ));
         }
         if !(4096..=256 << 20).contains(&self.group_size_max) {
             return refuse(format!(
@@ -117,7 +123,6 @@ impl Options {
         }
         Ok(())
     }
-
 
     /// The largest payload that fits into a segment of this size, in bytes.
     pub fn payload_len_max(&self) -> usize {

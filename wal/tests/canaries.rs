@@ -21,7 +21,6 @@ fn simulation(seed: u64, family: Family) -> Option<String> {
     common::run_on(seed, Some(family)).err()
 }
 
-
 fn late(seed: u64, _: Family) -> Option<String> {
     common::late::late(seed).err()
 }

@@ -326,7 +326,6 @@ fn every_eleventh_byte_of_a_small_compressed_log() {
     every_byte(11);
 }
 
-
 fn every_byte(at_least: usize) {
     for end in [End::Closed, End::Idle, End::Killed] {
         let log = written(end);
@@ -360,7 +359,6 @@ fn every_block_and_every_file_of_a_compressed_log() {
     set_compress(true);
     every_block();
 }
-
 
 fn every_block() {
     for end in [End::Closed, End::Killed] {

@@ -47,7 +47,8 @@ fn a_full_disk_that_can_keep_no_verdict_is_opened() {
 
 fn open(dir: &Path) -> strandline_wal::Result<Wal> {
     let disk = RealDisk::open(dir, None)?;
-    let options = Options { segment_size: 64 << 10, preallocated_segments: 1, ..Options::default() };
+    let options =
+        Options { segment_size: 64 << 10, preallocated_segments: 1, ..Options::default() };
     Ok(Wal::open(Arc::new(disk), dir, Options { background: false, ..options })?.0)
 }
 

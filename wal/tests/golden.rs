@@ -131,7 +131,6 @@ fn written_in_parts() -> Arc<SimulatedDisk> {
     disk
 }
 
-
 /// Every file of the log, as text.
 fn inspected(disk: &Arc<SimulatedDisk>) -> String {
     let mut text = String::new();
@@ -234,11 +233,11 @@ fn disk_with(dir: &str) -> Arc<SimulatedDisk> {
         file.write_at(&std::fs::read(&path).unwrap(), 0).unwrap();
         file.sync().unwrap();
     }
-disk
+    disk
 }
 
 fn read_as_ever(dir: &str) {
-let disk = disk_with(dir);
+    let disk = disk_with(dir);
     let expected = std::fs::read_to_string(Path::new(dir).join(DUMP)).unwrap();
     assert_eq!(described(&disk), expected);
     let found = strandline_wal::verify(&*disk, Path::new(DIR)).unwrap();

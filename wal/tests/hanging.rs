@@ -8,10 +8,10 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use strandline_wal::disk::{
-Disk, File, Lock, Map, OpenMode, Profile, RealDisk, SyncMethod, WriteQueue};
+    Disk, File, Lock, Map, OpenMode, Profile, RealDisk, SyncMethod, WriteQueue,
+};
 use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Lsn, Options, Result, Wal};
-
 
 /// Lets writes pass up to a number, and the others when it is opened.
 #[derive(Debug, Default)]
@@ -43,8 +43,6 @@ struct GatedDisk {
     disk: RealDisk,
     gate: Arc<Gate>,
 }
-
-
 
 impl Disk for GatedDisk {
     fn create_dir_all(&self, dir: &Path) -> Result<()> {

@@ -32,8 +32,12 @@ fn every_tail_that_becomes_idle_is_marked() {
 #[test]
 fn a_disk_that_dies_under_an_idle_log_is_told_of() {
     let disk = SimulatedDisk::new(1);
-    let options =
-        Options { segment_size: 64 << 10, preallocated_segments: 1, background: false, ..Options::default() };
+    let options = Options {
+        segment_size: 64 << 10,
+        preallocated_segments: 1,
+        background: false,
+        ..Options::default()
+    };
     let (wal, _) = Wal::open(disk.clone(), Path::new("/log"), options).unwrap();
     wal.wait(wal.append(b"the last for a while").unwrap()).unwrap();
     wal.prepare(false).unwrap();

@@ -133,7 +133,8 @@ fn trimming_recycles_segments_and_keeps_the_rest() {
 fn a_reader_that_follows_from_afar_sees_every_record_whole() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(RealDisk::open(dir.path(), None).unwrap());
-    let options = Options { segment_size: 32 << 20, preallocated_segments: 1, ..Options::default() };
+    let options =
+        Options { segment_size: 32 << 20, preallocated_segments: 1, ..Options::default() };
     let (wal, _) = Wal::open(disk, &dir.path().join("log"), options).unwrap();
     let payload = |lsn: u64| vec![lsn.to_le_bytes()[0]; usize::try_from(lsn * 7 % 9000).unwrap()];
     const COUNT: u64 = 4000;
@@ -236,7 +237,11 @@ fn appends_take_as_many_segments_as_they_need() {
             },
         };
         wal.wait(last).unwrap();
-        assert_eq!((last, wal.stats().preallocated_segments), (Lsn(26), 1), "no spare is left over");
+        assert_eq!(
+            (last, wal.stats().preallocated_segments),
+            (Lsn(26), 1),
+            "no spare is left over"
+        );
         drop(wal);
         let (wal, _) = Wal::open(disk, Path::new("/log"), options.clone()).unwrap();
         assert_eq!(contents(&wal, Lsn(1)).len(), 26);

@@ -50,7 +50,8 @@ fn threads_and_rings_do_not_grow_with_the_logs() {
                 }
                 Err(error) => panic!("{sync_method} in {}: {error}", place.display()),
             };
-            let options = Options { segment_size: 64 << 10, preallocated_segments: 2, ..Options::default() };
+            let options =
+                Options { segment_size: 64 << 10, preallocated_segments: 2, ..Options::default() };
             let open = |log: u64| {
                 Wal::open(disk.clone(), &dir.path().join(log.to_string()), options.clone())
                     .unwrap()

@@ -57,7 +57,6 @@ fn every_fault_at_every_operation_of_a_compressed_workload() {
     every_fault_at_every_operation(41);
 }
 
-
 /// Every one where it is optimised, as in the gate's step of simulations; every `stride`-th else.
 fn every_fault_at_every_operation(stride: usize) {
     let stride = if cfg!(debug_assertions) { stride } else { 1 };

@@ -5,9 +5,9 @@
 use std::future::Future;
 use std::path::Path;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
-use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Duration;
@@ -78,8 +78,8 @@ fn futures_beside_threads_that_wait_on_every_sync_method() {
                                 match worker % 2 {
                                     0 => assert_eq!(ticket.wait().unwrap(), lsn),
                                     _ => assert_eq!(block_on(ticket).unwrap(), lsn),
-}
-assert!(wal.durable() >= lsn);
+                                }
+                                assert!(wal.durable() >= lsn);
                             }
                         })
                     })
@@ -213,7 +213,7 @@ fn closing_resolves_every_pending_future() {
         let lsn = ticket.lsn();
         assert_eq!(block_on(ticket).unwrap(), lsn);
     }
-assert!(matches!(wal.submit(&[b"late"]), Err(Error::Closed)));
+    assert!(matches!(wal.submit(&[b"late"]), Err(Error::Closed)));
 }
 
 /// The last handle may be a ticket's, and its log is closed with it.
@@ -227,8 +227,8 @@ fn tickets_keep_the_log_open() {
         match number {
             0 => drop(ticket),
             1 => assert_eq!(block_on(ticket).unwrap(), Lsn(2)),
-2 => assert_eq!(block_on(ticket).unwrap(), Lsn(3)),
-_ => assert_eq!(ticket.wait().unwrap(), Lsn(4)),
+            2 => assert_eq!(block_on(ticket).unwrap(), Lsn(3)),
+            _ => assert_eq!(ticket.wait().unwrap(), Lsn(4)),
         }
     }
     let (wal, _) = Wal::open(disk, Path::new("/log"), small()).unwrap();
@@ -239,7 +239,6 @@ _ => assert_eq!(ticket.wait().unwrap(), Lsn(4)),
 fn wal_sync_method() -> strandline_wal::disk::SyncMethod {
     SimulatedDisk::new(1).profile().sync_method
 }
-
 
 /// A hook that was told of a position, and had not returned, ran on after that had been taken back and given to a new record: for
 /// whoever goes by the hook that one was durable. Found by reading.

@@ -100,7 +100,8 @@ struct Log {
 impl Log {
     fn await_spares(&self) {
         let started = Instant::now();
-        while self.wal.stats().preallocated_segments < Options::default().preallocated_segments && started.elapsed() < SPARES_WAIT
+        while self.wal.stats().preallocated_segments < Options::default().preallocated_segments
+            && started.elapsed() < SPARES_WAIT
         {
             std::thread::sleep(Duration::from_millis(5));
         }

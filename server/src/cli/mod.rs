@@ -54,10 +54,6 @@ impl From<ConfigError> for Trouble {
     }
 }
 
-/// `serve` has no flag for it.
-const SPARE_ABSENT: &str =
-    "; name it as log-spare-dir in the file of settings, or in STRANDLINE_LOG_SPARE_DIR";
-
 impl From<start::Error> for Trouble {
     fn from(error: start::Error) -> Self {
         match error {
@@ -77,9 +73,6 @@ impl From<start::Error> for Trouble {
             )),
             error => {
                 let advice = match &error {
-                    start::Error::Store(strandline_engine::Error::Wal(
-                        strandline_wal::Error::SpareAbsent { .. },
-                    )) => SPARE_ABSENT.into(),
                     start::Error::Store(error) => advice::advice_on(error),
                     start::Error::Replica(strandline_replication::Error::Corruption { .. }) => {
                         format!("; {}", repair::TAKE_IN_AGAIN)

@@ -215,18 +215,6 @@ pub static SETTINGS: &[Setting] = &[
     fixed("replica-read-only", Kind::Choice(&["yes"]), "yes", "always: a backup takes no writes"),
     fixed("wal-sync-method", SYNC_METHODS, "auto", "how durable writes are made"),
     fixed(
-        "log-spare-dir",
-        Kind::Text,
-        "",
-        "directory on another disk, for when the log's own fails",
-    ),
-    fixed(
-        "log-stall-ms",
-        Kind::Number(0, 3_600_000),
-        "0",
-        "after which a write of the log counts as failed if log-spare-dir is set; 0: never",
-    ),
-    fixed(
         "log-compression",
         Kind::Choice(&["no", "lz4"]),
         "no",

@@ -241,7 +241,6 @@ mod tests {
         }
     }
 
-
     fn open_db(disk: &Arc<SimulatedDisk>) -> Result<Db> {
         let mut options = DbOptions { background: false, ..DbOptions::default() };
         options.wal.segment_size = 256 << 10;
@@ -348,7 +347,6 @@ mod tests {
             }
         }
     }
-
 
     #[test]
     fn an_empty_copy_leaves_nothing() {

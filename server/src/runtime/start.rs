@@ -161,8 +161,7 @@ pub fn start(config: Config) -> Result<Node> {
 /// Starts a node on sockets that listen already; on those of the settings if there are none.
 fn start_on(config: Config, listeners: Vec<std::net::TcpListener>) -> Result<Node> {
     let sync_method = parse_sync_method(config.get("wal-sync-method"));
-    let options =
-        DbOptions { sync_method, wal: log_options(&config), ..DbOptions::default() };
+    let options = DbOptions { sync_method, wal: log_options(&config), ..DbOptions::default() };
     let Some((nodes, security, tls)) = cluster_of(&config)? else {
         let open = |dir: &Path| Ok(Opened::alone(Store::open(dir, options)?));
         return start_listening(config, listeners, open);

@@ -161,7 +161,6 @@ impl Disk for SharedDisk {
         self.inner.readers_max()
     }
 
-
     fn now(&self) -> Duration {
         self.inner.now()
     }

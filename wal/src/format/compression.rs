@@ -21,7 +21,8 @@ use lz4_flex::block::{compress_into, decompress_into, get_maximum_output_size};
 
 use crate::disk::Buffer;
 use crate::format::frame::{
-    BLOCK_LEN, FLAG_ENCRYPTED, FLAG_LZ4, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, len_on_disk, u32_at,
+    BLOCK_LEN, FLAG_ENCRYPTED, FLAG_LZ4, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader,
+    len_on_disk, u32_at,
 };
 
 /// Bytes before the block.
@@ -63,11 +64,7 @@ impl Preamble {
 }
 
 /// Compresses `records` into `buffer` behind room for a group's header and `front` bytes more, if that is worth it.
-pub(crate) fn compress(
-    records: &[u8],
-    raw_crc: u32,
-    mut buffer: Buffer,
-) -> Option<Buffer> {
+pub(crate) fn compress(records: &[u8], raw_crc: u32, mut buffer: Buffer) -> Option<Buffer> {
     let raw_len = u32::try_from(records.len()).ok()?;
     // A group takes a block at least.
     if len_on_disk(raw_len) <= BLOCK_LEN || records.len() > RAW_LEN_MAX {
@@ -90,9 +87,10 @@ pub(crate) fn compress(
 }
 
 impl GroupHeader {
-/// Whether an earlier version encrypted the body.
-pub(crate) fn is_encrypted(&self) -> bool { self.flags & FLAG_ENCRYPTED != 0 }
-
+    /// Whether an earlier version encrypted the body.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.flags & FLAG_ENCRYPTED != 0
+    }
 
     /// Whether its records stand compressed in its body.
     pub fn is_compressed(&self) -> bool {

@@ -137,8 +137,10 @@ impl GroupDecodeError {
                 expected: (*expected).into(),
                 found: found.clone(),
             }),
-            GroupDecodeError::Encrypted => Some(Error::RemovedFeature { path, feature: "encryption" }),
-_ => None,
+            GroupDecodeError::Encrypted => {
+                Some(Error::RemovedFeature { path, feature: "encryption" })
+            }
+            _ => None,
         }
     }
 }
@@ -171,7 +173,7 @@ impl std::fmt::Display for GroupDecodeError {
             }
             GroupDecodeError::Encoding(reason) => write!(out, "a body with {reason}"),
             GroupDecodeError::Encrypted => write!(out, "an encrypted body"),
-GroupDecodeError::OutOfSequence { expected, found } => {
+            GroupDecodeError::OutOfSequence { expected, found } => {
                 write!(out, "first position {found} where {expected} belongs")
             }
             GroupDecodeError::Chain => write!(out, "a hash chain that does not match"),

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::Lsn;
 use crate::disk::{ALIGNMENT_MAX, Buffer};
+use crate::format::compression;
 use crate::format::frame::{
     FLAG_LZ4, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, len_on_disk,
 };
@@ -12,8 +14,6 @@ use crate::format::record::{
     DecodeError, FORM_AT, Framing, Kind, RECORD_HEADER_LEN, Record, encode_header,
     encode_header_before, encode_header_with,
 };
-use crate::{Lsn};
-use crate::format::compression;
 
 /// A record on its way into a group: its header, made before any lock is taken, and its payload.
 pub(crate) struct Framed<'a> {
@@ -171,7 +171,6 @@ impl Pending {
             encoded: Some(Arc::new(buffer)),
         }
     }
-
 
     /// The header in front of a body that ends at `len`.
     fn header(&self, place: &Place, len: usize, body_crc: u32) -> GroupHeader {

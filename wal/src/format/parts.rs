@@ -76,7 +76,6 @@ pub(crate) fn corrupt<'a>(
     )
 }
 
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -91,5 +90,4 @@ mod tests {
             assert_eq!(corrupt(&payload, &table).count(), 0, "{len} bytes");
         }
     }
-
 }

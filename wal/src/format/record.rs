@@ -11,7 +11,6 @@
 //! bytes and the payload, in that order. In the form that large payloads have in the log it covers a table of
 //! checksums in place of the payload: see `parts`, and `docs/format/log.md`.
 
-
 use crate::format::parts::{self, PART_LEN};
 
 /// Bytes before the payload.
@@ -203,7 +202,6 @@ pub fn decode(bytes: &[u8]) -> Result<(Record<'_>, usize), DecodeError> {
     }
 }
 
-
 /// A record whose own checksum is right. If its payload is in parts, that says nothing of the payload yet.
 pub(crate) struct Framing<'a> {
     kind: Kind,
@@ -324,7 +322,6 @@ mod tests {
             assert!(decode(&bytes[..at]).is_err(), "cut at {at}");
         }
     }
-
 
     /// One payload has one form in the log: nothing else is taken for it.
     #[test]

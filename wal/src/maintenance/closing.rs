@@ -2,11 +2,10 @@
 
 use std::sync::{Arc, PoisonError};
 
+use crate::wal::{Shared, Wal};
 use crate::write::core::Core;
 use crate::write::waiters::Reason;
-use crate::wal::{Shared, Wal};
 use crate::{Error, Result};
-
 
 impl Wal {
     /// Voids a suspect tail: what stands behind the last record is not part of the log, whatever comes to light of it. A
@@ -141,9 +140,8 @@ impl Shared {
         drop(self.making.lock().unwrap_or_else(PoisonError::into_inner));
         drop(self.layout.lock().unwrap_or_else(PoisonError::into_inner));
         drop(self.dir_lock.lock().unwrap_or_else(PoisonError::into_inner).take());
-marked.and(failure.map_or(Ok(()), Err))
+        marked.and(failure.map_or(Ok(()), Err))
     }
-
 }
 
 #[cfg(test)]
@@ -177,15 +175,18 @@ mod tests {
         assert!(recovery.closed, "{recovery:?}");
     }
 
-
     /// A marker is laid down while the groups end at the reach of the recovery point: by a background worker that was making
     /// a spare since it looked. It panicked, and the next group stood behind a hole.
     #[test]
     fn a_marker_waits_for_the_recovery_point_that_reaches_over_it() {
         let disk = SimulatedDisk::new(1);
         let (segment_size, tail_hint_interval) = (4 << 20, 64 << 10);
-        let options =
-            || Options { segment_size, tail_hint_interval, background: false, ..Options::default() };
+        let options = || Options {
+            segment_size,
+            tail_hint_interval,
+            background: false,
+            ..Options::default()
+        };
         for closing in [false, true] {
             let disk = disk.fork(1);
             let (wal, _) = Wal::open(disk.clone(), Path::new("/log"), options()).unwrap();

@@ -5,15 +5,15 @@
 //! is room on the disk, when the log is trimmed, when a reader lets go of a segment.
 
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
 use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
 
-use crate::write::core::{Core, InUse};
-use crate::segments::create::Pace;
 use crate::format::segment::SegmentId;
-use crate::wal::{Shared, State};
-use crate::{Error, Result};
 use crate::segments::create;
+use crate::segments::create::Pace;
+use crate::wal::{Shared, State};
+use crate::write::core::{Core, InUse};
+use crate::{Error, Result};
 
 /// Whether the log has room.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -105,12 +105,6 @@ impl Shared {
         prepared
     }
 
-
-
-
-
-
-
     /// A number that no segment has, in neither directory.
     fn next_id(&self) -> SegmentId {
         SegmentId(self.next_segment.fetch_add(1, Ordering::Relaxed))
@@ -139,7 +133,7 @@ impl Shared {
             return Ok(false);
         }
         let released = self.lock().core.take_released();
-left_over.extend(released.into_iter().map(|segment| segment.path));
+        left_over.extend(released.into_iter().map(|segment| segment.path));
         self.remove(left_over)?;
         let (len, log_id) = {
             let mut state = self.lock();
@@ -166,7 +160,6 @@ left_over.extend(released.into_iter().map(|segment| segment.path));
         }
     }
 
-
     /// Removes files. Those that cannot be removed stay in the list, and are tried again: nothing waits for them.
     fn remove(&self, files: &mut Vec<PathBuf>) -> Result<()> {
         let before = files.len();
@@ -174,7 +167,7 @@ left_over.extend(released.into_iter().map(|segment| segment.path));
         if files.len() < before { self.disk.sync_dir(&self.dir) } else { Ok(()) }
     }
 
-/// The error, if the log may not have another file now.
+    /// The error, if the log may not have another file now.
     pub(crate) fn capped(&self) -> Option<Error> {
         let mut state = self.lock();
         state.core.is_capped = state.core.is_at_cap_without(0);

@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::Result;
-use crate::write::core::Core;
 use crate::wal::Shared;
+use crate::write::core::Core;
 
 /// Zeros are written in slices of this many bytes beside appends, and of this many where a spare is needed at once.
 const SLICE_LEN: usize = 256 << 10;

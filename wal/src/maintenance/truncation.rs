@@ -8,10 +8,10 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError};
 
-use crate::write::core::{Core, InUse, Reach};
 use crate::disk::DurableWrite;
 use crate::format::segment::{Segment, SegmentHeader};
 use crate::wal::Shared;
+use crate::write::core::{Core, InUse, Reach};
 use crate::{Error, Lsn, Result};
 
 /// So many of the oldest segments may be put to use again before a durable header says that they were trimmed. Whoever opens a log
@@ -174,9 +174,7 @@ impl Core {
 
     /// Whether the files that go when another header is durable make room for a spare.
     fn header_makes_room(&self) -> bool {
-        let goes = |held: &&Arc<InUse>| {
-            !self.is_out_on_disk(held)
-        };
+        let goes = |held: &&Arc<InUse>| !self.is_out_on_disk(held);
         let going = self.unheld().filter(goes).map(|held| &held.segment);
         if self.is_at_cap_without(going.clone().count()) {
             return false;
@@ -191,7 +189,9 @@ impl Core {
 
     /// How many spares the preparer should add.
     pub(crate) fn spares_missing(&self) -> usize {
-        (self.options.preallocated_segments + 1).max(self.spares_wanted).saturating_sub(self.spares.len())
+        (self.options.preallocated_segments + 1)
+            .max(self.spares_wanted)
+            .saturating_sub(self.spares.len())
     }
 
     pub(crate) fn spares(&self) -> usize {
@@ -266,8 +266,12 @@ mod tests {
     use crate::{Lsn, Options, Result, Wal};
 
     fn open(disk: &SimulatedDisk) -> Result<Wal> {
-        let options =
-            Options { segment_size: 64 << 10, preallocated_segments: 1, background: false, ..Options::default() };
+        let options = Options {
+            segment_size: 64 << 10,
+            preallocated_segments: 1,
+            background: false,
+            ..Options::default()
+        };
         Ok(Wal::open(disk.mount(), Path::new("/log"), options)?.0)
     }
 

@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
+use crate::segments::create;
 use crate::wal::Shared;
 use crate::{Error, Lsn, Result};
-use crate::segments::create;
 
 /// How long a log must be quiet before its tail is marked. Long against a sync, short against the
 /// time in which a disk goes bad.
@@ -138,7 +138,6 @@ impl Kept {
         Self { log, last: Lsn(0), since, has_marked: false, next: Next::Again }
     }
 
-
     /// Does a turn's share of what is due; `None` if the log has ended. One that is alone may take its time.
     fn turn(&mut self, keeper: &BackgroundWorker, is_alone: bool) -> Option<Next> {
         let shared = self.log.upgrade()?;
@@ -198,7 +197,7 @@ impl Kept {
 impl Shared {
     /// Writes the recovery point that is due, or begins to; whether there was one. A failure is the core's to handle.
     pub(crate) fn write_recovery_point(&self) -> bool {
-let write = self.lock_now().core.recovery_point();
+        let write = self.lock_now().core.recovery_point();
         let Some(write) = write else { return false };
         let _ = self.perform_and_leave(write);
         true

@@ -11,13 +11,13 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::write::core::InUse;
 use crate::disk::{Disk, Map};
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
-use crate::read::reader::corrupt;
-use crate::format::segment::GROUPS_START;
-use crate::{Error, Lsn, Result};
 use crate::format::group;
+use crate::format::segment::GROUPS_START;
+use crate::read::reader::corrupt;
+use crate::write::core::InUse;
+use crate::{Error, Lsn, Result};
 
 /// How much is touched at first, in bytes, unless a group is longer: so little that the system reads it in one go around
 /// the first byte that is asked for. Each time after that it is twice as much, for who reads on.

@@ -9,19 +9,19 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::read::read_ahead::Ahead;
-use crate::write::core::{Core, InUse};
 use crate::disk::{Buffer, File, twice};
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
-use crate::read::mapped_segment::MappedSegment;
+use crate::format::group;
 use crate::format::record::Record;
-use crate::recovery::scan::read_loose_group;
 use crate::format::segment::{GROUPS_START, SegmentHeader};
-use crate::wal::Shared;
+use crate::read::mapped_segment::MappedSegment;
+use crate::read::read_ahead::Ahead;
+use crate::recovery::scan::read_loose_group;
 use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
+use crate::wal::Shared;
+use crate::write::core::{Core, InUse};
 use crate::{Error, Lsn, Result, canary};
-use crate::format::group;
 
 /// How much is read at once to find what stands behind corruption, in bytes.
 const BEHIND_CORRUPTION_LEN: usize = 256 << 10;

@@ -14,12 +14,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::write::core::InUse;
 use crate::disk::parallel_map;
 use crate::disk::{ALIGNMENT_MAX, Disk};
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupHeader};
-use crate::format::segment::{FOOTER_LEN, GROUPS_START, HEADER_LEN, Segment, SegmentHeader, SegmentId};
+use crate::format::segment::{
+    FOOTER_LEN, GROUPS_START, HEADER_LEN, Segment, SegmentHeader, SegmentId,
+};
 use crate::recovery::window::Window;
+use crate::write::core::InUse;
 use crate::{Error, Lsn, Result};
 
 /// Bytes that are read of the front of each file: the block of its header, and the header of its first group.

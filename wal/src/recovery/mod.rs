@@ -42,16 +42,18 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::write::core::{Footless, InUse, Reach, Start};
 use crate::disk::{ALIGNMENT_MAX, Disk, DurableWrite, WriteQueue, write_now};
 use crate::format::footer::{Footer, can_name};
-use crate::recovery::tail_rewrite::Proof;
-use crate::recovery::scan::{Scan, scan, scan_from, scan_over_corruption};
-use crate::format::segment::{refuse_failover_directory, Segment, SegmentHeader, SegmentId, is_left_over, unfinished};
+use crate::format::segment::{
+    Segment, SegmentHeader, SegmentId, is_left_over, refuse_failover_directory, unfinished,
+};
 use crate::recovery::discovery::{Survey, arrange, survey};
+use crate::recovery::scan::{Scan, scan, scan_from, scan_over_corruption};
+use crate::recovery::tail_rewrite::Proof;
 use crate::recovery::window::Window;
-use crate::{Error, Lsn, Options, Result, canary};
 use crate::segments::create;
+use crate::write::core::{Footless, InUse, Reach, Start};
+use crate::{Error, Lsn, Options, Result, canary};
 
 /// How much of the newest segment is checked at once, in bytes: what a processor keeps close, and enough to lie in a huge page.
 const SCAN_LEN: usize = 1 << 20;
@@ -205,8 +207,8 @@ fn footless(survey: &Survey, sealed: &VecDeque<Arc<InUse>>, spares: &[Segment]) 
 /// Removes what a killed process had not finished, but not spares if they `can_wait`.
 fn remove_left_over(disk: &dyn Disk, dir: &Path, can_wait: bool) -> Result<()> {
     let names = disk.list(dir)?;
-refuse_failover_directory(dir, &names)?;
-for name in names {
+    refuse_failover_directory(dir, &names)?;
+    for name in names {
         if is_left_over(&name) && !(can_wait && unfinished(&name).is_some()) {
             disk.remove(&dir.join(name))?;
         }
@@ -233,8 +235,6 @@ fn read_newest(
     }
 }
 
-
-
 /// Free segments of the right length become spares; the others are removed, and so are those that somebody still
 /// reads who opened the log before, and all of a log with a spare directory: a write that hung in an earlier life may
 /// yet land in one of them.
@@ -244,9 +244,9 @@ fn keep_spares(
     options: &Options,
     free: Vec<Segment>,
 ) -> Result<Vec<Segment>> {
-    let (mut spares, mut others): (Vec<_>, Vec<_>) = free.into_iter().partition(|segment| {
-        segment.len == options.segment_size && !segment.file.is_mapped()
-    });
+    let (mut spares, mut others): (Vec<_>, Vec<_>) = free
+        .into_iter()
+        .partition(|segment| segment.len == options.segment_size && !segment.file.is_mapped());
     others.extend(spares.drain((options.preallocated_segments + 1).min(spares.len())..));
     for segment in &others {
         disk.remove(&segment.path)?;

@@ -10,7 +10,9 @@ use std::path::Path;
 
 use crate::disk::{ALIGNMENT_MAX, Buffer};
 use crate::format::footer::Footer;
-use crate::format::frame::{BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
+use crate::format::frame::{
+    BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader,
+};
 use crate::format::group;
 use crate::format::segment::{Segment, SegmentHeader};
 use crate::recovery::walk::{Step, Walk};
@@ -286,7 +288,7 @@ fn read_body(
     let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN + body_len);
     let body = bytes.get(GROUP_HEADER_LEN..).unwrap_or(&[]);
     group::check_body(&group, body)?;
-group::check_records(&group.decode_body(body)?, group.count)?;
+    group::check_records(&group.decode_body(body)?, group.count)?;
     Ok(group)
 }
 

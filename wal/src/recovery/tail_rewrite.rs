@@ -33,14 +33,14 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::write::core::InUse;
 use crate::disk::{Buffer, Disk, DurableWrite, WriteQueue, write_all, write_now};
 use crate::format::footer::Footer;
 use crate::format::frame::BLOCK_LEN;
 use crate::format::group::{Pending, Place};
+use crate::format::segment::{Segment, SegmentHeader};
 use crate::maintenance::truncation::REUSED_EARLY_MAX;
 use crate::recovery::scan::Scan;
-use crate::format::segment::{Segment, SegmentHeader};
+use crate::write::core::InUse;
 use crate::{Error, Lsn, Result};
 
 /// What is rewritten with one write, in bytes.

@@ -8,8 +8,8 @@ use std::path::Path;
 
 use crate::format::compression::{PREAMBLE_LEN, Preamble};
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
-use crate::recovery::scan::{read_group, read_loose_group};
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
+use crate::recovery::scan::{read_group, read_loose_group};
 use crate::recovery::window::Window;
 use crate::{Error, Lsn};
 

@@ -9,8 +9,8 @@ use crate::format::footer::Footer;
 use crate::format::frame::{
     BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, u32_at, u64_at,
 };
-use crate::recovery::scan::{read_loose_group, scan};
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader, SegmentId};
+use crate::recovery::scan::{read_loose_group, scan};
 use crate::recovery::window::Window;
 
 /// Describes the segment file `path`: its header, each group, and what stands where the groups end.

@@ -5,13 +5,13 @@
 //! envelope and its key.
 
 use super::online::Offer;
-use crate::write::core::InUse;
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group::Place;
+use crate::format::record;
 use crate::recovery::walk::Gap;
 use crate::recovery::window::Window;
+use crate::write::core::InUse;
 use crate::{Error, Lsn, Result};
-use crate::format::record;
 
 /// Holds what is offered against a sound group.
 ///
@@ -67,12 +67,7 @@ pub(super) fn agrees(
 /// # Errors
 ///
 /// [`Error::Mismatch`] if it is proven not to be, [`Error::RemovedFeature`] if that takes a key that is not there.
-pub(super) fn judge(
-    gap: &Gap,
-    chain: u64,
-    offer: &Offer<'_>,
-    in_use: &InUse,
-) -> Result<bool> {
+pub(super) fn judge(gap: &Gap, chain: u64, offer: &Offer<'_>, in_use: &InUse) -> Result<bool> {
     let sealed = |compress| {
         let place = Place { flags: 0, sequence: 0, offset: gap.offset, durable: Lsn(0), chain };
         let log_id = in_use.header.log_id;
@@ -111,7 +106,6 @@ pub(super) fn judge(
     }
     Err(mismatch(gap, expected, &raw))
 }
-
 
 fn mismatch(gap: &Gap, expected: (u32, u32), found: &GroupHeader) -> Error {
     Error::Mismatch {

@@ -2,8 +2,8 @@
 
 pub(crate) mod check;
 pub(crate) mod dump;
+pub(crate) mod judge;
 pub(crate) mod online;
 pub(crate) mod salvage;
 pub(crate) mod scrub;
 pub(crate) mod verify;
-pub(crate) mod judge;

@@ -9,21 +9,20 @@
 //! Nothing is written over what is there. The segment is written anew beside the old file, synced, and
 //! takes its name; a crash leaves the one or the other. Readers that hold the old one finish with it.
 
-
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 
 use super::judge::{agrees, judge};
-use crate::write::core::{Core, InUse};
 use crate::disk::{Buffer, Disk, File, OpenMode};
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group::{Framed, Group, Pending, Place};
-use crate::segments::create;
 use crate::format::record::Record;
 use crate::format::segment::{GROUPS_START, REPLACEMENT, Segment};
-use crate::wal::{Shared, Wal};
 use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
+use crate::segments::create;
+use crate::wal::{Shared, Wal};
+use crate::write::core::{Core, InUse};
 use crate::{Error, Lsn, Result};
 
 /// What a repair did.
@@ -45,7 +44,6 @@ enum Piece {
     /// The records of positions `first` to before `end`.
     New { first: Lsn, end: Lsn, compress: bool },
 }
-
 
 impl Wal {
     /// Repairs the log with `records`, which belong at the positions from `first` on. They must cover each
@@ -158,12 +156,7 @@ impl Shared {
     }
 
     /// Writes the segment anew and lets it take the place of the old one.
-    fn replace(
-        &self,
-        in_use: &Arc<InUse>,
-        pieces: &[Piece],
-        offer: &Offer<'_>,
-    ) -> Result<()> {
+    fn replace(&self, in_use: &Arc<InUse>, pieces: &[Piece], offer: &Offer<'_>) -> Result<()> {
         let old = &in_use.segment;
         let write = |path: &Path| self.write_anew(path, in_use, pieces, offer);
         let (new, offsets) = write_and_rename(&*self.disk, &old.path, write)?;
@@ -264,7 +257,7 @@ fn plan(
                     let path = segment.path.clone();
                     return Err(Error::RemovedFeature { path, feature: "encryption" });
                 }
-let (first, behind) = (gap.first, gap.end);
+                let (first, behind) = (gap.first, gap.end);
                 if first < offer.first || behind > offer.end() {
                     let lsn = if first < offer.first { first.0 } else { behind.0 - 1 };
                     let last = offer.end().0.saturating_sub(1);
@@ -296,7 +289,6 @@ let (first, behind) = (gap.first, gap.end);
         (false, _) => Ok(None),
     }
 }
-
 
 /// A sound group at another place: its header and its bytes, padded.
 ///

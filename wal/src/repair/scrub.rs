@@ -8,11 +8,11 @@
 use std::path::PathBuf;
 use std::sync::PoisonError;
 
-use crate::write::core::Core;
 use crate::format::segment::{Segment, SegmentHeader};
-use crate::wal::{Shared, Wal};
 use crate::recovery::walk::{Gap, Step, Walk};
 use crate::recovery::window::Window;
+use crate::wal::{Shared, Wal};
+use crate::write::core::Core;
 use crate::{Error, Lsn, Result};
 
 /// How much is read at once, in bytes: at least, and at the most.
@@ -116,7 +116,8 @@ pub(crate) struct Stretch {
 impl Core {
     /// The segment that holds `lsn`, or the oldest one after it.
     pub(crate) fn stretch(&self, lsn: Lsn) -> Option<Stretch> {
-        let ends = |in_use: &crate::write::core::InUse| in_use.end.expect("a sealed segment has an end");
+        let ends =
+            |in_use: &crate::write::core::InUse| in_use.end.expect("a sealed segment has an end");
         if let Some(in_use) = self.sealed.iter().find(|in_use| ends(in_use) > lsn) {
             let (segment, header) = (in_use.segment.clone(), in_use.header);
             return Some(Stretch {

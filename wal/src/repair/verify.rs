@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use crate::disk::Disk;
-use crate::repair::check::{Part, examine};
 use crate::recovery::Tail;
+use crate::repair::check::{Part, examine};
 use crate::{Error, Lsn, Result};
 
 /// What a verification found.

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::disk::{Buffer, Disk, File, OpenMode, io_error};
-use crate::maintenance::throttle::SLICE_LEN_MAX;
 use crate::format::segment::{Segment, SegmentHeader, SegmentId, UNFINISHED};
+use crate::maintenance::throttle::SLICE_LEN_MAX;
 use crate::{Lsn, Result, canary};
 
 /// Says how long the next slice of zeros is, and waits before if it is to go later; an error if no spare is needed any

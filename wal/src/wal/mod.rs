@@ -13,16 +13,16 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Arc, PoisonError};
 
-use crate::write::core::{Append, Bounds, Core, InUse, Refused};
 use crate::disk::{ALIGNMENT_MAX, Buffer, Disk, Lock, WriteQueue};
 use crate::format::frame::GROUP_HEADER_LEN;
 use crate::format::group::{Framed, Pending};
-use crate::read::reader::Reader;
 use crate::format::record::{self, Kind};
+use crate::format::segment::{SegmentId, unfinished};
+use crate::read::reader::Reader;
 use crate::recovery::{self, Recovery};
 use crate::repair::scrub::Scrubber;
-use crate::format::segment::{SegmentId, unfinished};
 use crate::sync::{Mutex, MutexGuard};
+use crate::write::core::{Append, Bounds, Core, InUse, Refused};
 use crate::write::waiters::Waiters;
 use crate::{Error, Lsn, Options, Result, Stats, canary};
 
@@ -127,11 +127,11 @@ impl Wal {
     /// [`Error::Locked`] if it is in use, [`Error::Corruption`] if records at its end are corrupt that were
     /// acknowledged (of others whoever reads them is told), [`Error::FormatVersion`] or [`Error::Foreign`] if it is not ours to read,
     /// [`Error::RemovedFeature`], and [`Error::Io`].
-pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Wal, Recovery)> {
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Wal, Recovery)> {
         options.validate()?;
         disk.create_dir_all(dir)?;
         let dir_lock = disk.lock(&dir.join(LOCK_FILE))?;
-let queue = if options.events { disk.event_queue()? } else { disk.write_queue()? };
+        let queue = if options.events { disk.event_queue()? } else { disk.write_queue()? };
         let (start, recovery) = recovery::recover(&*disk, &*queue, dir, &options)?;
         let mut next_segment = 1;
         let mut left_over = Vec::new();
@@ -147,8 +147,8 @@ let queue = if options.events { disk.event_queue()? } else { disk.write_queue()?
             depth_max = depth_max.min(options.depth_max);
         }
         let background = options.background;
-let bounds = Bounds::new(&options);
-let core = Core::new(options, depth_max, start);
+        let bounds = Bounds::new(&options);
+        let core = Core::new(options, depth_max, start);
         let shared = Arc::new(Shared {
             state: Mutex::new(State {
                 core,

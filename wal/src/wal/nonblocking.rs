@@ -2,9 +2,9 @@
 
 use std::os::fd::BorrowedFd;
 
+use crate::wal::{Shared, Wal};
 use crate::write::core::Refused;
 use crate::write::waiters::Reason;
-use crate::wal::{Shared, Wal};
 use crate::{Error, Lsn, Result};
 
 impl Wal {

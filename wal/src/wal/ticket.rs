@@ -102,7 +102,6 @@ impl Ticket {
     pub fn wait(self) -> Result<Lsn> {
         self.wal.wait(self.lsn).map(|()| self.lsn)
     }
-
 }
 
 impl Future for Ticket {

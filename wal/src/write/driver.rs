@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use crate::disk::{DurableWrite, Submitted};
 use crate::sync::{MutexGuard, yield_now};
-use crate::write::waiters::{Reason, Sleeper};
 use crate::wal::{Shared, State};
+use crate::write::waiters::{Reason, Sleeper};
 use crate::{Lsn, Result, canary};
 
 /// How often a thread gives way before it sleeps, where that pays.
@@ -216,7 +216,7 @@ impl Shared {
             }
         }
         let mut state = self.lock_now();
-state.waiters.queued += queued;
+        state.waiters.queued += queued;
         if ended.is_empty() {
             return;
         }
@@ -256,8 +256,8 @@ state.waiters.queued += queued;
         // In one step with what follows: who saw one without the other would reap what has ended.
         state.waiters.reaping = false;
         for (id, result) in ended {
-state.waiters.queued -= 1;
-state.core.completed(id, result);
+            state.waiters.queued -= 1;
+            state.core.completed(id, result);
         }
         self.settle(state);
     }

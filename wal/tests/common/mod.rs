@@ -73,7 +73,6 @@ pub(crate) fn set_compress(compress: bool) {
     COMPRESS.set(compress);
 }
 
-
 /// The logs of this thread are opened with another step than before, as this number has it, or without any.
 fn draw_recovery_step(number: u64) {
     RECOVERY_STEP.set([8 << 10, 0, 4 << 10, 16 << 10][Random::new(number).index(4)]);

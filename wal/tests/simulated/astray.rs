@@ -89,7 +89,8 @@ fn the_last_write_that_goes_astray_is_found_out() {
         // Who has to note it first finds it again after another crash.
         for opening in 1..=3 {
             // A replica goes over the corruption, and has to know all the same.
-            let options = Options { keep_suspect_tail: true, allow_corrupt_tail: opening > 1, ..options() };
+            let options =
+                Options { keep_suspect_tail: true, allow_corrupt_tail: opening > 1, ..options() };
             match Wal::open(disk.mount(), Path::new(DIR), options) {
                 Err(Error::Corruption { .. }) => {}
                 Err(error) => panic!("{before} appends before, to block {to}: {error}"),

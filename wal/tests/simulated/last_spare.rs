@@ -15,7 +15,6 @@ const SEGMENT: u64 = 68 << 10;
 /// Bytes that a log has room for.
 const ROOM: u64 = 12 * SEGMENT;
 
-
 /// A log that was opened without room, and all of whose sealed segments have another size and cannot be reused.
 struct Cornered {
     disk: Arc<SimulatedDisk>,
@@ -23,7 +22,6 @@ struct Cornered {
 }
 
 impl Cornered {
-
     fn new(seed: u64, is_capped: bool) -> (Self, Wal) {
         let disk = SimulatedDisk::new(seed);
         disk.set_capacity((!is_capped).then_some(ROOM + 8192));
@@ -41,7 +39,8 @@ impl Cornered {
 
     fn options(&self) -> Options {
         let log_size_max = if self.is_capped { ROOM } else { 0 };
-        let small = Options { segment_size: SEGMENT, preallocated_segments: 1, ..Options::default() };
+        let small =
+            Options { segment_size: SEGMENT, preallocated_segments: 1, ..Options::default() };
         Options { log_size_max, background: false, new_log_id: 7, ..small }
     }
 

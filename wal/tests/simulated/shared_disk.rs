@@ -18,7 +18,12 @@ use strandline_wal::{Error, Lsn, Options, Wal};
 const PLACES: usize = 8;
 
 fn options() -> Options {
-    Options { segment_size: 64 << 10, preallocated_segments: 1, group_size_max: 8 << 10, ..Options::default() }
+    Options {
+        segment_size: 64 << 10,
+        preallocated_segments: 1,
+        group_size_max: 8 << 10,
+        ..Options::default()
+    }
 }
 
 fn dir(log: usize) -> PathBuf {

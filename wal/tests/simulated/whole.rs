@@ -8,7 +8,6 @@ use std::sync::Arc;
 use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::{Error, Lsn, Options, Wal};
 
-
 const DIR: &str = "/log";
 const SEGMENT: u64 = 256 << 10;
 const GROUP: usize = 16 << 10;
@@ -127,4 +126,3 @@ fn a_refused_one_leaves_no_trace() {
     assert!(found[..count].iter().all(|payload| *payload == large));
     assert_eq!(*found.last().unwrap(), large);
 }
-

@@ -116,21 +116,19 @@ fn repair(args: &RepairArgs) -> Result<Report> {
         (Some(_), Some(_)) if is_state_corrupt => {
             salvage.refused(both_corrupt(&found, &state, &args.store.command("repair")))
         }
-        (_, None) if is_short && salvage.changes_segments() => {
+        (_, None) if is_short && salvage.is_needed() => {
             salvage.cut = Some(Positions { first: needed, last: Lsn(u64::MAX / 2) });
             salvage
         }
         _ => salvage,
     };
     let salvage = judged(Salvage::plan(&*store.disk, &store.log, needed)?);
-    // Nobody else has a copy of a mark, and with a corrupt one nothing is started.
-    let is_of_mark_alone = salvage.is_needed() && !salvage.changes_segments();
     let peer = peer(&*store.disk, &store.dir).filter(|_| !args.without_peers);
     let mut report = Report {
         remedy: remedy(&found, &store.dir),
         damages: Vec::new(),
         others: Vec::new(),
-        peer: peer.clone().filter(|_| !is_of_mark_alone),
+        peer: peer.clone(),
         flushed: found.flushed,
         left: 0,
         is_started: false,
@@ -225,7 +223,7 @@ fn peer(disk: &dyn Disk, dir: &Path) -> Option<String> {
     }
     let follows = state_file::read(disk, &group.join(state_file::STATE_FILE)).ok()?.follows?;
     Some(format!(
-        "this is a backup of {follows}: move the directory away, start it with an empty one (and an empty spare directory, if it has one), and type there REPLICAOF {} \
+        "this is a backup of {follows}: move the directory away, start it with an empty one, and type there REPLICAOF {} \
          (unless its settings say so; before it CONFIG SET masterauth if the primary has a password): it sends everything",
         follows.as_words()
     ))
@@ -352,10 +350,7 @@ impl Report {
             }
         }
         for path in &salvage.given_back {
-            text += &format!(
-                "{}: gets back its header, its length, a marker or its mark\n",
-                path.display()
-            );
+            text += &format!("{}: gets back its header, its length or a marker\n", path.display());
         }
         for (from, to) in &salvage.aside {
             let verb = if salvage.is_applied { "is" } else { "would be" };

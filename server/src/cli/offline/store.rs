@@ -1,9 +1,6 @@
 //! A store that is not running, for the verbs that verify and repair one: its disk and its locks.
 //!
-//! Nothing is created or written by opening it. Shared locks keep nodes out as long as it is held. The log of a
-//! store may have a spare directory, of which the store's own directory does not know the name: it comes from
-//! the flag, the environment or the file of settings that the store is started with, the first of these that
-//! is there, as it does for `serve`.
+//! Nothing is created or written by opening it. Shared locks keep nodes out as long as it is held.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,12 +10,10 @@ use clap::Args;
 use rustix::fs::FlockOperation;
 use strandline_engine::{log_dir, state_dir};
 use strandline_wal::disk::Disk;
-use strandline_wal::{SpareDirectory, with_spare};
 
 use super::inspect::reading_disk;
 use crate::cli::error::{Error, Result};
 use crate::cli::shell::quoted;
-use crate::config::{Config, ConfigError};
 
 /// The file that a log is locked by.
 const LOCK_FILE: &str = "LOCK";
@@ -28,44 +23,14 @@ const LOCK_FILE: &str = "LOCK";
 pub(crate) struct StoreArgs {
     /// Its directory.
     pub(crate) dir: PathBuf,
-    /// The spare directory of its log, if it has one.
-    #[arg(long, value_name = "DIR", env = "STRANDLINE_LOG_SPARE_DIR")]
-    pub(crate) log_spare_dir: Option<PathBuf>,
-    /// File with the settings that it is started with: for its log-spare-dir.
-    #[arg(long, value_name = "FILE", env = "STRANDLINE_CONFIG")]
-    pub(crate) config: Option<PathBuf>,
 }
 
 impl StoreArgs {
-    fn spare(&self) -> Result<Option<PathBuf>> {
-        let spare = match (&self.log_spare_dir, &self.config) {
-            (Some(spare), _) => spare.clone(),
-            (None, Some(path)) => {
-                let config = Config::load(Some(path), std::iter::empty());
-                config.map_err(not_understood)?.get("log-spare-dir").into()
-            }
-            (None, None) => PathBuf::new(),
-        };
-        Ok((!spare.as_os_str().is_empty()).then_some(spare))
-    }
 
     /// The command line of a verb for the same store, to be pasted into a shell.
     pub(crate) fn command(&self, verb: &str) -> String {
-        let mut text = format!("strandline {verb} {}", quoted(&self.dir));
-        for (flag, path) in [("--log-spare-dir", &self.log_spare_dir), ("--config", &self.config)] {
-            if let Some(path) = path {
-                text += &format!(" {flag} {}", quoted(path));
-            }
-        }
-        text
-    }
+        format!("strandline {verb} {}", quoted(&self.dir))
 }
-
-fn not_understood(error: ConfigError) -> Error {
-    match error {
-        ConfigError::Unreadable { path, source } => Error::Path { operation: "read", path, source },
-        error => Error::Usage { reason: error.to_string() },
-    }
 }
 
 /// See the module's documentation.
@@ -75,12 +40,10 @@ pub(crate) struct StoreAtRest {
     pub(crate) dir: PathBuf,
     /// The directory of its log.
     pub(crate) log: PathBuf,
-    /// The disk, and that of its log's spare directory with it.
+    /// The disk.
     pub(crate) disk: Arc<dyn Disk>,
     /// Keeps nodes out of the log.
     lock: Option<fs::File>,
-    /// Keeps logs out of the spare directory.
-    _spare_lock: Option<fs::File>,
 }
 
 impl StoreAtRest {
@@ -88,23 +51,16 @@ impl StoreAtRest {
     ///
     /// # Errors
     ///
-    /// If there is none, if a node has it open, or if the spare directory is another log's or is missing.
+    /// If there is none, or if a node has it open.
     pub(crate) fn open(args: &StoreArgs) -> Result<StoreAtRest> {
-        let spare = args.spare()?;
         let dir = args.dir.clone();
         let log = find_log(&dir)?;
         let disk = reading_disk(&dir)?;
         let lock = lock(&log)?;
-        let Some(spare) = spare else {
-            return Ok(StoreAtRest { dir, log, disk, lock, _spare_lock: None });
-        };
-        let _spare_lock = self::lock(&spare)?;
-        let spare = SpareDirectory { disk: reading_disk(&spare)?, dir: spare };
-        let disk = with_spare(disk, &log, &spare)?;
-        Ok(StoreAtRest { dir, log, disk, lock, _spare_lock })
+        Ok(StoreAtRest { dir, log, disk, lock })
     }
 
-    /// Lets go of the log, for whoever repairs it takes its lock alone. Its spare directory stays locked.
+    /// Lets go of the log, for whoever repairs it takes its lock alone.
     pub(crate) fn release_log(&mut self) {
         self.lock = None;
     }
@@ -168,44 +124,11 @@ fn lock(log: &Path) -> Result<Option<fs::File>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::harness::scratch::Scratch;
-
-    fn args(spare: Option<&str>, config: Option<PathBuf>) -> StoreArgs {
-        StoreArgs { dir: PathBuf::new(), log_spare_dir: spare.map(PathBuf::from), config }
-    }
 
     #[test]
     fn a_command_can_be_pasted() {
-        let mut store = args(None, None);
-        store.dir = "/srv/tide".into();
-        assert_eq!(store.command("repair"), "strandline repair /srv/tide");
-        store.dir = "it's mine".into();
-        store.log_spare_dir = Some("/spare".into());
-        assert_eq!(
-            store.command("repair"),
-            r"strandline repair 'it'\''s mine' --log-spare-dir /spare"
-        );
-    }
-
-    #[test]
-    fn the_flag_goes_over_the_file() {
-        let scratch = Scratch::create(None, "test").expect("there is a temporary directory");
-        let path = scratch.path().join("strandline.toml");
-        fs::write(&path, "port = 7000\nlog-spare-dir = \"/of/the/file\"\n").expect("it is ours");
-        let file = Some(path.clone());
-        let spare = |args: StoreArgs| args.spare().expect("they are understood");
-        assert_eq!(spare(args(None, None)), None);
-        assert_eq!(spare(args(Some("/a"), file.clone())), Some("/a".into()));
-        assert_eq!(spare(args(None, file.clone())), Some("/of/the/file".into()));
-        assert_eq!(
-            spare(args(Some(""), file.clone())),
-            None,
-            "without one, whatever the file says"
-        );
-        fs::write(&path, "log-spare-directory = \"/a\"\n").expect("it is ours");
-        let error = args(None, file).spare().expect_err("there is no such setting");
-        assert!(matches!(error, Error::Usage { .. }), "{error}");
-        let error = args(None, Some("/nowhere".into())).spare().expect_err("there is no such file");
-        assert!(matches!(error, Error::Path { .. }), "{error}");
+        let command = |dir: &str| StoreArgs { dir: dir.into() }.command("repair");
+        assert_eq!(command("/srv/tide"), "strandline repair /srv/tide");
+        assert_eq!(command("it's mine"), r"strandline repair 'it'\''s mine'");
     }
 }

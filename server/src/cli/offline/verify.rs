@@ -414,7 +414,7 @@ mod tests {
     }
 
     fn args(scratch: &Scratch) -> StoreArgs {
-        StoreArgs { dir: scratch.path().to_path_buf(), log_spare_dir: None, config: None }
+        StoreArgs { dir: scratch.path().to_path_buf() }
     }
 
     fn verify(scratch: &Scratch) -> Result<Report> {

@@ -205,7 +205,6 @@ impl Disk for SimulatedDisk {
         Ok(Box::new(SimulatedQueue::new(&self.state)))
     }
 
-
     fn now(&self) -> Duration {
         EVENT_TIME * enter(&self.state).events
     }

@@ -17,9 +17,9 @@ use std::path::Path;
 
 use crate::disk::Disk;
 use crate::format::frame::GroupHeader;
+use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
 use crate::recovery::Tail;
 use crate::recovery::scan::scan;
-use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
 use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
 use crate::{Error, Lsn, Result};
@@ -118,7 +118,7 @@ pub(crate) fn examine(disk: &dyn Disk, dir: &Path) -> Result<Option<Examination>
         seen: Lsn(1),
     };
     crate::format::segment::refuse_failover_directory(dir, &disk.list(dir)?)?;
-examine_segments(disk, dir, &mut found)?;
+    examine_segments(disk, dir, &mut found)?;
     let is_empty = found.parts.is_empty() && found.damages.is_empty();
     Ok((!is_empty).then_some(found))
 }

@@ -1,8 +1,8 @@
 //! What remains of a corrupt log: from where to where, and in which segments.
 
 use crate::Lsn;
-use crate::repair::check::{Examination, Hole, Part};
 use crate::format::segment::SegmentHeader;
+use crate::repair::check::{Examination, Hole, Part};
 
 /// See the module's documentation.
 pub(super) struct Extent<'a> {

@@ -23,11 +23,11 @@ mod rewrite;
 use std::path::{Path, PathBuf};
 
 use crate::disk::{Disk, OpenMode};
-use crate::repair::check::{Examination, examine};
-use crate::segments::create;
-use crate::recovery::Tail;
-use crate::repair::online::write_and_rename;
 use crate::format::segment::{Segment, SegmentHeader, SegmentId};
+use crate::recovery::Tail;
+use crate::repair::check::{Examination, examine};
+use crate::repair::online::write_and_rename;
+use crate::segments::create;
 use crate::wal::LOCK_FILE;
 use crate::{Error, Lsn, Result};
 
@@ -181,7 +181,6 @@ impl Salvage {
         let Salvage { damages, tail, .. } = self;
         Salvage { damages, tail, unclear: Some(reason), ..Salvage::none() }
     }
-
 
     fn none() -> Self {
         Self {

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use crate::disk::{Disk, OpenMode};
 use crate::format::frame::BLOCK_LEN;
-use crate::segments::create;
-use crate::repair::online::{again, write_aligned, write_and_rename};
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
 use crate::recovery::walk::{Gap, Step, Walk};
 use crate::recovery::window::Window;
+use crate::repair::online::{again, write_aligned, write_and_rename};
+use crate::segments::create;
 use crate::{Error, Lsn, Result};
 
 /// What is copied at once, in bytes.

@@ -4,8 +4,8 @@ use super::Core;
 use crate::disk::Buffer;
 use crate::format::frame::GROUP_HEADER_LEN;
 use crate::format::group::{Framed, Pending};
-use crate::write::plan::{Placement, Plan};
 use crate::format::segment::segment_room;
+use crate::write::plan::{Placement, Plan};
 use crate::{Error, Lsn, Options, canary};
 
 /// What became of an append.
@@ -50,7 +50,8 @@ impl Bounds {
 
     /// Whether `count` records of `len` bytes together are a group of their own: two such would not share one.
     pub(crate) fn is_whole(&self, count: usize, len: usize) -> bool {
-        len > self.group_size_max / 2 && (count == 1 || GROUP_HEADER_LEN + len <= self.group_len_max)
+        len > self.group_size_max / 2
+            && (count == 1 || GROUP_HEADER_LEN + len <= self.group_len_max)
     }
 }
 

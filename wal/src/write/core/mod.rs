@@ -29,20 +29,20 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::disk::{Buffer, DurableWrite};
+use crate::format::group::{Group, Pending, Place};
+use crate::format::segment::{GROUPS_START, Segment, SegmentHeader, segment_room};
+use crate::maintenance::truncation::oldest_below;
+use crate::stats::Counters;
+use crate::write::commit_delay::Gathering;
 pub(crate) use crate::write::core::append::{Append, Bounds, Refused};
 pub(crate) use crate::write::core::ending::Footless;
 use crate::write::core::flight::{InFlight, What};
 pub(crate) use crate::write::core::in_use::InUse;
 pub(crate) use crate::write::core::reach::Reach;
 pub(crate) use crate::write::core::start::Start;
-use crate::disk::{Buffer, DurableWrite};
-use crate::write::commit_delay::Gathering;
-use crate::format::group::{Group, Pending, Place};
 use crate::write::depth_tuner::{Pacing, Why};
 use crate::write::plan::Plan;
-use crate::maintenance::truncation::oldest_below;
-use crate::format::segment::{GROUPS_START, Segment, SegmentHeader, segment_room};
-use crate::stats::Counters;
 use crate::{Error, Lsn, Options, canary};
 
 #[derive(Debug)]

@@ -22,7 +22,7 @@ impl Core {
             false => group.seal(self.log_id, place),
             true => group.seal_compressed(self.log_id, place, self.pooled()),
         };
-let len = group.header.len_on_disk();
+        let len = group.header.len_on_disk();
         assert!(len <= planned, "a group takes no more room than was planned");
         self.give_back(planned - len);
         group

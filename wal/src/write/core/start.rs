@@ -30,10 +30,7 @@ pub(crate) struct Start {
 
 impl Start {
     /// A log of one segment, in which nothing stands but this header.
-    pub(crate) fn of(
-        segment: Segment,
-        header: SegmentHeader,
-    ) -> Self {
+    pub(crate) fn of(segment: Segment, header: SegmentHeader) -> Self {
         let last = Lsn(header.first.0 - 1);
         Self {
             sealed: VecDeque::new(),

@@ -204,10 +204,10 @@ impl Pacing {
 
     /// Whether one more write may go beside those in flight.
     pub(crate) fn has_room(&self, flights: usize) -> bool {
-flights < self.depth()
-}
+        flights < self.depth()
+    }
 
-/// Why a group of `len` bytes that somebody has waited for since `opened` is to go now, if it is.
+    /// Why a group of `len` bytes that somebody has waited for since `opened` is to go now, if it is.
     pub(crate) fn is_due(
         &self,
         now: Duration,

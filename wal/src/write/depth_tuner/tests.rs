@@ -197,4 +197,3 @@ fn a_group_goes_when_idle_large_or_old() {
     assert_eq!(due(1, 999, 50), None);
     assert_eq!(due(1, 999, 51), Some(Why::Age));
 }
-
