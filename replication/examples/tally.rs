@@ -48,7 +48,7 @@ impl Group {
     fn step(&mut self, id: u64, event: Event) -> Result<(), Box<dyn Error>> {
         let Some(replica) = self.replicas.get_mut(&id) else { return Ok(()) };
         let mut output = Output::default();
-        replica.step(event, &mut output)?;
+        replica.step_and_apply(event, &mut output)?;
         self.network.extend(output.messages);
         for outcome in output.outcomes {
             match outcome {

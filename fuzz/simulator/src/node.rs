@@ -208,7 +208,7 @@ impl Node {
                 Event::Propose { token, entries, session } if !self.inbox.is_empty() => {
                     replica.offer(token, entries, session, output)
                 }
-                event => replica.step(event, output),
+                event => replica.step_and_apply(event, output),
             },
             State::Down | State::Lost => Ok(()),
         }

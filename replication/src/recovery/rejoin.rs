@@ -253,10 +253,8 @@ impl Replica {
             self.rejoin.vain.is_recovering.insert(from);
         }
         let term = self.consensus.term();
-        let (membership, former) = {
-            let shared = self.shared.lock();
-            (shared.membership.clone(), shared.former.clone())
-        };
+        let (membership, former) =
+            (self.applier.membership().clone(), self.applier.former().clone());
         let next = self.consensus.log().members_after(&membership);
         // Until it has applied the changes that it knows it names nobody: they would be members of long ago.
         let (log, committed) = (self.consensus.log(), self.consensus.committed());
@@ -322,7 +320,7 @@ impl Replica {
     /// All others whose votes count: also of those whom changes make voters that are not known to be committed, and of
     /// those who were voters just before.
     fn other_voters(&self) -> impl Iterator<Item = ReplicaId> {
-        let former: Vec<_> = self.shared.lock().former.all_voters().collect();
+        let former: Vec<_> = self.applier.former().all_voters().collect();
         let voters = self.consensus.progress().into_iter().filter(|peer| peer.votes);
         let voters = voters.map(|peer| peer.id).chain(self.consensus.log().voters_to_be());
         voters.chain(former).filter(|id| *id != self.options.id)

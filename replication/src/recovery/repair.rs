@@ -189,7 +189,7 @@ impl Replica {
     fn ask(&mut self, output: &mut Output) -> Result<()> {
         let patience = 4 * u64::from(self.options.heartbeat_ticks) + 2;
         let patience = patience << self.repair.late.min(DOUBLINGS_MAX);
-        let members = self.shared.lock().membership.members.clone();
+        let members = self.applier.membership().members.clone();
         let heard = self.repair.heard;
         let Some(repairing) = &mut self.repair.current else { return Ok(()) };
         if let Some((peer, ticks)) = &mut repairing.asked {
@@ -224,7 +224,7 @@ impl Replica {
             let is_in_vain = self.consensus.is_leader()
                 && missing < end
                 && log.entries(missing, missing + 1, 1).is_err();
-            if is_in_vain && !log.is_idle() {
+            if is_in_vain && !(log.is_idle() && self.applier.is_idle()) {
                 return Ok(());
             }
             self.repair.current = None;
@@ -234,14 +234,16 @@ impl Replica {
             let whole = whole.map_or(end, |whole| whole.0.max(end));
             // Without a state the log is all there is: others may lack it, and corrupt tables be made from it.
             let may_go = !self.lacks_state() || self.repair.is_log_corrupt;
-            if whole <= self.db().flushed().0 + 1 && whole <= log.last() {
+            if whole <= self.applier.flushed().0 + 1 && whole <= log.last() {
                 if may_go {
                     self.db().trim(Index(whole - 1));
                     return self.heal_if_whole();
                 }
                 self.repair.waiting.insert(first);
-            } else if (self.db().flushed().0 + 2..=self.db().applied().0 + 1).contains(&lost_end) {
-                self.db().request_flush();
+            } else if (self.applier.flushed().0 + 2..=self.applier.applied().0 + 1)
+                .contains(&lost_end)
+            {
+                self.applier.request_flush();
             } else if is_in_vain {
                 return self.take_up();
             }
@@ -273,7 +275,7 @@ impl Replica {
         let agrees = end_term.0 > 0 && log.read_term(end.0) == Some(end_term.0);
         let before = first.0.saturating_sub(1);
         // In a log with holes the term of what cannot be read is a guess.
-        let known = match log.has_holes() && before > self.db().flushed().0 {
+        let known = match log.has_holes() && before > self.applier.flushed().0 {
             true => log.read_term(before),
             false => log.term(before),
         };
@@ -282,7 +284,7 @@ impl Replica {
         let end = match end_term {
             _ if agrees => end,
             Term(0) if follows && is_tail => end,
-            Term(0) if follows => end.min(Index(self.db().applied().0 + 1)),
+            Term(0) if follows => end.min(Index(self.applier.applied().0 + 1)),
             _ => first,
         };
         let mut entries = Vec::new();
@@ -398,7 +400,7 @@ impl Replica {
         let recovery_status = state.recovery_status.max(RecoveryStatus::RecoveringTail);
         self.hard.save(HardState { recovery_status, was_rebuilt: true, ..state })?;
         self.repair.current = None;
-        let flushed = self.db().flushed();
+        let flushed = self.applier.flushed();
         let damages = self.db().log().damages();
         let needed = damages.iter().filter(|corruption| self.is_needed(corruption));
         let sound =
@@ -414,7 +416,7 @@ impl Replica {
     /// Whether this corruption takes entries that no table has, or the last one that tables have: it says whether the log leads
     /// up to them.
     fn is_needed(&self, corruption: &Corruption) -> bool {
-        corruption.first < corruption.end && corruption.end.0 > self.db().flushed().0
+        corruption.first < corruption.end && corruption.end.0 > self.applier.flushed().0
     }
 
     /// Takes up the log anew when nothing that is needed is missing from it any more.
@@ -430,16 +432,15 @@ impl Replica {
     /// Takes the consensus up anew, with the log as it stands and the same promises, as when the replica is opened:
     /// if corruption is found it is wounded.
     pub(crate) fn take_up(&mut self) -> Result<()> {
-        let (terms, membership) = {
-            let shared = self.shared.lock();
-            (shared.terms.clone(), shared.membership.clone())
-        };
+        self.applier.reload();
+        let (terms, membership) = (self.applier.terms(), self.applier.membership().clone());
         self.db().forget_committed();
         let log = Log::open(self.db().clone(), terms, self.options.db.background)?;
         self.repair.is_log_corrupt = log.has_holes();
         let state = self.hard.get();
         self.consensus = Consensus::open(&self.options, log, &state, &membership)?;
-        (self.stalled, self.committed) = (None, self.consensus.committed());
+        self.stalled = None;
+        self.applier.reset_limit(self.consensus.committed());
         self.unpersisted.clear();
         self.rejoin.begin_anew();
         self.lease.members_changed(self.now_us);

@@ -153,7 +153,7 @@ impl Replica {
             return Ok(());
         }
         let Some(corruption) = self.db().corruption() else { return Ok(()) };
-        if !has_source(&self.shared.lock().membership, self.options.id) {
+        if !has_source(self.applier.membership(), self.options.id) {
             return Ok(());
         }
         self.replacement.corruption = Some(corruption.to_string());
@@ -195,7 +195,7 @@ impl Replica {
             && ticks.is_multiple_of(again)
             && !self.receiver.receives_from(leader)
         {
-            let index = self.db().applied();
+            let index = self.applier.applied();
             self.say(leader, SnapshotBody::Wanted { index }, output);
         }
         Ok(())
@@ -216,9 +216,9 @@ impl Replica {
     /// Whether this checkpoint, which is complete here, replaces a corrupt state and leaves the log. If the log went on
     /// meanwhile, and the state with it, it is of no use any more.
     pub(crate) fn replaces_under_log(&self, point: &Point) -> bool {
-        let agrees = point.index == self.db().applied()
+        let agrees = point.index == self.applier.applied()
             || self.consensus.log().term(point.index.0) == Some(point.term.0);
-        self.is_corrupt() && point.index >= self.db().applied() && agrees
+        self.is_corrupt() && point.index >= self.applier.applied() && agrees
     }
 
     /// Replaces the state, as soon as the log is idle.
@@ -229,8 +229,7 @@ impl Replica {
         }
         let Some((from, id, adoption)) = self.receiver.take_complete() else { return Ok(()) };
         self.db().install_under_log(&adoption)?;
-        // The consensus learns of the members as they are now.
-        self.shared.lock().applied_changes.clear();
+
         self.take_up()?;
         self.watermarks.restored(index, self.consensus.log(), output);
         self.receiver.clear()?;

@@ -53,7 +53,7 @@ impl Replica {
         }
         self.refill.leaderless += 1;
         let log = self.consensus.log();
-        if !self.refill.was_rebuilt || !log.is_idle() {
+        if !self.refill.was_rebuilt || !log.is_idle() || !self.applier.is_idle() {
             return Ok(());
         }
         let last = log.term(log.last()).map_or(Term(0), Term);

@@ -56,14 +56,14 @@ impl Replica {
     /// Whether this replica takes itself for the only voter, and has lost its disk. If it has anything, that is from others, who
     /// were members once, or still are: it goes by members of long ago.
     fn is_filled_alone(&self) -> bool {
-        let has_any = self.consensus.log().last() > 0 || self.db().applied() > Index(0);
+        let has_any = self.consensus.log().last() > 0 || self.applier.applied() > Index(0);
         self.hard.get().was_rebuilt && has_any && self.consensus.is_alone()
     }
 
     /// Whether the members by which this replica goes are no older than those by which it went before. What it lacks
     /// is committed, so another one has it.
     pub(crate) fn knows_members(&self) -> bool {
-        !self.replacement.lacks_members() && self.db().applied() >= self.hard.get().committed
+        !self.replacement.lacks_members() && self.applier.applied() >= self.hard.get().committed
     }
 
     /// Whether the newest members are in an entry that this replica has lost. That a change is committed may be saved, and acted
@@ -71,6 +71,6 @@ impl Replica {
     /// replica is removed. So it asks for it.
     pub(crate) fn has_lost_members(&self) -> bool {
         let committed = self.hard.get().committed;
-        committed.0 > self.consensus.log().last() && committed > self.db().applied()
+        committed.0 > self.consensus.log().last() && committed > self.applier.applied()
     }
 }

@@ -1,9 +1,9 @@
 //! What a replica is told, and what it says.
 
-use crate::{Envelope, Index, MembershipChange, ReplicaId, Role, Term};
+use crate::{Applied, ApplyTask, Envelope, Index, MembershipChange, ReplicaId, Role, Term};
 
 /// Something that happened to a replica.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub enum Event {
     /// A unit of logical time has passed. The driver chooses its length.
     Tick,
@@ -31,6 +31,8 @@ pub enum Event {
     },
     /// The log's durable position has moved, or the log has failed.
     LogMoved,
+    /// The task from [`Output::apply`] has run.
+    Applied(Applied),
     /// A message to this peer could not be sent.
     Unreachable(ReplicaId),
     /// The peer's end of a connection was closed: its process has most likely ended. If it is the
@@ -70,6 +72,9 @@ pub struct Output {
     pub messages: Vec<Envelope>,
     /// In the order in which they came to pass.
     pub outcomes: Vec<Outcome>,
+    /// Committed entries to apply. The driver must take the task, run it on any thread and report
+    /// the result with [`Event::Applied`].
+    pub apply: Option<ApplyTask>,
 }
 
 impl Output {

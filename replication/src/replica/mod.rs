@@ -40,7 +40,7 @@ use crate::replica::lag::Lag;
 use crate::replica::watermark::Watermarks;
 use crate::snapshot::receive::Receiver;
 use crate::snapshot::send::Sender;
-use crate::state::machine::Shared;
+use crate::state::applier::Applier;
 use crate::storage::hard_state::{HardState, HardStateFile};
 use crate::storage::log::Appended;
 use crate::{
@@ -54,7 +54,7 @@ const REQUESTS_MAX: usize = 1 << 10;
 pub struct Replica {
     pub(crate) consensus: Consensus,
     pub(crate) hard: HardStateFile,
-    pub(crate) shared: Shared,
+    pub(crate) applier: Applier,
     pub(crate) options: Options,
     pub(crate) reads: Reads,
     pub(crate) watermarks: Watermarks,
@@ -71,8 +71,7 @@ pub struct Replica {
     pub(crate) stalled: Option<Ready>,
     /// Those that were taken and are not durable, oldest first.
     pub(crate) unpersisted: VecDeque<Unpersisted>,
-    /// Everything up to here may be applied.
-    pub(crate) committed: Index,
+
     /// What a canary saves too late.
     pub(crate) unsaved: Option<HardState>,
     /// The driver's clock, as it was told last.
@@ -116,6 +115,20 @@ impl Replica {
         taken
     }
 
+    /// Like [`step`](Replica::step), but applies committed entries on the calling thread. A slow
+    /// command then delays heartbeats, so this suits tools and tests rather than servers.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`step`](Replica::step).
+    pub fn step_and_apply(&mut self, event: Event, output: &mut Output) -> Result<()> {
+        let result = self.step(event, output);
+        while let Some(task) = output.apply.take() {
+            self.step(Event::Applied(task.run()), output)?;
+        }
+        result
+    }
+
     /// Takes an event; an error in the answer is a peer's fault, and does not stop the replica.
     fn take(&mut self, event: Event, output: &mut Output) -> Result<Option<Error>> {
         match event {
@@ -124,7 +137,7 @@ impl Replica {
             Event::Tick => {
                 self.tick();
                 self.read_tick(output);
-                self.urge()?;
+                self.applier.tick();
                 self.rejoin_tick(output);
                 self.refill_tick()?;
                 self.witness_tick();
@@ -139,6 +152,7 @@ impl Replica {
             Event::Read { token } => self.read(token, output),
             Event::KeepFresh { age_us_max } => self.reads.keep_fresh(age_us_max),
             Event::LogMoved => {}
+            Event::Applied(result) => self.applier.finish(result),
             Event::Unreachable(id) => {
                 if self.stalled.is_none() {
                     self.consensus.unreachable(id);
@@ -272,7 +286,7 @@ impl Replica {
             self.announce(output);
             return Ok(());
         }
-        let begun = self.db().applied();
+        self.applier.check()?;
         loop {
             self.consensus.log().drive()?;
             self.settle(output)?;
@@ -283,10 +297,21 @@ impl Replica {
                     continue;
                 }
             }
-            if self.apply(begun, output)? || self.follow_up()? {
+            if self.take_apply_result(output)? || self.follow_up()? {
                 continue;
             }
             break;
+        }
+        if self.consensus.log_mut().take_full() {
+            self.applier.request_room();
+        }
+        let is_stalled_leader = self.stalled.is_some() && self.consensus.is_leader();
+        if !self.is_corrupt()
+            && !is_stalled_leader
+            && !self.refill.was_rebuilt()
+            && let Some(task) = self.applier.start(self.consensus.log())
+        {
+            output.apply = Some(task);
         }
         self.announce(output);
         Ok(())
@@ -308,7 +333,7 @@ impl Replica {
         if let Some(number) = number {
             self.consensus.persisted(number);
             // A snapshot was applied before it was reported.
-            let applied = self.db().applied();
+            let applied = self.applier.applied();
             if self.consensus.applied_index() < applied {
                 self.consensus.applied(applied);
             }
@@ -334,14 +359,14 @@ impl Replica {
                 waiting.last = index.0;
                 waiting.messages.clear();
             }
-            self.committed = self.committed.max(index);
+            self.applier.commit(index);
             self.watermarks.restored(index, self.consensus.log(), output);
         }
         // Not before the log is the one of which so much is committed, a snapshot's included.
         self.note_committed_change()?;
-        self.committed = self.committed.max(ready.committed.unwrap_or_default());
+        self.applier.commit(ready.committed.unwrap_or_default());
         if canary::is_on(canary::APPLIED_BEFORE_COMMITTED) {
-            self.committed = Index(self.consensus.log().last());
+            self.applier.commit(Index(self.consensus.log().last()));
         }
         for (index, context) in std::mem::take(&mut ready.reads) {
             let began = self.reads.confirm(index, &context);
@@ -398,7 +423,7 @@ impl Replica {
             ready.entries.drain(..kept.min(ready.entries.len()));
         } else if ready.first <= log.last() {
             // What has just become durable is reported first: it would wait for entries that are gone.
-            if !log.is_idle() || !self.unpersisted.is_empty() {
+            if !log.is_idle() || !self.unpersisted.is_empty() || !self.applier.is_idle() {
                 return Ok(false);
             }
             log.truncate(ready.first - 1)?;
@@ -424,7 +449,7 @@ impl Replica {
             self.watermarks.set_read_from(leader);
             self.refuse_reads(leader, output);
         }
-        let applied = self.db().applied();
+        let applied = self.applier.applied();
         let enough = match canary::is_on(canary::READ_BEFORE_APPLY) {
             true => Index(u64::MAX),
             false => applied,

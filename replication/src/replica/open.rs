@@ -20,6 +20,7 @@ use crate::replica::lag::Lag;
 use crate::replica::watermark::Watermarks;
 use crate::snapshot::receive::Receiver;
 use crate::snapshot::send::Sender;
+use crate::state::applier::Applier;
 use crate::state::machine::{ReplicatedMachine, Shared};
 use crate::storage::hard_state::{HARD_STATE_FILE, HardState, HardStateFile};
 use crate::storage::log::Log;
@@ -74,6 +75,7 @@ impl Replica {
         let committed = log.db().applied();
         let repair = Repair::new(log.has_holes());
         let run_id = name_life(options.seed, state.open_count);
+        let applier = Applier::new(log.db().clone(), shared);
         let consensus = Consensus::open(&options, log, &state, &membership)?;
         Ok(Self {
             reads: Reads::new(options.id, run_id),
@@ -89,11 +91,10 @@ impl Replica {
             receiver: Receiver::new(disk, &group_dir),
             consensus,
             hard,
-            shared,
+            applier,
             options,
             stalled: None,
             unpersisted: VecDeque::new(),
-            committed,
             unsaved: None,
             now_us: 0,
             failure: None,

@@ -102,7 +102,7 @@ impl Replica {
         if self.consensus.is_transferring() || self.lacks_state() {
             return Some(RejectReason::NotLeader { leader: None });
         }
-        let uncommitted = self.consensus.log().bytes_after(self.consensus.committed().0);
+        let uncommitted = self.consensus.log().bytes_after(self.applier.applied().0);
         let is_overloaded = self.is_changing()
             || self.stalled.is_some()
             || self.db().stalled()
@@ -230,7 +230,7 @@ impl Replica {
 
     /// Hands the leadership over, if this replica has it and the other may.
     pub(crate) fn transfer(&mut self, to: ReplicaId) {
-        let member = self.shared.lock().membership.get(to);
+        let member = self.applier.membership().get(to);
         let may_lead = member.is_some_and(|member| member.role == MemberRole::Voter);
         if self.stalled.is_none() && self.consensus.is_leader() && may_lead {
             // Before anybody can learn that others may be voted for.
@@ -258,12 +258,12 @@ impl Replica {
         output: &mut Output,
     ) -> Result<()> {
         // Each change rests on the one before it, and the first one on the first members: see `membership`.
-        let is_founded = self.shared.lock().is_founded;
-        let is_joint = self.shared.lock().membership.is_joint();
+        let is_founded = self.applier.has_initial_members();
+        let is_joint = self.applier.membership().is_joint();
         let is_pending = !is_founded || is_joint || self.consensus.has_pending_change();
         let under_way = || is_pending.then_some(RejectReason::Overloaded);
         let invalid = || {
-            let reason = self.shared.lock().membership.refuses(changes);
+            let reason = self.applier.membership().refuses(changes);
             reason.map(|reason| RejectReason::Invalid { reason })
         };
         let unheard = || self.unheard_voter(changes).map(|voter| RejectReason::Unheard { voter });
@@ -280,7 +280,7 @@ impl Replica {
     /// empty disk acknowledges nothing before all voters have been heard (module `rejoin`): nothing would be committed
     /// any more, and so no change be made that helps.
     fn unheard_voter(&self, changes: &[MembershipChange]) -> Option<ReplicaId> {
-        let before = self.shared.lock().membership.clone();
+        let before = self.applier.membership().clone();
         let mut after = before.clone();
         after.apply(changes);
         let peers = self.consensus.progress();
@@ -315,15 +315,13 @@ impl Replica {
     /// nothing now.
     pub(crate) fn propose_own(&mut self) -> Result<bool> {
         let log = self.consensus.log();
-        let is_applied = self.db().applied().0 == log.last();
-        let payload = match &*self.shared.lock() {
-            shared if !shared.is_founded && !log.has_changes() => {
-                self.membership_entry(&encode_founders(&shared.membership.members))
-            }
-            shared if is_applied && !shared.former.members.is_empty() => {
-                self.stamped(EntryKind::NOOP, &[])
-            }
-            _ => return Ok(false),
+        let is_applied = self.applier.applied().0 == log.last();
+        let payload = if !self.applier.has_initial_members() && !log.has_changes() {
+            self.membership_entry(&encode_founders(&self.applier.membership().members))
+        } else if is_applied && !self.applier.former().members.is_empty() {
+            self.stamped(EntryKind::NOOP, &[])
+        } else {
+            return Ok(false);
         };
         if self.consensus.log_mut().append(std::slice::from_ref(&payload))? != Appended::Done {
             return Ok(false);
@@ -335,16 +333,16 @@ impl Replica {
     /// Tells the consensus which changes of membership were applied. That they are is saved first: after a restart
     /// this replica would go by the members of its flushed state, and no others do. So is that who was removed counts no
     /// more: it may be gone for good by then.
-    pub(crate) fn tell_changes(&mut self) -> Result<()> {
-        let (changes, has_settled) = {
-            let mut shared = self.shared.lock();
-            (std::mem::take(&mut shared.applied_changes), std::mem::take(&mut shared.has_settled))
-        };
+    pub(crate) fn tell_changes(
+        &mut self,
+        changes: Vec<MembershipEntry>,
+        has_settled: bool,
+    ) -> Result<()> {
         if !changes.is_empty() {
             self.lease.members_changed(self.now_us);
         }
         if (!changes.is_empty() || has_settled) && !canary::is_on(canary::MEMBERS_FORGOTTEN) {
-            self.save_committed(self.db().applied())?;
+            self.save_committed(self.applier.applied())?;
         }
         for change in changes {
             match change {

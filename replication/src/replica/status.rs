@@ -154,10 +154,8 @@ impl Replica {
     pub fn status(&self) -> Status {
         let consensus = &self.consensus;
         let log = consensus.log();
-        let (membership, has_former) = {
-            let shared = self.shared.lock();
-            (shared.membership.clone(), !shared.former.members.is_empty())
-        };
+        let membership = self.applier.membership().clone();
+        let has_former = !self.applier.former().members.is_empty();
         let last = log.last();
         let is_leader = consensus.is_leader();
         let peer = |peer: Progress| PeerStatus {
@@ -181,7 +179,7 @@ impl Replica {
             leader: consensus.leader(),
             committed: consensus.committed(),
             min_match_index: if is_leader { self.watermarks.min_match_index() } else { Index(0) },
-            applied: self.db().applied(),
+            applied: self.applier.applied(),
             last: Index(last),
             durable: Index(log.durable()),
             first: Index(log.first()),
@@ -197,7 +195,7 @@ impl Replica {
             lease_reads: self.lease_reads(),
             receiving: self.receiver.progress(),
             lacks_room: self.receiver.lacks_room(),
-            unusable_snapshot: self.receiver.unusable(self.db().applied()),
+            unusable_snapshot: self.receiver.unusable(self.applier.applied()),
             membership,
         }
     }

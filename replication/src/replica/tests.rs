@@ -36,9 +36,11 @@ pub(crate) fn alone() -> Replica {
     let mut replica = open(&SimulatedDisk::new(1), 1);
     let mut output = Output::default();
     while replica.db().applied() < Index(5) {
-        replica.step(Event::Tick, &mut output).unwrap();
+        replica.step_and_apply(Event::Tick, &mut output).unwrap();
         let entries = vec![command(0)];
-        replica.step(Event::Propose { token: 1, entries, session: None }, &mut output).unwrap();
+        replica
+            .step_and_apply(Event::Propose { token: 1, entries, session: None }, &mut output)
+            .unwrap();
     }
     assert_eq!(replica.db().flushed(), Index(0));
     replica
@@ -61,7 +63,7 @@ fn nothing_waits_for_entries_that_are_gone() {
     let mut replica = open(&disk, 3);
     disk.set_stepped(true);
     let mut output = Output::default();
-    replica.step(append(2, 1, 3), &mut output).unwrap();
+    replica.step_and_apply(append(2, 1, 3), &mut output).unwrap();
     assert_eq!((replica.consensus.log().last(), replica.consensus.log().durable()), (3, 0));
     replica.take(append(3, 2, 1), &mut output).unwrap();
     replica.settle(&mut output).unwrap();
@@ -71,7 +73,7 @@ fn nothing_waits_for_entries_that_are_gone() {
     let ready = replica.consensus.next().unwrap();
     replica.stalled = replica.handle(ready, &mut output).unwrap();
     for _ in 0..5 {
-        replica.step(Event::LogMoved, &mut output).unwrap();
+        replica.step_and_apply(Event::LogMoved, &mut output).unwrap();
         while disk.complete_one().is_some() {}
     }
     assert_eq!((replica.consensus.log().last(), replica.consensus.log().term(1)), (1, Some(2)));

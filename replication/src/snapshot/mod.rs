@@ -181,7 +181,7 @@ impl Replica {
             return Ok(());
         }
         let Some(to) = self.consensus.take_wanted() else { return Ok(()) };
-        let flushed = self.db().flushed();
+        let flushed = self.applier.flushed();
         if flushed > Index(0) {
             let point = Point::of(flushed, &self.db().machine_state())?;
             let is_enough = point.membership.contains(to);
@@ -191,7 +191,7 @@ impl Replica {
             }
         }
         // What is flushed does not know the peer yet: what is applied does.
-        self.db().request_flush();
+        self.applier.request_flush();
         Ok(())
     }
 
@@ -200,7 +200,7 @@ impl Replica {
         let log = self.consensus.log();
         let after = |index: Index| log.bytes_after(index.0);
         let pinned = self.sender.pinned().map_or(0, after);
-        let pinned = pinned.saturating_sub(after(self.db().flushed()));
+        let pinned = pinned.saturating_sub(after(self.applier.flushed()));
         pinned.saturating_mul(2) > log.bytes_after(log.first())
     }
 
@@ -210,10 +210,10 @@ impl Replica {
     fn trim(&mut self) {
         if self.options.is_witness
             && !self.is_corrupt()
-            && self.db().applied().0 - self.db().flushed().0 >= WITNESS_FLUSH_ENTRIES
+            && self.applier.applied().0 - self.applier.flushed().0 >= WITNESS_FLUSH_ENTRIES
         {
             // Nothing but the machine's own state: so that the log before it can go.
-            self.db().request_flush();
+            self.applier.request_flush();
         }
         let stats = self.db().log().stats();
         let segments = u64::try_from(stats.segments_in_use).expect("a count fits 64 bits");
@@ -229,9 +229,9 @@ impl Replica {
         if lacks_room || is_too_large && self.is_mostly_pinned() {
             self.sender.let_go_of_log();
         }
-        let mut keep_after = self.db().flushed();
+        let mut keep_after = self.applier.flushed();
         if canary::is_on(canary::LOG_TRIMMED_TOO_FAR) {
-            keep_after = self.db().applied();
+            keep_after = self.applier.applied();
             self.db().log().trim(strandline_wal::Lsn(keep_after.0));
             return;
         }

@@ -284,7 +284,7 @@ impl Replica {
         files: Vec<FileOffer>,
         output: &mut Output,
     ) -> Result<()> {
-        let replaces = self.is_corrupt() && index >= self.db().applied();
+        let replaces = self.is_corrupt() && index >= self.applier.applied();
         if index <= self.consensus.committed() && !replaces {
             self.say(from, SnapshotBody::Done { id, installed: true }, output);
             return Ok(());
@@ -370,7 +370,7 @@ impl Replica {
         let Some(receiving) = &self.receiver.current else { return Ok(()) };
         let (to, done) =
             (receiving.from, SnapshotBody::Done { id: receiving.id, installed: false });
-        self.receiver.unusable = Some((why.to_string(), self.db().applied()));
+        self.receiver.unusable = Some((why.to_string(), self.applier.applied()));
         self.receiver.clear()?;
         self.say(to, done, output);
         Ok(())
@@ -438,6 +438,10 @@ impl Replica {
             Err(error) => return self.give_up(&error, output),
         };
         self.receiver.unusable = None;
+        let is_obsolete = point.index < self.consensus.committed() && !self.is_corrupt();
+        if !self.applier.is_idle() && !is_obsolete {
+            return Ok(());
+        }
         if self.replaces_under_log(&point) {
             return self.replace_under_log(point.index, output);
         }
@@ -475,7 +479,8 @@ impl Replica {
             }
             installed => installed?,
         }
-        let terms = self.shared.lock().terms.clone();
+        self.applier.reload();
+        let terms = self.applier.terms();
         self.consensus.log_mut().restart(terms);
         self.receiver.clear()?;
         self.replacement.done();

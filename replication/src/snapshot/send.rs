@@ -205,19 +205,19 @@ impl Replica {
     /// A peer whose state is corrupt wants a checkpoint that goes up to `index`; its log is sound, so the
     /// consensus does not know.
     pub(crate) fn state_wanted(&mut self, from: ReplicaId, index: Index, output: &mut Output) {
-        if !self.consensus.is_leader() || !self.shared.lock().membership.contains(from) {
+        if !self.consensus.is_leader() || !self.applier.membership().contains(from) {
             return;
         }
         self.sender.corrupt.insert(from);
         if self.lacks_state() {
             return;
         }
-        if self.db().flushed() >= index {
+        if self.applier.flushed() >= index {
             self.begin_sending(from, output);
         }
         if !self.sender.sending.contains_key(&from) {
             // It asks again, and what is applied will be in tables then.
-            self.db().request_flush();
+            self.applier.request_flush();
         }
     }
 
@@ -254,7 +254,7 @@ impl Replica {
         self.sender.budget = (rate + self.sender.budget.max(-debt_max)).min(rate);
         let again = 2 * u64::from(self.options.heartbeat_ticks);
         let patience = PATIENCE_ELECTIONS * u64::from(self.options.election_ticks);
-        let (progress, flushed) = (self.consensus.progress(), self.db().flushed());
+        let (progress, flushed) = (self.consensus.progress(), self.applier.flushed());
         self.sender.follow(&progress, flushed, patience);
         let peers: Vec<ReplicaId> = self.sender.sending.keys().copied().collect();
         for peer in peers {

@@ -13,12 +13,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 use strandline_engine::Index;
 use strandline_replication::{
-    Body, Error, Event, Outcome, Output, RejectReason, Replica, ReplicaId, Role, Term,
+    ApplyTask, Body, Error, Event, Outcome, Output, RejectReason, Replica, ReplicaId, Role, Term,
     decode_shared, encode,
 };
 use tokio::sync::oneshot;
@@ -73,6 +73,8 @@ pub struct Driver {
     /// How this node does.
     pub(super) health: Health,
     output: Output,
+    /// Feeds the apply thread, while the driver runs.
+    tasks: Option<Sender<ApplyTask>>,
 }
 
 /// Where the tokens of this life begin. No two lives share any: what was forwarded before a restart may be
@@ -121,6 +123,7 @@ impl Driver {
             role,
             health,
             output: Output::default(),
+            tasks: None,
         }
     }
 
@@ -128,6 +131,12 @@ impl Driver {
     pub fn run(mut self) {
         let _gone = Gone(self.group.clone());
         health::note_opening(&self.replica);
+        let (tasks, queue) = channel::<ApplyTask>();
+        self.tasks = Some(tasks);
+        let group = self.group.clone();
+        let apply = move || queue.iter().for_each(|task| group.send(Input::Applied(task.run())));
+        // If the thread cannot start, the first task is dropped, which stops the replica.
+        let applier = std::thread::Builder::new().name("apply".into()).spawn(apply);
         let mut next_tick = Instant::now() + TICK;
         loop {
             let wait = next_tick.saturating_duration_since(Instant::now());
@@ -150,6 +159,8 @@ impl Driver {
             }
         }
         self.transfer_leadership();
+        self.tasks = None;
+        let _ = applier.map(std::thread::JoinHandle::join);
     }
 
     pub(super) fn finish_round(&mut self, next_tick: &mut Instant) {
@@ -205,6 +216,7 @@ impl Driver {
                 self.long.remove(&peer);
                 self.step(Event::Lost(peer));
             }
+            Input::Applied(result) => self.step(Event::Applied(result)),
             Input::Silent(peer) => self.forwarded.hurry(peer),
             // What has become durable is looked at in every round.
             Input::LogMoved | Input::Stop => {}
@@ -302,6 +314,9 @@ impl Driver {
         self.replica.set_time(clock::steady_us());
         let failed = self.replica.step(event, &mut output);
         self.note_failure(failed);
+        if let (Some(task), Some(tasks)) = (output.apply.take(), &self.tasks) {
+            let _ = tasks.send(task);
+        }
         self.send(&output);
         for outcome in output.outcomes.drain(..) {
             self.take_outcome(outcome);

@@ -46,6 +46,8 @@ pub enum Input {
     Silent(ReplicaId),
     /// The log's durable position has moved.
     LogMoved,
+    /// The apply thread has finished a task.
+    Applied(strandline_replication::Applied),
     /// Something an operator wants; told what became of it.
     Command(Command, oneshot::Sender<Result<(), String>>),
     /// The node stops.

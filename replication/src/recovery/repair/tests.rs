@@ -43,7 +43,7 @@ fn who_is_wounded_while_it_runs_keeps_what_it_has_applied() {
     replica.give_up_log(ReplicaId(2), term).unwrap();
     assert_eq!((replica.db().applied(), replica.consensus.log().last()), (applied, applied.0));
     assert_eq!(replica.hard.get().recovery_status, RecoveryStatus::RecoveringTail);
-    replica.step(Event::Tick, &mut Output::default()).unwrap();
+    replica.step_and_apply(Event::Tick, &mut Output::default()).unwrap();
 }
 
 /// A leader that took too long over a part of what is missing was taken for one that has no more, and the log was given up.

@@ -52,6 +52,8 @@ pub(crate) struct Log {
     has_holes: bool,
     /// Whether a read has failed.
     has_failed_read: Cell<bool>,
+    /// Whether an append failed for lack of space.
+    was_full: bool,
 }
 
 struct Cached {
@@ -98,6 +100,10 @@ impl Log {
     /// Whether a read has failed since this was asked last.
     pub(crate) fn take_failed_read(&self) -> bool {
         self.has_failed_read.take()
+    }
+
+    pub(crate) fn take_full(&mut self) -> bool {
+        std::mem::take(&mut self.was_full)
     }
 
     pub(crate) fn note_failed_read(&self) {
@@ -163,8 +169,7 @@ impl Log {
             Ok(Some(_)) => {}
             Ok(None) => return Ok(Appended::Wait),
             Err(error) if error.is_full() => {
-                // The log lets go of what is in tables. What came to nothing never filled one.
-                self.db.request_room();
+                self.was_full = true;
                 return Ok(Appended::Full);
             }
             Err(error) => return Err(error.into()),

@@ -28,6 +28,7 @@ impl Log {
             bytes: 0,
             marks: VecDeque::new(),
             has_holes: false,
+            was_full: false,
             has_failed_read: Cell::new(false),
             db,
         };

@@ -175,7 +175,7 @@ fn no_message_stops_a_replica() {
             let to = ReplicaId(if random.chance(20) { 9 } else { victim });
             let envelope = Envelope { from: ReplicaId(from), to, group: 1, message };
             let event = if random.chance(200) { Event::Tick } else { Event::Received(envelope) };
-            match replica.step(event, &mut Output::default()) {
+            match replica.step_and_apply(event, &mut Output::default()) {
                 Ok(()) => {}
                 Err(strandline_replication::Error::Message { .. }) => refused += 1,
                 Err(error) => panic!("{context}: {error}"),

@@ -1,5 +1,6 @@
 //! Elections, proposals, reads and message validation.
 
+mod apply;
 mod basics;
 mod invalid_messages;
 mod lag;

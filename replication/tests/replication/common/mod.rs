@@ -19,14 +19,14 @@ use std::sync::Arc;
 
 use strandline_engine::Index;
 use strandline_replication::{
-    Envelope, Error, Event, Options, Outcome, Output, RejectReason, Replica, ReplicaId, Request,
-    Role, decode, encode,
+    ApplyTask, Envelope, Error, Event, Options, Outcome, Output, RejectReason, Replica, ReplicaId,
+    Request, Role, decode, encode,
 };
 use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::disk::simulated::Random;
 
 pub use members::set;
-pub use recorder::{Applied, Once, Recorder, Taken, command, options, voters};
+pub use recorder::{Applied, BEFORE_APPLY, Once, Recorder, Taken, command, options, voters};
 
 pub const DIR: &str = "/store";
 
@@ -45,6 +45,10 @@ pub struct Node {
     pub stopped: Option<Error>,
     /// Whether a test damages its state; else one that is corrupt is a bug.
     pub rots: bool,
+    /// The apply task that has not run yet.
+    pub task: Option<ApplyTask>,
+    /// The result of a task that has run, until it is reported.
+    pub result: Option<strandline_replication::Applied>,
 }
 
 pub struct Cluster {
@@ -65,6 +69,11 @@ pub struct Cluster {
     pub paused: u64,
     /// The node whose durable writes do not end; 0 for none.
     pub hangs: u64,
+    /// The chance, per mille, that an apply task makes progress at each opportunity. At 1000 a task
+    /// runs as soon as it is issued.
+    pub apply_speed: u32,
+    /// The node whose apply tasks do not run; 0 for none.
+    pub apply_hangs: u64,
     pub token: u64,
     /// Rounds, where a test counts them.
     pub ticks: u64,
@@ -113,6 +122,8 @@ impl Cluster {
             slow: 0,
             paused: 0,
             hangs: 0,
+            apply_speed: 1000,
+            apply_hangs: 0,
             token: 0,
             ticks: 0,
             proposed: BTreeMap::new(),
@@ -142,6 +153,8 @@ impl Cluster {
             noted: 0,
             stopped: None,
             rots: false,
+            task: None,
+            result: None,
         };
         self.nodes.insert(id, node);
         self.open(id).unwrap();
@@ -163,6 +176,7 @@ impl Cluster {
         node.disk.set_stepped(false);
         node.applied = Applied::default();
         node.noted = 0;
+        (node.task, node.result) = (None, None);
         let applied = node.applied.clone();
         let machine = Recorder { applied, once, count: 0 };
         let disk = node.disk.mount();
@@ -184,7 +198,7 @@ impl Cluster {
             true => node.disk.power_cut(),
             false => node.disk.kill(),
         }
-        node.replica = None;
+        (node.replica, node.task, node.result) = (None, None, None);
         node.outcomes.clear();
         // A reader that asked a dead process will not be answered.
         self.queue.retain(|envelope| envelope.from.0 != id || power_cut);
@@ -227,6 +241,32 @@ impl Cluster {
         for outcome in output.outcomes {
             self.outcome(id, outcome);
         }
+        if let Some(task) = output.apply {
+            assert!(self.node(id).task.replace(task).is_none(), "one task at a time");
+            if self.apply_speed == 1000 {
+                self.turn_applier(id);
+            }
+        }
+    }
+
+    /// Runs a node's apply task and reports the result. Each happens with chance `apply_speed`, so
+    /// the replica is also stepped while its store is ahead of what it knows.
+    pub fn turn_applier(&mut self, id: u64) {
+        if id == self.apply_hangs {
+            return;
+        }
+        if self.nodes[&id].task.is_some() && self.applier_is_ready() {
+            let node = self.node(id);
+            node.result = node.task.take().map(ApplyTask::run);
+        }
+        if self.nodes[&id].result.is_some() && self.applier_is_ready() {
+            let result = self.node(id).result.take().unwrap();
+            self.step(id, Event::Applied(result));
+        }
+    }
+
+    fn applier_is_ready(&mut self) -> bool {
+        self.apply_speed == 1000 || self.random.chance(self.apply_speed)
     }
 
     fn outcome(&mut self, id: u64, outcome: Outcome) {
@@ -408,6 +448,9 @@ impl Cluster {
         for _ in 0..3 {
             self.deliver();
             self.turn_disks();
+            for id in self.nodes.keys().copied().collect::<Vec<_>>() {
+                self.turn_applier(id);
+            }
         }
     }
 

@@ -1,6 +1,7 @@
 //! What the replicas of a cluster are made of: their machine, entries, members and settings.
 #![allow(clippy::unwrap_used)]
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -14,6 +15,11 @@ pub type Applied = Arc<Mutex<BTreeMap<u64, (u64, Vec<u8>)>>>;
 
 /// At which index each command was executed that may be executed once only.
 pub type Once = Arc<Mutex<BTreeMap<Vec<u8>, u64>>>;
+
+thread_local! {
+    /// Called once, before the next command that this thread applies.
+    pub static BEFORE_APPLY: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
+}
 
 /// Sets a key to the index for each command, and writes down what it was given.
 pub struct Recorder {
@@ -34,6 +40,9 @@ impl StateMachine for Recorder {
         entry: &Entry<'_>,
         changes: &mut Changes<'_>,
     ) -> strandline_engine::Result<()> {
+        if let Some(hook) = BEFORE_APPLY.take() {
+            hook();
+        }
         self.count += 1;
         if entry.command.starts_with(b"once") {
             let mut once = self.once.lock().unwrap();

@@ -35,6 +35,7 @@ pub fn run(seed: u64) -> (usize, u64) {
     cluster.duplication = fault(&mut cluster, 200);
     cluster.reordering = fault(&mut cluster, 1000);
     cluster.disk_speed = 1000 - fault(&mut cluster, 900);
+    cluster.apply_speed = [1000, 500, 100][usize::try_from(seed / 6 % 3).unwrap()];
     let crashes = fault(&mut cluster, 40);
     let partitions = fault(&mut cluster, 40);
     let transfers = fault(&mut cluster, 40);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::{Batch, Changes, Entry, Index, KeyspaceId, StateMachine};
 use strandline_replication::{
-    Event, Member, MemberRole, Options, Outcome, Output, Replica, ReplicaId, Role,
+    ApplyTask, Event, Member, MemberRole, Options, Outcome, Output, Replica, ReplicaId, Role,
 };
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
@@ -61,6 +61,13 @@ fn run(
     let tick = Duration::from_millis(10);
     let mut next_tick = Instant::now() + tick;
     let mut output = Output::default();
+    let (tasks, queue) = channel::<ApplyTask>();
+    let own = network[usize::try_from(replica.hard_state().id.0 - 1).unwrap()].clone();
+    let applier = std::thread::spawn(move || {
+        for task in queue {
+            let _ = own.send(Told::Event(Event::Applied(task.run())));
+        }
+    });
     loop {
         let event = match inbox.recv_timeout(next_tick.saturating_duration_since(Instant::now())) {
             Ok(Told::Event(event)) => event,
@@ -69,6 +76,8 @@ fn run(
                 Event::Tick
             }
             Ok(Told::Stop) | Err(RecvTimeoutError::Disconnected) => {
+                drop(tasks);
+                applier.join().unwrap();
                 let end = (replica.db().applied(), replica.db().digest().unwrap());
                 replica.close().unwrap();
                 return end;
@@ -81,6 +90,9 @@ fn run(
             if !cut.load(Ordering::Relaxed) {
                 let _ = network[to].send(Told::Event(Event::Received(envelope)));
             }
+        }
+        if let Some(task) = output.apply.take() {
+            tasks.send(task).unwrap();
         }
         outcomes.lock().unwrap().append(&mut output.outcomes);
     }

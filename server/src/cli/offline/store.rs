@@ -26,11 +26,10 @@ pub(crate) struct StoreArgs {
 }
 
 impl StoreArgs {
-
     /// The command line of a verb for the same store, to be pasted into a shell.
     pub(crate) fn command(&self, verb: &str) -> String {
         format!("strandline {verb} {}", quoted(&self.dir))
-}
+    }
 }
 
 /// See the module's documentation.
