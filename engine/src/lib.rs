@@ -3,63 +3,41 @@
 //! Below it [`Engine`] is the state: deterministic, advanced by entries of the log, kept in memtables and tables. A [`StateMachine`]
 //! executes commands of a program's own, alike on every replica.
 
-mod adoption;
-mod background;
-mod batch;
-mod changes;
-mod checkpoint;
-mod commit;
 mod compaction;
 mod db;
-mod driving;
-mod engine;
 mod error;
-mod flush;
-#[doc(hidden)]
-pub mod fuzzing;
-mod hollow;
-mod iter;
-mod key;
-mod keyspace;
-mod keyspace_entry;
-mod machine;
 mod manifest;
 mod memtable;
 mod options;
-mod read;
-mod replicated;
-mod scrub;
+mod recovery;
 mod stats;
 mod table;
+mod tree;
+mod types;
 mod value;
-mod verify;
-mod verify_state;
-mod view;
-mod work;
 
-#[cfg(test)]
-mod tests;
-
-pub use adoption::{CheckpointInstall, InstallProgress};
-pub use batch::{Batch, Op};
-pub use changes::Changes;
-pub use checkpoint::{Checkpoint, CheckpointFile};
-pub use compaction::pacing::PRESSURE_MAX;
+pub use compaction::backpressure::PRESSURE_MAX;
+pub use db::changes::Changes;
 pub use db::{Commit, Db, DbOptions, Durability, group_dir, log_dir, state_dir};
-pub use engine::Engine;
 pub use error::{Error, Result};
-pub use keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX};
-pub use keyspace_entry::{create as keyspace_create_entry, drop as keyspace_drop_entry};
-pub use machine::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Skipped, StateMachine};
 pub use manifest::inspect_manifest;
 pub use options::Options;
-pub use read::{Direction, Pair, Range, Read, Value};
+pub use recovery::checkpoint::{Checkpoint, CheckpointFile};
+pub use recovery::install::{CheckpointInstall, InstallProgress};
+pub use recovery::verify::VerifyReport;
+pub use recovery::verify_state::verify_state;
 pub use stats::{LevelStats, Stats, ValueFileStats};
+#[doc(hidden)]
+pub use table::fuzzing;
 pub use table::{Compression, inspect as inspect_table};
-pub use verify::VerifyReport;
-pub use verify_state::verify_state;
-pub use view::View;
-pub use work::Worked;
+pub use tree::engine::Engine;
+pub use tree::view::View;
+pub use tree::work::Worked;
+pub use types::batch::{Batch, Op};
+pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Skipped, StateMachine};
+pub use types::keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX};
+pub use types::keyspace_entry::{create as keyspace_create_entry, drop as keyspace_drop_entry};
+pub use types::read::{Direction, Pair, Range, Read, Value};
 
 /// Place of an entry in the log; also the version number of what the entry wrote. Counted from 1;
 /// 0 is before the first.

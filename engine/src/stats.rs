@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::Engine;
-use crate::engine::{LIST_IS_SOUND, TEXT_IS_SOUND};
 use crate::memtable::Memtable;
+use crate::tree::engine::{LIST_IS_SOUND, TEXT_IS_SOUND};
 
 /// What the engine has done since it was opened.
 #[derive(Debug, Default)]

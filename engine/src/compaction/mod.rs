@@ -6,7 +6,7 @@
 //! any point. Which tables come next is decided by the [`picker`], in [`turns`] with value files; how writers are slowed down when
 //! work piles up, by [`pacing`].
 //!
-//! A [rewrite](crate::value::rewrite) of value files is a compaction, too: it keeps what the tables point at.
+//! A [rewrite](crate::compaction::rewrite) of value files is a compaction, too: it keeps what the tables point at.
 //!
 //! It is run in slices: whoever has time to spare calls [`Compaction::step`]. One compaction runs at
 //! a time, beside flushes, which only add newer tables to level 0. So what is below and beside its
@@ -17,23 +17,26 @@ use std::sync::Arc;
 
 use strandline_wal::canary;
 
-use crate::iter::Cursor;
-use crate::iter::level::LevelCursor;
-use crate::iter::merge::MergeCursor;
-use crate::key::Cell;
+use crate::compaction::merge_cursor::MergeCursor;
 use crate::manifest::VALUES;
 use crate::manifest::edit::Edit;
+use crate::manifest::level_cursor::LevelCursor;
 use crate::manifest::version::Version;
 use crate::table::Table;
+use crate::types::cursor::Cursor;
+use crate::types::key::Cell;
 use crate::value::garbage::Meter;
 use crate::{Index, Result};
 
-pub(crate) mod merge;
-pub(crate) mod pacing;
+pub(crate) mod backpressure;
+pub(crate) mod flush;
+pub(crate) mod merge_cursor;
+pub(crate) mod output;
 pub(crate) mod picker;
-pub(crate) mod turns;
+pub(crate) mod rewrite;
+pub(crate) mod scheduler;
 
-use merge::{Below, Older, Place, Retention, Sink};
+use output::{Below, Older, Place, Retention, Sink};
 use picker::{BELOW_TABLES_MAX, Inputs};
 
 /// A compaction under way.

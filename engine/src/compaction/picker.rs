@@ -17,11 +17,11 @@
 //! merged among themselves, as a universal compaction does: lookups get cheaper at once, and level 1
 //! is then rewritten once for all of them.
 
-use crate::keyspace::Keyspaces;
 use crate::manifest::LEVELS;
 use crate::manifest::version::Shape;
 use crate::memtable::keyspace_of;
 use crate::table::{TableId, TableMeta};
+use crate::types::keyspace::Keyspaces;
 use crate::{KeyspaceId, Options};
 
 /// Each level is this many times as large as the one above it.
@@ -264,7 +264,7 @@ fn least_below<'a>(level: &[&'a TableMeta], next: &[&'a TableMeta]) -> Option<&'
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::full_key;
+    use crate::types::key::full_key;
     use crate::{Index, KeyspaceId};
 
     const TABLE_SIZE: u64 = 4;

@@ -8,8 +8,8 @@ use strandline_wal::disk::{Disk, RealDisk};
 use strandline_wal::{Lsn, Options as WalOptions, Recovery, Wal};
 
 use super::{Commit, Db, DbOptions, Inner};
-use crate::background::Background;
-use crate::commit::{Committer, panicked};
+use crate::db::background::Background;
+use crate::db::commit::{Committer, panicked};
 use crate::{Changes, Engine, Entry, Error, Index, Result, StateMachine, Worked};
 
 /// A store without commands of its own: batches only.

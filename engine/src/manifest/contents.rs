@@ -7,8 +7,8 @@ use super::edit::{Edit, Flushed};
 use super::replay::NUMBER_MAX;
 use super::{LEVELS, VALUES};
 use crate::Index;
-use crate::keyspace::Keyspaces;
 use crate::table::{TableId, TableMeta};
+use crate::types::keyspace::Keyspaces;
 use crate::value::garbage::Usage;
 
 /// Tables in one edit of a snapshot: keeps a record far below the largest payload even if all keys

@@ -16,9 +16,9 @@
 
 use super::VALUES;
 use super::replay::NUMBER_MAX;
-use crate::compaction::merge::Written;
-use crate::keyspace::{KEYSPACE_NAME_LEN_MAX, Keyspace};
+use crate::compaction::output::Written;
 use crate::table::{TableId, TableMeta};
+use crate::types::keyspace::{KEYSPACE_NAME_LEN_MAX, Keyspace};
 use crate::value::garbage::Usage;
 use crate::{Index, KEY_LEN_MAX, KeyspaceId};
 
@@ -34,7 +34,7 @@ pub(crate) const MACHINE_STATE_LEN_MAX: usize = 8 << 20;
 /// More than any value file holds, and so little that sums do not overflow.
 const USAGE_BYTES_MAX: u64 = 1 << 40;
 /// The longest full key, in bytes.
-const FULL_KEY_LEN_MAX: usize = crate::key::KEYSPACE_LEN + KEY_LEN_MAX;
+const FULL_KEY_LEN_MAX: usize = crate::types::key::KEYSPACE_LEN + KEY_LEN_MAX;
 
 /// Where a record of the manifest belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -287,7 +287,9 @@ fn decode_table(input: &mut Input<'_>) -> Result<(u8, TableMeta), String> {
     if smallest > largest || index_min > index_max {
         return Err(format!("table {} with bounds in the wrong order", id.0));
     }
-    if smallest.len() < crate::key::KEYSPACE_LEN || largest.len() < crate::key::KEYSPACE_LEN {
+    if smallest.len() < crate::types::key::KEYSPACE_LEN
+        || largest.len() < crate::types::key::KEYSPACE_LEN
+    {
         return Err(format!("table {} with a key that is too short", id.0));
     }
     let table = TableMeta {

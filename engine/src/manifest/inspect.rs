@@ -137,7 +137,7 @@ fn place_of(level: u8) -> String {
 /// A full key, shortened: the keyspace and the start of the user's key.
 fn key(full_key: &[u8]) -> String {
     const SHOWN: usize = 24;
-    let (keyspace, key) = full_key.split_at(crate::key::KEYSPACE_LEN.min(full_key.len()));
+    let (keyspace, key) = full_key.split_at(crate::types::key::KEYSPACE_LEN.min(full_key.len()));
     let number = keyspace.iter().fold(0_u32, |number, byte| (number << 8) | u32::from(*byte));
     let dots = if key.len() > SHOWN { ".." } else { "" };
     format!("{number}:\"{}{dots}\"", key.get(..SHOWN).unwrap_or(key).escape_ascii())

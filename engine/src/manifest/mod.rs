@@ -31,6 +31,7 @@ use crate::{Error, Result};
 pub(crate) mod contents;
 pub(crate) mod edit;
 mod inspect;
+pub(crate) mod level_cursor;
 pub(crate) mod replay;
 pub(crate) mod version;
 

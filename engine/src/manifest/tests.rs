@@ -12,7 +12,7 @@ use crate::table::{TableId, TableMeta};
 const DIR: &str = "/engine";
 
 fn open(disk: &Arc<SimulatedDisk>) -> Result<Manifest> {
-    crate::tests::switch_on_canary();
+    crate::tree::tests::switch_on_canary();
     let disk: Arc<dyn Disk> = disk.mount();
     disk.create_dir_all(Path::new(DIR))?;
     let names = disk.list(Path::new(DIR))?;

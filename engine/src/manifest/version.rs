@@ -13,10 +13,10 @@ use std::sync::Arc;
 use super::contents::Contents;
 use super::edit::Edit;
 use super::{LEVELS, VALUES};
-use crate::iter::Cursor;
-use crate::iter::level::LevelCursor;
-use crate::keyspace::Keyspaces;
+use crate::manifest::level_cursor::LevelCursor;
 use crate::table::{Found, Table, TableId, TableMeta};
+use crate::types::cursor::Cursor;
+use crate::types::keyspace::Keyspaces;
 use crate::value::file::ValueFiles;
 use crate::{Index, Result};
 

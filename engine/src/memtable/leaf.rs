@@ -12,7 +12,7 @@
 use std::cmp::Ordering as Order;
 use std::sync::Arc;
 
-use crate::key::{CellKind, compare};
+use crate::types::key::{CellKind, compare};
 use crate::{Index, Value};
 
 /// A leaf is split when it has so many cells. Larger leaves make a smaller directory, and more to move

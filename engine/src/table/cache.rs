@@ -17,7 +17,7 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use super::findings::Findings;
+use super::corruption_log::Findings;
 
 /// Locks of a large cache: many more than threads that read at once.
 const SHARDS_MAX: usize = 16;

@@ -2,15 +2,15 @@
 //!
 //! The cursor holds the block it is in and the whole key of its cell. Forward, the next key is made
 //! from this one. Backward, keys cannot be unmade: the cursor goes to the restart before its cell and
-//! walks up to it. See [`crate::iter`] for the contract.
+//! walks up to it. See [`crate::types::cursor`] for the contract.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::block::{Block, EncodedCell, Malformed};
+use super::format::block::{Block, EncodedCell, Malformed};
 use super::reader::{BlockBytes, Table};
-use crate::iter::Cursor;
-use crate::key::{Cell, CellKind};
+use crate::types::cursor::Cursor;
+use crate::types::key::{Cell, CellKind};
 use crate::{Index, Result, Value};
 
 /// A cursor over one table.

@@ -4,8 +4,8 @@
 //! always leave the same remainder: so that of the file shows corruption, and is the same for all sound tables whose sections
 //! are equally long. The digest is taken over the checksums of the blocks, by other arithmetic.
 
+use super::format::trailer::{self, TRAILER_LEN};
 use super::reader::Table;
-use super::trailer::{self, TRAILER_LEN};
 use crate::Result;
 
 /// Of the blocks so far.

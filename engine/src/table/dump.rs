@@ -11,11 +11,11 @@ use std::sync::Arc;
 use strandline_wal::disk::Disk;
 
 use super::TableId;
-use super::block::Block;
-use super::corruption::Corruption;
-use super::footer::{FOOTER_LEN, Footer, HEADER_LEN, decode_header};
+use super::format::block::Block;
+use super::format::corruption::Corruption;
+use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, decode_header};
+use super::format::trailer::{self, Extent, TRAILER_LEN};
 use super::reader::Parts;
-use super::trailer::{self, Extent, TRAILER_LEN};
 use crate::Result;
 
 /// Cells shown at most; the text is meant for a person. All blocks are checked in any case.
@@ -141,7 +141,10 @@ impl Dump<'_> {
         }
     }
 
-    fn block_cells(&mut self, decoded: &[u8]) -> std::result::Result<(), super::block::Malformed> {
+    fn block_cells(
+        &mut self,
+        decoded: &[u8],
+    ) -> std::result::Result<(), super::format::block::Malformed> {
         let block = Block::new(decoded)?;
         let (mut offset, mut key) = (0, Vec::new());
         while offset < block.cells_len() {

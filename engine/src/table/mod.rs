@@ -35,30 +35,19 @@
 //! [`properties`] and [`footer`]. [`reader`] goes the other way, with the [`cache`] in between;
 //! [`cursor`] walks, [`verify`] checks, [`dump`] shows.
 
-mod block;
 mod cache;
-mod corruption;
+mod corruption_log;
 mod cursor;
 mod digest;
 mod dump;
-mod filter;
-mod findings;
-mod footer;
-mod index;
-mod properties;
+mod format;
+pub mod fuzzing;
 mod reader;
-mod trailer;
 mod verify;
 mod writer;
 
 #[cfg(test)]
-mod corruption_tests;
-#[cfg(test)]
-mod crash_tests;
-#[cfg(test)]
-mod golden_tests;
-#[cfg(test)]
-mod model_tests;
+mod tests;
 
 use crate::Index;
 
@@ -66,10 +55,10 @@ pub(crate) use cache::BlockCache;
 pub(crate) use cursor::TableCursor;
 pub use dump::inspect;
 // One hash per lookup, for all tables that are asked: see `Table::get_hashed`.
-pub(crate) use filter::hash;
+pub(crate) use format::filter::hash;
+pub use format::trailer::Compression;
 pub(crate) use reader::meta_of;
 pub(crate) use reader::{Found, Table};
-pub use trailer::Compression;
 pub(crate) use writer::TableWriter;
 
 /// Names a table. Numbers are given by the manifest and never used again.

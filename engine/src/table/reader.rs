@@ -12,16 +12,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use strandline_wal::disk::{Disk, Map, twice};
 
-use super::block::{Block, Malformed, common_prefix_len};
 use super::cache::DecodedBlock;
-use super::corruption::Corruption;
 use super::cursor::TableCursor;
-use super::filter::Filter;
-use super::footer::{FOOTER_LEN, Footer, HEADER_LEN, decode_header};
-use super::index::BlockIndex;
-use super::trailer::{self, Compression, Extent};
-use super::{BlockCache, TableId, TableMeta, file_name, properties};
-use crate::key::CellKind;
+use super::format::block::{Block, Malformed, common_prefix_len};
+use super::format::corruption::Corruption;
+use super::format::filter::Filter;
+use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, decode_header};
+use super::format::index::BlockIndex;
+use super::format::properties;
+use super::format::trailer::{self, Compression, Extent};
+use super::{BlockCache, TableId, TableMeta, file_name};
+use crate::types::key::CellKind;
 use crate::{Index, Result, Value};
 
 /// What a lookup found.
@@ -154,7 +155,7 @@ impl Table {
     ///
     /// If the block that would hold it is corrupt.
     pub(crate) fn get(&self, full_key: &[u8], at: Index) -> Result<Option<Found>> {
-        self.get_hashed(full_key, super::filter::hash(full_key), at)
+        self.get_hashed(full_key, super::format::filter::hash(full_key), at)
     }
 
     /// As [`get`](Table::get), with the key's [`hash`](super::hash), which serves all tables.

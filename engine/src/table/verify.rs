@@ -4,12 +4,12 @@
 //! blocks are read past the cache, whether they were checked before or not. One corrupt block ends
 //! the check: its error names the place, and the table has to be replaced as a whole anyway.
 
-use super::block::{Block, EncodedCell};
-use super::corruption::Corruption;
-use super::filter;
-use super::footer::decode_header;
+use super::format::block::{Block, EncodedCell};
+use super::format::corruption::Corruption;
+use super::format::filter;
+use super::format::footer::decode_header;
 use super::reader::{Parts, Table};
-use crate::key::{CellKind, compare};
+use crate::types::key::{CellKind, compare};
 use crate::{Index, Result};
 
 /// What has been seen of a table's cells.

@@ -17,14 +17,15 @@ use std::sync::Arc;
 use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_output_size};
 use strandline_wal::disk::{Disk, File, OpenMode};
 
-use super::block::BlockBuilder;
 use super::digest::Digest;
-use super::filter::{self, FilterBuilder};
-use super::footer::{FOOTER_LEN, Footer, HEADER_LEN, encode_header};
-use super::index::IndexBuilder;
-use super::trailer::{self, Compression, Extent};
-use super::{TableId, TableMeta, TableOptions, file_name, properties};
-use crate::key::{Cell, CellKind, KEYSPACE_LEN, compare};
+use super::format::block::BlockBuilder;
+use super::format::filter::{self, FilterBuilder};
+use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, encode_header};
+use super::format::index::IndexBuilder;
+use super::format::properties;
+use super::format::trailer::{self, Compression, Extent};
+use super::{TableId, TableMeta, TableOptions, file_name};
+use crate::types::key::{Cell, CellKind, KEYSPACE_LEN, compare};
 use crate::value::pointer;
 use crate::{Index, KEY_LEN_MAX, Result, VALUE_LEN_MAX};
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::garbage::Usage;
-use crate::compaction::merge::Written;
+use crate::compaction::output::Written;
 use crate::table::{Table, TableId, TableMeta};
 use crate::{Index, Result};
 

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use super::file::ValueFiles;
 use super::pointer;
-use crate::key::{Cell, CellKind};
 use crate::table::TableId;
+use crate::types::key::{Cell, CellKind};
 
 /// What a value file holds, in bytes of full keys and values before compression.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -20,5 +20,4 @@
 pub(crate) mod file;
 pub(crate) mod garbage;
 pub(crate) mod pointer;
-pub(crate) mod rewrite;
 pub(crate) mod separation;

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use super::garbage::weight;
-use crate::key::{Cell, CellKind};
 use crate::manifest::version::{Version, table_for};
 use crate::table::{self, Table};
+use crate::types::key::{Cell, CellKind};
 use crate::{Error, Index, Result, Value};
 
 /// The pointer to this value.

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::key::{Cell, CellKind};
-use crate::keyspace::Keyspaces;
 use crate::memtable::keyspace_of;
+use crate::types::key::{Cell, CellKind};
+use crate::types::keyspace::Keyspaces;
 use crate::{KeyspaceId, Options};
 
 /// From which length on a value is large, for each keyspace.

@@ -41,7 +41,7 @@ impl Replica {
         options.validate()?;
         options.db.commit = match options.is_witness {
             true => Commit::WithoutState,
-            false => Commit::WhenTold,
+            false => Commit::External,
         };
         let group_dir = group_dir(dir);
         disk.create_dir_all(&group_dir)?;

@@ -411,7 +411,7 @@ mod tests {
 
     fn open() -> Log {
         let mut options =
-            DbOptions { commit: Commit::WhenTold, background: false, ..DbOptions::default() };
+            DbOptions { commit: Commit::External, background: false, ..DbOptions::default() };
         options.wal.segment_size = 4 << 20;
         let disk = SimulatedDisk::new(1);
         let db = Db::open_with(disk, Path::new("/store"), options, Box::new(NoCommands)).unwrap();

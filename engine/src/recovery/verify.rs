@@ -1,0 +1,143 @@
+//! Verification: reading everything and checking every checksum.
+//!
+//! Nothing is repaired and nothing stops at the first corruption: whoever runs this wants the whole list.
+//! Reads and writes go on meanwhile.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::manifest::replay::{corruption, replay};
+use crate::manifest::version::Version;
+use crate::manifest::{read_current, read_file};
+use crate::table::{Table, TableId};
+use crate::types::cursor::Cursor;
+use crate::types::key::CellKind;
+use crate::value::pointer;
+use crate::{Engine, Error, Index, Result};
+
+/// What a verification looked at, and what is wrong.
+#[derive(Debug, Default)]
+pub struct VerifyReport {
+    /// Tables and value files that were read whole.
+    pub tables: u64,
+    /// What those tables checked, summed: blocks or bytes, as tables count.
+    pub checked: u64,
+    /// Whether the manifest was read; it is not while it cannot be trusted (after a failed write).
+    pub manifest: bool,
+    /// Everything up to here is in tables, by the manifest: the log is not asked for it. 0 without one.
+    pub flushed: Index,
+    /// Every corruption that was found.
+    pub corruption: Vec<Error>,
+}
+
+impl VerifyReport {
+    /// Whether nothing is corrupt.
+    pub fn is_clean(&self) -> bool {
+        self.corruption.is_empty()
+    }
+
+    /// Takes in what the verification of one table has come to.
+    pub(crate) fn add(&mut self, verified: Result<u64>) {
+        self.tables += 1;
+        match verified {
+            Ok(checked) => self.checked += checked,
+            Err(error) => self.corruption.push(error),
+        }
+    }
+
+    /// Follows every pointer of `version`, and counts what they stand for. Not if something is corrupt: that would be listed
+    /// once more.
+    pub(crate) fn check_pointers(&mut self, version: &Version) {
+        if !self.is_clean() {
+            return;
+        }
+        let mut live = BTreeMap::new();
+        let tables = version.levels.iter().flat_map(|level| level.iter());
+        self.corruption
+            .extend(tables.filter_map(|table| follow_all(version, table, &mut live).err()));
+        if !self.is_clean() {
+            return;
+        }
+        for file in version.values.all() {
+            let found = live.get(&file.table.meta().id).copied().unwrap_or(0);
+            self.corruption.extend(check_pointed(&file.table, file.usage.live(), found).err());
+        }
+    }
+}
+
+/// Follows the pointers of one table, and adds what they stand for to `live`, by value file.
+fn follow_all(
+    version: &Version,
+    table: &Arc<Table>,
+    live: &mut BTreeMap<TableId, u64>,
+) -> Result<()> {
+    let (mut cursor, mut pointed) = (table.cursor_past_cache(), 0);
+    cursor.first()?;
+    while let Some(cell) = cursor.cell() {
+        if cell.kind == CellKind::Pointer {
+            version.follow(cell.key, cell.index, cell.value)?;
+            let file = version.values.covering(cell.index).expect("the value was found");
+            *live.entry(file.table.meta().id).or_default() += pointer::pointed(&cell);
+            pointed += pointer::pointed(&cell);
+        }
+        cursor.next()?;
+    }
+    check_pointed(table, table.meta().pointed, pointed)
+}
+
+fn check_pointed(table: &Table, expected: u64, found: u64) -> Result<()> {
+    if expected == found {
+        return Ok(());
+    }
+    let expected = format!("{expected} bytes behind pointers, as the manifest says");
+    Err(table.corrupt_as_a_whole(expected, found.to_string()))
+}
+
+impl Engine {
+    /// Reads every table and the manifest, and checks all checksums, and that each pointer has its value.
+    ///
+    /// # Errors
+    ///
+    /// None of its own at present: corruption, and what cannot be read, is listed in the report.
+    pub fn verify(&self) -> Result<VerifyReport> {
+        let mut report = VerifyReport::default();
+        if let Err(error) = self.verify_manifest(&mut report) {
+            report.corruption.push(error);
+        }
+        let view = self.view();
+        if let Err(error) = view.state().check() {
+            report.corruption.push(error);
+        }
+        let version = &view.state().version;
+        for table in version.tables() {
+            report.add(table.verify());
+        }
+        report.check_pointers(version);
+        Ok(report)
+    }
+
+    fn verify_manifest(&self, report: &mut VerifyReport) -> Result<()> {
+        let manifest = self.manifest();
+        if !manifest.is_confirmed() {
+            return Ok(());
+        }
+        let path = manifest.path();
+        let named = read_current(manifest.disk(), manifest.dir())?;
+        if named != manifest.number() {
+            let expected = format!("CURRENT naming manifest {}", manifest.number());
+            return Err(corruption(&path, 0, expected, format!("manifest {named}")).into());
+        }
+        let bytes = read_file(manifest.disk(), &path)?;
+        let replayed = replay(&path, &bytes)?;
+        if let Some(offset) = replayed.torn_at {
+            let expected = "a durable record".into();
+            return Err(corruption(&path, offset, expected, "an invalid one".into()).into());
+        }
+        if replayed.contents != *manifest.contents() {
+            let expected = "the edits that were acknowledged".into();
+            return Err(corruption(&path, 0, expected, "others".into()).into());
+        }
+        report.manifest = true;
+        Ok(())
+    }
+}

@@ -1,0 +1,6 @@
+//! Tests of whole table files.
+
+mod corruption;
+mod crash;
+mod golden;
+mod model;

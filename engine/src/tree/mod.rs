@@ -1,0 +1,13 @@
+//! The LSM tree: memtables and tables combined into one ordered, multi-version map.
+//!
+//! [`engine`] holds the state and applies batches, [`work`] runs flushes and compactions, [`view`]
+//! and [`visible`] serve reads, and [`scrub`] looks for latent corruption.
+
+pub(crate) mod engine;
+pub(crate) mod scrub;
+pub(crate) mod view;
+pub(crate) mod visible;
+pub(crate) mod work;
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,382 @@
+//! Goal: a large value is written by its flush and by no compaction, is read back whatever happens around it, and gives
+//! its space back when nothing points at it. Method: workloads whose bytes can be counted; the model, the crashes and the
+//! corruption of the other tests have value files, too.
+
+use std::collections::BTreeSet;
+
+use strandline_wal::disk::simulated::Fault;
+
+use super::*;
+use crate::manifest::VALUES;
+use crate::manifest::edit::Edit;
+use crate::types::cursor::Cursor;
+use crate::value::garbage::{Usage, weight};
+use crate::value::pointer;
+use crate::{InstallProgress, Worked, verify_state};
+
+const LEN: usize = 1000;
+
+/// What the pointers in the engine's tables stand for, as garbage is counted.
+pub(super) fn pointed_at(engine: &Engine) -> u64 {
+    let mut bytes = 0;
+    for mut cursor in engine.state().version.cursors() {
+        cursor.first().unwrap();
+        while let Some(cell) = cursor.cell() {
+            bytes += pointer::pointed(&cell);
+            cursor.next().unwrap();
+        }
+    }
+    bytes
+}
+
+/// An engine, and what it should hold.
+struct Store {
+    disk: Arc<SimulatedDisk>,
+    engine: Engine,
+    model: Model,
+    random: Random,
+}
+
+impl Store {
+    fn new() -> Self {
+        Self::with(Self::options())
+    }
+
+    fn options() -> Options {
+        // All in one level: a pointer is dropped by the first compaction after the flush that hides it.
+        Options {
+            memtable_size: 64 << 10,
+            table_size: 64 << 10,
+            level_1_size: 1 << 20,
+            large_value_len_min: LEN,
+            ..tiny()
+        }
+    }
+
+    fn with(options: Options) -> Self {
+        let disk = SimulatedDisk::new(1);
+        let engine = Engine::open(disk.mount(), Path::new(DIR), options).unwrap();
+        Self { disk, engine, model: Model::new(), random: Random::new(1) }
+    }
+
+    fn append(&mut self, entry: &Logged) {
+        self.model.apply(entry);
+        apply(&self.engine, Index(self.engine.applied().0 + 1), entry);
+    }
+
+    fn put(&mut self, keyspace: u32, key: u64, len: usize) {
+        let (mut batch, mut value) = (Batch::new(), vec![0; len]);
+        self.random.fill(&mut value);
+        batch.put(KeyspaceId(keyspace), format!("key{key:04}").as_bytes(), &value).unwrap();
+        self.append(&Logged::Batch(batch));
+    }
+
+    /// Large values for these keys, with a flush and all that follows from it after each 50.
+    fn fill(&mut self, keyspace: u32, keys: impl IntoIterator<Item = u64>) {
+        for (count, key) in (1..).zip(keys) {
+            self.put(keyspace, key, LEN);
+            if count % 50 == 0 {
+                self.settle();
+            }
+        }
+    }
+
+    fn flush(&self) {
+        self.engine.seal(Vec::new());
+        while self.engine.flush_work(self.engine.applied()).unwrap() == Worked::Done {}
+    }
+
+    fn settle(&self) {
+        self.flush();
+        work_all(&self.engine);
+    }
+
+    fn check(&self) {
+        self.model.check(&self.engine.view(), "large values");
+        let report = self.engine.verify().unwrap();
+        assert!(report.is_clean(), "{report:?}");
+        assert_eq!(self.engine.stats().values.live_bytes, pointed_at(&self.engine));
+    }
+
+    /// The tables that are no value files.
+    fn tree(&self) -> Vec<u64> {
+        let version = Arc::clone(&self.engine.state().version);
+        version.shape().iter().flatten().map(|table| table.id.0).collect()
+    }
+
+    /// Overwrites three of four keys of 100, and merges tables until a rewrite is due and not begun.
+    fn make_garbage(&mut self) {
+        self.fill(0, 0..100);
+        for _ in 0..2 {
+            (0..100).filter(|key| key % 4 != 0).for_each(|key| self.put(0, key, 10));
+            self.flush();
+        }
+        while self.engine.stats().values.garbage_bytes < 70_000 {
+            assert_eq!(self.engine.compact_work().unwrap(), Worked::Done);
+        }
+        assert_eq!(self.engine.stats().rewrites, 0);
+    }
+}
+
+/// Each of 1,000 keys once, in no order.
+fn scattered() -> impl Iterator<Item = u64> {
+    (0..1000).map(|number| number * 617 % 1000)
+}
+
+#[test]
+fn compaction_does_not_write_large_values_again() {
+    let written = |large_value_len_min| {
+        let mut store = Store::with(Options { large_value_len_min, ..Store::options() });
+        store.fill(0, scattered());
+        store.check();
+        let stats = store.engine.stats();
+        assert!(stats.compactions > 5, "{stats:?}");
+        stats.flushed_bytes + stats.compaction_written_bytes
+    };
+    let [apart, inline] = [written(LEN), written(LEN + 1)];
+    assert!(apart < 1_400_000 && inline > 3 * apart, "{apart} and {inline} for 1 MB");
+}
+
+#[test]
+fn overwritten_values_take_no_more_space_than_is_allowed() {
+    for garbage_percent_max in [10, 50] {
+        let mut store = Store::with(Options { garbage_percent_max, ..Store::options() });
+        let mut keys = Random::new(2);
+        for _ in 0..30 {
+            store.fill(0, (0..50).map(|_| keys.below(200)));
+            let values = store.engine.stats().values;
+            let all = values.live_bytes + values.garbage_bytes;
+            let allowed = u64::from(garbage_percent_max) * all / 100 + 1;
+            assert!(values.garbage_bytes <= allowed, "{values:?}");
+        }
+        store.check();
+        assert!(store.engine.stats().rewrites > 5);
+    }
+}
+
+#[test]
+fn deleted_values_leave_no_file() {
+    let mut store = Store::new();
+    store.fill(0, scattered());
+    let mut batch = Batch::new();
+    for key in 0..1000 {
+        batch.delete(KeyspaceId::DEFAULT, format!("key{key:04}").as_bytes()).unwrap();
+    }
+    store.append(&Logged::Batch(batch));
+    store.settle();
+    store.check();
+    assert_eq!(store.engine.stats().values.files, 0);
+    assert_eq!(tables(&store.disk).len(), store.tree().len());
+}
+
+/// A table that is removed unread, or is shared with a keyspace that stays, would keep the values for ever.
+#[test]
+fn a_dropped_keyspace_gives_the_space_of_its_values_back() {
+    for others in [0, 3] {
+        let mut store = Store::new();
+        for name in ["dropped", "behind it"] {
+            store.append(&Logged::Create(name.into()));
+        }
+        for round in 0..4 {
+            for key in 0..others {
+                store.put(0, key, 10);
+                store.put(2, key, 10);
+            }
+            store.fill(1, 50 * round..50 * (round + 1));
+        }
+        assert!(store.engine.stats().values.bytes > 200_000);
+        store.append(&Logged::Drop(KeyspaceId(1)));
+        store.settle();
+        store.check();
+        assert_eq!(store.engine.stats().values.files, 0, "beside {others} other keys");
+    }
+}
+
+#[test]
+fn a_rewrite_changes_no_table_and_takes_nothing_from_a_view() {
+    let mut store = Store::new();
+    store.make_garbage();
+    let (view, before) = (store.engine.view(), store.engine.stats().values.bytes);
+    let mut tree = store.tree();
+    while store.engine.stats().rewrites == 0 {
+        tree = store.tree();
+        assert_eq!(store.engine.compact_work().unwrap(), Worked::Done);
+    }
+    assert_eq!(store.tree(), tree);
+    work_all(&store.engine);
+    assert!(store.engine.stats().values.bytes < before / 2);
+    store.model.check(&view, "a view from before");
+    store.check();
+}
+
+#[test]
+fn a_rewrite_loses_nothing_by_any_fault_at_any_operation() {
+    let operations = {
+        let mut store = Store::new();
+        store.make_garbage();
+        let before = store.disk.operations();
+        work_all(&store.engine);
+        assert!(store.engine.stats().rewrites > 0);
+        store.disk.operations() - before
+    };
+    for fault in Fault::ALL {
+        for at in 1..=operations {
+            let mut store = Store::new();
+            store.make_garbage();
+            store.disk.fail_at(store.disk.operations() + at, fault);
+            while matches!(store.engine.compact_work(), Ok(Worked::Done)) {}
+            store.disk.clear_faults();
+            if store.disk.restart().is_none() {
+                store.disk.power_cut();
+            }
+            store.engine =
+                Engine::open(store.disk.mount(), Path::new(DIR), Store::options()).unwrap();
+            store.check();
+            work_all(&store.engine);
+            store.check();
+            let values = store.engine.stats().values;
+            assert!(values.garbage_bytes <= values.live_bytes, "{fault:?} at {at}: {values:?}");
+            assert_eq!(tables(&store.disk).len(), store.tree().len() + values.files);
+        }
+    }
+}
+
+/// There is always a table to merge.
+#[test]
+fn rewrites_do_not_wait_for_tables_to_be_at_rest() {
+    let mut store = Store::new();
+    store.make_garbage();
+    for _ in 0..20 {
+        for _ in 0..2 {
+            (0..40).for_each(|key| store.put(0, 100 + key, 10));
+            store.flush();
+        }
+        for _ in 0..2 {
+            assert_eq!(store.engine.compact_work().unwrap(), Worked::Done);
+        }
+    }
+    assert!(store.engine.stats().rewrites > 0);
+}
+
+#[test]
+fn a_keyspace_may_have_its_own_idea_of_large() {
+    let own = BTreeMap::from([("inline".to_owned(), usize::MAX), ("apart".to_owned(), 10)]);
+    let mut store =
+        Store::with(Options { large_value_len_min_by_keyspace: own, ..Store::options() });
+    for name in ["inline", "apart"] {
+        store.append(&Logged::Create(name.into()));
+    }
+    for keyspace in 0..3 {
+        store.put(keyspace, 1, 10);
+        store.put(keyspace, 2, LEN);
+    }
+    store.settle();
+    store.check();
+    let full_key = [0; 11];
+    let expected = 2 * weight(&full_key, LEN) + weight(&full_key, 10);
+    assert_eq!(store.engine.stats().values.live_bytes, expected);
+}
+
+#[test]
+fn a_checkpoint_brings_its_value_files_and_their_garbage() {
+    let mut source = Store::new();
+    source.make_garbage();
+    let mut store = Store::new();
+    store.fill(0, 500..550);
+    let staging = Path::new("/staging");
+    stage(&store.disk, staging, &source.engine.checkpoint()).unwrap();
+    let (mut adoption, mut checked) =
+        (store.engine.begin_install(staging).unwrap(), BTreeSet::new());
+    while !matches!(
+        store.engine.continue_install(&mut adoption, &mut checked).unwrap(),
+        InstallProgress::All
+    ) {}
+    store.engine.finish_install(&adoption).unwrap();
+    store.model = source.model;
+    assert_eq!(store.engine.stats().values, source.engine.stats().values);
+    store.check();
+    store.settle();
+    store.check();
+    assert!(store.engine.stats().rewrites > 0);
+}
+
+#[test]
+fn a_corrupt_value_is_an_error_that_names_its_file_and_is_not_rewritten() {
+    let mut store = Store::new();
+    store.make_garbage();
+    let path = store.engine.state().version.values.all()[0].table.path().to_path_buf();
+    drop(store.engine);
+    store.disk.flip_bit(&path, 8 * 500);
+    let engine = Engine::open(store.disk.mount(), Path::new(DIR), Store::options()).unwrap();
+    let error = engine.get(KeyspaceId::DEFAULT, b"key0000").unwrap_err();
+    assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
+    assert!(engine.corruption().is_some(), "a replica has its state replaced");
+    assert_eq!(engine.get(KeyspaceId::DEFAULT, b"key0004").unwrap().unwrap().len(), LEN);
+    assert_eq!(engine.verify().unwrap().corruption.len(), 1);
+    while matches!(engine.compact_work(), Ok(Worked::Done)) {}
+    assert!(engine.stats().compaction_error.is_some());
+    engine.get(KeyspaceId::DEFAULT, b"key0000").unwrap_err();
+}
+
+/// All checksums are right: only who follows the pointers finds it.
+#[test]
+fn a_pointer_without_its_value_is_corruption() {
+    let mut store = Store::new();
+    store.fill(0, 0..50);
+    let removed = vec![(VALUES, store.engine.state().version.values.all()[0].table.meta().id)];
+    store.engine.install(Edit { removed, ..Edit::default() }, &[], |_| ()).unwrap();
+    let error = store.engine.get(KeyspaceId::DEFAULT, b"key0007").unwrap_err();
+    assert!(error.to_string().contains("no value file"), "{error}");
+    assert!(store.engine.corruption().is_some());
+    assert!(!store.engine.verify().unwrap().is_clean());
+    let disk: Arc<dyn Disk> = store.disk.mount();
+    assert!(!verify_state(&disk, Path::new(DIR)).unwrap().is_clean());
+}
+
+/// Pointers are small: by their own size the levels above were never due, and what they hid was never counted.
+#[test]
+fn what_is_overwritten_above_many_small_values_is_found() {
+    let mut store = Store::with(Options { level_1_size: 64 << 10, ..Store::options() });
+    store.fill(0, (0..200).map(|key| 10 * key));
+    for part in 0..10 {
+        (0..200).for_each(|key| store.put(0, 10 * key + part.max(1), 120));
+        store.settle();
+    }
+    for _ in 0..5 {
+        store.fill(0, (0..200).map(|key| 10 * key));
+    }
+    store.check();
+    let values = store.engine.stats().values;
+    assert!(values.live_bytes < 350 * weight(&[0; 11], LEN), "{values:?}");
+}
+
+/// As if a filter had rotted in memory, or a count were wrong: the tables and the manifest differ about what is garbage.
+#[test]
+fn no_value_goes_on_one_word_alone() {
+    for is_said_dead in [true, false] {
+        let mut store = Store::new();
+        store.fill(0, 0..50);
+        let file = store.engine.state().version.values.all()[0].clone();
+        let garbage = file.usage.bytes - if is_said_dead { 0 } else { 10 };
+        let usage = vec![(file.table.meta().id, Usage { garbage, ..file.usage })];
+        store.engine.install(Edit { usage, ..Edit::default() }, &[], |_| ()).unwrap();
+        assert!(!store.engine.verify().unwrap().is_clean());
+        while matches!(store.engine.compact_work(), Ok(Worked::Done)) {}
+        assert!(store.engine.stats().compaction_error.is_some());
+        store.model.check(&store.engine.view(), "with a wrong count");
+    }
+}
+
+/// The same neighbours were picked again and again, for which together there was no room.
+#[test]
+fn after_a_full_disk_the_least_is_rewritten() {
+    let mut store = Store::new();
+    store.make_garbage();
+    store.disk.set_full(true);
+    while store.engine.compact_work().is_ok_and(|worked| worked == Worked::Done) {}
+    store.disk.set_full(false);
+    while store.engine.stats().rewrites == 0 {
+        assert_eq!(store.engine.compact_work().unwrap(), Worked::Done);
+    }
+    assert_eq!(store.engine.stats().values.files, 2, "one of the two, not both into one");
+}

@@ -1,0 +1,10 @@
+//! The types that every layer shares: keys, batches, log entries, keyspaces, and the traits for
+//! reading. Nothing here does I/O.
+
+pub(crate) mod batch;
+pub(crate) mod cursor;
+pub(crate) mod entry;
+pub(crate) mod key;
+pub(crate) mod keyspace;
+pub(crate) mod keyspace_entry;
+pub(crate) mod read;

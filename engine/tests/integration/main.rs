@@ -1,0 +1,8 @@
+//! Tests of the whole store, WAL and engine together, through the public API.
+
+#![allow(clippy::unwrap_used)]
+
+#[path = "../common/mod.rs"]
+mod common;
+mod regressions;
+mod simulation;

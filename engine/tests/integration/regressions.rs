@@ -1,0 +1,69 @@
+//! What random runs and reviews once found, each as one small test that needs no luck.
+//!
+//! Each says what was lost and why.
+
+use std::path::Path;
+
+use strandline_engine::{Db, KeyspaceId, Worked};
+use strandline_wal::disk::simulated::{Random, SimulatedDisk, Survival};
+
+use crate::common::{Nothing, options};
+
+/// Lost: a new store with its first acknowledged writes. Its directory was made outside of the disk's
+/// seam, without a sync of the parent; the disk then found it there and did not sync its name either.
+/// So the simulated disk must be all that a new store needs, and a power cut that keeps nothing
+/// unsynced must leave the store.
+#[test]
+fn the_directory_of_a_new_store_outlives_a_power_cut() {
+    let dir = Path::new("/not/there/yet");
+    let disk = SimulatedDisk::new(1);
+    disk.set_survival(Survival::NOTHING);
+    let open = || Db::open_with(disk.mount(), dir, options(), Box::new(Nothing)).unwrap();
+
+    let db = open();
+    db.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
+    disk.power_cut();
+    drop(db);
+
+    let db = open();
+    assert_eq!(db.get(KeyspaceId::DEFAULT, b"key").unwrap().as_deref(), Some(&b"value"[..]));
+    assert!(!dir.exists(), "nothing was made on the real disk");
+}
+
+/// Never given back: the space of what had been deleted. What deletes it is small, lay above it, and was never due. Found
+/// by reading.
+#[test]
+fn what_is_deleted_gives_its_space_back() {
+    // All of it, and three of four.
+    for is_kept in [|_| false, |number: u32| number.is_multiple_of(4)] {
+        let mut options = options();
+        // Three levels full of data, and more below than one compaction takes.
+        (options.engine.table_size, options.engine.level_1_size) = (4 << 10, 32 << 10);
+        let disk = SimulatedDisk::new(1);
+        let db = Db::open_with(disk.clone(), Path::new("/db"), options, Box::new(Nothing)).unwrap();
+        let work = |db: &Db| while db.work().unwrap() != Worked::Idle {};
+        let size = |db: &Db| db.stats().0.levels.iter().map(|level| level.bytes).sum::<u64>();
+        let (count, mut value, mut random) = (800_u32, [0; 1000], Random::new(1));
+        for number in 0..count {
+            random.fill(&mut value);
+            db.put(KeyspaceId::DEFAULT, &(number * 7919 % count).to_le_bytes(), &value).unwrap();
+            db.work().unwrap();
+        }
+        db.flush().unwrap();
+        work(&db);
+        let full = size(&db);
+        assert!(full > u64::from(count) * 900);
+        for number in (0..count).filter(|number| !is_kept(*number)) {
+            db.delete(KeyspaceId::DEFAULT, &number.to_le_bytes()).unwrap();
+        }
+        db.flush().unwrap();
+        work(&db);
+        let left = size(&db);
+        let kept = u64::try_from((0..count).filter(|number| is_kept(*number)).count()).unwrap();
+        assert!(left <= full / u64::from(count) * kept + full / 5, "{left} of {full}");
+        for number in 0..count {
+            let found = db.get(KeyspaceId::DEFAULT, &number.to_le_bytes()).unwrap();
+            assert_eq!(found.is_some(), is_kept(number), "{number}");
+        }
+    }
+}
