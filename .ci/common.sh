@@ -1,0 +1,29 @@
+# Settings and functions for .ci/run and its steps. Changes to the repository's root directory.
+
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+export CARGO_INCREMENTAL=0 CARGO_TERM_COLOR=never RUST_BACKTRACE=1
+
+have() {
+    command -v "$1" >/dev/null 2>&1
+}
+
+# Reports a check that cannot run on this machine. The summary counts these lines.
+skip() {
+    printf 'skipped: %s\n' "$*"
+}
+
+# Prints the first seed for random tests: STRANDLINE_SEED, or a hash of the committed code. Every
+# change to the code gets new seeds, and running the same commit again repeats them.
+first_seed() {
+    local hash
+    hash=$({ git ls-tree -r HEAD | grep -v '\.md$' | git hash-object --stdin; } 2>/dev/null || true)
+    [[ $hash =~ ^[0-9a-f]{7} ]] || hash=$(printf '%07x' $((RANDOM << 12)))
+    echo "${STRANDLINE_SEED:-$((16#${hash:0:7}))}"
+}
+
+have cargo || . "$HOME/.cargo/env"
+
+# The step `install` puts the Python clients here.
+PATH=$PWD/target/ci/venv/bin:$PATH
