@@ -161,8 +161,7 @@ fn read(wal: &Wal) -> (Vec<(Lsn, Vec<u8>)>, Option<End>) {
             Ok(Some(some)) => some,
             Ok(None) => return (records, None),
             Err(error) => {
-                let takes_a_key =
-                    matches!(error, Error::KeyMissing { .. } | Error::WrongTag { .. });
+                let takes_a_key = matches!(error, Error::RemovedFeature { .. });
                 return (records, Some(End { _error: error.to_string(), takes_a_key }));
             }
         };
