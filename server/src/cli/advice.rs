@@ -1,7 +1,7 @@
-//! What to do where the system refuses a file or a directory: to the user who has started a verb, or to everybody.
+//! Advice appended to file-system errors: missing permissions, a read-only mount or a full disk.
 //!
-//! The error itself names the file. Who may use it depends on who this is and whose it is, so that is looked up here, when
-//! the error is told.
+//! The right remedy depends on the current user and on the owner of the file, which are looked up
+//! when the error is printed.
 
 use std::error::Error;
 use std::fs::{self, Metadata};
@@ -11,99 +11,100 @@ use std::path::Path;
 
 use crate::cli::shell::quoted;
 
-/// What to add to this error of the log, or of what has one below it; nothing where the error says all.
+/// Returns advice for a WAL error, or for an error caused by one. Returns an empty string if there
+/// is none.
 pub(crate) fn advice_on(error: &(dyn Error + 'static)) -> String {
     let mut causes = std::iter::successors(Some(error), |error| (**error).source());
     let refused = causes.find_map(|error| match error.downcast_ref() {
-        // The store's own directory is made first, so it is this one that is not there.
+        // The data directory is created first, so it is the one that is missing.
         Some(strandline_wal::Error::Io { operation: "create directory", path, source, .. })
             if source.kind() == ErrorKind::PermissionDenied =>
         {
             let user = rustix::process::geteuid().as_raw();
             Some(format!(
-                "; make it for this user: `sudo install -d -o {user} {}`, and start again",
+                "; create it for this user: `sudo install -d -o {user} {}`, and start again",
                 quoted(path)
             ))
         }
         Some(strandline_wal::Error::Io { path, source, .. }) => Some(advice(path, source)),
-        Some(strandline_wal::Error::Full { .. }) => Some(NO_ROOM.into()),
+        Some(strandline_wal::Error::Full { .. }) => Some(DISK_FULL.into()),
         _ => None,
     });
     refused.unwrap_or_default()
 }
 
-/// This program has ended by the time somebody reads it.
-pub(crate) const NO_ROOM: &str = "; the program has ended: make room on that file system, 64 MiB for each segment of the log and as much \
-                       again for tables, and start it again; delete no file of the store";
+/// Advice for a full disk. The user reads it after the program has exited.
+pub(crate) const DISK_FULL: &str = "; free some space on that file system (64 MiB per log segment and as much \
+                       again for tables) and start again; do not delete any file of the store";
 
-const READ_ONLY: &str = "; the file system takes no writes: unless it was mounted so, the kernel has seen an error of the disk: look at \
-                         `dmesg`, and copy the directory away before anything else";
+const READ_ONLY: &str = "; the file system is read-only; unless it was mounted that way, the kernel has detected a disk error: check \
+                         `dmesg`, and copy the directory elsewhere before doing anything else";
 
-/// What to add to an error of `path`; nothing where the error says all.
+/// Returns advice for an error on `path`, or an empty string if there is none.
 pub(crate) fn advice(path: &Path, error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::PermissionDenied => {}
         ErrorKind::ReadOnlyFilesystem => return READ_ONLY.into(),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => return NO_ROOM.into(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => return DISK_FULL.into(),
         _ => return String::new(),
     }
-    // What was to be created is not there, and what stands in a closed directory cannot be looked at.
+    // The path may not exist yet or may be in an unreadable directory, so use its nearest
+    // accessible ancestor.
     let found = path.ancestors().find_map(|path| {
         let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
         Some((path, fs::metadata(path).ok()?))
     });
     let user = rustix::process::geteuid().as_raw();
-    found.map_or(String::new(), |(path, metadata)| refusal(user, path, &metadata))
+    found.map_or(String::new(), |(path, metadata)| permission_advice(user, path, &metadata))
 }
 
-/// The mode bits with which an owner may read, write, and for a directory look things up.
+/// The mode bits that the owner needs on a file and on a directory.
 const OWNER_FILE: u32 = 0o600;
 const OWNER_DIR: u32 = 0o700;
 
-fn refusal(user: u32, path: &Path, metadata: &Metadata) -> String {
+fn permission_advice(user: u32, path: &Path, metadata: &Metadata) -> String {
     let (owner, mode, path) = (metadata.uid(), metadata.mode() & 0o7777, path.display());
     let needed = if metadata.is_dir() { OWNER_DIR } else { OWNER_FILE };
     if user != 0 && owner != user {
         return format!(
-            "; this is user {user}, and {path} belongs to user {owner} (mode {mode:o}): start as the user who \
-             owns the store's directory, or give that directory to this one: `sudo chown -R {user} DIR`"
+            "; running as user {user}, but {path} belongs to user {owner} (mode {mode:o}): start as the user who \
+             owns the data directory, or change its owner: `sudo chown -R {user} DIR`"
         );
     }
     if user != 0 && mode & needed != needed {
         return format!(
-            "; {path} belongs to this user, {user}, and its mode {mode:o} forbids it: chmod u+rwX"
+            "; {path} belongs to this user ({user}), but its mode {mode:o} denies access: run chmod u+rwX"
         );
     }
     format!(
-        "; this is user {user}, and not the mode of {path} forbids it: look at its attributes (lsattr), at how \
-         it is mounted, and at the rules of the system (SELinux, AppArmor)"
+        "; the mode of {path} permits user {user}: check its attributes (lsattr), how \
+         it is mounted, and the security policy (SELinux, AppArmor)"
     )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::harness::scratch::Scratch;
 
     #[test]
-    fn it_says_who_may_not_use_what() {
-        let scratch = Scratch::create(None, "test").expect("there is a temporary directory");
-        let dir = scratch.path();
-        let metadata = fs::metadata(dir).expect("it is there");
-        let stranger = metadata.uid() + 1;
-        let text = refusal(stranger, dir, &metadata);
+    fn names_the_user_and_the_owner() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        let metadata = fs::metadata(dir).unwrap();
+        let other_user = metadata.uid() + 1;
+        let text = permission_advice(other_user, dir, &metadata);
         let whose = format!("{} belongs to user {}", dir.display(), metadata.uid());
         assert!(text.contains(&whose), "{text}");
-        assert!(text.ends_with(&format!("`sudo chown -R {stranger} DIR`")), "{text}");
+        assert!(text.ends_with(&format!("`sudo chown -R {other_user} DIR`")), "{text}");
     }
 
     #[test]
-    fn only_a_refusal_gets_advice_and_however_deep_it_stands() {
-        let scratch = Scratch::create(None, "test").expect("there is a temporary directory");
+    fn finds_the_cause_in_nested_errors() {
+        let temp = tempfile::tempdir().unwrap();
         let error = |kind: ErrorKind| {
             strandline_engine::Error::Wal(strandline_wal::Error::Io {
                 operation: "create",
-                path: scratch.path().join("probe"),
+                path: temp.path().join("probe"),
                 offset: 0,
                 source: kind.into(),
             })
@@ -120,7 +121,7 @@ mod tests {
         let text = advice_on(&missing);
         assert!(text.contains("install -d -o") && text.contains("'/var/lib/my data'`"), "{text}");
         let text = advice_on(&error(ErrorKind::PermissionDenied));
-        assert!(text.contains(&scratch.path().display().to_string()), "{text}");
-        assert!(!text.contains("probe"), "it is not there: {text}");
+        assert!(text.contains(&temp.path().display().to_string()), "{text}");
+        assert!(!text.contains("probe"), "the file does not exist: {text}");
     }
 }

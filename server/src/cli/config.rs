@@ -2,13 +2,14 @@
 
 use clap::Subcommand;
 
-use super::{ConfigArguments, Outcome};
+use super::ConfigArguments;
+use super::error::Result;
 use crate::config::{Config, SETTINGS};
 use crate::runtime::start;
 
 /// What to look at.
 #[derive(Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum Command {
     /// Tell whether the settings are understood.
     Check {
         #[command(flatten)]
@@ -30,16 +31,16 @@ pub(super) enum Verb {
     },
 }
 
-pub(super) fn run(verb: &Verb) -> Outcome {
-    match verb {
-        Verb::Check { config, json } => {
+pub(super) fn run(command: &Command) -> Result<()> {
+    match command {
+        Command::Check { config, json } => {
             start::check(&config.load()?)?;
             match json {
-                true => say_line!("{}", serde_json::json!({ "understood": true })),
-                false => say_line!("the settings are understood"),
+                true => outln!("{}", serde_json::json!({ "understood": true })),
+                false => outln!("the settings are understood"),
             }
         }
-        Verb::Show { config, origin, json } => show(&config.load()?, *origin, *json),
+        Command::Show { config, origin, json } => show(&config.load()?, *origin, *json),
     }
     Ok(())
 }
@@ -59,14 +60,14 @@ fn show(config: &Config, with_origin: bool, json: bool) {
             };
             object.insert(name.to_owned(), shown);
         } else if with_origin {
-            say_line!("{name} = \"{value}\"  # {origin}");
+            outln!("{name} = \"{value}\"  # {origin}");
         } else {
             let help =
                 SETTINGS.iter().find(|setting| setting.name == name).map(|setting| setting.help);
-            say_line!("{name} = \"{value}\"  # {}", help.unwrap_or("another name of durability"));
+            outln!("{name} = \"{value}\"  # {}", help.unwrap_or("another name of durability"));
         }
     }
     if json {
-        say_line!("{}", serde_json::Value::Object(object));
+        outln!("{}", serde_json::Value::Object(object));
     }
 }

@@ -1,8 +1,7 @@
-//! `doctor`: what this disk and this system can do, and what to change.
+//! `strandline doctor`: reports what the disk and the system support, and recommends changes.
 //!
-//! The disk is tried on the spot (see [`strandline_wal::disk::probe`]): it takes a second or two and
-//! leaves nothing behind. Limits and memory are asked of the system. Advice is what follows from both
-//! by rules that are stated here, each with its bound.
+//! Probing the disk (see [`strandline_wal::disk::probe`]) takes a second or two and leaves no files
+//! behind. The constants below are the thresholds for each recommendation.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,21 +14,21 @@ use strandline_wal::disk::{ProbeReport, SyncMethod, Verdict, probe};
 
 use super::error::{self, Error, Result};
 
-/// Each connection takes a descriptor, and each table and segment too.
+/// Every connection, table and segment needs a file descriptor.
 const DESCRIPTORS_MIN: u64 = 10_240;
-/// Segments, their spares and two compactions of the first levels fit into this.
+/// Enough for the log's segments and two compactions of the upper levels.
 const FREE_BYTES_MIN: u64 = 2 << 30;
-/// Memtables, block cache and connections of the defaults fit into this.
+/// Enough for the default memtables, block cache and connections.
 const MEMORY_BYTES_MIN: u64 = 512 << 20;
-/// A durable write that takes longer than this is slow for anything that is sold as a disk.
+/// A median durable write above this is slow for any kind of disk.
 const MEDIAN_MICROS_MAX: u64 = 5_000;
-/// How many times the median the 99th percentile may be.
+/// The highest acceptable ratio of the 99th percentile to the median.
 const TAIL_FACTOR_MAX: u64 = 20;
 
-/// Say what this disk and system can do, and what to change.
+/// Check the disk and the system, and recommend changes.
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
-    /// Where the data is, or will be; it must exist.
+    /// An existing directory on the disk that will hold the data.
     #[arg(long)]
     pub(crate) dir: PathBuf,
     /// Print one JSON object.
@@ -37,36 +36,36 @@ pub(crate) struct DoctorArgs {
     pub(crate) json: bool,
 }
 
-/// Runs the examination: exit code 0 if it ran, whatever it found, 3 if it could not.
+/// Runs the checks. Exits with 0 whatever they find, or 3 if they could not run.
 pub(crate) fn run(args: DoctorArgs) -> ExitCode {
     let outcome = examine(&args).map(|report| {
         match args.json {
-            true => say_line!("{}", report.json()),
-            false => say!("{}", report.text()),
+            true => outln!("{}", report.json()),
+            false => out!("{}", report.text()),
         }
         true
     });
     error::exit("doctor", outcome)
 }
 
-/// What was found.
+/// The results of the checks.
 #[derive(Debug)]
 struct Report {
     disk: ProbeReport,
-    /// How many files may be open; `None` is without bound.
+    /// The soft limit on open files. `None` means unlimited.
     descriptors: Option<u64>,
-    /// Up to how many that may be raised without privileges.
+    /// The hard limit on open files.
     descriptors_hard: Option<u64>,
-    /// Memory that can be had, in bytes, if the system tells.
+    /// Available memory in bytes, if known.
     memory_available: Option<u64>,
-    /// The bound of our control group, if there is one.
+    /// The memory that the system and the cgroup allow this process, if known.
     memory_max: Option<u64>,
-    /// How many threads run at once.
+    /// The number of threads that can run in parallel.
     processors: usize,
 }
 
 fn examine(args: &DoctorArgs) -> Result<Report> {
-    // Before anything is tried: a file of the wrong kind gets a better message here.
+    // Check this first to give a better message than the probe would.
     let directory = fs::metadata(&args.dir).and_then(|found| match found.is_dir() {
         true => Ok(()),
         false => Err(std::io::ErrorKind::NotADirectory.into()),
@@ -94,7 +93,7 @@ fn examine(args: &DoctorArgs) -> Result<Report> {
 }
 
 impl Report {
-    /// What to change, most important first.
+    /// Returns the recommendations, most important first.
     fn advice(&self) -> Vec<String> {
         let mut advice = Vec::new();
         let disk = &self.disk;
@@ -106,7 +105,7 @@ impl Report {
             );
         }
         if disk.file_system.free_bytes < FREE_BYTES_MIN {
-            advice.push("less than 2 GiB are free: a full disk refuses writes; make room".into());
+            advice.push("less than 2 GiB is free: writes are refused when the disk is full; free some space".into());
         }
         match &disk.device {
             Some(device) if !device.needs_no_flush() && device.volatile_cache == Some(true) => {
@@ -122,7 +121,7 @@ impl Report {
             && !disk.file_system.in_memory
         {
             advice.push(format!(
-                "only {} works well here: ext4 or xfs on a local disk allow better ways",
+                "only {} works well here: ext4 or xfs on a local disk allow faster sync methods",
                 disk.chosen
             ));
         }
@@ -141,7 +140,7 @@ impl Report {
             ));
         }
         if self.memory().is_some_and(|bytes| bytes < MEMORY_BYTES_MIN) {
-            advice.push("less than 512 MiB of memory can be had: lower the memory settings".into());
+            advice.push("less than 512 MiB of memory is available: caches will be small".into());
         }
         advice
     }
@@ -152,22 +151,22 @@ impl Report {
         let Verdict::Works(timing) = &chosen.verdict else { return None };
         if timing.median_micros > MEDIAN_MICROS_MAX {
             return Some(format!(
-                "a durable write takes {} us: that is slow; many connections, or pipelining, share \
+                "a durable write takes {} us, which is slow: use pipelining or more connections to share \
                  one",
                 timing.median_micros
             ));
         }
         if timing.p99_micros > timing.median_micros.saturating_mul(TAIL_FACTOR_MAX) {
             return Some(format!(
-                "one durable write of a hundred takes {} us, the median {} us: something else uses \
-                 this disk, or it is bounded from outside",
+                "the 99th percentile of durable writes is {} us and the median {} us: something else uses \
+                 this disk, or it is throttled",
                 timing.p99_micros, timing.median_micros
             ));
         }
         None
     }
 
-    /// Memory that this process can have.
+    /// Returns the memory available to this process.
     fn memory(&self) -> Option<u64> {
         match (self.memory_available, self.memory_max) {
             (Some(available), Some(max)) => Some(available.min(max)),
@@ -254,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tight_system_gets_advice() {
+    fn recommends_changes_on_a_constrained_system() {
         let mut report = report();
         report.descriptors = Some(64);
         report.memory_max = Some(1 << 20);
@@ -271,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_directory_is_named() {
+    fn names_a_missing_directory() {
         let args = DoctorArgs { dir: "/nowhere/at/all".into(), json: false };
         let error = examine(&args).expect_err("it is missing");
         assert_eq!(error.exit_code(), error::EXIT_CANNOT);

@@ -1,201 +1,133 @@
-//! Why a verb of the command line could not do its work.
+//! The errors and exit codes of the subcommands.
 //!
-//! The text is the one line that the user sees, so it says what to do. What was asked wrongly ends
-//! with exit code 2, everything else with 3; a bad *answer* (lost writes, corruption found) is no error
-//! and has exit code 1.
+//! An error is printed as one line that says what to do next. A bad result, such as lost writes or
+//! detected corruption, is not an error: the subcommand prints it and returns `Ok(false)`.
 
-use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use super::offline::repair::REPLACE_NODE;
 use super::{advice, output};
+use crate::config::ConfigError;
+use crate::runtime::start;
 
-/// Exit code for an answer that is bad: lost writes, corruption found.
+/// The exit code for a bad result.
 pub(crate) const EXIT_BAD: u8 = 1;
-/// Exit code for wrong usage.
+/// The exit code for wrong usage.
 pub(crate) const EXIT_USAGE: u8 = 2;
-/// Exit code for what could not run.
+/// The exit code for a subcommand that could not run.
 pub(crate) const EXIT_CANNOT: u8 = 3;
 
-/// The result of a step of a verb.
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
-/// Why a verb could not do its work.
-#[derive(Debug)]
-#[non_exhaustive]
+/// The reason why a subcommand could not do its work.
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// The arguments make no sense together.
-    Usage {
-        /// What is wrong and what to say instead.
-        reason: String,
-    },
-    /// A file or directory could not be used.
-    Path {
-        /// What was being done, such as `create directory`.
-        operation: &'static str,
-        /// To what.
-        path: PathBuf,
-        /// Why not.
-        source: io::Error,
-    },
-    /// The server process could not be started.
-    Spawn {
-        /// The program.
-        program: PathBuf,
-        /// Why not.
-        source: io::Error,
-    },
-    /// The server process ended, or did not say that it is ready in time.
-    NotReady {
-        /// What was seen instead.
-        reason: String,
-        /// The last lines of its log.
-        log: String,
-    },
-    /// A process that writes for a benchmark ended before it had written all.
-    EarlyEnd {
-        /// What it said last.
-        said: String,
-    },
-    /// A connection failed.
-    Connection {
-        /// To which address.
-        address: String,
-        /// How.
-        source: io::Error,
-    },
-    /// The server answered what the protocol or the command does not allow.
-    Answer {
-        /// What was asked.
-        asked: &'static str,
-        /// What came back.
-        found: String,
-    },
-    /// Something else said no, and why.
-    Refused {
-        /// The reason, which says what to do.
-        reason: String,
-    },
-    /// A file or directory that is to be made is there, and is not overwritten.
-    Occupied {
-        /// Which.
-        path: PathBuf,
-        /// What was found in it; empty for a file.
-        found: String,
-    },
-    /// A directory that is a node's already, or another refusal of its replica.
-    Replica(strandline_replication::Error),
-    /// The log said no.
-    Log(strandline_wal::Error),
-    /// The store said no.
-    Store(strandline_engine::Error),
-    /// The system did not tell what was asked.
-    System {
-        /// What was asked.
-        what: &'static str,
-        /// Why not.
-        source: io::Error,
-    },
-    /// The user, or the system, asked us to end.
+    /// The arguments are invalid.
+    #[error("{reason}")]
+    Usage { reason: String },
+    /// The operation is not possible in the current state.
+    #[error("{reason}")]
+    Refused { reason: String },
+    #[error("cannot {operation} {}: {source}", path.display())]
+    Path { operation: &'static str, path: PathBuf, source: io::Error },
+    #[error("cannot start {}: {source}", program.display())]
+    Spawn { program: PathBuf, source: io::Error },
+    /// A child server exited or timed out during start-up. `log` holds its last log lines.
+    #[error("the server did not become ready: {reason}{}", labeled("; its log ends with: ", log))]
+    NotReady { reason: String, log: String },
+    #[error("the child process exited early; its last output was '{output}'")]
+    EarlyExit { output: String },
+    #[error("the connection to {address} failed: {source}; is the server running?")]
+    Connection { address: String, source: io::Error },
+    #[error("the server replied to {command} with {reply}")]
+    UnexpectedReply { command: &'static str, reply: String },
+    /// A path to be created exists. `found` names an entry in it, or is empty for a file.
+    #[error("{} already exists{}: choose another --dir", path.display(), labeled(" and contains ", found))]
+    Occupied { path: PathBuf, found: String },
+    #[error("cannot obtain {what}: {source}")]
+    System { what: &'static str, source: io::Error },
+    #[error("interrupted; all temporary files were removed")]
     Interrupted,
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Start(start::Error),
+    #[error(transparent)]
+    Replica(#[from] strandline_replication::Error),
+    #[error(transparent)]
+    Log(#[from] strandline_wal::Error),
+    #[error(transparent)]
+    Store(#[from] strandline_engine::Error),
+}
+
+/// Returns `text` after `label`, or nothing if `text` is empty.
+fn labeled(label: &str, text: &str) -> String {
+    if text.is_empty() { String::new() } else { format!("{label}{text}") }
+}
+
+impl From<start::Error> for Error {
+    fn from(error: start::Error) -> Self {
+        use strandline_engine::Error::Wal;
+        match error {
+            // The WAL's own message is worded for a server that keeps running.
+            start::Error::Store(Wal(strandline_wal::Error::Full { path })) => Error::Refused {
+                reason: format!("no space for the log in {}{}", path.display(), advice::DISK_FULL),
+            },
+            start::Error::Config(error) => Error::Config(error),
+            start::Error::Store(error) => Error::Store(error),
+            error => Error::Start(error),
+        }
+    }
 }
 
 impl Error {
-    /// The exit code that goes with it.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
-            Error::Usage { .. } => EXIT_USAGE,
+            Error::Config(ConfigError::Unreadable { .. }) => EXIT_CANNOT,
+            Error::Usage { .. }
+            | Error::Config(_)
+            | Error::Start(
+                start::Error::Public(_)
+                | start::Error::Cluster(_)
+                | start::Error::NoCluster
+                | start::Error::Unprotected(_)
+                | start::Error::Tls(_),
+            ) => EXIT_USAGE,
             _ => EXIT_CANNOT,
         }
     }
 
-    /// What to add for somebody who lacks a permission.
+    /// Returns the advice to append to the message, which may be empty.
     fn advice(&self) -> String {
         match self {
-            Error::Path { path, source, .. } => advice::advice(path, source),
+            Error::Path { path, source, .. }
+            | Error::Config(ConfigError::Unreadable { path, source }) => {
+                advice::advice(path, source)
+            }
+            Error::Start(start::Error::Replica(strandline_replication::Error::Corruption {
+                ..
+            })) => format!("; {REPLACE_NODE}"),
             Error::Log(error) => advice::advice_on(error),
             Error::Store(error) => advice::advice_on(error),
-            Error::Replica(error) => advice::advice_on(error),
+            Error::Replica(error) | Error::Start(start::Error::Replica(error)) => {
+                advice::advice_on(error)
+            }
             _ => String::new(),
         }
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Usage { reason } | Error::Refused { reason } => out.write_str(reason),
-            Error::Path { operation, path, source } => {
-                write!(out, "cannot {operation} {}: {source}", path.display())
-            }
-            Error::Spawn { program, source } => {
-                write!(out, "cannot start {}: {source}", program.display())
-            }
-            Error::NotReady { reason, log } if log.is_empty() => {
-                write!(out, "the server did not become ready: {reason}")
-            }
-            Error::NotReady { reason, log } => {
-                write!(out, "the server did not become ready: {reason}; it wrote: {log}")
-            }
-            Error::EarlyEnd { said } => {
-                write!(out, "the process that writes ended early, after saying '{said}'")
-            }
-            Error::Connection { address, source } => {
-                write!(out, "the connection to {address} failed: {source}; is the server running?")
-            }
-            Error::Answer { asked, found } => {
-                write!(out, "the server answered {asked} with {found}")
-            }
-            Error::Occupied { path, found } if found.is_empty() => write!(
-                out,
-                "{} is there already, and is not overwritten: choose another --dir",
-                path.display()
-            ),
-            Error::Occupied { path, found } => write!(
-                out,
-                "{} is not empty, it holds {found}: a new cluster begins with empty directories; choose \
-                 another --dir",
-                path.display()
-            ),
-            Error::Replica(error) => error.fmt(out),
-            Error::Log(error) => error.fmt(out),
-            Error::Store(error) => error.fmt(out),
-            Error::System { what, source } => write!(out, "cannot find out {what}: {source}"),
-            Error::Interrupted => out.write_str("interrupted; everything temporary was removed"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
-
-impl From<strandline_wal::Error> for Error {
-    fn from(error: strandline_wal::Error) -> Error {
-        Error::Log(error)
-    }
-}
-
-impl From<strandline_replication::Error> for Error {
-    fn from(error: strandline_replication::Error) -> Error {
-        Error::Replica(error)
-    }
-}
-
-impl From<strandline_engine::Error> for Error {
-    fn from(error: strandline_engine::Error) -> Error {
-        Error::Store(error)
-    }
-}
-
-/// Turns the end of a verb into an exit code: `true` is a good answer, `false` a bad one, and an error
-/// is told on standard error.
-pub(crate) fn exit(verb: &str, outcome: Result<bool>) -> ExitCode {
+/// Converts the outcome of a subcommand into an exit code, printing an error to standard error.
+/// `Ok(true)` is a good result and `Ok(false)` a bad one.
+pub(crate) fn exit(subcommand: &str, outcome: Result<bool>) -> ExitCode {
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(EXIT_BAD),
         Err(error) => {
-            let advice = error.advice();
-            output::complain(format_args!("strandline {verb}: {error}{advice}"));
+            let message = format!("{error}{}", error.advice()).replace('\n', " ");
+            output::print_error(format_args!("strandline {subcommand}: {message}"));
             ExitCode::from(error.exit_code())
         }
     }
@@ -206,8 +138,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wrong_usage_is_2_and_everything_else_3() {
-        assert_eq!(Error::Usage { reason: "say --nodes 1".into() }.exit_code(), EXIT_USAGE);
+    fn usage_errors_exit_with_2_and_others_with_3() {
+        assert_eq!(Error::Usage { reason: "use --nodes 1".into() }.exit_code(), EXIT_USAGE);
         assert_eq!(Error::Interrupted.exit_code(), EXIT_CANNOT);
         assert_eq!(Error::from(strandline_wal::Error::Closed).exit_code(), EXIT_CANNOT);
     }

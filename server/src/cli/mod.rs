@@ -1,11 +1,15 @@
-//! The command line: one file for each verb.
+//! The command line, with one module per subcommand.
 //!
-//! Exit codes: 0 done and good, 1 the answer is bad, 2 wrong usage, 3 could not run; with one line on
-//! standard error that says what to do.
+//! | exit code | meaning |
+//! |---|---|
+//! | 0 | success |
+//! | 1 | a bad result, such as lost writes or corruption |
+//! | 2 | wrong usage |
+//! | 3 | the subcommand could not run |
 
 #![deny(clippy::print_stdout)]
 
-// First: its macros are for all the others.
+// This module comes first because the others use its macros.
 #[macro_use]
 mod output;
 
@@ -28,109 +32,50 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::config::{Config, ConfigError};
-use crate::runtime::start;
 use offline::{inspect, repair, verify};
-
-/// Why a verb did not end well.
-#[derive(Debug)]
-pub enum Trouble {
-    /// The answer is bad: something was lost, corrupt, or over its bound.
-    Bad(String),
-    /// The verb was used wrongly.
-    Usage(String),
-    /// It could not run.
-    CannotRun(String),
-}
-
-impl From<ConfigError> for Trouble {
-    fn from(error: ConfigError) -> Self {
-        match error {
-            ConfigError::Unreadable { ref path, ref source } => {
-                let advice = advice::advice(path, source);
-                Trouble::CannotRun(format!("{error}{advice}"))
-            }
-            error => Trouble::Usage(error.to_string()),
-        }
-    }
-}
-
-impl From<start::Error> for Trouble {
-    fn from(error: start::Error) -> Self {
-        match error {
-            start::Error::Public(_)
-            | start::Error::Config(_)
-            | start::Error::Cluster(_)
-            | start::Error::NoCluster
-            | start::Error::Unprotected(_)
-            | start::Error::Tls(_) => Trouble::Usage(error.to_string()),
-            // The log's own words are for a server that runs on.
-            start::Error::Store(strandline_engine::Error::Wal(strandline_wal::Error::Full {
-                path,
-            })) => Trouble::CannotRun(format!(
-                "no space for the log in {}{}",
-                path.display(),
-                advice::NO_ROOM
-            )),
-            error => {
-                let advice = match &error {
-                    start::Error::Store(error) => advice::advice_on(error),
-                    start::Error::Replica(strandline_replication::Error::Corruption { .. }) => {
-                        format!("; {}", repair::TAKE_IN_AGAIN)
-                    }
-                    start::Error::Replica(error) => advice::advice_on(error),
-                    _ => String::new(),
-                };
-                Trouble::CannotRun(format!("{error}{advice}"))
-            }
-        }
-    }
-}
-
-/// What a verb ends with.
-pub type Outcome = Result<(), Trouble>;
 
 /// Strandline: a persistent key-value server that does not lose acknowledged writes.
 #[derive(Debug, Parser)]
 #[command(name = "strandline", version, propagate_version = true)]
 struct Arguments {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
-/// What to do.
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     /// Run a node.
     Serve(Box<serve::Arguments>),
-    /// See and steer a running cluster.
+    /// Create, inspect and change a cluster.
     #[command(subcommand)]
-    Cluster(cluster::Verb),
-    /// Look at settings.
+    Cluster(cluster::Command),
+    /// Check or show the settings.
     #[command(subcommand)]
-    Config(config::Verb),
-    /// Write at full speed, kill the server, restart it, and read everything back.
+    Config(config::Command),
+    /// Write at full speed, kill the server, restart it and verify every acknowledged write.
     Demo(demo::DemoArgs),
     /// Measure the log, the store or the server.
     Bench(bench::BenchArgs),
-    /// Say what this disk and system can do.
+    /// Check the disk and the system, and recommend changes.
     Doctor(doctor::DoctorArgs),
-    /// Describe a file of the store.
+    /// Print a file of the store as annotated text.
     Inspect(inspect::InspectArgs),
-    /// Check every checksum of a store that is not running.
+    /// Check every checksum of a stopped store.
     Verify(verify::VerifyArgs),
-    /// Say what is wrong with a store that is not running, and repair its log.
+    /// Report corruption in a stopped store, and repair its log.
     Repair(repair::RepairArgs),
 }
 
-/// Settings from a file and the environment: for every verb that needs them.
+/// The flag that names a configuration file.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ConfigArguments {
-    /// File with settings: TOML, or a subset of redis.conf.
+    /// The configuration file, in TOML or redis.conf syntax.
     #[arg(long, value_name = "FILE", env = "STRANDLINE_CONFIG")]
     config: Option<PathBuf>,
 }
 
 impl ConfigArguments {
+    /// Loads the settings from the file and the environment.
     fn load(&self) -> Result<Config, ConfigError> {
         let environment = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
@@ -139,37 +84,25 @@ impl ConfigArguments {
     }
 }
 
-/// Runs the verb of these arguments, the program's name included.
+/// Runs the subcommand in `arguments`, whose first item is the name of the program.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let arguments = match Arguments::try_parse_from(arguments) {
         Ok(arguments) => arguments,
         Err(error) => {
-            // Nobody to tell if even that cannot be printed. Clap's code is 0 for help, 2 for errors.
+            // A failure to print cannot be reported. Clap's code is 0 for help and 2 for errors.
             let _ = error.print();
-            return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
+            return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(error::EXIT_USAGE));
         }
     };
-    let outcome = match arguments.verb {
-        Verb::Serve(arguments) => serve::run(&arguments),
-        Verb::Cluster(verb) => return cluster::run(&verb),
-        Verb::Config(verb) => config::run(&verb),
-        Verb::Demo(arguments) => return demo::run(arguments),
-        Verb::Bench(arguments) => return bench::run(arguments),
-        Verb::Doctor(arguments) => return doctor::run(arguments),
-        Verb::Inspect(arguments) => return inspect::run(arguments),
-        Verb::Verify(arguments) => return verify::run(arguments),
-        Verb::Repair(arguments) => return repair::run(arguments),
-    };
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(trouble) => {
-            let (text, code) = match trouble {
-                Trouble::Bad(text) => (text, 1),
-                Trouble::Usage(text) => (text, 2),
-                Trouble::CannotRun(text) => (text, 3),
-            };
-            output::complain(format_args!("strandline: {}", text.replace('\n', " ")));
-            ExitCode::from(code)
-        }
+    match arguments.command {
+        Command::Serve(arguments) => error::exit("serve", serve::run(&arguments).map(|()| true)),
+        Command::Cluster(command) => cluster::run(&command),
+        Command::Config(command) => error::exit("config", config::run(&command).map(|()| true)),
+        Command::Demo(arguments) => demo::run(arguments),
+        Command::Bench(arguments) => bench::run(arguments),
+        Command::Doctor(arguments) => doctor::run(arguments),
+        Command::Inspect(arguments) => inspect::run(arguments),
+        Command::Verify(arguments) => verify::run(arguments),
+        Command::Repair(arguments) => repair::run(arguments),
     }
 }

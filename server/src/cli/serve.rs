@@ -3,7 +3,8 @@
 use std::io::Write;
 use std::path::PathBuf;
 
-use super::{ConfigArguments, Outcome, Trouble};
+use super::ConfigArguments;
+use super::error::{Error, Result};
 use crate::config::Origin;
 use crate::connection::descriptors;
 use crate::runtime::shutdown::Signals;
@@ -65,7 +66,7 @@ pub(super) struct Arguments {
     durability: Option<String>,
 }
 
-pub(super) fn run(arguments: &Arguments) -> Outcome {
+pub(super) fn run(arguments: &Arguments) -> Result<()> {
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false);
     // A line that cannot be written (a full disk, a pipe or a terminal that is gone) must not end the thread that says it.
     let log = log.log_internal_errors(false);
@@ -75,7 +76,7 @@ pub(super) fn run(arguments: &Arguments) -> Outcome {
     let mut config = arguments.config.load()?;
     let dir = match &arguments.dir {
         Some(dir) => Some(dir.to_str().ok_or_else(|| {
-            Trouble::Usage("--dir is not valid UTF-8: choose another name".into())
+            Error::Usage { reason: "--dir is not valid UTF-8".into() }
         })?),
         None => None,
     };
@@ -107,7 +108,7 @@ pub(super) fn run(arguments: &Arguments) -> Outcome {
     descriptors::raise(config.size("maxclients"));
     let node = start::start(config)?;
     // From here on to the end: one that comes while the node opens again is not lost.
-    let no_signals = |error: std::io::Error| Trouble::CannotRun(format!("no signals: {error}"));
+    let no_signals = |source| Error::System { what: "signal handlers", source };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(no_signals)?;
     let mut signals = runtime.block_on(async { Signals::new() }).map_err(no_signals)?;

@@ -1,8 +1,8 @@
-//! Paths in commands that are printed to be pasted into a shell.
+//! Quotes paths in commands that the user may paste into a shell.
 
 use std::path::Path;
 
-/// A path as a shell takes it for one word.
+/// Returns `path` as a single shell word.
 pub(crate) fn quoted(path: &Path) -> String {
     let text = path.display().to_string();
     let is_plain = |letter: char| letter.is_alphanumeric() || "/._-+:,@%".contains(letter);

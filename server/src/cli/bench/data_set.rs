@@ -1,54 +1,54 @@
-//! A data set whose every value can be told from its key: for benchmarks that read all back.
+//! A data set whose values can be computed from their keys, for benchmarks that read everything
+//! back.
 //!
-//! Keys are numbers, scattered over the key space, so that writing them in turn gives compaction work
-//! at all places. Values are pseudo-random, so that neither a disk nor the tables' compression can
-//! shorten them, and begin with the number and the version they are of, so that a value of another
-//! key, or an older one, is told apart.
+//! Keys are numbers scattered over the key space, so writing them in order gives compaction work
+//! everywhere. Values are incompressible. Each starts with its key's number and a version, which
+//! exposes a stale value or the value of another key.
 
 use strandline_engine::{Batch, Db, Durability, KeyspaceId};
 
 use super::to_usize;
 use crate::cli::error::Result;
-use crate::cli::harness::scratch;
+use crate::cli::harness::interrupt;
 
-/// Odd, so that distinct numbers give distinct keys.
+/// An odd multiplier, so that distinct numbers give distinct keys.
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
-/// Bytes of a key.
+/// The length of a key in bytes.
 pub(crate) const KEY_LEN: u64 = 8;
-/// Number and version in front of a value.
+/// The length of the number and version at the start of a value.
 pub(crate) const STAMP_LEN: u64 = 16;
-/// Bytes of values in one batch, about.
+/// The approximate size of the values in one batch, in bytes.
 const BATCH_LEN: u64 = 64 << 10;
 
-/// See the module's documentation.
+/// The dimensions of a data set.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DataSet {
-    /// How many keys.
+    /// The number of keys.
     pub(crate) count: u64,
-    /// Bytes of a value.
+    /// The length of a value in bytes.
     pub(crate) value_len: u64,
 }
 
-/// What reading back found.
+/// The result of reading back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Found {
-    /// As it should be.
+    /// Keys with the expected value.
     pub(crate) right: u64,
-    /// Not there.
+    /// Keys that are missing.
     pub(crate) missing: u64,
-    /// Something else.
+    /// Keys with a different value.
     pub(crate) wrong: u64,
 }
 
 impl Found {
-    /// Adds what another thread found.
+    /// Adds the counts of another thread.
     pub(crate) fn add(&mut self, other: Found) {
         self.right += other.right;
         self.missing += other.missing;
         self.wrong += other.wrong;
     }
 
-    /// Takes one value, or its absence.
+    /// Counts the result of one read.
     pub(crate) fn take(&mut self, value: Option<&[u8]>, expected: &[u8]) {
         match value {
             None => self.missing += 1,
@@ -59,25 +59,26 @@ impl Found {
 }
 
 impl DataSet {
-    /// As many keys as take about this many bytes.
+    /// Returns a data set of about `bytes` bytes.
     pub(crate) fn of_bytes(bytes: u64, value_len: u64) -> DataSet {
         let value_len = value_len.max(STAMP_LEN);
         DataSet { count: (bytes / (value_len + KEY_LEN)).max(1), value_len }
     }
 
-    /// Bytes of all keys and values.
+    /// Returns the total size of all keys and values.
     pub(crate) fn bytes(&self) -> u64 {
         self.count * (self.value_len + KEY_LEN)
     }
 
-    /// The key of a number.
+    /// Returns the key for `number`.
     pub(crate) fn key(number: u64) -> [u8; 8] {
         number.wrapping_mul(SCATTER).to_le_bytes()
     }
 
-    /// The number of a key, if it is one of ours.
+    /// Returns the number of `key`, if the key belongs to this data set.
     pub(crate) fn number(&self, key: &[u8]) -> Option<u64> {
-        // The inverse modulo 2^64, by Newton's method: each step doubles the right bits.
+        // Newton's method finds the inverse modulo 2^64. Each step doubles the number of correct
+        // bits.
         let inverse = (0..6).fold(SCATTER, |inverse, _| {
             inverse.wrapping_mul(2_u64.wrapping_sub(SCATTER.wrapping_mul(inverse)))
         });
@@ -86,7 +87,7 @@ impl DataSet {
         (number < self.count).then_some(number)
     }
 
-    /// The value of a number, as of a version.
+    /// Returns the given version of the value for `number`.
     pub(crate) fn value(&self, number: u64, version: u64) -> Vec<u8> {
         let len = to_usize(self.value_len);
         let mut value = Vec::with_capacity(len + 8);
@@ -95,7 +96,7 @@ impl DataSet {
         let mut state =
             number.wrapping_mul(SCATTER) ^ version.wrapping_mul(0xff51_afd7_ed55_8ccd) | 1;
         while value.len() < len {
-            // Xorshift (Marsaglia): enough against compression.
+            // Marsaglia's xorshift is enough to defeat compression.
             state ^= state << 13;
             state ^= state >> 7;
             state ^= state << 17;
@@ -105,11 +106,8 @@ impl DataSet {
         value
     }
 
-    /// Puts the numbers, in batches, by several threads. What is acknowledged is on disk.
-    ///
-    /// # Errors
-    ///
-    /// The first of the store, or an interrupt.
+    /// Writes the given keys durably, in batches, from several threads. Fails on a store error or
+    /// an interrupt.
     pub(crate) fn write(
         &self,
         db: &Db,
@@ -121,7 +119,7 @@ impl DataSet {
         in_parallel(threads, &|thread| {
             let mut numbers = numbers.clone().skip(thread).step_by(threads).peekable();
             while numbers.peek().is_some() {
-                scratch::check()?;
+                interrupt::check()?;
                 let mut batch = Batch::new();
                 for number in numbers.by_ref().take(batch_count) {
                     let value = self.value(number, version);
@@ -134,11 +132,7 @@ impl DataSet {
         Ok(())
     }
 
-    /// Gets every number, by several threads, and compares.
-    ///
-    /// # Errors
-    ///
-    /// The first of the store, or an interrupt.
+    /// Reads and compares every key from several threads. Fails on a store error or an interrupt.
     pub(crate) fn read(
         &self,
         db: &Db,
@@ -149,7 +143,7 @@ impl DataSet {
             let mut found = Found::default();
             let first = u64::try_from(thread).expect("few threads");
             for number in (first..self.count).step_by(threads) {
-                scratch::check()?;
+                interrupt::check()?;
                 let value = db.get(KeyspaceId::DEFAULT, &DataSet::key(number))?;
                 let expected = self.value(number, version_of(number));
                 found.take(value.as_deref(), &expected);
@@ -159,7 +153,7 @@ impl DataSet {
     }
 }
 
-/// Runs `work` with the number of each of `threads` threads and adds up what they found.
+/// Runs `work` on `threads` threads, passing each its index, and sums the results.
 fn in_parallel(threads: usize, work: &(dyn Fn(usize) -> Result<Found> + Sync)) -> Result<Found> {
     let results: Vec<Result<Found>> = std::thread::scope(|scope| {
         let threads: Vec<_> =
@@ -178,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_found_again_and_values_are_distinct() {
+    fn keys_round_trip_and_values_are_distinct() {
         let set = DataSet::of_bytes(1 << 20, 100);
         assert_eq!((set.count, set.bytes()), (9709, 9709 * 108));
         for number in [0, 1, 2, 77, set.count - 1] {

@@ -1,30 +1,30 @@
-//! What a benchmark found, for programs and for people.
+//! Formats the results of a benchmark as a table or as JSON.
 
 use std::fmt::Write;
 
 use serde_json::Value;
 
-/// Named findings, in the order they are shown. A finding may be a list of rows.
+/// Named results in display order. A result may be a list of rows.
 #[derive(Debug)]
 pub(crate) struct Facts {
-    /// The findings.
+    /// The names and values.
     pub(crate) pairs: Vec<(&'static str, Value)>,
-    /// Whether the answer is good: nothing is wrong and nothing is missing.
+    /// Whether all data that was read back was present and correct.
     pub(crate) good: bool,
 }
 
 impl Facts {
-    /// For programs: one object. What is not known is null.
+    /// Returns one JSON object. Unknown values are null.
     pub(crate) fn json(&self) -> Value {
         let pairs = self.pairs.iter().cloned();
         Value::Object(pairs.map(|(name, value)| (name.to_owned(), value)).collect())
     }
 
-    /// For people: one finding a line; a list of rows as a table below its name.
+    /// Returns one line per result. A list of rows becomes a table below its name.
     pub(crate) fn table(&self) -> String {
         let mut text = String::new();
         for (name, value) in &self.pairs {
-            // Writing to a string does not fail.
+            // Writing to a string cannot fail.
             let _ = match value {
                 Value::Array(rows) => write!(text, "{name}\n{}", table_of(rows)),
                 value => writeln!(text, "{name:<24} {:>16}", shown(value)),
@@ -34,7 +34,7 @@ impl Facts {
     }
 }
 
-/// Rows that are objects with the same names.
+/// Formats JSON objects that have the same keys as a table.
 fn table_of(rows: &[Value]) -> String {
     let mut text = String::new();
     let Some(Value::Object(first)) = rows.first() else { return text };

@@ -5,23 +5,19 @@ use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId};
 use super::measure::{self, Counted, Report};
 use super::{Level, LoadArgs};
 use crate::cli::error::Result;
-use crate::cli::harness::scratch::Scratch;
+use crate::cli::harness::temp_dir;
 
-/// How many keys a thread has; it writes them in a scattered order, again and again.
+/// The number of keys per thread. A thread writes them repeatedly in scattered order.
 const KEYS: u64 = 1 << 20;
-/// Scatters the keys: odd, so that every key is met once in `KEYS` steps.
+/// An odd stride, so that `KEYS` steps visit every key once.
 const STRIDE: u64 = 0x9_e377;
 const _: () = assert!(KEYS.is_power_of_two() && !STRIDE.is_multiple_of(2));
 
-/// Measures the store.
-///
-/// # Errors
-///
-/// If it cannot be opened or written.
+/// Runs the benchmark. Fails if the store cannot be opened or written.
 pub(crate) fn run(args: &LoadArgs) -> Result<Report> {
-    let scratch = Scratch::create(args.dir.as_deref(), "bench")?;
+    let temp = temp_dir(args.dir.as_deref(), "bench")?;
     let options = DbOptions { sync_method: args.sync_method, ..DbOptions::default() };
-    let db = Db::open(scratch.path(), options)?;
+    let db = Db::open(temp.path(), options)?;
     let value = args.value();
     let durability = match args.durability {
         Level::Disk => Durability::Disk,
@@ -51,7 +47,7 @@ pub(crate) fn run(args: &LoadArgs) -> Result<Report> {
     Ok(Report { target: "kv", facts, times, took, counted: Some(counted), payload_bytes })
 }
 
-/// The key of a write; all are equally long.
+/// Returns the key of a write. All keys have the same length.
 fn key(thread: usize, number: u64) -> String {
     format!("{thread:04}:{:08}", number.wrapping_mul(STRIDE) % KEYS)
 }

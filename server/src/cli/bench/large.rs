@@ -1,10 +1,9 @@
-//! `bench large`: a data set several times larger than the store's memory, written while compaction
-//! runs behind it, read back to the last byte, and read once more after reopening.
+//! `strandline bench large`: writes a data set several times larger than the store's memory while
+//! compaction runs, reads all of it back, reopens the store and scans it.
 //!
-//! The memory given is divided up: memtables three eighths, cache of blocks two, what waits for the
-//! log one; the rest is for compaction. Tables are mapped files, so what the system keeps of them in
-//! its own cache shows in the resident size; it is told apart, because the system takes it back when
-//! it needs the room.
+//! Memtables get three eighths of the memory, the block cache two and pending log writes one. The
+//! rest is left for compaction. Tables are memory-mapped, so their cached pages count as resident.
+//! Anonymous memory is reported separately, because the kernel can reclaim those pages.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,33 +18,34 @@ use super::data_set::{DataSet, Found};
 use super::facts::Facts;
 use super::{THREADS_MAX, VALUE_BYTES_MAX, parse_sync_method, to_usize};
 use crate::cli::error::Result;
-use crate::cli::harness::scratch::{self, Scratch};
+use crate::cli::harness::{interrupt, temp_dir};
+use tempfile::TempDir;
 
-/// Every so many keys are written a second time.
+/// One key in this many is written twice.
 const REWRITTEN_EVERY: u64 = 4;
-/// How often the memory in use is looked at.
-const LOOK: Duration = Duration::from_millis(20);
+/// How often to sample memory use.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A data set larger than memory.
+/// Flags of `bench large`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct LargeArgs {
-    /// Memory of the store: memtables, caches, buffers.
+    /// The store's memory for memtables, caches and buffers, in MiB.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(4..=1 << 20))]
     pub(crate) memory_mib: u64,
-    /// Keys and values; four times the memory if left out.
+    /// The size of all keys and values in MiB. The default is four times the memory.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1 << 24))]
     pub(crate) data_mib: Option<u64>,
-    /// Bytes of a value.
+    /// The size of a value in bytes.
     #[arg(long, default_value_t = 1024,
           value_parser = clap::value_parser!(u64).range(1..=VALUE_BYTES_MAX))]
     pub(crate) value_bytes: u64,
-    /// How many threads write and read.
+    /// The number of writer and reader threads.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=THREADS_MAX))]
     pub(crate) threads: u64,
-    /// Where to make the directory of the run; the system's temporary files by default.
+    /// Where to create the temporary directory. The default is the system's temporary directory.
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
-    /// How durable writes are made, as for the others.
+    /// The sync method. The default is to probe the disk.
     #[arg(long = "wal-sync-method", value_parser = parse_sync_method)]
     pub(crate) sync_method: Option<SyncMethod>,
     /// Print one JSON object.
@@ -53,12 +53,12 @@ pub(crate) struct LargeArgs {
     pub(crate) json: bool,
 }
 
-/// Settings that keep a store within this much memory.
+/// Returns options that keep a store within `memory` bytes.
 fn options(memory: u64, sync_method: Option<SyncMethod>) -> DbOptions {
     let eighth = to_usize(memory / 8);
     DbOptions {
         wal: strandline_wal::Options {
-            // Freed segments come back soon, so that the log stays small beside the data.
+            // Small segments are recycled sooner, which keeps the log small relative to the data.
             segment_size: (memory / 4).next_multiple_of(4096).clamp(1 << 20, 64 << 20),
             group_size_max: eighth.clamp(4096, 1 << 20),
             pending_size_max: eighth,
@@ -77,20 +77,16 @@ fn options(memory: u64, sync_method: Option<SyncMethod>) -> DbOptions {
     }
 }
 
-/// Writes, reads back, opens again, reads back.
-///
-/// # Errors
-///
-/// If the store cannot be opened, written or read.
+/// Runs the benchmark. Fails if the store cannot be opened, written or read.
 pub(crate) fn run(args: &LargeArgs) -> Result<Facts> {
-    let scratch = Scratch::create(args.dir.as_deref(), "bench")?;
+    let temp = temp_dir(args.dir.as_deref(), "bench")?;
     let memory = args.memory_mib << 20;
     let data = args.data_mib.map_or(4 * memory, |mib| mib << 20);
     let set = DataSet::of_bytes(data, args.value_bytes);
     let (peak, ended) = (AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| watch(&peak, &ended));
-        let outcome = measure(args, &set, &scratch, memory);
+        let outcome = measure(args, &set, &temp, memory);
         ended.store(true, Ordering::Relaxed);
         outcome
     })
@@ -106,12 +102,12 @@ type Pairs = Vec<(&'static str, Value)>;
 fn measure(
     args: &LargeArgs,
     set: &DataSet,
-    scratch: &Scratch,
+    temp: &TempDir,
     memory: u64,
 ) -> Result<(Pairs, bool)> {
     let threads = to_usize(args.threads);
     let options = options(memory, args.sync_method);
-    let db = Db::open(scratch.path(), options.clone())?;
+    let db = Db::open(temp.path(), options.clone())?;
     let started = Instant::now();
     set.write(&db, 0..set.count, 1, threads)?;
     set.write(&db, (0..set.count).step_by(to_usize(REWRITTEN_EVERY)), 2, threads)?;
@@ -121,7 +117,7 @@ fn measure(
     db.close()?;
     drop(db);
     let started = Instant::now();
-    let db = settled(scratch.path(), &options)?;
+    let db = settled(temp.path(), &options)?;
     let settled = started.elapsed();
     let mut stats = db.stats().0;
     stats.flushes += before.flushes;
@@ -138,7 +134,7 @@ fn measure(
     db.close()?;
     drop(db);
     let started = Instant::now();
-    let db = Db::open(scratch.path(), options)?;
+    let db = Db::open(temp.path(), options)?;
     let opened = started.elapsed();
     let scanned = scan(&db, set)?;
     db.close()?;
@@ -177,27 +173,27 @@ fn measure(
     Ok((pairs, got == all_right && scanned == all_right))
 }
 
-/// The version that a key has at the end.
+/// Returns the final version of a key.
 fn version_of(number: u64) -> u64 {
     if number.is_multiple_of(REWRITTEN_EVERY) { 2 } else { 1 }
 }
 
-/// Opens the store without threads and steps it until compaction has nothing to do, so that what it
-/// costs is counted to its end.
+/// Opens the store without background threads and compacts until no work is left, so that the full
+/// cost of compaction is counted.
 pub(super) fn settled(dir: &Path, options: &DbOptions) -> Result<Db> {
     let db = Db::open(dir, DbOptions { background: false, ..options.clone() })?;
     while db.work()? == Worked::Done {
-        scratch::check()?;
+        interrupt::check()?;
     }
     Ok(db)
 }
 
-/// Reads all pairs in order; a pair that should not be there is wrong.
+/// Scans all pairs in order. An unexpected key counts as wrong.
 fn scan(db: &Db, set: &DataSet) -> Result<Found> {
     let mut found = Found::default();
     let view = db.view();
     for pair in view.range(KeyspaceId::DEFAULT, Range::all()) {
-        scratch::check()?;
+        interrupt::check()?;
         let (key, value) = pair?;
         match set.number(&key) {
             Some(number) => {
@@ -216,15 +212,15 @@ fn levels(stats: &Stats) -> Value {
         .collect()
 }
 
-/// Keeps the highest use of memory that is not the system's cache of files.
+/// Records the peak of anonymous memory until `ended` is set.
 fn watch(peak: &AtomicU64, ended: &AtomicBool) {
     while !ended.load(Ordering::Relaxed) {
         peak.fetch_max(status("RssAnon:"), Ordering::Relaxed);
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// A size in bytes that the system tells of this process; 0 if it does not.
+/// Returns a field of `/proc/self/status` in bytes, or 0 if it is unavailable.
 fn status(name: &str) -> u64 {
     let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix(name));
@@ -241,7 +237,7 @@ pub(super) fn millis(time: Duration) -> Value {
     (f64::from(micros) / 1000.0).into()
 }
 
-/// With two decimals.
+/// Returns a ratio with two decimals.
 fn ratio(numerator: u64, denominator: u64) -> Value {
     let hundredths = numerator.saturating_mul(100) / denominator.max(1);
     (f64::from(u32::try_from(hundredths).unwrap_or(u32::MAX)) / 100.0).into()

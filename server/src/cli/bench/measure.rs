@@ -1,7 +1,7 @@
-//! Measuring: when each write should begin, how long it took, and what comes out of it.
+//! Schedules writes, records their latencies and builds the report.
 //!
-//! Times are kept in nanoseconds with three significant digits and shown in microseconds. Each thread
-//! has its own histogram; they are added at the end.
+//! Latencies are recorded in nanoseconds with three significant digits and shown in microseconds.
+//! Each thread has its own histogram, and the histograms are merged at the end.
 
 use std::time::{Duration, Instant};
 
@@ -9,17 +9,17 @@ use hdrhistogram::Histogram;
 
 use super::facts::Facts;
 use crate::cli::error::{Error, Result};
-use crate::cli::harness::scratch;
+use crate::cli::harness::interrupt;
 
-/// The longest time that is told apart: an hour, in nanoseconds.
+/// The highest latency that can be recorded: one hour in nanoseconds.
 const TIME_MAX: u64 = 3_600_000_000_000;
-/// Significant digits of a time.
+/// The significant digits of a recorded latency.
 const DIGITS: u8 = 3;
-/// Sleeping is this inexact; the last part of a wait is spent yielding.
+/// Sleeping can overshoot by this much, so the end of a wait yields instead.
 const SLEEP_SLACK: Duration = Duration::from_micros(100);
-/// The longest sleep between two looks for an interrupt.
-const LOOK: Duration = Duration::from_millis(100);
-/// What is reported: name and quantile.
+/// The longest sleep between checks for an interrupt.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The name and quantile of each reported latency.
 const QUANTILES: [(&str, f64); 5] = [
     ("p50_us", 0.5),
     ("p90_us", 0.9),
@@ -28,29 +28,29 @@ const QUANTILES: [(&str, f64); 5] = [
     ("p99_99_us", 0.9999),
 ];
 
-/// How much to do.
+/// The size of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
-    /// By how many threads.
+    /// The number of threads.
     pub(crate) threads: usize,
-    /// For how long.
+    /// The duration.
     pub(crate) time: Duration,
-    /// Writes per second of all together, if bounded.
+    /// The total writes per second, if limited.
     pub(crate) rate: Option<u64>,
 }
 
-/// When the writes of one thread begin.
+/// The schedule of one thread's writes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pace {
     ends: Instant,
-    /// Time between two beginnings; none without a rate.
+    /// The interval between writes, or `None` without a rate.
     step: Option<Duration>,
-    /// When the next one should begin.
+    /// The scheduled start of the next write.
     due: Instant,
 }
 
 impl Pace {
-    /// The pace of thread number `thread`, for `batch` writes at a time.
+    /// Creates the schedule of the given thread, which sends `batch` writes at a time.
     pub(crate) fn new(plan: &Plan, started: Instant, thread: usize, batch: u64) -> Pace {
         let threads = u32::try_from(plan.threads).expect("few threads");
         let batch = u32::try_from(batch).expect("small batches");
@@ -59,13 +59,13 @@ impl Pace {
             Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
         };
         let step = plan.rate.map(between);
-        // The threads begin one after the other, or all would come at once.
+        // Stagger the threads so that their writes do not arrive in bursts.
         let offset = step.map_or(Duration::ZERO, |step| step / threads);
         let due = started + offset * u32::try_from(thread).expect("few threads");
         Pace { ends: started + plan.time, step, due }
     }
 
-    /// When the next write should have begun, if that is now or past; moves on by one.
+    /// If the next write is due, returns its scheduled start and advances the schedule.
     pub(crate) fn take_due(&mut self) -> Option<Instant> {
         let now = Instant::now();
         let Some(step) = self.step else { return Some(now) };
@@ -77,7 +77,7 @@ impl Pace {
         Some(due)
     }
 
-    /// How long it is until the next write should begin.
+    /// Returns the time until the next write is due.
     pub(crate) fn until_due(&self) -> Duration {
         match self.step {
             Some(_) => self.due.saturating_duration_since(Instant::now()),
@@ -85,7 +85,8 @@ impl Pace {
         }
     }
 
-    /// Waits for the next beginning. None when the time is over.
+    /// Waits until the next write is due and returns its scheduled start, or `None` at the end of
+    /// the run.
     pub(crate) fn wait(&mut self) -> Option<Instant> {
         loop {
             if self.is_over() {
@@ -96,29 +97,29 @@ impl Pace {
             }
             match self.until_due().saturating_sub(SLEEP_SLACK) {
                 Duration::ZERO => std::thread::yield_now(),
-                time => std::thread::sleep(time.min(LOOK)),
+                time => std::thread::sleep(time.min(POLL_INTERVAL)),
             }
         }
     }
 
-    /// Whether the time is over, or the process was asked to end.
+    /// Returns whether the run has ended or was interrupted.
     pub(crate) fn is_over(&self) -> bool {
-        Instant::now() >= self.ends || scratch::check().is_err()
+        Instant::now() >= self.ends || interrupt::check().is_err()
     }
 }
 
-/// Times of many writes.
+/// A histogram of write latencies.
 #[derive(Clone, Debug)]
 pub(crate) struct Times(Histogram<u64>);
 
 impl Times {
-    /// None yet.
+    /// Creates an empty histogram.
     pub(crate) fn new() -> Times {
         let histogram = Histogram::new_with_bounds(1, TIME_MAX, DIGITS);
-        Times(histogram.expect("the bounds are constants that work"))
+        Times(histogram.expect("the bounds are valid"))
     }
 
-    /// Adds the write that should have begun at `due` and has just ended.
+    /// Records a write that was scheduled for `due` and has just completed.
     pub(crate) fn note(&mut self, due: Instant) {
         let nanos = u64::try_from(due.elapsed().as_nanos()).unwrap_or(TIME_MAX);
         self.0.saturating_record(nanos);
@@ -128,18 +129,18 @@ impl Times {
         self.0.add(&other.0).expect("equal bounds");
     }
 
-    /// How many.
+    /// Returns the number of recorded writes.
     pub(crate) fn count(&self) -> u64 {
         self.0.len()
     }
 }
 
-/// Runs `work` on every thread of the plan and adds up the times. The result is how long it took in
-/// all, to the end of the last write.
+/// Runs `work` on every thread of the plan. Returns the merged latencies and the time until the
+/// last write completed.
 ///
 /// # Errors
 ///
-/// The first error of a thread, or [`Error::Interrupted`].
+/// Returns the first error of any thread, or [`Error::Interrupted`].
 pub(crate) fn run(
     plan: &Plan,
     batch: u64,
@@ -160,28 +161,28 @@ pub(crate) fn run(
         threads.into_iter().map(|thread| thread.join().expect("benchmarks do not panic")).collect()
     });
     let took = started.elapsed();
-    scratch::check()?;
+    interrupt::check()?;
     let mut all = Times::new();
     for times in results {
         all.add(&times?);
     }
     match all.count() {
-        0 => Err(Error::Usage { reason: "not a single write ended: try --seconds 10".into() }),
+        0 => Err(Error::Usage { reason: "no write completed: try --seconds 10".into() }),
         _ => Ok((all, took)),
     }
 }
 
-/// What the log counted.
+/// Counters of the write-ahead log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counted {
-    /// Durable writes.
+    /// The number of durable writes.
     pub(crate) syncs: u64,
-    /// Bytes handed to the disk by them.
+    /// The bytes sent to the device.
     pub(crate) device_bytes: u64,
 }
 
 impl Counted {
-    /// What was counted since `before`.
+    /// Returns the increase since `before`.
     pub(crate) fn since(self, before: Counted) -> Counted {
         Counted {
             syncs: self.syncs.saturating_sub(before.syncs),
@@ -196,18 +197,18 @@ impl From<strandline_wal::Stats> for Counted {
     }
 }
 
-/// What a benchmark found.
+/// The result of a write benchmark.
 #[derive(Debug)]
 pub(crate) struct Report {
-    /// What was measured.
+    /// The name of the benchmark.
     pub(crate) target: &'static str,
-    /// Further facts, in the order they are shown.
+    /// Additional results in display order.
     pub(crate) facts: Vec<(&'static str, serde_json::Value)>,
-    /// How long each write took.
+    /// The latencies.
     pub(crate) times: Times,
-    /// How long all took.
+    /// The duration of the run.
     pub(crate) took: Duration,
-    /// What the log counted, if it can be known.
+    /// The log's counters, if available.
     pub(crate) counted: Option<Counted>,
     /// Bytes of keys and values written.
     pub(crate) payload_bytes: u64,
@@ -231,13 +232,13 @@ impl Report {
         pairs
     }
 
-    /// As it is shown.
+    /// Returns the results for display.
     pub(crate) fn facts(&self) -> Facts {
         Facts { pairs: self.pairs(), good: true }
     }
 }
 
-/// Nanoseconds as microseconds with one decimal.
+/// Converts nanoseconds to microseconds with one decimal.
 fn micros(nanos: u64) -> f64 {
     f64::from(u32::try_from(nanos / 100).unwrap_or(u32::MAX)) / 10.0
 }
@@ -249,8 +250,8 @@ mod tests {
     const PLAN: Plan = Plan { threads: 4, time: Duration::from_secs(3600), rate: Some(1000) };
 
     #[test]
-    fn a_late_write_is_due_when_it_should_have_begun() {
-        let started = Instant::now().checked_sub(Duration::from_secs(1)).expect("it is not 1970");
+    fn a_late_write_keeps_its_scheduled_start() {
+        let started = Instant::now().checked_sub(Duration::from_secs(1)).unwrap();
         let mut pace = Pace::new(&PLAN, started, 1, 1);
         assert_eq!(pace.take_due(), Some(started + Duration::from_millis(1)));
         assert_eq!(
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_has_what_scripts_rely_on() {
+    fn the_report_has_the_fields_that_scripts_use() {
         let mut times = Times::new();
         times.0.saturating_record(1_500);
         let report = Report {

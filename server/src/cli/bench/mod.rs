@@ -1,12 +1,15 @@
-//! `bench wal|kv|server`: how fast durable writes are here, and how long each takes.
-//! `bench large|recovery`: whether a store larger than memory is read back, and how soon it opens.
+//! `strandline bench`: measures this build on this machine.
 //!
-//! Each target is driven by threads that write as fast as they are answered (closed loop), or at a
-//! given rate (open loop, `--rate`). At a given rate the time of a write runs from when it *should*
-//! have begun: a stall is then seen by every write that it delayed, as users see it.
+//! `wal`, `kv` and `server` measure the throughput and latency of durable writes. `large` and
+//! `recovery` check that a store larger than memory reads back correctly and measure how fast it
+//! opens after a crash.
 //!
-//! Everything happens in a new directory, made where `--dir` says and removed afterwards. Compare
-//! numbers only from one machine, one directory and one minute; `doctor` says what the disk can do.
+//! Threads either write as fast as they get replies (closed loop) or at the rate given by `--rate`
+//! (open loop). With a rate, latency is measured from the scheduled start of a write, so a stall
+//! counts against every write that it delayed.
+//!
+//! Each run uses a new temporary directory under `--dir`. Compare only results from the same
+//! machine, directory and minute. `strandline doctor` shows what the disk can do.
 
 mod data_set;
 mod facts;
@@ -26,19 +29,19 @@ use clap::{Args, Subcommand, ValueEnum};
 use strandline_wal::disk::SyncMethod;
 
 use super::error::{self, Error, Result};
-use super::harness::scratch;
+use super::harness::interrupt;
 use measure::Plan;
 
-/// The most threads: more than any machine this runs on can use.
+/// The maximum number of threads.
 const THREADS_MAX: u64 = 1024;
-/// The most connections: what a process may usually open.
+/// The maximum number of connections, which fits the usual limit on open files.
 const CONNECTIONS_MAX: u64 = 10_000;
-/// The longest run.
+/// The maximum duration of a run.
 const SECONDS_MAX: u64 = 3600;
-/// The largest value: larger ones measure the memory.
+/// The maximum value size. Larger values would mostly measure memory bandwidth.
 const VALUE_BYTES_MAX: u64 = 16 << 20;
 
-/// The sync methods that can be asked for, best first.
+/// The sync methods that can be selected, best first.
 const PREFERENCE_ORDER: [SyncMethod; 5] = [
     SyncMethod::IoUring,
     SyncMethod::Pwritev2,
@@ -47,33 +50,33 @@ const PREFERENCE_ORDER: [SyncMethod; 5] = [
     SyncMethod::PortableFsync,
 ];
 
-/// Measure durable writes of ourselves.
+/// Measure throughput and latency on this machine.
 #[derive(Debug, Args)]
 pub(crate) struct BenchArgs {
-    /// What to measure.
+    /// The benchmark to run.
     #[command(subcommand)]
     pub(crate) target: Target,
 }
 
-/// What to measure.
+/// The available benchmarks.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Target {
-    /// The log alone: append, wait until durable.
+    /// Append to the write-ahead log and wait for durability.
     Wal(LoadArgs),
-    /// The embedded store: put.
+    /// Put keys into the embedded store.
     Kv(LoadArgs),
-    /// A server over sockets: SET.
+    /// Send SET commands to a server.
     Server(ServerArgs),
-    /// The embedded store with more data than memory: write, read all back, open again.
+    /// Write more data than fits in memory, read it all back, and reopen the store.
     Large(large::LargeArgs),
-    /// Opening after a kill: what it costs, and on what that depends.
+    /// Measure how long opening takes after a crash.
     Recovery(recovery::RecoveryArgs),
-    /// The process that `recovery` kills.
+    /// The child process that `recovery` kills.
     #[command(hide = true)]
     RecoveryWriter(recovery::WriterArgs),
 }
 
-/// When a write counts as answered.
+/// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Level {
     /// When it is on disk.
@@ -83,7 +86,7 @@ pub(crate) enum Level {
 }
 
 impl Level {
-    /// Its name on the command line.
+    /// Returns the name used on the command line.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Level::Disk => "disk",
@@ -92,30 +95,30 @@ impl Level {
     }
 }
 
-/// The load, for all targets.
+/// Flags that describe the write load.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct LoadArgs {
-    /// How many threads write.
+    /// The number of writer threads.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=THREADS_MAX))]
     pub(crate) threads: u64,
-    /// Bytes of a value.
+    /// The size of a value in bytes.
     #[arg(long, default_value_t = 256,
           value_parser = clap::value_parser!(u64).range(1..=VALUE_BYTES_MAX))]
     pub(crate) value_bytes: u64,
-    /// How long to measure.
+    /// The duration of the run in seconds.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
     pub(crate) seconds: u64,
-    /// Writes per second of all threads together; as fast as possible if left out.
+    /// The total writes per second. The default is as fast as possible.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) rate: Option<u64>,
-    /// When a write counts as answered.
+    /// When a write is acknowledged.
     #[arg(long, value_enum, default_value_t = Level::Disk)]
     pub(crate) durability: Level,
-    /// Where to make the directory of the run; the system's temporary files by default.
+    /// Where to create the temporary directory. The default is the system's temporary directory.
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
-    /// How durable writes are made: io_uring, pwritev2, direct-fdatasync, buffered-fdatasync or fsync;
-    /// probed by default.
+    /// The sync method: io_uring, pwritev2, direct-fdatasync, buffered-fdatasync or fsync. The
+    /// default is to probe the disk.
     #[arg(long = "wal-sync-method", value_parser = parse_sync_method)]
     pub(crate) sync_method: Option<SyncMethod>,
     /// Print one JSON object.
@@ -123,20 +126,20 @@ pub(crate) struct LoadArgs {
     pub(crate) json: bool,
 }
 
-/// The load of a server.
+/// Flags of `bench server`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ServerArgs {
-    /// The load.
+    /// The write load.
     #[command(flatten)]
     pub(crate) load: LoadArgs,
-    /// How many connections all threads have together.
+    /// The total number of connections.
     #[arg(long, default_value_t = 64,
           value_parser = clap::value_parser!(u64).range(1..=CONNECTIONS_MAX))]
     pub(crate) connections: u64,
-    /// How many requests a connection has in flight.
+    /// The number of requests in flight per connection.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub(crate) pipeline: u64,
-    /// Measure a server that is running there, instead of one of our own. It keeps the keys.
+    /// Measure a running server instead of starting one. The written keys stay on it.
     #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["dir", "sync_method", "durability"])]
     pub(crate) connect: Option<SocketAddr>,
 }
@@ -150,12 +153,12 @@ impl LoadArgs {
         }
     }
 
-    /// A value that no disk or file system can shorten.
+    /// Returns an incompressible value.
     fn value(&self) -> Vec<u8> {
         let mut state: u64 = 0x5eed;
         let mut value = Vec::with_capacity(to_usize(self.value_bytes) + 8);
         while value.len() < to_usize(self.value_bytes) {
-            // Xorshift: enough against compression, and the same in every run.
+            // Xorshift defeats compression and gives the same bytes in every run.
             state ^= state << 13;
             state ^= state >> 7;
             state ^= state << 17;
@@ -166,26 +169,27 @@ impl LoadArgs {
     }
 }
 
-/// Numbers of the command line are bounded far below the address space.
+/// Converts a number that the argument parser has already bounded.
 fn to_usize(number: u64) -> usize {
     usize::try_from(number).expect("bounded by the parser of arguments")
 }
 
-/// A sync method by its name.
+/// Parses the name of a sync method.
 fn parse_sync_method(name: &str) -> std::result::Result<SyncMethod, Error> {
     let found = PREFERENCE_ORDER.into_iter().find(|sync_method| sync_method.name() == name);
     found.ok_or_else(|| {
         let names: Vec<&str> =
             PREFERENCE_ORDER.iter().map(|sync_method| sync_method.name()).collect();
         Error::Usage {
-            reason: format!("there is no such sync method; there are {}", names.join(", ")),
+            reason: format!("unknown sync method; choose one of {}", names.join(", ")),
         }
     })
 }
 
-/// Runs a benchmark: exit code 0 if it ran, 1 if what was read back was wrong, 3 if it could not run.
+/// Runs a benchmark. Exits with 0 on success, 1 if data read back was wrong, and 3 if it could not
+/// run.
 pub(crate) fn run(args: BenchArgs) -> ExitCode {
-    let outcome = scratch::watch_for_interrupts().and_then(|()| match &args.target {
+    let outcome = interrupt::watch().and_then(|()| match &args.target {
         Target::Wal(load) => wal::run(load).map(|report| (report.facts(), load.json)),
         Target::Kv(load) => kv::run(load).map(|report| (report.facts(), load.json)),
         Target::Server(args) => server::run(args).map(|report| (report.facts(), args.load.json)),
@@ -195,8 +199,8 @@ pub(crate) fn run(args: BenchArgs) -> ExitCode {
     });
     let printed: Result<bool> = outcome.map(|(facts, json)| {
         match json {
-            true => say_line!("{}", facts.json()),
-            false => say!("{}", facts.table()),
+            true => outln!("{}", facts.json()),
+            false => out!("{}", facts.table()),
         }
         facts.good
     });
@@ -209,7 +213,7 @@ mod tests {
 
     #[test]
     fn sync_methods_are_found_by_name() {
-        assert_eq!(parse_sync_method("pwritev2").expect("there is one"), SyncMethod::Pwritev2);
+        assert_eq!(parse_sync_method("pwritev2").unwrap(), SyncMethod::Pwritev2);
         let error = parse_sync_method("simulated").expect_err("only for tests");
         assert!(error.to_string().contains("io_uring"), "{error}");
     }

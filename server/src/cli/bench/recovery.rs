@@ -1,12 +1,12 @@
-//! `bench recovery`: how long opening a store takes after its process was killed, and on what that
-//! depends: on what is not in tables yet, not on what is stored.
+//! `strandline bench recovery`: shows that the time to open a store after a crash depends on the
+//! unflushed entries, not on the size of the store.
 //!
-//! For each amount stored a store is filled, flushed and closed. For each amount unflushed another
-//! process opens it, writes so many entries, says so, and is killed with SIGKILL. Then this process
-//! opens the store, measures that, reads every entry of the killed one back, and opens it some more
-//! times: each opening replays the same entries, for nothing is flushed in between.
+//! For each store size, the benchmark fills, flushes and closes a store. For each number of
+//! unflushed entries, a child process writes that many and is killed with SIGKILL. The benchmark
+//! then times opening the store, verifies the child's entries, and reopens it several times. Each
+//! round replays the same entries, because nothing is flushed in between.
 //!
-//! The files are in the system's cache: what is measured is the store's own work.
+//! The files are in the page cache, so the result is the store's own work rather than disk speed.
 
 use std::io::{BufRead, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -24,37 +24,37 @@ use super::large::{millis, settled};
 use super::{VALUE_BYTES_MAX, parse_sync_method};
 use crate::cli::error::{Error, Result};
 use crate::cli::harness::process::program;
-use crate::cli::harness::scratch::Scratch;
+use crate::cli::harness::temp_dir;
 
-/// How many threads fill the store.
+/// The number of threads that fill the store.
 const THREADS: usize = 4;
-/// What the killed process says when all is written.
+/// The line that the child prints after its last write.
 const WRITTEN: &str = "written";
-/// Memory for unflushed entries: none of them may be flushed before the process is killed.
+/// A memtable large enough that nothing is flushed before the kill.
 const MEMTABLE_SIZE: usize = 1 << 30;
 
-/// Opening after a kill.
+/// Flags of `bench recovery`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RecoveryArgs {
-    /// What is stored in tables, each amount in turn.
+    /// The store sizes to measure, in MiB.
     #[arg(long, value_delimiter = ',', default_values_t = [256, 1024],
           value_parser = clap::value_parser!(u64).range(1..=1 << 24))]
     pub(crate) stored_mib: Vec<u64>,
-    /// How many entries are not in tables when the process is killed, each amount in turn.
+    /// The numbers of unflushed entries to measure.
     #[arg(long, value_delimiter = ',', default_values_t = [10_000, 100_000],
           value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub(crate) unflushed: Vec<u64>,
-    /// Bytes of a value.
+    /// The size of a value in bytes.
     #[arg(long, default_value_t = 256,
           value_parser = clap::value_parser!(u64).range(STAMP_LEN..=VALUE_BYTES_MAX))]
     pub(crate) value_bytes: u64,
-    /// How often each store is opened; the median counts.
+    /// How many times to open each store. The median is reported.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub(crate) rounds: u64,
-    /// Where to make the directory of the run; the system's temporary files by default.
+    /// Where to create the temporary directory. The default is the system's temporary directory.
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
-    /// How durable writes are made, as for the others.
+    /// The sync method. The default is to probe the disk.
     #[arg(long = "wal-sync-method", value_parser = parse_sync_method)]
     pub(crate) sync_method: Option<SyncMethod>,
     /// Print one JSON object.
@@ -62,22 +62,22 @@ pub(crate) struct RecoveryArgs {
     pub(crate) json: bool,
 }
 
-/// What the process that is killed is told.
+/// Flags of the child process.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct WriterArgs {
-    /// The store.
+    /// The store's directory.
     #[arg(long)]
     dir: PathBuf,
-    /// Entries.
+    /// The number of entries to write.
     #[arg(long)]
     count: u64,
-    /// Bytes of a value.
+    /// The size of a value in bytes.
     #[arg(long)]
     value_bytes: u64,
     /// The version of the values.
     #[arg(long)]
     generation: u64,
-    /// How durable writes are made.
+    /// The sync method.
     #[arg(long = "wal-sync-method", value_parser = parse_sync_method)]
     sync_method: Option<SyncMethod>,
 }
@@ -87,23 +87,20 @@ fn options(sync_method: Option<SyncMethod>) -> DbOptions {
     DbOptions { engine, sync_method, ..DbOptions::default() }
 }
 
-/// Measures all pairs of amounts.
-///
-/// # Errors
-///
-/// If a store cannot be opened or written, or the other process cannot be run.
+/// Measures every combination of store size and unflushed entries. Fails on a store error or if the
+/// child cannot run.
 pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
     let mut rows = Vec::new();
     let mut all = Found::default();
     for &stored_mib in &args.stored_mib {
-        let scratch = Scratch::create(args.dir.as_deref(), "bench")?;
+        let temp = temp_dir(args.dir.as_deref(), "bench")?;
         let set = DataSet::of_bytes(stored_mib << 20, args.value_bytes);
-        fill(&set, scratch.path(), args.sync_method)?;
-        // Entries of a later amount have a later version: none may be mistaken for an earlier one.
+        fill(&set, temp.path(), args.sync_method)?;
+        // Each run writes a new version, so that values from an earlier run cannot hide a loss.
         let mut least = None;
         for (version, &unflushed) in (2..).zip(&args.unflushed) {
-            kill_writer(args, scratch.path(), unflushed, version)?;
-            let run = measure(args, &set, scratch.path(), unflushed, version)?;
+            kill_writer(args, temp.path(), unflushed, version)?;
+            let run = measure(args, &set, temp.path(), unflushed, version)?;
             let least = *least.get_or_insert((unflushed, run.median()));
             rows.push(run.row(unflushed, least));
             all.add(run.found);
@@ -121,7 +118,7 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
     Ok(Facts { pairs, good: all.missing == 0 && all.wrong == 0 })
 }
 
-/// A store with this data in tables, closed in order.
+/// Creates a closed store that holds `set` in tables.
 fn fill(set: &DataSet, dir: &Path, sync_method: Option<SyncMethod>) -> Result<()> {
     let options = DbOptions { sync_method, ..DbOptions::default() };
     let db = Db::open(dir, options.clone())?;
@@ -129,11 +126,11 @@ fn fill(set: &DataSet, dir: &Path, sync_method: Option<SyncMethod>) -> Result<()
     db.flush()?;
     db.close()?;
     drop(db);
-    // Compaction that is left over would run beside what is measured.
+    // Finish compaction now so that it does not disturb the measurement.
     Ok(settled(dir, &options)?.close()?)
 }
 
-/// Lets another process write, and kills it.
+/// Starts a child process, waits until it has written its entries, and kills it.
 fn kill_writer(args: &RecoveryArgs, dir: &Path, count: u64, version: u64) -> Result<()> {
     let program = program()?;
     let mut command = Command::new(&program);
@@ -148,36 +145,36 @@ fn kill_writer(args: &RecoveryArgs, dir: &Path, count: u64, version: u64) -> Res
     }
     let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
     let mut writer = Writer(spawned.map_err(|source| Error::Spawn { program, source })?);
-    let stdout = writer.0.stdout.take().expect("standard output was asked to be a pipe");
+    let stdout = writer.0.stdout.take().expect("standard output is a pipe");
     let mut line = String::new();
-    // An error reads like an early end.
+    // A read error is reported as an early exit.
     let _ = BufReader::new(stdout).read_line(&mut line);
     match line.trim() {
         WRITTEN => Ok(()),
-        other => Err(Error::EarlyEnd { said: other.to_owned() }),
+        other => Err(Error::EarlyExit { output: other.to_owned() }),
     }
 }
 
-/// Killed, whichever way its owner goes.
+/// A child process that is killed on drop.
 struct Writer(Child);
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        // Both fail only if it is gone already.
+        // Both calls fail only if the child has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// The process that is killed: writes entries, says so, and waits for its end.
+/// The main function of the child: writes the entries, prints a line and waits to be killed.
 ///
 /// Returns only if the store cannot be opened or written.
 pub(crate) fn write_and_wait(args: &WriterArgs) -> Error {
     match write(args) {
         Ok(_db) => {
-            // Nobody to tell if the other end is gone: then so is the wish to know.
+            // This fails only if the parent has exited.
             let _ = writeln!(std::io::stdout(), "{WRITTEN}");
-            // Ends too if the process that would kill us has died.
+            // Standard input closes if the parent dies, so the child does not outlive it.
             let _ = std::io::stdin().read(&mut [0]);
             std::process::abort();
         }
@@ -192,18 +189,18 @@ fn write(args: &WriterArgs) -> Result<Db> {
         let mut batch = Batch::new();
         let value = set.value(number, args.generation);
         batch.put(KeyspaceId::DEFAULT, &DataSet::key(number), &value)?;
-        // All are on disk when the last one is: there is one log.
+        // There is one log, so syncing the last entry makes all of them durable.
         let is_last = number + 1 == args.count;
         db.write(&batch, if is_last { Durability::Disk } else { Durability::Memory })?;
     }
     Ok(db)
 }
 
-/// What the openings of one store showed.
+/// The measurements of one store.
 struct Run {
-    /// The first, after the kill.
+    /// The duration of the first open after the kill.
     first: Duration,
-    /// All, sorted.
+    /// The durations of all opens, sorted.
     times: Vec<Duration>,
     log_bytes_read: u64,
     log_bytes_rewritten: u64,
@@ -217,8 +214,8 @@ impl Run {
         self.times[self.times.len() / 2]
     }
 
-    /// The row, beside the run with the `least` entries over the same data: what opening costs in any
-    /// case is in both.
+    /// Returns a row of the report. The cost per entry is relative to `least`, the run with the
+    /// fewest entries on the same data, which cancels the fixed cost of opening.
     fn row(&self, unflushed: u64, least: (u64, Duration)) -> Value {
         let more = unflushed.saturating_sub(least.0);
         let longer = self.median().saturating_sub(least.1).as_nanos();
@@ -273,7 +270,7 @@ fn measure(
     Ok(run)
 }
 
-/// Every entry of the killed process.
+/// Verifies every entry that the killed child wrote.
 fn read_back(db: &Db, set: &DataSet, unflushed: u64, version: u64) -> Result<Found> {
     let mut found = Found::default();
     for number in 0..unflushed {

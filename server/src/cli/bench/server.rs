@@ -1,7 +1,7 @@
-//! `bench server`: SET over sockets, against a server of our own or one that is running.
+//! `strandline bench server`: sends SET commands to a temporary or an existing server.
 //!
-//! The threads share the connections out among themselves. With a rate, a pipeline's requests begin
-//! together; whichever connection is idle takes the next ones that are due.
+//! The connections are divided among the threads. With a rate, the requests of one pipeline start
+//! together on whichever connection is idle.
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,42 +11,38 @@ use super::measure::{self, Counted, Pace, Report, Times};
 use super::{ServerArgs, to_usize};
 use crate::cli::error::{Error, Result};
 use crate::cli::harness::client::{Connection, Reply};
-use crate::cli::harness::pool::{Fleet, Task};
-use crate::cli::harness::process::Node;
-use crate::cli::harness::scratch::Scratch;
+use crate::cli::harness::pool::{Pool, Task};
+use crate::cli::harness::process::ServerProcess;
+use crate::cli::harness::temp_dir;
 
-/// How many keys there are; written in a scattered order.
+/// The number of keys. They are written in scattered order.
 const KEYS: u64 = 1 << 20;
-/// Scatters the keys: odd, so that every key is met.
+/// An odd stride, so that every key is visited.
 const STRIDE: u64 = 0x9_e377;
-/// How long connecting may take.
+/// The timeout for connecting.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
-/// How long the last replies may take.
+/// How long to wait for outstanding replies at the end.
 const LAST_REPLIES: Duration = Duration::from_secs(30);
-/// How long to wait for replies before looking at the clock.
-const LOOK: Duration = Duration::from_millis(50);
+/// How long to wait for replies before checking the clock.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Measures a server.
-///
-/// # Errors
-///
-/// If it cannot be started or reached, or refuses a write.
+/// Runs the benchmark. Fails if the server cannot be started or reached, or refuses a write.
 pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
-    // Dropped in the reverse order: the server goes before its directory.
-    let scratch;
+    // Locals drop in reverse order, so the server stops before its directory is removed.
+    let temp;
     let node;
     let address = match args.connect {
         Some(address) => address,
         None => {
-            scratch = Scratch::create(args.load.dir.as_deref(), "bench")?;
+            temp = temp_dir(args.load.dir.as_deref(), "bench")?;
             let mut settings =
                 vec!["--durability".to_owned(), args.load.durability.name().to_owned()];
             if let Some(sync_method) = args.load.sync_method {
                 settings.extend(["--wal-sync-method".to_owned(), sync_method.name().to_owned()]);
             }
             let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-            let log = scratch.path().join("log");
-            node = Node::start(&scratch.path().join("node"), any_port, &settings, &log)?;
+            let log = temp.path().join("log");
+            node = ServerProcess::start(&temp.path().join("node"), any_port, &settings, &log)?;
             node.address()
         }
     };
@@ -59,7 +55,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
     let before = counted(address).map_err(broken)?;
     let (times, took) = measure::run(&plan, args.pipeline, &|thread, pace, times| {
         let count = connections / plan.threads + usize::from(thread < connections % plan.threads);
-        let mut fleet = Fleet::open(address, count).map_err(broken)?;
+        let mut pool = Pool::open(address, count).map_err(broken)?;
         let asked = vec![VecDeque::new(); count];
         let first_key = u64::try_from(thread).expect("few threads") << 40;
         let mut writer = Writer {
@@ -71,9 +67,9 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
             asked,
             refusal: None,
         };
-        writer.write(&mut fleet).map_err(broken)?;
+        writer.write(&mut pool).map_err(broken)?;
         match writer.refusal {
-            Some(refusal) => Err(Error::Answer { asked: "SET", found: format!("{refusal:?}") }),
+            Some(refusal) => Err(Error::UnexpectedReply { command: "SET", reply: format!("{refusal:?}") }),
             None => Ok(()),
         }
     })?;
@@ -99,7 +95,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
     Ok(Report { target: "server", facts, times, took, counted, payload_bytes })
 }
 
-/// What the server's log has counted so far; another kind of server does not tell.
+/// Returns the counters of the server's log, or `None` if it is not a Strandline server.
 fn counted(address: SocketAddr) -> std::io::Result<Option<Counted>> {
     let Reply::Bulk(text) = Connection::open(address, CONNECT_MAX)?.ask(&[b"INFO", b"all"])? else {
         return Ok(None);
@@ -113,38 +109,38 @@ fn counted(address: SocketAddr) -> std::io::Result<Option<Counted>> {
     Ok(pair.map(|(syncs, device_bytes)| Counted { syncs, device_bytes }))
 }
 
-/// The key of a write; all are equally long.
+/// Returns the key of a write. All keys have the same length.
 fn key(number: u64) -> String {
     format!("key:{:012}", number.wrapping_mul(STRIDE) % KEYS)
 }
 
-/// One thread's writes.
+/// The workload of one thread.
 struct Writer<'a> {
     pace: &'a mut Pace,
     times: &'a mut Times,
     value: &'a [u8],
     pipeline: u64,
     next_key: u64,
-    /// Per connection: when the requests without a reply should have begun.
+    /// For each connection, the scheduled starts of its outstanding requests.
     asked: Vec<VecDeque<Instant>>,
-    /// The first answer that is not OK.
+    /// The first reply that was not OK.
     refusal: Option<Reply>,
 }
 
 impl Writer<'_> {
-    fn write(&mut self, fleet: &mut Fleet) -> std::io::Result<()> {
+    fn write(&mut self, pool: &mut Pool) -> std::io::Result<()> {
         while !self.pace.is_over() && self.refusal.is_none() {
-            // Without a rate the next request follows a reply, so only replies are waited for.
+            // Without a rate, a new request is sent only after a reply, so wait just for replies.
             let patience = match self.pace.until_due() {
-                Duration::ZERO => LOOK,
-                time => time.min(LOOK),
+                Duration::ZERO => POLL_INTERVAL,
+                time => time.min(POLL_INTERVAL),
             };
-            if fleet.round(self, patience)? == 0 {
-                std::thread::sleep(self.pace.until_due().min(LOOK));
+            if pool.round(self, patience)? == 0 {
+                std::thread::sleep(self.pace.until_due().min(POLL_INTERVAL));
             }
         }
         let over = Instant::now();
-        while fleet.collect(self, LOOK)? > 0 && over.elapsed() < LAST_REPLIES {}
+        while pool.collect(self, POLL_INTERVAL)? > 0 && over.elapsed() < LAST_REPLIES {}
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! `bench wal`: each thread appends a record and waits until it is durable.
+//! `strandline bench wal`: each thread appends records to the log and waits until they are durable.
 
 use std::sync::Arc;
 
@@ -8,22 +8,18 @@ use strandline_wal::{Options, Wal};
 use super::measure::{self, Counted, Report};
 use super::{Level, LoadArgs};
 use crate::cli::error::Result;
-use crate::cli::harness::scratch::Scratch;
+use crate::cli::harness::temp_dir;
 
-/// How many writes of a thread lie between two trims: the log stays a few segments long, as it does
-/// under a store that flushes.
+/// The number of writes per thread between trims. Trimming keeps the log a few segments long, as it
+/// is under a store that flushes.
 const TRIM_EVERY: u64 = 10_000;
 
-/// Measures the log.
-///
-/// # Errors
-///
-/// If it cannot be opened or written.
+/// Runs the benchmark. Fails if the log cannot be opened or written.
 pub(crate) fn run(args: &LoadArgs) -> Result<Report> {
-    let scratch = Scratch::create(args.dir.as_deref(), "bench")?;
-    let disk = RealDisk::open(scratch.path(), args.sync_method)?;
+    let temp = temp_dir(args.dir.as_deref(), "bench")?;
+    let disk = RealDisk::open(temp.path(), args.sync_method)?;
     let sync_method = disk.profile().sync_method;
-    let (wal, _) = Wal::open(Arc::new(disk), &scratch.path().join("log"), Options::default())?;
+    let (wal, _) = Wal::open(Arc::new(disk), &temp.path().join("log"), Options::default())?;
     let value = args.value();
     let plan = args.plan();
     let before = Counted::from(wal.stats());
@@ -68,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_run_counts_what_it_wrote() {
+    fn a_short_run_counts_its_writes() {
         let args = LoadArgs {
             threads: 2,
             value_bytes: 100,
@@ -79,7 +75,7 @@ mod tests {
             sync_method: Some(strandline_wal::disk::SyncMethod::BufferedFdatasync),
             json: true,
         };
-        let report = run(&args).expect("there is a temporary directory");
+        let report = run(&args).unwrap();
         let json = report.facts().json();
         assert!(json["ops"].as_u64() > Some(0), "{json}");
         assert!(json["syncs"].as_u64() > Some(0), "{json}");

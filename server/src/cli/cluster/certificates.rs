@@ -1,4 +1,5 @@
-//! `cluster certificates`: an authority and a certificate for each node, in one directory.
+//! `strandline cluster certificates`: generates a certificate authority and one certificate per
+//! node.
 
 use std::path::{Path, PathBuf};
 
@@ -6,13 +7,13 @@ use clap::Args;
 
 use crate::cli::error::{Error, Result};
 
-/// Make certificates for TLS between nodes, for trying it out.
+/// Generate a test certificate authority and a TLS certificate for each node.
 #[derive(Debug, Args)]
 pub(crate) struct CertificatesArgs {
-    /// Where to put them; an authority that is there is used again.
+    /// The output directory. An existing certificate authority in it is reused.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// The numbers of the nodes.
+    /// The node IDs.
     #[arg(long, value_name = "ID,ID,...", value_delimiter = ',', required = true,
           value_parser = clap::value_parser!(u64).range(1..))]
     nodes: Vec<u64>,
@@ -25,20 +26,20 @@ pub(super) fn make(args: &CertificatesArgs) -> Result<bool> {
     let made = make_in(&args.dir, &args.nodes)?;
     let names: Vec<String> = made.iter().map(|path| path.display().to_string()).collect();
     if args.json {
-        say_line!("{}", serde_json::json!({ "files": names }));
+        outln!("{}", serde_json::json!({ "files": names }));
         return Ok(true);
     }
-    names.iter().for_each(|name| say_line!("{name}"));
+    names.iter().for_each(|name| outln!("{name}"));
     let dir = args.dir.display();
-    say_line!(
+    outln!(
         "start node N with: --cluster-tls-cert {dir}/node-N.pem --cluster-tls-key {dir}/node-N.key \
          --cluster-tls-ca {dir}/authority.pem"
     );
-    say_line!("keep {dir}/authority.key to yourself: who has it can be any node");
+    outln!("keep {dir}/authority.key secret: anyone who has it can impersonate any node");
     Ok(true)
 }
 
-/// Makes certificates for these nodes in `dir`; returns the files.
+/// Generates certificates for `nodes` in `dir` and returns the paths of the files.
 #[cfg(feature = "tls")]
 pub(super) fn make_in(dir: &Path, nodes: &[u64]) -> Result<Vec<PathBuf>> {
     let refused =
@@ -49,7 +50,7 @@ pub(super) fn make_in(dir: &Path, nodes: &[u64]) -> Result<Vec<PathBuf>> {
     made.map_err(|error| Error::Refused { reason: error.to_string() })
 }
 
-/// There is no TLS in this program.
+/// Fails, because this build has no TLS support.
 #[cfg(not(feature = "tls"))]
 pub(super) fn make_in(_: &Path, _: &[u64]) -> Result<Vec<PathBuf>> {
     Err(Error::Refused { reason: "this program was built without TLS".into() })

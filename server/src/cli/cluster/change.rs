@@ -1,7 +1,8 @@
-//! `cluster add` and `cluster remove`: steps that the leader takes one by one, until the change is made.
+//! `strandline cluster add` and `remove`: change the membership one step at a time.
 //!
-//! Every step is read off from what the cluster says of itself, and asking for one twice is harmless. So
-//! these verbs may be stopped and typed again, and do not mind if another node takes the lead.
+//! The next step is derived from the membership that the cluster reports, and every step is
+//! idempotent. The commands can therefore be interrupted and run again, and they tolerate leader
+//! changes.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -17,54 +18,55 @@ use crate::cli::output;
 use crate::cluster::NodeInfo;
 use crate::cluster::members::LAG_ENTRIES_MAX;
 
-/// How often to look how far it is.
-const LOOK: Duration = Duration::from_millis(50);
-/// How often to say how far it is.
-const SAY: Duration = Duration::from_secs(5);
-/// Why nothing is done where the node that was asked knows no leader.
-const NO_LEADER: &str = "no node leads";
-/// The longest wait: a day.
+/// How often to poll the cluster.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often to print progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The reason for waiting when the queried node knows no leader.
+const NO_LEADER: &str = "the cluster has no leader";
+/// The longest timeout: one day.
 const SECONDS_MAX: u64 = 86_400;
-/// Answers that a later attempt may not get. A new leader has not heard the others yet, and lacks replicas.
-const PASSING: [&str; 6] =
+/// Error codes that justify a retry. `NOREPLICAS` is one because a new leader has not yet heard
+/// from its followers.
+const TRANSIENT_ERRORS: [&str; 6] =
     ["CLUSTERDOWN", "READONLY", "TRYAGAIN", "THROTTLED", "MISCONF", "NOREPLICAS"];
 
-/// Take a new node in: it is filled, and then it votes.
+/// Add a node: it catches up as a learner and then becomes a voter.
 #[derive(Debug, Args)]
 pub(crate) struct AddArgs {
     #[command(flatten)]
     target: Target,
-    /// The node, which runs with the same --cluster and --join: ID=HOST:PORT@PEERPORT[+witness].
+    /// The new node, as ID=HOST:PORT@PEERPORT[+witness]. It must be running with --join.
     #[arg(value_name = "ID=HOST:PORT@PEERPORT")]
     new: String,
-    /// How many seconds to wait at the most; filling a node takes its time.
+    /// The timeout in seconds. Catching up can take a long time.
     #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
     seconds: u64,
 }
 
-/// Let a node go; the leader hands over first.
+/// Remove a node. A leader transfers its leadership first.
 #[derive(Debug, Args)]
 pub(crate) struct RemoveArgs {
     #[command(flatten)]
     target: Target,
-    /// Its number.
+    /// The ID of the node.
     #[arg(value_name = "ID")]
     id: u64,
-    /// Also if no majority of the others is running.
+    /// Remove it even if no majority of the remaining nodes is running.
     #[arg(long)]
     force: bool,
-    /// How many seconds to wait at the most.
+    /// The timeout in seconds.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
     seconds: u64,
 }
 
-/// Where a change is.
+/// The next step of a membership change.
 enum Step {
-    /// It is made.
+    /// The change is complete. Holds the message to print.
     Done(String),
-    /// The leader is to be asked for this.
+    /// Send this command to the leader.
     Ask(Vec<String>),
-    /// Wait.
+    /// Wait, for the given reason.
     Wait(String),
 }
 
@@ -76,7 +78,7 @@ pub(super) fn add(args: &AddArgs) -> Result<bool> {
     let cluster = fields.get("cluster_id").map_or("1", String::as_str);
     let hint = format!(
         "is it running, as: strandline serve --node-id {} --cluster '{node}' --cluster-id {cluster} --join? \
-         What was done stays; type the same again to go on",
+         Run the same command again to resume",
         node.id
     );
     change(&args.target, Duration::from_secs(args.seconds), node.id.0, &hint, step)
@@ -90,7 +92,8 @@ fn add_step(node: &NodeInfo, members: &[Member]) -> Step {
     let is_there =
         member.get("address") == node.address && member.get("peer_address") == node.peer_address;
     match member.get("role") {
-        // It votes at once, and stands in for nobody before it has heard them all.
+        // A witness votes immediately, but it cannot replace a failed node until it has received
+        // the log.
         "witness" if is_there && member.number("matched").is_none_or(|matched| matched == 0) => {
             Step::Wait(member.to_string())
         }
@@ -111,13 +114,13 @@ pub(super) fn remove(args: &RemoveArgs) -> Result<bool> {
     let id = args.id.to_string();
     let force = args.force;
     if members(&args.target)?.iter().all(|member| member.get("id") != id) {
-        // The leader knows whether it was removed before, or never was there.
+        // Let the leader decide whether the node was already removed or never existed.
         ask(&args.target, &["REMOVE".into(), id.clone()])?;
     }
     let step = |members: &[Member]| {
         let Some(member) = members.iter().find(|member| member.get("id") == id) else {
             let text =
-                format!("node {id} is removed: stop it, its directory is of no use any more");
+                format!("node {id} is removed: stop it; its directory is no longer needed");
             return Step::Done(text);
         };
         if member.get("leads") == "1" {
@@ -127,11 +130,11 @@ pub(super) fn remove(args: &RemoveArgs) -> Result<bool> {
         asked.extend(force.then(|| "FORCE".to_owned()));
         Step::Ask(asked)
     };
-    let hint = "what was done stays; type the same again to go on";
+    let hint = "run the same command again to resume";
     change(&args.target, Duration::from_secs(args.seconds), args.id, hint, step)
 }
 
-/// Asks for step after step until the change is made: true; false if time is up.
+/// Takes steps until the change is complete. Returns false on timeout.
 fn change(
     target: &Target,
     time_max: Duration,
@@ -140,11 +143,11 @@ fn change(
     step: impl Fn(&[Member]) -> Step,
 ) -> Result<bool> {
     let began = Instant::now();
-    let mut said = Instant::now();
+    let mut last_progress = Instant::now();
     let mut why = String::new();
-    // A node that is named and not there is a mistake; a leader that goes on the way is none.
+    // An unreachable `--node` is the user's mistake. A node that fails later is not.
     connect(&target.node, target.password.as_deref())?;
-    // Who is removed soon knows no leader any more: then the others are asked.
+    // A removed node stops hearing from the leader, so keep the other addresses as fallbacks.
     let mut nodes = VecDeque::from([target.node.clone()]);
     let others = members(target)?.into_iter().map(|member| member.get("address").to_owned());
     nodes.extend(others.filter(|address| !address.is_empty() && *address != target.node));
@@ -161,35 +164,35 @@ fn change(
             target.node.clone_from(&nodes[0]);
         }
         match attempted {
-            // The leader has just gone, as a rule, and there will be another one.
+            // Usually the leader has just failed, and another will be elected.
             Err(error @ Error::Connection { .. }) => why = error.to_string(),
             Err(error) => return Err(error),
             Ok(ControlFlow::Break(text)) => {
                 let ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
                 match target.json {
                     true => {
-                        say_line!("{}", serde_json::json!({ "id": id, "done": true, "ms": ms }))
+                        outln!("{}", serde_json::json!({ "id": id, "done": true, "ms": ms }))
                     }
-                    false => say_line!("{text}"),
+                    false => outln!("{text}"),
                 }
                 return Ok(true);
             }
             Ok(ControlFlow::Continue(text)) => why = text,
         }
-        if said.elapsed() > SAY && !target.json {
-            said = Instant::now();
-            output::complain(format_args!("{why}"));
+        if last_progress.elapsed() > PROGRESS_INTERVAL && !target.json {
+            last_progress = Instant::now();
+            output::print_error(format_args!("{why}"));
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     match target.json {
-        true => say_line!("{}", serde_json::json!({ "id": id, "done": false, "reason": why })),
-        false => say_line!("not done in {} s: {why}; {hint}", time_max.as_secs()),
+        true => outln!("{}", serde_json::json!({ "id": id, "done": false, "reason": why })),
+        false => outln!("not done in {} s: {why}; {hint}", time_max.as_secs()),
     }
     Ok(false)
 }
 
-/// Takes the next step: what was done, if that was the last one, or why there is more to do.
+/// Takes one step. Breaks with the final message, or continues with the reason for waiting.
 fn attempt(
     target: &Target,
     step: impl Fn(&[Member]) -> Step,
@@ -205,7 +208,7 @@ fn attempt(
     })
 }
 
-/// Asks the leader; returns a reason if it is to be asked again.
+/// Sends a command to the leader. Returns the error if the command should be retried.
 fn ask(target: &Target, words: &[String]) -> Result<Option<String>> {
     let fields = view::fields(&target.node, target.password.as_deref())?;
     let address = leader_address(&fields).unwrap_or_else(|| target.node.clone());
@@ -216,16 +219,16 @@ fn ask(target: &Target, words: &[String]) -> Result<Option<String>> {
     let reply = connection.ask(&arguments);
     match reply.map_err(|source| Error::Connection { address, source })? {
         Reply::Error(text) => {
-            if PASSING.iter().any(|word| text.starts_with(word)) {
+            if TRANSIENT_ERRORS.iter().any(|word| text.starts_with(word)) {
                 return Ok(Some(text));
             }
             Err(match text.strip_prefix("ERR ") {
                 Some(text) => Error::Usage { reason: text.to_owned() },
-                None => Error::Answer { asked: "MEMBER", found: text },
+                None => Error::UnexpectedReply { command: "MEMBER", reply: text },
             })
         }
         reply if reply.is_ok() => Ok(None),
-        other => Err(Error::Answer { asked: "MEMBER", found: format!("{other:?}") }),
+        other => Err(Error::UnexpectedReply { command: "MEMBER", reply: format!("{other:?}") }),
     }
 }
 
@@ -246,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_added_filled_and_promoted() {
+    fn a_node_is_added_catches_up_and_is_promoted() {
         let place = "id=4,address=h:1,peer_address=h:2";
         let online = format!("{place},role=learner,state=online");
         for (line, expected) in [

@@ -1,4 +1,5 @@
-//! `cluster`: a new cluster made, a running one seen and steered from outside, through any of its nodes.
+//! `strandline cluster`: creates a cluster, and inspects or changes a running one through any of
+//! its nodes.
 
 mod certificates;
 mod change;
@@ -11,36 +12,36 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 
 use super::error::{self, Error, Result};
-pub(crate) use init::{Form, form};
+pub(crate) use init::{ClusterSpec, prepare};
 use view::{connect, fields, leader_address, leader_fields, members};
 
-/// How long a hand-over may take.
+/// How long to wait for a leadership transfer.
 const TRANSFER_MAX: Duration = Duration::from_secs(10);
 
-/// See and steer a running cluster.
+/// The subcommands of `strandline cluster`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
-    /// Take a new node in: it is filled, and then it votes.
+pub(crate) enum Command {
+    /// Add a node: it catches up as a learner and then becomes a voter.
     Add(change::AddArgs),
-    /// Make a new cluster: a directory and a file of settings for each node.
+    /// Create a cluster: a data directory and a configuration file for each node.
     Init(init::InitArgs),
-    /// Let a node go; the leader hands over first.
+    /// Remove a node. A leader transfers its leadership first.
     Remove(change::RemoveArgs),
-    /// Make certificates for TLS between nodes, for trying it out.
+    /// Generate a test certificate authority and a TLS certificate for each node.
     Certificates(certificates::CertificatesArgs),
-    /// Who leads, who follows, and how far behind.
+    /// Show the leader, the followers and their replication lag.
     Status(StatusArgs),
-    /// Hand the lead over, without losing a write.
+    /// Transfer leadership to another node without losing writes.
     Transfer(TransferArgs),
 }
 
-/// Which cluster is meant.
+/// Flags that select a running cluster.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Target {
-    /// Address of any of its nodes.
+    /// The client address of any node of the cluster.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6379")]
     node: String,
-    /// The password that its clients give.
+    /// The client password. Prefer the environment variable: flags are visible to other users.
     #[arg(long, value_name = "PASSWORD", env = "STRANDLINE_REQUIREPASS", hide_env_values = true)]
     password: Option<String>,
     /// Print JSON.
@@ -48,32 +49,32 @@ pub(crate) struct Target {
     json: bool,
 }
 
-/// Who leads, who follows, and how far behind.
+/// Show the leader, the followers and their replication lag.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     target: Target,
 }
 
-/// Hand the lead over, without losing a write.
+/// Transfer leadership to another node without losing writes.
 #[derive(Debug, Args)]
 pub(crate) struct TransferArgs {
     #[command(flatten)]
     target: Target,
-    /// To the node at this address; without it, to the one that lacks least.
+    /// The client address of the new leader. The default is the most up-to-date follower.
     #[arg(long, value_name = "HOST:PORT")]
     to: Option<String>,
 }
 
-/// Runs the verb: exit code 0 if it did what was asked, 1 if the cluster has no leader.
-pub(crate) fn run(verb: &Verb) -> ExitCode {
-    match verb {
-        Verb::Add(args) => error::exit("cluster add", change::add(args)),
-        Verb::Certificates(args) => error::exit("cluster certificates", certificates::make(args)),
-        Verb::Init(args) => error::exit("cluster init", init::init(args)),
-        Verb::Remove(args) => error::exit("cluster remove", change::remove(args)),
-        Verb::Status(args) => error::exit("cluster status", status(args)),
-        Verb::Transfer(args) => error::exit("cluster transfer", transfer(args)),
+/// Runs a subcommand. Exits with 0 on success and 1 if the cluster has no leader.
+pub(crate) fn run(command: &Command) -> ExitCode {
+    match command {
+        Command::Add(args) => error::exit("cluster add", change::add(args)),
+        Command::Certificates(args) => error::exit("cluster certificates", certificates::make(args)),
+        Command::Init(args) => error::exit("cluster init", init::init(args)),
+        Command::Remove(args) => error::exit("cluster remove", change::remove(args)),
+        Command::Status(args) => error::exit("cluster status", status(args)),
+        Command::Transfer(args) => error::exit("cluster transfer", transfer(args)),
     }
 }
 
@@ -93,24 +94,25 @@ fn status(args: &StatusArgs) -> Result<bool> {
             "min_match_index": number("min_match_index"),
             "nodes": members.iter().map(view::Member::json).collect::<Vec<_>>(),
         });
-        say_line!("{object}");
+        outln!("{object}");
         return Ok(leads);
     }
     if leads {
-        say_line!("cluster     {}", get("cluster_id"));
-        say_line!("leader      node {} in term {}", get("leader_id"), get("term"));
-        say_line!("committed   {}", get("committed"));
-        say_line!("min_match_index  {}", get("min_match_index"));
+        outln!("cluster     {}", get("cluster_id"));
+        outln!("leader      node {} in term {}", get("leader_id"), get("term"));
+        outln!("committed   {}", get("committed"));
+        outln!("on all nodes {}", get("min_match_index"));
     } else {
         let asked = &args.target.node;
-        say_line!("no leader is known to {asked}: is a majority of the nodes running?");
+        outln!("{asked} knows no leader: is a majority of the nodes running?");
     }
     for member in &members {
-        say_line!("{member}");
+        outln!("{member}");
     }
     if !leads {
-        say_line!(
-            "each node knows only its own recovery_status: ask every one with --node; what to do is in docs/guides/cluster.md, \"When something is wrong\""
+        outln!(
+            "each node reports only its own recovery status: query each with --node, and see \
+             docs/guides/troubleshooting.md"
         );
     }
     Ok(leads)
@@ -131,7 +133,7 @@ fn transfer(args: &TransferArgs) -> Result<bool> {
     };
     let reply = reply.map_err(|source| Error::Connection { address, source })?;
     if !reply.is_ok() {
-        return Err(Error::Answer { asked: "FAILOVER", found: format!("{reply:?}") });
+        return Err(Error::UnexpectedReply { command: "FAILOVER", reply: format!("{reply:?}") });
     }
     let began = Instant::now();
     while began.elapsed() < TRANSFER_MAX {
@@ -140,13 +142,13 @@ fn transfer(args: &TransferArgs) -> Result<bool> {
         if leads && now.get("leader_id") != before.get("leader_id") {
             let leader = now.get("leader_id").map_or("?", String::as_str);
             match args.target.json {
-                true => say_line!("{}", serde_json::json!({ "leader_id": leader })),
-                false => say_line!("node {leader} leads"),
+                true => outln!("{}", serde_json::json!({ "leader_id": leader })),
+                false => outln!("node {leader} leads"),
             }
             return Ok(true);
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    say_line!("the lead was not taken within {} s", TRANSFER_MAX.as_secs());
+    outln!("leadership did not move within {} s", TRANSFER_MAX.as_secs());
     Ok(false)
 }

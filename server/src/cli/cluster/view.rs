@@ -1,4 +1,4 @@
-//! A cluster as its nodes describe it to whoever asks.
+//! Queries a node for its view of the cluster.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,7 +9,7 @@ use super::Target;
 use crate::cli::error::{Error, Result};
 use crate::cli::harness::client::{Connection, Reply};
 
-/// How long a connection attempt may take.
+/// The timeout of one connection attempt.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 
 /// The fields of `INFO replication`.
@@ -20,22 +20,22 @@ pub(super) type Fields = BTreeMap<String, String>;
 pub(super) struct Member(BTreeMap<String, String>);
 
 impl Member {
-    /// Reads a line of `MEMBER LIST`.
+    /// Parses a line of `MEMBER LIST`.
     pub(super) fn read(line: &str) -> Member {
         Member(parts(line))
     }
 
-    /// One of its fields; empty if the node that was asked does not know it.
+    /// Returns a field, or an empty string if the queried node does not know it.
     pub(super) fn get(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
     }
 
-    /// One of its numbers.
+    /// Returns a numeric field.
     pub(super) fn number(&self, name: &str) -> Option<u64> {
         self.0.get(name)?.parse().ok()
     }
 
-    /// All that is known: numbers as numbers.
+    /// Returns all fields as JSON, with numeric fields as numbers.
     pub(super) fn json(&self) -> serde_json::Value {
         let value = |(name, text): (&String, &String)| {
             let value = match text.parse::<u64>() {
@@ -52,7 +52,7 @@ impl fmt::Display for Member {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let role = match (self.get("leads"), self.get("role")) {
             ("1", _) => "leader",
-            (_, "none") => "no member",
+            (_, "none") => "non-member",
             (_, role) => role,
         };
         write!(out, "node {:<6} {:<10} {}", self.get("id"), role, self.get("address"))?;
@@ -74,12 +74,13 @@ impl fmt::Display for Member {
         }
         match self.get("recovery_status") {
             "" | "normal" => Ok(()),
-            recovery_status => write!(out, ", in recovery_status of {recovery_status}"),
+            recovery_status => write!(out, ", {recovery_status}"),
         }
     }
 }
 
-/// The nodes of the cluster, as the leader sees them; as the asked node does if it knows no leader.
+/// Returns the members according to the leader, or according to the queried node if it knows no
+/// leader.
 pub(super) fn members(target: &Target) -> Result<Vec<Member>> {
     let own = fields(&target.node, target.password.as_deref())?;
     let address = leader_address(&own).unwrap_or_else(|| target.node.clone());
@@ -88,7 +89,7 @@ pub(super) fn members(target: &Target) -> Result<Vec<Member>> {
         .ask(&[b"MEMBER", b"LIST"])
         .map_err(|source| Error::Connection { address, source })?;
     let Reply::Array(lines) = reply else {
-        return Err(Error::Answer { asked: "MEMBER LIST", found: format!("{reply:?}") });
+        return Err(Error::UnexpectedReply { command: "MEMBER LIST", reply: format!("{reply:?}") });
     };
     let member = |line: &Reply| match line {
         Reply::Bulk(text) => Some(Member::read(&String::from_utf8_lossy(text))),
@@ -97,7 +98,7 @@ pub(super) fn members(target: &Target) -> Result<Vec<Member>> {
     Ok(lines.iter().filter_map(member).collect())
 }
 
-/// What the leader says of itself and of the others; what the asked node says if it knows no leader.
+/// Returns the leader's `INFO replication`, or that of the queried node if it knows no leader.
 pub(super) fn leader_fields(target: &Target) -> Result<Fields> {
     let password = target.password.as_deref();
     let own = fields(&target.node, password)?;
@@ -107,7 +108,7 @@ pub(super) fn leader_fields(target: &Target) -> Result<Fields> {
     }
 }
 
-/// Where the leader is, according to a follower.
+/// Returns the leader's address from a follower's `INFO replication`.
 pub(super) fn leader_address(fields: &Fields) -> Option<String> {
     let (host, port) = (fields.get("master_host")?, fields.get("master_port")?);
     (!host.is_empty()).then(|| format!("{host}:{port}"))
@@ -119,7 +120,7 @@ pub(super) fn fields(address: &str, password: Option<&str>) -> Result<Fields> {
         .ask(&[b"INFO", b"replication"])
         .map_err(|source| Error::Connection { address: address.into(), source })?;
     let Reply::Bulk(text) = reply else {
-        return Err(Error::Answer { asked: "INFO replication", found: format!("{reply:?}") });
+        return Err(Error::UnexpectedReply { command: "INFO replication", reply: format!("{reply:?}") });
     };
     let text = String::from_utf8_lossy(&text).into_owned();
     let pairs = text.lines().filter_map(|line| line.split_once(':'));
@@ -129,7 +130,7 @@ pub(super) fn fields(address: &str, password: Option<&str>) -> Result<Fields> {
 pub(super) fn connect(address: &str, password: Option<&str>) -> Result<Connection> {
     let broken = |source| Error::Connection { address: address.into(), source };
     let resolved: Vec<SocketAddr> = address.to_socket_addrs().map_err(broken)?.collect();
-    // A name may stand for several, of which the server listens on one.
+    // A name may resolve to several addresses, and the server may listen on only one of them.
     let mut connection = Err(std::io::ErrorKind::NotFound.into());
     for one in resolved {
         connection = Connection::open(one, CONNECT_MAX);
@@ -141,13 +142,13 @@ pub(super) fn connect(address: &str, password: Option<&str>) -> Result<Connectio
     if let Some(password) = password {
         let reply = connection.ask(&[b"AUTH", password.as_bytes()]).map_err(broken)?;
         if !reply.is_ok() {
-            return Err(Error::Answer { asked: "AUTH", found: format!("{reply:?}") });
+            return Err(Error::UnexpectedReply { command: "AUTH", reply: format!("{reply:?}") });
         }
     }
     Ok(connection)
 }
 
-/// The parts of one line about a node.
+/// Splits a line of `MEMBER LIST` into its fields.
 fn parts(line: &str) -> BTreeMap<String, String> {
     let pairs = line.split(',').filter_map(|part| part.split_once('='));
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
@@ -158,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_about_a_node_falls_into_parts() {
+    fn splits_a_member_line_into_fields() {
         let parts = parts("ip=127.0.0.1,port=7002,state=online,offset=5,lag=0,lag_ms=20");
         assert_eq!(parts["port"], "7002");
         assert_eq!(parts["lag_ms"], "20");

@@ -1,10 +1,10 @@
-//! Writing and reading back: which keys, and who remembers what was acknowledged.
+//! The demo's workload: writes keys, records which writes were acknowledged, and reads them back.
 //!
-//! Key and value follow from the number of a connection and the number of the write on it. So what a
-//! connection has to remember, its [`Ledger`], is only which of its numbers were acknowledged: ranges,
-//! and few of them, since replies come in order. Millions of writes take no memory to speak of.
+//! Each key and value is derived from the connection number and the write's sequence number. A
+//! connection's [`Ledger`] therefore only stores ranges of acknowledged sequence numbers, which
+//! take almost no memory.
 //!
-//! A number whose reply never came is in no range: the write may or may not have happened.
+//! A write that got no reply is in no range, because it may or may not have been applied.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -14,34 +14,34 @@ use std::time::{Duration, Instant};
 
 use crate::cli::error::{Error, Result};
 use crate::cli::harness::client::{Connection, Reply};
-use crate::cli::harness::pool::{Fleet, Task};
-use crate::cli::harness::scratch;
+use crate::cli::harness::pool::{Pool, Task};
+use crate::cli::harness::interrupt;
 
-/// Writes in flight per connection. With the number of connections this fills the log's groups.
+/// Writes in flight per connection. This is enough to fill the log's commit groups.
 const PIPELINE: u64 = 16;
 /// Reads in flight per connection.
 const READ_PIPELINE: u64 = 64;
-/// Bytes of a value; a multiple of 8.
+/// The length of a value in bytes, a multiple of 8.
 const VALUE_LEN: usize = 104;
-/// How long to wait before connecting again to a server that is down.
+/// The delay before reconnecting to a server that is down.
 const RECONNECT: Duration = Duration::from_millis(2);
-/// How long to wait for replies before looking whether to stop.
-const LOOK: Duration = Duration::from_millis(50);
-/// How long the last replies may take once writing has been stopped.
+/// How long to wait for replies before checking whether to stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long to wait for outstanding replies after the writers stop.
 const LAST_REPLIES: Duration = Duration::from_secs(30);
 
-/// The key of a write.
+/// Returns the key of a write.
 fn key(connection: usize, number: u64) -> Vec<u8> {
     format!("demo:{connection}:{number}").into_bytes()
 }
 
-/// The value of a write: bytes of any kind that belong to this write alone.
+/// Returns the value of a write: pseudo-random bytes that are unique to it.
 fn value(connection: usize, number: u64) -> [u8; VALUE_LEN] {
     let connection = u64::try_from(connection).expect("there are few connections");
     let mut state = (connection << 48) ^ number;
     let mut value = [0; VALUE_LEN];
     for word in value.chunks_exact_mut(8) {
-        // The mixing steps of splitmix64.
+        // The SplitMix64 mixing function.
         state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = state;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -51,24 +51,24 @@ fn value(connection: usize, number: u64) -> [u8; VALUE_LEN] {
     value
 }
 
-/// What the threads of a demo share.
+/// State shared by the threads of a demo.
 #[derive(Debug)]
-pub(crate) struct Course {
-    /// Where the nodes are; writers go from one to the next when a connection breaks.
+pub(crate) struct Progress {
+    /// The nodes' addresses. A writer moves to the next one when a connection breaks.
     addresses: Vec<SocketAddr>,
     acknowledged: AtomicU64,
     stopped: AtomicBool,
     killed: OnceLock<Instant>,
     /// When the first write after the kill was acknowledged.
     resumed: OnceLock<Instant>,
-    /// The first error that the server answered.
+    /// The first error reply from the server.
     refusal: Mutex<Option<String>>,
 }
 
-impl Course {
-    /// A course on the nodes at `addresses`, one at least.
-    pub(crate) fn new(addresses: Vec<SocketAddr>) -> Course {
-        Course {
+impl Progress {
+    /// Creates the state for the nodes at `addresses`, which must not be empty.
+    pub(crate) fn new(addresses: Vec<SocketAddr>) -> Progress {
+        Progress {
             addresses,
             acknowledged: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
@@ -78,54 +78,54 @@ impl Course {
         }
     }
 
-    /// How many writes have been acknowledged.
+    /// Returns the number of acknowledged writes.
     pub(crate) fn acknowledged(&self) -> u64 {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Notes that the server is killed now.
+    /// Records the time of the kill.
     pub(crate) fn kill(&self) -> Instant {
         *self.killed.get_or_init(Instant::now)
     }
 
-    /// When writing went on after the kill, if it has.
+    /// Returns when writes resumed after the kill, if they have.
     pub(crate) fn resumed(&self) -> Option<Instant> {
         self.resumed.get().copied()
     }
 
-    /// Ends the writing.
+    /// Makes the writers stop.
     pub(crate) fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
     }
 
-    /// The first error that the server answered, if any.
+    /// Returns the first error reply from the server, if any.
     pub(crate) fn refusal(&self) -> Option<String> {
         self.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn is_stopped(&self) -> bool {
-        self.stopped.load(Ordering::Relaxed) || scratch::check().is_err()
+        self.stopped.load(Ordering::Relaxed) || interrupt::check().is_err()
     }
 }
 
-/// What one connection has written.
+/// The record of one connection's writes.
 #[derive(Clone, Debug)]
 pub(crate) struct Ledger {
     connection: usize,
-    /// The number of the next write.
+    /// The sequence number of the next write.
     next: u64,
-    /// The number that the next reply belongs to.
+    /// The sequence number to which the next reply belongs.
     replied: u64,
-    /// The numbers that were acknowledged, in order.
+    /// The acknowledged sequence numbers, in order.
     acknowledged: Vec<Range<u64>>,
-    /// The first number that was asked for after the kill.
+    /// The first sequence number sent after the kill.
     after_kill: Option<u64>,
-    /// How many writes were refused with an error.
+    /// The number of writes that got an error reply.
     refused: u64,
 }
 
 impl Ledger {
-    /// An empty one.
+    /// Creates an empty ledger.
     pub(crate) fn new(connection: usize) -> Ledger {
         Ledger {
             connection,
@@ -137,17 +137,17 @@ impl Ledger {
         }
     }
 
-    /// How many writes were acknowledged.
+    /// Returns the number of acknowledged writes.
     pub(crate) fn acknowledged(&self) -> u64 {
         self.acknowledged.iter().map(|range| range.end - range.start).sum()
     }
 
-    /// How many writes were refused with an error.
+    /// Returns the number of writes that got an error reply.
     pub(crate) fn refused(&self) -> u64 {
         self.refused
     }
 
-    /// Takes the next reply; returns whether its write was asked for after the kill.
+    /// Records the next reply. Returns true if it acknowledges a write sent after the kill.
     fn take(&mut self, is_ok: bool) -> bool {
         let number = self.replied;
         assert!(number < self.next, "a reply belongs to a write");
@@ -163,25 +163,25 @@ impl Ledger {
         self.after_kill.is_some_and(|first| number >= first)
     }
 
-    /// Forgets the writes without a reply: nobody will ever answer them.
+    /// Skips the writes that will never get a reply because their connection broke.
     fn give_up(&mut self) {
         self.replied = self.next;
     }
 }
 
-/// The writing side of one thread.
+/// The workload of one writer thread.
 struct Writer<'a> {
-    course: &'a Course,
+    progress: &'a Progress,
     ledgers: Vec<Ledger>,
 }
 
 impl Task for Writer<'_> {
     fn ask(&mut self, connection: usize, out: &mut Connection) -> usize {
-        if self.course.is_stopped() {
+        if self.progress.is_stopped() {
             return 0;
         }
         let ledger = &mut self.ledgers[connection];
-        if ledger.after_kill.is_none() && self.course.killed.get().is_some() {
+        if ledger.after_kill.is_none() && self.progress.killed.get().is_some() {
             ledger.after_kill = Some(ledger.next);
         }
         for number in ledger.next..ledger.next + PIPELINE {
@@ -198,41 +198,40 @@ impl Task for Writer<'_> {
     fn take(&mut self, connection: usize, reply: Reply) {
         let is_after_kill = self.ledgers[connection].take(reply.is_ok());
         if reply.is_ok() {
-            self.course.acknowledged.fetch_add(1, Ordering::Relaxed);
+            self.progress.acknowledged.fetch_add(1, Ordering::Relaxed);
             if is_after_kill {
-                self.course.resumed.get_or_init(Instant::now);
+                self.progress.resumed.get_or_init(Instant::now);
             }
         } else {
-            let mut refusal = self.course.refusal.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut refusal = self.progress.refusal.lock().unwrap_or_else(PoisonError::into_inner);
             refusal.get_or_insert_with(|| format!("{reply:?}"));
         }
     }
 }
 
-/// Writes until the course is stopped, through the death and return of the server, and returns what
-/// was acknowledged.
-pub(crate) fn write(course: &Course, ledgers: Vec<Ledger>) -> Vec<Ledger> {
+/// Writes until the demo stops, reconnecting as needed, and returns the updated ledgers.
+pub(crate) fn write(progress: &Progress, ledgers: Vec<Ledger>) -> Vec<Ledger> {
     let first = ledgers.first().map_or(0, |ledger| ledger.connection / ledgers.len());
-    let mut writer = Writer { course, ledgers };
+    let mut writer = Writer { progress, ledgers };
     for attempt in first.. {
-        if course.is_stopped() {
+        if progress.is_stopped() {
             break;
         }
-        let address = course.addresses[attempt % course.addresses.len()];
-        let Ok(mut fleet) = Fleet::open(address, writer.ledgers.len()) else {
+        let address = progress.addresses[attempt % progress.addresses.len()];
+        let Ok(mut pool) = Pool::open(address, writer.ledgers.len()) else {
             std::thread::sleep(RECONNECT);
             continue;
         };
         let mut stopped_at = None;
         loop {
-            match fleet.round(&mut writer, LOOK) {
-                Ok(0) if course.is_stopped() => break,
-                Ok(_) if !course.is_stopped() => {}
-                // The last replies are waited for, but not for ever.
+            match pool.round(&mut writer, POLL_INTERVAL) {
+                Ok(0) if progress.is_stopped() => break,
+                Ok(_) if !progress.is_stopped() => {}
+                // Wait a limited time for the outstanding replies.
                 Ok(_) if stopped_at.get_or_insert_with(Instant::now).elapsed() < LAST_REPLIES => {}
                 Ok(_) => break,
                 Err(_) => {
-                    fleet.drain(&mut writer);
+                    pool.drain(&mut writer);
                     break;
                 }
             }
@@ -242,27 +241,27 @@ pub(crate) fn write(course: &Course, ledgers: Vec<Ledger>) -> Vec<Ledger> {
     writer.ledgers
 }
 
-/// What reading back found.
+/// The result of reading back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Check {
-    /// Acknowledged writes that are there with their value.
+    /// Acknowledged writes that have the expected value.
     pub(crate) right: u64,
-    /// Acknowledged writes that are not there.
+    /// Acknowledged writes that are missing.
     pub(crate) lost: u64,
-    /// Acknowledged writes that are there with another value.
+    /// Acknowledged writes that have a different value.
     pub(crate) wrong: u64,
 }
 
-/// The reading side of one thread.
+/// The workload of one reader thread.
 struct Reader<'a> {
     ledgers: &'a [Ledger],
-    /// Per ledger: the numbers still to be asked.
+    /// For each ledger, the sequence numbers still to be read.
     open: Vec<std::iter::Flatten<std::vec::IntoIter<Range<u64>>>>,
-    /// Per ledger: the numbers asked and not answered yet.
+    /// For each ledger, the sequence numbers of the outstanding reads.
     asked: Vec<std::collections::VecDeque<u64>>,
     check: Check,
-    /// An answer that is no value.
-    odd: Option<Reply>,
+    /// A reply that was neither a value nor null.
+    unexpected: Option<Reply>,
 }
 
 impl Task for Reader<'_> {
@@ -283,23 +282,24 @@ impl Task for Reader<'_> {
             }
             Reply::Bulk(_) => self.check.wrong += 1,
             Reply::Null => self.check.lost += 1,
-            odd => self.odd = Some(odd),
+            unexpected => self.unexpected = Some(unexpected),
         }
     }
 }
 
-/// Reads every acknowledged write of `ledgers` and compares it; tells `progress` how many were read.
+/// Reads and compares every acknowledged write in `ledgers`. Calls `progress` with the number of
+/// newly checked writes.
 ///
 /// # Errors
 ///
-/// If the server does not answer, or answers with anything but a value or none.
+/// Fails if a connection breaks or the server sends an unexpected reply.
 pub(crate) fn read_back(
     address: SocketAddr,
     ledgers: &[Ledger],
     progress: &dyn Fn(u64),
 ) -> Result<Check> {
     let broken = |source| Error::Connection { address: address.to_string(), source };
-    let mut fleet = Fleet::open(address, ledgers.len()).map_err(broken)?;
+    let mut pool = Pool::open(address, ledgers.len()).map_err(broken)?;
     let mut reader = Reader {
         ledgers,
         open: ledgers
@@ -308,19 +308,19 @@ pub(crate) fn read_back(
             .collect(),
         asked: vec![std::collections::VecDeque::new(); ledgers.len()],
         check: Check::default(),
-        odd: None,
+        unexpected: None,
     };
-    let mut told = 0;
+    let mut reported = 0;
     let total: u64 = ledgers.iter().map(Ledger::acknowledged).sum();
     loop {
-        fleet.round(&mut reader, LOOK).map_err(broken)?;
-        scratch::check()?;
-        if let Some(odd) = reader.odd {
-            return Err(Error::Answer { asked: "GET", found: format!("{odd:?}") });
+        pool.round(&mut reader, POLL_INTERVAL).map_err(broken)?;
+        interrupt::check()?;
+        if let Some(unexpected) = reader.unexpected {
+            return Err(Error::UnexpectedReply { command: "GET", reply: format!("{unexpected:?}") });
         }
         let done = reader.check.right + reader.check.lost + reader.check.wrong;
-        progress(done - told);
-        told = done;
+        progress(done - reported);
+        reported = done;
         if done == total {
             return Ok(reader.check);
         }
@@ -332,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ledger_keeps_exactly_what_was_acknowledged() {
+    fn a_ledger_records_exactly_the_acknowledged_writes() {
         let mut ledger = Ledger::new(3);
         ledger.next = 10;
         for is_ok in [true, true, false, true] {
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn values_belong_to_one_write() {
+    fn every_write_has_a_unique_value() {
         let mut seen = std::collections::HashSet::new();
         for connection in 0..64 {
             for number in 0..100 {

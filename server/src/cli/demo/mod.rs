@@ -1,16 +1,16 @@
-//! `demo`: shows in a few seconds that no acknowledged write is lost.
+//! `strandline demo`: shows in a few seconds that a crash loses no acknowledged write.
 //!
 //! ```text
-//! serve on an empty directory -> write at full speed -> kill -9 in full load -> serve again
-//!   -> writes go on -> read back every acknowledged write and compare -> table
+//! start on an empty directory -> write at full speed -> kill -9 under load -> restart
+//!   -> writes resume -> read back and compare every acknowledged write -> report
 //! ```
 //!
-//! With several nodes it is the leader that is killed, writes go on when the others have elected a new
-//! one, and what is read back is asked of every node, the one that was dead included.
+//! With several nodes, the demo kills the leader. Writes resume after an election, and the reads
+//! are spread over all nodes, including the restarted one.
 //!
-//! It is the real server, this program run as `serve` with its defaults, behind real sockets. What
-//! was not acknowledged when it was killed is unknown and counts neither way. The directory and the
-//! server are gone when the demo ends, also when it is interrupted.
+//! The servers are real `strandline serve` processes with default settings. A write that was not
+//! acknowledged before the kill has an unknown outcome and is not counted. The directory and the
+//! processes are removed at the end, even after an interrupt.
 
 mod load;
 mod nodes;
@@ -24,31 +24,31 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::error::{self, Error, Result};
-use super::harness::scratch::{self, Scratch};
-use load::{Course, Ledger};
+use super::harness::{interrupt, temp_dir};
+use load::{Progress, Ledger};
 use nodes::Nodes;
 use report::Report;
 
-/// How many threads write. With [`CONNECTIONS`] each this is a busy server on a small machine.
+/// The number of writer threads.
 const THREADS: usize = 4;
-/// How many connections each of them has.
+/// The number of connections per thread. Together they saturate a small machine.
 const CONNECTIONS: usize = 16;
-/// How long writing goes on after it has resumed, so that the second run is under load as well.
+/// How long to keep writing after writes resume, so that the restarted node is also loaded.
 const AFTERWARDS: Duration = Duration::from_secs(1);
-/// How long writing may take to resume before the demo gives up.
+/// How long to wait for writes to resume.
 const RESUME_MAX: Duration = Duration::from_secs(60);
-/// How often the progress bar moves and interrupts are looked for.
+/// How often to update the progress bar and check for an interrupt.
 const TICK: Duration = Duration::from_millis(50);
-/// The longest demo: an hour of writes fits on most disks.
+/// The longest demo. An hour of writes fits on most disks.
 const SECONDS_MAX: u64 = 3600;
 
-/// Write at full speed, kill -9, restart, read every acknowledged write back.
+/// Write at full speed, kill the server, restart it and verify every acknowledged write.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
-    /// How many nodes.
+    /// The number of nodes.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=7))]
     pub(crate) nodes: u32,
-    /// How long to write before the kill.
+    /// How many seconds to write before the kill.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
     pub(crate) seconds: u64,
     /// Print one JSON object instead of the table.
@@ -56,12 +56,12 @@ pub(crate) struct DemoArgs {
     pub(crate) json: bool,
 }
 
-/// Runs the demo: exit code 0 if nothing was lost or wrong, 1 if something was, 3 if it could not run.
+/// Runs the demo. Exits with 0 if every write was intact, 1 if not, and 3 if it could not run.
 pub(crate) fn run(args: DemoArgs) -> ExitCode {
     let outcome = show(&args).map(|report| {
         match args.json {
-            true => say_line!("{}", report.json()),
-            false => say!("{}", report.table()),
+            true => outln!("{}", report.json()),
+            false => out!("{}", report.table()),
         }
         report.is_good()
     });
@@ -69,37 +69,37 @@ pub(crate) fn run(args: DemoArgs) -> ExitCode {
 }
 
 fn show(args: &DemoArgs) -> Result<Report> {
-    scratch::watch_for_interrupts()?;
-    let scratch = Scratch::create(None, "demo")?;
+    interrupt::watch()?;
+    let temp = temp_dir(None, "demo")?;
     let bar = progress_bar(args.json);
 
     bar.set_message("starting the nodes");
-    let mut nodes = Nodes::start(&scratch, args.nodes)?;
-    let course = Arc::new(Course::new(nodes.addresses()));
+    let mut nodes = Nodes::start(&temp, args.nodes)?;
+    let progress = Arc::new(Progress::new(nodes.addresses()));
     let mut writers: Vec<_> = (0..THREADS)
         .map(|thread| {
             let first = thread * CONNECTIONS;
             let ledgers = (first..first + CONNECTIONS).map(Ledger::new).collect();
-            let course = course.clone();
-            std::thread::spawn(move || load::write(&course, ledgers))
+            let progress = progress.clone();
+            std::thread::spawn(move || load::write(&progress, ledgers))
         })
         .collect();
-    let report = kill_and_restart(args, &mut nodes, &course, &bar);
-    // Whatever happened, the writers end before the directory goes.
-    course.stop();
+    let report = kill_and_restart(args, &mut nodes, &progress, &bar);
+    // Stop the writers before the directory is removed, even after an error.
+    progress.stop();
     let mut ledgers = Vec::new();
     for writer in writers.drain(..) {
         ledgers.extend(writer.join().expect("writers do not panic"));
     }
     let mut report = report?;
-    for place in 0..nodes.addresses().len() {
-        nodes.wait_until_readable(place)?;
+    for index in 0..nodes.addresses().len() {
+        nodes.wait_until_readable(index)?;
     }
 
     bar.set_message("reading back every acknowledged write");
     report.take_ledgers(&ledgers);
     bar.set_length(report.acknowledged);
-    let shares = share_out(ledgers);
+    let shares = distribute(ledgers);
     let addresses = nodes.addresses();
     let readers: Vec<_> = shares
         .into_iter()
@@ -118,11 +118,11 @@ fn show(args: &DemoArgs) -> Result<Report> {
     Ok(report)
 }
 
-/// Lets the writers write, kills the node that leads under them, and starts it again.
+/// Waits while the writers run, kills the leader under load, and restarts it.
 fn kill_and_restart(
     args: &DemoArgs,
     nodes: &mut Nodes,
-    course: &Course,
+    progress: &Progress,
     bar: &ProgressBar,
 ) -> Result<Report> {
     let ticks_per_second = 1000 / u64::try_from(TICK.as_millis()).expect("a tick is short");
@@ -130,33 +130,33 @@ fn kill_and_restart(
     let started = Instant::now();
     let seconds = Duration::from_secs(args.seconds);
     while started.elapsed() < seconds {
-        scratch::check()?;
+        interrupt::check()?;
         std::thread::sleep(TICK);
-        bar.set_message(format!("{} writes acknowledged", course.acknowledged()));
+        bar.set_message(format!("{} writes acknowledged", progress.acknowledged()));
         bar.inc(1);
     }
-    let before = course.acknowledged();
+    let before = progress.acknowledged();
     let wrote_for = started.elapsed();
 
     bar.set_message("kill -9");
     let victim = nodes.leader()?;
-    let killed = course.kill();
+    let killed = progress.kill();
     nodes.kill(victim)?;
-    // A single node has to come back before writes go on; of several, the others take over.
+    // A single node must restart before writes can resume. In a cluster, another node takes over.
     let mut ready_after = None;
     if args.nodes == 1 {
         nodes.restart(victim)?;
         ready_after = Some(killed.elapsed());
     }
     let resumed_after = loop {
-        if let Some(resumed) = course.resumed() {
+        if let Some(resumed) = progress.resumed() {
             break resumed.duration_since(killed);
         }
         if killed.elapsed() > RESUME_MAX {
             let reason = "the nodes are ready, but no write was acknowledged for a minute".into();
-            return Err(Error::NotReady { reason, log: course.refusal().unwrap_or_default() });
+            return Err(Error::NotReady { reason, log: progress.refusal().unwrap_or_default() });
         }
-        scratch::check()?;
+        interrupt::check()?;
         std::thread::sleep(Duration::from_millis(1));
     };
     let ready_after = match ready_after {
@@ -180,16 +180,16 @@ fn kill_and_restart(
     Ok(report)
 }
 
-/// The ledgers in as many parts as there are threads.
-fn share_out(ledgers: Vec<Ledger>) -> Vec<Vec<Ledger>> {
+/// Distributes the ledgers over the reader threads.
+fn distribute(ledgers: Vec<Ledger>) -> Vec<Vec<Ledger>> {
     let mut shares: Vec<Vec<Ledger>> = (0..THREADS).map(|_| Vec::new()).collect();
-    for (place, ledger) in ledgers.into_iter().enumerate() {
-        shares[place % THREADS].push(ledger);
+    for (index, ledger) in ledgers.into_iter().enumerate() {
+        shares[index % THREADS].push(ledger);
     }
     shares
 }
 
-/// A bar on standard error; it shows nothing if that is no terminal or JSON is wanted.
+/// Returns a progress bar on standard error. It is hidden with `--json` or without a terminal.
 fn progress_bar(json: bool) -> ProgressBar {
     let bar = ProgressBar::new(1);
     if json {
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn every_ledger_is_read_by_one_thread() {
-        let shares = share_out((0..THREADS * CONNECTIONS).map(Ledger::new).collect());
+        let shares = distribute((0..THREADS * CONNECTIONS).map(Ledger::new).collect());
         assert!(shares.iter().all(|share| share.len() == CONNECTIONS));
     }
 }

@@ -1,4 +1,4 @@
-//! What a demo shows at its end: a table for people, an object for programs.
+//! The final report of a demo, as a table or as JSON.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -8,45 +8,45 @@ use super::load::{Check, Ledger};
 /// The result of a demo.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
-    /// How many nodes there were.
+    /// The number of nodes.
     pub(crate) nodes: u32,
-    /// How long was written before the kill, in seconds.
+    /// The seconds of writing before the kill.
     pub(crate) seconds: u64,
     /// Writes acknowledged per second before the kill.
     pub(crate) writes_per_s: u64,
-    /// From the kill to the server's being ready again.
+    /// The time from the kill until the killed node was ready again.
     pub(crate) ready_after: Duration,
-    /// From the kill to the next acknowledged write.
+    /// The time from the kill until the next acknowledged write.
     pub(crate) resumed_after: Duration,
     /// Writes acknowledged, before and after the kill.
     pub(crate) acknowledged: u64,
     /// Writes refused with an error.
     pub(crate) refused: u64,
-    /// What reading back found.
+    /// The result of reading back.
     pub(crate) check: Check,
 }
 
 impl Report {
-    /// Adds what was written.
+    /// Adds the counts from the writers.
     pub(crate) fn take_ledgers(&mut self, ledgers: &[Ledger]) {
         self.acknowledged += ledgers.iter().map(Ledger::acknowledged).sum::<u64>();
         self.refused += ledgers.iter().map(Ledger::refused).sum::<u64>();
     }
 
-    /// Adds what was read back.
+    /// Adds the counts from a reader.
     pub(crate) fn take_check(&mut self, check: &Check) {
         self.check.right += check.right;
         self.check.lost += check.lost;
         self.check.wrong += check.wrong;
     }
 
-    /// Whether every acknowledged write was read back, and there were some.
+    /// Returns whether at least one write was acknowledged and all of them were read back intact.
     pub(crate) fn is_good(&self) -> bool {
         let Check { right, lost, wrong } = self.check;
         lost == 0 && wrong == 0 && right == self.acknowledged && right > 0
     }
 
-    /// For programs.
+    /// Formats the report as JSON.
     pub(crate) fn json(&self) -> serde_json::Value {
         serde_json::json!({
             "nodes": self.nodes,
@@ -61,12 +61,12 @@ impl Report {
         })
     }
 
-    /// For people.
+    /// Formats the report as a table.
     pub(crate) fn table(&self) -> String {
         let rows = [
             ("writes per second", grouped(self.writes_per_s)),
             ("acknowledged", grouped(self.acknowledged)),
-            ("read back and right", grouped(self.check.right)),
+            ("read back intact", grouped(self.check.right)),
             ("lost", grouped(self.check.lost)),
             ("wrong", grouped(self.check.wrong)),
             ("refused", grouped(self.refused)),
@@ -75,11 +75,11 @@ impl Report {
         let width = rows.iter().map(|(_, value)| value.len()).max().unwrap_or(0);
         let mut text = String::new();
         for (name, value) in rows {
-            // Writing to a string does not fail.
+            // Writing to a string cannot fail.
             let _ = writeln!(text, "  {name:<22} {value:>width$}");
         }
         let verdict = match self.is_good() {
-            true => "kill -9 in full load: lost: 0, every acknowledged write was read back",
+            true => "kill -9 under full load: lost: 0, every acknowledged write was read back",
             false => "NOT every acknowledged write was read back: this is a bug, please report it",
         };
         let _ = writeln!(text, "{verdict}");
@@ -87,7 +87,7 @@ impl Report {
     }
 }
 
-/// A rate, rounded down.
+/// Returns a rate per second, rounded down.
 pub(crate) fn per_second(count: u64, time: Duration) -> u64 {
     let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
     count.saturating_mul(1000) / millis
@@ -97,7 +97,7 @@ fn milliseconds(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A number with its digits in groups of three.
+/// Formats a number with its digits in groups of three.
 fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn one_lost_write_is_bad_and_so_is_having_shown_nothing() {
+    fn a_lost_write_or_no_writes_at_all_is_a_failure() {
         let mut report = Report { acknowledged: 5, ..Report::default() };
         report.take_check(&Check { right: 5, lost: 0, wrong: 0 });
         assert!(report.is_good());

@@ -1,12 +1,11 @@
-//! A small client of the Redis protocol, for the demo and the benchmark.
+//! A minimal blocking Redis client for the `demo`, `bench` and `cluster` subcommands.
 //!
-//! One [`Connection`] is one blocking socket with its own buffers. Commands are queued, sent together,
-//! and their replies taken one by one, so that pipelining needs nothing special. A thread that has
-//! many connections asks [`wait`] which of them have something to read; reading those once cannot
-//! block.
+//! A [`Connection`] queues commands, sends them together and returns their replies one by one, so
+//! it supports pipelining. A thread with many connections calls [`wait`] to find those that can be
+//! read without blocking.
 //!
-//! Only what our own server answers to simple commands is understood: RESP2 without push messages.
-//! Replies are bounded, so that a wrong address cannot make us eat all memory.
+//! The client understands RESP2 without push messages. It limits the size of a reply, so that
+//! connecting to the wrong address cannot exhaust memory.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -14,34 +13,34 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 
-/// How many bytes are read at once at least.
+/// The size of one read from the socket, in bytes.
 const READ_SIZE: usize = 64 << 10;
-/// The longest reply we take, in bytes; the server's values are shorter.
+/// The maximum size of a reply, in bytes. The server's values are smaller.
 const REPLY_LEN_MAX: usize = 64 << 20;
-/// How deep arrays may be nested; nothing we ask for has more than three levels.
+/// The maximum nesting depth of arrays. The commands we send need at most three levels.
 const DEPTH_MAX: usize = 8;
-/// How long a server may be silent before we give up on it. A stalled disk may take seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// The read and write timeout. It is long because a disk can stall for several seconds.
+const IO_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the server answered.
+/// A reply from the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
-    /// A status, such as `OK`.
+    /// A simple string, such as `OK`.
     Status(String),
-    /// An error, with its code as first word.
+    /// An error message. Its first word is the error code.
     Error(String),
-    /// A number.
+    /// An integer.
     Integer(i64),
-    /// A value.
+    /// A bulk string.
     Bulk(Vec<u8>),
-    /// No value.
+    /// A null bulk string or null array.
     Null,
-    /// Several replies.
+    /// An array of replies.
     Array(Vec<Reply>),
 }
 
 impl Reply {
-    /// Whether it is the status `OK`.
+    /// Returns whether this is the simple string `OK`.
     pub(crate) fn is_ok(&self) -> bool {
         matches!(self, Reply::Status(text) if text == "OK")
     }
@@ -51,32 +50,28 @@ impl Reply {
 #[derive(Debug)]
 pub(crate) struct Connection {
     stream: TcpStream,
-    /// Bytes received; those before `taken` have been given out as replies.
+    /// Bytes received from the server.
     input: Vec<u8>,
-    /// How much of `input` has been given out.
+    /// The length of the prefix of `input` that has already been returned as replies.
     taken: usize,
     /// Commands that have not been sent yet.
     output: Vec<u8>,
 }
 
 impl Connection {
-    /// Connects, waiting for `timeout` at the most.
-    ///
-    /// # Errors
-    ///
-    /// If nobody listens there.
+    /// Connects to `address`, or fails after `timeout`.
     pub(crate) fn open(address: SocketAddr, timeout: Duration) -> io::Result<Connection> {
         let stream = TcpStream::connect_timeout(&address, timeout)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(SILENCE_MAX))?;
-        stream.set_write_timeout(Some(SILENCE_MAX))?;
+        stream.set_read_timeout(Some(IO_TIMEOUT))?;
+        stream.set_write_timeout(Some(IO_TIMEOUT))?;
         Ok(Connection { stream, input: Vec::new(), taken: 0, output: Vec::new() })
     }
 
     /// Queues a command.
     pub(crate) fn queue(&mut self, arguments: &[&[u8]]) {
         let out = &mut self.output;
-        // Writing to a vector does not fail.
+        // Writing to a vector cannot fail.
         let _ = write!(out, "*{}\r\n", arguments.len());
         for argument in arguments {
             let _ = write!(out, "${}\r\n", argument.len());
@@ -85,11 +80,7 @@ impl Connection {
         }
     }
 
-    /// Sends everything that is queued.
-    ///
-    /// # Errors
-    ///
-    /// If the connection is broken.
+    /// Sends all queued commands.
     pub(crate) fn send(&mut self) -> io::Result<()> {
         let sent = self.stream.write_all(&self.output);
         self.output.clear();
@@ -100,18 +91,14 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// If the connection is broken or what comes back is not the protocol.
+    /// Fails if the connection breaks or the reply is not valid RESP.
     pub(crate) fn ask(&mut self, arguments: &[&[u8]]) -> io::Result<Reply> {
         self.queue(arguments);
         self.send()?;
         self.reply()
     }
 
-    /// Waits for the next reply.
-    ///
-    /// # Errors
-    ///
-    /// As for [`ask`](Connection::ask).
+    /// Waits for the next reply. Fails like [`ask`](Connection::ask).
     pub(crate) fn reply(&mut self) -> io::Result<Reply> {
         loop {
             if let Some(reply) = self.take()? {
@@ -121,11 +108,7 @@ impl Connection {
         }
     }
 
-    /// The next reply, if it has been received completely.
-    ///
-    /// # Errors
-    ///
-    /// If what was received is not the protocol.
+    /// Returns the next reply if all of it has been received. Fails if it is not valid RESP.
     pub(crate) fn take(&mut self) -> io::Result<Option<Reply>> {
         match parse(&self.input[self.taken..], 0)? {
             Some((reply, len)) => {
@@ -136,11 +119,7 @@ impl Connection {
         }
     }
 
-    /// Reads once from the socket.
-    ///
-    /// # Errors
-    ///
-    /// If the connection is broken or was closed by the server.
+    /// Reads from the socket once. Fails if the connection is broken or closed.
     pub(crate) fn fill(&mut self) -> io::Result<()> {
         self.input.drain(..self.taken);
         self.taken = 0;
@@ -163,12 +142,8 @@ impl Connection {
     }
 }
 
-/// Waits until one of `connections` has something to read, or `timeout` has passed. Says of each
-/// whether [`Connection::fill`] returns at once.
-///
-/// # Errors
-///
-/// If the system refuses to wait.
+/// Waits until one of `connections` is readable or `timeout` has passed. Sets one flag in `ready`
+/// per connection, which is true if [`Connection::fill`] will not block.
 pub(crate) fn wait<'a>(
     connections: impl Iterator<Item = &'a Connection>,
     timeout: Duration,
@@ -176,13 +151,13 @@ pub(crate) fn wait<'a>(
 ) -> io::Result<()> {
     let mut polled: Vec<PollFd<'_>> =
         connections.map(|one| PollFd::new(&one.stream, PollFlags::IN)).collect();
-    let timeout = Timespec::try_from(timeout).map_err(|_| malformed("a wait is too long"))?;
+    let timeout = Timespec::try_from(timeout).map_err(|_| malformed("the timeout is too long"))?;
     match rustix::event::poll(&mut polled, Some(&timeout)) {
         Ok(_) | Err(rustix::io::Errno::INTR) => {}
         Err(error) => return Err(error.into()),
     }
     ready.clear();
-    // An error or a hang-up is told by reading.
+    // Errors and hang-ups count as readable, because the next read reports them.
     ready.extend(polled.iter().map(|one| !one.revents().is_empty()));
     Ok(())
 }
@@ -191,7 +166,8 @@ fn malformed(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.to_owned())
 }
 
-/// Reads one reply from the front of `bytes`: the reply and its length, or none if it is incomplete.
+/// Parses the reply at the start of `bytes` and returns it with its length, or `None` if it is
+/// incomplete.
 fn parse(bytes: &[u8], depth: usize) -> io::Result<Option<(Reply, usize)>> {
     if depth > DEPTH_MAX {
         return Err(malformed("replies are nested too deeply"));
@@ -201,12 +177,12 @@ fn parse(bytes: &[u8], depth: usize) -> io::Result<Option<(Reply, usize)>> {
         return Ok(None);
     }
     let (Some(&kind), Some(line)) = (bytes.first(), bytes.get(1..end)) else {
-        return Err(malformed("an empty line where a reply belongs"));
+        return Err(malformed("expected a reply, found an empty line"));
     };
     let text = || String::from_utf8_lossy(line).into_owned();
     let number = || -> io::Result<i64> {
-        let text = std::str::from_utf8(line).map_err(|_| malformed("a length is no number"))?;
-        text.parse().map_err(|_| malformed("a length is no number"))
+        let text = std::str::from_utf8(line).map_err(|_| malformed("a length is not a number"))?;
+        text.parse().map_err(|_| malformed("a length is not a number"))
     };
     let after = end + 2;
     match kind {
@@ -238,7 +214,7 @@ fn parse(bytes: &[u8], depth: usize) -> io::Result<Option<(Reply, usize)>> {
             }
             Ok(Some((Reply::Array(replies), at)))
         }
-        _ => Err(malformed("this is not the Redis protocol")),
+        _ => Err(malformed("the server does not speak the Redis protocol")),
     }
 }
 
@@ -249,7 +225,7 @@ mod tests {
     const EVERY_KIND: &[u8] = b"*6\r\n+OK\r\n-ERR no\r\n:-7\r\n$3\r\na\r\n\r\n$-1\r\n*0\r\n";
 
     #[test]
-    fn every_kind_of_reply_is_understood() {
+    fn parses_every_reply_type() {
         let (reply, len) = parse(EVERY_KIND, 0).expect("valid").expect("complete");
         assert_eq!(len, EVERY_KIND.len());
         let expected = vec![
@@ -264,18 +240,18 @@ mod tests {
     }
 
     #[test]
-    fn any_part_of_a_reply_is_incomplete() {
+    fn every_prefix_of_a_reply_is_incomplete() {
         for len in 0..EVERY_KIND.len() {
             assert_eq!(parse(&EVERY_KIND[..len], 0).expect("valid so far"), None, "{len} bytes");
         }
     }
 
     #[test]
-    fn what_is_not_the_protocol_is_refused() {
+    fn rejects_malformed_replies() {
         for bytes in [&b"HTTP/1.1 400\r\n"[..], b"\r\n", b"$x\r\n", b"$99999999999\r\n"] {
             assert!(parse(bytes, 0).is_err(), "{bytes:?}");
         }
         let deep = b"*1\r\n".repeat(DEPTH_MAX + 2);
-        assert!(parse(&deep, 0).is_err(), "deeper than we go");
+        assert!(parse(&deep, 0).is_err(), "the nesting limit applies");
     }
 }

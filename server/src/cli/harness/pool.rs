@@ -1,10 +1,8 @@
-//! Many connections that one thread keeps busy.
+//! A pool of pipelined connections driven by one thread.
 //!
-//! Each connection has a window of requests in flight, as a pipelining client has. The thread waits
-//! for whichever connections have replies, takes all of them, and refills the windows that have run
-//! empty. So every connection is always being served and none waits for another one's replies.
-//!
-//! What to ask and what to make of the replies is the owner's business: see [`Task`].
+//! Each connection has a window of requests in flight. The thread polls all connections, consumes
+//! their replies and refills every window that has drained, so no connection waits for another. A
+//! [`Task`] supplies the requests and handles the replies.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,52 +10,48 @@ use std::time::Duration;
 
 use super::client::{self, Connection, Reply};
 
-/// How long a connection attempt may take. The server is on this machine, or near.
+/// The timeout of one connection attempt.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 
-/// What a fleet does.
+/// The workload that a pool runs.
 pub(crate) trait Task {
-    /// Queues the next requests of `connection`, whose window is empty; returns how many. 0 leaves the
-    /// connection idle for this round.
+    /// Queues the next requests for `connection`, whose window is empty, and returns their number.
+    /// Returning 0 leaves the connection idle for this round.
     fn ask(&mut self, connection: usize, out: &mut Connection) -> usize;
-    /// Takes the next reply of `connection`, in the order of its requests.
+    /// Handles the next reply on `connection`. Replies arrive in request order.
     fn take(&mut self, connection: usize, reply: Reply);
 }
 
 /// The connections of one thread.
 #[derive(Debug)]
-pub(crate) struct Fleet {
-    members: Vec<Connection>,
-    /// How many replies each one still owes.
-    owed: Vec<usize>,
-    /// Which have something to read; kept for its memory.
+pub(crate) struct Pool {
+    connections: Vec<Connection>,
+    /// The number of outstanding replies on each connection.
+    pending: Vec<usize>,
+    /// The result of the last poll, kept to reuse its allocation.
     ready: Vec<bool>,
 }
 
-impl Fleet {
-    /// Opens `count` connections.
-    ///
-    /// # Errors
-    ///
-    /// If one of them cannot be opened.
-    pub(crate) fn open(address: SocketAddr, count: usize) -> io::Result<Fleet> {
-        let members = (0..count)
+impl Pool {
+    /// Opens `count` connections to `address`.
+    pub(crate) fn open(address: SocketAddr, count: usize) -> io::Result<Pool> {
+        let connections = (0..count)
             .map(|_| Connection::open(address, CONNECT_MAX))
             .collect::<io::Result<Vec<_>>>()?;
-        Ok(Fleet { owed: vec![0; members.len()], ready: Vec::new(), members })
+        Ok(Pool { pending: vec![0; connections.len()], ready: Vec::new(), connections })
     }
 
-    /// Asks on every connection that owes nothing, waits for replies, no longer than `timeout`, and
-    /// takes them. Returns how many requests are still without an answer.
+    /// Refills every empty window, waits up to `timeout` for replies and handles them. Returns the
+    /// number of outstanding requests.
     ///
     /// # Errors
     ///
-    /// If a connection broke; replies that had been received before have been taken.
+    /// Fails if a connection breaks. Replies received before that have been handled.
     pub(crate) fn round(&mut self, task: &mut dyn Task, timeout: Duration) -> io::Result<usize> {
-        for (place, connection) in self.members.iter_mut().enumerate() {
-            if self.owed[place] == 0 {
-                self.owed[place] = task.ask(place, connection);
-                if self.owed[place] > 0 {
+        for (index, connection) in self.connections.iter_mut().enumerate() {
+            if self.pending[index] == 0 {
+                self.pending[index] = task.ask(index, connection);
+                if self.pending[index] > 0 {
                     connection.send()?;
                 }
             }
@@ -65,44 +59,39 @@ impl Fleet {
         self.collect(task, timeout)
     }
 
-    /// Takes the replies that are there within `timeout`, without asking. Returns how many requests
-    /// are still without an answer.
-    ///
-    /// # Errors
-    ///
-    /// As for [`round`](Fleet::round).
+    /// Like [`round`](Pool::round), but sends no new requests.
     pub(crate) fn collect(&mut self, task: &mut dyn Task, timeout: Duration) -> io::Result<usize> {
-        if self.owed.iter().all(|&owed| owed == 0) {
+        if self.pending.iter().all(|&pending| pending == 0) {
             return Ok(0);
         }
-        client::wait(self.members.iter(), timeout, &mut self.ready)?;
-        for place in 0..self.members.len() {
-            if self.ready[place] {
-                self.members[place].fill()?;
-                self.take_all(place, task)?;
+        client::wait(self.connections.iter(), timeout, &mut self.ready)?;
+        for index in 0..self.connections.len() {
+            if self.ready[index] {
+                self.connections[index].fill()?;
+                self.take_all(index, task)?;
             }
         }
-        Ok(self.owed.iter().sum())
+        Ok(self.pending.iter().sum())
     }
 
-    /// Takes whatever the broken or ending connections still hold, each to its own end: an answer that
-    /// arrived was given, whatever happened afterwards.
+    /// Reads each connection until it closes or has no outstanding request. A reply that arrived
+    /// before a crash is still an acknowledgement.
     pub(crate) fn drain(&mut self, task: &mut dyn Task) {
-        for place in 0..self.members.len() {
-            while self.owed[place] > 0 {
-                // What remains unanswered is unknown, and counted by nobody.
-                if self.members[place].fill().is_err() || self.take_all(place, task).is_err() {
+        for index in 0..self.connections.len() {
+            while self.pending[index] > 0 {
+                // The outcome of the remaining requests is unknown, so they are not counted.
+                if self.connections[index].fill().is_err() || self.take_all(index, task).is_err() {
                     break;
                 }
             }
         }
     }
 
-    fn take_all(&mut self, place: usize, task: &mut dyn Task) -> io::Result<()> {
-        while self.owed[place] > 0 {
-            let Some(reply) = self.members[place].take()? else { break };
-            self.owed[place] -= 1;
-            task.take(place, reply);
+    fn take_all(&mut self, index: usize, task: &mut dyn Task) -> io::Result<()> {
+        while self.pending[index] > 0 {
+            let Some(reply) = self.connections[index].take()? else { break };
+            self.pending[index] -= 1;
+            task.take(index, reply);
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
-//! `inspect wal|table|manifest|hard-state|standing PATH`: a file as annotated text.
+//! `strandline inspect KIND PATH`: prints a file of the store as annotated text.
 //!
-//! Reads only, and as much as can be read of a corrupt file. The text is for people; the formats are
-//! described in `docs/format/`. No lock is taken: the file may belong to a running node, and then the
-//! end of the text is what was there at this moment.
+//! The command only reads, and shows as much of a corrupt file as it can. `docs/format/` describes
+//! the formats. It takes no lock, so for a file of a running node it shows the contents at that
+//! moment.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -14,45 +14,45 @@ use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 use crate::cli::error::{self, Error, Result};
 use crate::replicaof::state_file;
 
-/// Show what stands in a file, as far as it can be read.
+/// Print a file of the store as annotated text.
 #[derive(Debug, Args)]
 pub(crate) struct InspectArgs {
-    /// What kind of file it is.
+    /// The kind of file.
     #[arg(value_enum)]
     pub(crate) kind: FileKind,
-    /// The file.
+    /// The path of the file.
     pub(crate) path: PathBuf,
-    /// Print one JSON object, with the text in it.
+    /// Print one JSON object that contains the text.
     #[arg(long)]
     pub(crate) json: bool,
 }
 
-/// Kinds of files.
+/// The kinds of file that can be inspected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum FileKind {
-    /// A segment of the log.
+    /// A segment of the write-ahead log.
     Wal,
     /// A sorted table.
     Table,
-    /// A table of large values; the manifest says which tables are.
+    /// A file of large values. The manifest shows which tables are value files.
     ValueFile,
-    /// A manifest: which tables there are.
+    /// A manifest, which lists the tables.
     Manifest,
-    /// What a replica must never forget: who it is, its term and its vote.
+    /// A replica's identity, term and vote.
     HardState,
-    /// Whom a node follows, and who wrote its log.
-    Standing,
+    /// The REPLICAOF state: the node's primary and the timeline history of its log.
+    ReplicationState,
 }
 
-/// Shows the file: exit code 0 if it could be read, 3 if not.
+/// Prints the file. Exits with 0 if it could be read and 3 if not.
 pub(crate) fn run(args: InspectArgs) -> ExitCode {
     let outcome = describe(&args).map(|text| {
         match args.json {
-            true => say_line!(
+            true => outln!(
                 "{}",
                 serde_json::json!({"path": args.path.display().to_string(), "text": text})
             ),
-            false => say!("{text}"),
+            false => out!("{text}"),
         }
         true
     });
@@ -64,7 +64,7 @@ fn describe(args: &InspectArgs) -> Result<String> {
     let refused = |source| Error::Path { operation: "read", path: path.clone(), source };
     let found = std::fs::metadata(path).map_err(refused)?;
     if !found.is_file() {
-        let reason = format!("{} is no file: name one of the files in it", path.display());
+        let reason = format!("{} is not a file: name one of the files in it", path.display());
         return Err(Error::Usage { reason });
     }
     let disk = reading_disk(path)?;
@@ -82,16 +82,12 @@ fn describe(args: &InspectArgs) -> Result<String> {
                 },
             )?
         }
-        FileKind::Standing => state_file::inspect(&*disk, path)?,
+        FileKind::ReplicationState => state_file::inspect(&*disk, path)?,
     };
     Ok(text)
 }
 
-/// A disk for reading only: this sync method needs no trial, so nothing is created or written.
-///
-/// # Errors
-///
-/// None today; the disk may refuse.
+/// Opens a disk for reading. Naming the sync method skips the probe, so nothing is written.
 pub(crate) fn reading_disk(path: &Path) -> Result<Arc<dyn Disk>> {
     Ok(Arc::new(RealDisk::open(path, Some(SyncMethod::PortableFsync))?))
 }
@@ -99,7 +95,6 @@ pub(crate) fn reading_disk(path: &Path) -> Result<Arc<dyn Disk>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::harness::scratch::Scratch;
     use strandline_wal::{Options, Wal};
 
     fn inspect(kind: FileKind, path: PathBuf) -> Result<String> {
@@ -107,20 +102,20 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_is_described() {
-        let scratch = Scratch::create(None, "test").expect("there is a temporary directory");
+    fn describes_a_segment() {
+        let temp = tempfile::tempdir().unwrap();
         let disk = Arc::new(
-            RealDisk::open(scratch.path(), Some(SyncMethod::PortableFsync)).expect("opens"),
+            RealDisk::open(temp.path(), Some(SyncMethod::PortableFsync)).unwrap(),
         );
         let options = Options { segment_size: 1 << 20, ..Options::default() };
-        let (wal, _) = Wal::open(disk, scratch.path(), options).expect("it is empty");
-        let lsn = wal.append(b"record").expect("there is room");
-        wal.wait(lsn).expect("the disk works");
-        wal.close().expect("the disk works");
+        let (wal, _) = Wal::open(disk, temp.path(), options).unwrap();
+        let lsn = wal.append(b"record").unwrap();
+        wal.wait(lsn).unwrap();
+        wal.close().unwrap();
         let mut texts = Vec::new();
-        for entry in std::fs::read_dir(scratch.path()).expect("it is there").flatten() {
+        for entry in std::fs::read_dir(temp.path()).unwrap().flatten() {
             if entry.file_name() != "LOCK" {
-                texts.push(inspect(FileKind::Wal, entry.path()).expect("it can be read"));
+                texts.push(inspect(FileKind::Wal, entry.path()).unwrap());
             }
         }
         let text = texts.join("\n");
@@ -128,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_file_is_refused() {
+    fn rejects_a_directory_and_a_missing_file() {
         let error = inspect(FileKind::Table, std::env::temp_dir()).expect_err("a directory");
         assert_eq!(error.exit_code(), error::EXIT_USAGE);
         let error = inspect(FileKind::Manifest, "/nowhere/at/all".into()).expect_err("missing");

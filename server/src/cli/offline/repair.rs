@@ -1,11 +1,14 @@
-//! `repair DIR`: what is wrong with a store's log, what can be repaired, and what that costs.
+//! `strandline repair DIR`: reports corruption in a store's log and repairs it.
 //!
-//! Without `--apply` nothing is changed: the plan is printed. What loses nothing (a header, a length or a
-//! marker that can be given back, corruption among what the tables hold) is repaired with `--apply` alone. To end
-//! the log before what is corrupt, acknowledged entries and all, the first position that is given up has to be
-//! named, as the plan names it: `--lose-from 1234`. Where another node has the entries this refuses: a
-//! replica is repaired by its peers when it is started, a backup by its primary. Whatever a file held
-//! before is kept beside it. Tables and manifest are not repaired: then the whole directory is restored from a backup.
+//! Without `--apply` the command only prints its plan. `--apply` alone makes repairs that lose
+//! nothing: it restores headers, lengths and markers, and drops corrupt entries that are already in
+//! tables. Truncating the log at a corruption can lose acknowledged entries, so the user must
+//! confirm the first lost position with `--lose-from`.
+//!
+//! The command refuses to act if another node has the data: peers repair a cluster node when it
+//! starts, and a primary resynchronizes its replica. Every changed file is first copied next to the
+//! original. Tables and the manifest cannot be repaired; the directory must then be restored from a
+//! backup.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -16,27 +19,27 @@ use strandline_engine::{group_dir, state_dir};
 use strandline_wal::disk::Disk;
 use strandline_wal::{Lsn, Positions, Salvage, Tail};
 
-use super::store::{StoreArgs, StoreAtRest};
-use super::verify::{self, Corruption, HARD_STATE_FILE, reach, verify_store};
+use super::store::{StoreArgs, OfflineStore};
+use super::verify::{self, Corruption, HARD_STATE_FILE, describe_flushed, verify_store};
+use crate::replicaof::state_file;
 use crate::cli::error::{self, Result};
 use crate::cli::shell::quoted;
-use crate::replicaof::state_file;
 
-/// Say what is wrong with the log of a store that is not running, and repair it.
+/// Report corruption in the log of a stopped store, and repair it.
 #[derive(Debug, Args)]
 pub(crate) struct RepairArgs {
     #[command(flatten)]
     pub(crate) store: StoreArgs,
-    /// Only print the plan, which is what happens without --apply.
+    /// Only print the plan. This is the default.
     #[arg(long, conflicts_with = "apply")]
     pub(crate) dry_run: bool,
-    /// Do it.
+    /// Carry out the plan.
     #[arg(long)]
     pub(crate) apply: bool,
-    /// Consent to losing acknowledged entries: the first position that is given up, as the plan names it.
+    /// Accept the loss of acknowledged entries from this position on, as shown in the plan.
     #[arg(long, value_name = "POSITION", requires = "apply")]
     pub(crate) lose_from: Option<u64>,
-    /// Go on although a peer or a primary could repair it: because none is left.
+    /// Repair locally even though this is a replica, because no other node has the data.
     #[arg(long)]
     pub(crate) without_peers: bool,
     /// Print one JSON object.
@@ -44,72 +47,74 @@ pub(crate) struct RepairArgs {
     pub(crate) json: bool,
 }
 
-/// Repairs: exit code 0 if nothing was wrong or all is repaired without loss, 1 if something is wrong, remains
-/// so or was given up, 3 if it could not run.
+/// Runs the repair. Exits with 0 if the store is intact or was repaired without loss, 1 if
+/// corruption remains or entries were lost, and 3 if it could not run.
 pub(crate) fn run(args: RepairArgs) -> ExitCode {
     let outcome = repair(&args).map(|report| {
         match args.json {
-            true => say_line!("{}", report.json(&args.store.dir)),
-            false => say!("{}", report.text()),
+            true => outln!("{}", report.json(&args.store.dir)),
+            false => out!("{}", report.text()),
         }
         report.is_good()
     });
     error::exit("repair", outcome)
 }
 
-/// Why nothing is given up without the manifest.
-const NO_MANIFEST: &str = "the manifest of the tables cannot be read, so nobody knows what the log may lose: if a volume \
+/// The reason why the log is not truncated when the manifest is unreadable.
+const NO_MANIFEST: &str = "the manifest cannot be read, so it is unknown which log entries are still needed: if a volume \
                            is not mounted, mount it; otherwise restore the whole directory from one backup, never single \
                            files";
 
-/// What may be all that is wrong where files are missing.
+/// Missing files may only mean that a volume is not mounted.
 const MOUNT: &str = "if a volume is not mounted, mount it; otherwise ";
 
-/// What remains where nothing can be repaired. An older file may pass for whole, and lacks what was written since.
+/// The last resort. Restoring single files is unsafe, because an old file can look valid while
+/// lacking later writes.
 const RESTORE: &str = "restore the whole directory from one backup, never single files";
 
-/// What is left to do without a backup where tables are corrupt. A store that runs trims its log, which may have the only good copy.
+/// Advice for corrupt tables without a backup. The copy comes first because a running store trims
+/// its log, which may hold the only good copy.
 const COPY_OUT: &str =
-    "copy the directory away, start the store, and if it opens copy out what can still be read";
+    "make a copy of the directory, start the store, and if it opens export the readable data";
 
-/// How a node of a cluster comes back that cannot start.
-pub(crate) const TAKE_IN_AGAIN: &str = "move the directory away, and start the node with an empty one: under a new number (cluster add) if a node leads; if none \
-                                        does, under its own number, with all nodes named in --cluster";
+/// Advice for a cluster node that cannot start.
+pub(crate) const REPLACE_NODE: &str = "move the directory away, and start the node with an empty one: with a new ID (cluster add) if the cluster has a leader, and \
+                                        otherwise with its own ID and all nodes listed in --cluster";
 
-/// What was found and done.
+/// The findings and the actions taken.
 #[derive(Debug)]
 struct Report {
     salvage: Salvage,
-    /// What is wrong with the log.
-    damages: Vec<Corruption>,
-    /// What is wrong with everything else; it stays so.
-    others: Vec<Corruption>,
-    /// Who could repair it.
+    /// Corruption in the log.
+    log_corruptions: Vec<Corruption>,
+    /// Corruption outside the log, which this command does not repair.
+    other_corruptions: Vec<Corruption>,
+    /// Advice on recovering from another node, if one has the data.
     peer: Option<String>,
-    /// The last position that the tables hold; none if nobody knows.
+    /// The last position stored in tables, if known.
     flushed: Option<u64>,
-    /// What is corrupt after it was repaired, and needed.
+    /// The number of corruptions that remain after the repair and affect needed data.
     left: usize,
-    /// Somebody has started the store since it was repaired: it has said itself what is corrupt, if anything is.
+    /// Whether a server opened the store after the repair, which prevents verifying it again.
     is_started: bool,
-    /// A backup was taking over its primary's state when it ended, and goes on with that.
+    /// Whether the node stopped during a full sync, which it resumes at start-up.
     is_unfinished: bool,
-    /// What to do about all that is corrupt beside the log, if that comes back without a backup.
+    /// Advice for the corruption outside the log, if it can be fixed without a backup.
     remedy: Option<String>,
-    /// What was typed, for advice that can be pasted.
+    /// The command line of this invocation, for advice that can be pasted.
     command: String,
 }
 
 fn repair(args: &RepairArgs) -> Result<Report> {
-    let mut store = StoreAtRest::open(&args.store)?;
+    let mut store = OfflineStore::open(&args.store)?;
     let found = verify_store(&store)?;
     let state = state_dir(&store.dir);
-    let is_state_corrupt = found.others.iter().any(|one| one.is_in(&state));
-    // Of what corrupt tables hold, the log may have the only good copy.
+    let is_state_corrupt = found.other_corruptions.iter().any(|one| one.is_in(&state));
+    // If tables are corrupt, the log may hold the only good copy of their data.
     let held = found.flushed.filter(|_| !is_state_corrupt).unwrap_or(0);
     let needed = Lsn(held.saturating_add(1));
-    // The log takes that for no loss, for it is asked for nothing that the tables have. What came after them was in the files that
-    // are missing.
+    // If the log ends before the tables do, the WAL sees no loss because none of its entries is
+    // needed. But later entries may have been in the missing files.
     let is_short = found.is_short && !is_state_corrupt;
     let judged = |mut salvage: Salvage| match (found.flushed, salvage.cut) {
         (None, Some(_)) => salvage.refused(NO_MANIFEST.into()),
@@ -123,11 +128,12 @@ fn repair(args: &RepairArgs) -> Result<Report> {
         _ => salvage,
     };
     let salvage = judged(Salvage::plan(&*store.disk, &store.log, needed)?);
+    
     let peer = peer(&*store.disk, &store.dir).filter(|_| !args.without_peers);
     let mut report = Report {
         remedy: remedy(&found, &store.dir),
-        damages: Vec::new(),
-        others: Vec::new(),
+        log_corruptions: Vec::new(),
+        other_corruptions: Vec::new(),
         peer: peer.clone(),
         flushed: found.flushed,
         left: 0,
@@ -138,7 +144,7 @@ fn repair(args: &RepairArgs) -> Result<Report> {
         salvage,
     };
     for error in &report.salvage.damages {
-        report.damages.push(Corruption::of(error.duplicate())?);
+        report.log_corruptions.push(Corruption::of(error.duplicate())?);
     }
     let consents = !is_short || args.lose_from.is_some_and(|from| from <= needed.0);
     if args.apply && consents && report.peer.is_none() && report.salvage.is_needed() {
@@ -150,81 +156,82 @@ fn repair(args: &RepairArgs) -> Result<Report> {
         report.is_started = report.salvage.is_applied && !store.lock_again()?;
         if report.salvage.is_applied && !report.is_started {
             let left = verify_store(&store)?;
-            report.left = left.others.len();
+            report.left = left.other_corruptions.len();
             report.remedy = peer.or_else(|| remedy(&left, &store.dir));
-            // What is corrupt in the log and in the tables is not missed.
-            if !left.damages.is_empty()
+            // Corrupt log entries do not count if the tables already hold them.
+            if !left.log_corruptions.is_empty()
                 && Salvage::plan(&*store.disk, &store.log, needed)?.is_needed()
             {
-                report.left += left.damages.len();
+                report.left += left.log_corruptions.len();
             }
         }
     }
-    report.others = found.others;
+    report.other_corruptions = found.other_corruptions;
     Ok(report)
 }
 
-/// The command that moves the tables out of the way.
+/// Returns the shell command that moves the tables out of the way.
 fn move_aside(state: &Path) -> String {
     format!("`mv {} {}`", quoted(state), quoted(&state.with_extension("aside")))
 }
 
-/// How all that is corrupt beside the log comes back without a backup, if it does: tables from a log that is sound and was
-/// never trimmed.
+/// Returns advice if all corruption outside the log can be fixed without a backup. Tables can be
+/// rebuilt from a valid log that was never trimmed.
 fn remedy(found: &verify::Report, dir: &Path) -> Option<String> {
-    let (state, standing) = (state_dir(dir), group_dir(dir).join(state_file::STATE_FILE));
-    let is_whole = found.first == 1 && found.damages.is_empty() && found.tail == Tail::Clean;
+    let (state, state_path) = (state_dir(dir), group_dir(dir).join(state_file::STATE_FILE));
+    let is_whole = found.first == 1 && found.log_corruptions.is_empty() && found.tail == Tail::Clean;
     let mut steps = Vec::new();
-    if found.others.iter().any(|one| one.is_in(&standing)) {
-        steps.push(state_file::remedy(&standing));
-        if found.lacks_standing.is_some() {
+    if found.other_corruptions.iter().any(|one| one.is_in(&state_path)) {
+        steps.push(state_file::remedy(&state_path));
+        if found.missing_state_file.is_some() {
             steps.push(format!(
-                "if it was a node of a cluster, it lacks {HARD_STATE_FILE}: {TAKE_IN_AGAIN}"
+                "if it was a node of a cluster, it lacks {HARD_STATE_FILE}: {REPLACE_NODE}"
             ));
         }
     }
-    if found.others.iter().any(|one| one.is_in(&state)) {
+    if found.other_corruptions.iter().any(|one| one.is_in(&state)) {
         steps.push(format!(
-            "the log is sound and has every entry since the first, so the tables can be made from it: {}, and start the store",
+            "the log is valid and has every entry since the first, so the tables can be rebuilt from it: {}, and start the store",
             move_aside(&state)
         ));
         if !is_whole {
             return None;
         }
     }
-    let is_all = found.others.iter().all(|one| one.is_in(&state) || one.is_in(&standing));
+    let is_all = found.other_corruptions.iter().all(|one| one.is_in(&state) || one.is_in(&state_path));
     (is_all && !steps.is_empty()).then(|| steps.join("; "))
 }
 
-/// Why nothing of the log is given up or let go while tables are corrupt, and what to do.
+/// Explains why the log is left untouched while tables are corrupt, and what to do instead.
 fn both_corrupt(found: &verify::Report, state: &Path, command: &str) -> String {
     let from_log = match found.first {
         0 | 1 => {
             format!(
-                "; then stop it, bring the copy back to where it was, {}, and `{command}` says what the log alone gives back",
+                "; then stop it, move the copy back, run {}, and run `{command}` to see what the log alone can recover",
                 move_aside(state)
             )
         }
         _ => String::new(),
     };
     format!(
-        "tables are corrupt as well, and of what they hold the log may have the only good copy, so nothing of it is let go: \
+        "tables are also corrupt and the log may have the only good copy of their data, so it is left untouched: \
          {RESTORE}; if there is none, {COPY_OUT}{from_log}"
     )
 }
 
-/// Who has what this node has, if somebody does.
+/// Returns advice on recovering from another node, if this node is a replica.
 fn peer(disk: &dyn Disk, dir: &Path) -> Option<String> {
     let group = group_dir(dir);
     if group.join(HARD_STATE_FILE).exists() {
         return Some(format!(
-            "this is a replica of a cluster: start it, and its peers send what is corrupt; if it does not start, {TAKE_IN_AGAIN}"
+            "this is a node of a cluster: start it, and its peers will repair it; if it does not start, {REPLACE_NODE}"
         ));
     }
-    let follows = state_file::read(disk, &group.join(state_file::STATE_FILE)).ok()?.follows?;
+    let follows =
+        state_file::read(disk, &group.join(state_file::STATE_FILE)).ok()?.follows?;
     Some(format!(
-        "this is a backup of {follows}: move the directory away, start it with an empty one, and type there REPLICAOF {} \
-         (unless its settings say so; before it CONFIG SET masterauth if the primary has a password): it sends everything",
+        "this is a replica of {follows}: move the directory away, start with an empty one, and run REPLICAOF {} \
+         (unless replicaof is configured; set masterauth first if the primary has a password) to get a full sync",
         follows.as_words()
     ))
 }
@@ -232,25 +239,25 @@ fn peer(disk: &dyn Disk, dir: &Path) -> Option<String> {
 impl Report {
     fn is_good(&self) -> bool {
         let is_repaired = self.salvage.is_applied && self.salvage.cut.is_none() && self.left == 0;
-        let is_sound = self.damages.is_empty() && self.others.is_empty();
-        is_repaired || (is_sound && !self.salvage.is_needed())
+        let is_valid = self.log_corruptions.is_empty() && self.other_corruptions.is_empty();
+        is_repaired || (is_valid && !self.salvage.is_needed())
     }
 
-    /// What to do now.
+    /// Returns the next action for the user.
     fn advice(&self) -> String {
         let salvage = &self.salvage;
         if salvage.is_applied {
             return match (salvage.cut, self.left) {
                 (_, 1..) => {
                     let remedy = self.remedy.as_deref().unwrap_or(RESTORE);
-                    format!("repaired as far as it goes, and something is left corrupt: {remedy}")
+                    format!("repaired as far as possible, but corruption remains: {remedy}")
                 }
                 (None, _) if self.is_started => {
                     "repaired without loss; the store has been started".into()
                 }
                 (None, _) => "repaired without loss: start the store".into(),
                 (Some(cut), _) => format!(
-                    "repaired: the log goes on at position {}; what is left of that which was given up is kept in the \
+                    "repaired: the log continues at position {}; the remains of the discarded entries are kept in the \
                      files named above",
                     cut.first
                 ),
@@ -262,37 +269,37 @@ impl Report {
                 .as_ref()
                 .map_or(String::new(), |peer| format!("; if it does not start, {peer}"));
             return format!(
-                "nothing was changed: start the store, which goes on taking over its primary's state{peer}"
+                "nothing was changed: start the store, which resumes its full sync{peer}"
             );
         }
         if let Some(peer) = &self.peer
-            && (salvage.is_needed() || salvage.unclear.is_some() || !self.others.is_empty())
+            && (salvage.is_needed() || salvage.unclear.is_some() || !self.other_corruptions.is_empty())
         {
-            return format!("nothing was changed: {peer}; if none is left, say --without-peers");
+            return format!("nothing was changed: {peer}; if no other node is left, use --without-peers");
         }
         if let Some(unclear) = &salvage.unclear {
             return format!("nothing was changed: {unclear}");
         }
         match (salvage.cut, salvage.is_needed()) {
             (Some(cut), _) => format!(
-                "nothing was changed: {}{RESTORE}; if there is none, give up what is named above with \
+                "nothing was changed: {}{RESTORE}; if there is none, discard the entries listed above with \
                  `{} --apply --lose-from {}`",
                 if cut.is_open() { MOUNT } else { "" },
                 self.command,
                 cut.first
             ),
-            (None, true) if self.others.is_empty() => {
+            (None, true) if self.other_corruptions.is_empty() => {
                 format!("nothing was changed; `{} --apply` repairs it without loss", self.command)
             }
             (None, true) => format!(
                 "nothing was changed; `{} --apply` repairs the log without loss, and says what to do about the rest",
                 self.command
             ),
-            (None, false) if self.others.is_empty() && self.damages.is_empty() => {
+            (None, false) if self.other_corruptions.is_empty() && self.log_corruptions.is_empty() => {
                 "there is nothing to repair".into()
             }
-            (None, false) if self.others.is_empty() => {
-                "nothing has to be repaired: what is corrupt is in the tables; start the store"
+            (None, false) if self.other_corruptions.is_empty() => {
+                "nothing has to be repaired: the tables already hold the corrupt entries; start the store"
                     .into()
             }
             (None, false) => {
@@ -307,41 +314,41 @@ impl Report {
     fn text(&self) -> String {
         let salvage = &self.salvage;
         let mut text = String::new();
-        for corruption in self.damages.iter().chain(&self.others) {
+        for corruption in self.log_corruptions.iter().chain(&self.other_corruptions) {
             text += &corruption.line();
         }
-        text += &format!("the tables hold everything up to {}\n", reach(self.flushed));
+        text += &format!("the tables hold everything up to {}\n", describe_flushed(self.flushed));
         if let Tail::Suspect { path, offset, first } = &salvage.tail {
             text += &format!(
-                "suspect: {} from offset {offset} on: position {first} and what follows was under way in a \
-                 crash, or has gone bad; the log opens without it\n",
+                "suspect: {} from offset {offset} on: position {first} and later were being written during a \
+                 crash or are corrupt; the log opens without them\n",
                 path.display()
             );
         }
-        // Nobody knows how many they are only where the file is shorter than its header says.
+        // A range has no known end only if the file is shorter than its header says.
         let (cut_off, suspect): (Vec<_>, Vec<_>) =
             salvage.suspect.iter().copied().partition(Positions::is_open);
         for (positions, words) in [
-            (&salvage.lost, "certainly lost, and they were durable"),
+            (&salvage.lost, "were durable and are lost"),
             (&suspect, "cannot be read, and were perhaps never acknowledged"),
             (
                 &cut_off,
                 "cannot be read, and may have been acknowledged: the newest file was cut off, which no \
                  crash does",
             ),
-            (&salvage.unreadable, "cannot be read, and are in the tables: nothing needs them here"),
+            (&salvage.unreadable, "cannot be read, but the tables hold them"),
         ] {
             for positions in positions {
                 text += &format!("{}: {words}\n", range(*positions));
             }
         }
         for (positions, words) in [
-            (salvage.cut, "given up: the corruption, and all that stands behind it"),
-            (salvage.let_go, "let go, as by a trim: they are in the tables"),
+            (salvage.cut, "discarded: the corrupt entries and everything after them"),
+            (salvage.let_go, "trimmed: the tables hold them"),
             (
                 salvage.doubtful,
-                "remain, and a segment behind them is gone: if the log was ever truncated there, they \
-                 may be what was truncated",
+                "remain, but a later segment is missing: if the log was ever truncated there, they \
+                 may be truncated entries",
             ),
             (salvage.remains, "remain"),
         ] {
@@ -350,11 +357,14 @@ impl Report {
             }
         }
         for path in &salvage.given_back {
-            text += &format!("{}: gets back its header, its length or a marker\n", path.display());
+            text += &format!(
+                "{}: its header, length or a marker is restored\n",
+                path.display()
+            );
         }
         for (from, to) in &salvage.aside {
-            let verb = if salvage.is_applied { "is" } else { "would be" };
-            text += &format!("{} {verb} kept as {}\n", from.display(), to.display());
+            let tense = if salvage.is_applied { "is" } else { "would be" };
+            text += &format!("{} {tense} kept as {}\n", from.display(), to.display());
         }
         text += &format!("{}\n", self.advice());
         text
@@ -366,7 +376,7 @@ impl Report {
         let pair = |range: &Positions| json!([range.first.0, last(range)]);
         let all = |ranges: &[Positions]| ranges.iter().map(pair).collect::<Vec<_>>();
         let one = |range: Option<Positions>| range.as_ref().map_or(Value::Null, pair);
-        let damages = self.damages.iter().chain(&self.others).map(Corruption::json);
+        let log_corruptions = self.log_corruptions.iter().chain(&self.other_corruptions).map(Corruption::json);
         let suspect = match &salvage.tail {
             Tail::Suspect { path, offset, first } => {
                 json!({"file": path.display().to_string(), "offset": offset, "first": first.0})
@@ -378,17 +388,17 @@ impl Report {
         });
         json!({
             "dir": dir.display().to_string(),
-            "damages": damages.collect::<Vec<_>>(),
+            "corruptions": log_corruptions.collect::<Vec<_>>(),
             "suspect_tail": suspect,
             "flushed": self.flushed,
             "lost": all(&salvage.lost),
             "suspect": all(&salvage.suspect),
             "unreadable": all(&salvage.unreadable),
-            "given_up": one(salvage.cut),
-            "let_go": one(salvage.let_go),
-            "doubtful": one(salvage.doubtful),
+            "discarded": one(salvage.cut),
+            "trimmed": one(salvage.let_go),
+            "uncertain": one(salvage.doubtful),
             "remains": one(salvage.remains),
-            "given_back": salvage.given_back.iter().map(|path| path.display().to_string()).collect::<Vec<_>>(),
+            "restored": salvage.given_back.iter().map(|path| path.display().to_string()).collect::<Vec<_>>(),
             "aside": aside.collect::<Vec<_>>(),
             "peer": self.peer,
             "needed": salvage.is_needed(),
@@ -417,7 +427,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_that_nobody_knows_is_said_to_be_none() {
+    fn formats_closed_and_open_ranges() {
         let of = |last| range(Positions { first: Lsn(5), last: Lsn(last) });
         assert_eq!((of(5), of(6)), ("position 5".into(), "positions 5 to 6".into()));
         assert!(of(u64::MAX / 2).contains("5 and everything after it"));

@@ -1,6 +1,6 @@
-//! A store that is not running, for the verbs that verify and repair one: its disk and its locks.
+//! Finds and locks a stopped store for `verify` and `repair`.
 //!
-//! Nothing is created or written by opening it. Shared locks keep nodes out as long as it is held.
+//! Opening creates and writes nothing. A shared lock keeps servers out until the store is dropped.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,60 +15,48 @@ use super::inspect::reading_disk;
 use crate::cli::error::{Error, Result};
 use crate::cli::shell::quoted;
 
-/// The file that a log is locked by.
+/// The name of the log's lock file.
 const LOCK_FILE: &str = "LOCK";
 
-/// Which store.
+/// The argument that selects a store.
 #[derive(Debug, Args)]
 pub(crate) struct StoreArgs {
-    /// Its directory.
+    /// The data directory.
     pub(crate) dir: PathBuf,
 }
 
 impl StoreArgs {
-    /// The command line of a verb for the same store, to be pasted into a shell.
-    pub(crate) fn command(&self, verb: &str) -> String {
-        format!("strandline {verb} {}", quoted(&self.dir))
+    /// Returns a shell command that runs `subcommand` on the same store.
+    pub(crate) fn command(&self, subcommand: &str) -> String {
+        format!("strandline {subcommand} {}", quoted(&self.dir))
     }
 }
 
-/// See the module's documentation.
+/// A store that no server has open.
 #[derive(Debug)]
-pub(crate) struct StoreAtRest {
-    /// Its directory.
+pub(crate) struct OfflineStore {
+    /// The data directory.
     pub(crate) dir: PathBuf,
-    /// The directory of its log.
+    /// The directory of the log.
     pub(crate) log: PathBuf,
-    /// The disk.
     pub(crate) disk: Arc<dyn Disk>,
-    /// Keeps nodes out of the log.
     lock: Option<fs::File>,
 }
 
-impl StoreAtRest {
-    /// Finds the store and locks it.
-    ///
-    /// # Errors
-    ///
-    /// If there is none, or if a node has it open.
-    pub(crate) fn open(args: &StoreArgs) -> Result<StoreAtRest> {
+impl OfflineStore {
+    /// Finds and locks the store. Fails if there is none or a server has it open.
+    pub(crate) fn open(args: &StoreArgs) -> Result<OfflineStore> {
         let dir = args.dir.clone();
         let log = find_log(&dir)?;
-        let disk = reading_disk(&dir)?;
-        let lock = lock(&log)?;
-        Ok(StoreAtRest { dir, log, disk, lock })
+        Ok(OfflineStore { disk: reading_disk(&dir)?, lock: lock(&log)?, dir, log })
     }
 
-    /// Lets go of the log, for whoever repairs it takes its lock alone.
+    /// Releases the shared lock, because repairing the log takes an exclusive one.
     pub(crate) fn release_log(&mut self) {
         self.lock = None;
     }
 
-    /// Locks the log again; whether no node has opened the store meanwhile.
-    ///
-    /// # Errors
-    ///
-    /// If the lock file cannot be opened.
+    /// Locks the log again. Returns false if a server has opened the store in the meantime.
     pub(crate) fn lock_again(&mut self) -> Result<bool> {
         match lock(&self.log) {
             Ok(lock) => {
@@ -81,13 +69,13 @@ impl StoreAtRest {
     }
 }
 
-/// The log of the store in `dir`.
+/// Returns the log directory of the store in `dir`.
 fn find_log(dir: &Path) -> Result<PathBuf> {
     let log = log_dir(dir);
     if log.is_dir() || state_dir(dir).is_dir() {
         return Ok(log);
     }
-    // A directory that is not there, or that this user may not look into, says nothing of a store.
+    // Report a missing or unreadable directory as such, not as one without a store.
     let found = fs::read_dir(dir).and_then(|_| log.try_exists());
     let path = dir.to_path_buf();
     found.map_err(|source| Error::Path { operation: "look for a store in", path, source })?;
@@ -98,25 +86,25 @@ fn find_log(dir: &Path) -> Result<PathBuf> {
     Err(Error::Refused { reason })
 }
 
-/// Keeps nodes out as long as the result lives. A copy of a directory may have no lock file; then
-/// nobody has it open, and nothing is created.
+/// Takes a shared lock on the log. A copied directory may lack the lock file. No server has it open
+/// in that case, so the file is not created.
 fn lock(log: &Path) -> Result<Option<fs::File>> {
     let path = log.join(LOCK_FILE);
-    let refused = |operation| {
+    let failed = |operation| {
         let path = path.clone();
         move |source| Error::Path { operation, path, source }
     };
     let file = match fs::File::open(&path) {
         Ok(file) => file,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(refused("open")(error)),
+        Err(error) => return Err(failed("open")(error)),
     };
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared) {
         Ok(()) => Ok(Some(file)),
         Err(rustix::io::Errno::WOULDBLOCK) => {
             Err(Error::Log(strandline_wal::Error::Locked { path }))
         }
-        Err(error) => Err(refused("lock")(error.into())),
+        Err(error) => Err(failed("lock")(error.into())),
     }
 }
 
@@ -125,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_can_be_pasted() {
+    fn commands_are_quoted_for_the_shell() {
         let command = |dir: &str| StoreArgs { dir: dir.into() }.command("repair");
         assert_eq!(command("/srv/tide"), "strandline repair /srv/tide");
         assert_eq!(command("it's mine"), r"strandline repair 'it'\''s mine'");

@@ -1,9 +1,8 @@
-//! `verify DIR`: reads every checksum of a store that no process has open.
+//! `strandline verify DIR`: checks every checksum of a stopped store.
 //!
-//! The log, the manifest and every table are read from front to back, and everything that is corrupt
-//! is listed: file, offset, what belongs there, what stands there. Nothing is changed. A shared lock
-//! keeps a node from opening the directory meanwhile; while one has it open, this refuses, since
-//! files come and go then.
+//! The command reads the log, the manifest and every table, and lists each corruption with its
+//! file, offset, and expected and actual contents. It changes nothing. A shared lock keeps servers
+//! out meanwhile. It refuses to check a running store, whose files change constantly.
 
 use std::fs;
 use std::io::Read;
@@ -18,15 +17,15 @@ use strandline_engine::{
 use strandline_wal::Tail;
 use strandline_wal::disk::Disk;
 
-use super::store::{StoreArgs, StoreAtRest};
-use crate::cli::error::{self, Result};
-use crate::replicaof::state_file;
+use super::store::{StoreArgs, OfflineStore};
 use strandline_redis::state::apply::KEYSPACES;
+use crate::replicaof::state_file;
+use crate::cli::error::{self, Result};
 
-/// What a replica of a cluster never forgets stands here, beside the log.
+/// The file next to the log that holds a cluster node's identity, term and vote.
 pub(crate) const HARD_STATE_FILE: &str = "hard-state";
 
-/// Read every checksum of a store that is not running.
+/// Check every checksum of a stopped store.
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
     #[command(flatten)]
@@ -36,47 +35,49 @@ pub(crate) struct VerifyArgs {
     pub(crate) json: bool,
 }
 
-/// Verifies: exit code 0 if nothing is corrupt, 1 if something is, 3 if it could not run.
+/// Runs the check. Exits with 0 if nothing is corrupt, 1 if something is, and 3 if it could not
+/// run.
 pub(crate) fn run(args: VerifyArgs) -> ExitCode {
     let outcome = verify(&args.store).map(|report| {
         match args.json {
-            true => say_line!("{}", report.json(&args.store.dir)),
-            false => say!("{}", report.text(&args.store)),
+            true => outln!("{}", report.json(&args.store.dir)),
+            false => out!("{}", report.text(&args.store)),
         }
-        report.damages.is_empty() && report.others.is_empty()
+        report.log_corruptions.is_empty() && report.other_corruptions.is_empty()
     });
     error::exit("verify", outcome)
 }
 
-/// What was found.
+/// The findings.
 #[derive(Debug)]
 pub(crate) struct Report {
     segments: u64,
-    /// Sealed segments with a footer that agrees with them.
+    /// The number of sealed segments with a valid footer.
     footers: u64,
     groups: u64,
-    /// The first position that the log holds.
+    /// The first position in the log.
     pub(crate) first: u64,
     last: u64,
     tables: u64,
     cells: u64,
-    /// The last position that the tables hold; none if the manifest is not there to say so.
+    /// The last position stored in tables, or `None` if the manifest is unavailable.
     pub(crate) flushed: Option<u64>,
-    /// Whether the log ends before the tables do: its newest files are missing, or it is from another time.
+    /// Whether the log ends before the tables do, because its newest files are missing or it is an
+    /// older copy.
     pub(crate) is_short: bool,
-    /// The end of the log.
+    /// The state of the log's tail.
     pub(crate) tail: Tail,
-    /// What is wrong with the log.
-    pub(crate) damages: Vec<Corruption>,
-    /// What is wrong with everything else.
-    pub(crate) others: Vec<Corruption>,
-    /// Up to where a state goes that this backup was taking over when it ended.
+    /// Corruption in the log.
+    pub(crate) log_corruptions: Vec<Corruption>,
+    /// Corruption outside the log.
+    pub(crate) other_corruptions: Vec<Corruption>,
+    /// The last position of the full sync that this replica was installing when it stopped.
     pub(crate) copy: Option<u64>,
-    /// Where a server keeps who the node is, if nothing of that is there.
-    pub(crate) lacks_standing: Option<PathBuf>,
+    /// The path of the server's replication state file, if that file is missing.
+    pub(crate) missing_state_file: Option<PathBuf>,
 }
 
-/// One corruption. Where an error tells no file or offset, the fields are empty.
+/// One corruption. Fields that the underlying error does not provide are empty.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Corruption {
     file: String,
@@ -86,11 +87,11 @@ pub(crate) struct Corruption {
 }
 
 impl Corruption {
-    /// What an error says of corruption.
+    /// Converts an error that reports corruption.
     ///
     /// # Errors
     ///
-    /// The error itself if it speaks of no corruption: then the answer is not known.
+    /// Returns any other error unchanged, because it leaves the store's condition unknown.
     pub(crate) fn of(error: strandline_wal::Error) -> Result<Corruption> {
         use strandline_wal::Error as Log;
         let is_unreadable = error.is_unreadable();
@@ -117,16 +118,16 @@ impl Corruption {
 }
 
 fn verify(args: &StoreArgs) -> Result<Report> {
-    verify_store(&StoreAtRest::open(args)?)
+    verify_store(&OfflineStore::open(args)?)
 }
 
-/// Reads everything in a store that is locked.
+/// Reads and checks every file of a locked store.
 ///
 /// # Errors
 ///
-/// What keeps the answer from being known; corruption is none.
-pub(crate) fn verify_store(store: &StoreAtRest) -> Result<Report> {
-    let StoreAtRest { dir, log, disk, .. } = store;
+/// Fails if the check cannot be completed. Corruption is a finding, not an error.
+pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
+    let OfflineStore { dir, log, disk, .. } = store;
     let mut report = Report {
         segments: 0,
         footers: 0,
@@ -138,14 +139,14 @@ pub(crate) fn verify_store(store: &StoreAtRest) -> Result<Report> {
         flushed: Some(0),
         is_short: false,
         tail: Tail::Clean,
-        damages: Vec::new(),
-        others: Vec::new(),
+        log_corruptions: Vec::new(),
+        other_corruptions: Vec::new(),
         copy: None,
-        lacks_standing: None,
+        missing_state_file: None,
     };
     let state = state_dir(dir);
     let mut has_manifest = false;
-    // A node that was killed in its first moment has a log and nothing else yet.
+    // A node that was killed just after its creation has only a log.
     if state.is_dir() {
         let found = strandline_engine::verify_state(disk, &state)?;
         report.tables = found.tables;
@@ -153,25 +154,25 @@ pub(crate) fn verify_store(store: &StoreAtRest) -> Result<Report> {
         has_manifest = found.manifest;
         report.flushed = (has_manifest || found.corruption.is_empty()).then_some(found.flushed.0);
         for error in found.corruption {
-            report.others.push(of_store(error, &state)?);
+            report.other_corruptions.push(of_store(error, &state)?);
         }
     }
-    let standing = group_dir(dir).join(state_file::STATE_FILE);
+    let state_path = group_dir(dir).join(state_file::STATE_FILE);
     let mut is_being_copied = false;
-    if standing.is_file() {
-        match state_file::read(&**disk, &standing) {
+    if state_path.is_file() {
+        match state_file::read(&**disk, &state_path) {
             Ok(content) => {
                 is_being_copied = content.copy.is_some();
                 report.copy = content.copy.map(|copy| copy.0).filter(|copy| *copy > 0);
             }
-            Err(error) => report.others.push(of_store(error, &standing)?),
+            Err(error) => report.other_corruptions.push(of_store(error, &state_path)?),
         }
     }
     let identity = strandline_replication::identity(&**disk, dir);
     let is_replica = !matches!(identity, Ok(None));
     if let Err(error) = identity {
         let file = group_dir(dir).join(HARD_STATE_FILE).display().to_string();
-        report.others.push(Corruption { file, found: error.to_string(), ..Corruption::default() });
+        report.other_corruptions.push(Corruption { file, found: error.to_string(), ..Corruption::default() });
     }
     if log.is_dir() {
         let found = strandline_wal::verify(&**disk, log)?;
@@ -182,27 +183,28 @@ pub(crate) fn verify_store(store: &StoreAtRest) -> Result<Report> {
         report.last = found.last.0;
         report.tail = found.tail;
         for error in found.damages {
-            report.damages.push(Corruption::of(error)?);
+            report.log_corruptions.push(Corruption::of(error)?);
         }
     }
-    if !is_replica && !standing.exists() && report.last > 0 {
-        if is_servers(&**disk, log, &state) {
-            let found = "there is no such file, and no server starts without it".into();
-            let file = standing.display().to_string();
-            report.others.push(Corruption { file, found, ..Corruption::default() });
+    if !is_replica && !state_path.exists() && report.last > 0 {
+        if is_server_store(&**disk, log, &state) {
+            let found = "the file is missing, and no server starts without it".into();
+            let file = state_path.display().to_string();
+            report.other_corruptions.push(Corruption { file, found, ..Corruption::default() });
         }
-        report.lacks_standing = Some(standing);
+        report.missing_state_file = Some(state_path);
     }
-    // A backup that was stopped while it took its primary's data over goes on with that when it is started.
+    // A replica that stopped during a full sync resumes it at start-up, so a mismatch is expected.
     if !is_being_copied {
         report.compare(dir, has_manifest, is_replica);
     }
     Ok(report)
 }
 
-/// Whether a server wrote this store, and not another program: the first entries of its log make its keyspaces, which the manifest
-/// names later on. They are looked for as they are written, since nothing can be opened here.
-fn is_servers(disk: &dyn Disk, log: &Path, state: &Path) -> bool {
+/// Returns whether a server, rather than an embedding program, wrote this store. A server's
+/// keyspaces appear in the first log entries and later in the manifest. The store cannot be opened
+/// here, so this searches the raw bytes.
+fn is_server_store(disk: &dyn Disk, log: &Path, state: &Path) -> bool {
     const LEN_MAX: u64 = 64 << 10;
     let files =
         |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|file| file.path());
@@ -211,7 +213,7 @@ fn is_servers(disk: &dyn Disk, log: &Path, state: &Path) -> bool {
         let read = fs::File::open(path).and_then(|file| file.take(LEN_MAX).read_to_end(&mut begin));
         read.is_ok()
             && KEYSPACES.iter().all(|(name, _)| {
-                let entry = keyspace_create_entry(name).expect("a short name is a name");
+                let entry = keyspace_create_entry(name).expect("the name is valid");
                 let command = &entry[ENTRY_HEADER_LEN..];
                 begin.windows(command.len()).any(|part| part == command)
             })
@@ -224,7 +226,7 @@ fn is_servers(disk: &dyn Disk, log: &Path, state: &Path) -> bool {
     files(log).any(makes) || files(state).filter(|path| !is_table(path)).any(names)
 }
 
-/// What an error of the store says of corruption to `path`.
+/// Converts an engine error about `path` into a corruption.
 fn of_store(error: strandline_engine::Error, path: &Path) -> Result<Corruption> {
     match error {
         strandline_engine::Error::Wal(error) => Corruption::of(error),
@@ -237,12 +239,12 @@ fn of_store(error: strandline_engine::Error, path: &Path) -> Result<Corruption> 
 }
 
 impl Corruption {
-    /// Whether it is of something in `dir`, or of that itself.
+    /// Returns whether the corrupt file is `dir` or is inside it.
     pub(crate) fn is_in(&self, dir: &Path) -> bool {
         Path::new(&self.file).starts_with(dir)
     }
 
-    /// For people.
+    /// Formats the corruption as a line of text.
     pub(crate) fn line(&self) -> String {
         let Corruption { file, offset, expected, found } = self;
         match expected.is_empty() {
@@ -251,7 +253,7 @@ impl Corruption {
         }
     }
 
-    /// For programs.
+    /// Formats the corruption as JSON.
     pub(crate) fn json(&self) -> Value {
         json!({
             "file": self.file,
@@ -263,36 +265,37 @@ impl Corruption {
 }
 
 impl Report {
-    /// Files that are missing or of two times: the log must reach to where the tables end. That of a replica may end
-    /// before, for a moment: when it was given a whole state.
+    /// Checks that the log reaches the end of the tables, which fails if files are missing or come
+    /// from different backups. A cluster node's log may briefly end earlier after it installs a
+    /// snapshot.
     fn compare(&mut self, dir: &Path, has_manifest: bool, is_replica: bool) {
         let Some(flushed) = self.flushed else { return };
         let (first, last) = (self.first, self.last);
-        // The log of a store that has no state yet begins with the first position.
+        // Without tables, the log must start at the first position.
         if !has_manifest && first > 1 {
             self.flushed = None;
-            self.others.push(Corruption {
+            self.other_corruptions.push(Corruption {
                 file: state_dir(dir).display().to_string(),
                 offset: 0,
                 expected: format!(
-                    "tables up to position {}, behind which the log begins",
+                    "tables up to position {}, after which the log begins",
                     first - 1
                 ),
                 found: "no manifest: files are missing, or a volume is not mounted".into(),
             });
             return;
         }
-        // The log is made first, and never without a segment.
+        // The log is created before the manifest and always has at least one segment.
         let is_gone = has_manifest && self.segments == 0;
         self.is_short = last < flushed && !is_replica;
-        // A log that is corrupt anyway has been told of.
-        if !self.damages.is_empty() || !(is_gone || self.is_short || first > flushed + 1) {
+        // A corrupt log has already been reported.
+        if !self.log_corruptions.is_empty() || !(is_gone || self.is_short || first > flushed + 1) {
             return;
         }
-        self.others.push(Corruption {
+        self.other_corruptions.push(Corruption {
             file: log_dir(dir).display().to_string(),
             offset: 0,
-            expected: format!("a log that goes on behind position {flushed}, where the tables end"),
+            expected: format!("a log that continues after position {flushed}, where the tables end"),
             found: match is_gone {
                 true => "no log: files are missing, or a volume is not mounted".into(),
                 false => format!("positions {first} to {last}"),
@@ -311,19 +314,19 @@ impl Report {
             self.last,
             self.tables,
             self.cells,
-            reach(self.flushed)
+            describe_flushed(self.flushed)
         );
         if let Tail::Suspect { path, offset, first } = &self.tail {
             text += &format!(
-                "suspect {} at {offset}: position {first} and what follows was under way in a crash, or \
-                 has gone bad\n",
+                "suspect {} at {offset}: position {first} and later were being written during a crash or \
+                 are corrupt\n",
                 path.display()
             );
         }
-        for corruption in self.damages.iter().chain(&self.others) {
+        for corruption in self.log_corruptions.iter().chain(&self.other_corruptions) {
             text += &corruption.line();
         }
-        // A segment gets its footer when the next one has begun, and not durably.
+        // A footer is written, without a sync, only after the next segment has started.
         let lacking = self.segments.saturating_sub(self.footers + 1);
         if lacking > 0 {
             text +=
@@ -331,25 +334,25 @@ impl Report {
         }
         if let Some(copy) = self.copy {
             text += &format!(
-                "not finished: this backup was taking over its primary's state up to position {copy}, which is not checked \
-                 here; start the store, and it goes on with that\n"
+                "unfinished: this replica was installing a full sync up to position {copy}, which is not checked \
+                 here; start the store to resume it\n"
             );
         }
-        if let Some(path) = self.lacks_standing.as_ref().filter(|_| self.others.is_empty()) {
+        if let Some(path) = self.missing_state_file.as_ref().filter(|_| self.other_corruptions.is_empty()) {
             text += &format!(
-                "there is neither {} nor {HARD_STATE_FILE} beside it: a program's own store has none, but no server starts without \
-                 its own: the first if it stood alone, the second in a cluster\n",
+                "neither {} nor {HARD_STATE_FILE} exists: an embedded store needs neither, but a standalone server needs \
+                 the first and a cluster node the second\n",
                 path.display()
             );
         }
-        text += &match (self.damages.len() + self.others.len(), &self.tail) {
+        text += &match (self.log_corruptions.len() + self.other_corruptions.len(), &self.tail) {
             (0, _) if self.copy.is_some() => String::new(),
-            (0, Tail::Clean) => "every record and every table is right\n".to_owned(),
+            (0, Tail::Clean) => "every record and every table is valid\n".to_owned(),
             (0, Tail::Suspect { first, .. }) => {
-                format!("every record before position {first} and every table is right\n")
+                format!("every record before position {first} and every table is valid\n")
             }
             (count, _) => format!(
-                "{count} corrupt; `{}` says what can be repaired and what that costs\n",
+                "{count} corrupt; `{}` shows what can be repaired and what would be lost\n",
                 store.command("repair")
             ),
         };
@@ -357,8 +360,8 @@ impl Report {
     }
 
     fn json(&self, dir: &Path) -> Value {
-        let damages: Vec<Value> =
-            self.damages.iter().chain(&self.others).map(Corruption::json).collect();
+        let log_corruptions: Vec<Value> =
+            self.log_corruptions.iter().chain(&self.other_corruptions).map(Corruption::json).collect();
         let suspect = match &self.tail {
             Tail::Suspect { path, offset, first } => {
                 json!({"file": path.display().to_string(), "offset": offset, "first": first.0})
@@ -376,113 +379,113 @@ impl Report {
             "cells": self.cells,
             "flushed": self.flushed,
             "suspect_tail": suspect,
-            "unfinished_copy": self.copy,
-            "lacks_standing": self.lacks_standing.is_some(),
-            "damages": damages,
+            "unfinished_full_sync": self.copy,
+            "lacks_replication_state": self.missing_state_file.is_some(),
+            "corruptions": log_corruptions,
         })
     }
 }
 
-/// Up to where the tables reach, for people.
-pub(crate) fn reach(flushed: Option<u64>) -> String {
-    flushed.map_or("a position that nobody knows".into(), |flushed| format!("position {flushed}"))
+/// Describes the last position stored in tables.
+pub(crate) fn describe_flushed(flushed: Option<u64>) -> String {
+    flushed.map_or("an unknown position".into(), |flushed| format!("position {flushed}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::cli::error::Error;
-    use crate::cli::harness::scratch::Scratch;
+    use tempfile::TempDir;
     use std::os::unix::fs::FileExt;
     use strandline_engine::{Db, DbOptions, KeyspaceId};
     use strandline_wal::Lsn;
 
-    /// A closed store with a few keys in its log and in a table.
-    fn store() -> Scratch {
-        let scratch = Scratch::create(None, "test").expect("there is a temporary directory");
-        let db = Db::open(scratch.path(), DbOptions::default()).expect("it is empty");
-        // It was taken for a server's store, whose keyspaces have these names.
-        db.put(KeyspaceId::DEFAULT, b"expiry", b"answers").expect("there is room");
+    /// Creates a closed store with a few keys in a table and one in the log.
+    fn store() -> TempDir {
+        let temp = tempfile::tempdir().unwrap();
+        let db = Db::open(temp.path(), DbOptions::default()).unwrap();
+        // These bytes are the names of a server's keyspaces, and must not be mistaken for them.
+        db.put(KeyspaceId::DEFAULT, b"expiry", b"answers").unwrap();
         for number in 0..100 {
             let key = format!("key{number}");
-            db.put(KeyspaceId::DEFAULT, key.as_bytes(), b"value").expect("there is room");
+            db.put(KeyspaceId::DEFAULT, key.as_bytes(), b"value").unwrap();
         }
-        db.flush().expect("there is room");
-        db.put(KeyspaceId::DEFAULT, b"last", b"value").expect("there is room");
-        db.close().expect("the disk works");
-        scratch
+        db.flush().unwrap();
+        db.put(KeyspaceId::DEFAULT, b"last", b"value").unwrap();
+        db.close().unwrap();
+        temp
     }
 
-    fn args(scratch: &Scratch) -> StoreArgs {
-        StoreArgs { dir: scratch.path().to_path_buf() }
+    fn args(temp: &TempDir) -> StoreArgs {
+        StoreArgs { dir: temp.path().to_path_buf() }
     }
 
-    fn verify(scratch: &Scratch) -> Result<Report> {
-        super::verify(&args(scratch))
+    fn verify(temp: &TempDir) -> Result<Report> {
+        super::verify(&args(temp))
     }
 
-    /// Turns a bit of the first file in `dir` whose name ends like this.
-    fn corruption(dir: &Path, ending: &str, offset: u64) {
-        let mut entries = fs::read_dir(dir).expect("it is there").flatten();
+    /// Flips a bit in the first file in `dir` whose name has the given ending.
+    fn flip_bit(dir: &Path, ending: &str, offset: u64) {
+        let mut entries = fs::read_dir(dir).unwrap().flatten();
         let path = entries
             .find(|entry| entry.file_name().to_string_lossy().ends_with(ending))
-            .expect("there is such a file")
+            .unwrap()
             .path();
-        let file = fs::File::options().read(true).write(true).open(path).expect("it is ours");
+        let file = fs::File::options().read(true).write(true).open(path).unwrap();
         let mut byte = [0];
-        file.read_exact_at(&mut byte, offset).expect("it is long enough");
-        file.write_all_at(&[byte[0] ^ 0x10], offset).expect("it is ours");
+        file.read_exact_at(&mut byte, offset).unwrap();
+        file.write_all_at(&[byte[0] ^ 0x10], offset).unwrap();
     }
 
     #[test]
-    fn a_store_that_was_closed_is_clean() {
-        let scratch = store();
-        let report = verify(&scratch).expect("it can be read");
-        assert!(report.damages.is_empty() && report.others.is_empty(), "{report:?}");
+    fn a_closed_store_is_valid() {
+        let temp = store();
+        let report = verify(&temp).unwrap();
+        assert!(report.log_corruptions.is_empty() && report.other_corruptions.is_empty(), "{report:?}");
         assert!(report.groups > 0 && report.tables > 0, "{report:?}");
-        assert!(report.text(&args(&scratch)).contains("every record and every table is right"));
+        assert!(report.text(&args(&temp)).contains("every record and every table is valid"));
     }
 
-    /// It said that every checksum was right, whatever stood at the end or in the footers.
+    /// The summary must not claim that everything is valid when the tail or a footer is not.
     #[test]
-    fn no_more_is_said_to_be_right_than_is() {
-        let scratch = store();
-        let mut report = verify(&scratch).expect("it can be read");
+    fn the_summary_mentions_a_suspect_tail_and_missing_footers() {
+        let temp = store();
+        let mut report = verify(&temp).unwrap();
         report.segments += 1;
-        assert!(report.text(&args(&scratch)).contains("\n1 sealed segments have no valid footer"));
+        assert!(report.text(&args(&temp)).contains("\n1 sealed segments have no valid footer"));
         report.tail = Tail::Suspect { path: "1.segment".into(), offset: 4096, first: Lsn(7) };
         assert!(
             report
-                .text(&args(&scratch))
-                .ends_with("\nevery record before position 7 and every table is right\n")
+                .text(&args(&temp))
+                .ends_with("\nevery record before position 7 and every table is valid\n")
         );
     }
 
     #[test]
-    fn a_turned_bit_in_a_table_is_found() {
-        let scratch = store();
-        corruption(&state_dir(scratch.path()), ".table", 100);
-        let report = verify(&scratch).expect("it can be read");
-        assert_eq!(report.others.len(), 1, "{report:?}");
-        assert!(report.others[0].file.ends_with(".table"));
-        let advice = format!("`strandline repair {}`", scratch.path().display());
-        assert!(report.text(&args(&scratch)).contains(&advice), "it can be pasted");
-        assert_eq!(report.json(scratch.path())["damages"][0]["file"], report.others[0].file);
+    fn finds_a_flipped_bit_in_a_table() {
+        let temp = store();
+        flip_bit(&state_dir(temp.path()), ".table", 100);
+        let report = verify(&temp).unwrap();
+        assert_eq!(report.other_corruptions.len(), 1, "{report:?}");
+        assert!(report.other_corruptions[0].file.ends_with(".table"));
+        let advice = format!("`strandline repair {}`", temp.path().display());
+        assert!(report.text(&args(&temp)).contains(&advice), "it can be pasted");
+        assert_eq!(report.json(temp.path())["corruptions"][0]["file"], report.other_corruptions[0].file);
     }
 
     #[test]
     fn a_store_in_use_is_refused() {
-        let scratch = store();
-        let db = Db::open(scratch.path(), DbOptions::default()).expect("it was closed");
-        let error = verify(&scratch).expect_err("it is open");
+        let temp = store();
+        let db = Db::open(temp.path(), DbOptions::default()).unwrap();
+        let error = verify(&temp).expect_err("it is open");
         assert!(matches!(error, Error::Log(strandline_wal::Error::Locked { .. })), "{error}");
         drop(db);
     }
 
     #[test]
-    fn what_is_no_store_is_refused() {
-        let scratch = Scratch::create(None, "test").expect("there is a temporary directory");
-        let error = verify(&scratch).expect_err("it is empty");
+    fn a_directory_without_a_store_is_refused() {
+        let temp = tempfile::tempdir().unwrap();
+        let error = verify(&temp).expect_err("it is empty");
         assert!(error.to_string().contains("holds no store: name the directory"), "{error}");
     }
 }

@@ -1,6 +1,4 @@
-//! The benchmarks that judge: a data set larger than memory is read back, and what a killed process
-//! had acknowledged is there when the store is opened again. Short versions of what the documentation
-//! tells to run for longer; no time is judged.
+//! Short runs of the benchmarks that verify data: `large` and `recovery`. No test asserts a time.
 
 use std::process::Command;
 
@@ -10,8 +8,8 @@ fn bench(arguments: &[&str]) -> Value {
     let mut command = Command::new(env!("CARGO_BIN_EXE_strandline"));
     let output = command.arg("bench").args(arguments).arg("--json").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{arguments:?}: {}\n{text}{said}", output.status);
+    let output = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{arguments:?}: {}\n{text}{output}", output.status);
     serde_json::from_str(&text).unwrap()
 }
 
@@ -29,13 +27,13 @@ fn four_times_the_memory_is_read_back_to_the_last_byte() {
     assert!(number("flushes") > 8, "{found}");
     assert!(number("compactions") > 0, "compaction ran behind: {found}");
     assert!(sum(&found["levels"], "tables") > 4, "{found}");
-    // What is stored is the data, once, and what compaction has not come to yet.
+    // The store holds all data once, plus any versions that compaction has not removed yet.
     let stored = sum(&found["levels"], "bytes") + number("value_file_bytes");
     assert!(stored >= number("data_bytes"), "{found}");
 }
 
 #[test]
-fn what_a_killed_writer_acknowledged_is_there_at_every_size() {
+fn acknowledged_writes_survive_a_kill_at_every_store_size() {
     let found =
         bench(&["recovery", "--stored-mib", "1,4", "--unflushed", "200,2000", "--rounds", "2"]);
     let runs = &found["runs"];
@@ -43,7 +41,7 @@ fn what_a_killed_writer_acknowledged_is_there_at_every_size() {
     assert_eq!(sum(runs, "lost"), 0, "{found}");
     assert_eq!(sum(runs, "unflushed"), 4400, "{found}");
     assert_eq!(found["read_right"].as_u64(), Some(4400), "{found}");
-    // What is read of the log does not grow with what is stored: one segment, and the entries.
+    // Recovery reads one segment plus the unflushed entries, whatever the size of the store.
     for run in runs.as_array().unwrap() {
         assert!(run["log_bytes_read"].as_u64().unwrap() < 80 << 20, "{found}");
     }

@@ -1,4 +1,4 @@
-//! What verbs say to people when something is wrong, as the real program says it.
+//! The advice that subcommands print when something is wrong.
 
 use std::fs;
 use std::ops::Range;
@@ -9,12 +9,12 @@ use strandline_engine::{Db, DbOptions, KeyspaceId, log_dir, state_dir};
 
 use crate::common::directory::Directory;
 
-/// The exit code of a verb, and all that it said.
+/// Runs a subcommand and returns its exit code and its combined output.
 fn run(arguments: &[&str], dir: &Path) -> (Option<i32>, String) {
     let program = env!("CARGO_BIN_EXE_strandline");
     let ended = Command::new(program).args(arguments).arg(dir).output().unwrap();
-    let said = [ended.stdout, ended.stderr].concat();
-    (ended.status.code(), String::from_utf8(said).unwrap())
+    let output = [ended.stdout, ended.stderr].concat();
+    (ended.status.code(), String::from_utf8(output).unwrap())
 }
 
 fn open(dir: &Path) -> Db {
@@ -30,7 +30,7 @@ fn put(db: &Db, numbers: Range<u8>) {
     }
 }
 
-/// A closed store of 20 entries, the first of them in a table.
+/// Creates a closed store with 20 entries, of which the first is in a table.
 fn store(dir: &Path) {
     let db = open(dir);
     put(&db, 0..1);
@@ -39,7 +39,7 @@ fn store(dir: &Path) {
     db.close().unwrap();
 }
 
-fn corruption_table(dir: &Path) {
+fn corrupt_table(dir: &Path) {
     let table = file(&state_dir(dir), "table", |_| true);
     let mut bytes = fs::read(&table).unwrap();
     bytes[100] ^= 1;
@@ -52,20 +52,20 @@ fn file(dir: &Path, ending: &str, is_wanted: impl Fn(&[u8]) -> bool) -> PathBuf 
     paths.find(|path| is_wanted(&fs::read(path).unwrap())).unwrap()
 }
 
-/// It said of entries that had been acknowledged that they perhaps never were.
+/// A crash never shortens a file, so the missing entries must not be described as unacknowledged.
 #[test]
-fn what_was_cut_off_may_have_been_acknowledged() {
+fn entries_in_a_truncated_file_may_have_been_acknowledged() {
     let dir = Directory::new();
     store(&dir.0);
     let segment = file(&log_dir(&dir.0), "segment", |bytes| bytes[6] == 2);
     fs::File::options().write(true).open(segment).unwrap().set_len(1 << 20).unwrap();
-    let (code, said) = run(&["repair"], &dir.0);
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("may have been acknowledged: the newest file was cut off"), "{said}");
-    assert!(!said.contains("perhaps never"), "{said}");
+    let (code, output) = run(&["repair"], &dir.0);
+    assert_eq!(code, Some(1), "{output}");
+    assert!(output.contains("may have been acknowledged: the newest file was cut off"), "{output}");
+    assert!(!output.contains("perhaps never"), "{output}");
 }
 
-/// Advice to put a single file back has made stores worse.
+/// Restoring a single file can make a store worse, so the advice must not suggest it.
 #[test]
 fn a_corrupt_table_is_restored_with_everything_else() {
     let dir = Directory::new();
@@ -73,27 +73,27 @@ fn a_corrupt_table_is_restored_with_everything_else() {
     let db = open(&dir.0);
     put(&db, 20..100);
     db.flush().unwrap();
-    // The next segment says that what is in tables was let go.
+    // The header of the next segment records that the flushed entries were trimmed.
     put(&db, 100..180);
     db.close().unwrap();
-    corruption_table(&dir.0);
-    let (code, said) = run(&["verify"], &dir.0);
+    corrupt_table(&dir.0);
+    let (code, output) = run(&["verify"], &dir.0);
     let pasted = format!("`strandline repair {}`", dir.0.display());
-    assert!(code == Some(1) && said.contains(&pasted), "{said}");
-    let (code, said) = run(&["repair"], &dir.0);
+    assert!(code == Some(1) && output.contains(&pasted), "{output}");
+    let (code, output) = run(&["repair"], &dir.0);
     let advice = "nothing was changed: restore the whole directory from one backup, never single files; if there is none, copy";
-    assert!(code == Some(1) && said.contains(advice), "{said}");
+    assert!(code == Some(1) && output.contains(advice), "{output}");
 }
 
-/// To restore a backup would have lost what came after it.
+/// Restoring a backup would lose later writes, so rebuilding the tables is preferred.
 #[test]
-fn tables_are_made_anew_from_a_log_that_has_everything() {
+fn tables_are_rebuilt_from_a_complete_log() {
     let dir = Directory::new();
     store(&dir.0);
-    corruption_table(&dir.0);
-    let (code, said) = run(&["repair"], &dir.0);
-    assert!(code == Some(1) && said.contains("has every entry since the first"), "{said}");
-    let pasted = said.split('`').nth(1).unwrap();
+    corrupt_table(&dir.0);
+    let (code, output) = run(&["repair"], &dir.0);
+    assert!(code == Some(1) && output.contains("has every entry since the first"), "{output}");
+    let pasted = output.split('`').nth(1).unwrap();
     assert!(Command::new("sh").args(["-c", pasted]).status().unwrap().success());
     let db = open(&dir.0);
     for number in 0..20 {
@@ -102,9 +102,9 @@ fn tables_are_made_anew_from_a_log_that_has_everything() {
     }
 }
 
-/// It let the log go in front of what the tables were said to hold: the only good copy of what was corrupt there.
+/// The log may hold the only good copy of the data in a corrupt table.
 #[test]
-fn nothing_is_let_go_while_a_table_is_corrupt() {
+fn the_log_is_untouched_while_a_table_is_corrupt() {
     let dir = Directory::new();
     store(&dir.0);
     let db = open(&dir.0);
@@ -113,69 +113,69 @@ fn nothing_is_let_go_while_a_table_is_corrupt() {
     let segment = file(&log_dir(&dir.0), "segment", |bytes| bytes[6] == 2);
     let whole = fs::read(&segment).unwrap();
     let mut corrupt = whole.clone();
-    // Within the entry of 100 KiB that begins behind the first ten.
+    // This offset is inside the eleventh entry.
     corrupt[1 << 20] ^= 1;
     fs::write(&segment, &corrupt).unwrap();
-    corruption_table(&dir.0);
+    corrupt_table(&dir.0);
     for arguments in
         [&["repair"][..], &["repair", "--apply"], &["repair", "--apply", "--lose-from", "1"]]
     {
-        let (code, said) = run(arguments, &dir.0);
-        assert!(code == Some(1) && said.contains("the only good copy"), "{said}");
-        assert!(!said.contains("without loss") && !said.contains("let go, as by"), "{said}");
+        let (code, output) = run(arguments, &dir.0);
+        assert!(code == Some(1) && output.contains("the only good copy"), "{output}");
+        assert!(!output.contains("without loss") && !output.contains("trimmed:"), "{output}");
         assert_eq!(fs::read(&segment).unwrap(), corrupt, "nothing is changed");
     }
-    let (_, said) = run(&["repair"], &dir.0);
-    let pasted = said.split('`').find(|command| command.starts_with("mv ")).unwrap();
+    let (_, output) = run(&["repair"], &dir.0);
+    let pasted = output.split('`').find(|command| command.starts_with("mv ")).unwrap();
     assert!(Command::new("sh").args(["-c", pasted]).status().unwrap().success());
-    let (_, said) = run(&["repair"], &dir.0);
-    let consent = said.split("--lose-from ").nth(1).unwrap().split('`').next().unwrap();
-    let (_, said) = run(&["repair", "--apply", "--lose-from", consent], &dir.0);
-    assert!(said.contains("repaired: the log goes on"), "{said}");
+    let (_, output) = run(&["repair"], &dir.0);
+    let consent = output.split("--lose-from ").nth(1).unwrap().split('`').next().unwrap();
+    let (_, output) = run(&["repair", "--apply", "--lose-from", consent], &dir.0);
+    assert!(output.contains("repaired: the log continues"), "{output}");
     let db = open(&dir.0);
     assert!(
         db.get(KeyspaceId::DEFAULT, &[5]).unwrap().is_some(),
-        "from in front of the corruption"
+        "it precedes the corruption"
     );
 }
 
-/// `repair` said that all is well, and the server did not start.
+/// `repair` must not report success for a directory on which the server cannot start.
 #[test]
-fn a_servers_store_without_its_standing_is_told_what_to_do() {
+fn a_missing_replication_state_file_gets_a_working_remedy() {
     let dir = Directory::new();
     let db = open(&dir.0);
     db.create_keyspace("expiry").unwrap();
     db.create_keyspace("answers").unwrap();
     db.close().unwrap();
-    for verb in ["verify", "repair"] {
-        let (code, said) = run(&[verb], &dir.0);
-        assert!(code == Some(1) && said.contains("no server starts without it"), "{said}");
+    for subcommand in ["verify", "repair"] {
+        let (code, output) = run(&[subcommand], &dir.0);
+        assert!(code == Some(1) && output.contains("no server starts without it"), "{output}");
     }
-    let (_, said) = run(&["repair"], &dir.0);
-    let pasted = said.split('`').find(|command| command.starts_with("echo ")).unwrap();
+    let (_, output) = run(&["repair"], &dir.0);
+    let pasted = output.split('`').find(|command| command.starts_with("echo ")).unwrap();
     assert!(Command::new("sh").args(["-c", pasted]).status().unwrap().success());
     assert_eq!(run(&["repair"], &dir.0).0, Some(0));
 }
 
 #[test]
-fn a_directory_without_a_store_is_called_that() {
+fn a_directory_without_a_store_is_reported() {
     let dir = Directory::new();
     fs::create_dir_all(&dir.0).unwrap();
-    let (code, said) = run(&["verify"], &dir.0);
-    assert!(code == Some(3) && said.contains("holds no store: name the directory"), "{said}");
+    let (code, output) = run(&["verify"], &dir.0);
+    assert!(code == Some(3) && output.contains("holds no store: name the directory"), "{output}");
 }
 
-/// They were told of as troubles of the system, with exit code 3.
+/// Incomplete cluster settings exit with 2, not with 3.
 #[test]
-fn what_is_missing_for_a_cluster_is_wrong_usage() {
+fn incomplete_cluster_settings_are_a_usage_error() {
     let nodes = "1=10.0.0.1:7001@17001,2=10.0.0.2:7001@17001,3=10.0.0.3:7001@17001";
     for (arguments, missing) in [
         (vec!["serve", "--node-id", "1"], "no nodes are named"),
         (vec!["serve", "--node-id", "1", "--cluster", nodes], "--cluster-secret-file"),
     ] {
         let dir = Directory::new();
-        let (code, said) = run(&[&arguments[..], &["--dir"]].concat(), &dir.0);
-        assert_eq!(code, Some(2), "{said}");
-        assert!(said.contains(missing), "{said}");
+        let (code, output) = run(&[&arguments[..], &["--dir"]].concat(), &dir.0);
+        assert_eq!(code, Some(2), "{output}");
+        assert!(output.contains(missing), "{output}");
     }
 }

@@ -1,44 +1,19 @@
-//! `verify`, `inspect` and `repair` of corrupt directories, as an operator runs them.
+//! Runs `verify`, `inspect` and `repair` on corrupt stores.
 //!
-//! Goal: they say all that can be said, change nothing unasked, and what they repair opens with every entry
-//! that was not given up. Method: real stores in temporary directories, the real program, its exit codes
-//! and its JSON.
+//! The commands must report all corruption and change nothing without `--apply`. A repaired store
+//! must contain every entry that was not explicitly discarded.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde_json::{Value, json};
 use strandline_engine::{Db, DbOptions, KeyspaceId, group_dir, log_dir, state_dir};
+use tempfile::TempDir;
 
 const BLOCK: u64 = 4096;
-
-/// A directory that goes with the test.
-struct TempDir(PathBuf);
-
-impl TempDir {
-    fn new() -> Self {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("strandline-repair-{}-{number}", std::process::id());
-        let dir = Self(std::env::temp_dir().join(name));
-        fs::create_dir_all(dir.path()).unwrap();
-        dir
-    }
-
-    fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for TempDir {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
 
 fn options() -> DbOptions {
     let mut options = DbOptions { background: false, ..DbOptions::default() };
@@ -50,9 +25,9 @@ fn key(number: u32) -> Vec<u8> {
     format!("key{number:04}").into_bytes()
 }
 
-/// A closed store of 40 entries of 100 KiB; those up to `flushed` are in tables.
+/// Creates a closed store with 40 entries of 100 KiB. Those up to `flushed` are in tables.
 fn store(flushed: u32) -> TempDir {
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     fill(dir.path(), flushed, options());
     dir
 }
@@ -69,14 +44,10 @@ fn fill(dir: &Path, flushed: u32, options: DbOptions) {
     db.close().unwrap();
 }
 
-/// The segments in use, oldest first.
+/// Returns the segments in use, oldest first.
 fn segments(dir: &Path) -> Vec<PathBuf> {
-    segments_in(&log_dir(dir))
-}
-
-fn segments_in(log: &Path) -> Vec<PathBuf> {
     let mut found = BTreeMap::new();
-    for entry in fs::read_dir(log).unwrap() {
+    for entry in fs::read_dir(log_dir(dir)).unwrap() {
         let path = entry.unwrap().path();
         if path.extension().is_some_and(|ending| ending == "segment") {
             let header = &fs::read(&path).unwrap()[..24];
@@ -88,12 +59,12 @@ fn segments_in(log: &Path) -> Vec<PathBuf> {
     found.into_values().collect()
 }
 
-fn corruption(path: &Path, offset: u64, len: usize) {
+fn corrupt(path: &Path, offset: u64, len: usize) {
     let file = fs::File::options().write(true).open(path).unwrap();
     file.write_all_at(&vec![0xa5; len], offset).unwrap();
 }
 
-/// Every file of the directory but the lock.
+/// Returns the contents of every file in the directory except the lock file.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     let mut dirs = vec![dir.to_path_buf()];
@@ -110,28 +81,24 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-/// Runs a verb with `--json`: its exit code and what it said.
-fn run(verb: &str, dir: &Path, more: &[&str]) -> (i32, Value) {
+/// Runs a subcommand with `--json` and returns its exit code and output.
+fn run(subcommand: &str, dir: &Path, more: &[&str]) -> (i32, Value) {
     let program = Command::new(env!("CARGO_BIN_EXE_strandline"))
-        .arg(verb)
+        .arg(subcommand)
         .arg(dir)
         .arg("--json")
         .args(more)
         .output()
         .unwrap();
     let error = String::from_utf8_lossy(&program.stderr);
-    assert!(!error.contains("panicked"), "{verb}: {error}");
-    let said = serde_json::from_slice(&program.stdout).unwrap_or(Value::String(error.into_owned()));
-    (program.status.code().unwrap(), said)
+    assert!(!error.contains("panicked"), "{subcommand}: {error}");
+    let output = serde_json::from_slice(&program.stdout).unwrap_or(Value::String(error.into_owned()));
+    (program.status.code().unwrap(), output)
 }
 
-/// The numbers of the entries that a store holds.
+/// Returns the numbers of the entries in a store.
 fn held(dir: &Path) -> Vec<u32> {
-    held_with(dir, options())
-}
-
-fn held_with(dir: &Path, options: DbOptions) -> Vec<u32> {
-    let db = Db::open(dir, options).unwrap();
+    let db = Db::open(dir, options()).unwrap();
     let is_held = |number: &u32| {
         let value = db.get(KeyspaceId::DEFAULT, &key(*number)).unwrap();
         value.is_some_and(|value| {
@@ -145,13 +112,13 @@ fn held_with(dir: &Path, options: DbOptions) -> Vec<u32> {
 }
 
 #[test]
-fn a_sound_store_needs_no_repair() {
+fn a_valid_store_needs_no_repair() {
     let dir = store(10);
     let before = contents(dir.path());
-    let (code, said) = run("verify", dir.path(), &[]);
-    assert_eq!((code, &said["lacks_standing"]), (0, &json!(true)), "no server wrote it");
-    let (code, said) = run("repair", dir.path(), &[]);
-    assert_eq!((code, &said["needed"]), (0, &Value::Bool(false)), "{said}");
+    let (code, output) = run("verify", dir.path(), &[]);
+    assert_eq!((code, &output["lacks_replication_state"]), (0, &json!(true)), "no server wrote it");
+    let (code, output) = run("repair", dir.path(), &[]);
+    assert_eq!((code, &output["needed"]), (0, &Value::Bool(false)), "{output}");
     assert_eq!(run("repair", dir.path(), &["--apply"]).0, 0);
     assert_eq!(contents(dir.path()), before);
     assert_eq!(run("repair", dir.path(), &["--apply", "--dry-run"]).0, 2, "one or the other");
@@ -160,100 +127,100 @@ fn a_sound_store_needs_no_repair() {
 }
 
 #[test]
-fn a_header_is_given_back_without_loss() {
+fn a_header_is_restored_without_loss() {
     let dir = store(10);
     for path in segments(dir.path()) {
-        corruption(&path, 0, 64);
+        corrupt(&path, 0, 64);
     }
-    // Spares still say which log it is; without them nobody could.
+    // Only the preallocated segments still identify the log.
     let before = contents(dir.path());
-    let (code, said) = run("verify", dir.path(), &[]);
-    assert_eq!(code, 1, "{said}");
+    let (code, output) = run("verify", dir.path(), &[]);
+    assert_eq!(code, 1, "{output}");
     if Db::open(dir.path(), options()).is_ok() {
         panic!("it is corrupt");
     }
-    assert_eq!(contents(dir.path()), before, "nothing is changed unasked");
+    assert_eq!(contents(dir.path()), before, "verify changes nothing");
 
     let dir = store(10);
     let newest = segments(dir.path()).pop().unwrap();
-    corruption(&newest, 0, 64);
+    corrupt(&newest, 0, 64);
     let before = contents(dir.path());
-    let (code, said) = run("repair", dir.path(), &[]);
-    assert_eq!((code, said["damages"].as_array().unwrap().len()), (1, 1), "{said}");
-    assert_eq!(said["given_up"], Value::Null, "{said}");
+    let (code, output) = run("repair", dir.path(), &[]);
+    assert_eq!((code, output["corruptions"].as_array().unwrap().len()), (1, 1), "{output}");
+    assert_eq!(output["discarded"], Value::Null, "{output}");
     assert_eq!(contents(dir.path()), before, "a plan changes nothing");
-    let (code, said) = run("repair", dir.path(), &["--apply"]);
-    assert_eq!((code, &said["applied"]), (0, &Value::Bool(true)), "{said}");
-    let kept = PathBuf::from(said["aside"][0]["kept_as"].as_str().unwrap());
+    let (code, output) = run("repair", dir.path(), &["--apply"]);
+    assert_eq!((code, &output["applied"]), (0, &Value::Bool(true)), "{output}");
+    let kept = PathBuf::from(output["aside"][0]["kept_as"].as_str().unwrap());
     assert_eq!(fs::read(kept).unwrap(), before[&newest]);
     assert_eq!(held(dir.path()), (1..=40).collect::<Vec<_>>());
 }
 
-/// Corruption in the middle: the consent has to name what is lost, and only that is.
+/// After corruption in the middle of the log, `--lose-from` must name the first lost position.
 #[test]
-fn acknowledged_entries_are_given_up_by_name_only() {
+fn discarding_acknowledged_entries_needs_confirmation() {
     let dir = store(10);
     let segments = segments(dir.path());
     let middle = &segments[segments.len() - 2];
-    // The newest one as well: all of it is told.
-    corruption(middle, BLOCK, 4096);
-    corruption(segments.last().unwrap(), BLOCK + 100, 10);
+    // Corrupt the newest segment too, to check that both corruptions are reported.
+    corrupt(middle, BLOCK, 4096);
+    corrupt(segments.last().unwrap(), BLOCK + 100, 10);
     let before = contents(dir.path());
-    let (code, said) = run("verify", dir.path(), &[]);
-    assert_eq!((code, said["damages"].as_array().unwrap().len()), (1, 2), "{said}");
+    let (code, output) = run("verify", dir.path(), &[]);
+    assert_eq!((code, output["corruptions"].as_array().unwrap().len()), (1, 2), "{output}");
     if Db::open(dir.path(), options()).is_ok() {
         panic!("it is corrupt");
     }
-    let (code, said) = run("repair", dir.path(), &["--dry-run"]);
+    let (code, output) = run("repair", dir.path(), &["--dry-run"]);
     assert_eq!(code, 1);
-    let first = said["given_up"][0].as_u64().unwrap();
-    assert_eq!(said["given_up"][1], 40, "{said}");
-    let advice = said["advice"].as_str().unwrap();
+    let first = output["discarded"][0].as_u64().unwrap();
+    assert_eq!(output["discarded"][1], 40, "{output}");
+    let advice = output["advice"].as_str().unwrap();
     assert!(advice.contains(&format!("--lose-from {first}")), "{advice}");
     let more = (first + 1).to_string();
     for refused in [&["--apply"][..], &["--apply", "--lose-from", &more]] {
-        let (code, said) = run("repair", dir.path(), refused);
-        assert_eq!((code, &said["applied"]), (1, &Value::Bool(false)), "{said}");
+        let (code, output) = run("repair", dir.path(), refused);
+        assert_eq!((code, &output["applied"]), (1, &Value::Bool(false)), "{output}");
         assert_eq!(contents(dir.path()), before);
     }
     let first_text = first.to_string();
-    let (code, said) = run("repair", dir.path(), &["--apply", "--lose-from", &first_text]);
-    assert_eq!((code, &said["applied"]), (1, &Value::Bool(true)), "something was given up: {said}");
-    for one in said["aside"].as_array().unwrap() {
+    let (code, output) = run("repair", dir.path(), &["--apply", "--lose-from", &first_text]);
+    assert_eq!((code, &output["applied"]), (1, &Value::Bool(true)), "entries were discarded: {output}");
+    for one in output["aside"].as_array().unwrap() {
         let kept = fs::read(one["kept_as"].as_str().unwrap()).unwrap();
         let was = &before[Path::new(one["file"].as_str().unwrap())];
         assert!(kept == *was, "{one} is kept");
     }
-    assert_eq!(run("verify", dir.path(), &[]).0, 0, "it is sound now");
+    assert_eq!(run("verify", dir.path(), &[]).0, 0, "the store is valid now");
     let end = u32::try_from(first).unwrap();
     assert_eq!(held(dir.path()), (1..end).collect::<Vec<_>>());
 }
 
-/// What the tables hold is not missed: corruption in front of what is needed costs nothing, repaired or not.
+/// Corrupt log entries that are already in tables cause no loss, with or without a repair.
 #[test]
-fn corruption_that_the_tables_hold_costs_nothing() {
+fn corruption_of_flushed_entries_loses_nothing() {
     for is_repaired in [false, true] {
         let dir = store(30);
         let segments = segments(dir.path());
-        // It begins with positions that are in tables, and goes on with some that are not.
+        // This segment starts with flushed entries and ends with unflushed ones.
         let path = &segments[segments.len() - 2];
-        corruption(path, BLOCK, 200);
-        // The footer would lead past it.
-        corruption(path, fs::metadata(path).unwrap().len() - BLOCK, 200);
-        let (code, said) = run("repair", dir.path(), &[]);
-        assert_eq!((code, &said["needed"]), (1, &Value::Bool(true)), "{said}");
-        assert_eq!(said["given_up"], Value::Null, "{said}");
+        corrupt(path, BLOCK, 200);
+        // Recovery would use the footer to skip the corruption.
+        corrupt(path, fs::metadata(path).unwrap().len() - BLOCK, 200);
+        let (code, output) = run("repair", dir.path(), &[]);
+        assert_eq!((code, &output["needed"]), (1, &Value::Bool(true)), "{output}");
+        assert_eq!(output["discarded"], Value::Null, "{output}");
         if is_repaired {
-            let (code, said) = run("repair", dir.path(), &["--apply"]);
-            assert_eq!(code, 0, "{said}");
+            let (code, output) = run("repair", dir.path(), &["--apply"]);
+            assert_eq!(code, 0, "{output}");
         }
         assert_eq!(held(dir.path()), (1..=40).collect::<Vec<_>>());
     }
 }
 
-/// A log that ends before the tables do begins anew: that loses what came after them, and was called repaired without loss.
+/// Restarting a log that ends before the tables may lose later entries, so it needs confirmation.
 #[test]
-fn a_log_that_is_too_short_begins_anew_only_by_consent() {
+fn restarting_a_short_log_needs_confirmation() {
     let dir = store(40);
     let db = Db::open(dir.path(), options()).unwrap();
     db.close().unwrap();
@@ -264,30 +231,31 @@ fn a_log_that_is_too_short_begins_anew_only_by_consent() {
     if Db::open(dir.path(), options()).is_ok() {
         panic!("files are missing");
     }
-    let (code, said) = run("verify", dir.path(), &[]);
-    assert_eq!(code, 1, "{said}");
+    let (code, output) = run("verify", dir.path(), &[]);
+    assert_eq!(code, 1, "{output}");
     let before = contents(dir.path());
-    let (code, said) = run("repair", dir.path(), &["--apply", "--lose-from", "1000"]);
-    assert_eq!((code, &said["applied"]), (1, &Value::Bool(false)), "{said}");
-    assert!(said["advice"].as_str().unwrap().contains("mount it; otherwise restore"), "{said}");
+    let (code, output) = run("repair", dir.path(), &["--apply", "--lose-from", "1000"]);
+    assert_eq!((code, &output["applied"]), (1, &Value::Bool(false)), "{output}");
+    assert!(output["advice"].as_str().unwrap().contains("mount it; otherwise restore"), "{output}");
     assert_eq!(contents(dir.path()), before);
-    let first = (said["flushed"].as_u64().unwrap() + 1).to_string();
-    let (code, said) = run("repair", dir.path(), &["--apply", "--lose-from", &first]);
-    assert_eq!((code, &said["applied"]), (1, &Value::Bool(true)), "{said}");
+    let first = (output["flushed"].as_u64().unwrap() + 1).to_string();
+    let (code, output) = run("repair", dir.path(), &["--apply", "--lose-from", &first]);
+    assert_eq!((code, &output["applied"]), (1, &Value::Bool(true)), "{output}");
     assert_eq!(held(dir.path()), (1..=40).collect::<Vec<_>>());
 }
 
-/// No crash shortens a file or removes one: what stood there may have been acknowledged, and nobody knows how much it was.
+/// A crash never shortens or removes a file, so an unknown number of acknowledged entries may be
+/// missing.
 #[test]
-fn an_end_that_is_gone_is_given_up_by_name_only() {
+fn discarding_a_missing_tail_needs_confirmation() {
     let newest = |dir: &TempDir| segments(dir.path()).pop().unwrap();
     let cut_off = |dir: &TempDir, len| {
         fs::File::options().write(true).open(newest(dir)).unwrap().set_len(len).unwrap();
     };
     let dir = store(10);
     cut_off(&dir, 900 << 10);
-    let (code, said) = run("repair", dir.path(), &["--apply"]);
-    assert_eq!((code, &said["given_up"]), (0, &Value::Null), "the log ends before: {said}");
+    let (code, output) = run("repair", dir.path(), &["--apply"]);
+    assert_eq!((code, &output["discarded"]), (0, &Value::Null), "the log ends before: {output}");
     assert_eq!(held(dir.path()), (1..=40).collect::<Vec<_>>());
 
     let shortened = store(10);
@@ -295,49 +263,49 @@ fn an_end_that_is_gone_is_given_up_by_name_only() {
     let removed = store(10);
     fs::remove_file(newest(&removed)).unwrap();
     for dir in [shortened, removed] {
-        let (code, said) = run("repair", dir.path(), &["--apply"]);
-        assert_eq!((code, &said["applied"]), (1, &Value::Bool(false)), "{said}");
-        let first = said["given_up"][0].as_u64().unwrap();
-        assert_eq!(said["given_up"], json!([first, null]), "{said}");
+        let (code, output) = run("repair", dir.path(), &["--apply"]);
+        assert_eq!((code, &output["applied"]), (1, &Value::Bool(false)), "{output}");
+        let first = output["discarded"][0].as_u64().unwrap();
+        assert_eq!(output["discarded"], json!([first, null]), "{output}");
         let consent = ["--apply", "--lose-from", &first.to_string()];
-        let (code, said) = run("repair", dir.path(), &consent);
-        assert_eq!((code, &said["applied"]), (1, &Value::Bool(true)), "{said}");
+        let (code, output) = run("repair", dir.path(), &consent);
+        assert_eq!((code, &output["applied"]), (1, &Value::Bool(true)), "{output}");
         let end = u32::try_from(first).unwrap();
         assert_eq!(held(dir.path()), (1..end).collect::<Vec<_>>());
     }
 }
 
-/// Without the manifest nobody knows what the tables hold: only what costs nothing is repaired.
+/// Without the manifest the contents of the tables are unknown, so only lossless repairs are made.
 #[test]
-fn without_the_manifest_nothing_is_given_up() {
+fn nothing_is_discarded_without_the_manifest() {
     let dir = store(30);
     let current = state_dir(dir.path()).join("CURRENT");
     let whole = fs::read(&current).unwrap();
-    corruption(&current, 2, 1);
+    corrupt(&current, 2, 1);
     let newest = segments(dir.path()).pop().unwrap();
-    corruption(&newest, 0, 64);
-    let (code, said) = run("repair", dir.path(), &["--apply"]);
+    corrupt(&newest, 0, 64);
+    let (code, output) = run("repair", dir.path(), &["--apply"]);
     assert_eq!(
-        (code, &said["applied"], &said["flushed"]),
+        (code, &output["applied"], &output["flushed"]),
         (1, &json!(true), &Value::Null),
-        "{said}"
+        "{output}"
     );
 
-    corruption(&newest, BLOCK, 10);
+    corrupt(&newest, BLOCK, 10);
     let before = contents(dir.path());
-    let (code, said) = run("repair", dir.path(), &["--apply", "--lose-from", "1"]);
-    assert_eq!((code, &said["applied"], &said["given_up"]), (1, &json!(false), &Value::Null));
-    assert!(said["advice"].as_str().unwrap().contains("manifest"), "{said}");
+    let (code, output) = run("repair", dir.path(), &["--apply", "--lose-from", "1"]);
+    assert_eq!((code, &output["applied"], &output["discarded"]), (1, &json!(false), &Value::Null));
+    assert!(output["advice"].as_str().unwrap().contains("manifest"), "{output}");
     assert_eq!(contents(dir.path()), before);
     fs::write(&current, whole).unwrap();
-    let (_, said) = run("repair", dir.path(), &[]);
-    assert!(said["given_up"][0].as_u64().unwrap() > 30, "{said}");
+    let (_, output) = run("repair", dir.path(), &[]);
+    assert!(output["discarded"][0].as_u64().unwrap() > 30, "{output}");
 }
 
 #[test]
 fn an_emptied_directory_is_corruption() {
-    let dir = TempDir::new();
-    let codes = |dir: &TempDir| ["verify", "repair"].map(|verb| run(verb, dir.path(), &[]).0);
+    let dir = TempDir::new().unwrap();
+    let codes = |dir: &TempDir| ["verify", "repair"].map(|subcommand| run(subcommand, dir.path(), &[]).0);
     Db::open(dir.path(), options()).unwrap().close().unwrap();
     assert_eq!(codes(&dir), [0, 0], "a new store");
     for (flushed, emptied) in [(30, state_dir as fn(&Path) -> PathBuf), (30, log_dir), (0, log_dir)]
@@ -355,23 +323,23 @@ fn an_emptied_directory_is_corruption() {
 }
 
 #[test]
-fn who_has_peers_is_sent_to_them() {
+fn a_cluster_node_is_referred_to_its_peers() {
     let dir = store(10);
     fs::write(group_dir(dir.path()).join("hard-state"), b"a replica").unwrap();
     let newest = segments(dir.path()).pop().unwrap();
-    corruption(&newest, BLOCK, 10);
+    corrupt(&newest, BLOCK, 10);
     let before = contents(dir.path());
-    let (code, said) = run("repair", dir.path(), &["--apply", "--lose-from", "1"]);
-    assert_eq!((code, &said["applied"]), (1, &Value::Bool(false)), "{said}");
-    assert!(said["advice"].as_str().unwrap().contains("--without-peers"), "{said}");
+    let (code, output) = run("repair", dir.path(), &["--apply", "--lose-from", "1"]);
+    assert_eq!((code, &output["applied"]), (1, &Value::Bool(false)), "{output}");
+    assert!(output["advice"].as_str().unwrap().contains("--without-peers"), "{output}");
     assert_eq!(contents(dir.path()), before);
-    let (_, said) = run("repair", dir.path(), &["--apply", "--lose-from", "1", "--without-peers"]);
-    assert_eq!(said["applied"], true, "{said}");
+    let (_, output) = run("repair", dir.path(), &["--apply", "--lose-from", "1", "--without-peers"]);
+    assert_eq!(output["applied"], true, "{output}");
 }
 
-/// Corruption everywhere, at places drawn from a seed: every verb ends with an answer.
+/// Corrupts pseudo-random places. Every subcommand must still finish with a result.
 #[test]
-fn whatever_is_corrupt_there_is_an_answer() {
+fn random_corruption_always_gets_a_report() {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut below = |bound: u64| {
         state ^= state << 13;
@@ -384,15 +352,15 @@ fn whatever_is_corrupt_there_is_an_answer() {
         let files: Vec<PathBuf> = contents(dir.path()).into_keys().collect();
         let path = &files[usize::try_from(below(files.len() as u64)).unwrap()];
         let len = fs::metadata(path).unwrap().len().max(1);
-        corruption(path, below(len) / 64 * 64, usize::try_from(1 + below(5000)).unwrap());
+        corrupt(path, below(len) / 64 * 64, usize::try_from(1 + below(5000)).unwrap());
         if turn % 4 == 3 {
             let file = fs::File::options().write(true).open(path).unwrap();
             file.set_len(below(len)).unwrap();
         }
-        let (code, said) = run("verify", dir.path(), &[]);
-        assert!((0..=1).contains(&code), "turn {turn}, {}: {said}", path.display());
-        let (code, said) = run("repair", dir.path(), &[]);
-        assert!((0..=1).contains(&code), "turn {turn}, {}: {said}", path.display());
+        let (code, output) = run("verify", dir.path(), &[]);
+        assert!((0..=1).contains(&code), "turn {turn}, {}: {output}", path.display());
+        let (code, output) = run("repair", dir.path(), &[]);
+        assert!((0..=1).contains(&code), "turn {turn}, {}: {output}", path.display());
         for path in segments(dir.path()) {
             let inspected = Command::new(env!("CARGO_BIN_EXE_strandline"))
                 .args(["inspect", "wal"])
@@ -402,7 +370,7 @@ fn whatever_is_corrupt_there_is_an_answer() {
             assert_eq!(inspected.status.code(), Some(0), "{}", path.display());
         }
     }
-    let (_, said) = run("repair", dir.path(), &["--apply", "--lose-from", "1"]);
-    let is_clear = said["advice"].as_str().unwrap().contains("repaired");
-    println!("after twelve: {}, repaired: {is_clear}", said["advice"]);
+    let (_, output) = run("repair", dir.path(), &["--apply", "--lose-from", "1"]);
+    let is_clear = output["advice"].as_str().unwrap().contains("repaired");
+    println!("after twelve: {}, repaired: {is_clear}", output["advice"]);
 }

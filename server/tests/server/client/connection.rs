@@ -1,4 +1,4 @@
-//! A node of its own on a real disk, spoken to over sockets.
+//! Tests of a standalone node on a real disk, through raw sockets.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -12,7 +12,7 @@ use crate::common::directory::Directory;
 
 fn config(dir: &Path, settings: &[(&str, &str)]) -> Config {
     let mut config = Config::default();
-    // A loaded machine is no reason to call an outcome unknown in these tests.
+    // A long write timeout avoids `UNKNOWN` replies on a loaded machine.
     let common = [("port", "0"), ("dir", dir.to_str().unwrap()), ("write-timeout-ms", "60000")];
     for (name, value) in common.iter().chain(settings) {
         config.set(name, value, Origin::Command).unwrap();
@@ -34,7 +34,7 @@ impl Client {
         self.0.write_all(bytes).unwrap();
     }
 
-    /// As many bytes as `expected` has, compared with it.
+    /// Reads as many bytes as `expected` has, and compares them.
     fn expect(&mut self, expected: &str) {
         let mut bytes = vec![0; expected.len()];
         self.0.read_exact(&mut bytes).unwrap();
@@ -46,7 +46,7 @@ impl Client {
         self.expect(expected);
     }
 
-    /// Everything until the server closes.
+    /// Reads until the server closes the connection.
     fn rest(&mut self) -> String {
         let mut text = String::new();
         self.0.read_to_string(&mut text).unwrap();
@@ -63,7 +63,7 @@ fn a_pipeline_is_answered_in_order_however_it_arrives() {
     let expected = "+OK\r\n:2\r\n$1\r\n2\r\n+OK\r\n*3\r\n$1\r\n2\r\n$2\r\nx\r\n\r\n$-1\r\n\
                     -ERR unknown command 'bogus', with args beginning with: \r\n:2\r\n$-1\r\n\
                     -ERR wrong number of arguments for 'set' command\r\n:1\r\n:1\r\n:1\r\n";
-    // The bulk string holds the line end that the inline form cannot.
+    // A bulk string can contain a line ending, unlike an inline command.
     let pipeline =
         String::from_utf8(pipeline.to_vec()).unwrap().replace("$2\r\nx\r\n", "$3\r\nx\r\n");
     let expected = expected.replace("$2\r\nx\r\n\r\n", "$3\r\nx\r\n\r\n");
@@ -79,7 +79,7 @@ fn a_pipeline_is_answered_in_order_however_it_arrives() {
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_a_restart() {
+fn acknowledged_writes_survive_a_restart() {
     let dir = Directory::new();
     let node = start(config(&dir.0, &[])).unwrap();
     let mut client = Client::new(&node);
@@ -114,7 +114,7 @@ fn what_was_acknowledged_is_there_after_a_restart() {
 }
 
 #[test]
-fn a_stranger_gets_nothing_but_the_handshake() {
+fn an_unauthenticated_client_can_only_authenticate() {
     let dir = Directory::new();
     let node = start(config(&dir.0, &[("requirepass", "tide")])).unwrap();
     let mut client = Client::new(&node);
@@ -127,17 +127,17 @@ fn a_stranger_gets_nothing_but_the_handshake() {
     client.ask("auth tide", "+OK\r\n");
     client.ask("get a", "$-1\r\n");
     client.ask("hello 3 auth default tide setname me", "%7\r\n");
-    let mut stranger = Client::new(&node);
-    stranger.send(b"*11\r\n");
-    assert_eq!(stranger.rest(), "-ERR Protocol error: unauthenticated multibulk length\r\n");
-    let mut stranger = Client::new(&node);
-    stranger.send(b"*2\r\n$3\r\nGET\r\n$16385\r\n");
-    assert_eq!(stranger.rest(), "-ERR Protocol error: unauthenticated bulk length\r\n");
+    let mut anonymous = Client::new(&node);
+    anonymous.send(b"*11\r\n");
+    assert_eq!(anonymous.rest(), "-ERR Protocol error: unauthenticated multibulk length\r\n");
+    let mut anonymous = Client::new(&node);
+    anonymous.send(b"*2\r\n$3\r\nGET\r\n$16385\r\n");
+    assert_eq!(anonymous.rest(), "-ERR Protocol error: unauthenticated bulk length\r\n");
     node.finish().unwrap();
 }
 
 #[test]
-fn one_client_too_many_is_told_so() {
+fn a_client_over_maxclients_gets_an_error() {
     let dir = Directory::new();
     let node = start(config(&dir.0, &[("maxclients", "2")])).unwrap();
     let mut clients = [Client::new(&node), Client::new(&node)];
@@ -145,7 +145,7 @@ fn one_client_too_many_is_told_so() {
     assert_eq!(Client::new(&node).rest(), "-ERR max number of clients reached\r\n");
     let [mut first, second] = clients;
     drop(second);
-    // The place is free as soon as the server has seen the other one go.
+    // The slot is free once the server has noticed the disconnect.
     let mut third = loop {
         let mut third = Client::new(&node);
         third.send(b"ping\r\n");
@@ -162,11 +162,11 @@ fn one_client_too_many_is_told_so() {
 }
 
 #[test]
-fn who_waits_for_ever_and_goes_leaves_his_place() {
+fn a_blocked_client_that_disconnects_frees_its_slot() {
     let dir = Directory::new();
     let node = start(config(&dir.0, &[("maxclients", "1"), ("write-timeout-ms", "100")])).unwrap();
     let mut gone = Client::new(&node);
-    // What follows is never read: the end of the connection stands behind it.
+    // The server does not read past the `WAIT`, so unread data hides the end of the stream.
     gone.ask("ping", "+PONG\r\n");
     gone.send(b"wait 1 0\r\n");
     gone.send(b"ping\r\n");
@@ -183,9 +183,9 @@ fn who_waits_for_ever_and_goes_leaves_his_place() {
     node.finish().unwrap();
 }
 
-/// A few kilobytes of requests made the server hold gigabytes of answers.
+/// A few kilobytes of requests must not make the server buffer gigabytes of replies.
 #[test]
-fn what_a_client_does_not_read_is_not_held_without_bound() {
+fn unread_replies_are_bounded() {
     const COUNT: usize = 256;
     let dir = Directory::new();
     let node = start(config(&dir.0, &[])).unwrap();
@@ -195,11 +195,11 @@ fn what_a_client_does_not_read_is_not_held_without_bound() {
     client.send(&value);
     client.send(b"\r\n");
     client.expect("+OK\r\n");
-    // In one answer.
+    // A single reply is limited.
     let refused = "-ERR the values are over the limit of 268435456 bytes for one answer: ask for fewer keys \
                    at a time\r\n";
     client.ask(&format!("mget{}", " k".repeat(65)), refused);
-    // In those of one pipeline.
+    // The replies of one pipeline are limited too.
     client.send("getex k\r\n".repeat(COUNT).as_bytes());
     client.expect(&format!("${}\r\n", value.len()));
     let mut other = Client::new(&node);
@@ -234,14 +234,15 @@ fn large_values_pass_and_too_large_ones_are_refused() {
     client.send(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$33554433\r\n");
     let refused = "-ERR Protocol error: an argument of 33554433 bytes is over the limit of \
                    33554432 bytes\r\n";
-    // Clients write all of it before they read anything: a connection that was reset meanwhile told them nothing.
+    // Clients write a whole request before reading, so resetting the connection early would hide
+    // the error.
     client.send(&vec![b'x'; 33_554_433 + 2]);
     assert_eq!(client.rest(), refused);
     node.finish().unwrap();
 }
 
-/// Found by Redis's own suite: tools write back what they have read, look for `slaveof`, and expect
-/// that a setting of the start is refused rather than ignored.
+/// Tools write back the settings that they read and use old names such as `slaveof`. Changing a
+/// start-up setting must be refused, not ignored.
 #[test]
 fn settings_are_shown_and_refused_as_tools_expect() {
     let dir = Directory::new();
@@ -292,14 +293,14 @@ fn replies_can_be_switched_off() {
 #[test]
 fn memory_acknowledges_at_once_and_reads_its_own_writes() {
     let dir = Directory::new();
-    let node = start(config(&dir.0, &[("appendfsync", "everysec")])).unwrap();
+    let node = start(config(&dir.0, &[("durability", "memory")])).unwrap();
     let mut client = Client::new(&node);
     for number in 0..100 {
         client.send(format!("set a {number}\r\nget a\r\n").as_bytes());
         let text = number.to_string();
         client.expect(&format!("+OK\r\n${}\r\n{text}\r\n", text.len()));
     }
-    client.ask("config set appendfsync always", "+OK\r\n");
+    client.ask("config set durability disk", "+OK\r\n");
     client.ask("incr a", ":100\r\n");
     client.ask("waitaof 1 0 0", "*2\r\n:1\r\n:0\r\n");
     node.finish().unwrap();
@@ -331,7 +332,7 @@ fn expired_and_flushed_keys_are_deleted_in_the_background() {
 }
 
 #[test]
-fn usual_mistakes_are_told_before_anything_is_served() {
+fn common_mistakes_are_reported_at_start_up() {
     let dir = Directory::new();
     let public = start(config(&dir.0, &[("bind", "0.0.0.0")]));
     assert!(matches!(public, Err(Error::Public(_))));
@@ -348,20 +349,19 @@ fn usual_mistakes_are_told_before_anything_is_served() {
     insecure.finish().unwrap();
 }
 
-/// Replies were held back while a later request of the same packet waited: a client gave up, and sent again what was
-/// done long ago.
+/// Completed replies must be sent before a later request blocks. Otherwise the client times out and
+/// repeats finished work.
 #[test]
-fn what_is_answered_leaves_before_the_next_request_waits() {
+fn replies_are_sent_before_the_next_request_blocks() {
     let dir = Directory::new();
     let node = start(config(&dir.0, &[])).unwrap();
     let mut client = Client::new(&node);
-    // There is no replica, so the last one waits for as long as its client does.
+    // There is no replica, so the `WAIT` blocks until the client disconnects.
     client.send(b"PING\r\nSET a 1\r\nGET a\r\nWAIT 1 0\r\n");
     client.expect("+PONG\r\n+OK\r\n$1\r\n1\r\n");
 }
 
-/// Many clients write a whole pipeline before they read the first reply. Each side waited for the other until the server closed
-/// the connection. Found by reading.
+/// Many clients write a whole pipeline before reading any reply, which must not deadlock.
 #[test]
 fn a_pipeline_of_any_length_is_answered() {
     let dir = Directory::new();
@@ -382,15 +382,15 @@ fn a_pipeline_of_any_length_is_answered() {
     node.finish().unwrap();
 }
 
-/// A web page has a browser post commands to a server that listens on this machine only.
+/// A web page can make a browser post commands to a server on the loopback interface.
 #[test]
-fn what_speaks_http_is_not_executed() {
+fn commands_inside_an_http_request_are_not_executed() {
     let dir = Directory::new();
     let node = start(config(&dir.0, &[])).unwrap();
     for head in ["POST / HTTP/1.1\r\n", "GET / HTTP/1.1\r\nHost: 127.0.0.1:6379\r\n"] {
         let mut client = Client::new(&node);
         client.send(format!("{head}\r\nset stolen 1\r\n").as_bytes());
-        // Where more was sent than read the connection is reset.
+        // Closing with unread input resets the connection.
         let mut answer = Vec::new();
         let _ = client.0.read_to_end(&mut answer);
         assert!(!String::from_utf8_lossy(&answer).contains("+OK"), "{answer:?}");
@@ -405,14 +405,13 @@ fn what_speaks_http_is_not_executed() {
     node.finish().unwrap();
 }
 
-/// A client that stopped in the middle of a reply was sent from its beginning once more: its replies were out of step.
-/// Found by reading.
+/// A reply that timed out halfway must not be sent again from its beginning.
 #[test]
-fn who_stalls_gets_no_reply_twice() {
+fn a_stalled_client_gets_no_reply_twice() {
     let dir = Directory::new();
     let node = start(config(&dir.0, &[("stall-timeout-ms", "600")])).unwrap();
     let mut client = Client::new(&node);
-    // More than the buffers of a connection hold.
+    // This is more than the socket buffers hold.
     let value: String = (1_000_000..5_000_000).map(|number| number.to_string()).collect();
     client
         .send(format!("*3\r\n$3\r\nset\r\n$1\r\na\r\n${}\r\n{value}\r\n", value.len()).as_bytes());
@@ -421,7 +420,7 @@ fn who_stalls_gets_no_reply_twice() {
     std::thread::sleep(Duration::from_millis(100));
     let mut taken = vec![0; 8 << 20];
     client.0.read_exact(&mut taken).unwrap();
-    // Longer than the server waits once, and shorter than twice.
+    // Sleep for between one and two stall timeouts.
     std::thread::sleep(Duration::from_millis(900));
     // The connection may have been reset.
     let _ = client.0.read_to_end(&mut taken);
@@ -429,9 +428,9 @@ fn who_stalls_gets_no_reply_twice() {
     node.finish().unwrap();
 }
 
-/// Clients that do not read their answers could take all memory there is. Found by reading.
+/// Clients that do not read their replies must not exhaust the server's memory.
 #[test]
-fn who_reads_too_slowly_is_sent_away_when_memory_is_short() {
+fn a_slow_reader_is_evicted_at_maxmemory_clients() {
     let dir = Directory::new();
     let node = start(config(&dir.0, &[("maxmemory-clients", "20mb")])).unwrap();
     let mut client = Client::new(&node);
@@ -450,7 +449,7 @@ fn who_reads_too_slowly_is_sent_away_when_memory_is_short() {
         if String::from_utf8_lossy(&info[..len]).contains("evicted_clients:1\r") {
             break;
         }
-        assert!(began.elapsed() < Duration::from_secs(60), "nobody was sent away");
+        assert!(began.elapsed() < Duration::from_secs(60), "no client was evicted");
         std::thread::sleep(Duration::from_millis(20));
     }
     let mut taken = Vec::new();
@@ -460,8 +459,8 @@ fn who_reads_too_slowly_is_sent_away_when_memory_is_short() {
     node.finish().unwrap();
 }
 
-/// `MULTI` was refused, and what followed it was executed: clients that send a transaction in one go took it for failed, and did it
-/// again. Found by reading.
+/// If `MULTI` alone were refused, the commands after it would run although the client sees a failed
+/// transaction.
 #[test]
 fn nothing_of_a_transaction_is_executed() {
     let dir = Directory::new();
@@ -479,7 +478,7 @@ fn nothing_of_a_transaction_is_executed() {
 }
 
 #[test]
-fn info_tells_of_value_files() {
+fn info_reports_value_files() {
     let dir = Directory::new();
     let node = start(config(&dir.0, &[])).unwrap();
     let mut client = Client::new(&node);

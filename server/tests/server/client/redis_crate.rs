@@ -1,7 +1,8 @@
-//! Goal: the Rust client `redis` drives a node unchanged, in both protocols, blocking and not.
+//! Checks that the `redis` crate works unchanged, in RESP2 and RESP3, both blocking and
+//! asynchronous.
 //!
-//! Method: the client's own typed calls, nothing sent by hand, so that what it sends at connect (AUTH
-//! or HELLO, SELECT, CLIENT SETINFO) and what it makes of our answers is what is tested.
+//! The tests use the crate's typed API, so they cover its handshake (`AUTH` or `HELLO`, `SELECT`,
+//! `CLIENT SETINFO`) and its parsing of our replies.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use strandline_server::runtime::start::{Node, start};
 
 use crate::common::directory::Directory;
 
-/// A machine that is busy is no reason to give up.
+/// A timeout long enough for a loaded machine.
 const PATIENCE: Option<Duration> = Some(Duration::from_secs(300));
 const PROTOCOLS: [&str; 2] = ["resp2", "resp3"];
 
@@ -36,7 +37,7 @@ fn client(node: &Node, user: &str, rest: &str) -> Client {
     Client::open(format!("redis://{user}{address}/{rest}")).unwrap()
 }
 
-/// Runs `test` on a fresh node in each of the protocols.
+/// Runs `test` on a fresh node in each protocol.
 fn in_both_protocols(test: impl Fn(&mut Connection)) {
     for protocol in PROTOCOLS {
         let dir = Directory::new();
@@ -117,7 +118,7 @@ fn counters_and_expiry() {
         assert!(connection.pexpire::<_, bool>("n", -1).unwrap());
         let gone = connection.ttl::<_, IntegerReplyOrNoOp>("n").unwrap();
         assert_eq!(gone, IntegerReplyOrNoOp::NotExists);
-        // What expires by itself is gone as well.
+        // A key also disappears when its time to live runs out.
         let () = connection.pset_ex("short", "life", 1).unwrap();
         while connection.exists::<_, bool>("short").unwrap() {
             std::thread::sleep(Duration::from_millis(1));
@@ -126,7 +127,7 @@ fn counters_and_expiry() {
 }
 
 #[test]
-fn scanning_meets_every_key_once() {
+fn scan_returns_every_key_once() {
     in_both_protocols(|connection| {
         let mut pipe = redis::pipe();
         for number in 0..3000 {
@@ -176,7 +177,7 @@ fn large_values_come_back() {
 }
 
 #[test]
-fn errors_are_those_that_the_client_knows() {
+fn the_client_recognizes_error_replies() {
     in_both_protocols(|connection| {
         let () = connection.set("text", "tide").unwrap();
         let general = ErrorKind::Server(ServerErrorKind::ResponseError);
@@ -187,7 +188,7 @@ fn errors_are_those_that_the_client_knows() {
         let unknown = server_error(redis::cmd("NOSUCH").query::<()>(connection));
         assert_eq!(unknown.0, general);
         assert!(unknown.1.starts_with("unknown command 'NOSUCH'"), "{}", unknown.1);
-        // Types that are not there yet say so, and the connection stays usable.
+        // An unsupported command gets an error, and the connection stays usable.
         let list = server_error(connection.lpush::<_, _, i64>("list", 1));
         assert!(list.1.starts_with("unknown command 'LPUSH'"), "{}", list.1);
         assert_eq!(connection.get::<_, String>("text").unwrap(), "tide");
@@ -202,14 +203,15 @@ fn the_handshake_with_password_database_and_name() {
     for protocol in PROTOCOLS {
         let rest = format!("3?protocol={protocol}");
         let refused = client(&node, "", &rest).get_connection().map(|_| ()).unwrap_err();
-        // HELLO has words of its own to say so.
-        let told = ["Authentication required", "HELLO must be called with the client already"];
+        // `HELLO` has its own error message.
+        let expected = ["Authentication required", "HELLO must be called with the client already"];
         let text = refused.to_string();
-        assert!(told.iter().any(|words| text.contains(words)), "{protocol}: {refused}");
+        assert!(expected.iter().any(|words| text.contains(words)), "{protocol}: {refused}");
         let wrong = client(&node, ":ebb@", &rest).get_connection().map(|_| ()).unwrap_err();
-        // The client hides the word in its own kind of error where it sends AUTH rather than HELLO.
-        let told = wrong.kind() == ErrorKind::AuthenticationFailed;
-        assert!(told || wrong.code() == Some("WRONGPASS"), "{protocol}: {wrong}");
+        // When the crate sends `AUTH` instead of `HELLO`, it replaces the code with its own error
+        // kind.
+        let expected = wrong.kind() == ErrorKind::AuthenticationFailed;
+        assert!(expected || wrong.code() == Some("WRONGPASS"), "{protocol}: {wrong}");
         for user in [":tide@", "default:tide@"] {
             let mut connection = client(&node, user, &rest).get_connection().unwrap();
             let () =
@@ -220,7 +222,7 @@ fn the_handshake_with_password_database_and_name() {
             for part in ["db=3", "name=gauge", "lib-name=redis-rs", "lib-ver=", &resp] {
                 assert!(text.contains(part), "{protocol}: {part} in {text}");
             }
-            // Another database does not have it.
+            // The key is not visible in another database.
             let mut other = client(&node, user, "0").get_connection().unwrap();
             assert!(!other.exists::<_, bool>(protocol).unwrap());
         }
@@ -271,8 +273,7 @@ fn a_multiplexed_connection_keeps_answers_apart() {
     }
 }
 
-/// The manager notices that the server went, and finds the next one at the same address, which has
-/// everything that was acknowledged.
+/// The manager reconnects after a restart and finds every acknowledged write.
 #[test]
 fn the_connection_manager_survives_a_restart_of_the_server() {
     let dir = Directory::new();
@@ -287,15 +288,15 @@ fn the_connection_manager_survives_a_restart_of_the_server() {
             .set_max_delay(Duration::from_millis(100));
         let mut manager = ConnectionManager::new_with_config(client, config).await.unwrap();
         let () = manager.set("before", "acknowledged").await.unwrap();
-        // A node has a runtime of its own, which must not end inside of this one.
+        // A node has its own runtime, which cannot be dropped inside this one.
         let (node, dir) = std::thread::spawn(move || {
             node.finish().unwrap();
             (serve(&dir, &[("port", &port)]), dir)
         })
         .join()
         .unwrap();
-        // The first command finds the connection closed and has it made anew; a command that was
-        // lost with it is not sent again by the client: that is for its caller to decide.
+        // The first command fails and triggers a reconnect. The crate leaves retrying to its
+        // caller.
         let mut failed = 0;
         let found: String = loop {
             match manager.get("before").await {

@@ -1,25 +1,25 @@
-//! Nodes whose logs are compressed, beside one whose log is not.
+//! A cluster in which only some nodes compress their log.
 
 use super::harness::Cluster;
 
 const COUNT: usize = 20;
 
-/// Large beside the block that any group takes on the disk, however many of those a slow machine
-/// writes for elections; below the 64 KiB that a line may have.
+/// Returns a value that is much larger than the log blocks written for elections, but fits the 64
+/// KiB limit of an inline command.
 fn value(name: &str, number: usize) -> String {
     format!("{name}-{number}-").repeat(4500)
 }
 
-fn fill(cluster: &Cluster, place: usize, name: &str) {
-    let mut client = cluster.client(place);
+fn fill(cluster: &Cluster, index: usize, name: &str) {
+    let mut client = cluster.client(index);
     for number in 0..COUNT {
         client.await_answer(&format!("set {name}:{number} {}", value(name, number)), "OK");
     }
 }
 
-/// Whether more went into the log of a node in this life than was written to its disk.
-fn is_compressed(cluster: &Cluster, place: usize) -> bool {
-    let info = cluster.client(place).ask("info persistence");
+/// Returns whether a node has written fewer bytes to disk than it appended since its restart.
+fn is_compressed(cluster: &Cluster, index: usize) -> bool {
+    let info = cluster.client(index).ask("info persistence");
     let figure = |name: &str| -> u64 {
         let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         line.unwrap().trim().parse().unwrap()
@@ -29,7 +29,7 @@ fn is_compressed(cluster: &Cluster, place: usize) -> bool {
 
 #[test]
 fn some_logs_are_compressed_and_all_nodes_hold_the_same() {
-    let lines = |place| if place < 2 { "log-compression = \"lz4\"" } else { "" };
+    let lines = |index| if index < 2 { "log-compression = \"lz4\"" } else { "" };
     let mut cluster = Cluster::start_with(3, lines);
     let leader = cluster.leader();
     fill(&cluster, leader, "first");
@@ -40,25 +40,26 @@ fn some_logs_are_compressed_and_all_nodes_hold_the_same() {
     let mut client = cluster.client(leader);
     client.await_answer("set all 1", "OK");
     client.await_answer("wait 2 0", "2");
-    for place in 0..3 {
-        assert_eq!(is_compressed(&cluster, place), place < 2, "node {place}");
+    for index in 0..3 {
+        assert_eq!(is_compressed(&cluster, index), index < 2, "node {index}");
     }
 
-    // Each in turn is away, and is sent from files of who was killed meanwhile what it lacks.
+    // Each node misses some writes in turn. The others restart, so they must send those entries
+    // from their log files.
     for away in 0..3 {
-        let others: Vec<usize> = (0..3).filter(|place| *place != away).collect();
+        let others: Vec<usize> = (0..3).filter(|index| *index != away).collect();
         cluster.kill(away);
         let leader = cluster.leader_among(&others);
         fill(&cluster, leader, &format!("without-{away}"));
-        others.iter().for_each(|place| cluster.kill(*place));
-        (0..3).for_each(|place| cluster.restart(place));
+        others.iter().for_each(|index| cluster.kill(*index));
+        (0..3).for_each(|index| cluster.restart(index));
         let leader = cluster.leader();
         let mut client = cluster.client(leader);
         client.await_answer("set all 2", "OK");
         client.await_answer("wait 2 0", "2");
     }
-    for place in 0..3 {
-        let mut client = cluster.client(place);
+    for index in 0..3 {
+        let mut client = cluster.client(index);
         for name in ["first", "without-0", "without-1", "without-2"] {
             for number in 0..COUNT {
                 client.await_answer(&format!("get {name}:{number}"), &value(name, number));

@@ -1,4 +1,4 @@
-//! A cluster is formed by `cluster init`, once, and by all of its nodes.
+//! Creating a cluster with `cluster init`, and changing its leader and addresses.
 
 use std::process::{Command, Stdio};
 
@@ -6,27 +6,27 @@ use super::harness::{Cluster, node_list, strandline};
 use crate::common::directory::Directory;
 
 #[test]
-fn what_init_makes_runs_and_nothing_of_it_runs_as_anything_else() {
+fn initialized_directories_run_only_in_their_own_cluster() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     assert_eq!(client.ask("set a 1"), "OK");
     let info = client.ask("info replication");
     let id = info.lines().find_map(|line| line.strip_prefix("cluster_id:")).unwrap().to_owned();
     assert_ne!(id, "1");
-    // Every start names its cluster, so a restart does, too.
+    // The configuration file names the cluster, so a restart rejoins it.
     cluster.kill(2);
     cluster.restart(2);
     cluster.client(2).await_answer("get a", "1");
 
-    // A second time is refused, and says whose the directory is.
+    // A second `init` is refused and names the owner of the directory.
     let (_, other) = node_list(3);
     let dir = cluster.dir.0.to_str().unwrap().to_owned();
     let again = strandline(&["cluster", "init", &other, "--dir", &dir]);
-    let said = String::from_utf8_lossy(&again.stderr).into_owned();
-    assert_eq!(again.status.code(), Some(3), "{said}");
-    assert!(said.contains(&format!("node 1 of cluster {id}")), "{said}");
+    let output = String::from_utf8_lossy(&again.stderr).into_owned();
+    assert_eq!(again.status.code(), Some(3), "{output}");
+    assert!(output.contains(&format!("node 1 of cluster {id}")), "{output}");
 
-    // The directory of a node opens alone no more, nor in a cluster of another number.
+    // A node's directory opens neither standalone nor in a cluster with another ID.
     cluster.kill(2);
     let node = format!("{dir}/node-3");
     let alone = refused(&["--dir", &node, "--listen", "127.0.0.1:0"]);
@@ -40,11 +40,11 @@ fn what_init_makes_runs_and_nothing_of_it_runs_as_anything_else() {
 }
 
 #[test]
-fn what_init_makes_with_tls_runs_and_lets_nobody_in_without() {
+fn a_tls_cluster_rejects_a_node_without_a_certificate() {
     let mut cluster = Cluster::start_with_tls(3);
     assert_eq!(cluster.client(0).ask("set a 1"), "OK");
     cluster.kill(2);
-    // The same node, in everything but its certificate.
+    // Restart the same node without its certificate.
     let file = cluster.settings(2);
     let with = std::fs::read_to_string(&file).unwrap();
     let lines = with.lines().filter(|line| !line.contains("tls"));
@@ -62,7 +62,7 @@ fn what_init_makes_with_tls_runs_and_lets_nobody_in_without() {
     cluster.client(2).await_answer("get a", "2");
 }
 
-/// What `serve` says when it does not run.
+/// Returns the error message of a `serve` that must fail.
 fn refused(args: &[&str]) -> String {
     let out = Command::new(env!("CARGO_BIN_EXE_strandline"))
         .arg("serve")
@@ -75,7 +75,7 @@ fn refused(args: &[&str]) -> String {
 }
 
 #[test]
-fn init_says_what_it_made_as_json() {
+fn init_prints_json() {
     let dir = Directory::new();
     let (ports, list) = node_list(3);
     let made = strandline(&["cluster", "init", &list, "--dir", dir.0.to_str().unwrap(), "--json"]);
@@ -90,7 +90,7 @@ fn init_says_what_it_made_as_json() {
 }
 
 #[test]
-fn any_node_hands_the_lead_over_and_says_who_has_it() {
+fn transfer_works_through_any_node() {
     let cluster = Cluster::start(3);
     let leader = cluster.leader();
     let node = format!("127.0.0.1:{}", cluster.ports[(leader + 1) % 3]);
@@ -101,9 +101,9 @@ fn any_node_hands_the_lead_over_and_says_who_has_it() {
     assert_eq!(String::from_utf8_lossy(&done.stdout), format!("node {} leads\n", next + 1));
 }
 
-/// Whatever followed `FAILOVER`, the leader handed over to anybody; and it did not know a node by another name of its host.
+/// `FAILOVER` must reject invalid arguments and accept any host name of the target.
 #[test]
-fn who_mistypes_a_failover_changes_nothing() {
+fn a_mistyped_failover_changes_nothing() {
     let cluster = Cluster::start(2);
     let leader = cluster.leader();
     let (mut client, other) = (cluster.client(leader), cluster.ports[1 - leader]);
@@ -114,12 +114,13 @@ fn who_mistypes_a_failover_changes_nothing() {
     assert_eq!(client.ask(&format!("failover to localhost {other}")), "OK");
 }
 
-/// The book of nodes had the addresses of before, and only a leader can change it: nobody was elected. Found by reading.
+/// Only a leader can change the stored peer addresses. If all nodes move, they must use the
+/// configured addresses to elect one.
 #[test]
-fn nodes_that_have_all_moved_find_each_other_by_what_they_are_started_with() {
+fn nodes_that_all_moved_use_their_configured_addresses() {
     let mut cluster = Cluster::start(3);
     assert_eq!(cluster.client(0).ask("set a 1"), "OK");
-    // The others are told of one that has moved, so there is a book.
+    // Move one node first, so that the cluster stores peer addresses.
     cluster.kill(2);
     cluster.renumber(&[2]);
     cluster.restart(2);
@@ -130,9 +131,9 @@ fn nodes_that_have_all_moved_find_each_other_by_what_they_are_started_with() {
     let added = strandline(&["cluster", "add", &format!("3={node}"), "--node", &any]);
     assert!(added.status.success(), "{added:?}");
     cluster.client(2).await_answer("get a", "1");
-    (0..3).for_each(|place| cluster.kill(place));
+    (0..3).for_each(|index| cluster.kill(index));
     cluster.renumber(&[0, 1, 2]);
-    (0..3).for_each(|place| cluster.restart(place));
+    (0..3).for_each(|index| cluster.restart(index));
     let leader = cluster.leader();
     assert_eq!(cluster.client(leader).ask("get a"), "1");
     assert_eq!(cluster.client(leader).ask("set a 2"), "OK");

@@ -1,4 +1,5 @@
-//! A cluster of processes, formed with `cluster init`; nodes are killed, stopped and started again.
+//! A cluster of processes created with `cluster init`, whose nodes can be killed, paused and
+//! restarted.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -9,15 +10,15 @@ use std::time::{Duration, Instant};
 use crate::common::directory::Directory;
 use crate::common::process::{Client, PATIENCE, await_answer, own_port, serve};
 
-/// How long a session may take to answer a write before it calls it unknown.
+/// A write timeout long enough for a loaded machine.
 const WRITE_TIMEOUT_MS: &str = "20000";
 
-/// Runs the program to its end.
+/// Runs the binary to completion.
 pub(crate) fn strandline(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_strandline")).args(args).output().unwrap()
 }
 
-/// A list of so many nodes on ports of their own.
+/// Reserves ports for `count` nodes. Returns the client ports and the `cluster` setting.
 pub(crate) fn node_list(count: usize) -> (Vec<u16>, String) {
     let ports: Vec<u16> = (0..2 * count).map(|_| own_port()).collect();
     let (clients, peers) = ports.split_at(count);
@@ -27,7 +28,7 @@ pub(crate) fn node_list(count: usize) -> (Vec<u16>, String) {
     (clients.to_vec(), nodes.join(","))
 }
 
-/// Some nodes; a place is a number less one.
+/// A running cluster. A node's index is its ID minus one.
 pub(crate) struct Cluster {
     pub(crate) dir: Directory,
     pub(crate) ports: Vec<u16>,
@@ -35,17 +36,17 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Forms and starts a cluster that has a leader.
+    /// Creates and starts a cluster, and waits for a leader.
     pub(crate) fn start(count: usize) -> Self {
         Self::start_with(count, |_| "")
     }
 
-    /// The same, whose links go over TLS.
+    /// Like `start`, with TLS between the nodes.
     pub(crate) fn start_with_tls(count: usize) -> Self {
         Self::form(count, &["--tls"], |_| "")
     }
 
-    /// The same with lines behind those of the file of settings of a node.
+    /// Like `start`, with extra lines for each node's configuration file.
     pub(crate) fn start_with(count: usize, settings: impl Fn(usize) -> &'static str) -> Self {
         Self::form(count, &[], settings)
     }
@@ -59,18 +60,18 @@ impl Cluster {
         assert!(made.status.success(), "{made:?}");
         let children = (0..count).map(|_| None).collect();
         let mut cluster = Self { dir, ports, children };
-        for place in 0..count {
-            let file = OpenOptions::new().append(true).open(cluster.settings(place));
-            writeln!(file.unwrap(), "{}", settings(place)).unwrap();
+        for index in 0..count {
+            let file = OpenOptions::new().append(true).open(cluster.settings(index));
+            writeln!(file.unwrap(), "{}", settings(index)).unwrap();
         }
-        (0..count).for_each(|place| cluster.restart(place));
+        (0..count).for_each(|index| cluster.restart(index));
         cluster.leader();
         cluster
     }
 
-    pub(crate) fn restart(&mut self, place: usize) {
-        let settings = self.settings(place);
-        self.children[place] = Some(serve(|command| {
+    pub(crate) fn restart(&mut self, index: usize) {
+        let settings = self.settings(index);
+        self.children[index] = Some(serve(|command| {
             command
                 .arg("--config")
                 .arg(settings)
@@ -78,91 +79,91 @@ impl Cluster {
         }));
     }
 
-    /// Gives these nodes, which do not run, other ports, in the settings of all.
-    pub(crate) fn renumber(&mut self, places: &[usize]) {
-        for place in places {
-            let settings = std::fs::read_to_string(self.settings(*place)).unwrap();
-            let begins = format!("127.0.0.1:{}@", self.ports[*place]);
+    /// Assigns new ports to the given stopped nodes, in every node's configuration file.
+    pub(crate) fn renumber(&mut self, indexes: &[usize]) {
+        for index in indexes {
+            let settings = std::fs::read_to_string(self.settings(*index)).unwrap();
+            let begins = format!("127.0.0.1:{}@", self.ports[*index]);
             let (_, peer) = settings.split_once(&begins).unwrap();
             let peer: String = peer.chars().take_while(char::is_ascii_digit).collect();
-            let (own, others) = (self.ports[*place].to_string(), [own_port(), own_port()]);
+            let (own, others) = (self.ports[*index].to_string(), [own_port(), own_port()]);
             for any in 0..self.ports.len() {
                 let file = self.settings(any);
                 let text = std::fs::read_to_string(&file).unwrap();
                 let text = text.replace(&peer, &others[1].to_string());
                 std::fs::write(&file, text.replace(&own, &others[0].to_string())).unwrap();
             }
-            self.ports[*place] = others[0];
+            self.ports[*index] = others[0];
         }
     }
 
-    /// The file of settings of a node.
-    pub(crate) fn settings(&self, place: usize) -> PathBuf {
-        self.dir.0.join(format!("node-{}.toml", place + 1))
+    /// Returns the path of a node's configuration file.
+    pub(crate) fn settings(&self, index: usize) -> PathBuf {
+        self.dir.0.join(format!("node-{}.toml", index + 1))
     }
 
-    /// kill -9
-    pub(crate) fn kill(&mut self, place: usize) {
-        if let Some(mut child) = self.children[place].take() {
+    /// Kills a node with SIGKILL.
+    pub(crate) fn kill(&mut self, index: usize) {
+        if let Some(mut child) = self.children[index].take() {
             child.kill().unwrap();
             child.wait().unwrap();
         }
     }
 
-    /// SIGSTOP, or SIGCONT.
-    pub(crate) fn signal(&self, place: usize, name: &str) {
-        let child = self.children[place].as_ref().unwrap();
+    /// Sends a signal such as `-STOP` or `-CONT` to a node.
+    pub(crate) fn signal(&self, index: usize, name: &str) {
+        let child = self.children[index].as_ref().unwrap();
         let sent = Command::new("kill").args([name, &child.id().to_string()]).status().unwrap();
         assert!(sent.success());
     }
 
-    pub(crate) fn client(&self, place: usize) -> Client {
-        Client::connect(self.ports[place]).unwrap()
+    pub(crate) fn client(&self, index: usize) -> Client {
+        Client::connect(self.ports[index]).unwrap()
     }
 
-    /// A client, if the node is there.
-    pub(crate) fn try_client(&self, place: usize) -> Option<Client> {
-        Client::connect(self.ports[place])
+    /// Connects to a node, or returns `None` if it is down.
+    pub(crate) fn try_client(&self, index: usize) -> Option<Client> {
+        Client::connect(self.ports[index])
     }
 
-    /// Which node leads, once all that run say the same, and none is in doubt: until then the first
-    /// election may need all of them.
+    /// Waits until all running nodes have finished recovery and agree on a leader. Before that, an
+    /// election may need every node.
     pub(crate) fn leader(&self) -> usize {
-        let running = |place: &usize| self.children[*place].is_some();
-        let places: Vec<usize> = (0..self.ports.len()).filter(running).collect();
+        let running = |index: &usize| self.children[*index].is_some();
+        let indexes: Vec<usize> = (0..self.ports.len()).filter(running).collect();
         let began = Instant::now();
-        let is_sure = |place: &usize| {
-            let client = self.try_client(*place);
+        let is_sure = |index: &usize| {
+            let client = self.try_client(*index);
             client.is_some_and(|mut client| {
                 client.ask("info replication").contains("recovery_status:normal")
             })
         };
-        while !places.iter().all(is_sure) {
-            assert!(began.elapsed() < PATIENCE, "a node is in recovery_status");
+        while !indexes.iter().all(is_sure) {
+            assert!(began.elapsed() < PATIENCE, "a node is still recovering");
             std::thread::sleep(Duration::from_millis(20));
         }
-        self.leader_among(&places)
+        self.leader_among(&indexes)
     }
 
-    /// Which of these leads, once all of them say the same.
-    pub(crate) fn leader_among(&self, places: &[usize]) -> usize {
+    /// Waits until the given nodes agree that one of them is the leader, and returns it.
+    pub(crate) fn leader_among(&self, indexes: &[usize]) -> usize {
         let began = Instant::now();
         loop {
-            let told: Vec<Option<usize>> = places.iter().map(|place| self.told(*place)).collect();
-            if let Some(Some(leader)) = told.first()
-                && places.contains(leader)
-                && told.iter().all(|other| other == &Some(*leader))
+            let views: Vec<Option<usize>> = indexes.iter().map(|index| self.leader_seen_by(*index)).collect();
+            if let Some(Some(leader)) = views.first()
+                && indexes.contains(leader)
+                && views.iter().all(|other| other == &Some(*leader))
             {
                 return *leader;
             }
-            assert!(began.elapsed() < PATIENCE, "no leader: {told:?}");
+            assert!(began.elapsed() < PATIENCE, "no leader: {views:?}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
-    /// Who leads, as a node says.
-    fn told(&self, place: usize) -> Option<usize> {
-        let text = Client::connect(self.ports[place])?.ask("info replication");
+    /// Returns the leader according to one node.
+    fn leader_seen_by(&self, index: usize) -> Option<usize> {
+        let text = Client::connect(self.ports[index])?.ask("info replication");
         let id = text.lines().find_map(|line| line.strip_prefix("leader_id:"))?;
         id.trim().parse::<usize>().ok()?.checked_sub(1)
     }
@@ -170,8 +171,8 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for place in 0..self.children.len() {
-            if let Some(child) = &mut self.children[place] {
+        for index in 0..self.children.len() {
+            if let Some(child) = &mut self.children[index] {
                 let _ = child.kill();
                 let _ = child.wait();
             }
@@ -180,12 +181,12 @@ impl Drop for Cluster {
 }
 
 impl Client {
-    /// Asks until the answer is this.
+    /// Repeats a command until the reply equals `expected`.
     pub(crate) fn await_answer(&mut self, line: &str, expected: &str) {
         await_answer(line, || Some(self.ask(line)), |answer| answer == expected);
     }
 
-    /// Asks until there is this in the answer.
+    /// Repeats a command until the reply contains `word`.
     pub(crate) fn await_word(&mut self, line: &str, word: &str) {
         await_answer(line, || Some(self.ask(line)), |answer| answer.contains(word));
     }

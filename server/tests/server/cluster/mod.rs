@@ -1,4 +1,4 @@
-//! Clusters of real nodes on loopback: formed, asked, and killed under their clients.
+//! Clusters of real processes on loopback, including leader failures under load.
 
 mod compression;
 mod formation;

@@ -1,18 +1,18 @@
-//! Reads on a follower after `READONLY`, on real processes: answered there while its state is proven to be
-//! young enough, and never beyond that.
+//! After `READONLY`, a follower serves reads locally only while its state is provably recent
+//! enough.
 
 use std::time::Instant;
 
 use super::harness::Cluster;
 use crate::common::process::PATIENCE;
 
-/// A node that follows.
+/// Returns a follower that is connected to the leader.
 fn follower(cluster: &Cluster) -> usize {
     let leader = cluster.leader();
-    let place = (0..3).find(|place| *place != leader).unwrap();
-    let mut client = cluster.client(place);
+    let index = (0..3).find(|index| *index != leader).unwrap();
+    let mut client = cluster.client(index);
     client.await_word("info replication", "master_link_status:up");
-    place
+    index
 }
 
 fn count_of(info: &str, name: &str) -> i64 {
@@ -20,8 +20,8 @@ fn count_of(info: &str, name: &str) -> i64 {
     line.and_then(|number| number.trim().parse().ok()).unwrap()
 }
 
-/// The answer to a forwarded write may be here before the write is: a read behind it in the pipeline waits for
-/// that, whatever a read before it was allowed.
+/// The reply to a forwarded write can arrive before the follower has applied it. A later read in
+/// the same pipeline must wait for the write.
 #[test]
 fn a_pipeline_on_a_follower_reads_what_it_wrote() {
     let cluster = Cluster::start(3);
@@ -37,18 +37,18 @@ fn a_pipeline_on_a_follower_reads_what_it_wrote() {
 }
 
 #[test]
-fn a_follower_answers_alone_within_the_bound_and_not_beyond_it() {
+fn a_follower_serves_stale_reads_only_within_the_bound() {
     let mut cluster = Cluster::start(3);
     let at = follower(&cluster);
     let mut strict = cluster.client(at);
     strict.await_answer("set colour blue", "OK");
     assert_eq!(strict.ask("get colour"), "blue");
-    assert_eq!(count_of(&strict.ask("info replication"), "stale_reads"), 0, "nobody has asked");
+    assert_eq!(count_of(&strict.ask("info replication"), "stale_reads"), 0, "no client sent READONLY");
 
-    // Long enough for a machine that stands still in between.
+    // This bound is long enough for a loaded machine.
     strict.ask("config set stale-read-max-ms 600000");
-    let told = strict.ask("config get stale-read-max-ms");
-    assert_eq!(told, "stale-read-max-ms 600000");
+    let setting = strict.ask("config get stale-read-max-ms");
+    assert_eq!(setting, "stale-read-max-ms 600000");
     let mut loose = cluster.client(at);
     assert_eq!(loose.ask("readonly"), "OK");
     loose.await_answer("get colour", "blue");
@@ -64,11 +64,11 @@ fn a_follower_answers_alone_within_the_bound_and_not_beyond_it() {
     assert_eq!(count_of(&info, "stale_read_max_ms"), 600_000);
     assert!(count_of(&strict.ask("info replication"), "staleness_ms") >= 0);
 
-    // Alone: as of now nothing can be said, and what was proven is young enough for who takes it.
-    (0..3).filter(|place| *place != at).for_each(|place| cluster.kill(place));
+    // Without a majority, linearizable reads fail but stale reads still work.
+    (0..3).filter(|index| *index != at).for_each(|index| cluster.kill(index));
     strict.await_word("get colour", "CLUSTERDOWN");
     assert_eq!(loose.ask("get colour"), "blue");
-    // It ends with the bound, and with the wish.
+    // Stale reads stop when the bound is exceeded or after `READWRITE`.
     strict.ask("config set stale-read-max-ms 1");
     assert!(loose.ask("get colour").contains("CLUSTERDOWN"));
     strict.ask("config set stale-read-max-ms 600000");

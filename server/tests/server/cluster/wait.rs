@@ -1,47 +1,47 @@
-//! How many nodes have a write, asked of any node: the answer is the leader's, and true.
+//! `WAIT` and `WAITAOF` on any node return the leader's count of replicas that have the write.
 
 use std::time::Instant;
 
 use super::harness::Cluster;
 
 #[test]
-fn any_node_says_how_many_others_have_what_its_client_wrote() {
+fn any_node_counts_the_replicas_that_have_a_write() {
     let mut cluster = Cluster::start(3);
-    for place in 0..3 {
-        let mut client = cluster.client(place);
+    for index in 0..3 {
+        let mut client = cluster.client(index);
         for round in 0..5 {
-            client.await_answer(&format!("set k{place} {round}"), "OK");
-            assert_eq!(client.ask("wait 2 0"), "2", "node {place}");
-            assert_eq!(client.ask("waitaof 1 2 0"), "1 2", "node {place}");
+            client.await_answer(&format!("set k{index} {round}"), "OK");
+            assert_eq!(client.ask("wait 2 0"), "2", "node {index}");
+            assert_eq!(client.ask("waitaof 1 2 0"), "1 2", "node {index}");
         }
     }
 
-    // A follower that stands still has nothing of what comes now: one is the truth, on both others.
+    // A paused follower gets no new writes, so both other nodes must report one replica.
     let leader = cluster.leader();
-    let followers: Vec<usize> = (0..3).filter(|place| *place != leader).collect();
+    let followers: Vec<usize> = (0..3).filter(|index| *index != leader).collect();
     let (asked, still) = (followers[0], followers[1]);
     cluster.signal(still, "-STOP");
-    for place in [asked, leader] {
-        let mut client = cluster.client(place);
+    for index in [asked, leader] {
+        let mut client = cluster.client(index);
         client.await_answer("set more 1", "OK");
-        assert_eq!(client.ask("wait 1 0"), "1", "node {place}");
+        assert_eq!(client.ask("wait 1 0"), "1", "node {index}");
         let began = Instant::now();
-        assert_eq!(client.ask("wait 2 300"), "1", "node {place}");
+        assert_eq!(client.ask("wait 2 300"), "1", "node {index}");
         assert!(began.elapsed().as_millis() >= 300);
-        assert_eq!(client.ask("waitaof 1 2 50"), "1 1", "node {place}");
+        assert_eq!(client.ask("waitaof 1 2 50"), "1 1", "node {index}");
     }
     cluster.signal(still, "-CONT");
     let mut client = cluster.client(asked);
     assert_eq!(client.ask("wait 2 0"), "2");
 
-    // Who was asked by a client that had written before the leader died asks the next one.
+    // After the leader fails, a follower asks the new leader about its client's earlier write.
     client.await_answer("set last 1", "OK");
     cluster.kill(leader);
     cluster.leader_among(&followers);
     assert_eq!(client.ask("wait 1 0"), "1");
 
-    // Nobody leads: that is said, and no number. On a loaded machine the one that is asked may have come to
-    // lead meanwhile; then it knows.
+    // Without a leader the reply is an error, not a count. On a loaded machine the queried node may
+    // win the election first, so retry.
     for _ in 0..100 {
         let leader = cluster.leader_among(&followers);
         let other = followers[usize::from(followers[0] == leader)];
@@ -56,5 +56,5 @@ fn any_node_says_how_many_others_have_what_its_client_wrote() {
         }
         assert_eq!(answer, "1");
     }
-    panic!("always another leads");
+    panic!("the queried node always won the election");
 }

@@ -1,23 +1,20 @@
-//! A directory of a test.
+//! A temporary data directory.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A directory that is removed at the end.
-pub(crate) struct Directory(pub(crate) PathBuf);
+use tempfile::TempDir;
+
+/// The path of a directory that does not exist yet, inside a parent that is removed on drop.
+pub(crate) struct Directory(pub(crate) PathBuf, TempDir);
 
 impl Directory {
-    /// A name that nobody else uses; nothing is made.
     pub(crate) fn new() -> Self {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("strandline-test-{}-{number}", std::process::id());
-        Self(std::env::temp_dir().join(name))
+        let parent = tempfile::tempdir().unwrap();
+        Self(parent.path().join("data"), parent)
     }
-}
 
-impl Drop for Directory {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
+    /// Returns the path of a file next to the directory.
+    pub(crate) fn sibling(&self, name: &str) -> PathBuf {
+        self.1.path().join(name)
     }
 }

@@ -1,4 +1,4 @@
-//! A node in a process of its own, and a client that speaks to it in lines.
+//! Starts a server process and talks to it with inline commands.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -6,13 +6,13 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// How long anything may take on a loaded machine.
+/// The timeout for any step, long enough for a loaded machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A port for a server that is killed and must get it again. It lies below those that the system gives to
-/// whoever asks for any, and belongs to no other test before this process ends.
+/// Reserves a port for a server that must get it again after a restart. The port is below the
+/// ephemeral range, and no other test takes it while this process runs.
 pub(crate) fn own_port() -> u16 {
-    /// What a test has is held by a UDP socket: the server's own are TCP.
+    /// A UDP socket marks a port as reserved without blocking the server's TCP socket.
     static HELD: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     let mut held = HELD.lock().unwrap();
     let start = std::process::id() as usize * 64 + held.len();
@@ -37,40 +37,41 @@ pub(crate) fn serve(prepare: impl FnOnce(&mut Command)) -> Child {
     let mut child = command.spawn().unwrap();
     let mut line = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    let mut said = child.stderr.take();
+    let mut log = child.stderr.take();
     if !line.starts_with("ready") {
-        let why = said.as_mut().map(std::io::read_to_string);
+        let why = log.as_mut().map(std::io::read_to_string);
         panic!("{line:?}: {why:?}");
     }
-    // Nothing waits for somebody who reads its log.
-    std::thread::spawn(move || said.map(|mut said| std::io::copy(&mut said, &mut std::io::sink())));
+    // Drain the log so that the server never blocks on it.
+    std::thread::spawn(move || log.map(|mut log| std::io::copy(&mut log, &mut std::io::sink())));
     child
 }
 
-/// A client that sends lines.
+/// A client that sends inline commands.
 pub(crate) struct Client(BufReader<TcpStream>);
 
 impl Client {
-    /// A connection, if the node is there.
+    /// Connects, or returns `None` if the server is down.
     pub(crate) fn connect(port: u16) -> Option<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         Some(Self(BufReader::new(stream)))
     }
 
-    /// The answer as text: arrays with blanks between, errors with the `-` before them.
+    /// Sends a command and returns the reply as text. Array items are joined with spaces, and
+    /// errors keep their leading `-`.
     pub(crate) fn ask(&mut self, line: &str) -> String {
         self.send(line);
         self.take().unwrap_or_else(|error| format!("(no answer: {error})"))
     }
 
-    /// Sends without waiting for the answer.
+    /// Sends a command without waiting for the reply.
     pub(crate) fn send(&mut self, line: &str) {
-        // If the node is gone, that shows when the answer is taken.
+        // If the server is down, reading the reply reports it.
         let _ = self.0.get_mut().write_all(format!("{line}\r\n").as_bytes());
     }
 
-    /// Takes the next answer.
+    /// Reads the next reply.
     pub(crate) fn take(&mut self) -> std::io::Result<String> {
         let mut line = String::new();
         if self.0.read_line(&mut line)? == 0 {
@@ -97,7 +98,7 @@ impl Client {
     }
 }
 
-/// Asks until the answer is as wanted, and returns it.
+/// Repeats `ask` until its reply satisfies `is_wanted`, and returns that reply.
 pub(crate) fn await_answer(
     line: &str,
     mut ask: impl FnMut() -> Option<String>,

@@ -1,54 +1,54 @@
-//! What is typed on a node, and how long it holds.
+//! The scope of `REPLICAOF ... DISCARD` and the cancellation of `FAILOVER`.
 
 use std::time::Duration;
 
 use super::harness::Process;
 use super::roles::{both_keys, follow};
 
-/// `DISCARD` was typed on an empty backup, which had nothing to discard: the leave was still there when the primary
-/// had lost its disk.
+/// `DISCARD` on an empty replica must not stay in effect and erase data after the primary later
+/// loses its disk.
 #[test]
-fn the_leave_to_discard_ends_when_nothing_has_to_be() {
+fn discard_expires_once_the_replica_has_synced() {
     let mut primary = Process::start(&[]);
-    let backup = Process::start(&[]);
+    let replica = Process::start(&[]);
     primary.ask("set first one");
     primary.ask("set second two");
-    assert_eq!(backup.ask(&format!("replicaof {} discard", primary.address())), "OK");
-    backup.await_answer("get second", "two");
+    assert_eq!(replica.ask(&format!("replicaof {} discard", primary.address())), "OK");
+    replica.await_answer("get second", "two");
     primary.kill();
     primary.wipe();
     primary.restart();
-    backup.await_answer("info replication", "master_link_refused:1");
-    both_keys(&backup);
+    replica.await_answer("info replication", "master_link_refused:1");
+    both_keys(&replica);
 }
 
-/// The leave was kept for a primary that was away, and held when that came back without its disk: all data was gone.
+/// `DISCARD` must not apply to a primary that was unreachable, because it may come back empty.
 #[test]
-fn nothing_is_discarded_for_who_was_away_when_that_was_typed() {
+fn discard_does_not_apply_to_an_unreachable_primary() {
     let mut primary = Process::start(&[]);
-    let backup = Process::start(&[]);
-    backup.ask("set first one");
-    backup.ask("set second two");
+    let replica = Process::start(&[]);
+    replica.ask("set first one");
+    replica.ask("set second two");
     primary.kill();
-    // The second time it was taken for an order that had been obeyed.
+    // Repeating the command must give the same warning.
     for _ in 0..2 {
-        let told = backup.ask(&format!("replicaof {} discard", primary.address()));
-        assert!(told.starts_with("OK This node follows as soon as it can; DISCARD does"), "{told}");
+        let reply = replica.ask(&format!("replicaof {} discard", primary.address()));
+        assert!(reply.starts_with("OK This node follows as soon as it can; DISCARD does"), "{reply}");
     }
     primary.wipe();
     primary.restart();
-    backup.await_answer("info replication", "master_link_refused:1");
-    both_keys(&backup);
+    replica.await_answer("info replication", "master_link_refused:1");
+    both_keys(&replica);
 }
 
-/// The gate stayed shut: nobody was left to open it.
+/// Killing the client that runs `FAILOVER` must not leave writes blocked.
 #[test]
-fn who_is_killed_while_he_hands_over_leaves_a_primary() {
+fn killing_the_failover_client_unblocks_writes() {
     let primary = Process::start(&[]);
     assert_eq!(primary.ask("set first one"), "OK");
-    // A backup that never has anything.
-    let mut backup = primary.client();
-    assert_eq!(backup.ask("follow from 1 1 1 1 0"), "FEED");
+    // A fake replica that never catches up.
+    let mut replica = primary.client();
+    assert_eq!(replica.ask("follow from 1 1 1 1 0"), "FEED");
     let mut operator = primary.client();
     let id = operator.ask("client id");
     operator.send("failover to 127.0.0.1 1 timeout 3600000");
@@ -58,15 +58,15 @@ fn who_is_killed_while_he_hands_over_leaves_a_primary() {
     both_keys(&primary);
 }
 
-/// The answer was that there was none, and writes were refused until the time was over.
+/// `FAILOVER ABORT` must unblock writes before the timeout.
 #[test]
 fn a_failover_can_be_aborted() {
     let primary = Process::start(&[]);
     assert_eq!(primary.ask("set first one"), "OK");
     assert_eq!(primary.ask("failover abort"), "-ERR No failover in progress.");
-    // A backup that never has anything.
-    let mut backup = primary.client();
-    assert_eq!(backup.ask("follow from 1 1 1 1 0"), "FEED");
+    // A fake replica that never catches up.
+    let mut replica = primary.client();
+    assert_eq!(replica.ask("follow from 1 1 1 1 0"), "FEED");
     let mut operator = primary.client();
     operator.send("failover to 127.0.0.1 1 timeout 3600000");
     primary.await_answer("info replication", "master_failover_state:waiting-for-sync");
@@ -75,32 +75,32 @@ fn a_failover_can_be_aborted() {
     both_keys(&primary);
 }
 
-/// A key had expired while its primary was dead. The backup tried to delete it without end; the primary did when it
-/// was back, and had an entry then that the promoted backup had not.
+/// A key expires while the primary is down. Neither node may log its deletion before a client
+/// writes, or their histories would diverge.
 #[test]
-fn what_has_expired_keeps_no_old_primary_from_following() {
+fn an_expired_key_does_not_make_the_old_primary_diverge() {
     let mut primary = Process::start(&[]);
-    let backup = Process::start(&[]);
-    assert_eq!(follow(&backup, &primary), "OK");
-    backup.await_link();
-    // Until it restarts.
+    let replica = Process::start(&[]);
+    assert_eq!(follow(&replica, &primary), "OK");
+    replica.await_link();
+    // This setting lasts until the restart.
     assert_eq!(primary.ask("config set active-expire no"), "OK");
     let mut client = primary.client();
     assert_eq!(client.ask("set keep 1"), "OK");
     assert_eq!(client.ask("set gone 1 px 1"), "OK");
     assert_eq!(client.ask("wait 1 60000"), "1");
     primary.kill();
-    // Time for housekeeping, here and below.
+    // This sleep and the next give active expiry time to run.
     std::thread::sleep(Duration::from_millis(300));
-    let stats = backup.ask("info stats");
+    let stats = replica.ask("info stats");
     assert!(stats.contains("expired_keys:0\r"), "{stats}");
-    assert_eq!(backup.ask("replicaof no one"), "OK");
+    assert_eq!(replica.ask("replicaof no one"), "OK");
     primary.restart();
     std::thread::sleep(Duration::from_millis(300));
-    assert_eq!(follow(&primary, &backup), "OK");
-    // The first write of a client begins it.
-    assert_eq!(backup.ask("set other 1"), "OK");
-    for node in [&backup, &primary] {
+    assert_eq!(follow(&primary, &replica), "OK");
+    // Active expiry starts after the first client write.
+    assert_eq!(replica.ask("set other 1"), "OK");
+    for node in [&replica, &primary] {
         node.await_answer("mget keep gone other", "1 (nil) 1");
         node.await_answer("dbsize", "2");
     }

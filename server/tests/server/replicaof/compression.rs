@@ -1,10 +1,11 @@
-//! A node whose log is compressed: killed with -9, started with and without it, and followed.
+//! A primary with a compressed log is killed, restarted with and without compression, and
+//! replicated.
 
 use super::harness::Process;
 
 const LZ4: [(&str, &str); 1] = [("STRANDLINE_LOG_COMPRESSION", "lz4")];
 
-/// Writes so many values of 10 KB, and reads them back.
+/// Writes `count` values of 10 KB and reads them back.
 fn fill(node: &Process, name: &str, count: usize) {
     let mut client = node.client();
     for number in 0..count {
@@ -24,7 +25,7 @@ fn value(name: &str, number: usize) -> String {
     format!("{name}-{number}-").repeat(10_000 / (name.len() + 4))
 }
 
-/// A figure of `INFO persistence`.
+/// Returns a numeric field of `INFO persistence`.
 fn figure(node: &Process, name: &str) -> u64 {
     let info = node.ask("info persistence");
     let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
@@ -32,7 +33,7 @@ fn figure(node: &Process, name: &str) -> u64 {
 }
 
 #[test]
-fn a_log_is_compressed_or_not_from_one_life_to_the_next() {
+fn compression_can_change_at_every_restart() {
     let mut primary = Process::start_with(&[], &LZ4);
     assert_eq!(primary.ask("config get log-compression"), "log-compression lz4");
     assert!(primary.ask("config set log-compression no").contains("immutable"));
@@ -45,7 +46,8 @@ fn a_log_is_compressed_or_not_from_one_life_to_the_next() {
     assert_eq!(primary.ask("debug digest"), digest);
     check(&primary, "first", 200);
 
-    // Without: what is compressed is read, and what comes now is not.
+    // With compression off, old compressed records are still read and new ones are stored
+    // uncompressed.
     primary.kill();
     primary.restart_with(&[]);
     assert_eq!(primary.ask("config get log-compression"), "log-compression no");
@@ -56,26 +58,26 @@ fn a_log_is_compressed_or_not_from_one_life_to_the_next() {
     primary.restart_with(&LZ4);
     fill(&primary, "third", 50);
 
-    // A backup is sent all of it, and is behind once more.
-    let mut backup = Process::start(&[]);
-    assert_eq!(backup.ask(&format!("replicaof {}", primary.address())), "OK");
-    backup.await_link();
-    // Not over another connection: it would have nothing to wait for.
+    // A replica receives the whole log, and later catches up after falling behind.
+    let mut replica = Process::start(&[]);
+    assert_eq!(replica.ask(&format!("replicaof {}", primary.address())), "OK");
+    replica.await_link();
+    // `WAIT` only covers the writes of its own connection.
     let mut client = primary.client();
     assert_eq!(client.ask("set last 1"), "OK");
     assert_eq!(client.ask("wait 1 60000"), "1");
-    assert_eq!(backup.ask("debug digest"), primary.ask("debug digest"));
-    backup.kill();
+    assert_eq!(replica.ask("debug digest"), primary.ask("debug digest"));
+    replica.kill();
     fill(&primary, "fourth", 100);
     primary.kill();
     primary.restart();
-    backup.restart_with(&LZ4);
-    backup.await_link();
+    replica.restart_with(&LZ4);
+    replica.await_link();
     let mut client = primary.client();
     assert_eq!(client.ask("set last 2"), "OK");
     assert_eq!(client.ask("wait 1 60000"), "1");
-    assert_eq!(backup.ask("debug digest"), primary.ask("debug digest"));
-    for node in [&mut primary, &mut backup] {
+    assert_eq!(replica.ask("debug digest"), primary.ask("debug digest"));
+    for node in [&mut primary, &mut replica] {
         node.kill();
         node.restart_with(&[]);
         for (name, count) in [("first", 200), ("second", 50), ("third", 50), ("fourth", 100)] {

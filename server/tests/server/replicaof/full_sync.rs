@@ -1,4 +1,4 @@
-//! A backup that the log does not reach back to.
+//! Full sync of a replica that needs entries which the primary has already trimmed.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -15,7 +15,7 @@ use super::harness::{Process, client_of};
 use crate::common::directory::Directory;
 use crate::common::process::Client;
 
-/// A node whose log is trimmed after a few hundred kilobytes.
+/// Starts a node whose log is trimmed after a few hundred kilobytes.
 fn short_log(dir: &Directory) -> Node {
     let mut config = Config::default();
     let settings = [("port", "0"), ("dir", dir.0.to_str().unwrap()), ("write-timeout-ms", "60000")];
@@ -47,48 +47,49 @@ fn first(client: &mut Client) -> u64 {
 }
 
 #[test]
-fn who_is_too_far_behind_gets_a_copy() {
+fn a_replica_that_is_too_far_behind_gets_a_full_sync() {
     let dir = Directory::new();
     let primary = short_log(&dir);
     let port = primary.addresses()[0].port();
     let mut client = client_of(port);
     fill(&mut client, "before");
     assert!(first(&mut client) > 1, "the log has been trimmed");
-    // One that is empty, one that has been emptied, and one that is told to discard.
+    // One replica is new, one was flushed, and one has data and uses `DISCARD`.
     let fresh = Process::start(&[]);
     let emptied = Process::start(&[]);
     emptied.ask("set own 1");
     emptied.ask("flushall");
-    let told = Process::start(&[]);
-    told.ask("set own 1");
+    let reply = Process::start(&[]);
+    reply.ask("set own 1");
     let order = format!("replicaof 127.0.0.1 {port}");
     assert_eq!(fresh.ask(&order), "OK");
     assert_eq!(emptied.ask(&order), "OK");
-    assert!(told.ask(&order).starts_with("-DIVERGED"));
-    assert_eq!(told.ask(&format!("{order} discard")), "OK");
-    let mut backups = [fresh, emptied, told];
-    for backup in &backups {
-        backup.await_link();
+    assert!(reply.ask(&order).starts_with("-DIVERGED"));
+    assert_eq!(reply.ask(&format!("{order} discard")), "OK");
+    let mut replicas = [fresh, emptied, reply];
+    for replica in &replicas {
+        replica.await_link();
     }
     assert_eq!(client.ask("set last one"), "OK");
     assert_eq!(client.ask("wait 3 60000"), "3");
-    for backup in &backups {
-        assert_eq!(backup.ask("dbsize"), "301");
-        assert_eq!(backup.ask("debug digest"), client.ask("debug digest"));
-        assert_eq!(backup.ask("get own"), "(nil)");
+    for replica in &replicas {
+        assert_eq!(replica.ask("dbsize"), "301");
+        assert_eq!(replica.ask("debug digest"), client.ask("debug digest"));
+        assert_eq!(replica.ask("get own"), "(nil)");
     }
-    // Away for a while: what it lacks is kept for it. It keeps what it took over.
-    let away = &mut backups[0];
+    // The primary retains the log for a replica that is down, and the replica keeps its synced
+    // data.
+    let away = &mut replicas[0];
     away.kill();
     let begins = first(&mut client);
     fill(&mut client, "meanwhile");
-    // It has 303 entries: the two that create keyspaces, 300, and the last one.
+    // The replica has 303 entries: two that create keyspaces, 300 values and the last write.
     let kept = first(&mut client);
-    assert!(kept <= begins.max(304), "{kept}: the log is kept for a backup that is away");
+    assert!(kept <= begins.max(304), "{kept}: the log is kept for a replica that is away");
     away.restart();
     assert_eq!(client.ask("wait 3 60000"), "3");
     assert_eq!(away.ask("debug digest"), client.ask("debug digest"));
-    // The primary restarts and remembers nobody; the backup was away meanwhile.
+    // The primary restarts while the replica is down, and so forgets to retain the log for it.
     away.kill();
     primary.finish().unwrap();
     let primary = short_log(&dir);
@@ -98,8 +99,8 @@ fn who_is_too_far_behind_gets_a_copy() {
     fill(&mut client, "after");
     assert!(first(&mut client) > 700);
     away.restart();
-    let told = away.ask(&format!("replicaof 127.0.0.1 {port}"));
-    assert_eq!(told, "OK", "its log is a prefix, though no entry of it is left there");
+    let reply = away.ask(&format!("replicaof 127.0.0.1 {port}"));
+    assert_eq!(reply, "OK", "its log is a prefix, though no entry of it is left there");
     away.await_link();
     assert_eq!(client.ask("wait 1 60000"), "1");
     assert_eq!(away.ask("debug digest"), client.ask("debug digest"));
@@ -109,9 +110,9 @@ fn who_is_too_far_behind_gets_a_copy() {
     primary.finish().unwrap();
 }
 
-/// A log that ended with the tables brought nothing to the readers: the node took itself for empty.
+/// A node whose log has no unflushed entries must not consider itself empty.
 #[test]
-fn who_has_everything_in_tables_has_data_after_a_restart() {
+fn a_fully_flushed_node_is_not_empty_after_a_restart() {
     let dir = Directory::new();
     let node = short_log(&dir);
     assert_eq!(client_of(node.addresses()[0].port()).ask("set own 1"), "OK");
@@ -127,24 +128,25 @@ fn who_has_everything_in_tables_has_data_after_a_restart() {
     node.finish().unwrap();
 }
 
-/// What was written while a copy travelled was gone when the backup asked for it, and another copy had to come.
+/// Writes made during a full sync must stay in the log, or the replica would need another full
+/// sync.
 #[test]
-fn the_log_behind_a_copy_is_kept_while_it_travels() {
+fn the_log_is_retained_during_a_full_sync() {
     let dir = Directory::new();
     let primary = short_log(&dir);
     let port = primary.addresses()[0].port();
     let mut client = client_of(port);
     fill(&mut client, "before");
-    let mut backup = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    backup.write_all(b"FOLLOW COPY 1 1\r\n").unwrap();
-    // The answer, a frame's header, and as of when the copy is.
+    let mut replica = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    replica.write_all(b"FOLLOW COPY 1 1\r\n").unwrap();
+    // Read the reply, a frame header and the index of the checkpoint.
     let mut bytes = [0; 7 + 12 + 8];
-    backup.read_exact(&mut bytes).unwrap();
+    replica.read_exact(&mut bytes).unwrap();
     assert!(bytes.starts_with(b"+COPY\r\n"));
     let index = u64::from_le_bytes(*bytes.last_chunk().unwrap());
     fill(&mut client, "meanwhile");
     let kept = first(&mut client);
     assert!(kept <= index + 1, "{kept}: the copy is as of {index}");
-    assert_eq!(client.ask("wait 1 1"), "0", "it is no backup yet");
+    assert_eq!(client.ask("wait 1 1"), "0", "it does not count as a replica yet");
     primary.finish().unwrap();
 }

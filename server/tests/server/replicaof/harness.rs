@@ -1,16 +1,16 @@
-//! Nodes in processes of their own, killed with -9 and started again in the same place.
+//! Standalone server processes that can be killed and restarted on the same port and directory.
 
 use std::process::Child;
 
 use crate::common::directory::Directory;
 use crate::common::process::{Client, await_answer, own_port, serve};
 
-/// A node that can die and come back.
+/// A restartable server process.
 pub(crate) struct Process {
     pub(crate) dir: Directory,
     pub(crate) port: u16,
     flags: Vec<String>,
-    /// Settings of its environment, by name.
+    /// Its environment variables.
     settings: Vec<(&'static str, &'static str)>,
     child: Option<Child>,
 }
@@ -21,7 +21,7 @@ impl Process {
         Self::start_with(flags, &[])
     }
 
-    /// The same with settings in its environment: names in capitals, as they are there.
+    /// Like `start`, with environment variables.
     pub(crate) fn start_with(flags: &[&str], settings: &[(&'static str, &'static str)]) -> Self {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let settings = settings.to_vec();
@@ -31,7 +31,7 @@ impl Process {
         process
     }
 
-    /// Starts it again.
+    /// Starts the process again.
     pub(crate) fn restart(&mut self) {
         self.child = Some(serve(|command| {
             command
@@ -43,7 +43,7 @@ impl Process {
         }));
     }
 
-    /// kill -9
+    /// Kills the process with SIGKILL.
     pub(crate) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().unwrap();
@@ -51,13 +51,13 @@ impl Process {
         }
     }
 
-    /// Starts it again with other settings.
+    /// Starts the process again with different environment variables.
     pub(crate) fn restart_with(&mut self, settings: &[(&'static str, &'static str)]) {
         self.settings = settings.to_vec();
         self.restart();
     }
 
-    /// Its disk is replaced by an empty one.
+    /// Deletes the data directory, as if the disk had been replaced.
     pub(crate) fn wipe(&self) {
         std::fs::remove_dir_all(&self.dir.0).unwrap();
     }
@@ -66,18 +66,18 @@ impl Process {
         client_of(self.port)
     }
 
-    /// One command over a connection of its own, as redis-cli does it.
+    /// Sends one command on a new connection, like redis-cli.
     pub(crate) fn ask(&self, line: &str) -> String {
         self.client().ask(line)
     }
 
-    /// Waits until the answer to `line` contains `expected`.
+    /// Waits until the reply to `line` contains `expected`.
     pub(crate) fn await_answer(&self, line: &str, expected: &str) -> String {
         let ask = || Some(authenticated(self.port)?.ask(line));
         await_answer(line, ask, |answer| answer.contains(expected))
     }
 
-    /// Waits until it follows.
+    /// Waits until the link to the primary is up.
     pub(crate) fn await_link(&self) {
         self.await_answer("info replication", "master_link_status:up");
     }
@@ -96,15 +96,15 @@ impl Drop for Process {
     }
 }
 
-/// A client of the node at this port, with the password of these tests.
+/// Connects to `port` and authenticates with the password of these tests.
 pub(crate) fn client_of(port: u16) -> Client {
     authenticated(port).unwrap()
 }
 
-/// The same, if the node is there.
+/// Like `client_of`, but returns `None` if the node is down.
 fn authenticated(port: u16) -> Option<Client> {
     let mut client = Client::connect(port)?;
-    // Without a password this is an error, and does no harm.
+    // The error from a node without a password is harmless.
     client.ask("auth tide");
     Some(client)
 }

@@ -1,4 +1,4 @@
-//! A link that is cut anywhere, and one that changes bits.
+//! Replication over a link that breaks or flips bits at arbitrary offsets.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -9,16 +9,16 @@ use super::harness::{Process, client_of};
 use crate::common::directory::Directory;
 use crate::common::process::{PATIENCE, await_answer, own_port, serve};
 
-/// What a proxy does to each connection, decided by its number.
+/// A proxy that injects one fault into each of its first connections.
 struct Proxy {
     port: u16,
-    /// Connections so far.
+    /// The number of connections so far.
     count: Arc<AtomicU64>,
 }
 
 impl Proxy {
-    /// In front of the node at `port`. The first `bad` connections are cut, or, every other one, have a
-    /// bit changed, after some bytes from the node; later ones are left alone.
+    /// Starts a proxy for the node at `port`. The first `bad` connections are alternately cut or
+    /// have one bit flipped in the node's output.
     fn start(port: u16, bad: u64) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let own = listener.local_addr().unwrap().port();
@@ -33,7 +33,7 @@ impl Proxy {
                 };
                 let up = (client.try_clone().unwrap(), node.try_clone().unwrap());
                 std::thread::spawn(move || carry(up.0, up.1, None));
-                // The greeting goes through: it is text, and not what is tried here.
+                // Leave the text handshake intact, because this test is about the binary stream.
                 let fault = (number < bad).then(|| (400 + number * 977, number % 2 == 1));
                 std::thread::spawn(move || carry(node, client, fault));
             }
@@ -42,7 +42,8 @@ impl Proxy {
     }
 }
 
-/// Carries bytes until an end closes. At the byte `fault.0` the link is cut, or a bit changes.
+/// Copies bytes until either side closes. At offset `fault.0` it flips a bit if `fault.1` is true,
+/// and otherwise cuts the link.
 fn carry(mut from: TcpStream, mut to: TcpStream, mut fault: Option<(u64, bool)>) {
     let mut bytes = [0; 4096];
     let mut carried = 0;
@@ -52,10 +53,10 @@ fn carry(mut from: TcpStream, mut to: TcpStream, mut fault: Option<(u64, bool)>)
         if let Some((at, changes)) = fault
             && at < end
         {
-            let place = usize::try_from(at - carried).unwrap();
+            let index = usize::try_from(at - carried).unwrap();
             match changes {
-                true => bytes[place] ^= 4,
-                false => kept = place,
+                true => bytes[index] ^= 4,
+                false => kept = index,
             }
             fault = None;
         }
@@ -69,12 +70,12 @@ fn carry(mut from: TcpStream, mut to: TcpStream, mut fault: Option<(u64, bool)>)
 }
 
 #[test]
-fn a_link_that_breaks_anywhere_brings_everything_in_order() {
+fn a_faulty_link_delivers_every_write_in_order() {
     const BAD: u64 = 12;
     let primary = Process::start(&[]);
-    let backup = Process::start(&[]);
+    let replica = Process::start(&[]);
     let proxy = Proxy::start(primary.port, BAD);
-    assert_eq!(backup.ask(&format!("replicaof 127.0.0.1 {}", proxy.port)), "OK");
+    assert_eq!(replica.ask(&format!("replicaof 127.0.0.1 {}", proxy.port)), "OK");
     let mut client = primary.client();
     let began = std::time::Instant::now();
     let mut written = 0;
@@ -85,16 +86,16 @@ fn a_link_that_breaks_anywhere_brings_everything_in_order() {
         written += 1;
         assert!(began.elapsed() < PATIENCE, "after {written} writes");
     }
-    // Bits may have changed in what the backup says, too: nothing was acknowledged that is not there.
-    backup.await_link();
+    // Despite the faults, the replica must have every write that it acknowledged.
+    replica.await_link();
     assert_eq!(client.ask("wait 1 60000"), "1");
-    assert_eq!(backup.ask("get count"), written.to_string());
-    assert_eq!(backup.ask("debug digest"), client.ask("debug digest"));
+    assert_eq!(replica.ask("get count"), written.to_string());
+    assert_eq!(replica.ask("debug digest"), client.ask("debug digest"));
 }
 
-/// A line of the log that could not be written ended the thread that said it: the backup never tried again.
+/// A failure to write a log line must not end the replication thread.
 #[test]
-fn a_log_that_nobody_reads_ends_no_thread() {
+fn a_closed_log_pipe_does_not_stop_replication() {
     let (dir, port, primary) = (Directory::new(), own_port(), own_port());
     let (reads, log) = std::io::pipe().unwrap();
     drop(reads);
@@ -106,7 +107,7 @@ fn a_log_that_nobody_reads_ends_no_thread() {
     assert!(client.ask(&format!("replicaof 127.0.0.1 {primary}")).starts_with("OK"));
     let link = "info replication";
     await_answer(link, || Some(client.ask(link)), |answer| answer.contains("refused"));
-    // Whatever is said about that has been said after some more tries.
+    // Allow a few more attempts, so that the failure has been logged.
     std::thread::sleep(std::time::Duration::from_millis(100));
     let listener = TcpListener::bind(("127.0.0.1", primary)).unwrap();
     listener.set_nonblocking(true).unwrap();

@@ -1,18 +1,19 @@
-//! A primary and its backups, in real processes: typed as users type it, killed with -9.
+//! Promotion, failover and restarts of a primary and its replicas.
 
 use super::harness::{Process, client_of};
 
-pub(super) fn follow(backup: &Process, primary: &Process) -> String {
-    backup.ask(&format!("replicaof {}", primary.address()))
+pub(super) fn follow(replica: &Process, primary: &Process) -> String {
+    replica.ask(&format!("replicaof {}", primary.address()))
 }
 
 pub(super) fn both_keys(node: &Process) {
     assert_eq!(node.ask("mget first second"), "one two");
 }
 
-/// Practice 2: with a password, all killed and started again in every order. Redis loses both keys.
+/// Kills three password-protected nodes and restarts them in every order. Redis without persistence
+/// loses both keys here.
 #[test]
-fn both_keys_are_everywhere_whatever_the_order() {
+fn data_survives_restarts_in_every_order() {
     let password = ["--requirepass", "tide"];
     let mut nodes: Vec<Process> = vec![Process::start(&password), Process::start(&password)];
     let port = nodes[0].port.to_string();
@@ -28,17 +29,18 @@ fn both_keys_are_everywhere_whatever_the_order() {
     assert_eq!(client.ask("wait 2 60000"), "2");
     for node in &nodes[1..] {
         both_keys(node);
-        assert!(node.ask("set third three").starts_with("-READONLY"), "a backup takes no writes");
+        assert!(node.ask("set third three").starts_with("-READONLY"), "a replica takes no writes");
     }
     for (round, order) in
         [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]].iter().enumerate()
     {
         nodes.iter_mut().for_each(Process::kill);
-        for place in order {
-            nodes[*place].restart();
-            both_keys(&nodes[*place]);
+        for index in order {
+            nodes[*index].restart();
+            both_keys(&nodes[*index]);
         }
-        // And the backups still follow: what was typed, and the password, are kept.
+        // The replicas still follow, because the `REPLICAOF` command and the password are
+        // persisted.
         let mut client = nodes[0].client();
         assert_eq!(client.ask(&format!("set round {round}")), "OK");
         assert_eq!(client.ask("wait 2 60000"), "2");
@@ -49,97 +51,97 @@ fn both_keys_are_everywhere_whatever_the_order() {
     }
 }
 
-/// A primary that lost its disk is no source: not for the backup that followed it, and not when it
-/// has been written to since.
+/// A replica with data must not sync from a primary that lost its disk, even after that primary has
+/// accepted new writes.
 #[test]
-fn who_comes_back_empty_is_followed_by_nobody_who_has_data() {
+fn a_replica_with_data_does_not_follow_a_wiped_primary() {
     let mut primary = Process::start(&[]);
-    let backup = Process::start(&[]);
+    let replica = Process::start(&[]);
     primary.ask("set first one");
     primary.ask("set second two");
-    assert_eq!(follow(&backup, &primary), "OK");
-    backup.await_link();
-    backup.await_answer("get second", "two");
+    assert_eq!(follow(&replica, &primary), "OK");
+    replica.await_link();
+    replica.await_answer("get second", "two");
     primary.kill();
-    backup.await_answer("info replication", "cannot be reached");
-    both_keys(&backup);
+    replica.await_answer("info replication", "cannot be reached");
+    both_keys(&replica);
     primary.wipe();
     primary.restart();
-    let why = backup.await_answer("info replication", "master_link_refused:1");
+    let why = replica.await_answer("info replication", "master_link_refused:1");
     assert!(why.contains("is empty and this one has data"), "{why}");
     assert!(why.contains("REPLICAOF NO ONE") && why.contains("DISCARD"), "{why}");
-    both_keys(&backup);
+    both_keys(&replica);
     primary.ask("set other thing");
-    backup.await_answer("info replication", "another history");
-    both_keys(&backup);
-    // The way out that keeps the data. The old primary has a key that the new one has not.
-    assert_eq!(backup.ask("replicaof no one"), "OK");
-    let refused = follow(&primary, &backup);
+    replica.await_answer("info replication", "another history");
+    both_keys(&replica);
+    // Promoting the replica keeps the data. The old primary has a key that the new one lacks.
+    assert_eq!(replica.ask("replicaof no one"), "OK");
+    let refused = follow(&primary, &replica);
     assert!(refused.starts_with("-DIVERGED"), "{refused}");
-    assert_eq!(primary.ask("set still writable"), "OK", "a refused order changes nothing");
-    let told = primary.ask(&format!("replicaof {} discard", backup.address()));
-    assert_eq!(told, "OK");
+    assert_eq!(primary.ask("set still writable"), "OK", "a refused command changes nothing");
+    let reply = primary.ask(&format!("replicaof {} discard", replica.address()));
+    assert_eq!(reply, "OK");
     primary.await_answer("mget first second", "one two");
     primary.await_link();
     assert_eq!(primary.ask("dbsize"), "2");
-    assert_eq!(backup.ask("set third three"), "OK");
+    assert_eq!(replica.ask("set third three"), "OK");
     primary.await_answer("get third", "three");
 }
 
-/// A promoted backup and its old primary: whoever wrote nothing since follows the other without a
-/// word; whoever did is refused until it is told to discard.
+/// After a promotion, a node without new writes can follow the other. A node with new writes is
+/// refused until the command has `DISCARD`.
 #[test]
-fn a_fork_is_never_merged_in_silence() {
+fn diverged_histories_are_never_merged_silently() {
     let mut primary = Process::start(&[]);
-    let backup = Process::start(&[]);
+    let replica = Process::start(&[]);
     primary.ask("set first one");
     primary.ask("set second two");
-    assert_eq!(follow(&backup, &primary), "OK");
-    backup.await_answer("get second", "two");
-    assert!(follow(&primary, &backup).starts_with("-ERR the node at"), "no circles");
+    assert_eq!(follow(&replica, &primary), "OK");
+    replica.await_answer("get second", "two");
+    assert!(follow(&primary, &replica).starts_with("-ERR the node at"), "no circles");
     assert!(follow(&primary, &primary).contains("cannot follow itself"));
     primary.kill();
-    assert_eq!(backup.ask("slaveof no one"), "OK");
-    assert_eq!(backup.ask("set third three"), "OK");
+    assert_eq!(replica.ask("slaveof no one"), "OK");
+    assert_eq!(replica.ask("set third three"), "OK");
     primary.restart();
-    assert_eq!(follow(&primary, &backup), "OK", "its log is a prefix of the other's");
+    assert_eq!(follow(&primary, &replica), "OK", "its log is a prefix of the other's");
     primary.await_answer("get third", "three");
     both_keys(&primary);
-    // Now both go on alone.
+    // Now both nodes accept writes independently.
     assert_eq!(primary.ask("replicaof no one"), "OK");
     primary.ask("set fork left");
-    backup.ask("set fork right");
-    let refused = follow(&primary, &backup);
+    replica.ask("set fork right");
+    let refused = follow(&primary, &replica);
     assert!(refused.starts_with("-DIVERGED this node has entries"), "{refused}");
     assert_eq!(primary.ask("get fork"), "left");
-    primary.ask(&format!("replicaof {} DISCARD", backup.address()));
+    primary.ask(&format!("replicaof {} DISCARD", replica.address()));
     primary.await_answer("get fork", "right");
     both_keys(&primary);
-    both_keys(&backup);
+    both_keys(&replica);
 }
 
-/// A backup was promoted, wrote nothing, and followed again: what it got from then on it took for its own, and it was refused at
-/// the next connection. Found by reading.
+/// A replica that was promoted, wrote nothing and followed again must not treat replicated entries
+/// as its own.
 #[test]
-fn who_has_led_for_a_moment_follows_again() {
+fn a_briefly_promoted_replica_follows_again() {
     let primary = Process::start(&[]);
-    let mut backup = Process::start(&[]);
+    let mut replica = Process::start(&[]);
     primary.ask("set first one");
-    assert_eq!(follow(&backup, &primary), "OK");
-    backup.await_answer("get first", "one");
-    assert_eq!(backup.ask("replicaof no one"), "OK");
-    assert_eq!(follow(&backup, &primary), "OK");
+    assert_eq!(follow(&replica, &primary), "OK");
+    replica.await_answer("get first", "one");
+    assert_eq!(replica.ask("replicaof no one"), "OK");
+    assert_eq!(follow(&replica, &primary), "OK");
     primary.ask("set second two");
-    backup.await_answer("get second", "two");
-    backup.kill();
-    backup.restart();
+    replica.await_answer("get second", "two");
+    replica.kill();
+    replica.restart();
     primary.ask("set third three");
-    backup.await_answer("get third", "three");
+    replica.await_answer("get third", "three");
 }
 
-/// Chains: a backup feeds another, and goes on when it is promoted.
+/// A replica can feed another replica, and continues to do so after a promotion.
 #[test]
-fn a_backup_can_be_followed() {
+fn a_replica_can_be_followed() {
     let first = Process::start(&[]);
     let (middle, last) = (Process::start(&[]), Process::start(&[]));
     assert_eq!(follow(&middle, &first), "OK");
@@ -156,15 +158,16 @@ fn a_backup_can_be_followed() {
     assert!(middle.ask("role").starts_with("master 4 127.0.0.1"), "{}", middle.ask("role"));
 }
 
-/// A planned change of sides under load: every acknowledged write is on both, and both go on.
+/// After a planned failover under load, all nodes have every acknowledged write and keep
+/// replicating.
 #[test]
-fn the_lead_is_handed_over_without_loss() {
+fn failover_under_load_loses_nothing() {
     let password = ["--requirepass", "tide", "--masterauth", "tide"];
     let nodes = [(); 3].map(|()| Process::start(&password));
     assert!(nodes[0].ask("failover").starts_with("-ERR FAILOVER requires"));
-    for backup in &nodes[1..] {
-        assert_eq!(follow(backup, &nodes[0]), "OK");
-        backup.await_link();
+    for replica in &nodes[1..] {
+        assert_eq!(follow(replica, &nodes[0]), "OK");
+        replica.await_link();
     }
     assert!(nodes[0].ask("failover to localhost 1").contains("is not a replica"));
     assert!(nodes[1].ask("failover").contains("not valid when server is a replica"));
@@ -188,26 +191,26 @@ fn the_lead_is_handed_over_without_loss() {
     assert!(nodes[1].ask("role").starts_with("master"));
     assert_eq!(nodes[1].ask("dbsize"), count.to_string());
     assert_eq!(nodes[1].ask("set after 1"), "OK");
-    // The old primary follows, and the other backup follows it.
+    // The old primary follows the new one, and the other replica still follows the old primary.
     for node in &nodes {
         node.await_answer("get after", "1");
         assert_eq!(node.ask("dbsize"), (count + 1).to_string());
         assert_eq!(node.ask("debug digest"), nodes[1].ask("debug digest"));
     }
-    // A backup that does not catch up in time changes nothing.
+    // An invalid timeout changes nothing, and a second failover moves the role back.
     assert_eq!(nodes[1].ask("failover timeout 0"), "-ERR FAILOVER timeout must be greater than 0");
     assert_eq!(nodes[1].ask("failover"), "OK");
     assert!(nodes[0].ask("role").starts_with("master"));
     assert_eq!(nodes[0].ask("set back 1"), "OK");
 }
 
-/// Writes are refused, or none is lost: never taken behind a node's back while it changes sides.
+/// Every write acknowledged before a kill is on both nodes after the restart.
 #[test]
 fn nothing_acknowledged_is_lost_when_a_loaded_primary_is_killed() {
     let mut primary = Process::start(&[]);
-    let backup = Process::start(&[]);
-    assert_eq!(follow(&backup, &primary), "OK");
-    backup.await_link();
+    let replica = Process::start(&[]);
+    assert_eq!(follow(&replica, &primary), "OK");
+    replica.await_link();
     for round in 0..3 {
         let port = primary.port;
         let writers: Vec<_> = (0..4)
@@ -229,7 +232,7 @@ fn nothing_acknowledged_is_lost_when_a_loaded_primary_is_killed() {
         primary.restart();
         assert_eq!(primary.ask("set last round"), "OK");
         assert_eq!(primary.ask("wait 1 60000"), "1");
-        for node in [&primary, &backup] {
+        for node in [&primary, &replica] {
             let mut client = node.client();
             for (writer, count) in &counts {
                 assert!(*count > 0);
@@ -239,15 +242,14 @@ fn nothing_acknowledged_is_lost_when_a_loaded_primary_is_killed() {
                 }
             }
         }
-        assert_eq!(primary.ask("dbsize"), backup.ask("dbsize"));
-        assert_eq!(primary.ask("debug digest"), backup.ask("debug digest"));
+        assert_eq!(primary.ask("dbsize"), replica.ask("dbsize"));
+        assert_eq!(primary.ask("debug digest"), replica.ask("debug digest"));
     }
 }
 
-/// Under load a primary is told to follow the backup that was promoted: every write that it has
-/// acknowledged is there, or it refuses to follow.
+/// `REPLICAOF` on a loaded primary either keeps every acknowledged write or is refused.
 #[test]
-fn changing_sides_under_load_discards_nothing() {
+fn demotion_under_load_discards_nothing() {
     let primary = Process::start(&[]);
     let other = Process::start(&[]);
     let port = primary.port;
@@ -263,47 +265,47 @@ fn changing_sides_under_load_discards_nothing() {
         }
     });
     std::thread::sleep(std::time::Duration::from_millis(200));
-    // An empty primary is no source.
+    // A node with data does not follow an empty primary.
     assert!(follow(&primary, &other).starts_with("-DIVERGED"));
     std::thread::sleep(std::time::Duration::from_millis(100));
-    // To somebody who is not there it goes over at once: writes end, nothing is discarded.
-    let told = primary.ask("replicaof 127.0.0.1 1");
+    // An unreachable primary is accepted immediately. Writes stop, and nothing is discarded.
+    let reply = primary.ask("replicaof 127.0.0.1 1");
     let (count, answer) = writer.join().unwrap();
     assert!(answer.starts_with("-READONLY"), "{answer}");
-    assert!(told.starts_with("OK This node follows as soon as it can"), "{told}");
+    assert!(reply.starts_with("OK This node follows as soon as it can"), "{reply}");
     assert_eq!(primary.ask("dbsize"), count.to_string());
     assert_eq!(primary.ask("replicaof no one"), "OK");
     assert_eq!(primary.ask("set one more"), "OK");
 }
 
-/// Settings that refuse: too few backups, no primary, another password.
+/// Covers `min-replicas-to-write`, a wrong `masterauth` and `replica-serve-stale-data`.
 #[test]
-fn settings_refuse_before_anything_is_done() {
+fn replication_settings_refuse_commands_without_side_effects() {
     let mut primary = Process::start(&["--requirepass", "tide"]);
-    let backup = Process::start(&[]);
+    let replica = Process::start(&[]);
     assert_eq!(primary.ask("config set min-replicas-to-write 1"), "OK");
     let refused = primary.ask("set first one");
     assert!(refused.starts_with("-NOREPLICAS"), "{refused}");
     // The password is missing, then wrong, then right.
-    let told = follow(&backup, &primary);
-    assert!(told.contains("CONFIG SET masterauth"), "{told}");
-    backup.await_answer("info replication", "does not take the password");
-    assert_eq!(backup.ask("config set masterauth ebb"), "OK");
-    backup.await_answer("info replication", "WRONGPASS");
-    assert_eq!(backup.ask("config set masterauth tide"), "OK");
-    backup.await_link();
+    let reply = follow(&replica, &primary);
+    assert!(reply.contains("CONFIG SET masterauth"), "{reply}");
+    replica.await_answer("info replication", "does not take the password");
+    assert_eq!(replica.ask("config set masterauth ebb"), "OK");
+    replica.await_answer("info replication", "WRONGPASS");
+    assert_eq!(replica.ask("config set masterauth tide"), "OK");
+    replica.await_link();
     let mut client = primary.client();
     while client.ask("set first one") != "OK" {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     assert_eq!(client.ask("wait 1 60000"), "1");
-    assert_eq!(backup.ask("config set replica-serve-stale-data no"), "OK");
-    assert_eq!(backup.ask("get first"), "one");
+    assert_eq!(replica.ask("config set replica-serve-stale-data no"), "OK");
+    assert_eq!(replica.ask("get first"), "one");
     primary.kill();
-    backup.await_answer("get first", "MASTERDOWN");
-    assert_eq!(backup.ask("config set slave-serve-stale-data yes"), "OK");
-    assert_eq!(backup.ask("get first"), "one");
-    let shown = backup.ask("config get replicaof");
+    replica.await_answer("get first", "MASTERDOWN");
+    assert_eq!(replica.ask("config set slave-serve-stale-data yes"), "OK");
+    assert_eq!(replica.ask("get first"), "one");
+    let shown = replica.ask("config get replicaof");
     assert_eq!(shown, format!("replicaof {}", primary.address()));
-    assert!(backup.ask("config set slaveof no\\ one").starts_with("-ERR"));
+    assert!(replica.ask("config set slaveof no\\ one").starts_with("-ERR"));
 }

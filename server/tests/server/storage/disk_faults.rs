@@ -1,4 +1,4 @@
-//! A node on a simulated disk that fills up, fails and stalls: what clients are told.
+//! The replies that clients get when a simulated disk fills up, fails or stalls.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -27,7 +27,7 @@ fn node_with(disk: Arc<dyn Disk>, settings: &[(&str, &str)]) -> Node {
 
 fn config(settings: &[(&str, &str)]) -> Config {
     let mut config = Config::default();
-    // One thread for all sessions: who blocks it is seen by the others.
+    // With one connection thread, anything that blocks it affects every client.
     let all = [("port", "0"), ("dir", "/node"), ("io-threads", "1")];
     for (name, value) in all.iter().chain(settings) {
         config.set(name, value, Origin::Command).unwrap();
@@ -35,23 +35,23 @@ fn config(settings: &[(&str, &str)]) -> Config {
     config
 }
 
-/// A disk whose durable writes wait while the gate is shut.
+/// A disk whose durable writes block while `stalled` is true.
 #[derive(Debug)]
 struct StallingDisk {
     inner: Arc<SimulatedDisk>,
-    shut: Arc<(Mutex<bool>, Condvar)>,
+    stalled: Arc<(Mutex<bool>, Condvar)>,
 }
 
 #[derive(Debug)]
 struct StallingQueue {
     inner: Box<dyn WriteQueue>,
-    shut: Arc<(Mutex<bool>, Condvar)>,
+    stalled: Arc<(Mutex<bool>, Condvar)>,
 }
 
 impl WriteQueue for StallingQueue {
     fn submit(&self, write: DurableWrite) -> Submitted {
-        let shut = self.shut.0.lock().unwrap();
-        drop(self.shut.1.wait_while(shut, |shut| *shut).unwrap());
+        let stalled = self.stalled.0.lock().unwrap();
+        drop(self.stalled.1.wait_while(stalled, |stalled| *stalled).unwrap());
         self.inner.submit(write)
     }
     fn complete(&self) -> Vec<Completion> {
@@ -92,7 +92,7 @@ impl Disk for StallingDisk {
     }
     fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {
         let inner = self.inner.write_queue()?;
-        Ok(Box::new(StallingQueue { inner, shut: self.shut.clone() }))
+        Ok(Box::new(StallingQueue { inner, stalled: self.stalled.clone() }))
     }
     fn event_queue(&self) -> Result<Box<dyn WriteQueue>> {
         Ok(Box::new(WriterThreads::new(self.write_queue()?, 2, Path::new("/"))?))
@@ -127,8 +127,8 @@ impl Client {
     }
 }
 
-/// Goal: once the log has failed, every write that was proposed is answered as unknown, later ones are
-/// refused in a word that says they were not written, and reads go on.
+/// After the log fails, writes in flight get `UNKNOWN`, later writes get `MISCONF`, and reads still
+/// work.
 #[test]
 fn a_failed_log_answers_everything_and_serves_reads() {
     let disk = SimulatedDisk::new(1);
@@ -146,27 +146,27 @@ fn a_failed_log_answers_everything_and_serves_reads() {
     assert_eq!(client.ask("get a"), "$1");
     assert_eq!(client.line(), "1");
     assert_eq!(client.ask("ping"), "+PONG");
-    // Not everything could be made durable, and the node says so.
+    // The node reports that it could not make everything durable.
     assert!(node.finish().is_err());
 }
 
-/// Goal: a write that takes too long is answered as unknown and its late answer goes to nobody else.
+/// A write that times out gets `UNKNOWN`, and its late reply is not delivered to another request.
 #[test]
-fn a_stalled_disk_makes_outcomes_unknown_and_nothing_is_mixed_up() {
-    let shut = Arc::new((Mutex::new(false), Condvar::new()));
-    let disk = StallingDisk { inner: SimulatedDisk::new(2), shut: shut.clone() };
+fn a_stalled_write_is_unknown_and_its_late_reply_is_dropped() {
+    let stalled = Arc::new((Mutex::new(false), Condvar::new()));
+    let disk = StallingDisk { inner: SimulatedDisk::new(2), stalled: stalled.clone() };
     let node = node(Arc::new(disk), "200");
     let mut client = Client::new(&node);
-    // On a loaded machine the first write of all may take longer than is allowed here.
+    // On a loaded machine the first write may exceed the short timeout.
     while client.ask("set a 1") != "+OK" {}
-    *shut.0.lock().unwrap() = true;
+    *stalled.0.lock().unwrap() = true;
     client.send("incr a\r\nincr a\r\nget a\r\n");
     assert!(client.line().starts_with("-UNKNOWN "));
     assert!(client.line().starts_with("-UNKNOWN "));
     assert_eq!((client.line().as_str(), client.line().as_str()), ("$1", "1"));
-    *shut.0.lock().unwrap() = false;
-    shut.1.notify_all();
-    // The server answers again, in order; the late answers of the first two are not among these.
+    *stalled.0.lock().unwrap() = false;
+    stalled.1.notify_all();
+    // The server replies in order again, without the late replies to the two increments.
     let line = loop {
         let line = client.ask("append log x");
         if !line.starts_with("-UNKNOWN ") && !line.starts_with("-THROTTLED ") {
@@ -179,13 +179,12 @@ fn a_stalled_disk_makes_outcomes_unknown_and_nothing_is_mixed_up() {
     node.finish().unwrap();
 }
 
-/// Goal: while the disk hangs nobody waits for it but who writes. What was appended filled the log's memory, and the next append
-/// waited for the disk in the thread of all sessions.
+/// When the log's buffer is full, the next append must not block the connection thread.
 #[test]
-fn a_disk_that_hangs_takes_no_thread_with_it() {
-    let shut = Arc::new((Mutex::new(false), Condvar::new()));
+fn a_hung_disk_does_not_block_the_connection_thread() {
+    let stalled = Arc::new((Mutex::new(false), Condvar::new()));
     let disk: Arc<dyn Disk> =
-        Arc::new(StallingDisk { inner: SimulatedDisk::new(5), shut: shut.clone() });
+        Arc::new(StallingDisk { inner: SimulatedDisk::new(5), stalled: stalled.clone() });
     let mut options = DbOptions::default();
     options.wal.group_size_max = 64 << 10;
     options.wal.pending_size_max = 64 << 10;
@@ -193,7 +192,7 @@ fn a_disk_that_hangs_takes_no_thread_with_it() {
     let node = start_with(config(&[("write-timeout-ms", "100")]), open).unwrap();
     let [mut writer, mut other] = [(); 2].map(|()| Client::new(&node));
     while writer.ask("set a 1") != "+OK" {}
-    *shut.0.lock().unwrap() = true;
+    *stalled.0.lock().unwrap() = true;
     let value = "v".repeat(20 << 10);
     let mut refused = 0;
     for _ in 0..10 {
@@ -203,73 +202,73 @@ fn a_disk_that_hangs_takes_no_thread_with_it() {
         assert_eq!(other.ask("ping"), "+PONG");
     }
     assert!(refused >= 8, "{refused} of ten");
-    *shut.0.lock().unwrap() = false;
-    shut.1.notify_all();
+    *stalled.0.lock().unwrap() = false;
+    stalled.1.notify_all();
     while writer.ask("set a 2") != "+OK" {}
     node.finish().unwrap();
 }
 
-/// Goal: who waits for other nodes keeps no old state alive. All that was written since stayed on the disk, for as long as a client
-/// waited for a replica that did not come.
+/// A client blocked in `WAIT` must not hold a view, which would keep obsolete data on disk.
 #[test]
-fn a_client_that_waits_holds_nothing() {
+fn a_waiting_client_holds_no_view() {
     let node = node(SimulatedDisk::new(6), "60000");
     let [mut waits, mut writes] = [(); 2].map(|()| Client::new(&node));
     assert_eq!(writes.ask("set a 0"), "+OK");
     waits.send("dbsize\r\nwait 1 0\r\n");
     assert_eq!(waits.line(), ":1");
-    // By now the one thread that there is has come to the wait.
+    // After this write, the only connection thread has reached the `WAIT`.
     assert_eq!(writes.ask("set a 1"), "+OK");
     assert_eq!(node.server().store.db().stats().0.views, 0);
     drop(waits);
     node.finish().unwrap();
 }
 
-/// Goal: writes of unknown outcome keep their room, and who finds none is told so instead of waiting for ever.
+/// Writes with an unknown outcome still count against the in-flight limit. A write that does not
+/// fit is refused instead of waiting forever.
 #[test]
-fn a_write_that_finds_no_room_is_refused() {
-    let shut = Arc::new((Mutex::new(false), Condvar::new()));
-    let disk = StallingDisk { inner: SimulatedDisk::new(4), shut: shut.clone() };
+fn a_write_over_the_in_flight_limit_is_refused() {
+    let stalled = Arc::new((Mutex::new(false), Condvar::new()));
+    let disk = StallingDisk { inner: SimulatedDisk::new(4), stalled: stalled.clone() };
     let settings = [("write-timeout-ms", "200"), ("in-flight-bytes-max", "1024")];
     let node = node_with(Arc::new(disk), &settings);
     let (mut first, mut second) = (Client::new(&node), Client::new(&node));
     while first.ask("set a 1") != "+OK" {}
-    *shut.0.lock().unwrap() = true;
+    *stalled.0.lock().unwrap() = true;
     let line = first.ask("set a 2");
     assert!(line.starts_with("-UNKNOWN "), "{line}");
     let line = second.ask("set b 1");
     assert!(line.starts_with("-THROTTLED ") && line.ends_with("nothing was done"), "{line}");
-    *shut.0.lock().unwrap() = false;
-    shut.1.notify_all();
+    *stalled.0.lock().unwrap() = false;
+    stalled.1.notify_all();
     while second.ask("set c 1") != "+OK" {}
-    assert_eq!(second.ask("exists a b"), ":1", "what was refused was not done");
+    assert_eq!(second.ask("exists a b"), ":1", "the refused write was not applied");
     node.finish().unwrap();
 }
 
-/// Goal: a write at level memory behind one that waits for the disk waits for it as well, and no other session
-/// with it. It blocked the thread that was to hear of the disk.
+/// A `memory` write queued behind a `disk` write has to wait, but must not block the thread that
+/// handles disk completions.
 #[test]
-fn a_write_from_memory_behind_one_from_disk_blocks_nobody_else() {
-    let shut = Arc::new((Mutex::new(false), Condvar::new()));
-    let disk = StallingDisk { inner: SimulatedDisk::new(4), shut: shut.clone() };
+fn a_memory_write_behind_a_disk_write_blocks_no_other_client() {
+    let stalled = Arc::new((Mutex::new(false), Condvar::new()));
+    let disk = StallingDisk { inner: SimulatedDisk::new(4), stalled: stalled.clone() };
     let node = node(Arc::new(disk), "60000");
     let [mut first, mut second, mut third] = [(); 3].map(|()| Client::new(&node));
     assert_eq!(first.ask("set a 1"), "+OK");
-    *shut.0.lock().unwrap() = true;
+    *stalled.0.lock().unwrap() = true;
     first.send("incr a\r\n");
-    assert_eq!(second.ask("config set appendfsync everysec"), "+OK");
+    assert_eq!(second.ask("config set durability memory"), "+OK");
     second.send("set b 1\r\n");
     for _ in 0..3 {
         assert_eq!(third.ask("ping"), "+PONG");
     }
-    *shut.0.lock().unwrap() = false;
-    shut.1.notify_all();
+    *stalled.0.lock().unwrap() = false;
+    stalled.1.notify_all();
     assert_eq!((first.line().as_str(), second.line().as_str()), (":2", "+OK"));
     node.finish().unwrap();
 }
 
-/// Goal: a full disk refuses writes before they are proposed, reads go on, and writes resume by
-/// themselves.
+/// A full disk refuses writes before they are logged. Reads still work, and writes resume when
+/// there is space.
 #[test]
 fn a_full_disk_refuses_and_recovers() {
     let disk = SimulatedDisk::new(3);
@@ -289,7 +288,7 @@ fn a_full_disk_refuses_and_recovers() {
             break line;
         }
         acknowledged += 1;
-        assert!(acknowledged < 200, "the disk is full: the spare segments are finite");
+        assert!(acknowledged < 200, "the disk is full: the preallocated segments must run out");
     };
     assert!(refused.starts_with("-MISCONF "), "{refused}");
     assert_eq!(client.ask("get a"), "$1");
@@ -302,7 +301,8 @@ fn a_full_disk_refuses_and_recovers() {
     node.finish().unwrap();
 }
 
-/// A primary begins by writing down a generation of its own: with a full disk it did not start, and nothing could be read.
+/// A primary records a new timeline at start-up. If the disk is full, it must still start and serve
+/// reads.
 #[test]
 fn a_primary_starts_with_a_full_disk_and_writes_when_there_is_room() {
     let disk = SimulatedDisk::new(4);
@@ -314,7 +314,7 @@ fn a_primary_starts_with_a_full_disk_and_writes_when_there_is_room() {
     let mut client = Client::new(&second);
     assert!(client.ask("set a 2").starts_with("-MISCONF the disk is full"));
     assert_eq!((client.ask("get a"), client.line()), ("$1".into(), "1".into()));
-    assert!(client.ask("replicaof 127.0.0.1 1").starts_with('-'), "that cannot be kept either");
+    assert!(client.ask("replicaof 127.0.0.1 1").starts_with('-'), "it cannot be persisted");
     disk.set_full(false);
     while client.ask("set a 2") != "+OK" {
         std::thread::sleep(Duration::from_millis(5));
@@ -322,16 +322,16 @@ fn a_primary_starts_with_a_full_disk_and_writes_when_there_is_room() {
     second.finish().unwrap();
 }
 
-/// What was acknowledged from memory stayed there for good if the level was changed to disk before it was synced, and
-/// nobody wrote after that.
+/// A `memory` write must be synced in the background even if the level changes to `disk` and no
+/// other write follows.
 #[test]
-fn what_was_written_from_memory_is_synced_although_the_level_has_changed() {
+fn a_memory_write_is_synced_after_the_level_changes() {
     let disk = SimulatedDisk::new(5);
     let first = node(disk.clone(), "60000");
     let mut client = Client::new(&first);
-    assert_eq!(client.ask("config set appendfsync everysec"), "+OK");
+    assert_eq!(client.ask("config set durability memory"), "+OK");
     assert_eq!(client.ask("set a 1"), "+OK");
-    assert_eq!(client.ask("config set appendfsync always"), "+OK");
+    assert_eq!(client.ask("config set durability disk"), "+OK");
     let is_durable = |seed| {
         let copy = disk.fork(seed);
         copy.power_cut();
@@ -347,11 +347,12 @@ fn what_was_written_from_memory_is_synced_although_the_level_has_changed() {
     first.finish().unwrap();
 }
 
-/// Only one thread hears of the disk. While reads kept it busy, the writes of all others came to unknown outcomes.
+/// One thread handles all disk completions. Slow reads on that thread must not time out other
+/// clients' writes.
 #[test]
-fn reads_that_take_long_make_no_outcome_unknown() {
+fn slow_reads_do_not_time_out_writes() {
     let settings = [("write-timeout-ms", "1000"), ("io-threads", "2")];
-    let disk = StallingDisk { inner: SimulatedDisk::new(6), shut: Arc::default() };
+    let disk = StallingDisk { inner: SimulatedDisk::new(6), stalled: Arc::default() };
     let node = node_with(Arc::new(disk), &settings);
     let mut clients = [(); 2].map(|()| Client::new(&node));
     let pairs: String = (0..2000).map(|number| format!(" {number} x")).collect();
