@@ -75,9 +75,10 @@ pub(super) fn run(arguments: &Arguments) -> Result<()> {
 
     let mut config = arguments.config.load()?;
     let dir = match &arguments.dir {
-        Some(dir) => Some(dir.to_str().ok_or_else(|| {
-            Error::Usage { reason: "--dir is not valid UTF-8".into() }
-        })?),
+        Some(dir) => Some(
+            dir.to_str()
+                .ok_or_else(|| Error::Usage { reason: "--dir is not valid UTF-8".into() })?,
+        ),
         None => None,
     };
     let replicaof = arguments.replicaof.as_ref().map(|words| words.join(" "));

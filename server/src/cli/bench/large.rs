@@ -99,12 +99,7 @@ pub(crate) fn run(args: &LargeArgs) -> Result<Facts> {
 
 type Pairs = Vec<(&'static str, Value)>;
 
-fn measure(
-    args: &LargeArgs,
-    set: &DataSet,
-    temp: &TempDir,
-    memory: u64,
-) -> Result<(Pairs, bool)> {
+fn measure(args: &LargeArgs, set: &DataSet, temp: &TempDir, memory: u64) -> Result<(Pairs, bool)> {
     let threads = to_usize(args.threads);
     let options = options(memory, args.sync_method);
     let db = Db::open(temp.path(), options.clone())?;

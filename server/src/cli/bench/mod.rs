@@ -180,9 +180,7 @@ fn parse_sync_method(name: &str) -> std::result::Result<SyncMethod, Error> {
     found.ok_or_else(|| {
         let names: Vec<&str> =
             PREFERENCE_ORDER.iter().map(|sync_method| sync_method.name()).collect();
-        Error::Usage {
-            reason: format!("unknown sync method; choose one of {}", names.join(", ")),
-        }
+        Error::Usage { reason: format!("unknown sync method; choose one of {}", names.join(", ")) }
     })
 }
 

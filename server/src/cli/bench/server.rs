@@ -69,7 +69,9 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
         };
         writer.write(&mut pool).map_err(broken)?;
         match writer.refusal {
-            Some(refusal) => Err(Error::UnexpectedReply { command: "SET", reply: format!("{refusal:?}") }),
+            Some(refusal) => {
+                Err(Error::UnexpectedReply { command: "SET", reply: format!("{refusal:?}") })
+            }
             None => Ok(()),
         }
     })?;

@@ -119,8 +119,7 @@ pub(super) fn remove(args: &RemoveArgs) -> Result<bool> {
     }
     let step = |members: &[Member]| {
         let Some(member) = members.iter().find(|member| member.get("id") == id) else {
-            let text =
-                format!("node {id} is removed: stop it; its directory is no longer needed");
+            let text = format!("node {id} is removed: stop it; its directory is no longer needed");
             return Step::Done(text);
         };
         if member.get("leads") == "1" {

@@ -35,7 +35,8 @@ const CLUSTER_ID_END: u64 = 1 << 53;
 /// The length of the secret in bytes. It is written in hexadecimal.
 const SECRET_LEN: usize = 32;
 /// Settings that are not copied from the template because each node gets its own value.
-const PER_NODE_SETTINGS: [&str; 7] = ["dir", "bind", "port", "node-id", "cluster", "cluster-id", "appendfsync"];
+const PER_NODE_SETTINGS: [&str; 7] =
+    ["dir", "bind", "port", "node-id", "cluster", "cluster-id", "appendfsync"];
 /// Settings that name the files of a single node, and so cannot be in the template.
 const NODE_FILE_SETTINGS: [&str; 2] = ["cluster-tls-cert", "cluster-tls-key"];
 
@@ -207,7 +208,13 @@ impl Files {
     }
 
     /// Returns the contents of a node's configuration file.
-    fn settings_of(&self, node: &NodeInfo, nodes: &NodeList, cluster_id: u64, spec: &ClusterSpec) -> String {
+    fn settings_of(
+        &self,
+        node: &NodeInfo,
+        nodes: &NodeList,
+        cluster_id: u64,
+        spec: &ClusterSpec,
+    ) -> String {
         let (id, dir) = (node.id, self.data(node.id));
         let list: Vec<String> = nodes.all().map(NodeInfo::to_string).collect();
         let mut text = format!("# Node {id} of cluster {cluster_id}.\n");

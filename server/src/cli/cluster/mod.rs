@@ -70,7 +70,9 @@ pub(crate) struct TransferArgs {
 pub(crate) fn run(command: &Command) -> ExitCode {
     match command {
         Command::Add(args) => error::exit("cluster add", change::add(args)),
-        Command::Certificates(args) => error::exit("cluster certificates", certificates::make(args)),
+        Command::Certificates(args) => {
+            error::exit("cluster certificates", certificates::make(args))
+        }
         Command::Init(args) => error::exit("cluster init", init::init(args)),
         Command::Remove(args) => error::exit("cluster remove", change::remove(args)),
         Command::Status(args) => error::exit("cluster status", status(args)),

@@ -120,7 +120,10 @@ pub(super) fn fields(address: &str, password: Option<&str>) -> Result<Fields> {
         .ask(&[b"INFO", b"replication"])
         .map_err(|source| Error::Connection { address: address.into(), source })?;
     let Reply::Bulk(text) = reply else {
-        return Err(Error::UnexpectedReply { command: "INFO replication", reply: format!("{reply:?}") });
+        return Err(Error::UnexpectedReply {
+            command: "INFO replication",
+            reply: format!("{reply:?}"),
+        });
     };
     let text = String::from_utf8_lossy(&text).into_owned();
     let pairs = text.lines().filter_map(|line| line.split_once(':'));

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use crate::cli::error::{Error, Result};
 use crate::cli::harness::client::{Connection, Reply};
-use crate::cli::harness::pool::{Pool, Task};
 use crate::cli::harness::interrupt;
+use crate::cli::harness::pool::{Pool, Task};
 
 /// Writes in flight per connection. This is enough to fill the log's commit groups.
 const PIPELINE: u64 = 16;
@@ -316,7 +316,10 @@ pub(crate) fn read_back(
         pool.round(&mut reader, POLL_INTERVAL).map_err(broken)?;
         interrupt::check()?;
         if let Some(unexpected) = reader.unexpected {
-            return Err(Error::UnexpectedReply { command: "GET", reply: format!("{unexpected:?}") });
+            return Err(Error::UnexpectedReply {
+                command: "GET",
+                reply: format!("{unexpected:?}"),
+            });
         }
         let done = reader.check.right + reader.check.lost + reader.check.wrong;
         progress(done - reported);

@@ -25,7 +25,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::error::{self, Error, Result};
 use super::harness::{interrupt, temp_dir};
-use load::{Progress, Ledger};
+use load::{Ledger, Progress};
 use nodes::Nodes;
 use report::Report;
 

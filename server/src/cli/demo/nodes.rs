@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use crate::cli::cluster;
 use crate::cli::error::{Error, Result};
 use crate::cli::harness::client::{Connection, Reply};
-use crate::cli::harness::process::ServerProcess;
 use crate::cli::harness::interrupt;
-use tempfile::TempDir;
+use crate::cli::harness::process::ServerProcess;
 use crate::config::Config;
+use tempfile::TempDir;
 
 /// How long to wait for an election.
 const ELECTION_MAX: Duration = Duration::from_secs(30);

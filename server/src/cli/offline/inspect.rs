@@ -104,9 +104,7 @@ mod tests {
     #[test]
     fn describes_a_segment() {
         let temp = tempfile::tempdir().unwrap();
-        let disk = Arc::new(
-            RealDisk::open(temp.path(), Some(SyncMethod::PortableFsync)).unwrap(),
-        );
+        let disk = Arc::new(RealDisk::open(temp.path(), Some(SyncMethod::PortableFsync)).unwrap());
         let options = Options { segment_size: 1 << 20, ..Options::default() };
         let (wal, _) = Wal::open(disk, temp.path(), options).unwrap();
         let lsn = wal.append(b"record").unwrap();

@@ -19,11 +19,11 @@ use strandline_engine::{group_dir, state_dir};
 use strandline_wal::disk::Disk;
 use strandline_wal::{Lsn, Positions, Salvage, Tail};
 
-use super::store::{StoreArgs, OfflineStore};
+use super::store::{OfflineStore, StoreArgs};
 use super::verify::{self, Corruption, HARD_STATE_FILE, describe_flushed, verify_store};
-use crate::replicaof::state_file;
 use crate::cli::error::{self, Result};
 use crate::cli::shell::quoted;
+use crate::replicaof::state_file;
 
 /// Report corruption in the log of a stopped store, and repair it.
 #[derive(Debug, Args)]
@@ -128,7 +128,7 @@ fn repair(args: &RepairArgs) -> Result<Report> {
         _ => salvage,
     };
     let salvage = judged(Salvage::plan(&*store.disk, &store.log, needed)?);
-    
+
     let peer = peer(&*store.disk, &store.dir).filter(|_| !args.without_peers);
     let mut report = Report {
         remedy: remedy(&found, &store.dir),
@@ -179,7 +179,8 @@ fn move_aside(state: &Path) -> String {
 /// rebuilt from a valid log that was never trimmed.
 fn remedy(found: &verify::Report, dir: &Path) -> Option<String> {
     let (state, state_path) = (state_dir(dir), group_dir(dir).join(state_file::STATE_FILE));
-    let is_whole = found.first == 1 && found.log_corruptions.is_empty() && found.tail == Tail::Clean;
+    let is_whole =
+        found.first == 1 && found.log_corruptions.is_empty() && found.tail == Tail::Clean;
     let mut steps = Vec::new();
     if found.other_corruptions.iter().any(|one| one.is_in(&state_path)) {
         steps.push(state_file::remedy(&state_path));
@@ -198,7 +199,8 @@ fn remedy(found: &verify::Report, dir: &Path) -> Option<String> {
             return None;
         }
     }
-    let is_all = found.other_corruptions.iter().all(|one| one.is_in(&state) || one.is_in(&state_path));
+    let is_all =
+        found.other_corruptions.iter().all(|one| one.is_in(&state) || one.is_in(&state_path));
     (is_all && !steps.is_empty()).then(|| steps.join("; "))
 }
 
@@ -227,8 +229,7 @@ fn peer(disk: &dyn Disk, dir: &Path) -> Option<String> {
             "this is a node of a cluster: start it, and its peers will repair it; if it does not start, {REPLACE_NODE}"
         ));
     }
-    let follows =
-        state_file::read(disk, &group.join(state_file::STATE_FILE)).ok()?.follows?;
+    let follows = state_file::read(disk, &group.join(state_file::STATE_FILE)).ok()?.follows?;
     Some(format!(
         "this is a replica of {follows}: move the directory away, start with an empty one, and run REPLICAOF {} \
          (unless replicaof is configured; set masterauth first if the primary has a password) to get a full sync",
@@ -273,9 +274,13 @@ impl Report {
             );
         }
         if let Some(peer) = &self.peer
-            && (salvage.is_needed() || salvage.unclear.is_some() || !self.other_corruptions.is_empty())
+            && (salvage.is_needed()
+                || salvage.unclear.is_some()
+                || !self.other_corruptions.is_empty())
         {
-            return format!("nothing was changed: {peer}; if no other node is left, use --without-peers");
+            return format!(
+                "nothing was changed: {peer}; if no other node is left, use --without-peers"
+            );
         }
         if let Some(unclear) = &salvage.unclear {
             return format!("nothing was changed: {unclear}");
@@ -357,10 +362,7 @@ impl Report {
             }
         }
         for path in &salvage.given_back {
-            text += &format!(
-                "{}: its header, length or a marker is restored\n",
-                path.display()
-            );
+            text += &format!("{}: its header, length or a marker is restored\n", path.display());
         }
         for (from, to) in &salvage.aside {
             let tense = if salvage.is_applied { "is" } else { "would be" };
@@ -376,7 +378,8 @@ impl Report {
         let pair = |range: &Positions| json!([range.first.0, last(range)]);
         let all = |ranges: &[Positions]| ranges.iter().map(pair).collect::<Vec<_>>();
         let one = |range: Option<Positions>| range.as_ref().map_or(Value::Null, pair);
-        let log_corruptions = self.log_corruptions.iter().chain(&self.other_corruptions).map(Corruption::json);
+        let log_corruptions =
+            self.log_corruptions.iter().chain(&self.other_corruptions).map(Corruption::json);
         let suspect = match &salvage.tail {
             Tail::Suspect { path, offset, first } => {
                 json!({"file": path.display().to_string(), "offset": offset, "first": first.0})

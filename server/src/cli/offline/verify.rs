@@ -17,10 +17,10 @@ use strandline_engine::{
 use strandline_wal::Tail;
 use strandline_wal::disk::Disk;
 
-use super::store::{StoreArgs, OfflineStore};
-use strandline_redis::state::apply::KEYSPACES;
-use crate::replicaof::state_file;
+use super::store::{OfflineStore, StoreArgs};
 use crate::cli::error::{self, Result};
+use crate::replicaof::state_file;
+use strandline_redis::state::apply::KEYSPACES;
 
 /// The file next to the log that holds a cluster node's identity, term and vote.
 pub(crate) const HARD_STATE_FILE: &str = "hard-state";
@@ -172,7 +172,11 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
     let is_replica = !matches!(identity, Ok(None));
     if let Err(error) = identity {
         let file = group_dir(dir).join(HARD_STATE_FILE).display().to_string();
-        report.other_corruptions.push(Corruption { file, found: error.to_string(), ..Corruption::default() });
+        report.other_corruptions.push(Corruption {
+            file,
+            found: error.to_string(),
+            ..Corruption::default()
+        });
     }
     if log.is_dir() {
         let found = strandline_wal::verify(&**disk, log)?;
@@ -295,7 +299,9 @@ impl Report {
         self.other_corruptions.push(Corruption {
             file: log_dir(dir).display().to_string(),
             offset: 0,
-            expected: format!("a log that continues after position {flushed}, where the tables end"),
+            expected: format!(
+                "a log that continues after position {flushed}, where the tables end"
+            ),
             found: match is_gone {
                 true => "no log: files are missing, or a volume is not mounted".into(),
                 false => format!("positions {first} to {last}"),
@@ -338,7 +344,9 @@ impl Report {
                  here; start the store to resume it\n"
             );
         }
-        if let Some(path) = self.missing_state_file.as_ref().filter(|_| self.other_corruptions.is_empty()) {
+        if let Some(path) =
+            self.missing_state_file.as_ref().filter(|_| self.other_corruptions.is_empty())
+        {
             text += &format!(
                 "neither {} nor {HARD_STATE_FILE} exists: an embedded store needs neither, but a standalone server needs \
                  the first and a cluster node the second\n",
@@ -360,8 +368,12 @@ impl Report {
     }
 
     fn json(&self, dir: &Path) -> Value {
-        let log_corruptions: Vec<Value> =
-            self.log_corruptions.iter().chain(&self.other_corruptions).map(Corruption::json).collect();
+        let log_corruptions: Vec<Value> = self
+            .log_corruptions
+            .iter()
+            .chain(&self.other_corruptions)
+            .map(Corruption::json)
+            .collect();
         let suspect = match &self.tail {
             Tail::Suspect { path, offset, first } => {
                 json!({"file": path.display().to_string(), "offset": offset, "first": first.0})
@@ -395,10 +407,10 @@ pub(crate) fn describe_flushed(flushed: Option<u64>) -> String {
 mod tests {
     use super::*;
     use crate::cli::error::Error;
-    use tempfile::TempDir;
     use std::os::unix::fs::FileExt;
     use strandline_engine::{Db, DbOptions, KeyspaceId};
     use strandline_wal::Lsn;
+    use tempfile::TempDir;
 
     /// Creates a closed store with a few keys in a table and one in the log.
     fn store() -> TempDir {
@@ -441,7 +453,10 @@ mod tests {
     fn a_closed_store_is_valid() {
         let temp = store();
         let report = verify(&temp).unwrap();
-        assert!(report.log_corruptions.is_empty() && report.other_corruptions.is_empty(), "{report:?}");
+        assert!(
+            report.log_corruptions.is_empty() && report.other_corruptions.is_empty(),
+            "{report:?}"
+        );
         assert!(report.groups > 0 && report.tables > 0, "{report:?}");
         assert!(report.text(&args(&temp)).contains("every record and every table is valid"));
     }
@@ -470,7 +485,10 @@ mod tests {
         assert!(report.other_corruptions[0].file.ends_with(".table"));
         let advice = format!("`strandline repair {}`", temp.path().display());
         assert!(report.text(&args(&temp)).contains(&advice), "it can be pasted");
-        assert_eq!(report.json(temp.path())["corruptions"][0]["file"], report.other_corruptions[0].file);
+        assert_eq!(
+            report.json(temp.path())["corruptions"][0]["file"],
+            report.other_corruptions[0].file
+        );
     }
 
     #[test]

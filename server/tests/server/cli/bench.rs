@@ -8,8 +8,8 @@ fn bench(arguments: &[&str]) -> Value {
     let mut command = Command::new(env!("CARGO_BIN_EXE_strandline"));
     let output = command.arg("bench").args(arguments).arg("--json").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    let output = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{arguments:?}: {}\n{text}{output}", output.status);
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{arguments:?}: {}\n{text}{errors}", output.status);
     serde_json::from_str(&text).unwrap()
 }
 

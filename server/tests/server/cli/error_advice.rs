@@ -133,10 +133,7 @@ fn the_log_is_untouched_while_a_table_is_corrupt() {
     let (_, output) = run(&["repair", "--apply", "--lose-from", consent], &dir.0);
     assert!(output.contains("repaired: the log continues"), "{output}");
     let db = open(&dir.0);
-    assert!(
-        db.get(KeyspaceId::DEFAULT, &[5]).unwrap().is_some(),
-        "it precedes the corruption"
-    );
+    assert!(db.get(KeyspaceId::DEFAULT, &[5]).unwrap().is_some(), "it precedes the corruption");
 }
 
 /// `repair` must not report success for a directory on which the server cannot start.

@@ -92,7 +92,8 @@ fn run(subcommand: &str, dir: &Path, more: &[&str]) -> (i32, Value) {
         .unwrap();
     let error = String::from_utf8_lossy(&program.stderr);
     assert!(!error.contains("panicked"), "{subcommand}: {error}");
-    let output = serde_json::from_slice(&program.stdout).unwrap_or(Value::String(error.into_owned()));
+    let output =
+        serde_json::from_slice(&program.stdout).unwrap_or(Value::String(error.into_owned()));
     (program.status.code().unwrap(), output)
 }
 
@@ -185,7 +186,11 @@ fn discarding_acknowledged_entries_needs_confirmation() {
     }
     let first_text = first.to_string();
     let (code, output) = run("repair", dir.path(), &["--apply", "--lose-from", &first_text]);
-    assert_eq!((code, &output["applied"]), (1, &Value::Bool(true)), "entries were discarded: {output}");
+    assert_eq!(
+        (code, &output["applied"]),
+        (1, &Value::Bool(true)),
+        "entries were discarded: {output}"
+    );
     for one in output["aside"].as_array().unwrap() {
         let kept = fs::read(one["kept_as"].as_str().unwrap()).unwrap();
         let was = &before[Path::new(one["file"].as_str().unwrap())];
@@ -305,7 +310,8 @@ fn nothing_is_discarded_without_the_manifest() {
 #[test]
 fn an_emptied_directory_is_corruption() {
     let dir = TempDir::new().unwrap();
-    let codes = |dir: &TempDir| ["verify", "repair"].map(|subcommand| run(subcommand, dir.path(), &[]).0);
+    let codes =
+        |dir: &TempDir| ["verify", "repair"].map(|subcommand| run(subcommand, dir.path(), &[]).0);
     Db::open(dir.path(), options()).unwrap().close().unwrap();
     assert_eq!(codes(&dir), [0, 0], "a new store");
     for (flushed, emptied) in [(30, state_dir as fn(&Path) -> PathBuf), (30, log_dir), (0, log_dir)]
@@ -333,7 +339,8 @@ fn a_cluster_node_is_referred_to_its_peers() {
     assert_eq!((code, &output["applied"]), (1, &Value::Bool(false)), "{output}");
     assert!(output["advice"].as_str().unwrap().contains("--without-peers"), "{output}");
     assert_eq!(contents(dir.path()), before);
-    let (_, output) = run("repair", dir.path(), &["--apply", "--lose-from", "1", "--without-peers"]);
+    let (_, output) =
+        run("repair", dir.path(), &["--apply", "--lose-from", "1", "--without-peers"]);
     assert_eq!(output["applied"], true, "{output}");
 }
 

@@ -149,7 +149,8 @@ impl Cluster {
     pub(crate) fn leader_among(&self, indexes: &[usize]) -> usize {
         let began = Instant::now();
         loop {
-            let views: Vec<Option<usize>> = indexes.iter().map(|index| self.leader_seen_by(*index)).collect();
+            let views: Vec<Option<usize>> =
+                indexes.iter().map(|index| self.leader_seen_by(*index)).collect();
             if let Some(Some(leader)) = views.first()
                 && indexes.contains(leader)
                 && views.iter().all(|other| other == &Some(*leader))

@@ -43,7 +43,11 @@ fn a_follower_serves_stale_reads_only_within_the_bound() {
     let mut strict = cluster.client(at);
     strict.await_answer("set colour blue", "OK");
     assert_eq!(strict.ask("get colour"), "blue");
-    assert_eq!(count_of(&strict.ask("info replication"), "stale_reads"), 0, "no client sent READONLY");
+    assert_eq!(
+        count_of(&strict.ask("info replication"), "stale_reads"),
+        0,
+        "no client sent READONLY"
+    );
 
     // This bound is long enough for a loaded machine.
     strict.ask("config set stale-read-max-ms 600000");

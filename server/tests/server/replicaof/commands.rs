@@ -33,7 +33,10 @@ fn discard_does_not_apply_to_an_unreachable_primary() {
     // Repeating the command must give the same warning.
     for _ in 0..2 {
         let reply = replica.ask(&format!("replicaof {} discard", primary.address()));
-        assert!(reply.starts_with("OK This node follows as soon as it can; DISCARD does"), "{reply}");
+        assert!(
+            reply.starts_with("OK This node follows as soon as it can; DISCARD does"),
+            "{reply}"
+        );
     }
     primary.wipe();
     primary.restart();
