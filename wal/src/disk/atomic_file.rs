@@ -1,16 +1,16 @@
-//! Replacing a small file as a whole: after a crash it has the old content or the new.
+//! Atomic replacement of a small file: after a crash it has either the old or the new contents.
 //!
-//! The order is what makes it so. The new content goes to a second file beside the first, and is
-//! synced *before* the rename, or the name could survive a power cut without the bytes. The
-//! directory is synced *after* it, or a replacement that was reported could be undone.
+//! The new contents are written to a temporary file in the same directory. That file is synced
+//! *before* the rename, because otherwise the new name could survive a power cut without the data.
+//! The directory is synced *after* the rename, because otherwise a power cut could undo a
+//! replacement that was reported as done.
 //!
-//! **Who opens such a file syncs its directory before relying on what it says**: a process that was killed
-//! between the rename and the sync has left the new name in the cache, and a power cut brings the old
-//! content back.
+//! **A reader must sync the directory before relying on the file.** If a process was killed between
+//! the rename and the sync, the new name exists only in the cache, and a power cut would bring the
+//! old contents back.
 //!
-//! Works on any [`Disk`]. After an error either content may be there, and the second file may be
-//! left over; the next replacement removes it first. Two replacements of one file at the same time
-//! are not meant: whoever owns the file takes them in turn.
+//! An error may leave the temporary file behind, and the next replacement removes it. The caller
+//! must not run two replacements of one file concurrently.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -19,14 +19,14 @@ use super::real::directory::parent_of;
 use super::{Disk, OpenMode};
 use crate::{Result, canary};
 
-/// What is added to the name of the file while its new content is being written.
+/// The suffix of the temporary file.
 pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
 
-/// Replaces the content of `path` by `bytes`, or creates it, atomically and durably.
+/// Creates or replaces the file at `path`, atomically and durably.
 ///
 /// # Errors
 ///
-/// Whatever the disk refuses; the file then has its old content or the new one.
+/// Returns any error of the disk. The file then has either its old or its new contents.
 pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
     let temporary = temporary_of(path);
     match disk.remove(&temporary) {

@@ -1,49 +1,49 @@
-//! Memory whose start is aligned for direct I/O, without `unsafe`.
+//! A byte buffer that is aligned for direct I/O, implemented without `unsafe`.
 //!
-//! Large buffers lie in huge pages where the system has them. A disk is told of each stretch of physical memory by
-//! itself: writing 1 MiB takes half as long again from 256 scattered pages as from one (`docs/decisions/0053-huge-pages-for-large-groups.md`).
+//! Large buffers use huge pages where available. The kernel describes each physically contiguous
+//! range to the device separately, so writing 1 MiB from 256 scattered pages takes 50% longer than
+//! writing it from one huge page (decision 0053 in `docs/decisions/`).
 
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use memmap2::{Advice, MmapMut};
+use memmap2::MmapMut;
 
-use super::ALIGNMENT_MAX;
+use super::{ALIGNMENT_MAX, platform};
 
-/// Bytes of a huge page, on most machines; where it is another size this costs address space, and nothing else.
+/// The usual size of a huge page. If the real size differs, only address space is wasted.
 const HUGE_PAGE_LEN: usize = 2 << 20;
-/// From so many bytes on, buffers have huge pages. Each takes whole ones, and so at the most twice what it needs.
+/// The smallest buffer that uses huge pages. Rounding up then at most doubles its memory.
 const HUGE_LEN_MIN: usize = HUGE_PAGE_LEN / 2;
 
-/// A growable byte buffer that starts at a multiple of [`ALIGNMENT_MAX`] in memory.
+/// A growable byte buffer whose address is a multiple of [`ALIGNMENT_MAX`].
 pub struct Buffer {
     memory: Memory,
-    /// Where the content starts: the first aligned byte.
+    /// The index in `memory` of the first aligned byte, where the contents start.
     start: usize,
-    /// Where it ends.
+    /// The index at which the contents end.
     end: usize,
-    /// Where it may end at the most.
+    /// The largest possible value of `end`.
     end_max: usize,
-    /// The number of the memory, which no other has or had.
+    /// An ID of `memory` that is never reused.
     allocation: u64,
 }
 
-/// Bytes that stay where they are.
+/// An allocation that never moves.
 enum Memory {
     Heap(Vec<u8>),
     HugePages(MmapMut),
 }
 
 impl Memory {
-    /// Room for `capacity` bytes and their alignment, all zero.
+    /// Allocates zeroed memory for `capacity` bytes plus alignment padding.
     fn new(capacity: usize) -> Memory {
-        // Miri knows no advice.
+        // Miri does not support `madvise`.
         if capacity >= HUGE_LEN_MIN && !cfg!(miri) {
             let len = capacity.next_multiple_of(HUGE_PAGE_LEN);
             let mapped = MmapMut::map_anon(len + HUGE_PAGE_LEN);
             if let Ok(mapped) = mapped {
-                // Small pages serve as well, only slower.
-                let _ = mapped.advise(Advice::HugePage);
+                platform::advise_huge_pages(&mapped);
                 return Memory::HugePages(mapped);
             }
         }
@@ -77,7 +77,7 @@ impl std::fmt::Debug for Buffer {
 }
 
 impl Buffer {
-    /// An empty buffer with room for `capacity` bytes.
+    /// Creates an empty buffer that can hold at least `capacity` bytes.
     pub fn with_capacity(capacity: usize) -> Self {
         let memory = Memory::new(capacity);
         let alignment = match &memory {
@@ -85,45 +85,45 @@ impl Buffer {
             Memory::HugePages(_) => HUGE_PAGE_LEN,
         };
         let start = memory.as_ptr().align_offset(alignment).min(alignment);
-        // What is there for the alignment alone is never touched, and takes no memory.
+        // The alignment padding is never accessed, so it uses no physical memory.
         let end_max = start + memory.len() - alignment;
         static NEXT: AtomicU64 = AtomicU64::new(1);
         let allocation = NEXT.fetch_add(1, Ordering::Relaxed);
         Self { memory, start, end: start, end_max, allocation }
     }
 
-    /// The number of the memory that holds the content: another one after it moved, and never the
-    /// one of memory that was freed.
-    pub(super) fn allocation(&self) -> u64 {
+    /// Returns the ID of the current allocation. It changes when the buffer is reallocated, and is
+    /// never reused.
+    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))] pub(super) fn allocation(&self) -> u64 {
         self.allocation
     }
 
-    /// Count of content bytes.
+    /// Returns the length in bytes.
     pub fn len(&self) -> usize {
         self.end - self.start
     }
 
-    /// Whether there is no content.
+    /// Returns whether the length is zero.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// How many content bytes fit without moving.
+    /// Returns how many bytes the buffer can hold without reallocating.
     pub fn capacity(&self) -> usize {
         self.end_max - self.start
     }
 
-    /// The content.
+    /// Returns the contents.
     pub fn as_slice(&self) -> &[u8] {
         &self.memory[self.start..self.end]
     }
 
-    /// The content, to be changed in place.
+    /// Returns the contents for modification.
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
         &mut self.memory[self.start..self.end]
     }
 
-    /// Appends `more`, moving to a larger aligned allocation if it does not fit.
+    /// Appends `more`, reallocating if necessary.
     pub fn extend(&mut self, more: &[u8]) {
         self.reserve(more.len());
         let end = self.end + more.len();
@@ -136,7 +136,7 @@ impl Buffer {
         self.resize(self.len().next_multiple_of(block));
     }
 
-    /// Sets the length, adding zeros or dropping bytes at the end.
+    /// Truncates the buffer, or extends it with zeros.
     pub fn resize(&mut self, len: usize) {
         self.reserve(len.saturating_sub(self.len()));
         let end = self.start + len;
@@ -146,7 +146,7 @@ impl Buffer {
         self.end = end;
     }
 
-    /// Drops the content, keeps the memory.
+    /// Empties the buffer but keeps its allocation.
     pub fn clear(&mut self) {
         self.end = self.start;
     }
@@ -186,23 +186,23 @@ mod tests {
         assert!(buffer.is_empty());
     }
 
-    /// From the heap and from huge pages, and from one to the other.
+    /// Covers heap memory, huge pages and the transition between them.
     #[test]
-    fn memory_that_is_used_again_is_zero_where_it_grows() {
+    fn growing_a_reused_buffer_adds_zeros() {
         let lens = [5000, HUGE_LEN_MIN - 1, HUGE_LEN_MIN, HUGE_PAGE_LEN, 5 << 20];
-        // Miri has no huge pages, and takes minutes for a MiB.
+        // Miri has no huge pages and needs minutes per MiB.
         for len in lens.into_iter().take(if cfg!(miri) { 1 } else { lens.len() }) {
             let mut buffer = Buffer::with_capacity(len);
             let (memory, room) = (buffer.allocation(), buffer.capacity());
             assert!(room >= len && buffer.is_empty());
             buffer.extend(&vec![7; room]);
-            assert_eq!(buffer.allocation(), memory, "it had room for {room} bytes");
+            assert_eq!(buffer.allocation(), memory, "{room} bytes fit without reallocation");
             buffer.resize(100);
             buffer.resize(room);
             assert!(buffer[..100].iter().all(|byte| *byte == 7));
             assert!(buffer[100..].iter().all(|byte| *byte == 0));
             buffer.extend(b"more");
-            assert_ne!(buffer.allocation(), memory, "it has moved");
+            assert_ne!(buffer.allocation(), memory, "the buffer was reallocated");
             assert_eq!(buffer.as_ptr().align_offset(ALIGNMENT_MAX), 0);
             assert_eq!((buffer.len(), buffer[99], &buffer[room..]), (room + 4, 7, &b"more"[..]));
         }

@@ -1,24 +1,21 @@
-//! Durable writes that are waited for: one, or several together.
+//! Helpers that perform durable writes and wait for them.
 //!
-//! Several take hardly longer than one: a disk that flushes its cache for a durable write does it once for all
-//! that are in flight. Where the queue takes writes without performing them, it is given all of them at once; where
-//! it performs each in the thread that submits it, a few threads submit them.
+//! Several concurrent writes take hardly longer than one, because the device flushes its cache once
+//! for all of them. A queue that works in the background receives all writes at once. With a queue
+//! that blocks, a few threads submit them.
 //!
-//! **All have ended when a call returns**, whatever became of one of them: nothing lands later. Who is told of
-//! an error knows of none of the others whether it is durable. There is no order between writes that are sent
-//! together; one that another must not overtake is sent when that one has been waited for.
+//! Every write has finished when a call returns, even if one failed, so none can reach the disk
+//! later. After an error, the caller must not assume that any of them is durable. Writes in one
+//! call are not ordered.
 //!
-//! It is for who has a queue to himself, as when a log is opened: what ends meanwhile is taken for his.
+//! The caller must be the only user of the queue, as it is while a log is being opened, because
+//! every completion is assumed to belong to it.
 
 use super::parallel_map;
 use super::{DurableWrite, Submitted, WriteQueue};
 use crate::Result;
 
-/// Performs one durable write and waits for it.
-///
-/// # Errors
-///
-/// That of the write.
+/// Performs one durable write and returns its result.
 pub(crate) fn write_now(queue: &dyn WriteQueue, write: DurableWrite) -> Result<()> {
     match queue.submit(write) {
         Submitted::Done(result) => result,
@@ -30,11 +27,11 @@ pub(crate) fn write_now(queue: &dyn WriteQueue, write: DurableWrite) -> Result<(
     }
 }
 
-/// Performs all of these, about `depth` at a time, and waits for them. Their numbers are given here.
+/// Performs all writes, about `depth` at a time, and waits for them. Their IDs are overwritten.
 ///
 /// # Errors
 ///
-/// That of the first, in the order of `writes`, that failed.
+/// Returns the error of the first failed write, in the order of `writes`.
 pub(crate) fn write_all(
     queue: &dyn WriteQueue,
     mut writes: Vec<DurableWrite>,
@@ -84,7 +81,7 @@ mod tests {
         Arc::new(bytes)
     }
 
-    /// A file with room for so many blocks, whose writes keep nothing that was not durable; and one write to
+    /// Creates a file of `count` blocks on a disk that loses all unsynced data, and one write for
     /// each block.
     fn case(count: u64, seed: u64) -> (Arc<SimulatedDisk>, Vec<DurableWrite>) {
         let disk = SimulatedDisk::new(seed);
@@ -107,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn all_are_durable_in_whatever_order_they_end() {
+    fn all_writes_are_durable_in_any_completion_order() {
         for seed in 0..20 {
             for stepped in [false, true] {
                 let (disk, writes) = case(40, seed);
@@ -121,9 +118,10 @@ mod tests {
         }
     }
 
-    /// The others have ended too: who goes on after an error must not have writes land behind him.
+    /// A caller that continues after an error must not have earlier writes complete behind its
+    /// back.
     #[test]
-    fn the_first_error_is_told_and_nothing_is_left_in_flight() {
+    fn the_first_error_is_returned_and_nothing_is_left_in_flight() {
         for stepped in [false, true] {
             for failing in 1..=12 {
                 let (disk, writes) = case(12, failing);
@@ -136,14 +134,14 @@ mod tests {
                 let crate::Error::Io { offset, .. } = error else { panic!("{error}") };
                 assert_eq!(offset, (failing - 1) * BLOCK);
                 assert!(disk.in_flight().is_empty() && queue.poll().is_empty());
-                let sound = (0..12).filter(|at| *at != failing - 1 && *at != 11);
-                assert!(sound.into_iter().all(|at| is_written(&disk, at)), "{failing}");
+                let succeeded = (0..12).filter(|at| *at != failing - 1 && *at != 11);
+                assert!(succeeded.into_iter().all(|at| is_written(&disk, at)), "{failing}");
             }
         }
     }
 
     #[test]
-    fn a_crash_while_they_are_in_flight_is_an_error() {
+    fn a_crash_while_writes_are_in_flight_is_an_error() {
         for stepped in [false, true] {
             for fault in [Fault::PowerCut, Fault::Kill] {
                 for at in 1..=12 {
@@ -158,16 +156,16 @@ mod tests {
         }
     }
 
-    /// Performs each write in the thread that submits it, when as many are submitted as there shall be threads.
+    /// A blocking queue that only makes progress when several threads submit concurrently.
     #[derive(Debug)]
-    struct Crowded {
+    struct BarrierQueue {
         inner: Box<dyn WriteQueue>,
-        crowd: Barrier,
+        barrier: Barrier,
     }
 
-    impl WriteQueue for Crowded {
+    impl WriteQueue for BarrierQueue {
         fn submit(&self, write: DurableWrite) -> Submitted {
-            self.crowd.wait();
+            self.barrier.wait();
             self.inner.submit(write)
         }
 
@@ -177,11 +175,11 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_without_places_is_given_several_by_threads() {
+    fn a_blocking_queue_is_driven_by_several_threads() {
         for stepped in [false, true] {
             let (disk, writes) = case(12, 1);
             disk.set_stepped(stepped);
-            let queue = Crowded { inner: disk.write_queue().unwrap(), crowd: Barrier::new(4) };
+            let queue = BarrierQueue { inner: disk.write_queue().unwrap(), barrier: Barrier::new(4) };
             write_all(&queue, writes, 4).unwrap();
             assert!((0..12).all(|at| is_written(&disk, at)));
             assert!(disk.in_flight().is_empty());

@@ -1,33 +1,33 @@
-//! The content of a sealed file.
+//! The memory-mapped contents of an immutable file.
 //!
-//! On a real disk the bytes are read when they are looked at. One that cannot be read then ends the process, by
-//! `SIGBUS`: there is nobody to give an error to. So whoever can do something about it [touches](Map::touch) the bytes
-//! first, which gives the error. What was touched may be dropped from memory and read again at any time, so this
-//! is no guarantee; but a process that was ended so is told when it touches the same bytes the next time.
+//! On a real disk, mapped bytes are read when they are first accessed, and a read error kills the
+//! process with `SIGBUS`. Code that can handle the error should call [`Map::touch`] first. This is
+//! not a guarantee, because the kernel may evict a page and read it again at any time. However, a
+//! process killed in this way gets a proper error when it touches the same bytes after restarting.
 
 use std::ops::{Deref, Range};
 use std::sync::Arc;
 
 use crate::Result;
 
-/// Brings a range of bytes into memory.
+/// Loads a range of bytes into memory.
 type Touch = dyn Fn(Range<usize>) -> Result<()> + Send + Sync;
 
-/// The bytes of a sealed file, shared: mapped on a real disk, copied on a simulated one.
+/// The shared contents of an immutable file: a mapping on a real disk, a copy on a simulated one.
 #[derive(Clone)]
 pub struct Map {
     bytes: Arc<dyn AsRef<[u8]> + Send + Sync>,
-    /// None if all of them are in memory.
+    /// `None` if all bytes are already in memory.
     touch: Option<Arc<Touch>>,
 }
 
 impl Map {
-    /// Wraps bytes that do not change any more.
+    /// Wraps bytes that are already in memory and will not change.
     pub fn new(bytes: Arc<dyn AsRef<[u8]> + Send + Sync>) -> Self {
         Self { bytes, touch: None }
     }
 
-    /// As [`new`](Map::new), of bytes that are read when they are looked at.
+    /// Wraps bytes that are loaded on demand. `touch` loads a range and reports read errors.
     pub(super) fn with_touch(
         bytes: Arc<dyn AsRef<[u8]> + Send + Sync>,
         touch: impl Fn(Range<usize>) -> Result<()> + Send + Sync + 'static,
@@ -35,11 +35,13 @@ impl Map {
         Self { bytes, touch: Some(Arc::new(touch)) }
     }
 
-    /// Brings these bytes into memory, as far as there are any, so that they can be looked at.
+    /// Loads `range` into memory so that it can be accessed safely. Bytes past the end are ignored.
+    ///
+    /// On a real disk this needs Linux 5.14 or later, and does nothing on other systems.
     ///
     /// # Errors
     ///
-    /// [`Error::Io`](crate::Error::Io) with the place that cannot be read.
+    /// Returns [`Error::Io`](crate::Error::Io) with the offset that cannot be read.
     pub fn touch(&self, range: Range<usize>) -> Result<()> {
         let range = range.start..range.end.min(self.len());
         match &self.touch {

@@ -1,9 +1,11 @@
-//! A few threads that share out work which waits for the disk.
+//! A parallel map for work that mostly waits for the disk.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// What `act` makes of each item, in the order of the items, by up to so many threads, of which the calling one is
-/// one. A single one goes through them in their order. A thread that cannot be started leaves its part to the others.
+/// Applies `act` to every item and returns the results in the order of the items.
+///
+/// Uses up to `threads` threads, including the calling one. With one thread, the items are
+/// processed in order. If a thread cannot be started, the others do its share.
 pub(crate) fn parallel_map<T: Sync, R: Send>(
     items: &[T],
     threads: usize,
@@ -15,25 +17,25 @@ pub(crate) fn parallel_map<T: Sync, R: Send>(
     }
     let next = AtomicUsize::new(0);
     let work = || {
-        let mut made = Vec::new();
+        let mut results = Vec::new();
         loop {
             let at = next.fetch_add(1, Ordering::Relaxed);
-            let Some(item) = items.get(at) else { return made };
-            made.push((at, act(item)));
+            let Some(item) = items.get(at) else { return results };
+            results.push((at, act(item)));
         }
     };
-    let mut made = std::thread::scope(|scope| {
+    let mut results = std::thread::scope(|scope| {
         let others: Vec<_> = (1..threads)
             .map_while(|_| std::thread::Builder::new().spawn_scoped(scope, work).ok())
             .collect();
-        let mut made = work();
+        let mut results = work();
         for other in others {
-            made.extend(other.join().expect("what a disk refuses is an error, no panic"));
+            results.extend(other.join().expect("disk errors are returned, so workers do not panic"));
         }
-        made
+        results
     });
-    made.sort_unstable_by_key(|(at, _)| *at);
-    made.into_iter().map(|(_, made)| made).collect()
+    results.sort_unstable_by_key(|(at, _)| *at);
+    results.into_iter().map(|(_, result)| result).collect()
 }
 
 #[cfg(test)]
@@ -43,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_is_done_once_and_comes_in_order() {
+    fn results_are_in_the_order_of_the_items() {
         for count in [0, 1, 2, 7, 100_usize] {
             for threads in [0, 1, 3, 200] {
                 let items: Vec<usize> = (0..count).collect();
@@ -54,8 +56,8 @@ mod tests {
     }
 
     #[test]
-    fn so_many_are_at_it_at_once() {
-        let met = Barrier::new(4);
-        parallel_map(&[(); 12], 4, |()| met.wait());
+    fn the_requested_number_of_threads_run_concurrently() {
+        let barrier = Barrier::new(4);
+        parallel_map(&[(); 12], 4, |()| barrier.wait());
     }
 }

@@ -1,8 +1,7 @@
-//! What the system tells of the disk under a directory: the device and its cache, the file system.
+//! Facts about the block device and the file system that hold a directory.
 //!
-//! The facts come from `/sys/dev/block`, `statfs` and `statx`. Each of them may be missing, in a
-//! container or on a file system without a device of its own; then it is `None`, and nothing is
-//! guessed.
+//! On Linux they come from `/sys/dev/block` and `statfs`. A fact that is unavailable, for example
+//! in a container or on another operating system, is reported as unknown instead of being guessed.
 
 use std::fmt;
 use std::fs;
@@ -21,16 +20,16 @@ use crate::disk::{SyncMethod, io_error};
 /// The block device that holds a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Device {
-    /// Its name in `/sys/block`: the whole disk if the file system is on a partition.
+    /// The name in `/sys/block`. For a partition, this is the name of the whole disk.
     pub name: String,
-    /// Whether it says that its write cache loses its content without power ("write back").
+    /// Whether the device reports a write cache that is lost in a power cut ("write back").
     pub volatile_cache: Option<bool>,
-    /// Whether a single write can bypass that cache (FUA).
+    /// Whether a single write can bypass that cache with Force Unit Access (FUA).
     pub fua: Option<bool>,
 }
 
 impl Device {
-    /// Whether a durable write costs it no flush of its whole cache.
+    /// Returns whether the device can make a write durable without flushing its whole cache.
     pub fn needs_no_flush(&self) -> bool {
         self.fua == Some(true) || self.volatile_cache == Some(false)
     }
@@ -55,33 +54,33 @@ impl fmt::Display for Device {
 /// The file system that holds a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileSystem {
-    /// Its type, such as `ext4`, or its magic number if that is not known here.
+    /// The type, such as `ext4`, or `unknown` with the magic number.
     pub name: String,
-    /// How many bytes a process like ours may still use.
+    /// The free space available to an unprivileged process, in bytes.
     pub free_bytes: u64,
-    /// Whether it lives in memory, where nothing is durable.
+    /// Whether the file system is in memory, so that nothing on it is durable.
     pub in_memory: bool,
-    /// Whether a write that is marked as durable is that when it ends. Some pass direct writes on and forget the mark:
-    /// there only a sync counts.
-    pub(crate) keeps_marks: bool,
-    /// Whether a direct write may go on when its process was killed, and land over what the next one wrote. The page cache
-    /// keeps the two in order.
-    pub(crate) lands_late: bool,
+    /// Whether `RWF_DSYNC` is known to make a direct write durable. Some file systems drop the
+    /// flag, and only an explicit sync works there.
+    pub(crate) honors_dsync: bool,
+    /// Whether a direct write can complete after its process was killed, and overwrite data of the
+    /// next process. With buffered writes, the page cache keeps the two in order.
+    pub(crate) has_orphaned_writes: bool,
 }
 
 impl FileSystem {
-    /// Why a sync method is not taken here although it seems to work, if that is so.
+    /// Returns the reason why a sync method is unsafe here even if it appears to work.
     pub(crate) fn objection(&self, sync_method: SyncMethod) -> Option<String> {
         let name = &self.name;
-        if sync_method.is_direct() && self.lands_late {
-            return Some(format!("on {name} a direct write may land after its process was killed"));
+        if sync_method.is_direct() && self.has_orphaned_writes {
+            return Some(format!("on {name}, a direct write can complete after its process was killed"));
         }
-        let is_forgotten = sync_method.relies_on_marks() && !self.keeps_marks;
-        is_forgotten.then(|| format!("{name} does not promise that a write marked durable is that"))
+        let ignores_dsync = sync_method.relies_on_marks() && !self.honors_dsync;
+        ignores_dsync.then(|| format!("{name} is not known to honor RWF_DSYNC"))
     }
 }
 
-/// The device under a directory, if it has one and the system tells.
+/// Returns the device that holds `dir`, if it can be determined.
 pub(crate) fn device_of(dir: &Path) -> Option<Device> {
     let number = fs::metadata(dir).ok()?.dev();
     let link = format!("/sys/dev/block/{}:{}", major(number), minor(number));
@@ -92,7 +91,7 @@ pub(crate) fn device_of(dir: &Path) -> Option<Device> {
     Some(describe(&node))
 }
 
-/// Reads what `/sys` says of a whole disk.
+/// Reads the cache settings of a disk from its directory in `/sys`.
 fn describe(node: &Path) -> Device {
     let setting = |name: &str| fs::read_to_string(node.join("queue").join(name)).ok();
     let volatile_cache = setting("write_cache").and_then(|text| match text.trim() {
@@ -109,11 +108,7 @@ fn describe(node: &Path) -> Device {
     Device { name: name.display().to_string(), volatile_cache, fua }
 }
 
-/// The file system of a directory.
-///
-/// # Errors
-///
-/// [`Error::Io`](crate::Error::Io) if the directory is not there or cannot be asked.
+/// Describes the file system that holds `dir`.
 pub(crate) fn file_system_of(dir: &Path) -> Result<FileSystem> {
     let facts = statfs(dir).map_err(|error| io_error("statfs", dir, 0, error.into()))?;
     let magic = u64::try_from(facts.f_type).unwrap_or(0);
@@ -127,8 +122,8 @@ fn describe_file_system(magic: u64, free_bytes: u64) -> FileSystem {
         name: name.map_or_else(|| format!("unknown ({magic:#x})"), |(_, name)| (*name).into()),
         free_bytes,
         in_memory: IN_MEMORY.contains(&magic),
-        keeps_marks: name.is_some() && !FORGETS_MARKS.contains(&magic),
-        lands_late: LANDS_LATE.contains(&magic),
+        honors_dsync: name.is_some() && !IGNORES_DSYNC.contains(&magic),
+        has_orphaned_writes: HAS_ORPHANED_WRITES.contains(&magic),
     }
 }
 
@@ -172,7 +167,7 @@ const BTRFS: u64 = 0x9123_683e;
 const TMPFS: u64 = 0x0102_1994;
 const RAMFS: u64 = 0x8584_58f6;
 
-/// The file systems that lose everything without power.
+/// File systems that lose everything in a power cut.
 const IN_MEMORY: [u64; 2] = [TMPFS, RAMFS];
 
 const NFS: u64 = 0x6969;
@@ -181,11 +176,12 @@ const SMB2: u64 = 0xfe53_4d42;
 const FUSE: u64 = 0x6573_5546;
 const NINE_P: u64 = 0x0102_1997;
 
-/// The file systems that may take a direct write with `RWF_DSYNC` and not sync it: what lies behind them decides.
-const FORGETS_MARKS: [u64; 4] = [CIFS, SMB2, FUSE, NINE_P];
+/// File systems that may accept a direct write with `RWF_DSYNC` without syncing it, depending on
+/// the server behind them.
+const IGNORES_DSYNC: [u64; 4] = [CIFS, SMB2, FUSE, NINE_P];
 
-/// The file systems on which direct writes outlive their process, and nothing tells of them.
-const LANDS_LATE: [u64; 3] = [NFS, CIFS, SMB2];
+/// File systems on which direct writes can outlive their process undetectably.
+const HAS_ORPHANED_WRITES: [u64; 3] = [NFS, CIFS, SMB2];
 
 /// Magic numbers of `statfs(2)`.
 const FILE_SYSTEMS: [(u64, &str); 15] = [
@@ -222,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_what_the_system_says_of_a_cache() {
+    fn cache_settings_are_read_from_sysfs() {
         assert!(!device("write back\n", "0\n").needs_no_flush());
         assert!(device("write back\n", "1\n").needs_no_flush());
         assert!(device("write through\n", "0\n").needs_no_flush());
@@ -232,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_takes_no_direct_sync_method_and_a_forgetful_file_system_no_marks() {
+    fn unsafe_sync_methods_are_rejected_by_file_system_type() {
         let refused = |magic| {
             let file_system = describe_file_system(magic, 0);
             PREFERENCE_ORDER.map(|sync_method| file_system.objection(sync_method).is_some())
@@ -246,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_file_on_btrfs_is_written_in_place() {
+    fn log_files_on_btrfs_disable_copy_on_write() {
         let dir = tempfile::tempdir().unwrap();
         let access = Access::of(SyncMethod::BufferedFdatasync, 1);
         let file = RealFile::open(&dir.path().join("log"), OpenMode::CreateLog, access).unwrap();
@@ -257,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn knows_the_file_system_of_the_root() {
+    fn the_root_file_system_is_identified() {
         let found = file_system_of(Path::new("/")).unwrap();
         assert!(!found.name.is_empty());
         assert!(file_system_of(Path::new("/no/such/directory")).unwrap_err().is_not_found());

@@ -1,17 +1,17 @@
-//! Which sync method of the ladder to stand on: tried on the spot, and explained.
+//! Chooses a sync method by trying the candidates in the data directory.
 //!
-//! [`probe`] tries every sync method in a directory, measures it, and reads what the system tells of the
-//! disk; [`ProbeReport`] is what `doctor` prints. Opening a disk goes the same way with less
-//! effort: a few writes, and no sync method below one that works. What it finds is remembered while the machine
-//! runs ([`VERDICT_FILE`](crate::disk::VERDICT_FILE)).
+//! [`probe`] measures every sync method and returns the [`ProbeReport`] that `doctor` prints.
+//! Opening a disk makes only one write per method, and stops once it has found one that works.
 //!
-//! The rule, from the design: io_uring where a durable write costs the device no cache flush, or
-//! where it was measured clearly faster than `pwritev2`; else `pwritev2`; else what works, from the
-//! top. A file system in memory gets buffered writes: direct ones gain nothing there. All sync methods
-//! make the same files, so another choice next time is no harm.
+//! The choice follows these rules:
 //!
-//! A full disk cannot be probed, and must not keep a log from being opened. Then the choice is the
-//! sync method that works everywhere.
+//! 1. A file system in memory uses buffered writes, because direct I/O gains nothing there.
+//! 2. If both io_uring and `pwritev2` work, io_uring is used on devices that need no cache flush
+//!    for a durable write, and `pwritev2` on all others.
+//! 3. Otherwise the first working method in [`PREFERENCE_ORDER`] is used.
+//!
+//! All methods produce the same files, so the choice may change between runs. A full disk cannot be
+//! probed but must still open, so it gets a buffered method, which works everywhere.
 
 pub(crate) mod device;
 pub(crate) mod trial;
@@ -29,7 +29,7 @@ use crate::disk::real::queue_of;
 use crate::disk::{SyncMethod, io_error};
 use crate::{Error, Result};
 
-/// The real sync methods, best first.
+/// The sync methods of the real disk, best first.
 pub const PREFERENCE_ORDER: [SyncMethod; 5] = [
     SyncMethod::IoUring,
     SyncMethod::Pwritev2,
@@ -38,7 +38,7 @@ pub const PREFERENCE_ORDER: [SyncMethod; 5] = [
     SyncMethod::PortableFsync,
 ];
 
-/// For people, who wait a second or two.
+/// The effort of a full probe, which takes a second or two.
 const THOROUGH: Effort =
     Effort { alone: 64, together: 256, rounds: 3, time_max: Duration::from_millis(500) };
 
@@ -46,62 +46,62 @@ const THOROUGH: Effort =
 const QUICK: Effort =
     Effort { alone: 2, together: 32, rounds: 2, time_max: Duration::from_millis(10) };
 
-/// For a sync method that was asked for: only whether it works.
+/// The effort needed to check that a sync method works.
 const ONCE: Effort = Effort { alone: 1, together: 0, rounds: 0, time_max: Duration::ZERO };
 
-/// What became of trying a sync method.
+/// The result of trying a sync method.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It works, this fast.
+    /// The method works, with these timings.
     Works(Timing),
-    /// It does not work here.
+    /// The method does not work here.
     Refused {
-        /// What the system said.
+        /// The error, or the reason why the method is unsafe.
         reason: String,
     },
-    /// It was not tried.
+    /// The method was not tried.
     NotTried {
-        /// Why not.
+        /// The reason for skipping it.
         reason: String,
     },
 }
 
-/// One sync method in one directory.
+/// The result of probing one sync method in one directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyncMethodReport {
-    /// Which.
+    /// The method that was probed.
     pub sync_method: SyncMethod,
-    /// What became of it.
+    /// Whether it works, and how fast.
     pub verdict: Verdict,
 }
 
-/// What can be said of the disk under a directory.
+/// Describes the disk that holds a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbeReport {
-    /// The directory.
+    /// The directory that was probed.
     pub dir: PathBuf,
-    /// Every sync method, best first.
+    /// The result for every sync method, best first.
     pub sync_methods: Vec<SyncMethodReport>,
-    /// Whether the kernel lets us set up a ring; if not, what it said.
+    /// The error from setting up an io_uring, or `None` if that succeeded.
     pub io_uring_refused: Option<String>,
-    /// Alignment of direct I/O in bytes; `None` if there is none here, or it could not be tried.
+    /// The alignment of direct I/O in bytes, or `None` if it is unsupported or was not tried.
     pub direct_alignment: Option<usize>,
-    /// The block device, if there is one and the system tells.
+    /// The block device, if it could be determined.
     pub device: Option<Device>,
     /// The file system.
     pub file_system: FileSystem,
-    /// The sync method to stand on.
+    /// The sync method that opening the disk would choose.
     pub chosen: SyncMethod,
-    /// Why that one.
+    /// A human-readable reason for that choice.
     pub why: String,
 }
 
-/// Tries and measures every sync method in `dir`, which must exist. Takes a second or two and leaves
-/// nothing behind.
+/// Measures every sync method in `dir`, which must exist. This takes a second or two and leaves no
+/// files behind.
 ///
 /// # Errors
 ///
-/// [`Error::Io`] if no file can be created and written there, for another reason than a full disk.
+/// Returns [`Error::Io`] if a file cannot be created and written in `dir`, unless the disk is full.
 ///
 /// # Examples
 ///
@@ -114,16 +114,17 @@ pub fn probe(dir: &Path) -> Result<ProbeReport> {
     examine(dir, THOROUGH, true)
 }
 
-/// Like [`probe`], quickly: sync methods below one that works are not tried.
+/// Chooses a sync method without measuring it, and skips the methods that cannot be chosen.
 pub(crate) fn probe_quickly(dir: &Path) -> Result<ProbeReport> {
     examine(dir, QUICK, false)
 }
 
-/// Makes sure that a sync method that was asked for works in `dir`; returns the alignment it needs.
+/// Checks that a requested sync method works in `dir`, and returns the alignment that it needs.
 ///
 /// # Errors
 ///
-/// [`Error::InvalidOption`] if it does not work, saying why; [`Error::Io`] if no file can be made.
+/// Returns [`Error::InvalidOption`] if it does not work, or [`Error::Io`] if no file can be
+/// created.
 pub(crate) fn demand(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
     let refuse = |reason: String| Error::InvalidOption {
         reason: format!(
@@ -132,11 +133,11 @@ pub(crate) fn demand(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
         ),
     };
     if sync_method == SyncMethod::Simulated {
-        return Err(refuse("it is for tests on a simulated disk".into()));
+        return Err(refuse("it is only available on the simulated disk".into()));
     }
     let file = match TrialFile::create(dir) {
         Ok(file) => file,
-        // Nothing can be tried, and whoever names a sync method knows that it works there.
+        // Nothing can be tried on a full disk, so trust the operator's choice.
         Err(error) if error.is_full() => return Ok(crate::disk::ALIGNMENT_MAX),
         Err(error) => return Err(error),
     };
@@ -155,13 +156,13 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
     };
     let mut sync_methods: Vec<SyncMethodReport> = Vec::new();
     for sync_method in PREFERENCE_ORDER {
-        let needless = |report: &SyncMethodReport| {
+        let is_sufficient = |report: &SyncMethodReport| {
             report.sync_method != SyncMethod::IoUring && matches!(report.verdict, Verdict::Works(_))
         };
         let verdict = match &file {
             None => Verdict::NotTried { reason: "the disk is full".into() },
-            Some(_) if !all && sync_methods.iter().any(needless) => {
-                Verdict::NotTried { reason: "a better one works".into() }
+            Some(_) if !all && sync_methods.iter().any(is_sufficient) => {
+                Verdict::NotTried { reason: "a better method works".into() }
             }
             Some(file) => match file_system.objection(sync_method) {
                 Some(reason) => Verdict::Refused { reason },
@@ -202,8 +203,7 @@ fn examine_sync_method(
     }
 }
 
-/// Applies the rule at the head of the file; `None` if nothing works. What was found may have been found elsewhere: another file
-/// system may have the number of that device by now.
+/// Applies the rules in the module documentation. Returns `None` if no method works.
 pub(crate) fn choose(
     sync_methods: &[SyncMethodReport],
     device: Option<&Device>,
@@ -220,7 +220,7 @@ pub(crate) fn choose(
         })
     };
     if sync_methods.iter().all(|report| matches!(report.verdict, Verdict::NotTried { .. })) {
-        let why = "nothing could be tried, and this sync method works min_match_index";
+        let why = "the disk is full, so no method could be tried; this one works everywhere";
         return Some((SyncMethod::BufferedFdatasync, why.into()));
     }
     let refused = |sync_method: SyncMethod| {
@@ -229,17 +229,17 @@ pub(crate) fn choose(
         matches!(verdict, Some(Verdict::Refused { .. }))
     };
     if file_system.in_memory && !refused(SyncMethod::BufferedFdatasync) {
-        let why = format!("{} is memory: it makes nothing durable in any way", file_system.name);
+        let why = format!("{} is in memory, so no method can make writes durable", file_system.name);
         return Some((SyncMethod::BufferedFdatasync, why));
     }
     if let (Some(ring), Some(call)) = (timing(SyncMethod::IoUring), timing(SyncMethod::Pwritev2)) {
         return Some(choose_of_two(ring, call, device));
     }
     let first = PREFERENCE_ORDER.into_iter().find(|sync_method| timing(*sync_method).is_some())?;
-    Some((first, "the best that works here".into()))
+    Some((first, "the best method that works here".into()))
 }
 
-/// io_uring or `pwritev2`, where both work.
+/// Chooses between io_uring and `pwritev2` when both work.
 fn choose_of_two(ring: &Timing, call: &Timing, device: Option<&Device>) -> (SyncMethod, String) {
     if let Some(device) = device.filter(|device| device.needs_no_flush()) {
         return (SyncMethod::IoUring, format!("a durable write needs no cache flush on {device}"));
@@ -247,8 +247,8 @@ fn choose_of_two(ring: &Timing, call: &Timing, device: Option<&Device>) -> (Sync
     let disk = device.map_or_else(|| "an unknown device".to_string(), Device::to_string);
     let (ring, call) = (ring.per_second.unwrap_or(0), call.per_second.unwrap_or(0));
     let measured = format!("{ring} durable writes per second against {call} with pwritev2");
-    // A short trial on a shared machine is too noisy to decide by: it flipped from one opening to the
-    // next, and a wrong choice cost far more than a right one gained.
+    // Timings are deliberately not used. A short trial on a shared machine is so noisy that the
+    // choice flipped between runs, and a wrong choice cost far more than a right one gained.
     (
         SyncMethod::Pwritev2,
         format!("{disk} must flush its cache for each write; measured: {measured}"),
@@ -284,7 +284,7 @@ impl fmt::Display for ProbeReport {
         }
         match self.direct_alignment {
             Some(bytes) => writeln!(out, "direct I/O         aligned to {bytes} bytes")?,
-            None => writeln!(out, "direct I/O         none found")?,
+            None => writeln!(out, "direct I/O         not available")?,
         }
         match &self.io_uring_refused {
             Some(reason) => writeln!(out, "io_uring           refused: {reason}")?,
@@ -322,12 +322,12 @@ mod tests {
     }
 
     fn file_system() -> FileSystem {
-        let (keeps_marks, lands_late) = (true, false);
-        FileSystem { name: "f".into(), free_bytes: 0, in_memory: false, keeps_marks, lands_late }
+        let (honors_dsync, has_orphaned_writes) = (true, false);
+        FileSystem { name: "f".into(), free_bytes: 0, in_memory: false, honors_dsync, has_orphaned_writes }
     }
 
     #[test]
-    fn follows_the_rule() {
+    fn the_choice_depends_on_the_device_and_not_on_timings() {
         let both = |ring| [works(SyncMethod::IoUring, ring), works(SyncMethod::Pwritev2, 1000)];
         assert_eq!(chosen(&both(500), Some(true), false), Some(SyncMethod::IoUring));
         assert_eq!(chosen(&both(1100), Some(false), false), Some(SyncMethod::Pwritev2));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn takes_the_best_that_works_and_nothing_if_nothing_does() {
+    fn the_first_working_method_is_chosen() {
         let mut sync_methods: Vec<_> = PREFERENCE_ORDER.into_iter().map(refused).collect();
         assert_eq!(chosen(&sync_methods, None, false), None);
         sync_methods[4] = works(SyncMethod::PortableFsync, 1);
@@ -346,9 +346,8 @@ mod tests {
         assert_eq!(chosen(&sync_methods, None, false), Some(SyncMethod::Pwritev2));
     }
 
-    /// What is remembered passed by what the file system is known for.
     #[test]
-    fn what_worked_earlier_is_not_taken_where_it_cannot_be_relied_on() {
+    fn a_working_method_is_not_chosen_where_it_is_unsafe() {
         let not_tried = |sync_method| SyncMethodReport {
             sync_method,
             verdict: Verdict::NotTried { reason: "no need".into() },
@@ -360,13 +359,13 @@ mod tests {
             choose(sync_methods, None, &file_system).map(|(sync_method, _)| sync_method)
         };
         assert_eq!(choose(&sync_methods, file_system()), Some(SyncMethod::Pwritev2));
-        let forgetful = || FileSystem { keeps_marks: false, ..file_system() };
-        let network = || FileSystem { lands_late: true, ..file_system() };
-        assert_eq!(choose(&sync_methods, forgetful()), None, "all is tried anew");
+        let without_dsync = || FileSystem { honors_dsync: false, ..file_system() };
+        let network = || FileSystem { has_orphaned_writes: true, ..file_system() };
+        assert_eq!(choose(&sync_methods, without_dsync()), None);
         assert_eq!(choose(&sync_methods, network()), None);
         sync_methods[2] = works(SyncMethod::DirectFdatasync, 1);
         sync_methods[3] = works(SyncMethod::BufferedFdatasync, 1);
-        assert_eq!(choose(&sync_methods, forgetful()), Some(SyncMethod::DirectFdatasync));
+        assert_eq!(choose(&sync_methods, without_dsync()), Some(SyncMethod::DirectFdatasync));
         assert_eq!(choose(&sync_methods, network()), Some(SyncMethod::BufferedFdatasync));
     }
 

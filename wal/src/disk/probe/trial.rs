@@ -1,12 +1,8 @@
-//! Trying a sync method on the spot: does it work in this directory, and how fast.
+//! Tests whether a sync method works in a directory, and measures its speed.
 //!
-//! The trials share one small file that has no name any more when they begin, so that nothing is
-//! left behind, whatever happens to the process. Its blocks are written and synced first: the first
-//! write of a block costs a change of metadata, which a log never pays on its way to durability
-//! either.
-//!
-//! This is, with its caller, the only place below the server that reads the clock; what it measures
-//! decides about speed, never about correctness.
+//! All trials use one small file, which is unlinked first so that a crash leaves nothing behind.
+//! Its blocks are written and synced beforehand. The first write to a block also updates metadata,
+//! and the log avoids that cost by preallocating its segments.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -21,58 +17,53 @@ use crate::disk::{
 };
 use crate::{Error, Result};
 
-/// How many blocks the file has: enough that writes in flight do not meet in one.
+/// The number of blocks in the file, enough that concurrent writes never share one.
 const BLOCKS: usize = 16;
 
-/// The smallest alignment that a disk asks for: one sector.
+/// The size of a sector, which is the smallest alignment that a disk uses.
 pub(crate) const SECTOR: usize = 512;
 
-/// How many names are tried before giving up on finding a free one.
+/// The number of file names to try before giving up.
 const NAMES_MAX: u64 = 1000;
 
-/// How much is measured.
+/// How much to measure.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Effort {
-    /// Durable writes one after the other.
-    pub(crate) alone: usize,
-    /// Durable writes with several in flight, per round; the best round counts.
-    pub(crate) together: usize,
-    /// Rounds of those.
+    /// The number of sequential durable writes.
+    pub(crate) sequential: usize,
+    /// The number of concurrent durable writes in each round.
+    pub(crate) concurrent: usize,
+    /// The number of rounds of concurrent writes. The best round is reported.
     pub(crate) rounds: usize,
-    /// When to stop each of these measurements early, having made one write at least.
+    /// The time limit for each measurement. At least one write is always made.
     pub(crate) time_max: Duration,
 }
 
-/// How fast durable writes of 4 KiB were.
+/// The measured speed of 4 KiB durable writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// How many were made one after the other.
+    /// The number of sequential writes that were timed.
     pub writes: usize,
-    /// Median of their durations in microseconds.
+    /// Their median latency in microseconds.
     pub median_micros: u64,
-    /// 99th percentile (the longest, if there were fewer than a hundred).
+    /// Their 99th percentile latency in microseconds, or the maximum of fewer than 100 writes.
     pub p99_micros: u64,
-    /// Writes per second with [`TOGETHER`] in flight, on sync methods that bear it.
+    /// Writes per second with [`TOGETHER`] in flight, for methods that allow concurrent writes.
     pub per_second: Option<u64>,
 }
 
-/// How many writes are in flight when throughput is measured.
+/// The number of writes in flight while throughput is measured.
 pub const TOGETHER: usize = 4;
 
-/// The nameless file of the trials, opened in the ways that sync methods need.
+/// The unlinked trial file, opened both buffered and direct.
 pub(crate) struct TrialFile {
     buffered: Arc<dyn File>,
-    /// Opened with `O_DIRECT`, with the alignment that works; else why there is none.
+    /// The `O_DIRECT` handle and its alignment, or the reason why direct I/O does not work.
     direct: std::result::Result<(Arc<dyn File>, usize), String>,
 }
 
 impl TrialFile {
-    /// Makes the file in `dir`.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Io`] if no file can be created or written there; [`Error::is_full`] tells a full
-    /// disk.
+    /// Creates the file in `dir`. Use [`Error::is_full`] to recognize a full disk.
     pub(crate) fn create(dir: &Path) -> Result<Self> {
         let (path, file) = create_unused(dir)?;
         let opened = open_direct(&path, &file);
@@ -85,16 +76,12 @@ impl TrialFile {
         Ok(Self { buffered: Arc::new(file), direct })
     }
 
-    /// The alignment of direct I/O here, or why there is none.
+    /// Returns the alignment of direct I/O, or the reason why it does not work.
     pub(crate) fn direct_alignment(&self) -> std::result::Result<usize, &str> {
         self.direct.as_ref().map(|(_, alignment)| *alignment).map_err(String::as_str)
     }
 
-    /// Measures a sync method through its queue.
-    ///
-    /// # Errors
-    ///
-    /// Why the sync method does not work here, in words.
+    /// Measures a sync method through its queue. The error explains why it does not work.
     pub(crate) fn measure(
         &self,
         sync_method: SyncMethod,
@@ -107,15 +94,15 @@ impl TrialFile {
             }
             _ => &self.buffered,
         };
-        let mut micros = self::alone(file, queue, effort).map_err(|error| error.to_string())?;
+        let mut micros = sequential_latencies(file, queue, effort).map_err(|error| error.to_string())?;
         micros.sort_unstable();
         let at = |share: usize| micros[(micros.len() * share / 100).min(micros.len() - 1)];
-        let bears_depth = matches!(sync_method, SyncMethod::IoUring | SyncMethod::Pwritev2);
+        let allows_concurrency = matches!(sync_method, SyncMethod::IoUring | SyncMethod::Pwritev2);
         let mut per_second = None;
-        for _ in 0..if bears_depth { effort.rounds } else { 0 } {
+        for _ in 0..if allows_concurrency { effort.rounds } else { 0 } {
             let measured = match sync_method {
-                SyncMethod::IoUring => ring_together(file, queue, effort),
-                _ => threads_together(file, queue, effort),
+                SyncMethod::IoUring => ring_throughput(file, queue, effort),
+                _ => thread_throughput(file, queue, effort),
             };
             per_second = per_second.max(Some(measured.map_err(|error| error.to_string())?));
         }
@@ -124,7 +111,7 @@ impl TrialFile {
     }
 }
 
-/// Creates a file under a name that nobody has.
+/// Creates a file with an unused name.
 fn create_unused(dir: &Path) -> Result<(PathBuf, RealFile)> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let access = Access { direct: false, alignment: SECTOR, sync: SyncCall::Fdatasync };
@@ -147,12 +134,12 @@ fn create_unused(dir: &Path) -> Result<(PathBuf, RealFile)> {
 
 type Candidates = Vec<(Arc<dyn File>, usize)>;
 
-/// Opens the file directly, once for each alignment that may be right.
+/// Opens the file with `O_DIRECT`, once for each candidate alignment.
 fn open_direct(path: &Path, file: &RealFile) -> std::result::Result<Candidates, String> {
     let alignments = match direct_alignment(file) {
         DirectAlignment::Bytes(bytes) => vec![bytes.max(SECTOR)],
         DirectAlignment::Unknown => vec![SECTOR, ALIGNMENT_MAX],
-        DirectAlignment::Impossible => return Err("the file system has no direct I/O".into()),
+        DirectAlignment::Impossible => return Err("the file system does not support direct I/O".into()),
     };
     let open = |alignment: usize| {
         if !alignment.is_power_of_two() || alignment > ALIGNMENT_MAX {
@@ -165,13 +152,13 @@ fn open_direct(path: &Path, file: &RealFile) -> std::result::Result<Candidates, 
     alignments.into_iter().map(open).collect()
 }
 
-/// The smallest alignment with which a write and a read go through.
+/// Returns the first candidate with which both a write and a read succeed.
 fn first_that_writes(
     candidates: Candidates,
 ) -> std::result::Result<(Arc<dyn File>, usize), String> {
     let mut reason = String::new();
     for (file, alignment) in candidates {
-        // Memory and offset that are aligned to this much and to no more.
+        // Use an address and an offset that have exactly this alignment and no more.
         let mut memory = Buffer::with_capacity(2 * alignment);
         memory.resize(2 * alignment);
         let offset = u64::try_from(alignment).expect("an alignment fits a u64");
@@ -186,7 +173,7 @@ fn first_that_writes(
     Err(reason)
 }
 
-/// One block for write number `id`.
+/// Builds the one-block write with this ID.
 fn block(file: &Arc<dyn File>, id: usize, bytes: &Arc<Buffer>) -> DurableWrite {
     let number = |count: usize| u64::try_from(count).expect("a small count");
     let offset = number(id % BLOCKS * ALIGNMENT_MAX);
@@ -199,12 +186,12 @@ fn zeros() -> Arc<Buffer> {
     Arc::new(bytes)
 }
 
-/// Durations in microseconds of writes one after the other; at least one.
-fn alone(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort) -> Result<Vec<u64>> {
+/// Returns the latencies of one or more sequential writes, in microseconds.
+fn sequential_latencies(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort) -> Result<Vec<u64>> {
     let bytes = zeros();
     let begun = Instant::now();
     let mut micros = Vec::new();
-    for id in 0..effort.alone.max(1) {
+    for id in 0..effort.sequential.max(1) {
         let start = Instant::now();
         write_now(queue, block(file, id, &bytes))?;
         micros.push(u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX));
@@ -215,13 +202,13 @@ fn alone(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort) -> Result
     Ok(micros)
 }
 
-/// Writes per second with several in flight in a ring.
-fn ring_together(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort) -> Result<u64> {
+/// Measures writes per second with several in flight in an io_uring.
+fn ring_throughput(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort) -> Result<u64> {
     let bytes = zeros();
     let start = Instant::now();
     let (mut submitted, mut ended) = (0, 0);
     loop {
-        let stop = submitted >= effort.together || start.elapsed() >= effort.time_max;
+        let stop = submitted >= effort.concurrent || start.elapsed() >= effort.time_max;
         if submitted - ended < TOGETHER && (!stop || submitted == 0) {
             match queue.submit(block(file, submitted, &bytes)) {
                 Submitted::Done(result) => {
@@ -243,9 +230,9 @@ fn ring_together(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort) -
     }
 }
 
-/// Writes per second from several threads, from when the first of them begins until the last ends.
-/// The calling thread takes no time itself: it may be woken late, when half of the writes are made.
-fn threads_together(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort) -> Result<u64> {
+/// Measures writes per second from several threads. The workers read the clock themselves, because
+/// the calling thread may be scheduled late.
+fn thread_throughput(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort) -> Result<u64> {
     let bytes = zeros();
     let next = AtomicUsize::new(0);
     let ready = Barrier::new(TOGETHER);
@@ -255,7 +242,7 @@ fn threads_together(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort
         let mut ended = 0;
         loop {
             let id = next.fetch_add(1, Ordering::Relaxed);
-            if id >= effort.together.max(1) || start.elapsed() >= effort.time_max {
+            if id >= effort.concurrent.max(1) || start.elapsed() >= effort.time_max {
                 return Ok((start, Instant::now(), ended));
             }
             write_now(queue, block(file, id, &bytes))?;

@@ -1,47 +1,39 @@
-//! Directories of the real disk: names in them, and making changes of names durable.
+//! Creates, lists and syncs directories on the real disk.
 //!
-//! A new name survives a power cut only once its directory was synced. [`create_all`] does so for
-//! each directory it makes before it makes the next one below, so whatever a crash leaves is a
-//! chain of durable directories of which only the last one's name may be in doubt. That one is why
-//! the parent of the deepest directory found is synced too.
+//! A new directory entry survives a power cut only after its parent has been synced. [`create_all`]
+//! syncs each directory that it creates before creating the next, so after a crash only the deepest
+//! existing directory can have an unsynced entry. That is why it also syncs the parent of the
+//! deepest directory that it finds.
 
 use std::ffi::OsString;
 use std::fs;
-use std::io;
+use std::io; use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use crate::disk::io_error;
+use super::DIRECTORY_MODE; use crate::disk::{io_error, platform};
 use crate::{Error, Result};
 
-/// The directory that holds this name.
+/// Returns the directory that contains `path`.
 pub(crate) fn parent_of(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
-        // A bare name lies in the working directory; the root is its own parent.
+        // A bare name is in the working directory, and the root is its own parent.
         Some(_) => Path::new("."),
         None => path,
     }
 }
 
-/// Makes earlier changes of the names in `dir` durable.
-///
-/// # Errors
-///
-/// [`Error::Io`] if it cannot be opened or synced.
+/// Makes earlier changes to the entries of `dir` durable.
 pub(crate) fn sync(dir: &Path) -> Result<()> {
     let file = fs::File::open(dir).map_err(|error| io_error("open directory", dir, 0, error))?;
-    rustix::fs::fsync(&file).map_err(|error| io_error("sync directory", dir, 0, error.into()))
+    platform::fsync(&file).map_err(|error| io_error("sync directory", dir, 0, error.into()))
 }
 
-fn is_above_us(kind: io::ErrorKind) -> bool {
+fn is_unsyncable(kind: io::ErrorKind) -> bool {
     matches!(kind, io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput)
 }
 
-/// Creates `dir` and its missing parents, each durable before the next.
-///
-/// # Errors
-///
-/// [`Error::Io`] if one cannot be created or synced.
+/// Durably creates `dir` and its missing parents, accessible only to their owner.
 pub(crate) fn create_all(dir: &Path) -> Result<()> {
     let mut missing: Vec<PathBuf> = Vec::new();
     let mut deepest = dir.to_path_buf();
@@ -50,14 +42,14 @@ pub(crate) fn create_all(dir: &Path) -> Result<()> {
         missing.push(std::mem::replace(&mut deepest, parent));
     }
     match sync(parent_of(&deepest)) {
-        // A directory above ours that we may not read, or that cannot be synced, was not made by us and needs no sync.
-        Err(Error::Io { source, .. }) if is_above_us(source.kind()) => {}
+        // We cannot have created a directory whose parent we cannot read or sync.
+        Err(Error::Io { source, .. }) if is_unsyncable(source.kind()) => {}
         other => other?,
     }
     for dir in missing.iter().rev() {
-        match fs::create_dir(dir) {
+        match fs::DirBuilder::new().mode(DIRECTORY_MODE).create(dir) {
             Ok(()) => {}
-            // Someone else was faster; a file of this name fails at its first use.
+            // Another thread or process created it first.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(io_error("create directory", dir, 0, error)),
         }
@@ -69,20 +61,12 @@ pub(crate) fn create_all(dir: &Path) -> Result<()> {
     Err(io_error("create directory", dir, 0, io::ErrorKind::NotADirectory.into()))
 }
 
-/// Whether a file or directory of this name exists.
-///
-/// # Errors
-///
-/// [`Error::Io`] if that cannot be told.
+/// Returns whether a file or directory exists at `path`.
 pub(crate) fn exists(path: &Path) -> Result<bool> {
     path.try_exists().map_err(|error| io_error("stat", path, 0, error))
 }
 
-/// The names in `dir`, sorted.
-///
-/// # Errors
-///
-/// [`Error::Io`] if it cannot be read, [`Error::Foreign`] if a name is not UTF-8, as ours all are.
+/// Returns the names in `dir`, sorted. A name that is not UTF-8 is an [`Error::Foreign`].
 pub(crate) fn list(dir: &Path) -> Result<Vec<String>> {
     let failed = |error| io_error("list", dir, 0, error);
     let mut names = Vec::new();

@@ -1,15 +1,14 @@
-//! One open file of the real disk.
+//! An open file on the real disk.
 //!
-//! A file is either *buffered* (its reads and writes go through the page cache) or *direct*
-//! (`O_DIRECT`). A direct file keeps one descriptor only and also reads directly: after a crash of
-//! the process, what the page cache holds is not what the disk holds, and a log that recovers must
-//! see the latter. Unaligned reads are therefore widened to aligned ones into a bounce buffer.
+//! A file is either *buffered*, using the page cache, or *direct*, using `O_DIRECT`. A direct file
+//! is also read directly. After a process crash the page cache may differ from the disk, and
+//! recovery must see the disk. Unaligned reads are widened and go through an aligned bounce buffer.
 //!
-//! A direct write must be aligned in offset and length, which is the caller's part and checked
-//! here; where only its memory is not aligned, the bytes are copied into memory that is.
+//! The offset and length of a direct write must be aligned, and are checked here. If only its
+//! memory is unaligned, the bytes are copied to a bounce buffer.
 //!
-//! [`File::sync`] is one `fdatasync` (or `fsync` on the portable sync method), never repeated, not even
-//! after a signal: a second sync that succeeds says nothing about what the first one lost.
+//! [`File::sync`] makes one system call and never repeats it, not even after a signal, because a
+//! second sync can succeed although the first one lost data.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -29,38 +28,38 @@ use crate::disk::probe::trial::SECTOR;
 use crate::disk::{ALIGNMENT_MAX, Buffer, DurableWrite, File, OpenMode, SyncMethod, io_error};
 use crate::{Error, Result};
 
-/// The largest piece that goes through a bounce buffer at once: large enough that the copy, not the
-/// call, is what costs, and small enough to be allocated for each call.
+/// The maximum size of a bounce buffer. It is large enough to amortize the system call, and small
+/// enough to allocate on every call.
 const BOUNCE_MAX: usize = 1 << 20;
 
 const _: () = assert!(BOUNCE_MAX.is_multiple_of(ALIGNMENT_MAX), "bounced pieces stay aligned");
 
-/// What makes written bytes durable.
+/// The system call that syncs a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SyncCall {
-    /// `fdatasync`: content, and the metadata needed to read it back, the length included.
+    /// `fdatasync`, which syncs the data and the metadata needed to read it, such as the length.
     Fdatasync,
-    /// `fsync`: content and all metadata. Known to every Unix.
+    /// `fsync`, which also syncs all other metadata. Apple systems use `F_FULLFSYNC` instead.
     Fsync,
 }
 
-/// How the disk opens its files; a property of the sync method and the directory.
+/// How a disk opens its files. This depends on the sync method and the file system.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Access {
     /// Whether log files are opened with `O_DIRECT`.
     pub(crate) direct: bool,
-    /// What offsets, lengths and memory of direct transfers are multiples of: a power of two, at
-    /// most [`ALIGNMENT_MAX`].
+    /// The alignment of direct I/O in bytes: a power of two no larger than [`ALIGNMENT_MAX`].
     pub(crate) alignment: usize,
-    /// What [`File::sync`] calls.
+    /// The system call made by [`File::sync`].
     pub(crate) sync: SyncCall,
 }
 
 impl Access {
-    /// That of a sync method, where direct I/O is aligned to so many bytes.
+    /// Returns the settings for a sync method. `alignment` only matters for direct I/O.
     pub(crate) fn of(sync_method: SyncMethod, alignment: usize) -> Self {
         let direct = sync_method.is_direct();
-        // A buffered disk needs no alignment; by the sector, no two writes share what can tear.
+        // Buffered I/O needs no alignment, but aligning to a sector keeps one write from tearing
+        // another.
         let alignment = if direct { alignment } else { SECTOR };
         assert!(alignment.is_power_of_two(), "an alignment is a power of two");
         assert!(alignment <= ALIGNMENT_MAX, "blocks of the log are aligned for every disk");
@@ -75,23 +74,23 @@ impl Access {
 /// An open file.
 #[derive(Debug)]
 pub(crate) struct RealFile {
-    /// The descriptor; opened with `O_CLOEXEC`.
+    /// The descriptor, opened with `O_CLOEXEC`.
     file: Arc<fs::File>,
-    /// Whether the kernel may write to it when this process has ended.
+    /// Whether the file is marked for [`orphaned_writes`].
     is_marked: AtomicBool,
-    /// The name it was opened by, for errors.
+    /// The path used to open the file, for error messages.
     path: PathBuf,
-    /// Whether it was opened for the durable writes of a queue.
+    /// Whether the file was opened for durable writes.
     log: bool,
-    /// Whether the descriptor is `O_DIRECT`.
+    /// Whether the file was opened with `O_DIRECT`.
     direct: bool,
     /// See [`Access::alignment`].
     alignment: usize,
     /// See [`Access::sync`].
     sync: SyncCall,
-    /// The number of this opening, which no other one has or had.
-    opening: u64,
-    /// Which file it is, whatever its name.
+    /// An ID of this handle. Unlike a descriptor, it is never reused.
+    handle_id: u64,
+    /// The device and inode numbers.
     identity: Identity,
 }
 
@@ -104,11 +103,7 @@ impl Drop for RealFile {
 }
 
 impl RealFile {
-    /// Opens or creates a file.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Io`]: whatever the system says to it.
+    /// Opens or creates a file. A new file is accessible only to its owner.
     pub(crate) fn open(path: &Path, mode: OpenMode, access: Access) -> Result<Self> {
         let log = matches!(mode, OpenMode::Log | OpenMode::CreateLog);
         let direct = log && access.direct;
@@ -122,7 +117,8 @@ impl RealFile {
         }
         let operation = if create { "create" } else { "open" };
         let file = match options.open(path) {
-            // The system makes a file system so that has met an error: what is there can be verified.
+            // The kernel remounts a file system read-only after an error. Its files can still be
+            // read and verified.
             Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem && !create => {
                 options.write(false).open(path)
             }
@@ -136,26 +132,26 @@ impl RealFile {
         let (path, identity) = (path.to_path_buf(), Identity::of(&metadata));
         let Access { alignment, sync, .. } = access;
         static NEXT: AtomicU64 = AtomicU64::new(1);
-        let opening = NEXT.fetch_add(1, Ordering::Relaxed);
+        let handle_id = NEXT.fetch_add(1, Ordering::Relaxed);
         let (file, is_marked) = (Arc::new(file), AtomicBool::new(false));
-        Ok(Self { file, is_marked, path, log, direct, alignment, sync, opening, identity })
+        Ok(Self { file, is_marked, path, log, direct, alignment, sync, handle_id, identity })
     }
 
-    /// The number of this opening: descriptors are given again, this is not.
-    pub(crate) fn opening(&self) -> u64 {
-        self.opening
+    /// Returns the ID of this handle. Unlike a descriptor, it is never reused.
+    pub(crate) fn handle_id(&self) -> u64 {
+        self.handle_id
     }
 
-    /// The file of a durable write, after its alignment was checked.
+    /// Returns the file of a durable write, after checking the write's alignment.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidOption`] if it is a file of another disk or was not opened for durable
-    /// writes; [`Error::Io`] of kind `InvalidInput` if offset, length or memory is not aligned.
+    /// Returns [`Error::InvalidOption`] if the file belongs to another disk or was not opened for
+    /// durable writes, and [`Error::Io`] of kind `InvalidInput` if the write is not aligned.
     pub(crate) fn of(write: &DurableWrite) -> Result<&RealFile> {
         let file: &dyn std::any::Any = &*write.file;
         let file = file.downcast_ref::<RealFile>().ok_or_else(|| Error::InvalidOption {
-            reason: format!("a durable write to {:?}, a file of another disk", write.file),
+            reason: format!("cannot write to {:?}: the file belongs to another disk", write.file),
         })?;
         if !file.log {
             return Err(Error::InvalidOption {
@@ -167,7 +163,8 @@ impl RealFile {
         Ok(file)
     }
 
-    /// To be called before the first write that may land when this process has ended.
+    /// Marks the file for [`orphaned_writes`]. Call this before a write that can outlive the
+    /// process.
     pub(crate) fn mark(&self) {
         if !self.is_marked.load(Ordering::Relaxed) && orphaned_writes::mark(&self.file, &self.path)
         {
@@ -175,7 +172,7 @@ impl RealFile {
         }
     }
 
-    /// The name it was opened by.
+    /// Returns the path used to open the file.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -185,7 +182,8 @@ impl RealFile {
         self.alignment
     }
 
-    /// Writes without making durable; for callers that checked the alignment, memory included.
+    /// Writes without syncing. The caller must have checked the alignment, including that of
+    /// `bytes`.
     pub(crate) fn write_aligned(&self, bytes: &[u8], offset: u64) -> Result<()> {
         let alignment = if self.direct { self.alignment } else { 1 };
         write_fully(&self.path, bytes, offset, alignment, |rest, position| {
@@ -222,7 +220,7 @@ impl RealFile {
         Ok(done)
     }
 
-    /// Reads like [`Self::read_buffered`], through aligned memory and at aligned offsets.
+    /// Reads like [`Self::read_buffered`], but uses only aligned memory and offsets.
     fn read_direct(&self, into: &mut [u8], offset: u64) -> io::Result<usize> {
         if self.memory_is_aligned(into) && self.check_aligned(offset, into.len()).is_ok() {
             return self.read_pieces(into, offset);
@@ -232,7 +230,7 @@ impl RealFile {
         let mut bounce = Buffer::with_capacity(0);
         while done < into.len() {
             let position = position_after(offset, done)?;
-            // What lies before the wanted bytes in their first aligned piece.
+            // The number of unwanted bytes at the start of the first aligned block.
             let skip = usize::try_from(position % alignment).expect("less than an alignment");
             let wanted = (skip + (into.len() - done)).next_multiple_of(self.alignment);
             bounce.resize(wanted.min(BOUNCE_MAX));
@@ -249,7 +247,8 @@ impl RealFile {
         Ok(done)
     }
 
-    /// Fills aligned memory from an aligned offset; stops short only at the end of the file.
+    /// Reads into aligned memory from an aligned offset. The count is short only at the end of the
+    /// file.
     fn read_pieces(&self, into: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut done = 0;
         while done < into.len() {
@@ -265,7 +264,7 @@ impl RealFile {
                 done += count;
                 continue;
             }
-            // A broken piece: the end of the file, or a read cut short. Only the length tells.
+            // A partial block means either the end of the file or a short read.
             if position_after(position, count)? >= self.file.metadata()?.len() {
                 return Ok(done + count);
             }
@@ -279,7 +278,7 @@ impl RealFile {
     }
 }
 
-/// The offset `count` bytes after `offset`.
+/// Returns `offset + count`, or an error on overflow.
 fn position_after(offset: u64, count: usize) -> io::Result<u64> {
     let count = u64::try_from(count).map_err(|_| io::ErrorKind::InvalidInput)?;
     offset.checked_add(count).ok_or_else(|| io::ErrorKind::InvalidInput.into())
@@ -336,7 +335,7 @@ impl File for RealFile {
     fn allocate(&self, len: u64) -> Result<()> {
         let set_len =
             || self.file.set_len(len).map_err(|error| io_error("truncate", &self.path, len, error));
-        // `fallocate` neither shortens a file nor takes a length of zero.
+        // `fallocate` cannot shorten a file, and rejects a length of zero.
         if len == 0 || self.len()? > len {
             set_len()?;
         }
@@ -347,7 +346,7 @@ impl File for RealFile {
             match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
                 Ok(()) => return Ok(()),
                 Err(rustix::io::Errno::INTR) => {}
-                // The file system cannot reserve: set the length; a full disk is met by the writes.
+                // The file system cannot reserve blocks, so a later write will report a full disk.
                 Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => return set_len(),
                 Err(error) => return Err(io_error("allocate", &self.path, len, error.into())),
             }
@@ -359,11 +358,7 @@ impl File for RealFile {
     }
 }
 
-/// Opens a file behind the seam's type.
-///
-/// # Errors
-///
-/// As [`RealFile::open`].
+/// Opens a file as a trait object.
 pub(crate) fn open(path: &Path, mode: OpenMode, access: Access) -> Result<Arc<dyn File>> {
     Ok(Arc::new(RealFile::open(path, mode, access)?))
 }

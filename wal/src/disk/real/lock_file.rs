@@ -1,32 +1,32 @@
-//! The lock that keeps two processes out of one directory.
+//! The lock file that keeps two processes from using one directory.
 //!
-//! The lock is `flock`, exclusive and not waiting, on a file that stays when the lock is released:
-//! to remove it would let two processes lock two files of the same name. The kernel releases it
-//! when the process ends, however it ends, so no stale lock needs to be judged. Our process id is
-//! written into it for whoever looks; nothing reads it back, and a disk too full to take it does
-//! not keep the directory from being opened.
+//! The lock is an exclusive, non-blocking `flock`. The file is never removed, because two processes
+//! could then lock different files with the same name. The kernel releases the lock when the
+//! process exits for any reason, so there are no stale locks. The file contains the process ID for
+//! the benefit of operators. Nothing reads it, so failing to write it on a full disk is not an
+//! error.
 //!
-//! io_uring goes on with writes when their process has ended, and the lock is free: so whoever takes it also waits for
-//! those (module `landing`).
+//! Writes submitted through io_uring can outlive their process, so taking the lock also waits for
+//! [`orphaned_writes`].
 //!
-//! What is left out: network file systems on which `flock` does not reach other machines.
+//! On a network file system whose `flock` is local, the lock does not exclude other machines.
 
 use std::fs;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
 
-use super::orphaned_writes;
+use super::{FILE_MODE, orphaned_writes};
 use crate::disk::{Lock, io_error};
 use crate::{Error, Result};
 
-/// The held lock.
+/// The guard of a lock file.
 #[derive(Debug)]
 struct LockFile {
     file: fs::File,
     path: PathBuf,
-    /// The process that took it.
+    /// The ID of the process that took the lock.
     holder: u32,
 }
 
@@ -35,8 +35,8 @@ impl Lock for LockFile {}
 impl Drop for LockFile {
     fn drop(&mut self) {
         orphaned_writes::release(&self.path);
-        // To close the descriptor is not enough: a program that this process starts elsewhere has it too, for a moment.
-        // A copy of the process, which drops all that it has, must not take the lock from it.
+        // Closing the descriptor is not enough, because a child process shares it between `fork`
+        // and `exec`. A forked child that drops this guard must not release its parent's lock.
         if std::process::id() == self.holder {
             let _ = rustix::fs::flock(&self.file, FlockOperation::Unlock);
         }
@@ -47,15 +47,15 @@ impl Drop for LockFile {
 ///
 /// # Errors
 ///
-/// [`Error::Locked`] while someone holds it, [`Error::Io`] if the file cannot be opened or locked, or a write of an earlier
-/// process does not end.
+/// Returns [`Error::Locked`] if the lock is held. Returns [`Error::Io`] if the file cannot be
+/// opened or locked, or if a write of an earlier process does not complete.
 pub(crate) fn lock(path: &Path) -> Result<Box<dyn Lock>> {
     Ok(Box::new(take(path)?))
 }
 
 fn take(path: &Path) -> Result<LockFile> {
     let mut options = fs::OpenOptions::new();
-    options.read(true).write(true).create(true).truncate(false);
+    options.read(true).write(true).create(true).truncate(false).mode(FILE_MODE);
     let file = options.open(path).map_err(|error| io_error("open", path, 0, error))?;
     loop {
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -67,7 +67,7 @@ fn take(path: &Path) -> Result<LockFile> {
             Err(error) => return Err(io_error("lock", path, 0, error.into())),
         }
     }
-    // For humans only: see the head of the file for why failures do not matter.
+    // The process ID is only informational, so errors are ignored.
     let holder = std::process::id();
     let text = format!("{holder}\n");
     let _ = file.set_len(0).and_then(|()| file.write_all_at(text.as_bytes(), 0));
@@ -79,9 +79,10 @@ fn take(path: &Path) -> Result<LockFile> {
 mod tests {
     use super::*;
 
-    /// A store that was closed could not be opened again while its program started another one.
+    /// Regression test: a closed store could not be reopened while its process was spawning a
+    /// child.
     #[test]
-    fn a_descriptor_that_a_child_has_keeps_no_lock() {
+    fn a_descriptor_inherited_by_a_child_does_not_keep_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("LOCK");
         let held = take(&path).unwrap();
@@ -92,9 +93,9 @@ mod tests {
         drop(childs);
     }
 
-    /// Forked, with all that its parent has, and ended.
+    /// Simulates a forked child that drops the guard.
     #[test]
-    fn a_copy_of_the_process_does_not_release_the_lock() {
+    fn a_forked_child_does_not_release_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("LOCK");
         let mut copied = take(&path).unwrap();

@@ -1,9 +1,8 @@
-//! The real disk: files of the operating system, and a sync method of the ladder for durable writes.
+//! The real disk: the operating system's files, and one [`SyncMethod`] for durable writes.
 //!
-//! The sync method and what goes with it are settled once, when the disk is opened: see
-//! [`probe`](mod@crate::disk::probe) for how, and `verdicts.rs` for how that is remembered. Everything else is spread over files of one noun each: open
-//! files, directories, the lock file, maps, and one queue for each way of writing durably. For event
-//! loops io_uring signals its completions itself; the other sync methods are put behind writer threads.
+//! The sync method and the alignment are chosen once, when the disk is opened;
+//! [`probe`](mod@crate::disk::probe) explains how. Every file and directory that the disk creates
+//! is accessible only to its owner.
 //!
 //! ```
 //! use strandline_wal::disk::{Disk, OpenMode, RealDisk};
@@ -49,37 +48,38 @@ use crate::disk::{
 };
 use crate::{Error, Result};
 
-/// How many threads read at once: with small reads of many files more gained nothing.
+/// The number of threads for parallel reads. More did not speed up small reads of many files.
 const READERS_MAX: usize = 4;
 
-/// The disk of the operating system. It holds no descriptors; any number may be open at once.
+/// The operating system's file system. It holds no descriptors, so any number can be open.
 #[derive(Clone, Debug)]
 pub struct RealDisk {
-    /// Where it was opened, for errors that concern no file.
+    /// The directory that the disk was opened in, for errors that do not concern one file.
     dir: PathBuf,
     /// How durable writes are made.
     sync_method: SyncMethod,
     /// How files are opened.
     access: Access,
-    /// Why this sync method.
+    /// The reason for choosing this sync method.
     why: String,
-    /// Whether the sync method was found by probing, not asked for.
+    /// Whether the sync method was chosen automatically.
     is_probed: bool,
 }
 
 impl RealDisk {
-    /// The disk under `dir`, which is created, durably, if it does not exist. `None` tries the
-    /// sync methods there, quickly, and takes the best one; what was found is kept in the file
-    /// [`VERDICT_FILE`](crate::disk::VERDICT_FILE), and while the machine runs it is only proven again, by a single
-    /// write. `Some` takes that one, after a single trial write. [`SyncMethod::PortableFsync`] needs no trial, so that with it nothing is created or
-    /// written: this is how tools open what they only read.
+    /// Opens the disk that holds `dir`, durably creating the directory if necessary.
     ///
-    /// A full disk, where nothing can be tried, is opened nevertheless.
+    /// With `None`, the sync method is chosen by a few trial writes. With `Some`, the given method
+    /// is checked by one trial write. [`SyncMethod::PortableFsync`] is never checked, so it creates
+    /// and writes nothing, which makes it suitable for read-only tools.
+    ///
+    /// A full disk is opened without trial writes.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidOption`] if the wanted sync method does not work there, saying why; [`Error::Io`]
-    /// if the directory cannot be created or no file can be written in it.
+    /// Returns [`Error::InvalidOption`](crate::Error::InvalidOption) if the requested sync method
+    /// does not work in `dir`. Returns [`Error::Io`](crate::Error::Io) if the directory cannot be
+    /// created or written to.
     pub fn open(dir: &Path, wanted: Option<SyncMethod>) -> Result<RealDisk> {
         let (sync_method, alignment, why) = match wanted {
             Some(SyncMethod::PortableFsync) => {
@@ -109,7 +109,7 @@ impl RealDisk {
         })
     }
 
-    /// Why this sync method was taken, in words for people.
+    /// Returns a human-readable reason for the choice of sync method.
     pub fn why(&self) -> &str {
         &self.why
     }

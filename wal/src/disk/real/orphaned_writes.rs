@@ -1,15 +1,17 @@
-//! Writes that land after their process has ended.
+//! Waits for writes that are still in flight after their process has exited.
 //!
-//! `kill -9` does not wait for what an io_uring has under way: the process is gone, its lock is free, and the write still
-//! lies at the disk. Measured on Linux 6.18, with a disk that was made slow: the lock was free after 0.7 ms, and the
-//! write landed 3.7 s later. The next process would have read the log without it, and written to that place.
+//! `kill -9` does not wait for pending io_uring writes, so the directory lock is released while
+//! they can still reach the disk. On Linux 6.18 with an artificially slow disk, the lock was free
+//! after 0.7 ms and the write completed 3.7 s later. The next process would have recovered the log
+//! without that write and then written to the same offset.
 //!
-//! So a file is marked, by a shared `flock`, before the first write to it is given to a ring. The mark belongs to the open file,
-//! which the kernel keeps for as long as it has a write to it, and no longer (but for some 20 ms). Whoever takes the lock of a directory waits
-//! until no file in it is marked.
+//! A file is therefore *marked* with a shared `flock` before its first io_uring write. The mark
+//! belongs to the open file description, which the kernel keeps until about 20 ms after the last
+//! write completes. Taking a directory's lock waits until no file in the directory is marked.
 //!
-//! A process takes its own marks back when it gives the lock of the directory free: nothing is under way then, and readers
-//! may keep the file open. So it does when it closes a file, for a ring that other logs share keeps files open, too.
+//! A process removes its own marks when it releases the directory lock, because readers may keep
+//! the files open. It also removes a mark when it closes the file, because a ring keeps registered
+//! files open.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,23 +24,23 @@ use rustix::io::Errno;
 use crate::Result;
 use crate::disk::io_error;
 
-/// After so long a disk is said to hang.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The time after which the disk is considered hung.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Between two looks.
-const PAUSE: Duration = Duration::from_millis(1);
+/// The interval between attempts to lock a marked file.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The files that this process has marked, with the directory of each.
+/// The files that this process has marked, each with its directory.
 static MARKED: Mutex<Vec<(PathBuf, Weak<fs::File>)>> = Mutex::new(Vec::new());
 
 fn marked() -> MutexGuard<'static, Vec<(PathBuf, Weak<fs::File>)>> {
-    // Nothing panics while it is held.
+    // No code panics while holding this lock.
     MARKED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Marks an open file as one that the kernel may write to when this process has ended; whether it could.
+/// Marks a file whose writes may outlive this process. Returns whether it succeeded.
 pub(crate) fn mark(file: &Arc<fs::File>, path: &Path) -> bool {
-    // Where it can never be done the directory could not be locked either.
+    // On a file system without `flock`, locking the directory would already have failed.
     if rustix::fs::flock(file, FlockOperation::NonBlockingLockShared).is_err() {
         return false;
     }
@@ -48,13 +50,13 @@ pub(crate) fn mark(file: &Arc<fs::File>, path: &Path) -> bool {
     true
 }
 
-/// Takes back the mark of a file that is being closed, and nothing is under way to it. To close the descriptor is not enough:
-/// a program that this process starts elsewhere has it too, for a moment.
+/// Removes the mark from a file that has no writes in flight. Closing the descriptor is not enough,
+/// because a child process shares it between `fork` and `exec`.
 pub(crate) fn unmark(file: &fs::File) {
     let _ = rustix::fs::flock(file, FlockOperation::Unlock);
 }
 
-/// Takes back the marks of this process on files beside this one. Nothing is under way there.
+/// Removes this process's marks in the directory of `lock`. No writes may be in flight there.
 pub(crate) fn release(lock: &Path) {
     let dir = dir_of(lock);
     marked().retain(|(marked, file)| {
@@ -66,11 +68,11 @@ pub(crate) fn release(lock: &Path) {
     });
 }
 
-/// Waits until no file beside this one, which the caller has locked, is marked.
+/// Waits until no file in the directory of `lock` is marked. The caller must hold that lock.
 ///
 /// # Errors
 ///
-/// [`Error::Io`](crate::Error::Io) if that takes more than a minute, or a file cannot be looked at.
+/// Returns [`Error::Io`](crate::Error::Io) after [`TIMEOUT`], or if a file cannot be checked.
 pub(crate) fn wait(lock: &Path) -> Result<()> {
     let (dir, begun) = (dir_of(lock), Instant::now());
     let failed =
@@ -80,16 +82,17 @@ pub(crate) fn wait(lock: &Path) -> Result<()> {
         if path == lock {
             continue;
         }
-        // For writing, though nothing is written: some network file systems lock no other.
+        // Some network file systems only lock files that are open for writing.
         let opened = fs::OpenOptions::new().read(true).write(true).open(&path);
-        // One that was removed meanwhile, is none of ours, or whose disk does not answer: who needs it meets that.
+        // The file was removed, is not ours or is unreadable. Any code that needs it will report
+        // that.
         let Ok(file) = opened else { continue };
         wait_for(&file, begun).map_err(|error| failed(&path, error.into()))?;
     }
     Ok(())
 }
 
-/// Waits until the file is not marked, and leaves no lock on it: who marks it next would find that.
+/// Waits until the file is not marked. It leaves the file unlocked so that it can be marked again.
 fn wait_for(file: &fs::File, begun: Instant) -> std::result::Result<(), Errno> {
     loop {
         match rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive) {
@@ -98,7 +101,7 @@ fn wait_for(file: &fs::File, begun: Instant) -> std::result::Result<(), Errno> {
                 return Ok(());
             }
             Err(Errno::INTR) => {}
-            Err(Errno::WOULDBLOCK) if begun.elapsed() < PATIENCE => std::thread::sleep(PAUSE),
+            Err(Errno::WOULDBLOCK) if begun.elapsed() < TIMEOUT => std::thread::sleep(POLL_INTERVAL),
             Err(Errno::WOULDBLOCK) => return Err(Errno::TIMEDOUT),
             Err(error) => return Err(error),
         }
@@ -119,9 +122,10 @@ mod tests {
     use crate::disk::real::lock_file::lock;
     use crate::disk::{OpenMode, SyncMethod};
 
-    /// Another open file of this process stands for that of one that was killed: the kernel makes no difference.
+    /// A second open file description stands in for that of a killed process. The kernel treats
+    /// both alike.
     #[test]
-    fn who_takes_the_lock_waits_for_writes_that_are_under_way() {
+    fn locking_waits_for_orphaned_writes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("segment");
         let file = fs::File::create(&path).unwrap();
@@ -132,7 +136,7 @@ mod tests {
                 let _lock = lock(&dir.path().join("LOCK")).unwrap();
                 has_landed.load(Ordering::SeqCst)
             });
-            std::thread::sleep(20 * PAUSE);
+            std::thread::sleep(20 * POLL_INTERVAL);
             has_landed.store(true, Ordering::SeqCst);
             drop(file);
             assert!(next.join().unwrap());
@@ -140,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_on_does_not_keep_the_next_one_waiting() {
+    fn a_remaining_reader_does_not_block_the_next_lock() {
         let dir = tempfile::tempdir().unwrap();
         let (path, lock_path) = (dir.path().join("segment"), dir.path().join("LOCK"));
         let held = lock(&lock_path).unwrap();
@@ -150,9 +154,9 @@ mod tests {
         lock(&lock_path).unwrap();
     }
 
-    /// The child of a program that started another one while a log was opened kept the log's files from being marked.
+    /// Regression test: spawning a child while a log was opening kept its files from being marked.
     #[test]
-    fn a_descriptor_that_a_child_has_keeps_no_file_from_being_marked() {
+    fn a_descriptor_inherited_by_a_child_does_not_prevent_marking() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("segment");
         let access = Access::of(SyncMethod::BufferedFdatasync, 1);
@@ -170,7 +174,7 @@ mod tests {
         assert!(is_marked());
         drop(file);
 
-        // Where somebody looks at that very moment the next write tries again.
+        // If the file is locked at that moment, the next write tries again.
         let file = RealFile::open(&path, OpenMode::Log, access).unwrap();
         let looking = fs::File::open(&path).unwrap();
         rustix::fs::flock(&looking, FlockOperation::NonBlockingLockExclusive).unwrap();
@@ -181,15 +185,15 @@ mod tests {
         assert!(is_marked());
     }
 
-    /// A ring that other logs share has the file registered, and keeps it open when nobody else does any more.
+    /// A ring keeps a registered file open after its last handle is dropped.
     #[test]
-    fn who_has_closed_a_file_does_not_keep_the_next_one_waiting() {
+    fn a_closed_but_registered_file_does_not_block_the_next_lock() {
         let dir = tempfile::tempdir().unwrap();
         let (path, lock_path) = (dir.path().join("segment"), dir.path().join("LOCK"));
         let access = Access::of(SyncMethod::BufferedFdatasync, 1);
         let file = RealFile::open(&path, OpenMode::CreateLog, access).unwrap();
         file.mark();
-        // The same open file, as the ring has it.
+        // This shares the open file description, as a ring's registration does.
         let registered = file.as_fd().try_clone_to_owned().unwrap();
         drop(file);
         lock(&lock_path).unwrap();

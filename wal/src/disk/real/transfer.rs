@@ -1,14 +1,12 @@
-//! Moving whole buffers through system calls that may do less than they were asked for.
+//! Completes writes that a system call performs only in part.
 //!
-//! A write may be interrupted by a signal, or end early: at a full disk, at a limit on file sizes,
-//! at a signal in the middle. [`write_fully`] goes on with the rest until all is written or an
-//! error explains why not, so that no caller ever takes a short write for a whole one.
+//! A write can be interrupted by a signal, or be cut short by a full disk or a file size limit.
+//! [`write_fully`] continues until everything is written or an error occurs, so callers never see a
+//! short write. It does not sync.
 //!
-//! With direct I/O the rest must start at a multiple of the alignment again. [`settled`] therefore
-//! counts only whole aligned pieces of a short write; the broken piece is written once more, with
-//! the same bytes. A write that makes no progress by this count is an error, not a loop.
-//!
-//! What is left out: syncing. The caller knows what makes its bytes durable.
+//! With direct I/O, the remainder must start at an aligned offset. [`aligned_progress`] therefore
+//! counts only whole aligned blocks, and a partial block is written again. A write that makes no
+//! progress by this measure is an error, which prevents an endless loop.
 
 use std::io;
 use std::path::Path;
@@ -16,35 +14,34 @@ use std::path::Path;
 use crate::disk::io_error;
 use crate::{Error, Result};
 
-/// The most bytes given to one system call. Linux takes a little less than 2 GiB; a power of two
-/// below that keeps the rest aligned.
+/// The most bytes passed to one system call. Linux accepts slightly less than 2 GiB, and a power of
+/// two keeps the remainder aligned.
 pub(crate) const TRANSFER_MAX: usize = 1 << 30;
 
-/// How many of the `moved` bytes of a transfer of `wanted` bytes need not be written again: all of
-/// them if it was whole, else those in whole pieces of `alignment` bytes.
+/// Returns how many bytes need not be written again after a call wrote `moved` of `wanted` bytes. A
+/// short write is rounded down to `alignment`.
 ///
 /// # Panics
 ///
-/// If the kernel claims to have moved more than it was given, which only a broken one does.
+/// Panics if the kernel reports more bytes than it was given.
 pub(crate) fn settled(moved: usize, wanted: usize, alignment: usize) -> usize {
     assert!(moved <= wanted, "a transfer of {wanted} bytes cannot have moved {moved}");
     if moved == wanted { moved } else { moved - moved % alignment }
 }
 
-/// The error of a write that ended early and made no progress.
+/// Returns the error for a short write that made no progress.
 pub(crate) fn no_progress(moved: usize, wanted: usize) -> io::Error {
     io::Error::new(
         io::ErrorKind::WriteZero,
-        format!("only {moved} of {wanted} bytes were written, and no whole block of them"),
+        format!("short write: {moved} of {wanted} bytes, which is less than one block"),
     )
 }
 
-/// Writes all of `bytes` at `offset` by calling `write_once` with what remains and its offset.
+/// Writes all of `bytes` at `offset` by calling `write_once` with the remainder and its offset.
 ///
 /// # Errors
 ///
-/// The first error of `write_once` other than an interruption by a signal, with the offset that it
-/// was asked to write at.
+/// Returns the first error of `write_once` other than `Interrupted`, with the offset of that call.
 pub(crate) fn write_fully(
     path: &Path,
     bytes: &[u8],
@@ -71,11 +68,7 @@ pub(crate) fn write_fully(
     Ok(())
 }
 
-/// The file offset `count` bytes after `offset`.
-///
-/// # Errors
-///
-/// [`Error::Io`] of kind `FileTooLarge` past the last offset there is.
+/// Returns `offset + count`, or an [`Error::Io`] of kind `FileTooLarge` on overflow.
 pub(crate) fn offset_after(path: &Path, offset: u64, count: usize) -> Result<u64> {
     u64::try_from(count).ok().and_then(|count| offset.checked_add(count)).ok_or_else(|| Error::Io {
         operation: "write",
@@ -89,7 +82,7 @@ pub(crate) fn offset_after(path: &Path, offset: u64, count: usize) -> Result<u64
 mod tests {
     use super::*;
 
-    /// A file in memory whose writes do what a script says: `Ok(n)` writes at most n bytes.
+    /// Writes to an in-memory file whose calls follow `script`. `Ok(n)` writes at most `n` bytes.
     fn write_with(
         script: Vec<io::Result<usize>>,
         bytes: &[u8],
@@ -139,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offset_past_the_end_of_all_offsets_is_refused() {
+    fn an_overflowing_offset_is_rejected() {
         let result = write_fully(Path::new("f"), &[0; 3], u64::MAX, 1, |_, _| Ok(1));
         assert!(matches!(result, Err(Error::Io { offset: u64::MAX, .. })), "{result:?}");
     }

@@ -1,38 +1,38 @@
-//! The content of one simulated file: what reads see, what is durable, and what lies between.
+//! The contents of one simulated file: the page cache, the durable image and the unsynced changes.
 //!
-//! A buffered write changes the *cache* at once and is appended to the list of *unsynced* effects; a
-//! change of length is an effect of its own. A sync carries the list over to the *durable* image, in
-//! order. A power cut draws for each sector of each write, and for each length, whether it is carried
-//! over; then the cache is what is durable.
+//! A buffered write updates the cache immediately and is appended to a list of unsynced effects. A
+//! change of length is a separate effect. A sync applies the list to the durable image, in order. A
+//! power cut decides at random, for each sector of each write and for each length, whether it is
+//! applied, and then resets the cache to the durable image.
 //!
-//! Invariant: cache = durable + unsynced effects, except where a sync or a durable write failed, or
-//! the tester corrupt something: those differences belong to no effect, so no later sync heals them
-//! and the next power cut shows them.
+//! Invariant: the cache equals the durable image plus the unsynced effects, unless a sync or a
+//! durable write failed or the test corrupted the file. Such differences belong to no effect, so a
+//! later sync does not repair them and the next power cut exposes them.
 
 use super::fault::Survival;
 use super::image::{Image, SECTOR, sectors_of};
 use super::pages::Pages;
 use super::random::{PER_MILLE, Random};
 
-/// Something done to the cache that is not durable.
+/// A change to the cache that is not durable yet.
 #[derive(Clone, Debug)]
 enum Effect {
-    /// These bytes were written there.
+    /// A buffered write.
     Write { offset: usize, bytes: Pages },
-    /// The length was set.
+    /// A change of the file's length.
     Length(usize),
 }
 
-/// One file without its names.
+/// The data of one file, independent of its names.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Content {
-    /// What reads see.
+    /// The bytes that reads return.
     cache: Image,
-    /// What a power cut cannot take away.
+    /// The bytes that survive every power cut.
     durable: Image,
-    /// What a sync would make durable, oldest first.
+    /// The changes that the next sync makes durable, oldest first.
     unsynced: Vec<Effect>,
-    /// How many handles, and durable writes under way, keep the file although it has no name.
+    /// The number of open handles and in-flight writes. They keep an unlinked file alive.
     pub(super) users: usize,
 }
 
@@ -45,12 +45,12 @@ impl Content {
         &self.durable
     }
 
-    /// Both images, for corruption that no operation does.
+    /// Returns the cache and the durable image, for injecting corruption.
     pub(super) fn images_mut(&mut self) -> [&mut Image; 2] {
         [&mut self.cache, &mut self.durable]
     }
 
-    /// A buffered write.
+    /// Performs a buffered write.
     pub(super) fn write(&mut self, offset: usize, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
@@ -63,13 +63,13 @@ impl Content {
         self.unsynced.push(Effect::Write { offset, bytes });
     }
 
-    /// Cuts the file or grows it by zeros.
+    /// Truncates the file, or extends it with zeros.
     pub(super) fn set_len(&mut self, len: usize) {
         self.cache.resize(len);
         self.unsynced.push(Effect::Length(len));
     }
 
-    /// Makes everything durable that a sync still knows of.
+    /// Makes all unsynced effects durable.
     pub(super) fn sync(&mut self) {
         if self.unsynced.is_empty() {
             return;
@@ -82,9 +82,11 @@ impl Content {
         }
     }
 
-    /// A sync that fails. Each sector and each length reaches the disk or does not. Sectors are clean
-    /// afterwards either way: that is what makes the loss invisible. A length that did not reach the
-    /// disk stays to be synced: it is metadata, which file systems keep until it is written.
+    /// Simulates a failed sync, in which each sector and each length may or may not reach the disk.
+    ///
+    /// All sectors are marked clean afterwards, as on Linux, which hides the loss. A length that
+    /// did not reach the disk stays unsynced, because file systems keep metadata dirty until it is
+    /// written.
     pub(super) fn sync_failed(&mut self, survival: &Survival, random: &mut Random) {
         let keeps_new = random.chance(PER_MILLE / 2);
         let mut kept = Vec::new();
@@ -106,7 +108,7 @@ impl Content {
         self.unsynced = kept;
     }
 
-    /// A durable write that completes.
+    /// Performs a successful durable write.
     pub(super) fn write_durably(&mut self, offset: usize, bytes: &[u8]) {
         self.supersede(offset, bytes.len());
         let bytes = Pages::of(bytes);
@@ -114,8 +116,8 @@ impl Content {
         self.durable.write_pages(offset, &bytes);
     }
 
-    /// A durable write that fails: some of its sectors reach the disk; reads see the new bytes or the
-    /// old ones; nothing is left to be synced.
+    /// Simulates a failed durable write. Some of its sectors reach the disk, reads return either
+    /// the new or the old bytes, and no sector stays dirty.
     pub(super) fn write_durably_failed(
         &mut self,
         offset: usize,
@@ -134,15 +136,15 @@ impl Content {
         self.write_some(offset, &Pages::of(bytes), survival, random);
     }
 
-    /// A durable write of which the disk says that it is done, while its bytes went elsewhere.
+    /// Simulates a durable write that reports success but is stored at offset `to`.
     pub(super) fn write_misdirected(&mut self, to: usize, bytes: &[u8]) {
         for image in self.images_mut() {
             image.write_within(to, bytes);
         }
     }
 
-    /// What the power leaves. Where a length survives without the bytes, there are zeros, or what lay
-    /// in those sectors before they belonged to this file: `stale`, or noise where that ends.
+    /// Simulates a power cut. If a length survives without its data, the new sectors contain zeros
+    /// or their previous contents, which are taken from `stale` and are random past its end.
     pub(super) fn power_cut(&mut self, survival: &Survival, random: &mut Random, stale: &Pages) {
         let mut len = self.durable.len();
         let reach = self.unsynced.iter().fold(len, |reach, effect| match effect {
@@ -197,8 +199,8 @@ impl Content {
         }
     }
 
-    /// Forgets unsynced effects that a durable write overtakes: an older write of the same bytes, or
-    /// a length that would cut them off, must not come to light after it.
+    /// Drops the unsynced effects that a durable write supersedes. An older write to the same
+    /// range, or an older truncation, must not take effect after the durable write.
     fn supersede(&mut self, offset: usize, len: usize) {
         let end = offset + len;
         let mut kept = Vec::with_capacity(self.unsynced.len());
@@ -225,7 +227,7 @@ impl Content {
         self.unsynced = kept;
     }
 
-    /// How many sectors of writes a sync would make durable.
+    /// Returns the number of written sectors that are not durable yet.
     pub(super) fn unsynced_sectors(&self) -> usize {
         let sectors = self.unsynced.iter().map(|effect| match effect {
             Effect::Write { bytes, .. } => bytes.len().div_ceil(SECTOR),

@@ -1,137 +1,137 @@
-//! What can be made to go wrong, which operations meet it, and what is counted.
+//! Injectable faults, the operations that they apply to, and operation counters.
 
 use std::io;
 
 use super::random::{PER_MILLE, Random};
 
-/// What goes wrong at an operation chosen with [`fail_at`](super::SimulatedDisk::fail_at).
+/// A fault that [`fail_at`](super::SimulatedDisk::fail_at) injects into an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
-    /// The power fails during the operation: it was issued, it did not complete, and the disk is
-    /// down until [`restart`](super::SimulatedDisk::restart).
+    /// The power fails after the operation was issued but before it completes. The disk is down
+    /// until [`restart`](super::SimulatedDisk::restart) is called.
     PowerCut,
-    /// The process is killed during the operation, which takes place wholly, in part or not at all.
-    /// The disk is down until [`restart`](super::SimulatedDisk::restart).
+    /// The process is killed during the operation, which takes effect completely, partly or not at
+    /// all. The disk is down until [`restart`](super::SimulatedDisk::restart) is called.
     Kill,
-    /// The operation fails with `EIO`. Of a sync or a durable write, a random subset of the sectors
-    /// reaches the disk and the rest never will, however often a later sync says `Ok`.
+    /// The operation fails with `EIO`. For a sync or a durable write, a random subset of the
+    /// sectors reaches the disk. The others never do, even if a later sync succeeds.
     Eio,
-    /// The operation fails with `ENOSPC`. At a write a prefix took place; at a sync it is the late
-    /// refusal of delayed allocation, which loses sectors as [`Fault::Eio`] does.
+    /// The operation fails with `ENOSPC`. A write stores a prefix of its bytes. A sync fails as it
+    /// can with delayed allocation, and loses sectors like [`Fault::Eio`].
     Enospc,
-    /// A write performs a prefix of its bytes and fails.
+    /// A write stores a prefix of its bytes and then fails.
     ShortWrite,
 }
 
 impl Fault {
-    /// All of them, for tests that try each at every operation.
+    /// Every fault, for tests that inject each of them at every operation.
     pub const ALL: [Fault; 5] =
         [Fault::PowerCut, Fault::Kill, Fault::Eio, Fault::Enospc, Fault::ShortWrite];
 
-    /// Whether the disk is down afterwards.
+    /// Returns whether this fault takes the disk down.
     pub fn is_crash(self) -> bool {
         matches!(self, Fault::PowerCut | Fault::Kill)
     }
 
-    /// The error that the caller sees.
+    /// Returns the error that the caller sees.
     pub(super) fn error(self) -> io::Error {
         match self {
             Fault::PowerCut | Fault::Kill => down(),
             Fault::Eio => io::Error::from_raw_os_error(EIO),
             Fault::Enospc => no_space(),
             Fault::ShortWrite => {
-                io::Error::new(io::ErrorKind::WriteZero, "the simulated disk wrote a part only")
+                io::Error::new(io::ErrorKind::WriteZero, "simulated short write")
             }
         }
     }
 }
 
-/// The system's number of an input or output error.
+/// The error number for an I/O error.
 const EIO: i32 = 5;
-/// The system's number of a full disk.
+/// The error number for a full disk.
 const ENOSPC: i32 = 28;
 
-/// A sector that cannot be read.
+/// The error for an unreadable sector.
 pub(super) fn unreadable() -> io::Error {
     io::Error::from_raw_os_error(EIO)
 }
 
-/// No room.
+/// The error for a full disk.
 pub(super) fn no_space() -> io::Error {
     io::Error::from_raw_os_error(ENOSPC)
 }
 
-/// The disk is down.
+/// The error for an operation on a disk that is down.
 pub(super) fn down() -> io::Error {
     io::Error::other("the simulated disk is down")
 }
 
-/// The handle was made before the last crash.
-pub(super) fn outlived() -> io::Error {
+/// The error for a handle that was created before the last crash.
+pub(super) fn stale_handle() -> io::Error {
     io::Error::other("this handle belongs to a process that ended in a simulated crash")
 }
 
-/// How likely unsynced things outlive a power cut, in parts of a thousand; each of them is drawn by
-/// itself.
+/// The probability, in thousandths, that an unsynced change survives a power cut. Each change is
+/// decided independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Survival {
-    /// Each 512-byte sector of each unsynced write.
+    /// The probability for each 512-byte sector of each unsynced write.
     pub sectors: u32,
-    /// Each unsynced change of a file's length.
+    /// The probability for each unsynced change of a file's length.
     pub lengths: u32,
-    /// Each unsynced change of names in a directory.
+    /// The probability for each unsynced change to a directory.
     pub names: u32,
 }
 
 impl Survival {
-    /// Nothing unsynced survives.
+    /// No unsynced change survives.
     pub const NOTHING: Survival = Survival::of(0);
-    /// Everything survives, synced or not.
+    /// Every unsynced change survives.
     pub const EVERYTHING: Survival = Survival::of(PER_MILLE);
 
-    /// The same chance for everything.
+    /// Uses the same probability for all kinds of change.
     pub const fn of(per_mille: u32) -> Survival {
         Survival { sectors: per_mille, lengths: per_mille, names: per_mille }
     }
 
-    /// The chance of a run: one of 0, 0.1, 0.5, 0.9 and 1 for everything. The extremes are there
-    /// because faults that need "all" or "nothing" are hardly ever met by drawing in between.
+    /// Picks one of the probabilities 0, 0.1, 0.5, 0.9 and 1 at random. The extremes are included
+    /// because some bugs only appear when all or none of the changes survive.
     pub fn draw(random: &mut Random) -> Survival {
         let chances = [0, 100, 500, 900, PER_MILLE];
         Survival::of(chances[random.index(chances.len())])
     }
 }
 
-/// How often the disk did what, since it was made.
+/// Counts of the operations on a simulated disk since it was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Operations of all kinds that were numbered.
+    /// Operations of all kinds.
     pub operations: u64,
-    /// Reads, maps included.
+    /// Reads and memory mappings.
     pub reads: u64,
-    /// Bytes that reads returned, without those of maps, which are read as they are looked at.
+    /// Bytes returned by reads. Mapped bytes are not counted.
     pub bytes_read: u64,
     /// Buffered writes.
     pub writes: u64,
-    /// Bytes handed to buffered writes.
+    /// Bytes passed to buffered writes.
     pub bytes_written: u64,
-    /// Syncs of files.
+    /// File syncs.
     pub syncs: u64,
-    /// Syncs of directories.
+    /// Directory syncs.
     pub directory_syncs: u64,
     /// Durable writes submitted.
     pub durable_writes: u64,
-    /// Bytes handed to durable writes.
+    /// Bytes passed to durable writes.
     pub bytes_written_durably: u64,
-    /// Changes of names: created, renamed, removed and linked.
+    /// Files created, renamed, removed or linked.
     pub name_changes: u64,
-    /// Faults of the plan that were met.
+    /// Planned faults that were injected.
     pub faults: u64,
     /// Power cuts and kills.
     pub crashes: u64,
 }
 
-/// What is numbered, and can be made to fail.
+/// The kinds of operation that are numbered and can be made to fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Operation {
     CreateDirectory,
@@ -153,7 +153,7 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    /// As errors call it.
+    /// Returns the name used in error messages.
     pub(super) fn name(self) -> &'static str {
         match self {
             Operation::CreateDirectory => "create directory",
@@ -175,9 +175,9 @@ impl Operation {
         }
     }
 
-    /// Whether the operation can fail in this way. A fault planned for one that cannot is dropped:
-    /// no disk runs out of room by reading.
-    pub(super) fn meets(self, fault: Fault) -> bool {
+    /// Returns whether this fault applies to this operation. For example, a read cannot run out of
+    /// space.
+    pub(super) fn can_fail_with(self, fault: Fault) -> bool {
         match fault {
             Fault::PowerCut | Fault::Kill | Fault::Eio => true,
             Fault::ShortWrite => matches!(self, Operation::Write | Operation::DurableWrite),
@@ -193,7 +193,7 @@ impl Operation {
         }
     }
 
-    /// Counts one operation that was handed `len` bytes.
+    /// Counts one operation that was passed `len` bytes.
     pub(super) fn count(self, counters: &mut Counters, len: u64) {
         counters.operations += 1;
         match self {

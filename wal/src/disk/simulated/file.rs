@@ -1,4 +1,4 @@
-//! Open files and held locks of a simulated disk.
+//! File handles and lock guards of the simulated disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,25 +7,24 @@ use std::sync::Arc;
 use super::super::{File, Lock, OpenMode, io_error};
 use super::fault::{self, Operation};
 use super::names::FileId;
-use super::state::{Shared, State, bounded, enter, to_u64};
+use super::state::{Shared, State, bounded, lock_state, to_u64};
 use crate::{Error, Result};
 
-/// An open file. It keeps the content after the name is gone, and dies in a crash.
+/// An open file. It keeps an unlinked file alive, and stops working after a crash.
 pub(super) struct SimulatedFile {
-    /// The disk.
+    /// The state of the disk.
     state: Shared,
-    /// The process that opened it.
+    /// The simulated process that opened the file.
     generation: u64,
-    /// The file, whatever it is named by now.
+    /// The identity of the file, which does not change when it is renamed.
     file: FileId,
-    /// The name it was opened by, for errors.
+    /// The path used to open the file, for error messages.
     path: PathBuf,
-    /// What it was opened for.
     mode: OpenMode,
 }
 
 impl SimulatedFile {
-    /// A handle to a file; the caller has counted it among the file's users.
+    /// Creates a handle. The caller must have incremented the file's user count.
     pub(super) fn new(
         shared: &Shared,
         generation: u64,
@@ -54,12 +53,12 @@ impl SimulatedFile {
         self.generation
     }
 
-    /// Whether this is a file of that disk.
+    /// Returns whether this file belongs to the given disk.
     pub(super) fn is_of(&self, shared: &Shared) -> bool {
         Arc::ptr_eq(&self.state, shared)
     }
 
-    /// Refuses a durable write that a real disk would refuse.
+    /// Rejects a durable write that a real disk would reject.
     pub(super) fn check_log(&self, state: &State, offset: u64, len: usize) -> Result<()> {
         if !self.is_log() {
             return Err(Error::InvalidOption {
@@ -105,12 +104,12 @@ impl SimulatedFile {
 impl File for SimulatedFile {
     fn read_at(&self, into: &mut [u8], offset: u64) -> Result<usize> {
         let operation = Operation::Read;
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         let fault = state.begin(Some(self.generation), operation, &self.path, offset, &[])?;
         if let Some(fault) = fault {
             return Err(state.fail(fault, operation, &self.path, offset));
         }
-        // Beyond what a file can have there is the end of the file, as everywhere.
+        // An offset that is too large for any file is simply past the end of this one.
         let Ok(start) = usize::try_from(offset) else { return Ok(0) };
         let touched = state.touch(self.file, start..start.saturating_add(into.len()));
         let read = touched.and_then(|()| state.content(self.file).cache().read(into, start));
@@ -123,7 +122,7 @@ impl File for SimulatedFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()> {
         let operation = Operation::Write;
         self.check_writable(operation, offset)?;
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         if self.is_log() {
             self.check_aligned(&state, operation, offset, bytes.len())?;
         }
@@ -139,7 +138,7 @@ impl File for SimulatedFile {
 
     fn sync(&self) -> Result<()> {
         let operation = Operation::Sync;
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         let fault = state.begin(Some(self.generation), operation, &self.path, 0, &[])?;
         let synced = state.sync(self.file, fault);
         match fault {
@@ -149,7 +148,7 @@ impl File for SimulatedFile {
     }
 
     fn len(&self) -> Result<u64> {
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         state
             .check_alive(Some(self.generation))
             .map_err(|error| io_error("stat", &self.path, 0, error))?;
@@ -159,7 +158,7 @@ impl File for SimulatedFile {
     fn allocate(&self, len: u64) -> Result<()> {
         let operation = Operation::Allocate;
         self.check_writable(operation, 0)?;
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         let end = bounded(len, 0).map_err(|error| self.error(operation, 0, error))?;
         let fault = state.begin(Some(self.generation), operation, &self.path, len, &[])?;
         let Some(fault) = fault else {
@@ -167,7 +166,7 @@ impl File for SimulatedFile {
             return allocated.map_err(|error| self.error(operation, 0, error));
         };
         if state.is_issued(fault) {
-            // Whether there was room is not told: the caller sees the crash.
+            // The result does not matter, because the caller only sees the crash.
             let _ = state.allocate(self.file, end);
         }
         Err(state.fail(fault, operation, &self.path, 0))
@@ -176,7 +175,7 @@ impl File for SimulatedFile {
 
 impl Drop for SimulatedFile {
     fn drop(&mut self) {
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         if state.generation == self.generation {
             state.release(self.file);
         }
@@ -192,18 +191,17 @@ impl std::fmt::Debug for SimulatedFile {
     }
 }
 
-/// A held lock file.
+/// The guard of a lock file.
 pub(super) struct SimulatedLock {
-    /// The disk.
+    /// The state of the disk.
     state: Shared,
-    /// The process that holds it.
+    /// The simulated process that holds the lock.
     generation: u64,
-    /// The file that is locked.
     file: FileId,
 }
 
 impl SimulatedLock {
-    /// A lock that the caller has entered among those held.
+    /// Creates a guard. The caller must have added the file to the set of held locks.
     pub(super) fn new(shared: &Shared, generation: u64, file: FileId) -> Self {
         SimulatedLock { state: Arc::clone(shared), generation, file }
     }
@@ -213,7 +211,7 @@ impl Lock for SimulatedLock {}
 
 impl Drop for SimulatedLock {
     fn drop(&mut self) {
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         if state.generation == self.generation {
             state.locks.remove(&self.file);
             state.release(self.file);

@@ -1,19 +1,18 @@
-//! The bytes of a file as one observer sees them, with sectors that cannot be read.
+//! One version of a file's bytes, including its unreadable sectors.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::pages::Pages;
 
-/// What a disk writes wholly or not at all.
+/// The unit that a disk writes atomically, in bytes.
 pub(super) const SECTOR: usize = 512;
 
-/// The bytes of a file, once as reads see them and once as they are on the disk.
+/// The bytes of a file, either in the page cache or on the disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Image {
-    /// The content; its length is the file's.
     bytes: Pages,
-    /// Numbers of sectors that return an error until they are written wholly.
+    /// The numbers of the sectors that fail to read until they are completely overwritten.
     unreadable: BTreeSet<usize>,
 }
 
@@ -22,7 +21,7 @@ impl Image {
         self.bytes.len()
     }
 
-    /// A copy of the content, readable or not.
+    /// Returns a copy of the bytes, including those of unreadable sectors.
     pub(super) fn copy(&self) -> Vec<u8> {
         self.bytes.copy(0..self.len())
     }
@@ -31,21 +30,22 @@ impl Image {
         &self.bytes
     }
 
-    /// Cuts the content, or grows it by zeros.
+    /// Truncates the image, or extends it with zeros.
     pub(super) fn resize(&mut self, len: usize) {
         self.bytes.resize(len);
         let sectors = len.div_ceil(SECTOR);
         self.unreadable.retain(|sector| *sector < sectors);
     }
 
-    /// Writes, growing if need be. Sectors that are written wholly can be read again.
+    /// Writes `bytes`, extending the image if necessary. Sectors that are completely overwritten
+    /// become readable again.
     pub(super) fn write(&mut self, offset: usize, bytes: &[u8]) {
         self.make_room(offset + bytes.len());
         self.bytes.write(offset, bytes);
         self.heal(offset..offset + bytes.len());
     }
 
-    /// As [`write`](Image::write), and shares the pages.
+    /// Like [`write`](Image::write), but shares the pages instead of copying them.
     pub(super) fn write_pages(&mut self, offset: usize, bytes: &Pages) {
         self.make_room(offset + bytes.len());
         self.bytes.write_pages(offset, bytes);
@@ -66,15 +66,16 @@ impl Image {
         });
     }
 
-    /// Writes what falls within the length.
+    /// Writes the part of `bytes` that fits without extending the image.
     pub(super) fn write_within(&mut self, offset: usize, bytes: &[u8]) {
-        let room = self.len().saturating_sub(offset).min(bytes.len());
-        if room > 0 {
-            self.write(offset, &bytes[..room]);
+        let free_space = self.len().saturating_sub(offset).min(bytes.len());
+        if free_space > 0 {
+            self.write(offset, &bytes[..free_space]);
         }
     }
 
-    /// Copies this range of `other` over ours, as far as both reach; beyond `other` come zeros.
+    /// Copies `range` from `other` without extending this image. Bytes past the end of `other` are
+    /// read as zeros.
     pub(super) fn write_from(&mut self, other: &Image, range: Range<usize>) {
         for piece in sectors_of(range) {
             let mut bytes = [0; SECTOR];
@@ -86,7 +87,7 @@ impl Image {
         }
     }
 
-    /// Reads up to the end of the content; the error is the offset of a sector that cannot be read.
+    /// Reads up to the end of the image. The error is the offset of an unreadable sector.
     pub(super) fn read(&self, into: &mut [u8], offset: usize) -> Result<usize, usize> {
         let count = self.len().saturating_sub(offset).min(into.len());
         if count == 0 {
@@ -99,18 +100,18 @@ impl Image {
         Ok(count)
     }
 
-    /// The offset of the first sector that touches this range and cannot be read.
+    /// Returns the offset of the first unreadable sector that overlaps `range`.
     pub(super) fn unreadable_in(&self, range: Range<usize>) -> Option<usize> {
         let sectors = range.start / SECTOR..range.end.div_ceil(SECTOR);
         self.unreadable.range(sectors).next().map(|sector| sector * SECTOR)
     }
 
-    /// Makes the sector at `offset` return errors.
+    /// Makes reads of the sector at `offset` fail.
     pub(super) fn make_unreadable(&mut self, offset: usize) {
         self.unreadable.insert(offset / SECTOR);
     }
 
-    /// Inverts one bit; bits outside the content do not exist.
+    /// Inverts one bit. Does nothing if the bit is past the end of the image.
     pub(super) fn flip(&mut self, bit: usize) {
         let offset = bit / 8;
         if offset < self.len() {
@@ -121,7 +122,7 @@ impl Image {
     }
 }
 
-/// A range of a file, cut where sectors begin.
+/// Splits a byte range at sector boundaries.
 pub(super) fn sectors_of(range: Range<usize>) -> impl Iterator<Item = Range<usize>> {
     let mut start = range.start;
     std::iter::from_fn(move || {
@@ -140,14 +141,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_cut_where_sectors_begin() {
+    fn ranges_are_split_at_sector_boundaries() {
         let pieces: Vec<_> = sectors_of(500..1100).collect();
         assert_eq!(pieces, [500..512, 512..1024, 1024..1100]);
         assert_eq!(sectors_of(7..7).count(), 0);
     }
 
     #[test]
-    fn unreadable_sectors_heal_only_when_written_wholly() {
+    fn unreadable_sectors_heal_only_when_completely_overwritten() {
         let mut image = Image::default();
         image.resize(1100);
         image.make_unreadable(600);

@@ -1,15 +1,15 @@
-//! A disk in memory that tears, loses and refuses, the same way each time for the same seed.
+//! A deterministic in-memory disk that injects crashes, torn writes and I/O errors.
 //!
-//! It stands in for a real disk wherever the crash behaviour of code is to be tested: in tests of the
-//! log and the engine, and under the whole cluster in the simulator. There is no I/O, no clock and no
-//! thread in it. One seed decides every draw, so that a run is repeated by its seed; whether two runs
-//! were the same is told by [`SimulatedDisk::event_hash`]. Any thread may use it, but only one thread
-//! at a time makes a run repeatable.
+//! Use it in place of a real disk to test how code behaves in a crash. The tests of the log and the
+//! engine run on it, and so does the cluster simulator. It performs no I/O, reads no clock and
+//! starts no threads. One seed determines every random decision, so a run can be replayed from its
+//! seed, and [`SimulatedDisk::event_hash`] shows whether two runs were identical. The disk is
+//! thread-safe, but a run is only reproducible if one thread uses it at a time.
 //!
-//! # What it models
+//! # The model
 //!
-//! A file has a *cache*, which reads see, and *durable* content; names likewise. A buffered write, a
-//! length, and a change of names each start *unsynced*.
+//! Each file has a *cache*, which reads see, and *durable* contents. The same is true of directory
+//! entries. Buffered writes, changes of length and changes to directories all start out *unsynced*.
 //!
 //! ```text
 //!             write_at, allocate                    sync(file)
@@ -18,40 +18,48 @@
 //!          ── create, rename, ... ▶ names+unsynced ── sync_dir ▶ durable names
 //!                                        │
 //!                power cut: each 512-byte sector, each length and
-//!                each change of names survives, or not, by itself
+//!                each directory change survives independently
 //! ```
 //!
-//! | fault | how |
+//! | Fault | How to inject it |
 //! |---|---|
-//! | power cut, kill | [`power_cut`](SimulatedDisk::power_cut), [`kill`](SimulatedDisk::kill), or [`Fault::PowerCut`] and [`Fault::Kill`] during an operation chosen by its number |
-//! | torn and lost writes, lengths without data | [`Survival`]; drawn from the seed, or [set](SimulatedDisk::set_survival) |
-//! | failed sync, failed durable write | [`Fault::Eio`]: the lost sectors are clean afterwards, reads see the new bytes or the old, later syncs say `Ok`, the next power cut shows the loss |
-//! | full disk | [`set_full`](SimulatedDisk::set_full), [`set_capacity`](SimulatedDisk::set_capacity), [`Fault::Enospc`] also late, at a sync |
-//! | short write | [`Fault::ShortWrite`] |
-//! | reordered durable writes | [`set_stepped`](SimulatedDisk::set_stepped) and [`complete_one`](SimulatedDisk::complete_one) |
-//! | bad sector, bit rot, lost name, misdirected write | [`make_unreadable`](SimulatedDisk::make_unreadable), [`fail_reads`](SimulatedDisk::fail_reads), [`flip_bit`](SimulatedDisk::flip_bit), [`corrupt`](SimulatedDisk::corrupt), [`lose`](SimulatedDisk::lose), [`misdirect_next_write`](SimulatedDisk::misdirect_next_write) |
-//! | a disk that lies | [`set_lying`](SimulatedDisk::set_lying): opt-in, outside what one node promises |
+//! | Power cut or killed process | [`power_cut`](SimulatedDisk::power_cut), [`kill`](SimulatedDisk::kill), or [`fail_at`](SimulatedDisk::fail_at) with [`Fault::PowerCut`] or [`Fault::Kill`] |
+//! | Torn or lost writes, length without data | [`Survival`], chosen by the seed or by [`set_survival`](SimulatedDisk::set_survival) |
+//! | Failed sync or durable write | [`Fault::Eio`] |
+//! | Full disk | [`set_full`](SimulatedDisk::set_full), [`set_capacity`](SimulatedDisk::set_capacity), [`Fault::Enospc`] |
+//! | Short write | [`Fault::ShortWrite`] |
+//! | Reordered durable writes | [`set_stepped`](SimulatedDisk::set_stepped) and [`complete_one`](SimulatedDisk::complete_one) |
+//! | Bad sector | [`make_unreadable`](SimulatedDisk::make_unreadable), [`fail_reads`](SimulatedDisk::fail_reads) |
+//! | Bit rot | [`flip_bit`](SimulatedDisk::flip_bit), [`corrupt`](SimulatedDisk::corrupt) |
+//! | Lost file | [`lose`](SimulatedDisk::lose) |
+//! | Misdirected write | [`misdirect_next_write`](SimulatedDisk::misdirect_next_write) |
+//! | A disk that ignores syncs (no single node survives this) | [`set_lying`](SimulatedDisk::set_lying) |
 //!
-//! After a crash every handle of the earlier process - file, lock, queue - returns an error, and locks
-//! are free. The disk itself is the machine's and lives on. Code that might still act through it
-//! after its process ended, say in a `drop`, is given a [`mount`](SimulatedDisk::mount), which dies too.
+//! A failed sync behaves as on Linux. The lost sectors are marked clean, reads return either the
+//! new or the old bytes, later syncs succeed, and only the next power cut exposes the loss.
 //!
-//! # Where it is harsher than a real disk
+//! After a crash, the files and queues of the crashed process return errors, and its locks are
+//! released. The disk itself represents the machine and stays usable. If code might still use the
+//! disk after its process has crashed, for example in a `drop`, give it a
+//! [`mount`](SimulatedDisk::mount), which stops working too.
 //!
-//! - Two writes into one sector survive apart, although a page cache would write them together.
-//! - Where a length survives without its data, content of deleted files can come to light.
-//! - A write that a failed sync lost is not healed by a later write into the same page.
+//! # Where the model is harsher than a real disk
 //!
-//! # What it leaves out
+//! - Two writes to one sector survive independently, although a page cache would write them
+//!   together.
+//! - If a length survives without its data, the contents of deleted files can reappear.
+//! - A write lost by a failed sync is not repaired by a later write to the same page.
 //!
-//! - Time: slow and hanging operations are those of the simulator, which steps durable writes.
-//! - Permissions, symbolic links, removal of directories, `..` in paths. Relative paths begin at the
-//!   root. Capacity counts content only: names cost nothing.
-//! - A failed [`sync_dir`](super::Disk::sync_dir) loses nothing by itself: file systems keep metadata dirty,
-//!   or stop.
-//! - A [`Map`](super::Map) is a copy of the moment it was made: what befalls the file later does not show in it,
-//!   except that sectors become unreadable, which is met by who [touches](super::Map::touch) them. Who looks at a
-//!   sector that was unreadable by then, and has not touched it, sees ones instead of a signal.
+//! # Limits of the model
+//!
+//! - Operations take no time. The simulator models slow and hanging writes by using stepped mode.
+//! - There are no permissions, symbolic links or `..` components, and directories cannot be
+//!   removed. Relative paths start at the root. Only file contents count towards the capacity.
+//! - A failed [`sync_dir`](super::Disk::sync_dir) loses nothing by itself, because real file
+//!   systems keep metadata dirty or shut down.
+//! - A [`Map`](super::Map) is a copy, so it does not show later changes to the file. Sectors that
+//!   become unreadable later are still reported by [`touch`](super::Map::touch). A sector that was
+//!   already unreadable reads as `0xff` bytes instead of raising `SIGBUS`.
 //!
 //! # Example
 //!
@@ -82,7 +90,7 @@ mod content;
 mod fault;
 mod file;
 mod image;
-mod name_space;
+mod disk;
 mod names;
 mod pages;
 mod queue;
@@ -99,213 +107,226 @@ pub use random::{PER_MILLE, Random};
 use super::ALIGNMENT_MAX;
 use image::SECTOR;
 use names::FileId;
-use state::{Shared, State, enter, to_u64};
+use state::{Shared, State, lock_state, to_u64};
 
-/// A simulated disk. See the [module](self) for what it models.
+/// An in-memory disk for crash testing. The [module documentation](self) describes its model.
 pub struct SimulatedDisk {
-    /// What all handles share.
+    /// The state shared by all handles.
     state: Shared,
-    /// The process that this handle belongs to; `None` for the machine's own.
+    /// The process that this handle belongs to, or `None` if the handle survives crashes.
     generation: Option<u64>,
 }
 
-/// A file as the tester sees it.
+/// Describes one file of a simulated disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileReport {
-    /// Its name, from the root.
+    /// The absolute path.
     pub path: PathBuf,
-    /// The length that operations see.
+    /// The length that reads see, in bytes.
     pub len: u64,
-    /// The length on the disk; `None` if this name would be gone, or another file's, after a power
-    /// cut that keeps nothing.
+    /// The durable length in bytes. `None` if the path would be missing, or would refer to another
+    /// file, after a power cut that loses all unsynced changes.
     pub durable_len: Option<u64>,
-    /// How many sectors of writes are not durable.
+    /// The number of written sectors that are not durable yet.
     pub unsynced_sectors: usize,
 }
 
-/// Running it: crashes, and faults at chosen operations.
+/// Crashes and planned faults.
 impl SimulatedDisk {
-    /// An empty disk. The seed decides all its draws, the chance of [survival](Survival) included.
+    /// Creates an empty disk. The seed determines every random decision, including the [`Survival`]
+    /// probabilities.
     pub fn new(seed: u64) -> Arc<SimulatedDisk> {
         let state = Arc::new(Mutex::new(State::new(seed)));
         Arc::new(SimulatedDisk { state, generation: None })
     }
 
-    /// The same disk as the running process sees it: this handle dies with the next crash.
+    /// Returns a handle to the same disk that stops working at the next crash.
     pub fn mount(&self) -> Arc<SimulatedDisk> {
-        let generation = Some(enter(&self.state).generation);
+        let generation = Some(lock_state(&self.state).generation);
         Arc::new(SimulatedDisk { state: Arc::clone(&self.state), generation })
     }
 
-    /// A disk of its own with the same content, synced and unsynced, that draws by another seed:
-    /// for trying many ends of one beginning. It has no handles and no locks, durable writes under
-    /// way are unsynced writes on it, and no fault is planned.
+    /// Returns an independent copy of the disk that uses a different seed. Use it to try many
+    /// continuations of one history.
+    ///
+    /// The copy has the same synced and unsynced contents, but no handles, locks or planned faults.
+    /// Durable writes that are in flight become unsynced writes on the copy.
     pub fn fork(&self, seed: u64) -> Arc<SimulatedDisk> {
-        let mut state = enter(&self.state).clone();
+        let mut state = lock_state(&self.state).clone();
         state.random = Random::new(seed);
-        state.tides = Random::new(seed.rotate_left(32));
-        state.end_flights(Fault::PowerCut);
-        state.land(true);
+        state.orphan_timing = Random::new(seed.rotate_left(32));
+        state.fail_pending_writes(Fault::PowerCut);
+        state.apply_orphaned_writes(true);
         state.end_process();
         state.queues.clear();
         state.plan.clear();
-        state.bad_patch = (0, 0);
+        state.failure_burst = (0, 0);
         state.collect_all();
         Arc::new(SimulatedDisk { state: Arc::new(Mutex::new(state)), generation: None })
     }
 
-    /// Cuts the power and turns it on again: what was not synced survives by chance, handles and
-    /// locks of the process are gone. A disk that is down comes up again.
+    /// Simulates a power cut and a reboot. Unsynced changes survive at random, and all handles and
+    /// locks become invalid. If the disk was down, it comes back up.
     pub fn power_cut(&self) {
-        enter(&self.state).crash(Fault::PowerCut);
+        lock_state(&self.state).crash(Fault::PowerCut);
     }
 
-    /// Ends the process and lets the next one begin: what was written is readable but still not
-    /// durable; each durable write under way was performed or not, and is not durable either. Some are performed later: at
-    /// any operation, until a directory is [locked](super::Disk::lock). A disk that is down comes up again.
+    /// Simulates `kill -9` and the start of a new process. If the disk was down, it comes back up.
+    ///
+    /// Unsynced changes stay readable and unsynced. Each durable write in flight is either dropped
+    /// or becomes an unsynced write. That may happen during any later operation, until a directory
+    /// is [locked](super::Disk::lock).
     pub fn kill(&self) {
-        enter(&self.state).crash(Fault::Kill);
+        lock_state(&self.state).crash(Fault::Kill);
     }
 
-    /// Plans a fault for the operation that will have this number: the next one has
-    /// [`operations`](SimulatedDisk::operations) + 1. A fault that the operation cannot meet, such as
-    /// a full disk while reading, is dropped; [`Counters::faults`] counts those that were met.
+    /// Plans a fault for the operation with this number. The number of the next operation is
+    /// [`operations`](SimulatedDisk::operations) + 1.
+    ///
+    /// A fault that does not apply to the operation, such as a full disk during a read, is ignored.
+    /// [`Counters::faults`] counts the faults that were injected.
     pub fn fail_at(&self, operation: u64, fault: Fault) {
-        enter(&self.state).plan.insert(operation, fault);
+        lock_state(&self.state).plan.insert(operation, fault);
     }
 
-    /// Lets `count` durable writes and syncs in a row fail with [`Fault::Eio`], from the operation with
-    /// this number on: a disk that fails a write tends to fail the next one too.
+    /// Makes `count` consecutive durable writes and syncs fail with [`Fault::Eio`], starting at the
+    /// operation with this number. A disk that fails one write often fails the next one too.
     pub fn fail_writes_from(&self, operation: u64, count: u64) {
-        enter(&self.state).bad_patch = (operation, count);
+        lock_state(&self.state).failure_burst = (operation, count);
     }
 
-    /// Forgets all faults that are still planned.
+    /// Cancels all planned faults.
     pub fn clear_faults(&self) {
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         state.plan.clear();
-        state.bad_patch = (0, 0);
+        state.failure_burst = (0, 0);
     }
 
-    /// Whether a planned crash took the disk down.
+    /// Returns whether a planned crash has taken the disk down.
     pub fn is_down(&self) -> bool {
-        enter(&self.state).down.is_some()
+        lock_state(&self.state).down.is_some()
     }
 
-    /// Brings a disk up again that is down, after the crash that took it down. Returns which it was;
-    /// `None`, and nothing is done, if the disk is up.
+    /// Brings the disk back up after a planned crash, and returns that crash. Does nothing and
+    /// returns `None` if the disk is up.
     pub fn restart(&self) -> Option<Fault> {
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         let crash = state.down?;
         state.crash(crash);
         Some(crash)
     }
 
-    /// How many operations there were. Numbered is everything that reaches the disk: not the length
-    /// of an open file, not [`complete`](super::WriteQueue::complete), and nothing that was refused
-    /// because the disk was down or the handle dead.
+    /// Returns the number of operations so far.
+    ///
+    /// Every call that reaches the disk counts, except [`File::len`](super::File::len),
+    /// [`complete`](super::WriteQueue::complete), and calls that are rejected because the disk is
+    /// down or the handle belongs to a crashed process.
     pub fn operations(&self) -> u64 {
-        enter(&self.state).counters.operations
+        lock_state(&self.state).counters.operations
     }
 
-    /// What was done how often.
+    /// Returns the counts of operations by kind.
     pub fn counters(&self) -> Counters {
-        enter(&self.state).counters
+        lock_state(&self.state).counters
     }
 
-    /// A number for all that happened so far, bytes and draws included: the same for the same seed
-    /// and the same operations.
+    /// Returns a hash of all operations, written bytes and random decisions so far. The same seed
+    /// and operations always give the same hash.
     pub fn event_hash(&self) -> u64 {
-        enter(&self.state).event_hash()
+        lock_state(&self.state).event_hash()
     }
 }
 
 /// Settings.
 impl SimulatedDisk {
-    /// Sets what survives a power cut or a failed sync, in place of what the seed drew.
+    /// Overrides the probability that unsynced changes survive a power cut or a failed sync.
     pub fn set_survival(&self, survival: Survival) {
-        enter(&self.state).survival = survival;
+        lock_state(&self.state).survival = survival;
     }
 
-    /// What survives a power cut or a failed sync.
+    /// Returns the probability that unsynced changes survive a power cut or a failed sync.
     pub fn survival(&self) -> Survival {
-        enter(&self.state).survival
+        lock_state(&self.state).survival
     }
 
-    /// Whether every write that needs room is refused. Writing over what is there needs none.
+    /// Sets whether the disk is full. On a full disk files cannot grow, but can be overwritten.
     pub fn set_full(&self, full: bool) {
-        enter(&self.state).full = full;
+        lock_state(&self.state).full = full;
     }
 
-    /// How many bytes all files may have together; `None` for no limit. A write that goes beyond
-    /// performs what fits and fails. Removing files makes room, once no handle is open.
+    /// Limits the total size of all files, or removes the limit with `None`.
+    ///
+    /// A write that exceeds the limit stores the bytes that fit and then fails. Removing a file
+    /// frees its space once its last handle is closed.
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        enter(&self.state).capacity = bytes;
+        lock_state(&self.state).capacity = bytes;
     }
 
-    /// The bytes of all files.
+    /// Returns the total size of all files in bytes.
     pub fn used(&self) -> u64 {
-        enter(&self.state).used()
+        lock_state(&self.state).used()
     }
 
-    /// Whether durable writes are queued until they are completed: by
-    /// [`complete_one`](SimulatedDisk::complete_one), by [`complete_id`](SimulatedDisk::complete_id),
-    /// or one at random by a caller who waits while nothing has ended.
+    /// Sets stepped mode, in which durable writes stay in flight until they are completed.
+    ///
+    /// [`complete_one`](SimulatedDisk::complete_one) and
+    /// [`complete_id`](SimulatedDisk::complete_id) complete a write. A caller that waits on a queue
+    /// without completions also completes a random one.
     pub fn set_stepped(&self, stepped: bool) {
-        enter(&self.state).stepped = stepped;
+        lock_state(&self.state).stepped = stepped;
     }
 
-    /// Whether syncs and durable writes say `Ok` and make nothing durable.
+    /// Sets whether syncs and durable writes report success without making anything durable.
     pub fn set_lying(&self, lying: bool) {
-        enter(&self.state).lying = lying;
+        lock_state(&self.state).lying = lying;
     }
 
-    /// What durable writes are aligned to; 4096 unless set.
+    /// Sets the required alignment of durable writes in bytes. The default is 4096.
     ///
     /// # Panics
     ///
-    /// If it is not a power of two from 512 to [`ALIGNMENT_MAX`].
+    /// Panics unless `alignment` is a power of two between 512 and [`ALIGNMENT_MAX`].
     pub fn set_alignment(&self, alignment: usize) {
         assert!(alignment.is_power_of_two(), "an alignment is a power of two");
-        assert!((SECTOR..=ALIGNMENT_MAX).contains(&alignment), "a sector to a log block");
-        enter(&self.state).alignment = alignment;
+        assert!((SECTOR..=ALIGNMENT_MAX).contains(&alignment), "alignment out of range");
+        lock_state(&self.state).alignment = alignment;
     }
 }
 
-/// Durable writes under way.
+/// Durable writes in flight.
 impl SimulatedDisk {
-    /// Those that were submitted and have not ended.
+    /// Returns the writes that have been submitted but have not completed.
     pub fn in_flight(&self) -> Vec<InFlight> {
-        enter(&self.state).in_flight()
+        lock_state(&self.state).in_flight()
     }
 
-    /// Their ids, for who asks at every step.
+    /// Returns only the IDs of the writes in flight, which is cheaper.
     pub fn in_flight_ids(&self) -> Vec<u64> {
-        enter(&self.state).in_flight_ids()
+        lock_state(&self.state).in_flight_ids()
     }
 
-    /// Lets one of them, drawn at random, end; returns its id, or `None` if there is none.
+    /// Completes a random write and returns its ID, or `None` if no write is in flight.
     pub fn complete_one(&self) -> Option<u64> {
-        enter(&self.state).complete_random(None)
+        lock_state(&self.state).complete_random(None)
     }
 
-    /// Lets the one with this id end; whether there was one.
+    /// Completes the write with this ID. Returns false if there is no such write.
     pub fn complete_id(&self, id: u64) -> bool {
-        enter(&self.state).complete_first(|flight| flight.id == id).is_some()
+        lock_state(&self.state).complete_first(|flight| flight.id == id).is_some()
     }
 }
 
-/// Corruption. Each of these does the same to the cache and to the disk, and is not numbered.
+/// Corruption. These methods change both the cache and the disk, and do not count as operations.
 impl SimulatedDisk {
-    /// Makes the sector at this offset return `EIO` until it is written wholly.
+    /// Makes reads of the sector at this offset fail with `EIO` until it is completely overwritten.
     ///
     /// # Panics
     ///
-    /// If there is no such file, as all of these.
+    /// Panics if the file does not exist.
     pub fn make_unreadable(&self, path: &Path, offset: u64) {
         let offset = usize::try_from(offset).expect("an offset in a simulated file");
-        let mut state = enter(&self.state);
-        state.note("unreadable", to_u64(offset));
+        let mut state = lock_state(&self.state);
+        state.record_event("unreadable", to_u64(offset));
         let file = visible_file(&state, path);
         state
             .content(file)
@@ -314,86 +335,87 @@ impl SimulatedDisk {
             .for_each(|image| image.make_unreadable(offset));
     }
 
-    /// Lets the next `count` reads that touch the sector at this offset fail with `EIO`; then it is sound.
+    /// Makes the next `count` reads of the sector at this offset fail with `EIO`.
     ///
     /// # Panics
     ///
-    /// If there is no such file.
+    /// Panics if the file does not exist.
     pub fn fail_reads(&self, path: &Path, offset: u64, count: u32) {
         let sector = usize::try_from(offset).expect("an offset in a simulated file") / SECTOR;
-        let mut state = enter(&self.state);
-        state.note("stumble", to_u64(sector));
+        let mut state = lock_state(&self.state);
+        state.record_event("transient read error", to_u64(sector));
         let file = visible_file(&state, path);
-        state.stumbles.insert((file, sector), count);
+        state.transient_read_errors.insert((file, sector), count);
     }
 
-    /// Inverts one bit, counted from the beginning of the file, lowest bit of a byte first.
+    /// Inverts one bit. Bits are numbered from the start of the file, least significant bit first.
     ///
     /// # Panics
     ///
-    /// If there is no such file.
+    /// Panics if the file does not exist.
     pub fn flip_bit(&self, path: &Path, bit: u64) {
         let bit = usize::try_from(bit).expect("a bit of a simulated file");
-        let mut state = enter(&self.state);
-        state.note("flip", to_u64(bit));
+        let mut state = lock_state(&self.state);
+        state.record_event("flip", to_u64(bit));
         let file = visible_file(&state, path);
         state.content(file).images_mut().into_iter().for_each(|image| image.flip(bit));
     }
 
-    /// Replaces bytes, as far as the file reaches.
+    /// Overwrites bytes without extending the file.
     ///
     /// # Panics
     ///
-    /// If there is no such file.
+    /// Panics if the file does not exist.
     pub fn corrupt(&self, path: &Path, offset: u64, bytes: &[u8]) {
         let offset = usize::try_from(offset).expect("an offset in a simulated file");
-        let mut state = enter(&self.state);
-        state.note("corrupt", to_u64(offset));
+        let mut state = lock_state(&self.state);
+        state.record_event("corrupt", to_u64(offset));
         let file = visible_file(&state, path);
         let images = state.content(file).images_mut();
         images.into_iter().for_each(|image| image.write_within(offset, bytes));
     }
 
-    /// Takes the name of a file away, which no power cut brings back.
+    /// Removes a file durably, as file system corruption or an operator's mistake would.
     ///
     /// # Panics
     ///
-    /// If there is no such file.
+    /// Panics if the file does not exist.
     pub fn lose(&self, path: &Path) {
-        let mut state = enter(&self.state);
-        state.note("lose", 0);
+        let mut state = lock_state(&self.state);
+        state.record_event("lose", 0);
         let file = visible_file(&state, path);
-        state.names.lose(path).expect("it was there a moment ago");
+        state.names.lose(path).expect("the file exists");
         state.collect(file);
     }
 
-    /// Lets the next durable write land at another offset of its file, as far as that reaches, and
-    /// succeed.
+    /// Makes the next durable write go to offset `to` of its file and report success. The write
+    /// does not extend the file.
     pub fn misdirect_next_write(&self, to: u64) {
         let to = usize::try_from(to).expect("an offset in a simulated file");
-        enter(&self.state).misdirect = Some(to);
+        lock_state(&self.state).misdirect = Some(to);
     }
 }
 
-/// Looking at it, without operations.
+/// Inspection. These methods do not count as operations.
 impl SimulatedDisk {
-    /// What a power cut that keeps nothing unsynced would leave under this name.
+    /// Returns the contents that this path would have after a power cut that loses all unsynced
+    /// changes.
     pub fn durable_content(&self, path: &Path) -> Option<Vec<u8>> {
-        let state = enter(&self.state);
+        let state = lock_state(&self.state);
         let file = state.names.durable_file(path).ok()?;
         state.files.get(&file).map(|content| content.durable().copy())
     }
 
-    /// What reads see under this name.
+    /// Returns the contents that a read of this path would see now.
     pub fn visible_content(&self, path: &Path) -> Option<Vec<u8>> {
-        let state = enter(&self.state);
+        let state = lock_state(&self.state);
         let file = state.names.file(path).ok()?;
         state.files.get(&file).map(|content| content.cache().copy())
     }
 
-    /// All files that have a name, sorted by it.
+    /// Lists all files, sorted by path.
     pub fn files(&self) -> Vec<FileReport> {
-        let state = enter(&self.state);
+        let state = lock_state(&self.state);
         let named = state.names.files().into_iter();
         let reports = named.map(|(path, file)| {
             let content = state.files.get(&file).expect("a named file has content");
@@ -411,7 +433,7 @@ impl SimulatedDisk {
 
 impl fmt::Debug for SimulatedDisk {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = enter(&self.state);
+        let state = lock_state(&self.state);
         out.debug_struct("SimulatedDisk")
             .field("generation", &state.generation)
             .field("down", &state.down)
@@ -424,6 +446,6 @@ impl fmt::Debug for SimulatedDisk {
 fn visible_file(state: &State, path: &Path) -> FileId {
     match state.names.file(path) {
         Ok(file) => file,
-        Err(error) => panic!("no file {} to corruption: {error}", path.display()),
+        Err(error) => panic!("cannot corrupt {}: {error}", path.display()),
     }
 }

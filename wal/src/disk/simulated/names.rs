@@ -1,15 +1,16 @@
-//! The names of a simulated disk: as the running process sees them, and as a power cut leaves them.
+//! The directory tree of a simulated disk, both as the process sees it and as it is on the disk.
 //!
-//! There are two maps from place (directory and name) to file or directory. Every change is made to
-//! the *visible* map at once and is appended to a list of unsynced changes. Syncing a directory
-//! carries its changes from the list into the *durable* map. A power cut draws for each unsynced
-//! change by itself whether it is carried over, then forgets the rest.
+//! Two maps take a directory entry to a file or directory. Every change is applied to the *visible*
+//! map immediately and appended to a list of unsynced changes. Syncing a directory applies its
+//! changes to the *durable* map. A power cut applies a random subset of the unsynced changes and
+//! discards the rest.
 //!
-//! A change says which file it moved, so one whose source did not survive is void: a rename without
-//! its creation leaves the old file in place, it does not invent a new one.
+//! Each change records the file that it affects, and has no effect if its source did not survive.
+//! For example, a rename that survives without the creation of its source leaves the old target in
+//! entry.
 //!
-//! Directories have an identity apart from their name, so that renaming one keeps what lies in it.
-//! Directories are never removed: the seam has no such operation.
+//! A directory has an ID that is independent of its name, so renaming it keeps its entries.
+//! Directories are never removed, because [`Disk`](crate::disk::Disk) has no such operation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -17,15 +18,15 @@ use std::path::{Component, Path, PathBuf};
 
 use super::random::Random;
 
-/// A file apart from its names.
+/// Identifies a file independently of its names, like an inode number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FileId(pub(super) u64);
 
-/// A directory apart from its name.
+/// Identifies a directory independently of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DirectoryId(u64);
 
-/// The directory that is always there. Relative paths begin here too.
+/// The root directory. Relative paths also start here.
 const ROOT: DirectoryId = DirectoryId(0);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,20 +36,20 @@ enum Node {
 }
 
 /// A name in a directory.
-type Place = (DirectoryId, String);
-type Tree = BTreeMap<Place, Node>;
+type Entry = (DirectoryId, String);
+type Tree = BTreeMap<Entry, Node>;
 
-/// One change of names, atomic.
+/// One atomic change to the directory tree.
 #[derive(Clone, Debug)]
 enum Change {
-    Make { at: Place, node: Node },
-    Link { from: Place, to: Place, node: Node },
-    Move { from: Place, to: Place, node: Node },
-    Remove { at: Place, node: Node },
+    Make { at: Entry, node: Node },
+    Link { from: Entry, to: Entry, node: Node },
+    Move { from: Entry, to: Entry, node: Node },
+    Remove { at: Entry, node: Node },
 }
 
 impl Change {
-    fn places(&self) -> [&Place; 2] {
+    fn entries(&self) -> [&Entry; 2] {
         match self {
             Change::Make { at, .. } | Change::Remove { at, .. } => [at, at],
             Change::Link { from, to, .. } | Change::Move { from, to, .. } => [from, to],
@@ -64,7 +65,7 @@ impl Change {
         }
     }
 
-    /// Makes the change, unless what it changes is not there.
+    /// Applies the change, unless its source is missing from `tree`.
     fn apply(&self, tree: &mut Tree) {
         match self {
             Change::Make { at, node } => {
@@ -90,36 +91,36 @@ impl Change {
     }
 }
 
-/// All names.
+/// The visible and the durable directory tree.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Names {
-    /// What operations see.
+    /// The tree that operations see.
     visible: Tree,
-    /// What a power cut cannot take away.
+    /// The tree that survives every power cut.
     durable: Tree,
-    /// Changes that `visible` has and `durable` has not, in the order they were made.
+    /// The changes that are in `visible` but not in `durable`, oldest first.
     unsynced: Vec<Change>,
-    /// How many directories were ever made.
+    /// The number of directories ever created.
     directory_count: u64,
 }
 
 impl Names {
-    /// The file of this name.
+    /// Looks up a file.
     pub(super) fn file(&self, path: &Path) -> io::Result<FileId> {
         file_in(&self.visible, path)
     }
 
-    /// The file that would have this name after a power cut that keeps nothing unsynced.
+    /// Looks up a file in the durable tree.
     pub(super) fn durable_file(&self, path: &Path) -> io::Result<FileId> {
         file_in(&self.durable, path)
     }
 
-    /// The directory of this name.
+    /// Looks up a directory.
     pub(super) fn directory(&self, path: &Path) -> io::Result<DirectoryId> {
         walk(&self.visible, &components(path)?)
     }
 
-    /// Whether there is a file or directory of this name.
+    /// Returns whether a file or directory exists at `path`.
     pub(super) fn exists(&self, path: &Path) -> io::Result<bool> {
         match self.file(path) {
             Ok(_) => Ok(true),
@@ -129,7 +130,7 @@ impl Names {
         }
     }
 
-    /// The names in a directory, sorted.
+    /// Returns the names in a directory, sorted.
     pub(super) fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let directory = self.directory(path)?;
         let names = self.visible.range((directory, String::new())..);
@@ -137,9 +138,9 @@ impl Names {
         Ok(inside.map(|((_, name), _)| name.clone()).collect())
     }
 
-    /// Names a new file.
+    /// Adds a name for a new file.
     pub(super) fn create(&mut self, path: &Path, file: FileId) -> io::Result<()> {
-        let at = place(&self.visible, path)?;
+        let at = entry(&self.visible, path)?;
         if self.visible.contains_key(&at) {
             return Err(ErrorKind::AlreadyExists.into());
         }
@@ -147,8 +148,8 @@ impl Names {
         Ok(())
     }
 
-    /// Makes a directory and its missing parents; `durably` makes the name of each durable, and
-    /// those of the parents that were there already.
+    /// Creates a directory and its missing parents. With `durably`, every component of the path
+    /// becomes durable, including those that already existed.
     pub(super) fn create_directories(&mut self, path: &Path, durably: bool) -> io::Result<()> {
         let mut directory = ROOT;
         for name in components(path)? {
@@ -164,18 +165,18 @@ impl Names {
                 }
             };
             if durably {
-                self.carry_over(|place| *place == at);
+                self.make_durable(|entry| *entry == at);
             }
         }
         Ok(())
     }
 
-    /// Replaces `to` by `from`.
+    /// Renames `from` to `to`, replacing any file there.
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
-        let (source, target) = (place(&self.visible, from)?, place(&self.visible, to)?);
+        let (source, target) = (entry(&self.visible, from)?, entry(&self.visible, to)?);
         let node = *self.visible.get(&source).ok_or(ErrorKind::NotFound)?;
         match (node, self.visible.get(&target)) {
-            // Two names of one file: nothing to do, as POSIX has it.
+            // POSIX specifies that renaming one hard link of a file onto another does nothing.
             (_, Some(old)) if *old == node => return Ok(()),
             (Node::File(_), Some(Node::Directory(_))) => {
                 return Err(ErrorKind::IsADirectory.into());
@@ -195,29 +196,29 @@ impl Names {
         Ok(())
     }
 
-    /// Removes the name of a file.
+    /// Unlinks a file.
     pub(super) fn remove(&mut self, path: &Path) -> io::Result<FileId> {
         let file = self.file(path)?;
-        let at = place(&self.visible, path)?;
+        let at = entry(&self.visible, path)?;
         self.change(Change::Remove { at, node: Node::File(file) });
         Ok(file)
     }
 
-    /// Takes the name of a file away, here and on the disk.
+    /// Unlinks a file in both the visible and the durable tree.
     pub(super) fn lose(&mut self, path: &Path) -> io::Result<FileId> {
         let file = self.file(path)?;
-        let at = place(&self.visible, path)?;
-        // What was done to the name before must not bring it back.
-        self.carry_over(|place| *place == at);
+        let at = entry(&self.visible, path)?;
+        // Apply earlier changes to this entry first, so that none of them can restore it.
+        self.make_durable(|entry| *entry == at);
         self.visible.remove(&at);
         self.durable.remove(&at);
         Ok(file)
     }
 
-    /// Makes a second name for a file.
+    /// Creates a hard link.
     pub(super) fn link(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let node = Node::File(self.file(from)?);
-        let (from, to) = (place(&self.visible, from)?, place(&self.visible, to)?);
+        let (from, to) = (entry(&self.visible, from)?, entry(&self.visible, to)?);
         if self.visible.contains_key(&to) {
             return Err(ErrorKind::AlreadyExists.into());
         }
@@ -227,10 +228,10 @@ impl Names {
 
     /// Makes the changes in one directory durable.
     pub(super) fn sync(&mut self, directory: DirectoryId) {
-        self.carry_over(|(parent, _)| *parent == directory);
+        self.make_durable(|(parent, _)| *parent == directory);
     }
 
-    /// Keeps each unsynced change with this chance, in order, and forgets the others.
+    /// Applies each unsynced change with probability `per_mille`, in order, and discards the rest.
     pub(super) fn power_cut(&mut self, per_mille: u32, random: &mut Random) {
         for change in std::mem::take(&mut self.unsynced) {
             if random.chance(per_mille) {
@@ -241,7 +242,7 @@ impl Names {
         self.visible = self.durable.clone();
     }
 
-    /// Whether any name, seen or durable or in between, refers to this file.
+    /// Returns whether either tree or any unsynced change refers to this file.
     pub(super) fn mentions(&self, file: FileId) -> bool {
         let node = Node::File(file);
         self.is_visible(file)
@@ -249,12 +250,12 @@ impl Names {
             || self.unsynced.iter().any(|change| change.node() == node)
     }
 
-    /// Whether the file has a name that operations see.
+    /// Returns whether the file has a name in the visible tree.
     pub(super) fn is_visible(&self, file: FileId) -> bool {
         self.visible.values().any(|found| *found == Node::File(file))
     }
 
-    /// All files that operations see, with their paths from the root, sorted.
+    /// Returns all visible files with their absolute paths, sorted.
     pub(super) fn files(&self) -> Vec<(PathBuf, FileId)> {
         let mut files = Vec::new();
         let mut open = vec![(PathBuf::from("/"), ROOT)];
@@ -273,21 +274,21 @@ impl Names {
         files
     }
 
-    /// Makes a change visible, and remembers that it is not durable.
+    /// Applies a change to the visible tree and records it as unsynced.
     fn change(&mut self, change: Change) {
         change.apply(&mut self.visible);
         self.unsynced.push(change);
     }
 
-    /// Makes the changes of the chosen places durable, and with them the earlier changes that they
-    /// build on: a rename into a synced directory is durable only if its file was created.
-    fn carry_over(&mut self, chosen: impl Fn(&Place) -> bool) {
-        let mut needed: BTreeSet<Place> = BTreeSet::new();
+    /// Makes the changes to the chosen entries durable, together with the earlier changes that they
+    /// depend on. For example, a rename can only be durable if the creation of its file is.
+    fn make_durable(&mut self, chosen: impl Fn(&Entry) -> bool) {
+        let mut needed: BTreeSet<Entry> = BTreeSet::new();
         let mut carried = vec![false; self.unsynced.len()];
         for (change, carried) in self.unsynced.iter().zip(&mut carried).rev() {
-            *carried = change.places().iter().any(|at| chosen(at) || needed.contains(*at));
+            *carried = change.entries().iter().any(|at| chosen(at) || needed.contains(*at));
             if *carried {
-                needed.extend(change.places().into_iter().cloned());
+                needed.extend(change.entries().into_iter().cloned());
             }
         }
         let mut carried = carried.into_iter();
@@ -301,7 +302,7 @@ impl Names {
         });
     }
 
-    /// Forgets durable names in directories that did not survive.
+    /// Drops the durable entries of directories that did not survive.
     fn drop_unreachable(&mut self) {
         let mut reached = BTreeSet::from([ROOT]);
         let mut open = vec![ROOT];
@@ -318,7 +319,7 @@ impl Names {
     }
 }
 
-/// The names along a path. The root, and `.`, have none.
+/// Splits a path into names, skipping the root and `.`.
 fn components(path: &Path) -> io::Result<Vec<&str>> {
     let mut names = Vec::new();
     for component in path.components() {
@@ -333,7 +334,7 @@ fn components(path: &Path) -> io::Result<Vec<&str>> {
     Ok(names)
 }
 
-/// The directory at the end of these names.
+/// Returns the directory reached by following `names` from the root.
 fn walk(tree: &Tree, names: &[&str]) -> io::Result<DirectoryId> {
     names.iter().try_fold(ROOT, |directory, name| {
         match tree.get(&(directory, (*name).to_string())) {
@@ -344,15 +345,15 @@ fn walk(tree: &Tree, names: &[&str]) -> io::Result<DirectoryId> {
     })
 }
 
-/// The place of a path, whose directory must exist.
-fn place(tree: &Tree, path: &Path) -> io::Result<Place> {
+/// Returns the directory entry for `path`. The parent directory must exist.
+fn entry(tree: &Tree, path: &Path) -> io::Result<Entry> {
     let names = components(path)?;
     let (last, parents) = names.split_last().ok_or(ErrorKind::IsADirectory)?;
     Ok((walk(tree, parents)?, (*last).to_string()))
 }
 
 fn file_in(tree: &Tree, path: &Path) -> io::Result<FileId> {
-    match tree.get(&place(tree, path)?) {
+    match tree.get(&entry(tree, path)?) {
         Some(Node::File(file)) => Ok(*file),
         Some(Node::Directory(_)) => Err(ErrorKind::IsADirectory.into()),
         None => Err(ErrorKind::NotFound.into()),

@@ -1,34 +1,33 @@
-//! Bytes in pages that are shared until somebody writes to them.
+//! A byte sequence stored in copy-on-write pages.
 //!
-//! A simulated disk holds most bytes several times: as reads see them, as they are on the disk, and as
-//! what a sync has still to do. Each of these is a list of pages, and a copy of a list has the same
-//! pages. Whoever writes gets a page of his own, unless he writes a whole one, which needs no copy of
-//! the old one. A page of zeros takes no memory: new segments of a log are full of them.
+//! A simulated disk holds most bytes up to three times: in the cache, in the durable image and in
+//! the list of unsynced writes. Sharing pages between these keeps memory use low and makes cloning
+//! cheap. A page of zeros takes no memory, which matters because preallocated segments are all
+//! zeros.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::image::SECTOR;
 
-/// What is shared or copied as a whole. As small as a sector, because most blocks of a log are a few
-/// records and then zeros.
+/// The unit of sharing. It is only one sector, because most log blocks hold a few records followed
+/// by zeros.
 const PAGE: usize = SECTOR;
 
-/// What is in a page that nobody has written to.
+/// The contents of a page that has never been written.
 const ZEROS: [u8; PAGE] = [0; PAGE];
 
 /// A sequence of bytes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pages {
-    /// How many bytes.
+    /// The length in bytes.
     len: usize,
-    /// As many as the length needs; `None` is a page of zeros. Invariant: what a page has beyond the
-    /// length is zero.
+    /// `None` is a page of zeros. Invariant: the bytes of the last page beyond `len` are zero.
     pages: Vec<Option<Arc<[u8]>>>,
 }
 
 impl Pages {
-    /// A copy of these bytes.
+    /// Copies `bytes` into new pages.
     pub(super) fn of(bytes: &[u8]) -> Self {
         let mut pages = Pages::default();
         pages.resize(bytes.len());
@@ -40,7 +39,7 @@ impl Pages {
         self.len
     }
 
-    /// Cuts the end off, or adds zeros.
+    /// Truncates the sequence, or extends it with zeros.
     pub(super) fn resize(&mut self, len: usize) {
         self.pages.resize(len.div_ceil(PAGE), None);
         let end = len % PAGE;
@@ -53,9 +52,9 @@ impl Pages {
         self.len = len;
     }
 
-    /// Replaces bytes, all of which are within the length.
+    /// Overwrites bytes. The range must be within the current length.
     pub(super) fn write(&mut self, offset: usize, bytes: &[u8]) {
-        assert!(offset + bytes.len() <= self.len, "a write within the length");
+        assert!(offset + bytes.len() <= self.len, "write past the end");
         let mut rest = bytes;
         for (index, within) in pages_of(offset..offset + bytes.len()) {
             let (piece, more) = rest.split_at(within.len());
@@ -73,10 +72,9 @@ impl Pages {
         }
     }
 
-    /// Replaces bytes by all of `other`, whose whole pages are shared from then on if they fall on
-    /// pages here.
+    /// Overwrites bytes with `other`, sharing its full pages if `offset` is page-aligned.
     pub(super) fn write_pages(&mut self, offset: usize, other: &Pages) {
-        assert!(offset + other.len <= self.len, "a write within the length");
+        assert!(offset + other.len <= self.len, "write past the end");
         let whole = if offset.is_multiple_of(PAGE) { other.len / PAGE } else { 0 };
         let first = offset / PAGE;
         self.pages[first..first + whole].clone_from_slice(&other.pages[..whole]);
@@ -88,7 +86,7 @@ impl Pages {
         }
     }
 
-    /// Copies the bytes from `offset` on, of which there are enough.
+    /// Fills `into` with the bytes at `offset`. The range must be within the current length.
     pub(super) fn read(&self, into: &mut [u8], offset: usize) {
         let mut rest = into;
         for piece in self.pieces(offset..offset + rest.len()) {
@@ -98,16 +96,16 @@ impl Pages {
         }
     }
 
-    /// A copy of a range, all of which is within the length.
+    /// Returns a copy of `range`, which must be within the current length.
     pub(super) fn copy(&self, range: Range<usize>) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(range.len());
         self.pieces(range).for_each(|piece| bytes.extend_from_slice(piece));
         bytes
     }
 
-    /// The bytes of a range, page by page.
+    /// Iterates over the bytes of `range`, page by page.
     fn pieces(&self, range: Range<usize>) -> impl Iterator<Item = &[u8]> {
-        assert!(range.end <= self.len, "a look within the length");
+        assert!(range.end <= self.len, "read past the end");
         pages_of(range).map(|(index, within)| match &self.pages[index] {
             Some(page) => &page[within],
             None => &ZEROS[within],
@@ -115,7 +113,8 @@ impl Pages {
     }
 }
 
-/// The pages that a range falls on, and which part of each.
+/// Iterates over the pages that `range` overlaps, yielding each index and the range within the
+/// page.
 fn pages_of(range: Range<usize>) -> impl Iterator<Item = (usize, Range<usize>)> {
     let (first, end) = (range.start / PAGE, range.end.div_ceil(PAGE));
     let pages = if range.is_empty() { 0..0 } else { first..end };
@@ -130,9 +129,10 @@ mod tests {
     use super::super::random::Random;
     use super::*;
 
-    /// Does the same to pages and to plain bytes, and keeps a copy of the pages to see that it stays.
+    /// Applies the same random operations to `Pages` and to a `Vec`, and checks that clones do not
+    /// change.
     #[test]
-    fn pages_are_what_plain_bytes_are_and_copies_stay() {
+    fn pages_behave_like_a_vec_and_clones_are_independent() {
         let mut random = Random::new(1);
         let (mut pages, mut plain) = (Pages::default(), Vec::new());
         for _ in 0..2000 {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_pages_are_shared_and_zeros_take_nothing() {
+    fn whole_pages_are_shared_and_zero_pages_use_no_memory() {
         let written = Pages::of(&[[7; PAGE], [0; PAGE]].concat());
         let mut pages = Pages::default();
         pages.resize(4 * PAGE);

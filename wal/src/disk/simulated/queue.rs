@@ -1,4 +1,5 @@
-//! Durable writes of a simulated disk: performed at once, or under way until they are stepped.
+//! The write queue of the simulated disk. Writes complete immediately or, in stepped mode, when the
+//! test completes them.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,54 +8,54 @@ use std::sync::Arc;
 use super::super::{Buffer, Completion, DurableWrite, Submitted, WriteQueue, io_error};
 use super::fault::{self, Fault, Operation};
 use super::file::SimulatedFile;
-use super::name_space::DEPTH_MAX;
+use super::disk::DEPTH_MAX;
 use super::names::FileId;
-use super::state::{Shared, State, bounded, enter, to_u64};
+use super::state::{Shared, State, bounded, lock_state, to_u64};
 use crate::{Error, Result};
 
-/// A durable write under way, as a test sees it.
+/// Describes a durable write that is in flight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InFlight {
-    /// [`DurableWrite::id`].
+    /// The [`DurableWrite::id`] of the write.
     pub id: u64,
-    /// The name its file was opened by.
+    /// The path that was used to open the file.
     pub path: PathBuf,
-    /// Where it will land.
+    /// The file offset in bytes.
     pub offset: u64,
-    /// How many bytes.
+    /// The length in bytes.
     pub len: usize,
 }
 
-/// A durable write that was submitted and has not ended.
+/// A durable write that has been submitted but has not completed.
 #[derive(Clone)]
-pub(super) struct Flight {
+pub(super) struct PendingWrite {
     pub(super) id: u64,
     pub(super) file: FileId,
     pub(super) path: PathBuf,
     pub(super) offset: usize,
     pub(super) bytes: Arc<Buffer>,
-    /// How it will end, if not well.
+    /// The fault to inject when the write completes.
     pub(super) fault: Option<Fault>,
 }
 
 /// The durable writes of one queue.
 #[derive(Default)]
 pub(super) struct Queue {
-    /// Submitted, not ended, in order of submission.
-    flights: Vec<Flight>,
-    /// Ended, not yet fetched.
+    /// The writes in flight, in submission order.
+    flights: Vec<PendingWrite>,
+    /// Completions that have not been fetched yet.
     ended: Vec<Completion>,
 }
 
 impl Clone for Queue {
-    /// A copy of the disk is for another process, which awaits no completions.
+    /// A forked disk belongs to a new process, so completions are not copied.
     fn clone(&self) -> Self {
         Queue { flights: self.flights.clone(), ended: Vec::new() }
     }
 }
 
 impl State {
-    /// The durable writes under way, in order of submission, queue by queue.
+    /// Returns the writes in flight, queue by queue and in submission order.
     pub(super) fn in_flight(&self) -> Vec<InFlight> {
         let flights = self.queues.values().flat_map(|queue| &queue.flights);
         let seen = flights.map(|flight| InFlight {
@@ -66,59 +67,59 @@ impl State {
         seen.collect()
     }
 
-    /// As [`in_flight`](State::in_flight), the ids alone.
+    /// Returns the IDs of the writes in flight.
     pub(super) fn in_flight_ids(&self) -> Vec<u64> {
         self.queues.values().flat_map(|queue| &queue.flights).map(|flight| flight.id).collect()
     }
 
-    /// Lets the first durable write end of which `chosen` is true.
-    pub(super) fn complete_first(&mut self, chosen: impl Fn(&Flight) -> bool) -> Option<u64> {
+    /// Completes the first write for which `chosen` returns true.
+    pub(super) fn complete_first(&mut self, chosen: impl Fn(&PendingWrite) -> bool) -> Option<u64> {
         let found = self.queues.iter().find_map(|(queue, inside)| {
             inside.flights.iter().position(&chosen).map(|position| (*queue, position))
         });
         found.map(|(queue, position)| self.complete_at(queue, position))
     }
 
-    /// Lets a randomly chosen durable write of any queue, or of one, end.
+    /// Completes a random write, from queue `only` if given and otherwise from any queue.
     pub(super) fn complete_random(&mut self, only: Option<u64>) -> Option<u64> {
         let queues = self.queues.iter();
         let chosen = queues.filter(|(queue, _)| only.is_none_or(|only| only == **queue));
-        let places: Vec<(u64, usize)> = chosen
+        let entries: Vec<(u64, usize)> = chosen
             .flat_map(|(queue, inside)| (0..inside.flights.len()).map(|index| (*queue, index)))
             .collect();
-        if places.is_empty() {
+        if entries.is_empty() {
             return None;
         }
-        let (queue, position) = places[self.random.index(places.len())];
+        let (queue, position) = entries[self.random.index(entries.len())];
         Some(self.complete_at(queue, position))
     }
 
     fn complete_at(&mut self, queue: u64, position: usize) -> u64 {
-        let inside = self.queues.get_mut(&queue).expect("the queue was found there");
+        let inside = self.queues.get_mut(&queue).expect("the queue exists");
         let flight = inside.flights.remove(position);
-        self.note("complete", flight.id);
+        self.record_event("complete", flight.id);
         let result = self.perform_and_release(&flight);
         let inside = self.queues.get_mut(&queue).expect("queues are never removed");
         inside.ended.push(Completion { id: flight.id, result });
         flight.id
     }
 
-    fn perform_and_release(&mut self, flight: &Flight) -> Result<()> {
+    fn perform_and_release(&mut self, flight: &PendingWrite) -> Result<()> {
         let result = self.perform(flight);
         self.release(flight.file);
         result.map_err(|error| flight_error(flight, error))
     }
 
-    /// A crash ends all durable writes under way: after a power cut each is an unsynced write, after
-    /// a kill it is performed so or not at all, at once or later. Their queues report an error.
-    pub(super) fn end_flights(&mut self, crash: Fault) {
+    /// Fails all writes in flight because of a crash. After a power cut, each becomes an unsynced
+    /// write. After a kill, each is dropped, or becomes an unsynced write now or later.
+    pub(super) fn fail_pending_writes(&mut self, crash: Fault) {
         let queues: Vec<u64> = self.queues.keys().copied().collect();
         for queue in queues {
-            let inside = self.queues.get_mut(&queue).expect("its key was there");
+            let inside = self.queues.get_mut(&queue).expect("the queue exists");
             for flight in std::mem::take(&mut inside.flights) {
                 if self.is_issued(crash) {
-                    match crash == Fault::Kill && self.tides.chance(500) {
-                        true => self.late.push(flight.clone()),
+                    match crash == Fault::Kill && self.orphan_timing.chance(500) {
+                        true => self.orphaned_writes.push(flight.clone()),
                         false => self.content(flight.file).write(flight.offset, &flight.bytes),
                     }
                 }
@@ -129,11 +130,12 @@ impl State {
         }
     }
 
-    /// Performs writes of processes that have ended: all of them, or one now and then.
-    pub(super) fn land(&mut self, all: bool) {
-        while !self.late.is_empty() && (all || self.tides.chance(20)) {
-            let flight = self.late.remove(self.tides.index(self.late.len()));
-            // Its file may be gone.
+    /// Applies the orphaned writes of killed processes: all of them, or each with a low
+    /// probability.
+    pub(super) fn apply_orphaned_writes(&mut self, all: bool) {
+        while !self.orphaned_writes.is_empty() && (all || self.orphan_timing.chance(20)) {
+            let flight = self.orphaned_writes.remove(self.orphan_timing.index(self.orphaned_writes.len()));
+            // The file may have been deleted.
             if let Some(content) = self.files.get_mut(&flight.file) {
                 content.write(flight.offset, &flight.bytes);
             }
@@ -141,24 +143,24 @@ impl State {
     }
 }
 
-fn flight_error(flight: &Flight, error: io::Error) -> Error {
+fn flight_error(flight: &PendingWrite, error: io::Error) -> Error {
     io_error(Operation::DurableWrite.name(), &flight.path, to_u64(flight.offset), error)
 }
 
-/// The queue of one log on a simulated disk.
+/// The write queue of one log on a simulated disk.
 pub(super) struct SimulatedQueue {
-    /// The disk.
+    /// The state of the disk.
     state: Shared,
-    /// The process that made the queue.
+    /// The simulated process that created the queue.
     generation: u64,
-    /// Which of the disk's queues it is.
+    /// The key of this queue in [`State::queues`].
     number: u64,
 }
 
 impl SimulatedQueue {
-    /// A new queue of the running process.
+    /// Creates a queue for the current process.
     pub(super) fn new(shared: &Shared) -> Self {
-        let mut state = enter(shared);
+        let mut state = lock_state(shared);
         let number = to_u64(state.queues.len());
         state.queues.insert(number, Queue::default());
         SimulatedQueue { state: Arc::clone(shared), generation: state.generation, number }
@@ -170,7 +172,7 @@ impl SimulatedQueue {
             .downcast_ref::<SimulatedFile>()
             .filter(|file| file.is_of(&self.state))
             .ok_or_else(|| Error::InvalidOption {
-                reason: format!("a durable write to {:?}, a file of another disk", write.file),
+                reason: format!("cannot write to {:?}: the file belongs to another disk", write.file),
             })?;
         file.check_log(state, write.offset, write.bytes.len())?;
         let operation = Operation::DurableWrite;
@@ -182,7 +184,7 @@ impl SimulatedQueue {
             .map_err(|error| io_error(operation.name(), path, write.offset, error))?;
         let fault =
             state.begin(Some(self.generation), operation, path, write.offset, &write.bytes)?;
-        let flight = Flight {
+        let flight = PendingWrite {
             id: write.id,
             file: file.id(),
             path: path.to_path_buf(),
@@ -209,7 +211,7 @@ impl SimulatedQueue {
 
 impl WriteQueue for SimulatedQueue {
     fn submit(&self, write: DurableWrite) -> Submitted {
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         match self.start(&mut state, &write) {
             Ok(submitted) => submitted,
             Err(error) => Submitted::Done(Err(error)),
@@ -217,7 +219,7 @@ impl WriteQueue for SimulatedQueue {
     }
 
     fn complete(&self) -> Vec<Completion> {
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         let nothing_ended =
             state.queues.get(&self.number).is_some_and(|queue| queue.ended.is_empty());
         if nothing_ended {
@@ -228,7 +230,7 @@ impl WriteQueue for SimulatedQueue {
     }
 
     fn poll(&self) -> Vec<Completion> {
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         let queue = state.queues.get_mut(&self.number).expect("queues are never removed");
         std::mem::take(&mut queue.ended)
     }

@@ -1,10 +1,12 @@
-//! Seeded randomness for the simulated disk and for tests.
+//! Seeded random numbers for the simulated disk and for tests.
 //!
-//! One 64-bit counter and a mixing function (SplitMix64): small enough to be read at a glance, good
-//! enough for drawing faults, the same on every machine. Equal seeds give equal sequences for ever,
-//! because a seed in a report of a failure must still replay it next year. It is no source of secrets.
+//! The generator is SplitMix64. Its sequence must never change, because a seed recorded in a bug
+//! report has to reproduce the failure later. It is not suitable for secrets.
 
-/// A sequence of numbers that depends on its seed alone.
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
+/// A random number generator whose sequence depends only on its seed.
 ///
 /// ```
 /// use strandline_wal::disk::simulated::Random;
@@ -15,55 +17,53 @@
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Random {
-    /// The counter; every draw advances it by [`STEP`].
-    state: u64,
+    generator: SplitMix64,
 }
 
-/// An odd number close to 2^64 divided by the golden ratio: its multiples are spread evenly.
+/// The increment that SplitMix64 adds to its state before it computes an output.
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// How many parts a chance is told in.
+/// The denominator of probabilities, which are given in thousandths.
 pub const PER_MILLE: u32 = 1000;
 
 impl Random {
-    /// The sequence of this seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
-        Self { state: seed }
+        Self { generator: SplitMix64::seed_from_u64(seed) }
     }
 
-    /// The next number of the sequence.
+    /// Returns the next number of the sequence.
     pub fn next_u64(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(STEP);
-        mix(self.state)
+        self.generator.next_u64()
     }
 
-    /// A number from 0 up to, not including, `bound`.
+    /// Returns a number in `0..bound`.
     ///
     /// # Panics
     ///
-    /// If `bound` is 0, below which there is nothing.
+    /// Panics if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "nothing is below zero");
+        assert!(bound > 0, "the bound must be positive");
         let wide = u128::from(self.next_u64()) * u128::from(bound);
         u64::try_from(wide >> 64).expect("the upper half of 128 bits is 64 bits")
     }
 
-    /// An index into something of `len` parts.
+    /// Returns an index in `0..len`.
     ///
     /// # Panics
     ///
-    /// If `len` is 0.
+    /// Panics if `len` is 0.
     pub fn index(&mut self, len: usize) -> usize {
         let bound = u64::try_from(len).expect("a length fits 64 bits");
         usize::try_from(self.below(bound)).expect("less than a length")
     }
 
-    /// True in `per_mille` of a thousand draws: never for 0, always for 1000.
+    /// Returns true with a probability of `per_mille` / 1000.
     pub fn chance(&mut self, per_mille: u32) -> bool {
         self.below(u64::from(PER_MILLE)) < u64::from(per_mille)
     }
 
-    /// Fills `bytes` with noise.
+    /// Fills `bytes` with random data.
     pub fn fill(&mut self, bytes: &mut [u8]) {
         for piece in bytes.chunks_mut(8) {
             let noise = self.next_u64().to_le_bytes();
@@ -71,23 +71,16 @@ impl Random {
         }
     }
 
-    /// A sequence of its own that depends on this one, for a part that draws independently.
+    /// Derives a new generator, for a component whose random decisions must not affect others.
     #[must_use]
     pub fn split(&mut self) -> Random {
         Random::new(mix(self.next_u64()))
     }
-
-    /// What the rest of the sequence depends on; equal states draw equal numbers.
-    pub(super) fn state(&self) -> u64 {
-        self.state
-    }
 }
 
-/// Spreads every bit of `word` over the whole result.
+/// Scrambles `word` with the output function of SplitMix64.
 pub(super) fn mix(word: u64) -> u64 {
-    let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    word ^ (word >> 31)
+    Random::new(word.wrapping_sub(STEP)).next_u64()
 }
 
 #[cfg(test)]
@@ -95,15 +88,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_stay_what_they_are() {
-        // The first numbers of seed 0; a change here makes every reported seed worthless.
+    fn the_sequence_of_a_seed_never_changes() {
+        // If these values change, recorded seeds no longer reproduce their failures.
         let mut random = Random::new(0);
         assert_eq!(random.next_u64(), 0xe220_a839_7b1d_cdaf);
         assert_eq!(random.next_u64(), 0x6e78_9e6a_a1b9_65f4);
+        assert_eq!(mix(STEP), 0xe220_a839_7b1d_cdaf);
     }
 
     #[test]
-    fn draws_stay_in_bounds_and_reach_them() {
+    fn indices_are_in_range_and_uniform() {
         let mut random = Random::new(1);
         let mut seen = [0_u32; 5];
         for _ in 0..5000 {
@@ -115,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn chances_keep_their_ends_and_their_middle() {
+    fn chance_follows_the_given_probability() {
         let mut random = Random::new(2);
         assert!((0..1000).all(|_| !random.chance(0)));
         assert!((0..1000).all(|_| random.chance(PER_MILLE)));
@@ -124,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn fill_and_split_differ_from_their_parent() {
+    fn fill_and_split_produce_new_values() {
         let mut random = Random::new(3);
         let mut noise = [0_u8; 13];
         random.fill(&mut noise);

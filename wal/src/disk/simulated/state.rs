@@ -1,10 +1,12 @@
-//! All that a simulated disk knows, behind one mutex: numbering of operations, the fault plan, room,
-//! crashes, and the effects of operations on files.
+//! The state of a simulated disk, behind one mutex: files, operation numbers, planned faults, free
+//! space and crashes.
 //!
-//! An operation goes through three steps. [`State::begin`] refuses it if the disk is down or the
-//! handle is of an earlier process, numbers it, adds it to the event hash and says which planned
-//! fault it meets. The caller performs it, wholly or as far as the fault lets it. A fault ends in
-//! [`State::fail`], which takes the disk down if it is a crash and makes the error.
+//! Every operation has three steps:
+//!
+//! 1. [`State::begin`] rejects it if the disk is down or the handle belongs to an earlier process.
+//!    Otherwise it numbers the operation, adds it to the event hash and returns its planned fault.
+//! 2. The caller performs the operation, or as much of it as the fault allows.
+//! 3. If there was a fault, [`State::fail`] builds the error, and takes the disk down for a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,75 +19,75 @@ use super::fault::{self, Counters, Fault, Operation, Survival};
 use super::image::SECTOR;
 use super::names::{FileId, Names};
 use super::pages::Pages;
-use super::queue::{Flight, Queue};
+use super::queue::{PendingWrite, Queue};
 use super::random::{Random, mix};
 use crate::{Error, Result};
 
-/// No simulated file is longer: it lies in memory, twice, and an offset beyond is a slip of the tester
-/// or of the code under test.
+/// The maximum length of a simulated file. Each file is held in memory twice, so a larger offset is
+/// a bug in the test or in the code under test.
 pub(super) const FILE_LEN_MAX: usize = 1 << 30;
 
-/// How much of a removed file is kept to come to light again as stale bytes.
+/// The number of bytes of a deleted file that can reappear as stale data in another file.
 const STALE_MAX: usize = 1 << 20;
 
-/// The state as the disk, its files, locks and queues share it.
+/// The state, as shared by the disk and its files, locks and queues.
 pub(super) type Shared = Arc<Mutex<State>>;
 
-/// Enters the state. A panic of a test thread inside is not made worse by a second one here.
-pub(super) fn enter(shared: &Shared) -> MutexGuard<'_, State> {
+/// Locks the state. Poisoning is ignored so that one failing test thread causes only one panic.
+pub(super) fn lock_state(shared: &Shared) -> MutexGuard<'_, State> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The disk, its faults and its history.
+/// The files, fault settings and counters of a simulated disk.
 #[derive(Clone)]
 pub(super) struct State {
-    /// Every draw of this disk.
+    /// The main source of random decisions.
     pub(super) random: Random,
-    /// When late writes land; apart, too.
-    pub(super) tides: Random,
-    /// Writes under way that a process began which was killed.
-    pub(super) late: Vec<Flight>,
-    /// What a power cut leaves.
+    /// Decides when orphaned writes complete. It is separate so that it does not affect `random`.
+    pub(super) orphan_timing: Random,
+    /// Writes of a killed process that are still in flight.
+    pub(super) orphaned_writes: Vec<PendingWrite>,
+    /// The probability that unsynced changes survive a power cut.
     pub(super) survival: Survival,
-    /// Directories and names.
+    /// The directory tree.
     pub(super) names: Names,
-    /// Content by identity.
+    /// The contents of each file.
     pub(super) files: BTreeMap<FileId, Content>,
-    /// How many files were ever made; the identity of the last one.
+    /// The number of files ever created, which is also the most recent file ID.
     file_count: u64,
-    /// The beginning of the file that was deleted last.
+    /// The first bytes of the most recently deleted file.
     stale: Pages,
-    /// Which process uses the disk; handles of earlier ones are refused.
+    /// The number of the current simulated process. Handles of earlier processes are rejected.
     pub(super) generation: u64,
-    /// The crash that took the disk down, while it is down.
+    /// The crash that took the disk down, or `None` while it is up.
     pub(super) down: Option<Fault>,
-    /// Which operation meets which fault.
+    /// Planned faults by operation number.
     pub(super) plan: BTreeMap<u64, Fault>,
-    /// From which operation on how many durable writes and syncs fail.
-    pub(super) bad_patch: (u64, u64),
-    /// Held lock files.
+    /// The first operation number of a burst of failing durable writes and syncs, and how many
+    /// failures remain.
+    pub(super) failure_burst: (u64, u64),
+    /// The files that are locked.
     pub(super) locks: BTreeSet<FileId>,
-    /// Durable writes under way.
+    /// The write queues by number.
     pub(super) queues: BTreeMap<u64, Queue>,
-    /// Whether durable writes are queued until they are completed one by one.
+    /// Whether durable writes stay in flight until they are completed explicitly.
     pub(super) stepped: bool,
-    /// Whether there is no room at all.
+    /// Whether files are prevented from growing at all.
     pub(super) full: bool,
-    /// How many bytes all files may have together.
+    /// The limit on the total size of all files, in bytes.
     pub(super) capacity: Option<u64>,
-    /// Whether syncs say `Ok` and do nothing.
+    /// Whether syncs report success without making anything durable.
     pub(super) lying: bool,
-    /// Sectors that return an error for so many reads, and are sound.
-    pub(super) stumbles: BTreeMap<(FileId, usize), u32>,
-    /// Where the next durable write goes instead.
+    /// For each sector with a transient fault, the number of reads that will still fail.
+    pub(super) transient_read_errors: BTreeMap<(FileId, usize), u32>,
+    /// The offset to which the next durable write is misdirected.
     pub(super) misdirect: Option<usize>,
-    /// What durable writes are aligned to.
+    /// The required alignment of durable writes, in bytes.
     pub(super) alignment: usize,
-    /// What was done how often.
     pub(super) counters: Counters,
-    /// Of all operations so far.
+    /// A hash of all operations so far.
     hash: u64,
-    /// How many events so far: the clock of the disk.
+    /// The number of events so far, which drives the simulated clock.
     pub(super) events: u32,
 }
 
@@ -95,8 +97,8 @@ impl State {
         let survival = Survival::draw(&mut random);
         State {
             random,
-            tides: Random::new(seed.rotate_left(32)),
-            late: Vec::new(),
+            orphan_timing: Random::new(seed.rotate_left(32)),
+            orphaned_writes: Vec::new(),
             survival,
             names: Names::default(),
             files: BTreeMap::new(),
@@ -105,14 +107,14 @@ impl State {
             generation: 0,
             down: None,
             plan: BTreeMap::new(),
-            bad_patch: (0, 0),
+            failure_burst: (0, 0),
             locks: BTreeSet::new(),
             queues: BTreeMap::new(),
             stepped: false,
             full: false,
             capacity: None,
             lying: false,
-            stumbles: BTreeMap::new(),
+            transient_read_errors: BTreeMap::new(),
             misdirect: None,
             alignment: ALIGNMENT_MAX,
             counters: Counters::default(),
@@ -121,7 +123,7 @@ impl State {
         }
     }
 
-    /// Numbers an operation and says which fault it meets.
+    /// Numbers an operation and returns the fault to inject into it, if any.
     pub(super) fn begin(
         &mut self,
         generation: Option<u64>,
@@ -133,39 +135,40 @@ impl State {
         self.check_alive(generation)
             .map_err(|error| io_error(operation.name(), path, offset, error))?;
         let len = u64::try_from(bytes.len()).expect("a length fits 64 bits");
-        self.land(false);
+        self.apply_orphaned_writes(false);
         operation.count(&mut self.counters, len);
-        self.note(operation.name(), offset);
-        self.note_bytes(path.as_os_str().as_encoded_bytes());
-        self.note_bytes(bytes);
-        // Without this draw a seed that meets its first fault would decide it alike at every operation.
+        self.record_event(operation.name(), offset);
+        self.hash_bytes(path.as_os_str().as_encoded_bytes());
+        self.hash_bytes(bytes);
+        // Advance the generator on every operation. Otherwise a given seed would make the same
+        // decisions for its first fault, whichever operation that fault hits.
         let _ = self.random.next_u64();
         let planned = self.plan.remove(&self.counters.operations);
-        let fault = planned.filter(|fault| operation.meets(*fault));
-        let fault = fault.or_else(|| self.fault_of_bad_patch(operation));
+        let fault = planned.filter(|fault| operation.can_fail_with(*fault));
+        let fault = fault.or_else(|| self.fault_from_burst(operation));
         self.counters.faults += u64::from(fault.is_some());
         Ok(fault)
     }
 
-    fn fault_of_bad_patch(&mut self, operation: Operation) -> Option<Fault> {
-        let (from, count) = self.bad_patch;
-        let meets = matches!(operation, Operation::DurableWrite | Operation::Sync);
-        if !meets || count == 0 || self.counters.operations < from {
+    fn fault_from_burst(&mut self, operation: Operation) -> Option<Fault> {
+        let (from, count) = self.failure_burst;
+        let can_fail_with = matches!(operation, Operation::DurableWrite | Operation::Sync);
+        if !can_fail_with || count == 0 || self.counters.operations < from {
             return None;
         }
-        self.bad_patch.1 -= 1;
+        self.failure_burst.1 -= 1;
         Some(Fault::Eio)
     }
 
-    /// Whether an operation through a handle of this generation can take place.
+    /// Fails if the disk is down or the handle belongs to an earlier process.
     pub(super) fn check_alive(&self, generation: Option<u64>) -> io::Result<()> {
         if generation.is_some_and(|generation| generation != self.generation) {
-            return Err(fault::outlived());
+            return Err(fault::stale_handle());
         }
         if self.down.is_some() { Err(fault::down()) } else { Ok(()) }
     }
 
-    /// Whether the effect of an operation that meets this fault takes place nevertheless.
+    /// Decides whether an operation takes effect despite this fault.
     pub(super) fn is_issued(&mut self, fault: Fault) -> bool {
         match fault {
             Fault::PowerCut => true,
@@ -174,7 +177,7 @@ impl State {
         }
     }
 
-    /// The error of an operation that met a fault; the disk is down if it was a crash.
+    /// Returns the error for an injected fault, and takes the disk down if the fault is a crash.
     pub(super) fn fail(
         &mut self,
         fault: Fault,
@@ -183,21 +186,21 @@ impl State {
         offset: u64,
     ) -> Error {
         if fault.is_crash() {
-            self.end_flights(fault);
+            self.fail_pending_writes(fault);
             self.down = Some(fault);
         }
         io_error(operation.name(), path, offset, fault.error())
     }
 
-    /// Ends the process, leaves what this crash leaves, and lets the next process begin.
+    /// Ends the current process, applies the effects of the crash and starts the next process.
     pub(super) fn crash(&mut self, crash: Fault) {
         assert!(crash.is_crash(), "{crash:?} is not a crash");
-        self.end_flights(crash);
+        self.fail_pending_writes(crash);
         self.end_process();
-        self.note(if crash == Fault::PowerCut { "power cut" } else { "kill" }, 0);
+        self.record_event(if crash == Fault::PowerCut { "power cut" } else { "kill" }, 0);
         self.counters.crashes += 1;
         if crash == Fault::PowerCut {
-            self.land(true);
+            self.apply_orphaned_writes(true);
             self.names.power_cut(self.survival.names, &mut self.random);
             for content in self.files.values_mut() {
                 content.power_cut(&self.survival, &mut self.random, &self.stale);
@@ -206,7 +209,7 @@ impl State {
         self.collect_all();
     }
 
-    /// Handles and locks end with the process that held them.
+    /// Invalidates the handles and releases the locks of the current process.
     pub(super) fn end_process(&mut self) {
         self.generation += 1;
         self.down = None;
@@ -216,7 +219,7 @@ impl State {
         }
     }
 
-    /// A new file without a name.
+    /// Creates a file that has no name yet.
     pub(super) fn new_file(&mut self) -> FileId {
         self.file_count += 1;
         let file = FileId(self.file_count);
@@ -224,25 +227,25 @@ impl State {
         file
     }
 
-    /// The content of a file that is open or has a name.
+    /// Returns the contents of a file that is open or has a name.
     pub(super) fn content(&mut self, file: FileId) -> &mut Content {
         self.files.get_mut(&file).expect("a file with a name or a handle has content")
     }
 
-    /// One handle fewer.
+    /// Records that a handle was closed.
     pub(super) fn release(&mut self, file: FileId) {
         let content = self.content(file);
         content.users = content.users.checked_sub(1).expect("every user was counted");
         self.collect(file);
     }
 
-    /// Deletes the content of a file that nobody can reach any more.
+    /// Deletes the contents of a file if it has neither a name nor a user.
     pub(super) fn collect(&mut self, file: FileId) {
         let unused = self.files.get(&file).is_some_and(|content| content.users == 0);
         if !unused || self.names.mentions(file) {
             return;
         }
-        let content = self.files.remove(&file).expect("it was there a moment ago");
+        let content = self.files.remove(&file).expect("the file exists");
         let bytes = content.durable().bytes();
         if bytes.len() > 0 {
             self.stale = bytes.clone();
@@ -250,7 +253,7 @@ impl State {
         }
     }
 
-    /// Deletes every file that nobody can reach any more.
+    /// Deletes the contents of every file that has neither a name nor a user.
     pub(super) fn collect_all(&mut self) {
         let files: Vec<FileId> = self.files.keys().copied().collect();
         for file in files {
@@ -258,19 +261,19 @@ impl State {
         }
     }
 
-    /// Looks at bytes of a file; the error is the offset of a sector that cannot be read.
+    /// Checks that a range of a file is readable. The error is the offset of an unreadable sector.
     pub(super) fn touch(
         &mut self,
         file: FileId,
         range: std::ops::Range<usize>,
     ) -> std::result::Result<(), usize> {
         let sectors = (file, range.start / SECTOR)..(file, range.end.div_ceil(SECTOR));
-        let stumble = self.stumbles.range_mut(sectors).find(|(_, count)| **count > 0);
-        if let Some((place, count)) = stumble {
+        let failing = self.transient_read_errors.range_mut(sectors).find(|(_, count)| **count > 0);
+        if let Some((entry, count)) = failing {
             *count -= 1;
-            return Err(place.1 * SECTOR);
+            return Err(entry.1 * SECTOR);
         }
-        // A file that has no name any more is only in the memory of whoever has mapped it.
+        // A deleted file exists only in the memory of those who mapped it, so it cannot fail.
         let content = self.files.get(&file);
         match content.and_then(|content| content.cache().unreadable_in(range)) {
             Some(bad) => Err(bad),
@@ -278,7 +281,7 @@ impl State {
         }
     }
 
-    /// A buffered write; returns the error that it ends with.
+    /// Performs a buffered write, or the part of it that the fault and the free space allow.
     pub(super) fn write(
         &mut self,
         file: FileId,
@@ -287,7 +290,7 @@ impl State {
         fault: Option<Fault>,
     ) -> io::Result<()> {
         let Some(fault) = fault else {
-            let end = self.end_with_room(file, offset + bytes.len());
+            let end = self.growth_limit(file, offset + bytes.len());
             let count = end.saturating_sub(offset);
             self.content(file).write(offset, &bytes[..count]);
             return if count < bytes.len() { Err(fault::no_space()) } else { Ok(()) };
@@ -302,7 +305,7 @@ impl State {
         Err(fault.error())
     }
 
-    /// A sync of a file.
+    /// Syncs a file.
     pub(super) fn sync(&mut self, file: FileId, fault: Option<Fault>) -> io::Result<()> {
         let lying = self.lying;
         let survival = self.survival;
@@ -324,20 +327,20 @@ impl State {
 
     /// Sets the length of a file.
     pub(super) fn allocate(&mut self, file: FileId, len: usize) -> io::Result<()> {
-        if self.end_with_room(file, len) < len {
+        if self.growth_limit(file, len) < len {
             return Err(fault::no_space());
         }
         self.content(file).set_len(len);
         Ok(())
     }
 
-    /// Performs a durable write to its end.
-    pub(super) fn perform(&mut self, flight: &Flight) -> io::Result<()> {
+    /// Completes a durable write.
+    pub(super) fn perform(&mut self, flight: &PendingWrite) -> io::Result<()> {
         let (file, offset, bytes) = (flight.file, flight.offset, flight.bytes.as_slice());
         let whole_sectors = bytes.len() / SECTOR;
         let (count, error) = match flight.fault {
             None => {
-                let end = self.end_with_room(file, offset + bytes.len());
+                let end = self.growth_limit(file, offset + bytes.len());
                 (end.saturating_sub(offset) / SECTOR * SECTOR, fault::no_space())
             }
             Some(Fault::Eio) => {
@@ -362,18 +365,18 @@ impl State {
         Ok(())
     }
 
-    /// How far towards `end` the file can grow; `end` itself if there is room, or no growth.
-    fn end_with_room(&self, file: FileId, end: usize) -> usize {
+    /// Returns the largest length up to `end` that the free space allows for this file.
+    fn growth_limit(&self, file: FileId, end: usize) -> usize {
         let len = self.files.get(&file).map_or(0, |content| content.cache().len());
         if end <= len {
             return end;
         }
-        let room = usize::try_from(self.room()).unwrap_or(usize::MAX);
-        if end - len <= room { end } else { len + room }
+        let free_space = usize::try_from(self.free_space()).unwrap_or(usize::MAX);
+        if end - len <= free_space { end } else { len + free_space }
     }
 
-    /// How many bytes files may still grow.
-    pub(super) fn room(&self) -> u64 {
+    /// Returns the free space in bytes.
+    pub(super) fn free_space(&self) -> u64 {
         match self.capacity {
             _ if self.full => 0,
             None => u64::MAX,
@@ -381,7 +384,7 @@ impl State {
         }
     }
 
-    /// The bytes of all files that have a name or are open.
+    /// Returns the total size of all files that have a name or are open.
     pub(super) fn used(&self) -> u64 {
         let used = self
             .files
@@ -391,24 +394,24 @@ impl State {
     }
 
     /// Adds an event to the hash.
-    pub(super) fn note(&mut self, event: &str, number: u64) {
+    pub(super) fn record_event(&mut self, event: &str, number: u64) {
         self.events += 1;
-        self.note_bytes(event.as_bytes());
+        self.hash_bytes(event.as_bytes());
         self.hash = mix(self.hash ^ number);
     }
 
-    fn note_bytes(&mut self, bytes: &[u8]) {
+    fn hash_bytes(&mut self, bytes: &[u8]) {
         let sum = u64::from(crc32fast::hash(bytes));
         self.hash = mix(self.hash.rotate_left(1) ^ sum);
     }
 
-    /// The hash of all operations and draws so far.
+    /// Returns a hash of all operations and random decisions so far.
     pub(super) fn event_hash(&self) -> u64 {
-        mix(self.hash ^ self.random.state())
+        mix(self.hash ^ self.random.clone().next_u64())
     }
 }
 
-/// The end of an access, if a simulated file can reach that far.
+/// Converts `offset`, after checking that the access ends within [`FILE_LEN_MAX`].
 pub(super) fn bounded(offset: u64, len: usize) -> io::Result<usize> {
     let offset = usize::try_from(offset).ok();
     let end = offset.and_then(|offset| offset.checked_add(len));

@@ -1,12 +1,12 @@
-//! The lower sync methods: write, then a sync of the whole file.
+//! The sync methods that write and then sync the whole file.
 //!
-//! Three of them share this queue: direct write and `fdatasync`, buffered write and `fdatasync`,
-//! buffered write and `fsync`. Which it is lies in how the file was opened.
+//! Three methods share this queue: direct write with `fdatasync`, buffered write with `fdatasync`,
+//! and buffered write with `fsync`. They differ only in how the file was opened.
 //!
-//! A sync reports the first error since the last sync of the same descriptor, whoever wrote the
-//! bytes. Were two writes to overlap, the sync of one could swallow the error of the other, whose
-//! own sync would then succeed. So write and sync are one step here, under a lock, and the disk's
-//! profile allows a depth of one. A failed sync is not repeated.
+//! A sync reports any error since the previous sync of the same descriptor, whichever write caused
+//! it. If two writes overlapped, one sync could consume the other write's error, and the second
+//! sync would wrongly succeed. Each write and its sync therefore run under one lock, and the queue
+//! depth is 1. A failed sync is never retried.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -14,20 +14,20 @@ use crate::Result;
 use crate::disk::real::file::RealFile;
 use crate::disk::{Completion, DurableWrite, File, Submitted, WriteQueue};
 
-/// How many writes of one log may be in flight: see the head of the file.
+/// The maximum number of writes in flight. The module documentation explains why it is 1.
 pub(crate) const DEPTH_MAX: usize = 1;
 
-/// Performs one write after the other, each in the submitting thread.
+/// Performs writes one at a time, in the submitting thread.
 #[derive(Debug, Default)]
 pub(crate) struct SyncQueue {
-    /// Held from before a write until after its sync.
+    /// Held from the start of a write until the end of its sync.
     one_at_a_time: Mutex<()>,
 }
 
 impl SyncQueue {
     fn write_durably(&self, write: &DurableWrite) -> Result<()> {
         let file = RealFile::of(write)?;
-        // The lock guards no state that a panic could leave half changed.
+        // The lock guards no data, so poisoning is harmless.
         let _turn = self.one_at_a_time.lock().unwrap_or_else(PoisonError::into_inner);
         file.write_aligned(&write.bytes, write.offset)?;
         file.sync()

@@ -1,15 +1,15 @@
-//! For event loops on disks that must flush their cache: the ring for what is alone, threads for the rest.
+//! An event-loop queue that sends lone small writes to io_uring and all others to writer threads.
 //!
-//! On such a disk the kernel hands a durable write of the ring to a worker of its own, for the flush, on
-//! the processor that submitted it. While that is idle nothing is faster: no thread of ours is woken. While
-//! the submitter is busy the worker waits for it, twice, and the disk idles. A writer thread is woken
-//! for each write, but goes on wherever a processor is free. So a small write that has the disk to
-//! itself goes to the ring: few clients wait, and their wait is short. The others go to
-//! [writer threads](super::writer_threads). Both ring one event fd.
+//! This queue is for devices that must flush their cache. There, the kernel passes each durable
+//! io_uring write to a kernel worker on the submitting CPU. If that CPU is idle, this is the
+//! fastest path, because none of our threads has to wake up. If the CPU is busy, the worker waits
+//! for it twice while the disk idles. A [writer thread](super::writer_threads) must be woken for
+//! each write, but can run on any free CPU. A small write with nothing else in flight indicates
+//! light load, so it goes to the ring. Both paths signal the same descriptor.
 //!
-//! On a machine whose processors are all busy the kernel's worker may wait for milliseconds where a thread
-//! would not: a write of the ring that was late, measured by those of the threads, has the ring left
-//! alone for a while, each time for twice as long.
+//! When all CPUs are busy, the kernel worker can be delayed for milliseconds. If a ring write takes
+//! more than twice as long as the threads usually do, the ring is avoided for a while, with
+//! exponential backoff.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
@@ -25,45 +25,47 @@ use super::writer_threads::WriterThreads;
 use crate::Result;
 use crate::disk::{ALIGNMENT_MAX, Completion, DurableWrite, Submitted, WriteQueue};
 
-/// A write of more bytes carries so many records that a thread's wake-up is little beside them.
+/// The largest write sent to the ring. A larger one holds enough records to amortize waking a
+/// thread.
 const SMALL_LEN_MAX: usize = ALIGNMENT_MAX;
 
-/// After a write that was late, so many that are alone go to the threads; at the most after many.
+/// The bounds of the backoff: how many lone writes go to the threads after a slow ring write.
 const PAUSE_MIN: u32 = 16;
 const PAUSE_MAX: u32 = 16 << 10;
 
-/// See the module's documentation.
+/// Routes each write to either an io_uring or the writer threads.
 #[derive(Debug)]
 pub(crate) struct MixedQueue {
     ring: UringQueue,
     threads: WriterThreads,
     event_fd: EventFd,
-    /// Writes that were submitted and not fetched.
+    /// The number of writes whose completion has not been fetched yet.
     in_flight: AtomicUsize,
-    choice: Mutex<Choice>,
+    router: Mutex<Router>,
 }
 
-/// Where a write that is alone goes.
+/// Decides where a lone write goes.
 #[derive(Debug)]
-struct Choice {
-    /// The write that was last alone: its number, when it was submitted, and whether to the ring.
+struct Router {
+    /// The most recent lone write: its ID, its submission time and whether it went to the ring.
     alone: Option<(u64, Instant, bool)>,
-    /// What such a write takes in the threads, about; zero until one was measured.
+    /// The moving average latency of a lone write in the threads, or zero before the first.
     usual: Duration,
-    /// So many more of them go to the threads: at first one, to be measured.
+    /// The number of lone writes that still go to the threads. It starts above zero so that the
+    /// threads are measured first.
     pausing: u32,
-    /// How long the next pause is.
+    /// The length of the next backoff, in writes.
     pause: u32,
 }
 
-impl Default for Choice {
+impl Default for Router {
     fn default() -> Self {
         Self { alone: None, usual: Duration::ZERO, pausing: PAUSE_MIN, pause: PAUSE_MIN }
     }
 }
 
-impl Choice {
-    /// A write is submitted that is alone; whether it goes to the ring.
+impl Router {
+    /// Records the submission of a lone write, and returns whether it goes to the ring.
     fn begin(&mut self, id: u64, now: Instant) -> bool {
         let in_ring = self.pausing == 0;
         self.pausing = self.pausing.saturating_sub(1);
@@ -71,7 +73,7 @@ impl Choice {
         in_ring
     }
 
-    /// A write has ended.
+    /// Records the completion of a write.
     fn end(&mut self, id: u64, now: Instant) {
         let Some((_, began, in_ring)) = self.alone.take_if(|(alone, ..)| *alone == id) else {
             return;
@@ -89,12 +91,8 @@ impl Choice {
 }
 
 impl MixedQueue {
-    /// A ring beside up to `writers_max` threads in front of `inner`, which performs writes in the calling
-    /// thread. `dir` is for errors.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Io`](crate::Error::Io) if the kernel has no io_uring or forbids it.
+    /// Creates a ring, and up to `writers_max` threads that submit to the blocking queue `inner`.
+    /// `dir` is used in error messages. Fails if io_uring is unavailable.
     pub(crate) fn new(inner: Box<dyn WriteQueue>, writers_max: usize, dir: &Path) -> Result<Self> {
         let event_fd = EventFd::new(dir)?;
         let ring = UringQueue::with_event_fd(event_fd.clone(), dir)?;
@@ -104,32 +102,32 @@ impl MixedQueue {
             threads,
             event_fd,
             in_flight: AtomicUsize::new(0),
-            choice: Mutex::default(),
+            router: Mutex::default(),
         })
     }
 
-    /// Takes note of writes that have ended.
+    /// Records completions and passes them through.
     fn ended(&self, ended: Vec<Completion>) -> Vec<Completion> {
         if !ended.is_empty() {
             self.in_flight.fetch_sub(ended.len(), Ordering::AcqRel);
-            let (now, mut choice) = (Instant::now(), self.choice());
-            ended.iter().for_each(|one| choice.end(one.id, now));
+            let (now, mut router) = (Instant::now(), self.router());
+            ended.iter().for_each(|one| router.end(one.id, now));
         }
         ended
     }
 
-    fn choice(&self) -> MutexGuard<'_, Choice> {
-        // Numbers, each of which is right at any time.
-        self.choice.lock().unwrap_or_else(PoisonError::into_inner)
+    fn router(&self) -> MutexGuard<'_, Router> {
+        // The fields are only heuristics, so poisoning is harmless.
+        self.router.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl WriteQueue for MixedQueue {
     fn submit(&self, write: DurableWrite) -> Submitted {
         let is_alone = self.in_flight.fetch_add(1, Ordering::AcqRel) == 0;
-        // A ring that has refused a write makes the others in the calling thread, which may not wait.
+        // A ring that has rejected a write would block the calling thread from then on.
         let is_alone = is_alone && write.bytes.len() <= SMALL_LEN_MAX && !self.ring.has_refused();
-        let submitted = match is_alone && self.choice().begin(write.id, Instant::now()) {
+        let submitted = match is_alone && self.router().begin(write.id, Instant::now()) {
             true => self.ring.submit(write),
             false => self.threads.submit(write),
         };
@@ -148,13 +146,14 @@ impl WriteQueue for MixedQueue {
             if let Some(own) = self.threads.perform_one() {
                 return self.ended(vec![own]);
             }
-            // An error is a signal's; whatever it is, looking again is right.
+            // Polling again is correct after any error, such as an interruption by a signal.
             let _ = poll(&mut [PollFd::new(&self.event_fd, PollFlags::IN)], None);
         }
     }
 
     fn poll(&self) -> Vec<Completion> {
-        // First: a event fd that rings from here on is for what is not taken below.
+        // Reset first, so that a completion that arrives after the fetch leaves the descriptor
+        // readable.
         self.event_fd.silence();
         let mut ended = self.ring.fetch();
         ended.extend(self.threads.fetch());
@@ -178,33 +177,33 @@ impl WriteQueue for MixedQueue {
 mod tests {
     use super::*;
 
-    /// Runs so many writes that are alone; returns how many went to the ring.
-    fn run(choice: &mut Choice, count: u64, ring_us: u64, thread_us: u64) -> u64 {
+    /// Simulates `count` lone writes and returns how many went to the ring.
+    fn run(router: &mut Router, count: u64, ring_us: u64, thread_us: u64) -> u64 {
         let mut now = Instant::now();
         let mut in_ring = 0;
         for id in 0..count {
-            let ring = choice.begin(id, now);
+            let ring = router.begin(id, now);
             now += Duration::from_micros(if ring { ring_us } else { thread_us });
-            choice.end(id, now);
+            router.end(id, now);
             in_ring += u64::from(ring);
         }
         in_ring
     }
 
     #[test]
-    fn the_ring_is_left_alone_while_it_is_late() {
-        let mut choice = Choice::default();
-        let quick = run(&mut choice, 10_000, 100, 130);
-        assert_eq!(quick, 10_000 - u64::from(PAUSE_MIN), "all but those that were measured first");
-        let late = run(&mut choice, 1_000_000, 8000, 130);
+    fn the_ring_is_avoided_while_it_is_slow() {
+        let mut router = Router::default();
+        let quick = run(&mut router, 10_000, 100, 130);
+        assert_eq!(quick, 10_000 - u64::from(PAUSE_MIN), "all except the initial measurements");
+        let late = run(&mut router, 1_000_000, 8000, 130);
         assert!(late < 100, "{late} of a million were late");
-        let again = run(&mut choice, 100_000, 100, 130);
+        let again = run(&mut router, 100_000, 100, 130);
         assert!(again > 80_000, "{again} of a hundred thousand");
     }
 
     #[test]
-    fn a_slow_disk_is_not_a_late_ring() {
-        let mut choice = Choice::default();
-        assert!(run(&mut choice, 1000, 9000, 8000) > 900);
+    fn a_slow_disk_does_not_trigger_the_backoff() {
+        let mut router = Router::default();
+        assert!(run(&mut router, 1000, 9000, 8000) > 900);
     }
 }

@@ -1,13 +1,12 @@
-//! The second sync method: `pwritev2` with `RWF_DSYNC` on an `O_DIRECT` file.
+//! The `pwritev2` sync method: a write with `RWF_DSYNC` to an `O_DIRECT` file.
 //!
-//! One system call writes the bytes and returns when they are durable. It happens in the thread
-//! that submits; several writes are in flight when several threads submit. Each call answers for
-//! its own bytes only, so an error never reaches the wrong writer, and the block layer merges the
-//! cache flushes of calls that overlap.
+//! One system call writes the bytes and returns when they are durable. It runs in the submitting
+//! thread, so concurrency comes from several threads submitting. Each call reports errors for its
+//! own bytes only, and the block layer merges the cache flushes of overlapping calls.
 //!
-//! After a short write the rest goes out in a further call: each part was durable when its call
-//! returned, so the whole is when the last one has. A call interrupted by a signal is repeated with
-//! the same bytes; this writes and syncs them anew and so believes nothing of the first attempt.
+//! After a short write, another call writes the remainder, and each part is durable when its call
+//! returns. An interrupted call is repeated. That is safe because it writes the bytes again instead
+//! of relying on the first attempt.
 
 use std::io::IoSlice;
 
@@ -18,7 +17,7 @@ use crate::disk::real::file::RealFile;
 use crate::disk::real::transfer::write_fully;
 use crate::disk::{Completion, DurableWrite, Submitted, WriteQueue};
 
-/// How many writes of one log may be in flight: the gain was measured up to eight.
+/// The maximum number of writes in flight. Measurements showed gains up to a depth of 8.
 pub(crate) const DEPTH_MAX: usize = 8;
 
 /// Performs each write in the submitting thread.

@@ -1,17 +1,15 @@
-//! Blocking writes as completions: for event loops on sync methods that have none of their own.
+//! Turns a blocking write queue into an asynchronous one, for event loops.
 //!
-//! The queue of a sync method is put behind a few threads, as many as writes may be in flight, started when
-//! they are first needed. Each sleeps until there is a write, performs it, and puts its outcome where
-//! [`poll`](WriteQueue::poll) finds it. The first outcome that lies there rings the [`EventFd`]; those
-//! that join it need not.
+//! Threads are started on demand, up to the queue depth. Each takes a waiting write, performs it
+//! and stores the completion for [`poll`](WriteQueue::poll). The [`EventFd`] is signalled when the
+//! list of completions becomes non-empty.
 //!
 //! ```text
 //! submit -> waiting -> writer: inner.submit (blocks) -> ended, event fd -> poll
 //! ```
 //!
-//! Who waits for completions need not wait for a writer to get up: it performs what none has begun.
-//!
-//! Dropping the queue waits for what was submitted: an accepted write is performed.
+//! A thread that blocks for a completion performs a waiting write itself, which saves a wakeup.
+//! Dropping the queue waits until every accepted write has been performed.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -24,55 +22,55 @@ use super::event_fd::EventFd;
 use crate::Result;
 use crate::disk::{Completion, DurableWrite, Submitted, WriteQueue};
 
-/// See the module's documentation.
+/// A [`WriteQueue`] that performs the writes of a blocking queue on a pool of threads.
 pub struct WriterThreads {
     shared: Arc<Shared>,
-    /// How many writers there may be.
+    /// The maximum number of threads.
     writers_max: usize,
-    /// The writers so far.
+    /// The threads started so far.
     writers: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// What the writers and their users share.
+/// The state shared by the queue and its threads.
 struct Shared {
-    /// Performs a write in the calling thread.
+    /// The blocking queue.
     inner: Box<dyn WriteQueue>,
     state: Mutex<State>,
-    /// Something waits, or the queue is being dropped.
+    /// Signalled when a write is waiting or the queue is being dropped.
     work: Condvar,
-    /// Something has ended.
+    /// Signalled when a write completes.
     done: Condvar,
     event_fd: EventFd,
 }
 
 #[derive(Default)]
 struct State {
-    /// Submitted, and not begun.
+    /// Writes that have been submitted but not started.
     waiting: VecDeque<DurableWrite>,
-    /// Ended, and not fetched.
+    /// Completions that have not been fetched.
     ended: Vec<Completion>,
-    /// Writes that writers are busy with.
+    /// The number of writes that threads are performing.
     busy: usize,
-    /// Writers that sleep, less those that were told to get up.
+    /// The number of sleeping threads that have not been notified.
     idle: usize,
-    /// Threads in [`complete`](WriteQueue::complete).
+    /// The number of threads blocked in [`complete`](WriteQueue::complete).
     waiters: usize,
-    /// Whether the writers are to end when nothing waits.
+    /// Whether the threads should exit once no write is waiting.
     closing: bool,
 }
 
 impl WriterThreads {
-    /// Up to `writers_max` threads in front of `inner`, which performs writes in the calling thread.
-    /// `dir` is for errors.
+    /// Wraps `inner`, which must perform every write in the calling thread, with up to
+    /// `writers_max` threads. `dir` is used in error messages.
     ///
     /// # Errors
     ///
-    /// [`Error::Io`](crate::Error::Io) if the process may open no more descriptors.
+    /// Returns [`Error::Io`](crate::Error::Io) if the process is out of file descriptors.
     pub fn new(inner: Box<dyn WriteQueue>, writers_max: usize, dir: &Path) -> Result<Self> {
         Ok(Self::with_event_fd(inner, writers_max, EventFd::new(dir)?))
     }
 
-    /// As [`new`](WriterThreads::new), with a event fd that others ring as well.
+    /// Like [`new`](WriterThreads::new), but signals an existing descriptor.
     pub(crate) fn with_event_fd(
         inner: Box<dyn WriteQueue>,
         writers_max: usize,
@@ -88,30 +86,30 @@ impl WriterThreads {
         Self { shared, writers_max, writers: Mutex::default() }
     }
 
-    /// Performs a write that no writer has begun, in the calling thread: for who would wait for it.
+    /// Performs a waiting write in the calling thread, if there is one.
     pub(crate) fn perform_one(&self) -> Option<Completion> {
         let write = self.shared.lock().waiting.pop_front()?;
         let id = write.id;
         match self.shared.inner.submit(write) {
             Submitted::Done(result) => Some(Completion { id, result }),
             Submitted::Queued => {
-                unreachable!("the queue behind writers performs its writes at once")
+                unreachable!("the inner queue is a blocking one")
             }
         }
     }
 
-    /// Takes what has ended, and leaves the event fd alone.
+    /// Takes the available completions without resetting the descriptor.
     pub(crate) fn fetch(&self) -> Vec<Completion> {
         std::mem::take(&mut self.shared.lock().ended)
     }
 
-    /// Starts a writer if there may be one more; whether there is any.
+    /// Starts another thread unless the limit is reached. Returns whether any thread exists.
     fn start_writer(&self) -> bool {
         let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
         if writers.len() < self.writers_max {
             let shared = self.shared.clone();
             let builder = std::thread::Builder::new().name("strandline-write".into());
-            // With at least one writer everything is written all the same, only less at once.
+            // If spawning fails, the existing threads still perform every write.
             if let Ok(writer) = builder.spawn(move || shared.write()) {
                 writers.push(writer);
             }
@@ -122,11 +120,11 @@ impl WriterThreads {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // No panic can happen between two changes that belong together.
+        // No code panics while the state is inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What a writer does until the queue is dropped.
+    /// The main loop of a writer thread.
     fn write(&self) {
         let mut state = self.lock();
         loop {
@@ -135,7 +133,7 @@ impl Shared {
                 drop(state);
                 let id = write.id;
                 let Submitted::Done(result) = self.inner.submit(write) else {
-                    unreachable!("the queue behind writers performs its writes at once");
+                    unreachable!("the inner queue is a blocking one");
                 };
                 state = self.lock();
                 state.busy -= 1;
@@ -167,7 +165,7 @@ impl WriteQueue for WriterThreads {
         let mut state = self.shared.lock();
         state.waiting.push_back(write);
         if state.idle > 0 {
-            // Counted by whoever tells, so that the next write does not count on the same sleeper.
+            // The notifier decrements the count, so that the next write wakes a different thread.
             state.idle -= 1;
             drop(state);
             self.shared.work.notify_one();
@@ -177,7 +175,7 @@ impl WriteQueue for WriterThreads {
         if self.start_writer() {
             return Submitted::Queued;
         }
-        // The process may start no thread at all: better late than never.
+        // No thread could be started, so block the caller rather than lose the write.
         let own = {
             let waiting = &mut self.shared.lock().waiting;
             let place = waiting.iter().position(|write| write.id == id);
@@ -205,7 +203,8 @@ impl WriteQueue for WriterThreads {
     }
 
     fn poll(&self) -> Vec<Completion> {
-        // First: a event fd that rings from here on is for what is not taken below.
+        // Reset first, so that a completion that arrives after the fetch leaves the descriptor
+        // readable.
         self.shared.event_fd.silence();
         self.fetch()
     }
@@ -230,7 +229,7 @@ impl Drop for WriterThreads {
         let writers =
             std::mem::take(self.writers.get_mut().unwrap_or_else(PoisonError::into_inner));
         for writer in writers {
-            // A writer that panicked said so already.
+            // A thread that panicked has already printed its message.
             let _ = writer.join();
         }
     }

@@ -1,4 +1,4 @@
-//! Content: buffered writes, lengths and syncs.
+//! File contents: buffered writes, lengths and syncs.
 
 use super::*;
 
@@ -45,7 +45,7 @@ fn a_sync_covers_every_handle_and_the_length() {
 }
 
 #[test]
-fn sectors_of_an_unsynced_write_survive_one_by_one() {
+fn sectors_of_an_unsynced_write_survive_independently() {
     let mut subsets = std::collections::BTreeSet::new();
     for seed in 0..64 {
         let disk = disk(seed, Survival::of(500));
@@ -61,7 +61,7 @@ fn sectors_of_an_unsynced_write_survive_one_by_one() {
 }
 
 #[test]
-fn unaligned_writes_tear_where_sectors_of_the_file_begin() {
+fn unaligned_writes_tear_at_sector_boundaries() {
     for seed in 0..64 {
         let disk = disk(seed, Survival::of(500));
         let file = durable_file(&disk, "a", &[1; 2048]);
@@ -78,7 +78,7 @@ fn unaligned_writes_tear_where_sectors_of_the_file_begin() {
 }
 
 #[test]
-fn the_ends_of_survival_keep_nothing_and_everything() {
+fn extreme_survival_settings_keep_nothing_or_everything() {
     for (survival, expected) in [(Survival::NOTHING, 1), (Survival::EVERYTHING, 2)] {
         let disk = disk(1, survival);
         let file = durable_file(&disk, "a", &[1; 4096]);
@@ -127,7 +127,7 @@ fn data_may_survive_without_its_length() {
 }
 
 #[test]
-fn lengths_are_one_of_those_the_file_had() {
+fn a_power_cut_leaves_a_length_that_the_file_once_had() {
     for seed in 0..100 {
         let disk = disk(seed, Survival::of(500));
         let file = durable_file(&disk, "a", &[1; 100]);
@@ -141,7 +141,7 @@ fn lengths_are_one_of_those_the_file_had() {
 }
 
 #[test]
-fn shortening_is_unsynced_too() {
+fn truncation_is_not_durable_until_synced() {
     for (survival, expected) in [(Survival::NOTHING, 100), (Survival::EVERYTHING, 10)] {
         let disk = disk(1, survival);
         let file = durable_file(&disk, "a", &[1; 100]);
@@ -153,7 +153,7 @@ fn shortening_is_unsynced_too() {
 }
 
 #[test]
-fn a_file_without_a_name_lives_as_long_as_its_handle() {
+fn an_unlinked_file_lives_as_long_as_its_handle() {
     let disk = disk(1, Survival::EVERYTHING);
     let file = durable_file(&disk, "a", b"content");
     disk.remove(&path("a")).unwrap();
@@ -168,7 +168,7 @@ fn a_file_without_a_name_lives_as_long_as_its_handle() {
 }
 
 #[test]
-fn a_reader_cannot_write_and_a_log_file_wants_alignment() {
+fn a_reader_cannot_write_and_a_log_file_requires_alignment() {
     let disk = disk(1, Survival::NOTHING);
     durable_file(&disk, "a", b"content");
     let reader = disk.open(&path("a"), OpenMode::Read).unwrap();
@@ -186,7 +186,7 @@ fn a_reader_cannot_write_and_a_log_file_wants_alignment() {
 }
 
 #[test]
-fn a_file_cannot_grow_beyond_memory() {
+fn a_file_cannot_exceed_the_maximum_length() {
     let disk = disk(1, Survival::NOTHING);
     let file = durable_file(&disk, "a", b"content");
     for offset in [1 << 40, u64::MAX] {

@@ -1,4 +1,4 @@
-//! Corruption that no operation does: bad sectors, rot, misdirected writes.
+//! Injected corruption: bad sectors, bit rot, lost files and misdirected writes.
 
 use super::*;
 
@@ -14,7 +14,7 @@ fn an_unreadable_sector_returns_errors_until_rewritten() {
     assert_eq!(file.read_at(&mut into[..512], 0).unwrap(), 512);
     assert_eq!(file.read_at(&mut into, 1024).unwrap(), 600);
     file.write_at(&[2; 10], 700).unwrap();
-    assert!(file.read_at(&mut into, 512).is_err(), "a part of the sector does not heal it");
+    assert!(file.read_at(&mut into, 512).is_err(), "a partial overwrite does not repair the sector");
     file.write_at(&[2; 512], 512).unwrap();
     assert_eq!(file.read_at(&mut into, 512).unwrap(), 600);
     disk.power_cut();
@@ -27,7 +27,7 @@ fn an_unreadable_sector_returns_errors_until_rewritten() {
 }
 
 #[test]
-fn what_is_mapped_is_met_when_it_is_touched() {
+fn touching_a_map_reports_unreadable_sectors() {
     let disk = disk(1, Survival::NOTHING);
     let file = durable_file(&disk, "a", &[1; 2000]);
     let before = disk.map(&path("a")).unwrap();
@@ -43,27 +43,27 @@ fn what_is_mapped_is_met_when_it_is_touched() {
     disk.make_unreadable(&path("a"), 1999);
     let map = disk.map_front(&path("a"), 1990).unwrap();
     let expected = [vec![1; 512], vec![255; 512], vec![1; 512], vec![255; 454]].concat();
-    assert_eq!(map[..], expected, "who has not touched it sees nothing of what was there");
+    assert_eq!(map[..], expected, "unreadable sectors do not expose their data");
     file.write_at(&[1; 2000], 0).unwrap();
     let error = map.touch(1024..1990).unwrap_err();
-    assert!(matches!(error, Error::Io { offset: 1536, .. }), "lost to this map: {error}");
+    assert!(matches!(error, Error::Io { offset: 1536, .. }), "still unreadable in this map: {error}");
     disk.fail_reads(&path("a"), 1999, 2);
     let map = disk.map(&path("a")).unwrap();
     assert!(map.touch(1536..1537).is_err());
     assert!(file.read_at(&mut [0; 10], 1990).is_err());
     map.touch(1536..1537).unwrap();
-    assert_eq!(file.read_at(&mut [0; 10], 1990).unwrap(), 10, "it has passed");
+    assert_eq!(file.read_at(&mut [0; 10], 1990).unwrap(), 10, "the transient fault is over");
 }
 
 #[test]
-fn rot_shows_at_once_and_survives_a_power_cut() {
+fn bit_rot_is_visible_immediately_and_survives_a_power_cut() {
     let disk = disk(1, Survival::NOTHING);
     durable_file(&disk, "a", &[0; 4]);
     let map = disk.map(&path("a")).unwrap();
     disk.flip_bit(&path("a"), 17);
     disk.flip_bit(&path("a"), 1_000_000);
     assert_eq!(read(&disk, "a").unwrap(), [0, 0, 2, 0]);
-    assert_eq!(&*map, [0; 4], "a map is of its moment");
+    assert_eq!(&*map, [0; 4], "a map is a copy");
     disk.corrupt(&path("a"), 3, b"xyz");
     disk.power_cut();
     assert_eq!(read(&disk, "a").unwrap(), [0, 0, 2, b'x']);
@@ -71,9 +71,9 @@ fn rot_shows_at_once_and_survives_a_power_cut() {
     assert_eq!(read(&disk, "a").unwrap(), [0, 0, 0, b'x']);
 }
 
-/// It is no operation of the process: no planned fault meets it, and none is told.
+/// Losing a file is not an operation, so it does not consume a planned fault.
 #[test]
-fn a_lost_name_stays_lost() {
+fn a_lost_file_does_not_return_after_a_power_cut() {
     for is_synced in [true, false] {
         let disk = disk(1, Survival::EVERYTHING);
         let file = durable_file(&disk, "a", &[1; 4]);
@@ -88,7 +88,7 @@ fn a_lost_name_stays_lost() {
         assert!(!disk.is_down());
         disk.clear_faults();
         assert!(!exists(&disk, "a"));
-        assert_eq!(file.read_at(&mut [0; 4], 0).unwrap(), 4, "who has it open reads on");
+        assert_eq!(file.read_at(&mut [0; 4], 0).unwrap(), 4, "an open handle still works");
         disk.sync_dir(Path::new(DIR)).unwrap();
         disk.power_cut();
         assert!(!exists(&disk, "a"));
@@ -97,7 +97,7 @@ fn a_lost_name_stays_lost() {
 }
 
 #[test]
-fn a_misdirected_write_lands_whole_elsewhere_and_says_ok() {
+fn a_misdirected_write_is_stored_at_the_wrong_offset_and_succeeds() {
     let disk = disk(1, Survival::NOTHING);
     let log = durable_log(&disk, "log", 12288);
     let queue = disk.write_queue().unwrap();
@@ -114,7 +114,7 @@ fn a_misdirected_write_lands_whole_elsewhere_and_says_ok() {
 }
 
 #[test]
-fn a_read_error_at_a_chosen_operation_passes() {
+fn a_planned_read_error_is_transient() {
     let disk = disk(1, Survival::NOTHING);
     let file = durable_file(&disk, "a", b"content");
     fail_next(&disk, Fault::Eio);
@@ -128,7 +128,7 @@ fn a_read_error_at_a_chosen_operation_passes() {
 }
 
 #[test]
-#[should_panic(expected = "no file /db/none to corruption")]
-fn corruption_to_nothing_is_a_slip_of_the_test() {
+#[should_panic(expected = "cannot corrupt /db/none")]
+fn corrupting_a_missing_file_panics() {
     disk(1, Survival::NOTHING).flip_bit(&path("none"), 0);
 }

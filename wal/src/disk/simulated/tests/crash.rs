@@ -1,4 +1,4 @@
-//! Crashes: what ends with the process, what a planned crash does, and failed syncs.
+//! Crashes and failed syncs.
 
 use super::*;
 
@@ -30,8 +30,8 @@ fn all_handles_end_with_the_process() {
         let new_queue = disk.write_queue().unwrap();
         let old_file = submit(&*new_queue, write_of(1, &log, 0, 1, 4096));
         assert!(old_file.is_err(), "a new queue does not revive an old file");
-        assert_eq!(before, (disk.event_hash(), disk.operations()), "the dead are not numbered");
-        assert!(exists(&disk.mount(), "a"), "a new mount lives");
+        assert_eq!(before, (disk.event_hash(), disk.operations()), "rejected operations are not counted");
+        assert!(exists(&disk.mount(), "a"), "a new mount works");
     }
 }
 
@@ -47,7 +47,7 @@ fn locks_are_exclusive_and_end_with_their_guard_or_process() {
     disk.kill();
     let next = disk.lock(&path("LOCK")).unwrap();
     drop(guard);
-    assert!(disk.lock(&path("LOCK")).is_err(), "a dead guard releases nothing");
+    assert!(disk.lock(&path("LOCK")).is_err(), "the guard of a crashed process releases nothing");
     drop(next);
     disk.power_cut();
     disk.lock(&path("LOCK")).unwrap();
@@ -94,7 +94,7 @@ fn a_planned_crash_takes_the_disk_down_until_it_is_restarted() {
 }
 
 #[test]
-fn the_operation_that_meets_a_power_cut_may_have_taken_place() {
+fn an_operation_interrupted_by_a_power_cut_may_take_effect() {
     for (survival, expected) in [(Survival::NOTHING, false), (Survival::EVERYTHING, true)] {
         let disk = disk(1, survival);
         durable_file(&disk, "a", b"old");
@@ -121,7 +121,7 @@ fn the_operation_that_meets_a_power_cut_may_have_taken_place() {
 }
 
 #[test]
-fn a_write_that_meets_a_kill_is_done_wholly_partly_or_not() {
+fn a_write_interrupted_by_a_kill_stores_any_prefix() {
     let mut lens = std::collections::BTreeSet::new();
     for seed in 0..100 {
         let disk = disk(seed, Survival::NOTHING);
@@ -135,7 +135,7 @@ fn a_write_that_meets_a_kill_is_done_wholly_partly_or_not() {
 }
 
 #[test]
-fn writes_under_way_end_with_an_error_when_the_disk_goes_down() {
+fn writes_in_flight_fail_when_the_disk_goes_down() {
     let disk = disk(1, Survival::EVERYTHING);
     let log = durable_log(&disk, "log", 8192);
     let queue = disk.write_queue().unwrap();
@@ -144,7 +144,7 @@ fn writes_under_way_end_with_an_error_when_the_disk_goes_down() {
     fail_next(&disk, Fault::PowerCut);
     assert!(submit(&*queue, write_of(2, &log, 4096, 2, 4096)).is_err());
     let ended = queue.complete();
-    assert_eq!(ended.len(), 1, "a caller who waits on a disk that is down must not wait for ever");
+    assert_eq!(ended.len(), 1, "waiting on a disk that is down must not hang");
     assert!(ended[0].result.is_err());
     assert!(queue.complete().is_empty());
     disk.restart();
@@ -180,7 +180,7 @@ fn a_failed_sync_is_never_healed_by_a_later_one() {
 
 #[test]
 fn a_failed_sync_hides_until_the_power_is_cut() {
-    // Only a power cut shows what a failed sync lost: after a kill the cache still looks whole.
+    // A kill keeps the cache, so only a power cut exposes the data that a failed sync lost.
     let disk = disk(4, Survival::NOTHING);
     let file = durable_file(&disk, "a", b"old");
     let mut seed = 0;
@@ -200,7 +200,7 @@ fn a_failed_sync_hides_until_the_power_is_cut() {
     assert_eq!(read(&disk, "a").unwrap(), b"new");
     disk.open(&path("a"), OpenMode::Write).unwrap().sync().unwrap();
     assert_eq!(disk.durable_content(&path("a")).unwrap(), b"old");
-    // Writing the bytes again, as a log does that mistrusts them, does help.
+    // Rewriting the bytes, as log recovery does, makes them durable.
     let file = disk.open(&path("a"), OpenMode::Write).unwrap();
     file.write_at(b"new", 0).unwrap();
     file.sync().unwrap();
@@ -238,7 +238,7 @@ fn a_failed_sync_of_a_directory_keeps_its_changes_unsynced() {
 }
 
 #[test]
-fn a_lying_disk_says_ok_and_keeps_nothing() {
+fn a_lying_disk_reports_success_but_makes_nothing_durable() {
     let disk = disk(1, Survival::NOTHING);
     let log = durable_log(&disk, "log", 4096);
     let queue = disk.write_queue().unwrap();

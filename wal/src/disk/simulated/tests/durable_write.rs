@@ -1,10 +1,10 @@
-//! Durable writes: alignment, durability, queues that are stepped.
+//! Durable writes: alignment, durability and stepped mode.
 
 use super::*;
 use crate::disk::{Completion, SyncMethod};
 use std::io::ErrorKind;
 
-/// Submits to a stepped queue.
+/// Submits a write in stepped mode.
 fn start(queue: &dyn WriteQueue, write: DurableWrite) {
     assert!(matches!(queue.submit(write), Submitted::Queued), "the queue is stepped");
 }
@@ -31,7 +31,7 @@ fn a_completed_write_is_durable_and_nothing_else_is() {
 
 #[test]
 fn a_completed_write_is_not_undone_by_an_older_one() {
-    // An unsynced write or length of the same bytes must not come to light after the durable one.
+    // An older unsynced write or truncation must not take effect after the durable write.
     let disk = disk(1, Survival::EVERYTHING);
     let log = durable_log(&disk, "log", 0);
     let queue = disk.write_queue().unwrap();
@@ -55,7 +55,7 @@ fn a_write_that_extends_the_file_keeps_its_length() {
 }
 
 #[test]
-fn what_a_real_disk_refuses_is_refused() {
+fn writes_that_a_real_disk_rejects_are_rejected() {
     let disk = disk(1, Survival::NOTHING);
     assert_eq!(disk.profile().sync_method, SyncMethod::Simulated);
     assert_eq!((disk.profile().alignment, disk.profile().depth_max), (4096, 8));
@@ -76,7 +76,7 @@ fn what_a_real_disk_refuses_is_refused() {
 }
 
 #[test]
-fn stepped_writes_end_when_told_and_in_the_order_told() {
+fn stepped_writes_complete_in_the_order_that_the_test_chooses() {
     let disk = disk(1, Survival::NOTHING);
     let log = durable_log(&disk, "log", 12288);
     let queue = disk.write_queue().unwrap();
@@ -94,7 +94,7 @@ fn stepped_writes_end_when_told_and_in_the_order_told() {
     disk.power_cut();
     let bytes = read(&disk, "log").unwrap();
     assert_eq!(bytes[..4096], [1; 4096]);
-    assert_eq!(bytes[4096..8192], [0; 4096], "it was under way and nothing survives");
+    assert_eq!(bytes[4096..8192], [0; 4096], "the write in flight is lost");
     assert_eq!(bytes[8192..], [3; 4096]);
 }
 
@@ -138,7 +138,7 @@ fn queues_of_one_disk_do_not_see_each_others_completions() {
 }
 
 #[test]
-fn writes_under_way_are_torn_by_a_power_cut() {
+fn writes_in_flight_are_torn_by_a_power_cut() {
     let mut torn = 0;
     for seed in 0..50 {
         let disk = disk(seed, Survival::of(500));
@@ -157,7 +157,7 @@ fn writes_under_way_are_torn_by_a_power_cut() {
 }
 
 #[test]
-fn writes_under_way_are_whole_or_absent_after_a_kill_and_not_durable() {
+fn writes_in_flight_are_whole_or_absent_after_a_kill_and_not_durable() {
     let (mut whole, mut absent) = (0, 0);
     for seed in 0..50 {
         let disk = disk(seed, Survival::NOTHING);
@@ -179,7 +179,7 @@ fn writes_under_way_are_whole_or_absent_after_a_kill_and_not_durable() {
 }
 
 #[test]
-fn a_failed_write_is_clean_and_lost() {
+fn a_failed_write_leaves_no_dirty_sectors() {
     for seed in 0..50 {
         let disk = disk(seed, Survival::of(500));
         let log = durable_log(&disk, "log", 4096);
@@ -197,13 +197,14 @@ fn a_failed_write_is_clean_and_lost() {
     }
 }
 
-/// What a file looks like whose sectors are each old (0) or new (1).
+/// Returns `bytes` with each sector filled with its first byte. A file whose sectors are each
+/// entirely old or entirely new is unchanged by this.
 fn sector_mixture(bytes: &[u8]) -> Vec<u8> {
     bytes.chunks(512).flat_map(|sector| vec![sector[0]; sector.len()]).collect()
 }
 
 #[test]
-fn a_fault_of_a_stepped_write_is_told_at_its_completion() {
+fn a_fault_of_a_stepped_write_is_reported_at_its_completion() {
     let disk = disk(1, Survival::NOTHING);
     let log = durable_log(&disk, "log", 8192);
     let queue = disk.write_queue().unwrap();
@@ -223,7 +224,7 @@ fn a_fault_of_a_stepped_write_is_told_at_its_completion() {
 }
 
 #[test]
-fn a_write_under_way_needs_no_handle() {
+fn a_write_in_flight_keeps_its_file_alive() {
     let disk = disk(1, Survival::NOTHING);
     let log = durable_log(&disk, "log", 4096);
     let queue = disk.write_queue().unwrap();

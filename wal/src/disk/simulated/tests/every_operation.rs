@@ -1,17 +1,16 @@
-//! A small store that replaces a file atomically, and every fault at every one of its operations.
+//! Injects every fault at every operation of a small store that replaces a file atomically.
 //!
-//! Goal: the disk keeps its promises to code that is right, breaks code that leaves a step out, and
-//! does both the same way each time. Method: the store writes version after version with the
-//! classical steps (create, write, sync, rename, sync the directory) and counts what it was told is
-//! durable. At each operation in turn it meets each fault; after a restart and a further power cut
-//! the file must hold the last version that was acknowledged, or the one being written.
+//! These tests check that correct code loses nothing on the simulated disk, that code which omits a
+//! sync is caught, and that runs are deterministic. The store writes successive versions with the
+//! usual steps: create, write, sync, rename and sync the directory. After a fault, a restart and a
+//! power cut, the file must hold the last acknowledged version or the one that was being written.
 
 use super::*;
 use crate::disk::simulated::Random;
 
 const VERSIONS: u8 = 4;
 
-/// A step of the recipe that a careless programmer leaves out.
+/// The step that a buggy version of the store omits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Omitted {
     Nothing,
@@ -19,7 +18,7 @@ enum Omitted {
     DirectorySync,
 }
 
-/// Replaces the file by this version; `Ok` acknowledges it as durable.
+/// Replaces the file with this version. `Ok` acknowledges that it is durable.
 fn replace(disk: &SimulatedDisk, version: u8, omitted: Omitted) -> Result<()> {
     let next = path("next");
     if disk.exists(&next)? {
@@ -37,7 +36,7 @@ fn replace(disk: &SimulatedDisk, version: u8, omitted: Omitted) -> Result<()> {
     Ok(())
 }
 
-/// Writes all versions as far as the disk lets it; returns the last acknowledged one.
+/// Writes versions until an operation fails, and returns the last acknowledged version.
 fn run(disk: &SimulatedDisk, omitted: Omitted) -> u8 {
     let mut acknowledged = 0;
     for version in 1..=VERSIONS {
@@ -49,7 +48,7 @@ fn run(disk: &SimulatedDisk, omitted: Omitted) -> u8 {
     acknowledged
 }
 
-/// Whether the file holds a version as new as the acknowledged one, whole.
+/// Returns whether the file holds an intact copy of the acknowledged version or the next one.
 fn is_kept(disk: &SimulatedDisk, acknowledged: u8) -> bool {
     let bytes = match read(disk, "current") {
         Ok(bytes) => bytes,
@@ -61,7 +60,7 @@ fn is_kept(disk: &SimulatedDisk, acknowledged: u8) -> bool {
     whole && (version == acknowledged || version == acknowledged + 1)
 }
 
-/// One run with one fault; returns the disk afterwards and whether it kept what it promised.
+/// Runs the store with one fault. Returns whether the data survived, and the event hash.
 fn run_with_fault(seed: u64, omitted: Omitted, at: u64, fault: Fault) -> (bool, u64) {
     let disk = SimulatedDisk::new(seed);
     disk.create_dir_all(Path::new(DIR)).unwrap();
@@ -94,7 +93,7 @@ fn correct_code_loses_nothing_at_any_operation() {
 }
 
 #[test]
-fn careless_code_is_caught() {
+fn a_missing_sync_is_caught() {
     for omitted in [Omitted::FileSync, Omitted::DirectorySync] {
         let caught = (0..20).any(|seed| {
             (2..=operations() + 1).any(|at| !run_with_fault(seed, omitted, at, Fault::PowerCut).0)
@@ -118,8 +117,8 @@ fn the_same_seed_gives_the_same_run() {
     assert_eq!(hashes.len(), 20, "other seeds give other runs");
 }
 
-/// Draws operations of all kinds; returns the hash.
-fn wander(seed: u64) -> u64 {
+/// Performs random operations of all kinds and returns the event hash.
+fn run_random_operations(seed: u64) -> u64 {
     let disk = SimulatedDisk::new(seed);
     disk.create_dir_all(Path::new(DIR)).unwrap();
     disk.set_stepped(true);
@@ -132,7 +131,7 @@ fn wander(seed: u64) -> u64 {
             let fault = Fault::ALL[random.index(Fault::ALL.len())];
             disk.fail_at(disk.operations() + 1 + random.below(5), fault);
         }
-        // Errors are part of the walk.
+        // Errors are expected here.
         let _ = match random.below(10) {
             0 => disk.open(&one, OpenMode::CreateLog).map(drop),
             1 => disk.rename(&one, &other),
@@ -166,7 +165,7 @@ fn wander(seed: u64) -> u64 {
     disk.event_hash()
 }
 
-/// What is called durable must be what a power cut that keeps nothing leaves.
+/// Checks that `durable_content` predicts the result of a power cut that keeps nothing unsynced.
 fn check_durable_is_kept(disk: &SimulatedDisk, seed: u64) {
     let cut = disk.fork(seed);
     cut.set_survival(Survival::NOTHING);
@@ -176,20 +175,20 @@ fn check_durable_is_kept(disk: &SimulatedDisk, seed: u64) {
         assert_eq!(durable, cut.visible_content(&path(name)), "seed {seed}: {name}");
     }
     let used: u64 = cut.files().iter().map(|file| file.len).sum();
-    assert!(cut.used() <= used, "seed {seed}: content without a name outlived its process");
+    assert!(cut.used() <= used, "seed {seed}: an unlinked file outlived its process");
 }
 
 #[test]
-fn wandering_twice_is_the_same_walk_and_never_breaks_the_model() {
+fn random_operations_are_deterministic_and_keep_the_invariants() {
     for seed in 0..20 {
-        assert_eq!(wander(seed), wander(seed), "seed {seed}");
+        assert_eq!(run_random_operations(seed), run_random_operations(seed), "seed {seed}");
     }
 }
 
 #[test]
 fn one_seed_decides_differently_at_different_operations() {
-    // Draws were once made by faults alone: whether the killed operation had taken place was then the
-    // same for all operations of a seed, and a log that trusted the page cache passed.
+    // Regression test. The generator used to advance only at faults, so for a given seed a killed
+    // operation either always or never took effect. That hid a log that trusted the page cache.
     let took_place = |at: u64| {
         let disk = disk(1, Survival::NOTHING);
         for _ in 0..at {
@@ -205,14 +204,14 @@ fn one_seed_decides_differently_at_different_operations() {
 }
 
 #[test]
-fn runs_draw_every_chance_of_survival() {
+fn seeds_cover_every_survival_probability() {
     let drawn: std::collections::BTreeSet<u32> =
         (0..100).map(|seed| SimulatedDisk::new(seed).survival().sectors).collect();
     assert!(drawn.into_iter().eq([0, 100, 500, 900, 1000]));
 }
 
 #[test]
-fn any_thread_may_use_it() {
+fn the_disk_is_thread_safe() {
     let disk = disk(1, Survival::NOTHING);
     let log = durable_log(&disk, "log", 4 * 65536);
     let queue = disk.write_queue().unwrap();

@@ -1,4 +1,4 @@
-//! Tests of the model, one file for each part of what is promised of a disk.
+//! Tests of the simulated disk's model, and their helpers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,12 +13,12 @@ mod crash;
 mod durable_write;
 mod every_operation;
 mod names;
-mod room;
+mod full_disk;
 
-/// The directory that each test finds, durable.
+/// The durable directory that every test starts with.
 const DIR: &str = "/db";
 
-/// A disk with [`DIR`] that keeps `survival` of what is unsynced.
+/// Creates a disk that contains [`DIR`] and has the given survival probabilities.
 fn disk(seed: u64, survival: Survival) -> Arc<SimulatedDisk> {
     let disk = SimulatedDisk::new(seed);
     disk.set_survival(survival);
@@ -30,7 +30,7 @@ fn path(name: &str) -> std::path::PathBuf {
     Path::new(DIR).join(name)
 }
 
-/// A file whose name and content are durable.
+/// Creates a file whose name and contents are durable.
 fn durable_file(disk: &SimulatedDisk, name: &str, bytes: &[u8]) -> Arc<dyn File> {
     let file = disk.open(&path(name), OpenMode::Create).unwrap();
     file.write_at(bytes, 0).unwrap();
@@ -39,7 +39,7 @@ fn durable_file(disk: &SimulatedDisk, name: &str, bytes: &[u8]) -> Arc<dyn File>
     file
 }
 
-/// An empty log file of `len` bytes, durable.
+/// Creates a durable log file of `len` zero bytes.
 fn durable_log(disk: &SimulatedDisk, name: &str, len: u64) -> Arc<dyn File> {
     let file = disk.open(&path(name), OpenMode::CreateLog).unwrap();
     file.allocate(len).unwrap();
@@ -48,14 +48,14 @@ fn durable_log(disk: &SimulatedDisk, name: &str, len: u64) -> Arc<dyn File> {
     file
 }
 
-/// A durable write of `len` bytes of `fill`.
+/// Builds a durable write of `len` bytes with the value `fill`.
 fn write_of(id: u64, file: &Arc<dyn File>, offset: u64, fill: u8, len: usize) -> DurableWrite {
     let mut buffer = Buffer::with_capacity(len);
     buffer.extend(&vec![fill; len]);
     DurableWrite { id, file: Arc::clone(file), offset, bytes: Arc::new(buffer) }
 }
 
-/// Submits to a queue that performs at once.
+/// Submits a write when the disk is not in stepped mode, and returns its result.
 fn submit(queue: &dyn WriteQueue, write: DurableWrite) -> Result<()> {
     match queue.submit(write) {
         Submitted::Done(result) => result,
@@ -63,7 +63,7 @@ fn submit(queue: &dyn WriteQueue, write: DurableWrite) -> Result<()> {
     }
 }
 
-/// All of a file, opened anew.
+/// Opens a file and reads all of it.
 fn read(disk: &SimulatedDisk, name: &str) -> Result<Vec<u8>> {
     let file = disk.open(&path(name), OpenMode::Read)?;
     let mut bytes = vec![0; usize::try_from(file.len()?).unwrap()];
@@ -79,14 +79,14 @@ fn exists(disk: &SimulatedDisk, name: &str) -> bool {
 fn kind(error: &Error) -> std::io::ErrorKind {
     match error {
         Error::Io { source, .. } => source.kind(),
-        other => panic!("not an error of the disk: {other}"),
+        other => panic!("not an I/O error: {other}"),
     }
 }
 
 fn code(error: &Error) -> Option<i32> {
     match error {
         Error::Io { source, .. } => source.raw_os_error(),
-        other => panic!("not an error of the disk: {other}"),
+        other => panic!("not an I/O error: {other}"),
     }
 }
 
@@ -95,7 +95,7 @@ fn fail_next(disk: &SimulatedDisk, fault: Fault) {
     disk.fail_at(disk.operations() + 1, fault);
 }
 
-/// Which sectors of `bytes` hold `fill` only.
+/// Returns, for each sector of `bytes`, whether all its bytes equal `fill`.
 fn sectors_with(bytes: &[u8], fill: u8) -> Vec<bool> {
     bytes.chunks(512).map(|sector| sector.iter().all(|byte| *byte == fill)).collect()
 }

@@ -1,4 +1,4 @@
-//! Names: what an unsynced change of a directory means in a power cut.
+//! The effect of a power cut on unsynced changes to directories.
 
 use super::*;
 use std::io::ErrorKind;
@@ -24,7 +24,7 @@ fn a_synced_directory_keeps_its_names() {
 }
 
 #[test]
-fn a_synced_name_is_no_synced_content() {
+fn syncing_a_directory_does_not_sync_file_contents() {
     let disk = disk(1, Survival::NOTHING);
     let file = disk.open(&path("a"), OpenMode::Create).unwrap();
     file.write_at(b"content", 0).unwrap();
@@ -54,9 +54,9 @@ fn an_unsynced_rename_may_be_undone_and_is_atomic() {
 }
 
 #[test]
-fn a_rename_whose_source_was_never_durable_is_void() {
-    // The trap of replacing a file: created, renamed, directory never synced. The rename alone may
-    // survive; it must leave the old file, not invent one.
+fn a_rename_whose_source_was_never_durable_has_no_effect() {
+    // If the directory is never synced, the rename can survive without the creation. The old file
+    // must then stay in place.
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..200 {
         let disk = disk(seed, Survival::of(500));
@@ -75,8 +75,8 @@ fn a_rename_whose_source_was_never_durable_is_void() {
 
 #[test]
 fn a_rename_moves_its_own_file_or_nothing() {
-    // Removal, creation and rename survive apart. A rename that survives alone meets the leftover
-    // that the creation had replaced, and must not put that in the place of the current file.
+    // The removal, the creation and the rename survive independently. If only the rename survives,
+    // it must not move the leftover file over the current one.
     for seed in 0..200 {
         let disk = disk(seed, Survival::of(500));
         durable_file(&disk, "next", b"leftover");
@@ -135,7 +135,7 @@ fn syncing_a_directory_leaves_the_others_unsynced() {
 }
 
 #[test]
-fn syncing_the_target_of_a_rename_carries_the_creation_along() {
+fn syncing_the_target_of_a_rename_also_makes_the_creation_durable() {
     let disk = disk(1, Survival::NOTHING);
     disk.create_dir_all(&path("inner")).unwrap();
     let file = disk.open(&path("a"), OpenMode::Create).unwrap();
@@ -149,7 +149,7 @@ fn syncing_the_target_of_a_rename_carries_the_creation_along() {
 }
 
 #[test]
-fn a_renamed_directory_keeps_what_is_in_it() {
+fn a_renamed_directory_keeps_its_entries() {
     let disk = disk(1, Survival::NOTHING);
     disk.create_dir_all(&path("making")).unwrap();
     disk.open(&path("making/a"), OpenMode::Create).unwrap();
@@ -166,7 +166,7 @@ fn a_renamed_directory_keeps_what_is_in_it() {
 }
 
 #[test]
-fn created_directories_are_durable_also_after_a_kill_between() {
+fn create_dir_all_syncs_directories_left_by_a_killed_process() {
     let disk = disk(1, Survival::NOTHING);
     disk.create_dir_all(&path("x/y")).unwrap();
     let mut interrupted = 0;
@@ -189,7 +189,7 @@ fn created_directories_are_durable_also_after_a_kill_between() {
 }
 
 #[test]
-fn what_lies_in_a_directory_that_did_not_survive_is_gone() {
+fn files_in_a_lost_directory_are_lost() {
     let disk = disk(1, Survival::NOTHING);
     let mut seed = 0;
     let disk = loop {
@@ -210,7 +210,7 @@ fn what_lies_in_a_directory_that_did_not_survive_is_gone() {
 }
 
 #[test]
-fn refusals_are_those_of_a_file_system() {
+fn errors_match_those_of_a_real_file_system() {
     let disk = disk(1, Survival::NOTHING);
     durable_file(&disk, "a", b"");
     durable_file(&disk, "b", b"");

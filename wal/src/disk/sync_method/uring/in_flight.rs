@@ -1,4 +1,4 @@
-//! A write that a ring has: how it goes on after a transfer, and when it has ended.
+//! Tracks the progress of one io_uring write across short and cancelled attempts.
 
 use std::io;
 use std::path::Path;
@@ -9,25 +9,24 @@ use crate::disk::real::transfer::{TRANSFER_MAX, no_progress, settled};
 use crate::disk::{DurableWrite, io_error};
 use crate::{Error, Result};
 
-/// How often an entry that the kernel is too busy to take is offered again, each time after
-/// [`PAUSE`], so that a lasting refusal is an error within 0.1 s; and how often a write that was
-/// cancelled is made again.
+/// The maximum number of retries of a cancelled write, and of a submission while the kernel is
+/// busy. With [`PAUSE`] between submissions, a persistent failure is reported within 0.1 s.
 pub(crate) const ATTEMPTS_MAX: u32 = 100;
 
-/// How long to pause when the kernel refuses for the moment.
+/// The delay before retrying when the kernel is busy.
 pub(crate) const PAUSE: Duration = Duration::from_millis(1);
 
-/// A write that the kernel has.
+/// A write that has been submitted to the kernel.
 pub(crate) struct Flight {
     pub(crate) write: DurableWrite,
-    /// How many of its bytes are durable.
+    /// The number of bytes that are already durable.
     pub(crate) done: usize,
-    /// How often it was made again without progress.
+    /// The number of retries since the last progress.
     pub(crate) attempts: u32,
 }
 
 impl Flight {
-    /// A write of 8192 bytes at 4096, in a file that needs an alignment of 512.
+    /// Builds a write of 8192 bytes at offset 4096, to a file with an alignment of 512.
     #[cfg(test)]
     pub(crate) fn of_8192_bytes(dir: &Path) -> Flight {
         use crate::disk::real::file::{Access, SyncCall};
@@ -41,13 +40,13 @@ impl Flight {
         Flight { write, done: 0, attempts: 0 }
     }
 
-    /// Takes note of how a transfer of the rest ended: `Some` if the write has ended with it,
-    /// `None` if what remains is to be started.
+    /// Processes the result code of a completion entry. Returns the outcome of the write, or `None`
+    /// if the remainder must be submitted.
     pub(crate) fn advance(&mut self, result: i32) -> Option<Result<()>> {
         let wanted = (self.write.bytes.len() - self.done).min(TRANSFER_MAX);
         let Ok(moved) = usize::try_from(result) else {
             let error = io::Error::from_raw_os_error(-result);
-            let again = may_pass(&error) || error.raw_os_error() == Some(CANCELED);
+            let again = is_transient(&error) || error.raw_os_error() == Some(CANCELED);
             if again && self.attempts < ATTEMPTS_MAX {
                 self.attempts += 1;
                 return None;
@@ -79,22 +78,23 @@ impl Flight {
     }
 }
 
-/// What a write ends with that the kernel gave up, as when the thread that submitted it ends.
+/// The error of a write that the kernel cancelled, for example because the submitting thread
+/// exited.
 pub(crate) const CANCELED: i32 = rustix::io::Errno::CANCELED.raw_os_error();
 
-/// Whether the same call may succeed if it is simply made again.
-pub(crate) fn may_pass(error: &io::Error) -> bool {
+/// Returns whether retrying the call may succeed.
+pub(crate) fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind::{Interrupted, ResourceBusy, WouldBlock};
     matches!(error.kind(), Interrupted | ResourceBusy | WouldBlock)
 }
 
-/// Makes a call again after a signal, and a bounded number of times while the kernel is busy.
+/// Retries `call` after a signal, and a bounded number of times while the kernel is busy.
 pub(crate) fn persist_while_busy(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
     let mut attempts = 0;
     loop {
         match call() {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) if may_pass(&error) && attempts < ATTEMPTS_MAX => {
+            Err(error) if is_transient(&error) && attempts < ATTEMPTS_MAX => {
                 attempts += 1;
                 std::thread::sleep(PAUSE);
             }
@@ -110,16 +110,16 @@ mod tests {
     fn error_of(ended: Option<Result<()>>) -> (u64, io::Error) {
         match ended {
             Some(Err(Error::Io { operation: "write", offset, source, .. })) => (offset, source),
-            other => panic!("an error of a write was expected, not {other:?}"),
+            other => panic!("expected a write error, got {other:?}"),
         }
     }
 
     #[test]
-    fn a_short_write_goes_on_and_is_not_taken_for_a_whole_one() {
+    fn a_short_write_is_continued() {
         let dir = tempfile::tempdir().unwrap();
         let mut flight = Flight::of_8192_bytes(dir.path());
         assert!(flight.advance(5000).is_none());
-        assert_eq!(flight.done, 4608, "the broken block is written again");
+        assert_eq!(flight.done, 4608, "the partial block is written again");
         assert!(flight.advance(3072).is_none());
         assert_eq!(flight.done, 7680);
         let (offset, error) = error_of(flight.advance(511));
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_write_is_made_again_but_not_for_ever() {
+    fn a_cancelled_write_is_retried_a_bounded_number_of_times() {
         let dir = tempfile::tempdir().unwrap();
         let mut flight = Flight::of_8192_bytes(dir.path());
         for _ in 0..ATTEMPTS_MAX {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_of_the_disk_is_final_and_keeps_its_kind() {
+    fn a_disk_error_is_final_and_keeps_its_kind() {
         let dir = tempfile::tempdir().unwrap();
         let mut flight = Flight::of_8192_bytes(dir.path());
         assert!(flight.advance(4096).is_none());

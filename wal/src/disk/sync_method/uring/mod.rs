@@ -1,10 +1,10 @@
-//! The first sync method: io_uring, one `WriteFixed` or `Write` with `RWF_DSYNC` on an `O_DIRECT` file for each
-//! write. Files and large buffers are [registered](self::registered).
+//! The io_uring sync method: one `Write` or `WriteFixed` with `RWF_DSYNC` to an `O_DIRECT` file for
+//! each durable write. Files and large buffers are [registered].
 //!
-//! Any thread submits, under a lock: it takes a free slot, puts one entry into the ring and tells
-//! the kernel at once, so that between two submissions the ring's submission side is empty. One
-//! thread at a time waits in [`UringQueue::complete`], under a lock of its own, so that submitters
-//! go on while it sleeps in the kernel. The number of a slot is what the kernel hands back.
+//! Any thread can submit. Under the state lock it takes a free slot, pushes an entry and enters the
+//! kernel, so the submission queue is empty between calls. One thread at a time waits for
+//! completions under a separate lock, which lets others submit while it sleeps. An entry's user
+//! data is its slot number.
 //!
 //! ```text
 //! submit:   state lock { slot = write; push entry; enter(submit 1) }
@@ -14,22 +14,21 @@
 //!           }
 //! ```
 //!
-//! Invariant: from the push of an entry until its completion was taken, the slot holds the file and
-//! the bytes, so the kernel never meets a closed file or reused memory. Dropping the queue waits.
+//! Invariant: a slot holds its file and buffer from the push of the entry until the completion is
+//! taken, so the kernel never sees a closed file or reused memory. Dropping the queue waits for all
+//! writes.
 //!
-//! A short write is followed by a write of the rest and is never reported as done. A write that was
-//! cancelled or interrupted, which also happens when the thread that submitted it ends, is made
-//! again, a bounded number of times, with the same bytes.
+//! # Failures
 //!
-//! If the kernel refuses an entry altogether, the entry stays in the ring, where it would be sent,
-//! late, by the next submission: bytes of a write that was reported as failed would land in the
-//! file at some later time. So nothing is ever submitted to that ring again. The write fails, and
-//! the ones after it are performed by `pwritev2` in the calling thread, as are those for which no
-//! slot is free.
-//!
-//! If the kernel refuses to *wait*, the writes are under way all the same and may reach the file at
-//! any time: none of them may be reported as failed. The completions appear in shared memory
-//! without a call, so then they are looked for every millisecond.
+//! - After a short write, the remainder is submitted. A cancelled or interrupted write is retried a
+//!   bounded number of times. The kernel cancels writes when the thread that submitted them exits.
+//! - If the kernel rejects a submission, the entry stays in the ring. The next submission would
+//!   send it, and a write that was reported as failed would reach the file later. The ring is
+//!   therefore never used again. Later writes use `pwritev2` in the calling thread, as do writes
+//!   that find no free slot.
+//! - If waiting fails, the writes are still in flight and must not be reported as failed.
+//!   Completions appear in shared memory without a system call, so they are polled every
+//!   millisecond instead.
 
 mod in_flight;
 mod registered;
@@ -52,30 +51,30 @@ use crate::disk::real::file::RealFile;
 use crate::disk::real::transfer::{TRANSFER_MAX, offset_after};
 use crate::disk::{Buffer, Completion, DurableWrite, Submitted, WriteQueue, io_error};
 
-/// How many writes of one log may be in flight: twice what still gained in the measurements behind
-/// the ladder, for devices with deeper queues.
+/// The maximum number of writes in flight. It is twice the depth at which measurements stopped
+/// improving, to allow for devices with deeper queues.
 pub(crate) const DEPTH_MAX: usize = 16;
 
-/// What is shared between submitters and the waiter.
+/// The state shared by the submitting threads and the waiting thread.
 struct State {
-    /// The writes that the kernel has.
+    /// The writes in flight.
     slots: [Option<Flight>; DEPTH_MAX],
-    /// Set when the kernel refused an entry: nothing may be submitted any more.
+    /// Set when the kernel rejects a submission. The ring must not be used afterwards.
     refused: bool,
-    /// Files and memory that the ring knows.
+    /// The registered files and buffers.
     files: Slots,
     buffers: Slots,
 }
 
-/// Durable writes through one ring.
+/// A write queue backed by one io_uring.
 pub(crate) struct UringQueue {
-    /// SyncMethod by the kernel at each completion, for event loops.
+    /// The descriptor that the kernel signals at each completion, for event loops.
     event_fd: Option<EventFd>,
-    /// Invariant: the submission side is touched only under `state`, the completion side only under
-    /// `waiter`.
+    /// Invariant: the submission queue is accessed only under `state`, and the completion queue
+    /// only under `waiter`.
     ring: IoUring,
     state: Mutex<State>,
-    /// Held by the thread that waits. Taken before `state`.
+    /// Held by the thread that takes completions. Lock it before `state`.
     waiter: Mutex<()>,
 }
 
@@ -87,11 +86,7 @@ impl fmt::Debug for UringQueue {
 }
 
 impl UringQueue {
-    /// Sets up a ring. `dir` is the directory of the files, for errors.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Io`] if the kernel has no io_uring or forbids it.
+    /// Sets up a ring, and fails if io_uring is unavailable. `dir` is used in error messages.
     pub(crate) fn new(dir: &Path) -> Result<Self> {
         let ring = set_up().map_err(|error| io_error("io_uring_setup", dir, 0, error))?;
         let slots = std::array::from_fn(|_| None);
@@ -101,13 +96,10 @@ impl UringQueue {
         Ok(Self { event_fd: None, ring, state, waiter: Mutex::new(()) })
     }
 
-    /// As [`UringQueue::new`], with a event fd that tells an event loop of completions. The kernel
-    /// signals at all of them: its variant for "asynchronous" ones leaves out what was not handed to
-    /// a worker thread, and so nearly every direct write.
+    /// Like [`UringQueue::new`], but the kernel signals `event_fd` at every completion.
     ///
-    /// # Errors
-    ///
-    /// As for [`UringQueue::new`].
+    /// The `_async` variant of the registration is unsuitable. It only signals for requests that
+    /// went through a kernel worker, which most direct writes do not.
     pub(crate) fn with_event_fd(event_fd: EventFd, dir: &Path) -> Result<Self> {
         let mut queue = Self::new(dir)?;
         let registered = queue.ring.submitter().register_eventfd(event_fd.as_fd().as_raw_fd());
@@ -116,13 +108,13 @@ impl UringQueue {
         Ok(queue)
     }
 
-    /// A panic under this lock is a broken invariant of ours; the slots are whole even then.
+    /// Locks the state. The slots stay consistent even after a panic, so poisoning is ignored.
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives the kernel what remains of the writes in `slots`, with one call. Returns how many of
-    /// them it took, the first ones; after an error it does not have the others and never will.
+    /// Submits the remainder of the writes in `slots` with one system call. Returns how many of
+    /// them, from the front, the kernel accepted. After an error it will never see the others.
     fn start(&self, state: &mut State, slots: &[usize]) -> (usize, Result<()>) {
         let mut pushed = 0;
         let mut result = Ok(());
@@ -152,11 +144,11 @@ impl UringQueue {
                 }
             }
         }
-        assert_eq!(started, pushed, "what was in the ring are our entries");
+        assert_eq!(started, pushed, "the ring holds only the entries just pushed");
         (started, result)
     }
 
-    /// Puts an entry for what remains of the write in `slot` into the ring.
+    /// Pushes an entry for the remainder of the write in `slot`.
     fn push(&self, state: &mut State, slot: usize) -> Result<()> {
         let State { slots, refused, files, buffers } = state;
         let flight = slots[slot].as_ref().expect("only a slot in use is started");
@@ -172,10 +164,10 @@ impl UringQueue {
         let len = u32::try_from(rest.len().min(TRANSFER_MAX)).expect("a transfer fits a u32");
         let flags = i32::try_from(ReadWriteFlags::DSYNC.bits()).expect("the flag fits an i32");
         let plain = types::Fd(file.as_fd().as_raw_fd());
-        let known = files.find(file.opening(), 0, |slot| {
+        let known = files.find(file.handle_id(), 0, |slot| {
             self.ring.submitter().register_files_update(slot, &[plain.0]).map(|_| ())
         });
-        let memory = self.known_memory(buffers, bytes);
+        let memory = self.registered_buffer(buffers, bytes);
         macro_rules! write {
             ($descriptor:expr) => {
                 match memory {
@@ -197,29 +189,28 @@ impl UringQueue {
             None => write!(plain),
         };
         let entry = entry.user_data(u64::try_from(slot).expect("the number of a slot fits a u64"));
-        // SAFETY: the submission side is touched only under the `state` lock, which the caller
-        // holds: `state` is borrowed from its guard.
+        // SAFETY: the submission queue is accessed only under the `state` lock. The caller holds
+        // it, because `state` is borrowed from its guard.
         let mut submission = unsafe { self.ring.submission_shared() };
-        // SAFETY: the slot keeps the file and the bytes alive until the completion was taken, by
-        // the queue's invariant. The test `dropping_a_queue_waits_for_what_is_in_flight` in
-        // `tests/real_disk.rs` would break it.
+        // SAFETY: by the queue's invariant, the slot keeps the file and the buffer alive until the
+        // completion is taken. See the test `dropping_a_queue_waits_for_writes_in_flight`.
         let pushed = unsafe { submission.push(&entry) };
         pushed.expect("the ring has an entry for each slot, and every entry is submitted");
         Ok(())
     }
 
-    /// Where the memory of `bytes` is registered, if it is worth it.
-    fn known_memory(&self, buffers: &mut Slots, bytes: &Buffer) -> Option<u16> {
+    /// Returns the registration slot of `bytes`, registering it first if that is worthwhile.
+    fn registered_buffer(&self, buffers: &mut Slots, bytes: &Buffer) -> Option<u16> {
         if !(BUFFER_LEN_MIN..=BUFFER_LEN_MAX).contains(&bytes.len()) {
             return None;
         }
         buffers.find(bytes.allocation(), bytes.len(), |slot| {
             let memory = [io::IoSlice::new(bytes)];
-            // SAFETY: an `IoSlice` has the layout of an `iovec`, by its documentation. The kernel pins
-            // the pages, so that they stay what they are whatever becomes of the allocation, and
-            // reads them only for entries that name the slot: those of this allocation, by `Slots`,
-            // while it lives, by the queue's invariant. The test
-            // `memory_at_an_address_that_was_known_before` in `tests/events.rs` would break it.
+            // SAFETY: `IoSlice` is documented to have the layout of `iovec`. The kernel pins the
+            // pages, so they stay valid even if the allocation is freed. It reads them only for
+            // entries that name this slot. `Slots` returns the slot only for this allocation, which
+            // the queue's invariant keeps alive. See the test
+            // `a_new_buffer_at_a_reused_address_is_written_correctly`.
             let result = unsafe {
                 let memory = std::slice::from_raw_parts(memory.as_ptr().cast(), 1);
                 self.ring.submitter().register_buffers_update(slot, memory, None)
@@ -228,9 +219,9 @@ impl UringQueue {
         })
     }
 
-    /// Takes what the kernel has finished. The caller holds `waiter`.
+    /// Takes the available completions. The caller must hold `waiter`.
     fn take(&self) -> Vec<Completion> {
-        // SAFETY: the completion side is touched only under the `waiter` lock, which the caller
+        // SAFETY: the completion queue is accessed only under the `waiter` lock, which the caller
         // holds.
         let finished: Vec<_> = unsafe { self.ring.completion_shared() }.collect();
         let mut state = self.state();
@@ -241,7 +232,7 @@ impl UringQueue {
         finished.into_iter().filter_map(settle).collect()
     }
 
-    /// Takes note of the end of one transfer; `None` if nobody is to be told.
+    /// Processes one completion entry. Returns `None` if the write continues.
     fn settle(&self, state: &mut State, slot: usize, result: i32) -> Option<Completion> {
         let mut flight = state.slots[slot].take().expect("the kernel finishes slots in use");
         let id = flight.write.id;
@@ -254,10 +245,12 @@ impl UringQueue {
         Some(Completion { id, result: Err(error) })
     }
 
-    /// Waits until the kernel has finished something, or for a moment. The caller holds `waiter`.
+    /// Waits for a completion, or briefly if waiting fails. The caller must hold `waiter`.
     fn wait(&self) {
-        // Not `submit_and_wait`: it would submit what another thread is just putting there.
-        // SAFETY: no argument is passed, and the flag goes with a count to wait for.
+        // `submit_and_wait` is unsuitable, because it could submit an entry that another thread is
+        // pushing.
+        //
+        // SAFETY: no argument pointer is passed, and `GETEVENTS` only uses the count.
         let waited =
             unsafe { self.ring.submitter().enter::<()>(0, 1, EnterFlags::GETEVENTS.bits(), None) };
         match waited {
@@ -266,18 +259,18 @@ impl UringQueue {
         }
     }
 
-    /// Takes what the kernel has finished, and leaves the event fd alone.
+    /// Takes the available completions without resetting the descriptor.
     pub(crate) fn fetch(&self) -> Vec<Completion> {
         let _turn = self.waiter.lock().unwrap_or_else(PoisonError::into_inner);
         if self.is_busy() { self.take() } else { Vec::new() }
     }
 
-    /// Whether the kernel has refused a write, so that nothing is submitted to the ring any more.
+    /// Returns whether the kernel has rejected a submission, which disables the ring.
     pub(crate) fn has_refused(&self) -> bool {
         self.state().refused
     }
 
-    /// Whether the kernel has any of our writes.
+    /// Returns whether any write is in flight.
     fn is_busy(&self) -> bool {
         self.state().slots.iter().any(Option::is_some)
     }
@@ -317,7 +310,7 @@ impl WriteQueue for UringQueue {
                     slots.push((outcomes.len(), slot));
                     outcomes.push(Some(Submitted::Queued));
                 }
-                // Refused with an error, or too many: below, outside of the lock.
+                // Invalid writes and those without a free slot are handled below, outside the lock.
                 _ => {
                     rest.push((outcomes.len(), write));
                     outcomes.push(None);
@@ -336,7 +329,7 @@ impl WriteQueue for UringQueue {
         for (outcome, write) in rest {
             outcomes[outcome] = Some(Submitted::Done(write_durably(&write)));
         }
-        outcomes.into_iter().map(|outcome| outcome.expect("each was given one")).collect()
+        outcomes.into_iter().map(|outcome| outcome.expect("every write has an outcome")).collect()
     }
 
     fn complete(&self) -> Vec<Completion> {
@@ -353,7 +346,8 @@ impl WriteQueue for UringQueue {
 
     fn poll(&self) -> Vec<Completion> {
         if let Some(event_fd) = &self.event_fd {
-            // First: a event fd that rings from here on is for what is not taken below.
+            // Reset first, so that a completion that arrives after the fetch leaves the descriptor
+            // readable.
             event_fd.silence();
         }
         self.fetch()
@@ -375,16 +369,16 @@ impl WriteQueue for UringQueue {
 impl Drop for UringQueue {
     fn drop(&mut self) {
         while self.is_busy() {
-            // Nobody is left to be told.
+            // There is no caller left to receive the results.
             self.complete();
         }
     }
 }
 
-/// A ring with the flags that help, or without those that this kernel does not know.
+/// Creates a ring, falling back to the default flags on older kernels.
 fn set_up() -> io::Result<IoUring> {
     let entries = u32::try_from(DEPTH_MAX).expect("the depth fits a u32");
-    // The flags that need several threads to agree on one submitter are of no use here.
+    // Flags such as `SINGLE_ISSUER` cannot be used, because any thread may submit.
     let newest = IoUring::builder().setup_no_sqarray().build(entries);
     match newest {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
@@ -398,10 +392,9 @@ fn set_up() -> io::Result<IoUring> {
 mod tests {
     use super::*;
 
-    /// An entry that the kernel refused stays in the ring; were anything submitted after it, it
-    /// would be written late.
+    /// A rejected entry stays in the ring, so any later submission would send it.
     #[test]
-    fn after_a_refusal_the_ring_is_not_used_and_writes_go_on_without_it() {
+    fn writes_bypass_the_ring_after_a_rejected_submission() {
         let dir = tempfile::tempdir().unwrap();
         let queue = match UringQueue::new(dir.path()) {
             Ok(queue) => queue,
@@ -416,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_that_is_used_again_is_registered_once() {
+    fn a_reused_buffer_is_registered_once() {
         let dir = tempfile::tempdir().unwrap();
         let queue = match UringQueue::new(dir.path()) {
             Ok(queue) => queue,
@@ -433,7 +426,7 @@ mod tests {
         let known = (format!("{:?}", state.files), format!("{:?}", state.buffers));
         if known != ("3 of 4, on".to_string(), "3 of 4, on".to_string()) {
             assert!(known.0.ends_with("off") || known.1.ends_with("off"), "{known:?}");
-            eprintln!("skipped: this kernel registers nothing: {known:?}");
+            eprintln!("skipped: this kernel does not support registration: {known:?}");
         }
     }
 }

@@ -1,58 +1,63 @@
-//! Files and memory that a ring knows beforehand, so that a write need not look them up and pin them.
+//! Tracks the files and buffers registered with a ring. Registration saves the kernel from looking
+//! up the file and pinning the memory on every write.
 //!
-//! Measured (processor time of the submitting thread, depth 4): 1 MiB writes 54 to 34 us, 64 KiB 16 to 13 us,
-//! 4 KiB no difference. So memory is registered from [`BUFFER_LEN_MIN`] on, when it is first written
-//! from; the log uses its buffers again.
+//! | Write size | CPU time of the submitter at depth 4 | With registration |
+//! |---|---|---|
+//! | 1 MiB | 54 µs | 34 µs |
+//! | 64 KiB | 16 µs | 13 µs |
+//! | 4 KiB | baseline | no difference |
 //!
-//! **A registration is found by what was registered, never by its address or its descriptor.** Those
-//! are given anew when a buffer is freed or a file is closed, and the ring would write from the old
-//! memory. Every allocation and every open file has a number of its own instead, which is not given
-//! twice; a registration whose owner is gone is never found again and makes room for another one.
-//! Until then it holds pages, or the blocks of a removed file, which is why there are few.
+//! A buffer of at least [`BUFFER_LEN_MIN`] bytes is therefore registered on its first write, and
+//! the log reuses its buffers.
 //!
-//! **What is registered stays for as long as an entry names it that the kernel has not seen**: it looks a slot up
-//! when it is given the entry. Entries that are given to it together are a [batch](Slots::begin_batch), and within one no slot
-//! is used for something else.
+//! **Registrations are looked up by a unique ID, never by address or descriptor.** Addresses and
+//! descriptors are reused, and the ring would then write from the old memory or to the old file. A
+//! registration whose owner is gone is never found again and is eventually evicted. Until then it
+//! pins memory or the blocks of a removed file, so the tables are small.
 //!
-//! Everything here is optional: where the kernel refuses a registration (an old one, a bound on locked
-//! memory), or where memory is seldom used twice, writes go without.
+//! **A slot must not change while an unsubmitted entry refers to it**, because the kernel resolves
+//! slots at submission. Entries submitted together form a [batch](Slots::begin_batch), and no slot
+//! used in the current batch is evicted.
+//!
+//! Registration is only an optimization. It is turned off if the kernel rejects it, for example
+//! because of the locked-memory limit, or if buffers are rarely reused.
 
 use std::fmt;
 use std::io;
 
-/// Buffers that are registered: more than the log has large ones.
+/// The number of buffer slots, which exceeds the number of large buffers that a log has.
 const BUFFERS: usize = 24;
-/// Files: the segment being written, and the one before it.
+/// The number of file slots: the active segment and the previous one.
 const FILES: usize = 2;
 
-/// Smaller buffers are not worth it.
+/// Registering a smaller buffer gains nothing.
 pub(crate) const BUFFER_LEN_MIN: usize = 32 << 10;
-/// Larger ones are not used again.
+/// The log does not reuse larger buffers.
 pub(crate) const BUFFER_LEN_MAX: usize = 3 << 20;
 
-/// After so many look-ups it is judged whether registering pays: every third must have hit.
-const JUDGED_AFTER: u32 = 96;
+/// After this many lookups, registration is turned off if the hit rate is below one third.
+const WARMUP_LOOKUPS: u32 = 96;
 
-/// The slots of one kind.
+/// A least-recently-used table of registered files or buffers.
 pub(crate) struct Slots {
     slots: Vec<Slot>,
     clock: u64,
-    /// The clock when the batch began.
+    /// The value of `clock` at the start of the current batch.
     batch: u64,
     lookups: u32,
     hits: u32,
-    /// Whether registering works and pays.
+    /// Whether registration is enabled.
     is_on: bool,
 }
 
-/// What one slot holds.
+/// One registration.
 #[derive(Clone, Copy, Default)]
 struct Slot {
-    /// The number of what is registered; 0 is nothing.
+    /// The ID of the file or allocation, or 0 if the slot is empty.
     id: u64,
-    /// How many bytes of it.
+    /// The number of registered bytes.
     len: usize,
-    /// When it was used last.
+    /// The value of `clock` at the last use.
     used: u64,
 }
 
@@ -64,12 +69,12 @@ impl fmt::Debug for Slots {
 }
 
 impl Slots {
-    /// For buffers, or none if the ring refused the table.
+    /// Creates the table of buffers. It is disabled if `make` fails.
     pub(crate) fn for_buffers(make: impl FnOnce(u32) -> io::Result<()>) -> Self {
         Self::new(BUFFERS, make)
     }
 
-    /// For files, or none if the ring refused the table.
+    /// Creates the table of files. It is disabled if `make` fails.
     pub(crate) fn for_files(make: impl FnOnce(u32) -> io::Result<()>) -> Self {
         Self::new(FILES, make)
     }
@@ -79,20 +84,21 @@ impl Slots {
         Self { slots: vec![Slot::default(); count], clock: 0, batch: 0, lookups: 0, hits: 0, is_on }
     }
 
-    /// The kernel has seen all entries so far.
+    /// Starts a new batch. The kernel must have received all earlier entries.
     pub(crate) fn begin_batch(&mut self) {
         self.batch = self.clock;
     }
 
-    /// Where `len` bytes of `id` are registered; if they are not yet, `register` puts it into the slot that was not used for
-    /// longest. `None` if it is not worth it or does not work.
+    /// Returns the slot in which `len` bytes of `id` are registered. On a miss, calls `register`
+    /// with the least recently used slot. Returns `None` if the write should not use a
+    /// registration.
     pub(crate) fn find(
         &mut self,
         id: u64,
         len: usize,
         register: impl FnOnce(u32) -> io::Result<()>,
     ) -> Option<u16> {
-        assert_ne!(id, 0, "numbers begin with 1");
+        assert_ne!(id, 0, "IDs start at 1");
         if !self.is_on {
             return None;
         }
@@ -105,9 +111,9 @@ impl Slots {
                 self.slots[slot].used = self.clock;
                 return Some(u16::try_from(slot).expect("few slots"));
             }
-            // A buffer that has grown is registered anew, in the same slot.
+            // A buffer that has grown is registered again in the same slot.
             found => {
-                if self.lookups > JUDGED_AFTER && self.hits < self.lookups / 3 {
+                if self.lookups > WARMUP_LOOKUPS && self.hits < self.lookups / 3 {
                     self.is_on = false;
                     return None;
                 }
@@ -116,7 +122,7 @@ impl Slots {
                 if self.slots[slot].used > self.batch {
                     return None;
                 }
-                // Whatever the kernel makes of it: what was there is not found any more.
+                // The old registration may be gone even if the call fails.
                 self.slots[slot].id = 0;
                 if register(u32::try_from(slot).expect("few slots")).is_err() {
                     self.is_on = false;
@@ -135,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_not_used_for_longest_makes_room() {
+    fn the_least_recently_used_slot_is_evicted() {
         let mut slots = Slots::for_files(|_| Ok(()));
         let put = |slots: &mut Slots, id| {
             slots.begin_batch();
@@ -151,7 +157,7 @@ mod tests {
         assert_eq!(put(&mut slots, 7), (Some(0), false));
         assert_eq!(put(&mut slots, 9), (Some(1), true));
         assert_eq!(put(&mut slots, 8), (Some(0), true));
-        // It has grown.
+        // The buffer has grown.
         slots.begin_batch();
         assert_eq!(
             slots.find(9, 2, |slot| (slot == 1).then_some(()).ok_or_else(|| unreachable!())),
@@ -160,10 +166,10 @@ mod tests {
         assert_eq!(slots.find(9, 2, |_| unreachable!()), Some(1));
     }
 
-    /// The kernel looks at the slots when it is given the batch: the first write would have gone to the third
-    /// file.
+    /// The kernel resolves slots at submission, so reusing a slot would send the first write to the
+    /// third file.
     #[test]
-    fn within_a_batch_a_slot_is_not_used_for_something_else() {
+    fn a_slot_is_not_evicted_within_a_batch() {
         let mut slots = Slots::for_files(|_| Ok(()));
         slots.begin_batch();
         let mut find = |id| slots.find(id, 0, |_| Ok(()));
@@ -173,12 +179,12 @@ mod tests {
     }
 
     #[test]
-    fn where_it_is_refused_or_does_not_pay_it_is_left() {
+    fn registration_is_disabled_after_an_error_or_a_low_hit_rate() {
         let refused = || Err(io::Error::from(io::ErrorKind::OutOfMemory));
         assert_eq!(Slots::for_buffers(|_| refused()).find(1, 1, |_| Ok(())), None);
         let mut slots = Slots::for_buffers(|_| Ok(()));
         assert_eq!(slots.find(1, 1, |_| refused()), None);
-        assert_eq!(slots.find(1, 1, |_| Ok(())), None, "it is not asked again");
+        assert_eq!(slots.find(1, 1, |_| Ok(())), None, "registration stays disabled");
         let mut slots = Slots::for_buffers(|_| Ok(()));
         let mut find = |id| {
             slots.begin_batch();

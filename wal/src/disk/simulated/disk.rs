@@ -1,4 +1,4 @@
-//! The operations of a simulated disk on names: [`Disk`] for [`SimulatedDisk`].
+//! The implementation of [`Disk`] for [`SimulatedDisk`].
 
 use std::io;
 use std::ops::Range;
@@ -13,37 +13,37 @@ use super::file::{SimulatedFile, SimulatedLock};
 use super::image::SECTOR;
 use super::names::FileId;
 use super::queue::SimulatedQueue;
-use super::state::{State, enter, to_u64};
+use super::state::{State, lock_state, to_u64};
 use crate::{Error, Result, canary};
 
-/// How far the disk's clock goes at each event.
+/// The amount by which the simulated clock advances at each event.
 const EVENT_TIME: Duration = Duration::from_micros(40);
 
-/// How many durable writes may be in flight: as on the fastest real sync methods.
+/// The maximum number of durable writes in flight, comparable to the fastest real sync methods.
 pub(super) const DEPTH_MAX: usize = 8;
 
 impl SimulatedDisk {
-    /// Numbers an operation and performs it, unless a fault forbids: then the effect takes place if
-    /// the fault is a crash that caught the operation after it was issued.
+    /// Numbers and performs an operation. If a fault is injected, the operation fails, and it takes
+    /// effect only if the fault is a crash that happens after the operation was issued.
     fn operate<T>(
         &self,
         operation: Operation,
         path: &Path,
         perform: impl FnOnce(&mut State) -> io::Result<T>,
     ) -> Result<T> {
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         let Some(fault) = state.begin(self.generation, operation, path, 0, &[])? else {
             return perform(&mut state).map_err(|error| io_error(operation.name(), path, 0, error));
         };
         if state.is_issued(fault) {
-            // How it went is not told: the caller sees the crash.
+            // The result does not matter, because the caller only sees the crash.
             let _ = perform(&mut state);
         }
         Err(state.fail(fault, operation, path, 0))
     }
 }
 
-/// Opens or creates; the handle is counted.
+/// Opens or creates a file and increments its user count.
 fn open_file(state: &mut State, path: &Path, mode: OpenMode) -> io::Result<(FileId, u64)> {
     let file = match mode {
         OpenMode::Read | OpenMode::Write | OpenMode::Log => state.names.file(path)?,
@@ -62,7 +62,7 @@ fn create_file(state: &mut State, path: &Path) -> io::Result<FileId> {
     created.map(|()| file)
 }
 
-/// Locks; `None` if the lock is held.
+/// Takes a lock, or returns `None` if it is already held.
 fn lock_file(state: &mut State, path: &Path) -> io::Result<Option<(FileId, u64)>> {
     let file = match state.names.file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => create_file(state, path)?,
@@ -72,15 +72,17 @@ fn lock_file(state: &mut State, path: &Path) -> io::Result<Option<(FileId, u64)>
         return Ok(None);
     }
     if !canary::is_on(canary::LATE_WRITES_NOT_AWAITED) {
-        state.land(true);
+        state.apply_orphaned_writes(true);
     }
     state.content(file).users += 1;
     Ok(Some((file, state.generation)))
 }
 
-/// Puts ones in the place of every sector that cannot be read, and says where they begin. On a real disk, whoever looks
-/// at one without having touched it ends the process; here no checksum is right, and the error is another one.
-fn blot_out(bytes: &mut [u8], unreadable_in: impl Fn(Range<usize>) -> Option<usize>) -> Vec<usize> {
+/// Fills every unreadable sector with `0xff` and returns the offsets of those sectors.
+///
+/// On a real disk, accessing such a sector without touching it first kills the process. Here it
+/// causes a checksum mismatch instead, which a test can tell from a read error.
+fn mask_unreadable(bytes: &mut [u8], unreadable_in: impl Fn(Range<usize>) -> Option<usize>) -> Vec<usize> {
     let mut lost = Vec::new();
     let mut from = 0;
     while from < bytes.len()
@@ -97,11 +99,11 @@ fn blot_out(bytes: &mut [u8], unreadable_in: impl Fn(Range<usize>) -> Option<usi
 impl Disk for SimulatedDisk {
     fn create_dir_all(&self, dir: &Path) -> Result<()> {
         let operation = Operation::CreateDirectory;
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         let fault = state.begin(self.generation, operation, dir, 0, &[])?;
         if let Some(fault) = fault {
             if state.is_issued(fault) {
-                // Made, but the syncs that belong to it did not come to pass.
+                // The directories were created, but the crash came before they were synced.
                 let _ = state.names.create_directories(dir, false);
             }
             return Err(state.fail(fault, operation, dir, 0));
@@ -131,8 +133,8 @@ impl Disk for SimulatedDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         self.operate(Operation::Rename, from, |state| {
-            // The new name is part of the event as well as the old one.
-            state.note(&to.to_string_lossy(), 0);
+            // Include the new name in the event hash, as well as the old one.
+            state.record_event(&to.to_string_lossy(), 0);
             let replaced = state.names.file(to).ok();
             state.names.rename(from, to)?;
             replaced.into_iter().for_each(|file| state.collect(file));
@@ -150,14 +152,14 @@ impl Disk for SimulatedDisk {
 
     fn link(&self, from: &Path, to: &Path) -> Result<()> {
         self.operate(Operation::Link, to, |state| {
-            state.note(&from.to_string_lossy(), 0);
+            state.record_event(&from.to_string_lossy(), 0);
             state.names.link(from, to)
         })
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
         let operation = Operation::SyncDirectory;
-        let mut state = enter(&self.state);
+        let mut state = lock_state(&self.state);
         if let Some(fault) = state.begin(self.generation, operation, dir, 0, &[])? {
             return Err(state.fail(fault, operation, dir, 0));
         }
@@ -176,13 +178,13 @@ impl Disk for SimulatedDisk {
             let image = state.content(file).cache();
             let len = image.len().min(usize::try_from(len).unwrap_or(usize::MAX));
             let mut bytes = image.bytes().copy(0..len);
-            let lost = blot_out(&mut bytes, |range| image.unreadable_in(range));
+            let lost = mask_unreadable(&mut bytes, |range| image.unreadable_in(range));
             Ok((file, bytes, lost))
         })?;
         let (state, path) = (Arc::clone(&self.state), path.to_path_buf());
         Ok(Map::with_touch(Arc::new(bytes), move |range| {
-            let touched = enter(&state).touch(file, range.clone());
-            // These are lost to this map, whatever has become of the file since.
+            let touched = lock_state(&state).touch(file, range.clone());
+            // Sectors that were unreadable when the copy was made stay unreadable in this map.
             let lost = lost.iter().find(|at| **at < range.end && range.start < **at + SECTOR);
             let bad = touched.err().into_iter().chain(lost.copied()).min();
             let operation = Operation::Read.name();
@@ -199,18 +201,18 @@ impl Disk for SimulatedDisk {
     }
 
     fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        enter(&self.state)
+        lock_state(&self.state)
             .check_alive(self.generation)
             .map_err(|error| io_error("open queue", Path::new("/"), 0, error))?;
         Ok(Box::new(SimulatedQueue::new(&self.state)))
     }
 
     fn now(&self) -> Duration {
-        EVENT_TIME * enter(&self.state).events
+        EVENT_TIME * lock_state(&self.state).events
     }
 
     fn profile(&self) -> Profile {
-        let alignment = enter(&self.state).alignment;
+        let alignment = lock_state(&self.state).alignment;
         Profile { sync_method: SyncMethod::Simulated, alignment, depth_max: DEPTH_MAX }
     }
 }

@@ -1,4 +1,4 @@
-//! A full disk: at writing, at allocation, late at a sync; and room again.
+//! A full disk during writes, allocations and syncs, and freeing space.
 
 use super::*;
 
@@ -39,7 +39,7 @@ fn a_write_beyond_the_capacity_performs_what_fits() {
 }
 
 #[test]
-fn removing_a_file_makes_room_once_nobody_has_it_open() {
+fn removing_a_file_frees_space_once_it_is_closed() {
     let disk = disk(1, Survival::NOTHING);
     disk.set_capacity(Some(1000));
     let old = durable_file(&disk, "old", &[1; 800]);
@@ -51,11 +51,11 @@ fn removing_a_file_makes_room_once_nobody_has_it_open() {
     new.allocate(300).unwrap();
     assert_eq!(disk.used(), 300);
     new.allocate(100).unwrap();
-    assert_eq!(disk.used(), 100, "shortening gives room back");
+    assert_eq!(disk.used(), 100, "truncation frees space");
 }
 
 #[test]
-fn a_replaced_file_gives_its_room_back() {
+fn a_replaced_file_frees_its_space() {
     let disk = disk(1, Survival::NOTHING);
     disk.set_capacity(Some(1000));
     drop(durable_file(&disk, "current", &[1; 600]));
@@ -68,7 +68,7 @@ fn a_replaced_file_gives_its_room_back() {
 }
 
 #[test]
-fn no_space_once_at_a_chosen_operation() {
+fn a_planned_enospc_affects_one_operation() {
     let disk = disk(1, Survival::NOTHING);
     let file = durable_file(&disk, "a", b"");
     fail_next(&disk, Fault::Enospc);
@@ -84,7 +84,7 @@ fn no_space_once_at_a_chosen_operation() {
 }
 
 #[test]
-fn no_space_late_at_a_sync_loses_what_was_written() {
+fn enospc_during_a_sync_loses_the_written_data() {
     let disk = disk(1, Survival::NOTHING);
     let file = durable_file(&disk, "a", &[1; 512]);
     file.write_at(&[2; 512], 0).unwrap();
@@ -116,7 +116,7 @@ fn a_short_write_performs_a_proper_prefix() {
 }
 
 #[test]
-fn faults_that_an_operation_cannot_meet_are_dropped() {
+fn faults_that_do_not_apply_to_an_operation_are_ignored() {
     let disk = disk(1, Survival::NOTHING);
     let file = durable_file(&disk, "a", b"content");
     for fault in [Fault::Enospc, Fault::ShortWrite] {
