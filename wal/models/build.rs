@@ -1,6 +1,6 @@
 //! The log is compiled for models.
 
 fn main() {
-    println!("cargo::rustc-check-cfg=cfg(models)");
+    println!("cargo::rustc-check-cfg=cfg(models, strandline_portable)");
     println!("cargo::rustc-cfg=models");
 }

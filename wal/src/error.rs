@@ -77,6 +77,12 @@ pub enum Error {
         /// The lock file.
         path: PathBuf,
     },
+    /// An open segment no longer has its path, because the file or a directory above it was
+    /// removed, renamed or replaced. The log stops, because recovery would not find its writes.
+    Vanished {
+        /// The path that the segment should have.
+        path: PathBuf,
+    },
     /// No room for the write: it was refused before anything changed. Appends resume by themselves
     /// when there is room.
     Full {
@@ -174,6 +180,7 @@ impl Error {
                 Error::RemovedFeature { path: path.clone(), feature }
             }
             Error::Locked { path } => Error::Locked { path: path.clone() },
+            Error::Vanished { path } => Error::Vanished { path: path.clone() },
             Error::Full { path } => Error::Full { path: path.clone() },
             Error::Capped { path, size_max, first, last, held } => Error::Capped {
                 path: path.clone(),
@@ -275,6 +282,12 @@ impl fmt::Display for Error {
             Error::Locked { path } => write!(
                 out,
                 "{} is locked: another process uses this directory; stop it or choose another",
+                path.display()
+            ),
+            Error::Vanished { path } => write!(
+                out,
+                "{} was removed, renamed or replaced while in use; put the data directory back or \
+                 restore it from a backup, then restart",
                 path.display()
             ),
             Error::Full { path } => write!(

@@ -63,8 +63,8 @@
 //! An event loop opens the log with [`Options::events`] and drives it by [`Wal::pump`] whenever
 //! [`Wal::completion_fd`] is readable. `examples/futures.rs` runs a thousand writers on one thread.
 //!
-//! A process with many logs opens them on one [`SharedDisk`](disk::SharedDisk): they share a
-//! ring and the thread that prepares segments, fairly.
+//! A process with many logs opens them on one [`SharedDisk`](disk::SharedDisk): they share the
+//! background thread.
 
 pub mod canary;
 pub mod disk;
@@ -85,7 +85,7 @@ pub use error::{Error, Result};
 pub use format::segment::{SegmentHeader, SegmentId};
 pub use format::{frame, parts, record};
 pub use maintenance::preallocation::Space;
-pub use maintenance::worker::BackgroundWorker;
+use maintenance::worker::BackgroundWorker;
 pub use options::Options;
 pub use read::reader::{Reader, Records};
 pub use recovery::{Recovery, Tail};

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use strandline_wal::disk::{RealDisk, VERDICT_FILE};
+use strandline_wal::disk::{RealDisk};
 use strandline_wal::{Lsn, Options, Wal};
 
 /// Names the directory of the full disk, to the process that is to open it.
@@ -61,7 +61,6 @@ fn fill_and_open(room: &Path) {
         wal.wait(lsn).unwrap();
         wal.close().unwrap();
     }
-    fs::remove_file(second.join(VERDICT_FILE)).unwrap();
     let mut filler = fs::File::create(room.join("filler")).unwrap();
     for dir in [&first, &second, &second] {
         // Once more each time: what a closed log gave back is room for a verdict.
@@ -72,6 +71,4 @@ fn fill_and_open(room: &Path) {
         assert_eq!(records.iter().next().unwrap().unwrap().1.payload, b"kept");
         wal.close().unwrap();
     }
-    let kept = fs::read(second.join(VERDICT_FILE)).unwrap_or_default();
-    assert!(kept.len() < 4096, "there was room for it");
 }

@@ -15,7 +15,7 @@ use strandline_wal::Error;
 use strandline_wal::disk::probe::PREFERENCE_ORDER;
 use strandline_wal::disk::{
     ALIGNMENT_MAX, Buffer, Disk, DurableWrite, File, OpenMode, RealDisk, Submitted, SyncMethod,
-    VERDICT_FILE, Verdict, WriteQueue, probe, replace_file,
+    ProbeResult, WriteQueue, probe, replace_file,
 };
 
 /// Calls `test` with a disk on every sync method that works, and an empty directory for it.
@@ -461,8 +461,7 @@ fn a_disk_that_is_not_told_its_sync_method_finds_one_and_says_why() {
         let disk = RealDisk::open(&dir, None).unwrap();
         eprintln!("{}: {} because {}", place.display(), disk.profile().sync_method, disk.why());
         assert!(!disk.why().is_empty());
-        assert_eq!(disk.list(&dir).unwrap(), [VERDICT_FILE], "the trials left a file");
-        std::fs::remove_file(dir.join(VERDICT_FILE)).unwrap();
+        assert!(disk.list(&dir).unwrap().is_empty(), "the trials left a file");
         let report = probe(&dir).unwrap();
         eprintln!("{report}");
         assert_eq!(
@@ -471,7 +470,7 @@ fn a_disk_that_is_not_told_its_sync_method_finds_one_and_says_why() {
         );
         let chosen =
             report.sync_methods.iter().find(|one| one.sync_method == report.chosen).unwrap();
-        assert!(matches!(chosen.verdict, Verdict::Works(_)));
+        assert!(matches!(chosen.result, ProbeResult::Works(_)));
         assert!(disk.list(&dir).unwrap().is_empty(), "the probe left a file");
     }
 }

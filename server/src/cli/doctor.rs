@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use clap::Args;
 use rustix::process::{Resource, getrlimit};
 use serde_json::{Value, json};
-use strandline_wal::disk::{ProbeReport, SyncMethod, Verdict, probe};
+use strandline_wal::disk::{ProbeReport, SyncMethod, ProbeResult, probe};
 
 use super::error::{self, Error, Result};
 
@@ -148,7 +148,7 @@ impl Report {
     fn advice_on_speed(&self) -> Option<String> {
         let chosen =
             self.disk.sync_methods.iter().find(|one| one.sync_method == self.disk.chosen)?;
-        let Verdict::Works(timing) = &chosen.verdict else { return None };
+        let ProbeResult::Works(timing) = &chosen.result else { return None };
         if timing.median_micros > MEDIAN_MICROS_MAX {
             return Some(format!(
                 "a durable write takes {} us, which is slow: use pipelining or more connections to share \
@@ -199,18 +199,18 @@ impl Report {
         let sync_methods: Vec<Value> = disk
             .sync_methods
             .iter()
-            .map(|one| match &one.verdict {
-                Verdict::Works(timing) => json!({
+            .map(|one| match &one.result {
+                ProbeResult::Works(timing) => json!({
                     "sync_method": one.sync_method.name(),
                     "works": true,
                     "median_us": timing.median_micros,
                     "p99_us": timing.p99_micros,
                     "writes_per_s": timing.per_second,
                 }),
-                Verdict::Refused { reason } => {
+                ProbeResult::Refused { reason } => {
                     json!({"sync_method": one.sync_method.name(), "works": false, "reason": reason})
                 }
-                Verdict::NotTried { reason } => {
+                ProbeResult::NotTried { reason } => {
                     json!({"sync_method": one.sync_method.name(), "works": null, "reason": reason})
                 }
             })

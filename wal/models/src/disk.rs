@@ -22,7 +22,6 @@ use strandline_wal::disk::{
 use strandline_wal::frame::{GROUP_HEADER_LEN, GroupHeader};
 use strandline_wal::{Error, Lsn, Result, SegmentHeader, record};
 
-use crate::queue::ModelQueue;
 
 /// Who ends the writes, and in which order.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -41,8 +40,6 @@ pub struct ModelDisk {
     state: Arc<Mutex<State>>,
     order: Order,
     depth_max: usize,
-    /// What its queue is, if not the disk itself.
-    queue: Option<ModelQueue>,
 }
 
 #[derive(Debug, Default)]
@@ -79,12 +76,7 @@ impl Lock for Unlocked {}
 
 impl ModelDisk {
     pub fn new(order: Order, depth_max: usize) -> Self {
-        Self { state: Arc::default(), order, depth_max, queue: None }
-    }
-
-    /// One of which nothing is used but its queue.
-    pub fn of_queue(queue: ModelQueue) -> Self {
-        Self { queue: Some(queue), ..Self::new(Order::Caller, 1) }
+        Self { state: Arc::default(), order, depth_max }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -294,10 +286,7 @@ impl Disk for ModelDisk {
     }
 
     fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        match &self.queue {
-            Some(queue) => Ok(Box::new(queue.clone())),
-            None => Ok(Box::new(self.clone())),
-        }
+        Ok(Box::new(self.clone()))
     }
 
     fn profile(&self) -> Profile {

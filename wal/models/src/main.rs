@@ -13,11 +13,8 @@
 //! | reaping | writes that end behind the backs of those who submitted them, in any order; threads that only lead, and who was told to and comes too late | 35, 36 |
 //! | prefix | writes that end the newest first, and fail | 39, 19 |
 //! | closing | a thread that closes the log while others commit: nothing is in flight when the directory is free | |
-//! | sharing | lanes of the queue that logs share, see [`sharing`] | 40, 41 |
 
 mod disk;
-mod queue;
-mod sharing;
 
 use std::ops::Range;
 use std::path::Path;
@@ -59,8 +56,7 @@ trait Checked {
 }
 
 fn models() -> Vec<&'static dyn Checked> {
-    let logs = MODELS.iter().map(|model| model as &dyn Checked);
-    logs.chain(sharing::MODELS.iter().map(|model| model as &dyn Checked)).collect()
+    MODELS.iter().map(|model| model as &dyn Checked).collect()
 }
 
 const NONE: &[Range<usize>] = &[0..0];

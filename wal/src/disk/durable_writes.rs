@@ -44,7 +44,7 @@ pub(crate) fn write_all(
             first_failed = Some((id, result));
         }
     };
-    let submitted = match queue.places_max() {
+    let submitted = match queue.concurrency() {
         None => parallel_map(&writes, depth, |write| queue.submit(write.clone())),
         Some(_) => queue.submit_all(writes),
     };

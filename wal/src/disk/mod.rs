@@ -1,39 +1,39 @@
-//! The seam between Strandline and a disk.
+//! The interface between Strandline and a disk.
 //!
-//! All file access of every crate goes through [`Disk`], [`File`] and [`WriteQueue`]. Two families
-//! implement them: the real disk ([`real`], one sync method for each way of making a
-//! write durable) and the [simulated] disk, which tears, loses and refuses.
+//! Every crate accesses files through [`Disk`], [`File`] and [`WriteQueue`]. There are two
+//! implementations: the [real] disk, which offers several [`SyncMethod`]s, and the [simulated]
+//! disk, which injects crashes and I/O errors. This module does not depend on the log.
 //!
-//! What an operation means in a crash:
+//! # Crash semantics
 //!
-//! | operation | after it returned `Ok`, a power cut ... |
+//! | Operation | After it has returned `Ok`, a power cut ... |
 //! |---|---|
 //! | [`File::write_at`] | keeps any subset of its 512-byte sectors |
-//! | [`File::sync`] | keeps every earlier write to this file, and its length |
-//! | a [`DurableWrite`] that completed | keeps all of it |
-//! | [`Disk::open`] with a creating mode, [`Disk::rename`], [`Disk::remove`], [`Disk::link`] | may undo it, each one by itself |
-//! | [`Disk::sync_dir`] | keeps every earlier change of names in that directory |
+//! | [`File::sync`] | keeps the file's length and every earlier write to it |
+//! | a completed [`DurableWrite`] | keeps all of it |
+//! | creating a file, [`Disk::rename`], [`Disk::remove`], [`Disk::link`] | may undo it, independently of other changes |
+//! | [`Disk::sync_dir`] | keeps every earlier change to that directory |
 //!
-//! After an *error* of a write or a sync nothing is known of the bytes it covered: the file may hold
-//! the old content, the new, or a mixture, and a later sync that succeeds says nothing about them.
-//! Never retry a sync and believe it.
+//! After a write or a sync *fails*, the affected range may hold the old bytes, the new bytes or a
+//! mixture. A later successful sync says nothing about that range, so never retry a failed sync.
 //!
-//! [`WriteQueue::submit`] either performs the write in the calling thread
-//! ([`Submitted::Done`]) or starts it ([`Submitted::Queued`]); the caller then fetches it with
-//! [`WriteQueue::complete`], which waits, or [`WriteQueue::poll`], which does not. Several threads may
-//! submit at once.
+//! # Durable writes
 //!
-//! **Event loops** want neither to perform writes nor to wait for them. [`Disk::event_queue`] gives
-//! them a queue all of whose writes are [`Submitted::Queued`], and whose
-//! [`completion_fd`](WriteQueue::completion_fd) becomes readable when something has ended:
+//! [`WriteQueue::submit`] either performs a write in the calling thread ([`Submitted::Done`]) or
+//! starts it ([`Submitted::Queued`]). The result of a queued write is returned by
+//! [`WriteQueue::complete`], which blocks, or by [`WriteQueue::poll`], which does not. Several
+//! threads may submit concurrently.
+//!
+//! An event loop must not block. [`Disk::event_queue`] returns a queue that performs writes in the
+//! background, and whose [`completion_fd`](WriteQueue::completion_fd) becomes readable when a write
+//! completes:
 //!
 //! ```text
-//! loop { turn of the sessions; Wal::pump: poll, then submit_all what is due; epoll_wait(completion_fd, ...) }
+//! loop { serve connections; Wal::pump (poll, then submit_all); epoll_wait(completion_fd, ...) }
 //! ```
 //!
-//! On io_uring the kernel itself signals the descriptor and no thread is involved. On the other real
-//! sync methods a few writer threads, asleep until told, make blocking writes and signal. On `pwritev2`, unless
-//! it was asked for by name, a small write that is alone goes to a ring.
+//! With io_uring, the kernel signals the descriptor. With the other sync methods, a few writer
+//! threads perform blocking writes and signal it.
 
 use std::any::Any;
 use std::fmt;
@@ -43,130 +43,135 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use crate::{BackgroundWorker, Result};
+use crate::Result;
 
 mod atomic_file;
 mod buffer;
 mod durable_writes;
 mod map;
 mod parallel;
+mod platform;
 pub mod probe;
 pub mod real;
-mod remembered;
 mod retry;
-pub mod shared;
-mod shared_queue;
+mod shared;
 pub mod simulated;
 mod sync_method;
-mod verdicts;
 
 pub use atomic_file::replace_file;
 pub use buffer::Buffer;
 pub(crate) use durable_writes::{write_all, write_now};
 pub use map::Map;
 pub(crate) use parallel::parallel_map;
-pub use probe::{ProbeReport, SyncMethodReport, Verdict, probe};
+pub use probe::{ProbeReport, SyncMethodReport, ProbeResult, probe};
 pub use real::RealDisk;
-pub use remembered::VERDICT_FILE;
-pub(crate) use remembered::inspect_verdict;
 pub use retry::twice;
-pub use shared::SharedDisk;
+pub use shared::{SharedDisk, WorkerSlot};
 pub use simulated::SimulatedDisk;
-pub use sync_method::writer_threads::WriterThreads;
+pub use sync_method::WriterThreads;
 
-/// How a file is opened.
+/// The mode in which a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
-    /// An existing file, for reading only.
+    /// Opens an existing file for reading.
     Read,
-    /// An existing file, for reading and for buffered writing.
+    /// Opens an existing file for reading and buffered writing.
     Write,
-    /// A new file, for reading and buffered writing. Fails with `AlreadyExists`.
+    /// Creates a file for reading and buffered writing. Fails with `AlreadyExists` if it exists.
     Create,
-    /// An existing file for the durable writes of a [`WriteQueue`]: opened with `O_DIRECT` on sync methods
-    /// that use it, so that offsets, lengths and memory of its writes are multiples of
-    /// [`Profile::alignment`]. Reads of it are unaligned as usual.
+    /// Opens an existing file for the durable writes of a [`WriteQueue`], with `O_DIRECT` if the
+    /// sync method uses it. Writes must be aligned to [`Profile::alignment`]; reads need not be.
+    ///
+    /// The file must keep its path while it receives durable writes. The real disk checks this
+    /// periodically, and fails them with [`Error::Vanished`](crate::Error::Vanished) if it does
+    /// not.
     Log,
-    /// A new file, otherwise like [`OpenMode::Log`]. Fails with `AlreadyExists`.
+    /// Creates a file for durable writes, with the alignment rules of [`OpenMode::Log`]. Fails with
+    /// `AlreadyExists` if it exists.
     CreateLog,
 }
 
-/// The name space of a disk: directories and files.
+/// A file system: directories, files and write queues.
 pub trait Disk: Send + Sync + fmt::Debug {
-    /// Creates a directory and its missing parents, durably: every created name is synced.
+    /// Creates a directory and its missing parents, and syncs each new directory entry.
     fn create_dir_all(&self, dir: &Path) -> Result<()>;
-    /// The names in a directory, sorted.
+    /// Returns the names in a directory, sorted.
     fn list(&self, dir: &Path) -> Result<Vec<String>>;
     /// Opens or creates a file.
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>>;
-    /// Whether a file or directory of this name exists.
+    /// Returns whether a file or directory exists at `path`.
     fn exists(&self, path: &Path) -> Result<bool>;
-    /// Replaces `to` by `from`, atomically.
+    /// Renames `from` to `to`, atomically replacing any file there.
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;
-    /// Removes a file's name.
+    /// Unlinks a file.
     fn remove(&self, path: &Path) -> Result<()>;
-    /// Makes a second name for a file.
+    /// Creates a hard link `to` for the file `from`.
     fn link(&self, from: &Path, to: &Path) -> Result<()>;
-    /// Makes earlier changes of the names in `dir` durable.
+    /// Makes earlier changes to the entries of `dir` durable.
     fn sync_dir(&self, dir: &Path) -> Result<()>;
-    /// The content of a sealed file, which nobody writes or truncates any more. What cannot be read of
-    /// it is met when it is [touched](Map::touch).
+    /// Maps a file into memory. The file must never be written or truncated again. Read errors are
+    /// reported by [`Map::touch`].
     fn map(&self, path: &Path) -> Result<Map> {
         self.map_front(path, u64::MAX)
     }
-    /// The first `len` bytes of a file, or all if there are fewer. Nobody truncates the file or writes
-    /// to these bytes any more.
+    /// Maps the first `len` bytes of a file, or the whole file if it is shorter. The file must
+    /// never be truncated, and the mapped bytes must never be written again.
     fn map_front(&self, path: &Path, len: u64) -> Result<Map>;
-    /// Takes the exclusive lock file `path` until the guard is dropped. Nobody else writes to the files beside it then: no
-    /// write is under way there any more that a process began which has ended.
-    /// Fails with [`Error::Locked`](crate::Error::Locked) while another process or guard holds it.
+    /// Locks the file `path` exclusively until the guard is dropped, creating it if necessary.
+    ///
+    /// Before returning, this waits for any writes that a killed process still has in flight to
+    /// other files in the same directory. Fails with [`Error::Locked`](crate::Error::Locked) if
+    /// another process or guard holds the lock.
     fn lock(&self, path: &Path) -> Result<Box<dyn Lock>>;
-    /// A queue for the durable writes of one log.
+    /// Creates a queue for the durable writes of one log.
     fn write_queue(&self) -> Result<Box<dyn WriteQueue>>;
-    /// A queue that never performs a write in the calling thread and tells an event loop of what has
-    /// ended, by its [`completion_fd`](WriteQueue::completion_fd). The default, for disks whose
-    /// queues are stepped by hand, is [`write_queue`](Disk::write_queue).
+    /// Creates a queue for an event loop. It performs writes in the background and signals
+    /// completions through [`completion_fd`](WriteQueue::completion_fd).
+    ///
+    /// The default is [`write_queue`](Disk::write_queue), which suits the simulated disk.
     fn event_queue(&self) -> Result<Box<dyn WriteQueue>> {
         self.write_queue()
     }
-    /// Who does the background work of the logs that are opened here; `None` if each has a thread of its own.
-    fn background_worker(&self) -> Option<Arc<BackgroundWorker>> {
+    /// Returns the slot for a background worker that all logs on this disk share, or `None` if each
+    /// log starts its own.
+    fn background_worker(&self) -> Option<&WorkerSlot> {
         None
     }
-    /// What this disk needs and bears.
+    /// Returns the sync method, alignment and queue depth of this disk.
     fn profile(&self) -> Profile;
-    /// How many threads may gain from reading at once: one where the order of reads is to be the same each time.
+    /// Returns the number of threads worth using for parallel reads. It is 1 on a disk where the
+    /// order of reads must be deterministic.
     fn readers_max(&self) -> usize {
         1
     }
-    /// A clock that never goes back, from any start. It decides about speed, never about correctness:
-    /// when groups go, and what is reported.
+    /// Returns the time on a monotonic clock with an arbitrary origin. It is used for batching
+    /// decisions and statistics, never for correctness.
     fn now(&self) -> Duration {
         static START: OnceLock<Instant> = OnceLock::new();
         START.get_or_init(Instant::now).elapsed()
     }
 }
 
-/// One open file. `Any` lets a [`WriteQueue`] recognise the files of its own disk.
+/// An open file. The `Any` bound lets a [`WriteQueue`] downcast to its disk's file type.
 pub trait File: Any + Send + Sync + fmt::Debug {
-    /// Fills as much of `into` as the file holds from `offset` on; returns the count of bytes read,
-    /// which is less than asked for only at the end of the file.
+    /// Reads into `into` from `offset` and returns the number of bytes read. The count is short
+    /// only at the end of the file.
     fn read_at(&self, into: &mut [u8], offset: u64) -> Result<usize>;
-    /// Writes all of `bytes`, not durably.
+    /// Writes all of `bytes` at `offset`, without making them durable.
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()>;
-    /// Makes all earlier writes to this file durable, its length included.
+    /// Makes the file's length and all earlier writes to it durable.
     fn sync(&self) -> Result<()>;
-    /// The length in bytes.
+    /// Returns the length in bytes.
     fn len(&self) -> Result<u64>;
-    /// Reserves blocks for `len` bytes and sets the length. The content is zeros or unspecified.
-    /// A full disk is met here, or later.
+    /// Sets the length to `len` bytes and reserves the blocks if the file system can. The new
+    /// contents are unspecified. A full disk may be reported here or by a later write.
     fn allocate(&self, len: u64) -> Result<()>;
-    /// Whether anybody in this process has it [mapped](Disk::map_front), for whatever reason, and would see what is
-    /// written to it now. Never where maps are copies.
+    /// Returns whether this process has the file [mapped](Disk::map_front), so that a write would
+    /// change mapped bytes. Always false on a disk whose maps are copies.
     fn is_mapped(&self) -> bool {
         false
     }
-    /// Whether the file has no bytes.
+    /// Returns whether the length is zero.
     fn is_empty(&self) -> Result<bool> {
         Ok(self.len()? == 0)
     }
@@ -175,90 +180,94 @@ pub trait File: Any + Send + Sync + fmt::Debug {
 /// A write that is durable when it completes.
 #[derive(Clone, Debug)]
 pub struct DurableWrite {
-    /// Names the write in its [`Completion`]; unique among those in flight in one queue.
+    /// Identifies the write in its [`Completion`]. It must be unique among the writes in flight in
+    /// one queue.
     pub id: u64,
     /// The file, opened with [`OpenMode::Log`] or [`OpenMode::CreateLog`].
     pub file: Arc<dyn File>,
-    /// Where; a multiple of [`Profile::alignment`].
+    /// The file offset, a multiple of [`Profile::alignment`].
     pub offset: u64,
-    /// What; its length is a multiple of [`Profile::alignment`].
+    /// The data. Its length is a multiple of [`Profile::alignment`].
     pub bytes: Arc<Buffer>,
 }
 
-/// What became of a submission.
+/// The outcome of submitting a write.
 #[derive(Debug)]
 pub enum Submitted {
-    /// The write was performed in the calling thread; this is its outcome.
+    /// The write finished in the calling thread with this result.
     Done(Result<()>),
-    /// The write is under way; [`WriteQueue::complete`] will return it.
+    /// The write is in flight. [`WriteQueue::complete`] will return its result.
     Queued,
 }
 
-/// A write that has ended.
+/// The result of a queued write.
 #[derive(Debug)]
 pub struct Completion {
-    /// [`DurableWrite::id`].
+    /// The [`DurableWrite::id`] of the write.
     pub id: u64,
-    /// Whether the bytes are durable.
+    /// `Ok` if the bytes are durable.
     pub result: Result<()>,
 }
 
-/// The durable writes of one log: submission and completion.
+/// Submits the durable writes of one log and reports their completion.
 pub trait WriteQueue: Send + Sync + fmt::Debug {
     /// Starts or performs a durable write.
     fn submit(&self, write: DurableWrite) -> Submitted;
-    /// As [`submit`](WriteQueue::submit) for several writes, with one system call where the sync method can;
-    /// the outcomes are in the order of the writes.
+    /// Submits several writes, with one system call if the sync method allows it. The outcomes are
+    /// in the same order as the writes.
     fn submit_all(&self, writes: Vec<DurableWrite>) -> Vec<Submitted> {
         writes.into_iter().map(|write| self.submit(write)).collect()
     }
-    /// Waits until at least one queued write has ended and returns those that have. Returns an
-    /// empty list at once if none is queued. One thread at a time may wait here.
+    /// Blocks until at least one queued write has completed, and returns all completions. Returns
+    /// an empty list immediately if no write is queued. Only one thread may wait at a time.
     fn complete(&self) -> Vec<Completion>;
-    /// As [`complete`](WriteQueue::complete), without waiting. The default is for queues that perform
+    /// Returns the available completions without blocking. The default suits queues that perform
     /// every write in the calling thread.
     fn poll(&self) -> Vec<Completion> {
         Vec::new()
     }
-    /// How many writes it has under way at once; those beyond wait inside, or are performed in the calling
-    /// thread. `None` if each write is performed in the thread that submits it: there is no queue to
-    /// [share](SharedDisk) then.
-    fn places_max(&self) -> Option<usize> {
+    /// Returns how many writes the queue can run concurrently, or `None` if it performs every write
+    /// in the calling thread. Further writes wait in the queue or run in the calling thread.
+    fn concurrency(&self) -> Option<usize> {
         None
     }
-    /// A descriptor that is readable when something may have ended that was not fetched;
-    /// [`poll`](WriteQueue::poll) makes it unreadable again. It may be readable once too often, never
-    /// too seldom. Good for `epoll` with either trigger. `None` on queues made without it: see
-    /// [`Disk::event_queue`].
+    /// Returns a descriptor that becomes readable when a completion is available, or `None` unless
+    /// the queue came from [`Disk::event_queue`].
+    ///
+    /// [`poll`](WriteQueue::poll) resets the descriptor. It may be readable spuriously, but never
+    /// misses a completion. It works with both level- and edge-triggered `epoll`.
     fn completion_fd(&self) -> Option<BorrowedFd<'_>> {
         None
     }
-    /// Makes that descriptor readable, as if a write had ended.
-    fn ring(&self) {}
+    /// Makes the [`completion_fd`](WriteQueue::completion_fd) readable, to wake the event loop.
+    fn notify(&self) {}
 }
 
-/// A held lock file; dropping it releases the lock.
+/// The guard of a lock file. Dropping it releases the lock.
 pub trait Lock: Send + Sync + fmt::Debug {}
 
-/// One way of making a write durable. See `docs/reference/durability.md` for the ladder.
+/// A way of making a write durable, like PostgreSQL's `wal_sync_method`.
+///
+/// All methods produce the same files. Systems other than Linux support only
+/// [`PortableFsync`](SyncMethod::PortableFsync). See `docs/reference/durability.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SyncMethod {
-    /// io_uring, `WriteFixed` or `Write` with `RWF_DSYNC`, `O_DIRECT`.
+    /// An io_uring write with `RWF_DSYNC` to an `O_DIRECT` file.
     IoUring,
-    /// `pwritev2(RWF_DSYNC)` with `O_DIRECT`, from several threads.
+    /// `pwritev2` with `RWF_DSYNC` to an `O_DIRECT` file, from several threads.
     Pwritev2,
-    /// `O_DIRECT` write, then `fdatasync`.
+    /// An `O_DIRECT` write followed by `fdatasync`.
     DirectFdatasync,
-    /// Buffered write, then `fdatasync`.
+    /// A buffered write followed by `fdatasync`.
     BufferedFdatasync,
-    /// Buffered write, then `fsync`.
+    /// A buffered write followed by `fsync`, or by `F_FULLFSYNC` on Apple systems.
     PortableFsync,
-    /// The simulated disk.
+    /// The method reported by the simulated disk.
     Simulated,
 }
 
 impl SyncMethod {
-    /// The name used by `--wal-sync-method`, by `doctor` and in reports.
+    /// Returns the name used by `--wal-sync-method`, `doctor` and `INFO`.
     pub fn name(self) -> &'static str {
         match self {
             SyncMethod::IoUring => "io_uring",
@@ -270,12 +279,12 @@ impl SyncMethod {
         }
     }
 
-    /// Whether its writes bypass the page cache, with `O_DIRECT`.
+    /// Returns whether writes bypass the page cache with `O_DIRECT`.
     fn is_direct(self) -> bool {
         matches!(self, SyncMethod::IoUring | SyncMethod::Pwritev2 | SyncMethod::DirectFdatasync)
     }
 
-    /// Whether it marks writes as durable, and syncs nothing.
+    /// Returns whether the method relies on the `RWF_DSYNC` flag instead of a separate sync.
     fn relies_on_marks(self) -> bool {
         matches!(self, SyncMethod::IoUring | SyncMethod::Pwritev2)
     }
@@ -287,24 +296,24 @@ impl fmt::Display for SyncMethod {
     }
 }
 
-/// What a disk needs and bears.
+/// The requirements and limits of a disk's durable writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Profile {
     /// How durable writes are made.
     pub sync_method: SyncMethod,
-    /// Offsets, lengths and memory of durable writes are multiples of this many bytes; a power of
-    /// two, at most [`ALIGNMENT_MAX`].
+    /// The alignment in bytes of the offset, length and memory of a durable write. It is a power of
+    /// two no larger than [`ALIGNMENT_MAX`].
     pub alignment: usize,
-    /// How many durable writes of one log may be in flight. 1 on sync methods whose sync covers the whole
-    /// file: there the error of one write could be reported to another one's sync.
+    /// The maximum number of durable writes that one log may have in flight. It is 1 for methods
+    /// that sync the whole file, because one write's sync could consume another write's error.
     pub depth_max: usize,
 }
 
-/// The largest alignment that a disk may ask for, and the size of a log block: durable writes are
-/// laid out in blocks of this size, so that no durable byte is ever written again by a later group.
+/// The largest alignment that a disk may require, which is also the size of a log block. Every
+/// group starts on a new block, so a later write never touches bytes that are already durable.
 pub const ALIGNMENT_MAX: usize = 4096;
 
-/// Turns an `io::Error` into ours, naming what was done to which file.
+/// Wraps an `io::Error` with the operation, path and offset that failed.
 pub(crate) fn io_error(
     operation: &'static str,
     path: &Path,

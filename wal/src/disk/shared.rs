@@ -1,33 +1,20 @@
-//! A disk on which many logs of one process lie: they share one queue for their durable writes
-//! and one thread that prepares segments.
-//!
-//! A log opened on a disk by itself has a ring of its own, and a disk that is given to hundreds of logs has
-//! hundreds of rings that know nothing of each other. On a [`SharedDisk`] all logs have
-//! lanes of one queue: as many writes are under way as the disk bears and no more,
-//! those of several logs leave together, and no log starves another one. Everything else goes straight to the
-//! disk inside.
-//!
-//! One [`BackgroundWorker`] makes the spare segments of all of them, writes footers and marks idle tails, one log
-//! after the other.
-//!
-//! Logs for event loops and logs for threads that wait complete differently: where a process has both, there
-//! are two queues. The queue ends with its last log and is made anew with the next.
-//!
-//! Not shared is what is no queue: on sync methods that write in the calling thread the threads that wait are the
-//! queue, and the kernel is fair between them. And where the sync of one write covers a whole file, so that
-//! one write at a time is all that a queue bears, each log keeps its own: its file is another one.
-//!
-//! A shared disk belongs to one process: after a simulated crash the next one makes its own.
+//! A wrapper that lets all logs on a disk share one background thread.
 
+use std::any::Any;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::shared_queue::SharedQueue;
 use super::{Disk, File, Lock, Map, OpenMode, Profile, WriteQueue};
-use crate::{BackgroundWorker, Result};
+use crate::Result;
 
-/// See the [module](self)'s documentation. A cheap handle: clones share as well.
+/// A disk whose logs share one background thread. Clones share the same thread.
+///
+/// Each log normally starts its own thread to preallocate segments and write footers. In a process
+/// with many logs, open them all on one `SharedDisk`, and a single thread serves them in turn.
+/// Each log still has its own write queue, and all I/O goes straight to the wrapped disk.
+///
+/// A shared disk belongs to one process, so create a new one after a simulated crash.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -43,7 +30,7 @@ use crate::{BackgroundWorker, Result};
 ///     logs.push(wal);
 /// }
 /// for wal in &logs {
-///     let lsn = wal.append(b"of one group")?;
+///     let lsn = wal.append(b"a record")?;
 ///     wal.wait(lsn)?;
 /// }
 /// for wal in &logs {
@@ -55,44 +42,26 @@ use crate::{BackgroundWorker, Result};
 #[derive(Clone, Debug)]
 pub struct SharedDisk {
     inner: Arc<dyn Disk>,
-    queues: Arc<Queues>,
-    background_worker: Arc<BackgroundWorker>,
-}
-
-/// The queues that logs have joined.
-#[derive(Debug, Default)]
-struct Queues {
-    /// Of logs whose threads wait.
-    waiting: Mutex<Weak<SharedQueue>>,
-    /// Of logs that are driven by event loops.
-    events: Mutex<Weak<SharedQueue>>,
+    worker: Arc<WorkerSlot>,
 }
 
 impl SharedDisk {
-    /// Lets the logs that are opened on it share `inner`.
+    /// Wraps `inner`.
     pub fn new(inner: Arc<dyn Disk>) -> SharedDisk {
-        SharedDisk { inner, queues: Arc::default(), background_worker: Arc::default() }
+        SharedDisk { inner, worker: Arc::default() }
     }
 }
 
-/// A lane of the queue in `place`, which is made of what `make` gives if there is none.
-fn join(
-    place: &Mutex<Weak<SharedQueue>>,
-    make: impl FnOnce() -> Result<Box<dyn WriteQueue>>,
-) -> Result<Box<dyn WriteQueue>> {
-    // Replaced as a whole.
-    let mut place = place.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(queue) = place.upgrade() {
-        return Ok(Box::new(queue.join()?));
-    }
-    let inner = make()?;
-    match inner.places_max() {
-        Some(places_max) if places_max > 1 => {
-            let queue = Arc::new(SharedQueue::new(inner, places_max));
-            *place = Arc::downgrade(&queue);
-            Ok(Box::new(queue.join()?))
-        }
-        _ => Ok(inner),
+/// Holds the background worker of a [`SharedDisk`]. The first log that is opened creates the
+/// worker, whose type is erased so that the disk layer does not depend on the log.
+#[derive(Debug, Default)]
+pub struct WorkerSlot(OnceLock<Arc<dyn Any + Send + Sync>>);
+
+impl WorkerSlot {
+    /// Returns the worker, creating it on the first call.
+    pub(crate) fn get<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
+        let worker = Arc::clone(self.0.get_or_init(|| Arc::new(T::default())));
+        worker.downcast().expect("all logs use the same type of worker")
     }
 }
 
@@ -142,15 +111,15 @@ impl Disk for SharedDisk {
     }
 
     fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        join(&self.queues.waiting, || self.inner.write_queue())
+        self.inner.write_queue()
     }
 
     fn event_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        join(&self.queues.events, || self.inner.event_queue())
+        self.inner.event_queue()
     }
 
-    fn background_worker(&self) -> Option<Arc<BackgroundWorker>> {
-        Some(self.background_worker.clone())
+    fn background_worker(&self) -> Option<&WorkerSlot> {
+        Some(&self.worker)
     }
 
     fn profile(&self) -> Profile {

@@ -122,7 +122,7 @@ impl Shared {
         // With nothing in flight it hears of nothing else. What fails is tried again, and a full disk is told when it asks.
         let tells = made.as_ref().map_or_else(Error::is_full, |_| true);
         if tells && std::mem::take(&mut self.lock().loop_waits) {
-            self.queue.ring();
+            self.queue.notify();
         }
         made
     }

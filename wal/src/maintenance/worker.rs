@@ -24,7 +24,7 @@ const IDLE: Duration = Duration::from_millis(20);
 /// One thread that does the background work of logs, in turn. It runs while there is a log: see
 /// [`Disk::background_worker`](crate::disk::Disk::background_worker).
 #[derive(Default)]
-pub struct BackgroundWorker {
+pub(crate) struct BackgroundWorker {
     state: Mutex<State>,
 }
 

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use crate::Result;
-use crate::disk::{Disk, OpenMode, VERDICT_FILE, inspect_verdict};
+use crate::disk::{Disk, OpenMode};
 use crate::format::footer::Footer;
 use crate::format::frame::{
     BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, u32_at, u64_at,
@@ -21,9 +21,6 @@ use crate::recovery::window::Window;
 ///
 /// If the file cannot be opened or read at all.
 pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
-    if path.ends_with(VERDICT_FILE) {
-        return inspect_verdict(disk, path);
-    }
     let file = disk.open(path, OpenMode::Read)?;
     let len = file.len()?;
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();

@@ -77,7 +77,7 @@ impl Shared {
         drop(state);
         match heir {
             Some(heir) => heir.wake(Reason::Lead),
-            None if has_loop && is_left => self.queue.ring(),
+            None if has_loop && is_left => self.queue.notify(),
             None => {}
         }
     }

@@ -89,7 +89,7 @@ impl WriteQueue for InlineQueue {
     fn complete(&self) -> Vec<Completion> {
         Vec::new()
     }
-    fn ring(&self) {
+    fn notify(&self) {
         self.turn.rings.fetch_add(1, Ordering::SeqCst);
     }
 }

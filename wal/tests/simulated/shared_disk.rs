@@ -9,13 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Barrier};
 
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk};
-use strandline_wal::disk::{
-    Buffer, Disk, DurableWrite, File, OpenMode, SharedDisk, Submitted, WriteQueue,
-};
+use strandline_wal::disk::SharedDisk;
 use strandline_wal::{Error, Lsn, Options, Wal};
 
-/// How many writes the simulated disk bears at once.
-const PLACES: usize = 8;
 
 fn options() -> Options {
     Options {
@@ -33,103 +29,6 @@ fn dir(log: usize) -> PathBuf {
 /// A shared disk in the running process of `disk`.
 fn shared(disk: &SimulatedDisk) -> Arc<SharedDisk> {
     Arc::new(SharedDisk::new(disk.mount()))
-}
-
-fn file(disk: &dyn Disk, name: &str) -> Arc<dyn File> {
-    disk.open(Path::new(name), OpenMode::CreateLog).unwrap()
-}
-
-fn write(file: &Arc<dyn File>, id: u64) -> DurableWrite {
-    let mut bytes = Buffer::with_capacity(4096);
-    bytes.extend(&[u8::try_from(id).unwrap(); 4096]);
-    DurableWrite { id, file: file.clone(), offset: id * 4096, bytes: bytes.into() }
-}
-
-fn submit(queue: &dyn WriteQueue, file: &Arc<dyn File>, ids: std::ops::Range<u64>) {
-    for id in ids {
-        assert!(matches!(queue.submit(write(file, id)), Submitted::Queued));
-    }
-}
-
-/// Fairness in turns, not in time: one lane keeps the disk busy and has much parked; those that come
-/// later are served in turn with it.
-#[test]
-fn a_lane_with_much_to_write_lets_the_others_have_their_turns() {
-    let disk = SimulatedDisk::new(1);
-    disk.set_stepped(true);
-    let shared = shared(&disk);
-    let names = ["/greedy", "/one", "/two"];
-    let lanes = names.map(|name| (shared.write_queue().unwrap(), file(&*shared, name)));
-    submit(&*lanes[0].0, &lanes[0].1, 0..20);
-    submit(&*lanes[1].0, &lanes[1].1, 0..3);
-    submit(&*lanes[2].0, &lanes[2].1, 0..2);
-    let in_flight = || disk.in_flight().into_iter().map(|one| (one.path, one.offset));
-    assert_eq!(disk.in_flight().len(), PLACES, "the disk is given no more than it bears");
-    assert!(in_flight().all(|(path, _)| path == Path::new(names[0])));
-
-    let mut seen: BTreeSet<_> = in_flight().collect();
-    let mut order = Vec::new();
-    let mut ended = [0; 3];
-    while disk.complete_one().is_some() {
-        for (ended, (lane, _)) in ended.iter_mut().zip(&lanes) {
-            *ended += lane.poll().into_iter().filter(|one| one.result.is_ok()).count();
-        }
-        for (path, offset) in in_flight() {
-            if seen.insert((path.clone(), offset)) {
-                order.push(names.iter().position(|name| path == Path::new(name)).unwrap());
-            }
-        }
-    }
-    assert_eq!(order[..8], [0, 1, 2, 0, 1, 2, 0, 1], "one write each in turn");
-    assert!(order[8..].iter().all(|lane| *lane == 0), "{order:?}");
-    assert_eq!(ended, [20, 3, 2]);
-}
-
-/// The ids of a lane are its own: two lanes may use the same ones, and each is told of its writes only.
-#[test]
-fn each_lane_is_told_of_its_own_writes() {
-    let disk = SimulatedDisk::new(2);
-    disk.set_stepped(true);
-    let shared = shared(&disk);
-    let lanes = [0, 1].map(|lane| {
-        let file = file(&*shared, &format!("/{lane}"));
-        (shared.write_queue().unwrap(), file)
-    });
-    for (lane, file) in &lanes {
-        submit(&**lane, file, 5..7);
-    }
-    let complete = |lane: usize| {
-        let mut ids = BTreeSet::new();
-        while ids.len() < 2 {
-            ids.extend(lanes[lane].0.complete().into_iter().map(|one| one.id));
-        }
-        assert!(lanes[lane].0.complete().is_empty(), "nothing is left");
-        ids
-    };
-    // Whoever waits for his own finds out about the other's.
-    assert_eq!(complete(1), BTreeSet::from([5, 6]));
-    assert_eq!(complete(0), BTreeSet::from([5, 6]));
-}
-
-#[test]
-fn a_lane_that_is_dropped_has_its_parked_writes_performed() {
-    let disk = SimulatedDisk::new(3);
-    disk.set_stepped(true);
-    let shared = shared(&disk);
-    let (busy, leaving) = (shared.write_queue().unwrap(), shared.write_queue().unwrap());
-    let files = [file(&*shared, "/busy"), file(&*shared, "/leaving")];
-    shared.sync_dir(Path::new("/")).unwrap();
-    submit(&*busy, &files[0], 0..20);
-    submit(&*leaving, &files[1], 1..4);
-    drop(leaving);
-    let content = disk.durable_content(Path::new("/leaving")).unwrap();
-    for id in 1..4_u8 {
-        assert_eq!(content[usize::from(id) * 4096..][..4096], [id; 4096]);
-    }
-    let mut ended = 0;
-    while ended < 20 {
-        ended += busy.complete().len();
-    }
 }
 
 fn payload(log: usize, number: u64) -> Vec<u8> {

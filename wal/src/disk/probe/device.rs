@@ -5,17 +5,10 @@
 
 use std::fmt;
 use std::fs;
-use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{
-    AtFlags, IFlags, StatxFlags, fstatfs, ioctl_getflags, ioctl_setflags, major, minor, statfs,
-    statx,
-};
-
 use crate::Result;
-use crate::disk::{SyncMethod, io_error};
+use crate::disk::{SyncMethod, io_error, platform};
 
 /// The block device that holds a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,13 +75,7 @@ impl FileSystem {
 
 /// Returns the device that holds `dir`, if it can be determined.
 pub(crate) fn device_of(dir: &Path) -> Option<Device> {
-    let number = fs::metadata(dir).ok()?.dev();
-    let link = format!("/sys/dev/block/{}:{}", major(number), minor(number));
-    let mut node = fs::canonicalize(link).ok()?;
-    if node.join("partition").exists() {
-        node = node.parent()?.to_path_buf();
-    }
-    Some(describe(&node))
+    platform::device_directory(dir).map(|node| describe(&node))
 }
 
 /// Reads the cache settings of a disk from its directory in `/sys`.
@@ -110,10 +97,9 @@ fn describe(node: &Path) -> Device {
 
 /// Describes the file system that holds `dir`.
 pub(crate) fn file_system_of(dir: &Path) -> Result<FileSystem> {
-    let facts = statfs(dir).map_err(|error| io_error("statfs", dir, 0, error.into()))?;
-    let magic = u64::try_from(facts.f_type).unwrap_or(0);
-    let block = u64::try_from(facts.f_frsize).unwrap_or(0);
-    Ok(describe_file_system(magic, facts.f_bavail.saturating_mul(block)))
+    let facts = rustix::fs::statvfs(dir).map_err(|error| io_error("statfs", dir, 0, error.into()))?;
+    let magic = platform::file_system_magic(dir).unwrap_or(0);
+    Ok(describe_file_system(magic, facts.f_bavail.saturating_mul(facts.f_frsize)))
 }
 
 fn describe_file_system(magic: u64, free_bytes: u64) -> FileSystem {
@@ -127,43 +113,6 @@ fn describe_file_system(magic: u64, free_bytes: u64) -> FileSystem {
     }
 }
 
-/// Has btrfs write a file in place, which must be empty yet. Else each write of it takes new room, and fails on a full disk
-/// although the file has its blocks. Where it is refused the file is one like others.
-pub(crate) fn write_in_place(file: impl AsFd) {
-    let is_btrfs = fstatfs(&file).is_ok_and(|facts| u64::try_from(facts.f_type) == Ok(BTRFS));
-    if is_btrfs {
-        let _ =
-            ioctl_getflags(&file).and_then(|flags| ioctl_setflags(&file, flags | IFlags::NOCOW));
-    }
-}
-
-/// What direct transfers must be aligned to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DirectAlignment {
-    /// To this many bytes, in file and memory.
-    Bytes(usize),
-    /// The file system says that there is no direct I/O on this file.
-    Impossible,
-    /// The kernel (before 6.1) or the file system does not say.
-    Unknown,
-}
-
-/// Asks the kernel for the alignment of direct I/O on an open file.
-pub(crate) fn direct_alignment(file: impl AsFd) -> DirectAlignment {
-    let Ok(facts) = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) else {
-        return DirectAlignment::Unknown;
-    };
-    if facts.stx_mask & StatxFlags::DIOALIGN.bits() == 0 {
-        return DirectAlignment::Unknown;
-    }
-    if facts.stx_dio_offset_align == 0 {
-        return DirectAlignment::Impossible;
-    }
-    let larger = facts.stx_dio_offset_align.max(facts.stx_dio_mem_align);
-    usize::try_from(larger).map_or(DirectAlignment::Impossible, DirectAlignment::Bytes)
-}
-
-const BTRFS: u64 = 0x9123_683e;
 const TMPFS: u64 = 0x0102_1994;
 const RAMFS: u64 = 0x8584_58f6;
 
@@ -187,7 +136,7 @@ const HAS_ORPHANED_WRITES: [u64; 3] = [NFS, CIFS, SMB2];
 const FILE_SYSTEMS: [(u64, &str); 15] = [
     (0xef53, "ext4"),
     (0x5846_5342, "xfs"),
-    (BTRFS, "btrfs"),
+    (0x9123_683e, "btrfs"),
     (0x2fc1_2fc1, "zfs"),
     (0xf2f5_2010, "f2fs"),
     (0xca45_1a4e, "bcachefs"),
@@ -205,9 +154,7 @@ const FILE_SYSTEMS: [(u64, &str); 15] = [
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::OpenMode;
     use crate::disk::probe::PREFERENCE_ORDER;
-    use crate::disk::real::file::{Access, RealFile};
 
     fn device(cache: &str, fua: &str) -> Device {
         let dir = tempfile::tempdir().unwrap();
@@ -238,17 +185,6 @@ mod tests {
         assert_eq!(refused(0x1234), refused(FUSE), "unknown");
         for magic in [NFS, CIFS, SMB2] {
             assert_eq!(refused(magic), [true, true, true, false, false]);
-        }
-    }
-
-    #[test]
-    fn log_files_on_btrfs_disable_copy_on_write() {
-        let dir = tempfile::tempdir().unwrap();
-        let access = Access::of(SyncMethod::BufferedFdatasync, 1);
-        let file = RealFile::open(&dir.path().join("log"), OpenMode::CreateLog, access).unwrap();
-        match file_system_of(dir.path()).unwrap().name.as_str() {
-            "btrfs" => assert!(ioctl_getflags(&file).unwrap().contains(IFlags::NOCOW)),
-            other => eprintln!("skipped: this is {other}"),
         }
     }
 

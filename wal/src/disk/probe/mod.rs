@@ -25,7 +25,8 @@ pub use self::trial::{TOGETHER, Timing};
 
 use self::device::{device_of, file_system_of};
 use self::trial::{Effort, TrialFile};
-use crate::disk::real::queue_of;
+use crate::disk::platform::FALLBACK_SYNC_METHOD;
+use crate::disk::sync_method::write_queue;
 use crate::disk::{SyncMethod, io_error};
 use crate::{Error, Result};
 
@@ -40,18 +41,14 @@ pub const PREFERENCE_ORDER: [SyncMethod; 5] = [
 
 /// The effort of a full probe, which takes a second or two.
 const THOROUGH: Effort =
-    Effort { alone: 64, together: 256, rounds: 3, time_max: Duration::from_millis(500) };
-
-/// For opening, which should take less than 100 ms even on a slow disk.
-const QUICK: Effort =
-    Effort { alone: 2, together: 32, rounds: 2, time_max: Duration::from_millis(10) };
+    Effort { sequential: 64, concurrent: 256, rounds: 3, time_max: Duration::from_millis(500) };
 
 /// The effort needed to check that a sync method works.
-const ONCE: Effort = Effort { alone: 1, together: 0, rounds: 0, time_max: Duration::ZERO };
+const ONCE: Effort = Effort { sequential: 1, concurrent: 0, rounds: 0, time_max: Duration::ZERO };
 
 /// The result of trying a sync method.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ProbeResult {
     /// The method works, with these timings.
     Works(Timing),
     /// The method does not work here.
@@ -72,7 +69,7 @@ pub struct SyncMethodReport {
     /// The method that was probed.
     pub sync_method: SyncMethod,
     /// Whether it works, and how fast.
-    pub verdict: Verdict,
+    pub result: ProbeResult,
 }
 
 /// Describes the disk that holds a directory.
@@ -116,7 +113,7 @@ pub fn probe(dir: &Path) -> Result<ProbeReport> {
 
 /// Chooses a sync method without measuring it, and skips the methods that cannot be chosen.
 pub(crate) fn probe_quickly(dir: &Path) -> Result<ProbeReport> {
-    examine(dir, QUICK, false)
+    examine(dir, ONCE, false)
 }
 
 /// Checks that a requested sync method works in `dir`, and returns the alignment that it needs.
@@ -125,7 +122,7 @@ pub(crate) fn probe_quickly(dir: &Path) -> Result<ProbeReport> {
 ///
 /// Returns [`Error::InvalidOption`] if it does not work, or [`Error::Io`] if no file can be
 /// created.
-pub(crate) fn demand(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
+pub(crate) fn check(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
     let refuse = |reason: String| Error::InvalidOption {
         reason: format!(
             "the sync method {sync_method} does not work in {}: {reason}",
@@ -141,7 +138,7 @@ pub(crate) fn demand(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
         Err(error) if error.is_full() => return Ok(crate::disk::ALIGNMENT_MAX),
         Err(error) => return Err(error),
     };
-    let queue = queue_of(sync_method, dir).map_err(|error| refuse(error.to_string()))?;
+    let queue = write_queue(sync_method, dir).map_err(|error| refuse(error.to_string()))?;
     file.measure(sync_method, &*queue, ONCE).map_err(refuse)?;
     Ok(file.direct_alignment().unwrap_or(self::trial::SECTOR))
 }
@@ -157,21 +154,21 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
     let mut sync_methods: Vec<SyncMethodReport> = Vec::new();
     for sync_method in PREFERENCE_ORDER {
         let is_sufficient = |report: &SyncMethodReport| {
-            report.sync_method != SyncMethod::IoUring && matches!(report.verdict, Verdict::Works(_))
+            report.sync_method != SyncMethod::IoUring && matches!(report.result, ProbeResult::Works(_))
         };
-        let verdict = match &file {
-            None => Verdict::NotTried { reason: "the disk is full".into() },
+        let result = match &file {
+            None => ProbeResult::NotTried { reason: "the disk is full".into() },
             Some(_) if !all && sync_methods.iter().any(is_sufficient) => {
-                Verdict::NotTried { reason: "a better method works".into() }
+                ProbeResult::NotTried { reason: "a better method works".into() }
             }
             Some(file) => match file_system.objection(sync_method) {
-                Some(reason) => Verdict::Refused { reason },
+                Some(reason) => ProbeResult::Refused { reason },
                 None => examine_sync_method(dir, file, sync_method, effort),
             },
         };
-        sync_methods.push(SyncMethodReport { sync_method, verdict });
+        sync_methods.push(SyncMethodReport { sync_method, result });
     }
-    let io_uring_refused = queue_of(SyncMethod::IoUring, dir).err().map(|error| error.to_string());
+    let io_uring_refused = write_queue(SyncMethod::IoUring, dir).err().map(|error| error.to_string());
     let direct_alignment = file.and_then(|file| file.direct_alignment().ok());
     let (chosen, why) = choose(&sync_methods, device.as_ref(), &file_system).ok_or_else(|| {
         let refusals =
@@ -195,11 +192,11 @@ fn examine_sync_method(
     file: &TrialFile,
     sync_method: SyncMethod,
     effort: Effort,
-) -> Verdict {
-    let queue = queue_of(sync_method, dir).map_err(|error| error.to_string());
+) -> ProbeResult {
+    let queue = write_queue(sync_method, dir).map_err(|error| error.to_string());
     match queue.and_then(|queue| file.measure(sync_method, &*queue, effort)) {
-        Ok(timing) => Verdict::Works(timing),
-        Err(reason) => Verdict::Refused { reason },
+        Ok(timing) => ProbeResult::Works(timing),
+        Err(reason) => ProbeResult::Refused { reason },
     }
 }
 
@@ -211,55 +208,53 @@ pub(crate) fn choose(
 ) -> Option<(SyncMethod, String)> {
     let timing = |sync_method: SyncMethod| {
         sync_methods.iter().find(|report| report.sync_method == sync_method).and_then(|report| {
-            match &report.verdict {
-                Verdict::Works(timing) => {
+            match &report.result {
+                ProbeResult::Works(timing) => {
                     Some(timing).filter(|_| file_system.objection(sync_method).is_none())
                 }
                 _ => None,
             }
         })
     };
-    if sync_methods.iter().all(|report| matches!(report.verdict, Verdict::NotTried { .. })) {
+    if sync_methods.iter().all(|report| matches!(report.result, ProbeResult::NotTried { .. })) {
         let why = "the disk is full, so no method could be tried; this one works everywhere";
-        return Some((SyncMethod::BufferedFdatasync, why.into()));
+        return Some((FALLBACK_SYNC_METHOD, why.into()));
     }
     let refused = |sync_method: SyncMethod| {
         let of_sync_method = |report: &&SyncMethodReport| report.sync_method == sync_method;
-        let verdict = sync_methods.iter().find(of_sync_method).map(|report| &report.verdict);
-        matches!(verdict, Some(Verdict::Refused { .. }))
+        let result = sync_methods.iter().find(of_sync_method).map(|report| &report.result);
+        matches!(result, Some(ProbeResult::Refused { .. }))
     };
-    if file_system.in_memory && !refused(SyncMethod::BufferedFdatasync) {
+    if file_system.in_memory && !refused(FALLBACK_SYNC_METHOD) {
         let why = format!("{} is in memory, so no method can make writes durable", file_system.name);
-        return Some((SyncMethod::BufferedFdatasync, why));
+        return Some((FALLBACK_SYNC_METHOD, why));
     }
-    if let (Some(ring), Some(call)) = (timing(SyncMethod::IoUring), timing(SyncMethod::Pwritev2)) {
-        return Some(choose_of_two(ring, call, device));
+    if timing(SyncMethod::IoUring).is_some() && timing(SyncMethod::Pwritev2).is_some() {
+        return Some(choose_direct_method(device));
     }
     let first = PREFERENCE_ORDER.into_iter().find(|sync_method| timing(*sync_method).is_some())?;
     Some((first, "the best method that works here".into()))
 }
 
 /// Chooses between io_uring and `pwritev2` when both work.
-fn choose_of_two(ring: &Timing, call: &Timing, device: Option<&Device>) -> (SyncMethod, String) {
+fn choose_direct_method(device: Option<&Device>) -> (SyncMethod, String) {
     if let Some(device) = device.filter(|device| device.needs_no_flush()) {
         return (SyncMethod::IoUring, format!("a durable write needs no cache flush on {device}"));
     }
     let disk = device.map_or_else(|| "an unknown device".to_string(), Device::to_string);
-    let (ring, call) = (ring.per_second.unwrap_or(0), call.per_second.unwrap_or(0));
-    let measured = format!("{ring} durable writes per second against {call} with pwritev2");
     // Timings are deliberately not used. A short trial on a shared machine is so noisy that the
     // choice flipped between runs, and a wrong choice cost far more than a right one gained.
     (
         SyncMethod::Pwritev2,
-        format!("{disk} must flush its cache for each write; measured: {measured}"),
+        format!("{disk} must flush its cache for each write"),
     )
 }
 
 impl fmt::Display for SyncMethodReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{:<19}", self.sync_method.name())?;
-        match &self.verdict {
-            Verdict::Works(timing) => {
+        match &self.result {
+            ProbeResult::Works(timing) => {
                 let Timing { writes, median_micros, p99_micros, per_second } = timing;
                 write!(out, "works: median {median_micros} us, p99 {p99_micros} us of {writes}")?;
                 match per_second {
@@ -267,8 +262,8 @@ impl fmt::Display for SyncMethodReport {
                     None => Ok(()),
                 }
             }
-            Verdict::Refused { reason } => write!(out, "refused: {reason}"),
-            Verdict::NotTried { reason } => write!(out, "not tried: {reason}"),
+            ProbeResult::Refused { reason } => write!(out, "refused: {reason}"),
+            ProbeResult::NotTried { reason } => write!(out, "not tried: {reason}"),
         }
     }
 }
@@ -304,11 +299,11 @@ mod tests {
     fn works(sync_method: SyncMethod, per_second: u64) -> SyncMethodReport {
         let timing =
             Timing { writes: 1, median_micros: 1, p99_micros: 1, per_second: Some(per_second) };
-        SyncMethodReport { sync_method, verdict: Verdict::Works(timing) }
+        SyncMethodReport { sync_method, result: ProbeResult::Works(timing) }
     }
 
     fn refused(sync_method: SyncMethod) -> SyncMethodReport {
-        SyncMethodReport { sync_method, verdict: Verdict::Refused { reason: "no".into() } }
+        SyncMethodReport { sync_method, result: ProbeResult::Refused { reason: "no".into() } }
     }
 
     fn chosen(
@@ -333,7 +328,7 @@ mod tests {
         assert_eq!(chosen(&both(1100), Some(false), false), Some(SyncMethod::Pwritev2));
         assert_eq!(chosen(&both(9000), Some(false), false), Some(SyncMethod::Pwritev2));
         assert_eq!(chosen(&both(1000), None, false), Some(SyncMethod::Pwritev2));
-        assert_eq!(chosen(&both(5000), None, true), Some(SyncMethod::BufferedFdatasync));
+        assert_eq!(chosen(&both(5000), None, true), Some(FALLBACK_SYNC_METHOD));
     }
 
     #[test]
@@ -350,7 +345,7 @@ mod tests {
     fn a_working_method_is_not_chosen_where_it_is_unsafe() {
         let not_tried = |sync_method| SyncMethodReport {
             sync_method,
-            verdict: Verdict::NotTried { reason: "no need".into() },
+            result: ProbeResult::NotTried { reason: "no need".into() },
         };
         let mut sync_methods: Vec<_> = PREFERENCE_ORDER.into_iter().map(not_tried).collect();
         sync_methods[0] = works(SyncMethod::IoUring, 2);
@@ -373,9 +368,9 @@ mod tests {
     fn a_full_disk_can_be_opened() {
         let not_tried = |sync_method| SyncMethodReport {
             sync_method,
-            verdict: Verdict::NotTried { reason: "full".into() },
+            result: ProbeResult::NotTried { reason: "full".into() },
         };
         let sync_methods: Vec<_> = PREFERENCE_ORDER.into_iter().map(not_tried).collect();
-        assert_eq!(chosen(&sync_methods, None, false), Some(SyncMethod::BufferedFdatasync));
+        assert_eq!(chosen(&sync_methods, None, false), Some(FALLBACK_SYNC_METHOD));
     }
 }

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
-use super::device::{DirectAlignment, direct_alignment};
-use crate::disk::real::file::{self, Access, RealFile, SyncCall};
+use crate::disk::platform::{DirectAlignment, direct_alignment};
+use crate::disk::real::file::{Access, RealFile, SyncCall};
 use crate::disk::{
     ALIGNMENT_MAX, Buffer, DurableWrite, File, OpenMode, Submitted, SyncMethod, WriteQueue,
     io_error, write_now,
@@ -146,8 +146,8 @@ fn open_direct(path: &Path, file: &RealFile) -> std::result::Result<Candidates, 
             return Err(format!("direct I/O here needs an alignment of {alignment} bytes"));
         }
         let access = Access { direct: true, alignment, sync: SyncCall::Fdatasync };
-        let file = file::open(path, OpenMode::Log, access);
-        Ok((file.map_err(|error| error.to_string())?, alignment))
+        let file = RealFile::open(path, OpenMode::Log, access).map_err(|error| error.to_string())?;
+        Ok((Arc::new(file.without_path_check()) as Arc<dyn File>, alignment))
     };
     alignments.into_iter().map(open).collect()
 }

@@ -18,14 +18,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use rustix::fs::{FallocateFlags, OFlags};
-
 use super::mapped_file::{self, Identity};
-use super::orphaned_writes;
+use super::path_check::PathCheck;
+use super::{FILE_MODE, orphaned_writes};
 use super::transfer::write_fully;
-use crate::disk::probe::device::write_in_place;
 use crate::disk::probe::trial::SECTOR;
-use crate::disk::{ALIGNMENT_MAX, Buffer, DurableWrite, File, OpenMode, SyncMethod, io_error};
+use crate::disk::{ALIGNMENT_MAX, Buffer, DurableWrite, File, OpenMode, SyncMethod, io_error, platform};
 use crate::{Error, Result};
 
 /// The maximum size of a bounce buffer. It is large enough to amortize the system call, and small
@@ -92,6 +90,8 @@ pub(crate) struct RealFile {
     handle_id: u64,
     /// The device and inode numbers.
     identity: Identity,
+    /// Present if the file must keep its path while it receives durable writes.
+    path_check: Option<PathCheck>,
 }
 
 impl Drop for RealFile {
@@ -110,10 +110,9 @@ impl RealFile {
         let mut options = fs::OpenOptions::new();
         options.read(true).write(mode != OpenMode::Read);
         let create = matches!(mode, OpenMode::Create | OpenMode::CreateLog);
-        options.create_new(create);
+        options.create_new(create).mode(FILE_MODE);
         if direct {
-            let flags = i32::try_from(OFlags::DIRECT.bits()).expect("open flags fit an i32");
-            options.custom_flags(flags);
+            platform::bypass_page_cache(&mut options);
         }
         let operation = if create { "create" } else { "open" };
         let file = match options.open(path) {
@@ -126,18 +125,21 @@ impl RealFile {
         };
         let file = file.map_err(|error| io_error(operation, path, 0, error))?;
         if mode == OpenMode::CreateLog {
-            write_in_place(&file);
+            platform::disable_copy_on_write(&file);
         }
         let metadata = file.metadata().map_err(|error| io_error("stat", path, 0, error))?;
         let (path, identity) = (path.to_path_buf(), Identity::of(&metadata));
         let Access { alignment, sync, .. } = access;
+// A new file is written under a temporary name and then renamed, so it is not checked.
+let path_check = (mode == OpenMode::Log).then(|| PathCheck::new(&path, identity));
         static NEXT: AtomicU64 = AtomicU64::new(1);
         let handle_id = NEXT.fetch_add(1, Ordering::Relaxed);
         let (file, is_marked) = (Arc::new(file), AtomicBool::new(false));
-        Ok(Self { file, is_marked, path, log, direct, alignment, sync, handle_id, identity })
+        Ok(Self { file, is_marked, path, log, direct, alignment, sync, handle_id, identity, path_check })
     }
 
     /// Returns the ID of this handle. Unlike a descriptor, it is never reused.
+#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
     pub(crate) fn handle_id(&self) -> u64 {
         self.handle_id
     }
@@ -163,8 +165,21 @@ impl RealFile {
         Ok(file)
     }
 
+    /// Allows durable writes after the file has been unlinked on purpose.
+    pub(crate) fn without_path_check(mut self) -> Self {
+self.path_check = None;
+self
+}
+
+    /// Fails with [`Error::Vanished`] if the file is found to have lost its path. Call this before
+    /// every durable write.
+    pub(crate) fn verify_path(&self) -> Result<()> {
+ self.path_check.as_ref().map_or(Ok(()), PathCheck::verify)
+}
+
     /// Marks the file for [`orphaned_writes`]. Call this before a write that can outlive the
     /// process.
+#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
     pub(crate) fn mark(&self) {
         if !self.is_marked.load(Ordering::Relaxed) && orphaned_writes::mark(&self.file, &self.path)
         {
@@ -173,11 +188,13 @@ impl RealFile {
     }
 
     /// Returns the path used to open the file.
+#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// See [`Access::alignment`].
+#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
     pub(crate) fn alignment(&self) -> usize {
         self.alignment
     }
@@ -321,8 +338,8 @@ impl File for RealFile {
 
     fn sync(&self) -> Result<()> {
         let (operation, result) = match self.sync {
-            SyncCall::Fdatasync => ("fdatasync", rustix::fs::fdatasync(&self.file)),
-            SyncCall::Fsync => ("fsync", rustix::fs::fsync(&self.file)),
+            SyncCall::Fdatasync => ("fdatasync", platform::fdatasync(&self.file)),
+            SyncCall::Fsync => ("fsync", platform::fsync(&self.file)),
         };
         result.map_err(|error| io_error(operation, &self.path, 0, error.into()))
     }
@@ -343,7 +360,7 @@ impl File for RealFile {
             return Ok(());
         }
         loop {
-            match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
+            match platform::fallocate(&self.file, len) {
                 Ok(()) => return Ok(()),
                 Err(rustix::io::Errno::INTR) => {}
                 // The file system cannot reserve blocks, so a later write will report a full disk.

@@ -26,7 +26,9 @@ pub(crate) mod file;
 mod lock_file;
 #[allow(unsafe_code)]
 mod mapped_file;
+#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
 mod orphaned_writes;
+mod path_check;
 pub(crate) mod transfer;
 
 use std::fs;
@@ -35,18 +37,13 @@ use std::sync::Arc;
 
 use self::file::Access;
 use crate::disk::probe::trial::SECTOR;
-use crate::disk::sync_method::event_fd::EventFd;
-use crate::disk::sync_method::fdatasync::SyncQueue;
-use crate::disk::sync_method::mixed::MixedQueue;
-use crate::disk::sync_method::pwritev2::Pwritev2Queue;
-use crate::disk::sync_method::uring::UringQueue;
-use crate::disk::sync_method::writer_threads::WriterThreads;
-use crate::disk::sync_method::{fdatasync, pwritev2, uring};
-use crate::disk::verdicts::{Settled, VERDICTS};
-use crate::disk::{
-    Disk, File, Lock, Map, OpenMode, Profile, SyncMethod, WriteQueue, io_error, probe,
-};
-use crate::{Error, Result};
+use crate::Result;
+use crate::disk::{Disk, File, Lock, Map, OpenMode, Profile, SyncMethod, WriteQueue, io_error, probe, sync_method};
+
+/// The permissions of new files. They hold user data, so other users get no access.
+const FILE_MODE: u32 = 0o600;
+/// The permissions of new directories.
+const DIRECTORY_MODE: u32 = 0o700;
 
 /// The number of threads for parallel reads. More did not speed up small reads of many files.
 const READERS_MAX: usize = 4;
@@ -83,20 +80,16 @@ impl RealDisk {
     pub fn open(dir: &Path, wanted: Option<SyncMethod>) -> Result<RealDisk> {
         let (sync_method, alignment, why) = match wanted {
             Some(SyncMethod::PortableFsync) => {
-                (SyncMethod::PortableFsync, SECTOR, "it was asked for".into())
+                (SyncMethod::PortableFsync, SECTOR, "it was requested".into())
             }
             Some(sync_method) => {
                 directory::create_all(dir)?;
-                (sync_method, probe::demand(dir, sync_method)?, "it was asked for".into())
+                (sync_method, probe::check(dir, sync_method)?, "it was requested".into())
             }
             None => {
                 directory::create_all(dir)?;
-                let Settled { sync_method, alignment, mut why, is_remembered } =
-                    VERDICTS.settle(dir)?;
-                if is_remembered {
-                    why += "; found earlier, since the machine was started, and proven now";
-                }
-                (sync_method, alignment.unwrap_or(SECTOR), why)
+                let report = probe::probe_quickly(dir)?;
+(report.chosen, report.direct_alignment.unwrap_or(SECTOR), report.why)
             }
         };
         let access = Access::of(sync_method, alignment);
@@ -112,25 +105,6 @@ impl RealDisk {
     /// Returns a human-readable reason for the choice of sync method.
     pub fn why(&self) -> &str {
         &self.why
-    }
-}
-
-/// The queue of a sync method. `dir` is for errors.
-///
-/// # Errors
-///
-/// [`Error::Io`] if the kernel refuses what the sync method needs; [`Error::InvalidOption`] if the sync method is
-/// not one of the real disk.
-pub(crate) fn queue_of(sync_method: SyncMethod, dir: &Path) -> Result<Box<dyn WriteQueue>> {
-    match sync_method {
-        SyncMethod::IoUring => Ok(Box::new(UringQueue::new(dir)?)),
-        SyncMethod::Pwritev2 => Ok(Box::new(Pwritev2Queue)),
-        SyncMethod::DirectFdatasync | SyncMethod::BufferedFdatasync | SyncMethod::PortableFsync => {
-            Ok(Box::new(SyncQueue::default()))
-        }
-        SyncMethod::Simulated => Err(Error::InvalidOption {
-            reason: format!("the sync method {sync_method} is not one of the real disk"),
-        }),
     }
 }
 
@@ -176,32 +150,15 @@ impl Disk for RealDisk {
     }
 
     fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        queue_of(self.sync_method, &self.dir)
+        sync_method::write_queue(self.sync_method, &self.dir)
     }
 
     fn event_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        if self.sync_method == SyncMethod::IoUring {
-            return Ok(Box::new(UringQueue::with_event_fd(EventFd::new(&self.dir)?, &self.dir)?));
-        }
-        let inner = queue_of(self.sync_method, &self.dir)?;
-        let writers_max = self.profile().depth_max;
-        if self.sync_method == SyncMethod::Pwritev2 && self.is_probed {
-            // Where the ring is forbidden threads do it all.
-            if let Ok(mixed) =
-                MixedQueue::new(queue_of(self.sync_method, &self.dir)?, writers_max, &self.dir)
-            {
-                return Ok(Box::new(mixed));
-            }
-        }
-        Ok(Box::new(WriterThreads::new(inner, writers_max, &self.dir)?))
+sync_method::event_queue(self.sync_method, self.is_probed, &self.dir)
     }
 
     fn profile(&self) -> Profile {
-        let depth_max = match self.sync_method {
-            SyncMethod::IoUring => uring::DEPTH_MAX,
-            SyncMethod::Pwritev2 => pwritev2::DEPTH_MAX,
-            _ => fdatasync::DEPTH_MAX,
-        };
+        let depth_max = sync_method::depth_max(self.sync_method);
         Profile { sync_method: self.sync_method, alignment: self.access.alignment, depth_max }
     }
 

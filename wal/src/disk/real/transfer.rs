@@ -24,7 +24,7 @@ pub(crate) const TRANSFER_MAX: usize = 1 << 30;
 /// # Panics
 ///
 /// Panics if the kernel reports more bytes than it was given.
-pub(crate) fn settled(moved: usize, wanted: usize, alignment: usize) -> usize {
+pub(crate) fn aligned_progress(moved: usize, wanted: usize, alignment: usize) -> usize {
     assert!(moved <= wanted, "a transfer of {wanted} bytes cannot have moved {moved}");
     if moved == wanted { moved } else { moved - moved % alignment }
 }
@@ -54,7 +54,7 @@ pub(crate) fn write_fully(
         let rest = &bytes[done..bytes.len().min(done.saturating_add(TRANSFER_MAX))];
         let position = offset_after(path, offset, done)?;
         match write_once(rest, position) {
-            Ok(moved) => match settled(moved, rest.len(), alignment) {
+            Ok(moved) => match aligned_progress(moved, rest.len(), alignment) {
                 0 => {
                     let source = no_progress(moved, rest.len());
                     return Err(io_error("write", path, position, source));

@@ -235,7 +235,7 @@ impl WriteQueue for SimulatedQueue {
         std::mem::take(&mut queue.ended)
     }
 
-    fn places_max(&self) -> Option<usize> {
+    fn concurrency(&self) -> Option<usize> {
         Some(DEPTH_MAX)
     }
 }

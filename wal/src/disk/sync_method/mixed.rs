@@ -154,22 +154,22 @@ impl WriteQueue for MixedQueue {
     fn poll(&self) -> Vec<Completion> {
         // Reset first, so that a completion that arrives after the fetch leaves the descriptor
         // readable.
-        self.event_fd.silence();
+        self.event_fd.reset();
         let mut ended = self.ring.fetch();
         ended.extend(self.threads.fetch());
         self.ended(ended)
     }
 
-    fn places_max(&self) -> Option<usize> {
-        self.threads.places_max()
+    fn concurrency(&self) -> Option<usize> {
+        self.threads.concurrency()
     }
 
     fn completion_fd(&self) -> Option<BorrowedFd<'_>> {
         Some(self.event_fd.as_fd())
     }
 
-    fn ring(&self) {
-        self.event_fd.ring();
+    fn notify(&self) {
+        self.event_fd.notify();
     }
 }
 

@@ -1,9 +1,78 @@
 //! The write queues of the real disk, one for each way of making a write durable.
 
-pub(crate) mod event_fd;
-pub(crate) mod fdatasync;
-pub(crate) mod mixed;
-pub(crate) mod pwritev2;
+mod event_fd;
+mod fdatasync;
+#[cfg(all(target_os = "linux", not(strandline_portable)))]
+mod mixed;
+#[cfg(all(target_os = "linux", not(strandline_portable)))]
+mod pwritev2;
+#[cfg(all(target_os = "linux", not(strandline_portable)))]
 #[allow(unsafe_code)]
-pub(crate) mod uring;
-pub(crate) mod writer_threads;
+mod uring;
+mod writer_threads;
+
+use std::path::Path;
+
+pub use writer_threads::WriterThreads;
+
+use super::{SyncMethod, WriteQueue};
+use crate::{Error, Result};
+
+/// Creates the queue of a sync method. `dir` is used in error messages.
+///
+/// # Errors
+///
+/// Returns [`Error::InvalidOption`] if this build does not have the method, and [`Error::Io`] if
+/// the kernel does not provide what it needs.
+#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(unused_variables))]
+pub(crate) fn write_queue(sync_method: SyncMethod, dir: &Path) -> Result<Box<dyn WriteQueue>> {
+    match sync_method {
+        #[cfg(all(target_os = "linux", not(strandline_portable)))]
+        SyncMethod::IoUring => Ok(Box::new(uring::UringQueue::new(dir)?)),
+        #[cfg(all(target_os = "linux", not(strandline_portable)))]
+        SyncMethod::Pwritev2 => Ok(Box::new(pwritev2::Pwritev2Queue)),
+        #[cfg(all(target_os = "linux", not(strandline_portable)))]
+        SyncMethod::DirectFdatasync | SyncMethod::BufferedFdatasync => {
+            Ok(Box::new(fdatasync::SyncQueue::default()))
+        }
+        SyncMethod::PortableFsync => Ok(Box::new(fdatasync::SyncQueue::default())),
+        _ => Err(Error::InvalidOption {
+            reason: format!("the sync method {sync_method} is not available on this platform"),
+        }),
+    }
+}
+
+/// Creates the queue of a sync method for an event loop.
+///
+/// If `pwritev2` was chosen automatically (`is_probed`), lone small writes still go to io_uring
+/// where it is available. An operator who asks for `pwritev2` gets nothing else.
+#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(unused_variables))]
+pub(crate) fn event_queue(
+    sync_method: SyncMethod,
+    is_probed: bool,
+    dir: &Path,
+) -> Result<Box<dyn WriteQueue>> {
+    let writers_max = depth_max(sync_method);
+    #[cfg(all(target_os = "linux", not(strandline_portable)))]
+    if sync_method == SyncMethod::IoUring {
+        let event_fd = event_fd::EventFd::new(dir)?;
+        return Ok(Box::new(uring::UringQueue::with_event_fd(event_fd, dir)?));
+    } else if sync_method == SyncMethod::Pwritev2
+        && is_probed
+        && let Ok(mixed) = mixed::MixedQueue::new(write_queue(sync_method, dir)?, writers_max, dir)
+    {
+        return Ok(Box::new(mixed));
+    }
+    Ok(Box::new(WriterThreads::new(write_queue(sync_method, dir)?, writers_max, dir)?))
+}
+
+/// Returns how many durable writes of one log may be in flight with this sync method.
+pub(crate) fn depth_max(sync_method: SyncMethod) -> usize {
+    match sync_method {
+        #[cfg(all(target_os = "linux", not(strandline_portable)))]
+        SyncMethod::IoUring => uring::DEPTH_MAX,
+        #[cfg(all(target_os = "linux", not(strandline_portable)))]
+        SyncMethod::Pwritev2 => pwritev2::DEPTH_MAX,
+        _ => fdatasync::DEPTH_MAX,
+    }
+}

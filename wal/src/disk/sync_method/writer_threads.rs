@@ -142,7 +142,7 @@ impl Shared {
                 let waiters = state.waiters;
                 drop(state);
                 if is_first {
-                    self.event_fd.ring();
+                    self.event_fd.notify();
                 }
                 if waiters > 0 {
                     self.done.notify_all();
@@ -205,11 +205,11 @@ impl WriteQueue for WriterThreads {
     fn poll(&self) -> Vec<Completion> {
         // Reset first, so that a completion that arrives after the fetch leaves the descriptor
         // readable.
-        self.shared.event_fd.silence();
+        self.shared.event_fd.reset();
         self.fetch()
     }
 
-    fn places_max(&self) -> Option<usize> {
+    fn concurrency(&self) -> Option<usize> {
         Some(self.writers_max)
     }
 
@@ -217,8 +217,8 @@ impl WriteQueue for WriterThreads {
         Some(self.shared.event_fd.as_fd())
     }
 
-    fn ring(&self) {
-        self.shared.event_fd.ring();
+    fn notify(&self) {
+        self.shared.event_fd.notify();
     }
 }
 

@@ -30,7 +30,9 @@ impl Core {
         self.failed_alone = if first.is_some() { 0 } else { self.failed_alone + 1 };
         let is_again = first.is_some_and(|first| first <= self.rewriting);
         let is_too_often = self.failed_alone.max(self.points_failed) > FAILED_ALONE_MAX;
-        if is_again || is_too_often || self.spares.is_empty() {
+        // Continuing in another segment would leave a gap where the vanished one was.
+        let has_vanished = matches!(error, crate::Error::Vanished { .. });
+        if has_vanished || is_again || is_too_often || self.spares.is_empty() {
             self.condition = Condition::Poisoned(error);
             return;
         }

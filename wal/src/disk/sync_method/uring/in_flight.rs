@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::disk::real::file::RealFile;
-use crate::disk::real::transfer::{TRANSFER_MAX, no_progress, settled};
+use crate::disk::real::transfer::{TRANSFER_MAX, no_progress, aligned_progress};
 use crate::disk::{DurableWrite, io_error};
 use crate::{Error, Result};
 
@@ -17,7 +17,7 @@ pub(crate) const ATTEMPTS_MAX: u32 = 100;
 pub(crate) const PAUSE: Duration = Duration::from_millis(1);
 
 /// A write that has been submitted to the kernel.
-pub(crate) struct Flight {
+pub(crate) struct PendingWrite {
     pub(crate) write: DurableWrite,
     /// The number of bytes that are already durable.
     pub(crate) done: usize,
@@ -25,10 +25,10 @@ pub(crate) struct Flight {
     pub(crate) attempts: u32,
 }
 
-impl Flight {
+impl PendingWrite {
     /// Builds a write of 8192 bytes at offset 4096, to a file with an alignment of 512.
     #[cfg(test)]
-    pub(crate) fn of_8192_bytes(dir: &Path) -> Flight {
+    pub(crate) fn of_8192_bytes(dir: &Path) -> PendingWrite {
         use crate::disk::real::file::{Access, SyncCall};
         use crate::disk::{Buffer, OpenMode};
         let access = Access { direct: false, alignment: 512, sync: SyncCall::Fdatasync };
@@ -37,7 +37,7 @@ impl Flight {
         let mut bytes = Buffer::with_capacity(8192);
         bytes.resize(8192);
         let write = DurableWrite { id: 3, file, offset: 4096, bytes: bytes.into() };
-        Flight { write, done: 0, attempts: 0 }
+        PendingWrite { write, done: 0, attempts: 0 }
     }
 
     /// Processes the result code of a completion entry. Returns the outcome of the write, or `None`
@@ -57,7 +57,7 @@ impl Flight {
             Ok(file) => file,
             Err(error) => return Some(Err(error)),
         };
-        let advance = settled(moved, wanted, file.alignment());
+        let advance = aligned_progress(moved, wanted, file.alignment());
         if advance == 0 && wanted > 0 {
             return Some(Err(self.failed(no_progress(moved, wanted))));
         }
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn a_short_write_is_continued() {
         let dir = tempfile::tempdir().unwrap();
-        let mut flight = Flight::of_8192_bytes(dir.path());
+        let mut flight = PendingWrite::of_8192_bytes(dir.path());
         assert!(flight.advance(5000).is_none());
         assert_eq!(flight.done, 4608, "the partial block is written again");
         assert!(flight.advance(3072).is_none());
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn a_cancelled_write_is_retried_a_bounded_number_of_times() {
         let dir = tempfile::tempdir().unwrap();
-        let mut flight = Flight::of_8192_bytes(dir.path());
+        let mut flight = PendingWrite::of_8192_bytes(dir.path());
         for _ in 0..ATTEMPTS_MAX {
             assert!(flight.advance(-CANCELED).is_none());
         }
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn a_disk_error_is_final_and_keeps_its_kind() {
         let dir = tempfile::tempdir().unwrap();
-        let mut flight = Flight::of_8192_bytes(dir.path());
+        let mut flight = PendingWrite::of_8192_bytes(dir.path());
         assert!(flight.advance(4096).is_none());
         let full = rustix::io::Errno::NOSPC.raw_os_error();
         let (offset, error) = error_of(flight.advance(-full));

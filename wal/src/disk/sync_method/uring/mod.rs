@@ -42,7 +42,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use io_uring::{EnterFlags, IoUring, opcode, types};
 use rustix::io::ReadWriteFlags;
 
-use self::in_flight::{Flight, PAUSE, persist_while_busy};
+use self::in_flight::{PendingWrite, PAUSE, persist_while_busy};
 use self::registered::{BUFFER_LEN_MAX, BUFFER_LEN_MIN, Slots};
 use super::event_fd::EventFd;
 use super::pwritev2::write_durably;
@@ -58,7 +58,7 @@ pub(crate) const DEPTH_MAX: usize = 16;
 /// The state shared by the submitting threads and the waiting thread.
 struct State {
     /// The writes in flight.
-    slots: [Option<Flight>; DEPTH_MAX],
+    slots: [Option<PendingWrite>; DEPTH_MAX],
     /// Set when the kernel rejects a submission. The ring must not be used afterwards.
     refused: bool,
     /// The registered files and buffers.
@@ -159,6 +159,7 @@ impl UringQueue {
             let error = io::Error::other("the ring refused an earlier write");
             return Err(flight.failed_at("io_uring_enter", error));
         }
+file.verify_path()?;
         file.mark();
         let rest = &bytes[flight.done..];
         let len = u32::try_from(rest.len().min(TRANSFER_MAX)).expect("a transfer fits a u32");
@@ -287,7 +288,7 @@ impl WriteQueue for UringQueue {
             drop(state);
             return Submitted::Done(write_durably(&write));
         };
-        state.slots[slot] = Some(Flight { write, done: 0, attempts: 0 });
+        state.slots[slot] = Some(PendingWrite { write, done: 0, attempts: 0 });
         match self.start(&mut state, &[slot]) {
             (_, Ok(())) => Submitted::Queued,
             (_, Err(error)) => {
@@ -306,7 +307,7 @@ impl WriteQueue for UringQueue {
             let free = state.slots.iter().position(Option::is_none).filter(|_| !state.refused);
             match (RealFile::of(&write), free) {
                 (Ok(_), Some(slot)) => {
-                    state.slots[slot] = Some(Flight { write, done: 0, attempts: 0 });
+                    state.slots[slot] = Some(PendingWrite { write, done: 0, attempts: 0 });
                     slots.push((outcomes.len(), slot));
                     outcomes.push(Some(Submitted::Queued));
                 }
@@ -348,12 +349,12 @@ impl WriteQueue for UringQueue {
         if let Some(event_fd) = &self.event_fd {
             // Reset first, so that a completion that arrives after the fetch leaves the descriptor
             // readable.
-            event_fd.silence();
+            event_fd.reset();
         }
         self.fetch()
     }
 
-    fn places_max(&self) -> Option<usize> {
+    fn concurrency(&self) -> Option<usize> {
         Some(DEPTH_MAX)
     }
 
@@ -361,8 +362,8 @@ impl WriteQueue for UringQueue {
         self.event_fd.as_ref().map(EventFd::as_fd)
     }
 
-    fn ring(&self) {
-        self.event_fd.iter().for_each(EventFd::ring);
+    fn notify(&self) {
+        self.event_fd.iter().for_each(EventFd::notify);
     }
 }
 
@@ -401,7 +402,7 @@ mod tests {
             Err(error) => return eprintln!("skipped: {error}"),
         };
         queue.state().refused = true;
-        match queue.submit(Flight::of_8192_bytes(dir.path()).write) {
+        match queue.submit(PendingWrite::of_8192_bytes(dir.path()).write) {
             Submitted::Done(result) => result.unwrap(),
             Submitted::Queued => panic!("submitted to a ring that must not be used"),
         }
@@ -417,7 +418,7 @@ mod tests {
         };
         let mut bytes = Buffer::with_capacity(BUFFER_LEN_MIN);
         bytes.resize(BUFFER_LEN_MIN);
-        let write = DurableWrite { bytes: bytes.into(), ..Flight::of_8192_bytes(dir.path()).write };
+        let write = DurableWrite { bytes: bytes.into(), ..PendingWrite::of_8192_bytes(dir.path()).write };
         for _ in 0..4 {
             assert!(matches!(queue.submit(write.clone()), Submitted::Queued));
             queue.complete().pop().unwrap().result.unwrap();
