@@ -1,6 +1,6 @@
-//! A hash that stays what it is: for digests that are compared between replicas and between runs.
+//! A stable hash for digests that are compared between replicas and between runs.
 
-/// FNV-1a over 64 bits, and a mixing step at the end of each part.
+/// A 64-bit hash based on FNV-1a, with a mixing step after each word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hash(u64);
 
@@ -11,7 +11,7 @@ impl Default for Hash {
 }
 
 impl Hash {
-    /// Adds bytes, with their length.
+    /// Adds a byte string and its length.
     #[must_use]
     pub fn bytes(self, bytes: &[u8]) -> Hash {
         let (words, rest) = bytes.as_chunks::<8>();
@@ -36,25 +36,25 @@ impl Hash {
         Hash(word ^ (word >> 32))
     }
 
-    /// The hash of everything added.
+    /// Returns the hash of everything added.
     pub fn get(self) -> u64 {
         let word = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         word ^ (word >> 31)
     }
 }
 
-/// The hash of one pair of a state; a state's hash is all of its pairs' by exclusive or, so that it is
-/// kept up to date with each change.
+/// Hashes one key-value pair. The hash of a state is the XOR of these, so it can be updated
+/// incrementally.
 pub fn pair(key: &[u8], value: &[u8]) -> u64 {
     Hash::default().bytes(key).bytes(value).get()
 }
 
-/// What is compared of a whole state.
+/// A summary of a whole state, used for comparisons.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digest {
-    /// How many pairs it has.
+    /// The number of key-value pairs.
     pub pairs: usize,
-    /// The hash of all of them.
+    /// The XOR of the hashes of all pairs.
     pub hash: u64,
 }
 
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_do_not_run_together() {
+    fn boundaries_between_parts_affect_the_hash() {
         assert_ne!(pair(b"ab", b"c"), pair(b"a", b"bc"));
         assert_ne!(pair(b"a", b""), pair(b"", b"a"));
         assert_ne!(Hash::default().bytes(&[0; 8]).get(), Hash::default().bytes(&[0; 16]).get());

@@ -1,42 +1,31 @@
-//! A whole cluster in one thread, and everything that tries to break it.
+//! Deterministic simulation testing for a Strandline cluster.
 //!
-//! Real `wal`, `engine` and `replication` code runs on simulated disks, a simulated network and
-//! virtual time. One seed decides everything: what goes wrong, when and how much, what clients ask
-//! for, how long anything takes. A failing seed is run again and again until it is understood.
-//! `docs/internals/simulator.md` says how to run it.
+//! The real WAL, engine and replication code runs in one thread on simulated disks, a simulated
+//! network and virtual time. A single seed determines the faults, the client operations and all
+//! latencies, so a failing run can be replayed exactly. Run the binary with `--help` for usage.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`simulation`] | the event loop and the phases of one run |
+//! | [`cluster`] | nodes, processes, the network and virtual time |
+//! | [`workload`] | clients, their operations and the replicated state machine |
+//! | [`faults`] | the choice and injection of faults, and scripted scenarios |
+//! | [`checkers`] | the safety and liveness properties |
+//! | [`runner`] | running many seeds, minimizing failures, and canaries |
 //!
 //! ```text
-//!   swarm (which faults, how strong)        clients ---> history ----+
-//!     |                                     |     ^                  |
-//!     v                                     v     |                  v
-//!   nemesis ---> network, disks, clocks --> nodes (replica + disk)   checkers
-//!                                           |                        ^
-//!                                           +---> truth (executed) --+
+//!   swarm (which faults, how strong)        clients ---> history -----+
+//!     |                                     |     ^                   |
+//!     v                                     v     |                   v
+//!   nemesis ---> network, disks, clocks --> nodes (replica + disk)    checkers
+//!                                           |                         ^
+//!                                           +---> oracle (executed) --+
 //! ```
 
-mod awakening;
-pub mod canaries;
 pub mod checkers;
-mod client;
-mod coup;
-mod departures;
-mod ending;
-pub mod figures;
+pub mod cluster;
+pub mod faults;
 pub mod hash;
-pub mod history;
-pub mod machine;
-mod members;
-pub mod minimise;
-mod nemesis;
-pub mod network;
-mod node;
-pub mod operation;
-mod process;
-pub mod profiles;
 pub mod runner;
-mod schism;
-mod service;
 pub mod simulation;
-pub mod swarm;
-pub mod time;
-pub mod violation;
+pub mod workload;

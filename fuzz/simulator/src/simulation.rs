@@ -1,12 +1,12 @@
-//! One run: what happens, in order of time, until it has ended well or a promise was broken.
+//! The state and event loop of one simulation run.
 //!
-//! A run has three parts. In the first there is *trouble*: faults strike, clients work. Then everything
-//! is repaired, and each client finishes what it began and writes once more: the cluster must *settle*
-//! within bounded time. Then all nodes lose power at once and settle once more; that is where lies come
-//! to light. Last come the checks that need the whole history.
+//! A run has three phases. In the fault phase, clients work while faults are injected. Then all
+//! faults are cleared and the cluster must *settle* within a bounded time: every client completes a
+//! write and every replica catches up. Finally all nodes lose power at once and must settle again,
+//! which exposes writes that were acknowledged but not durable. The checks that need the complete
+//! history run last.
 //!
-//! This file holds what a run consists of, and the loop. What a process does is in `process.rs`, what
-//! clients do in `service.rs`, what goes wrong in `nemesis.rs`, how it ends in `ending.rs`.
+//! The event handlers are in [`crate::cluster`], [`crate::workload`] and [`crate::faults`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,161 +14,167 @@ use strandline_engine::Index;
 use strandline_replication::{Member, MemberRole, Output, ReplicaId};
 use strandline_wal::disk::simulated::Random;
 
-use crate::awakening::Awakening;
-use crate::checkers::agreement::Truth;
+use crate::checkers::agreement::Oracle;
 use crate::checkers::election::Leaders;
-use crate::checkers::promises::{Promises, Word};
+use crate::checkers::promises::{Promise, Promises};
 use crate::checkers::staleness::StaleRead;
-use crate::client::{Client, Reply};
-use crate::coup::Coup;
-use crate::figures::Figures;
+use crate::checkers::violation::{CheckResult, Checker, Violation};
+use crate::cluster::network::{LinkFaults, Network};
+use crate::cluster::node::Node;
+use crate::cluster::time::{EventQueue, MILLISECOND, SECOND, Time};
+use crate::faults::figure8::Figure8;
+use crate::faults::joint_partition::JointPartition;
+use crate::faults::stale_leader::StaleLeader;
+use crate::faults::swarm::{FaultClass, Swarm};
 use crate::hash::Hash;
-use crate::history::History;
-use crate::network::{Network, Weather};
-use crate::node::Node;
-use crate::schism::Schism;
-use crate::service::Request;
-use crate::swarm::{Class, Swarm};
-use crate::time::{Agenda, MILLISECOND, SECOND, Time};
-use crate::violation::{Checker, Verdict, Violation};
+use crate::runner::stats::Stats;
+use crate::workload::client::{Client, Reply};
+use crate::workload::history::History;
+use crate::workload::requests::Request;
 
-/// Something that happens.
+/// An event scheduled in virtual time.
 #[derive(Clone, Debug)]
-pub(crate) enum Happening {
-    /// A node's clock ticks.
-    Tick { node: ReplicaId, life: u64 },
-    /// A node does a slice of background work.
-    Work { node: ReplicaId, life: u64 },
-    /// Bytes arrive at a node.
-    Arrives { from: ReplicaId, to: ReplicaId, bytes: Vec<u8> },
-    /// Bytes leave a node that had to wait for a sync.
-    Departs { from: ReplicaId, life: u64, to: ReplicaId, bytes: Vec<u8>, word: Option<Word> },
-    /// A node comes to what has waited for it.
-    Wakes { node: ReplicaId },
-    /// A durable write ends.
-    WriteEnds { node: ReplicaId, life: u64, write: u64 },
-    /// A lost replica gets an empty disk, and begins anew.
-    Replaces { node: ReplicaId },
-    /// A node starts its next process.
-    Opens { node: ReplicaId },
-    /// A client thinks of something to do, or tries again.
-    Acts { client: usize },
+pub(crate) enum Event {
+    /// A node's timer ticks.
+    Tick { node: ReplicaId, lifetime: u64 },
+    /// A node does one step of background work.
+    Work { node: ReplicaId, lifetime: u64 },
+    /// A message arrives at a node.
+    MessageArrives { from: ReplicaId, to: ReplicaId, bytes: Vec<u8> },
+    /// A message leaves a node after the sync that it had to wait for.
+    MessageDeparts {
+        from: ReplicaId,
+        lifetime: u64,
+        to: ReplicaId,
+        bytes: Vec<u8>,
+        promise: Option<Promise>,
+    },
+    /// A busy node takes the next event from its inbox.
+    Wake { node: ReplicaId },
+    /// A durable write completes.
+    WriteCompletes { node: ReplicaId, lifetime: u64, write: u64 },
+    /// A lost replica gets an empty disk.
+    ReplaceDisk { node: ReplicaId },
+    /// A node starts a new process.
+    Start { node: ReplicaId },
+    /// A client starts a call or retries one.
+    ClientActs { client: usize },
     /// A client's request arrives at a node.
-    Asked { node: ReplicaId, client: usize, token: u64, request: Request },
-    /// A client hears an answer.
-    Told { client: usize, token: u64, reply: Reply },
-    /// A client's patience ends.
-    Expires { client: usize, token: u64 },
-    /// Something goes wrong.
-    Strikes(Class),
-    /// It is over.
-    Passes(Class, ReplicaId),
-    /// A cut of the network ends, and no other.
-    Joins { cut: u64 },
-    /// All trouble is over.
-    TroubleEnds,
-    /// A coup has not come further than this.
-    CoupFails(Coup),
-    /// A coup comes to its next stage.
-    CoupGoesOn,
-    /// An awakening comes to its next stage, if it is still at this one.
-    AwakeningGoesOn(Awakening),
-    /// A look at how far everything is.
-    Looks,
+    RequestArrives { node: ReplicaId, client: usize, token: u64, request: Request },
+    /// A reply arrives at a client.
+    ReplyArrives { client: usize, token: u64, reply: Reply },
+    /// A client's request times out.
+    RequestTimesOut { client: usize, token: u64 },
+    /// A fault of this class is injected.
+    FaultStarts(FaultClass),
+    /// A temporary fault on this node ends.
+    FaultEnds(FaultClass, ReplicaId),
+    /// One partition heals.
+    PartitionHeals { cut: u64 },
+    /// The fault phase ends.
+    FaultPhaseEnds,
+    /// The figure 8 scenario is abandoned if it is still in this stage.
+    Figure8TimesOut(Figure8),
+    /// The figure 8 scenario advances.
+    Figure8Advances,
+    /// The stale leader scenario advances if it is still in this stage.
+    StaleLeaderAdvances(StaleLeader),
+    /// The periodic check of the run's progress.
+    CheckProgress,
 }
 
-/// What part of the run it is.
+/// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Faults strike.
-    Trouble,
-    /// Everything is repaired: until when the cluster has to settle.
+    /// Faults are being injected.
+    Faults,
+    /// Faults are cleared, and the cluster must settle by `until`.
     Settling { until: Time },
-    /// After the power cut at the end: until when it has to settle again.
+    /// After the final power cut, the cluster must settle again by `until`.
     LastSettling { until: Time },
-    /// All is well.
+    /// The cluster has settled twice.
     Over,
 }
 
-/// How a run ended.
+/// The result of one run.
 #[derive(Clone, Debug)]
-pub struct Ended {
-    /// The promise that was broken, if one was.
+pub struct RunResult {
+    /// The violation that ended the run, if any.
     pub violation: Option<Violation>,
-    /// What it amounted to.
-    pub figures: Figures,
-    /// A number for everything that happened: equal for equal runs.
+    /// The run's counters.
+    pub stats: Stats,
+    /// A hash of all events, used to check determinism.
     pub hash: u64,
 }
 
-/// A run under way.
+/// The state of a run in progress.
 pub(crate) struct Simulation {
     pub(crate) swarm: Swarm,
-    pub(crate) agenda: Agenda<Happening>,
+    pub(crate) queue: EventQueue<Event>,
     pub(crate) network: Network,
     pub(crate) nodes: BTreeMap<ReplicaId, Node>,
-    /// The members that the cluster begins with.
+    /// The initial members.
     pub(crate) members: Vec<Member>,
-    /// Who was to be taken out, in that order.
+    /// The nodes whose removal was requested, oldest first.
     pub(crate) removals: Vec<ReplicaId>,
     pub(crate) clients: Vec<Client>,
     pub(crate) history: History,
-    pub(crate) truth: Truth,
-    /// When the last command executed by anybody was which.
+    pub(crate) oracle: Oracle,
+    /// The times at which the highest executed index increased, with the new index.
     pub(crate) executed: Vec<(Time, Index)>,
-    /// Reads that might be stale, as they were answered.
+    /// The bounded-staleness reads, in the order in which they were answered.
     pub(crate) stale: Vec<StaleRead>,
     pub(crate) leaders: Leaders,
     pub(crate) promises: Promises,
-    pub(crate) figures: Figures,
+    pub(crate) stats: Stats,
     pub(crate) phase: Phase,
-    /// How far a coup is.
-    pub(crate) coup: Coup,
-    /// The cut that follows a change of members, when that takes effect.
-    pub(crate) schism: Option<Schism>,
-    /// How far an awakening is.
-    pub(crate) awakening: Awakening,
-    /// Names attempts.
+    /// The stage of the figure 8 scenario.
+    pub(crate) figure8: Figure8,
+    /// The partition to start when the pending membership change takes effect.
+    pub(crate) joint_partition: Option<JointPartition>,
+    /// The stage of the stale leader scenario.
+    pub(crate) stale_leader: StaleLeader,
+    /// The last request token issued.
     pub(crate) tokens: u64,
-    /// Whose attempt it is, while an answer may come.
+    /// The client of each attempt that can still be answered, by token.
     pub(crate) attempts: BTreeMap<u64, usize>,
-    /// Attempts to open a session.
+    /// The tokens of attempts to open a session.
     pub(crate) openings: BTreeSet<u64>,
-    /// Values written so far: each is used once.
+    /// The last register value issued. Each value is written once.
     pub(crate) values: u64,
-    /// Names of clients given so far.
+    /// The last client ID issued.
     pub(crate) names: u64,
-    /// For each class of faults, what it draws from.
-    pub(crate) streams: BTreeMap<Class, Random>,
-    /// What everything else draws from.
+    /// The random stream of each enabled fault class.
+    pub(crate) streams: BTreeMap<FaultClass, Random>,
+    /// The random stream for everything else.
     pub(crate) random: Random,
-    /// Everything so far.
+    /// The hash of all events so far.
     pub(crate) hash: Hash,
-    /// Whether what happens is printed.
-    pub(crate) is_told: bool,
-    /// Filled by steps.
+    /// True if events are printed.
+    pub(crate) is_traced: bool,
+    /// A buffer for replica output, reused between steps.
     pub(crate) output: Output,
 }
 
-/// How long the cluster has to settle once everything is repaired. An election takes a second at the
-/// most, a lost write of a client a second or two; a snapshot or a long log some more.
+/// The time allowed for settling. An election takes up to a second and a client retry up to two. A
+/// snapshot or a long log takes several more.
 const SETTLES_WITHIN: u64 = 60 * SECOND;
 
-/// More happenings than this in one run are a livelock: the usual is a hundredth of it.
-const HAPPENINGS_MAX: u64 = 10_000_000;
+/// A run with more events than this is a livelock. A typical run has 100 times fewer.
+const EVENTS_MAX: u64 = 10_000_000;
 
-/// How much may wait for a busy process before messages of its peers are lost.
+/// The inbox length at which a busy process starts dropping peer messages.
 const INBOX_MAX: usize = 1000;
 
-/// Runs a swarm from its beginning to its end.
-pub fn run(swarm: Swarm, is_told: bool) -> Ended {
-    let mut simulation = Simulation::new(swarm, is_told);
-    let violation = simulation.go().err();
-    simulation.ended(violation)
+/// Runs one simulation to its end, printing its events if `is_traced` is set.
+pub fn run(swarm: Swarm, is_traced: bool) -> RunResult {
+    let mut simulation = Simulation::new(swarm, is_traced);
+    let violation = simulation.run_to_end().err();
+    simulation.finish(violation)
 }
 
 impl Simulation {
-    fn new(swarm: Swarm, is_told: bool) -> Self {
+    fn new(swarm: Swarm, is_traced: bool) -> Self {
         let ids: Vec<ReplicaId> = (1..=swarm.shape.replicas).map(ReplicaId).collect();
         let member = |id: &ReplicaId| Member {
             id: *id,
@@ -176,26 +182,26 @@ impl Simulation {
         };
         let clients: Vec<Client> =
             (1..).take(swarm.shape.clients).map(|id| Client::new(id, &swarm)).collect();
-        let streams = swarm.classes().map(|class| (class, swarm.stream(class.name())));
+        let streams = swarm.classes().map(|class| (class, swarm.class_stream(class)));
         let mut simulation = Self {
-            agenda: Agenda::default(),
-            network: Network::new(weather(&swarm), swarm.stream("network")),
+            queue: EventQueue::default(),
+            network: Network::new(link_faults(&swarm), swarm.stream("network")),
             nodes: ids.iter().map(|id| (*id, Node::new(*id, &swarm))).collect(),
             members: ids.iter().map(member).collect(),
             names: u64::try_from(clients.len()).unwrap_or(u64::MAX),
             removals: Vec::new(),
             clients,
             history: History::default(),
-            truth: Truth::default(),
+            oracle: Oracle::default(),
             executed: Vec::new(),
             stale: Vec::new(),
             leaders: Leaders::default(),
             promises: Promises::default(),
-            figures: Figures { seeds: 1, ..Figures::default() },
-            phase: Phase::Trouble,
-            coup: Coup::None,
-            schism: None,
-            awakening: Awakening::None,
+            stats: Stats { seeds: 1, ..Stats::default() },
+            phase: Phase::Faults,
+            figure8: Figure8::None,
+            joint_partition: None,
+            stale_leader: StaleLeader::None,
             tokens: 0,
             attempts: BTreeMap::new(),
             openings: BTreeSet::new(),
@@ -203,201 +209,203 @@ impl Simulation {
             streams: streams.collect(),
             random: swarm.stream("run"),
             hash: Hash::default(),
-            is_told,
+            is_traced,
             output: Output::default(),
             swarm,
         };
         for id in ids {
-            let span = simulation.random.below(50 * MILLISECOND);
-            simulation.agenda.after(span, Happening::Opens { node: id });
+            let duration = simulation.random.below(50 * MILLISECOND);
+            simulation.queue.after(duration, Event::Start { node: id });
         }
         for client in 0..simulation.clients.len() {
-            let span = simulation.random.below(500 * MILLISECOND);
-            simulation.agenda.after(span, Happening::Acts { client });
+            let duration = simulation.random.below(500 * MILLISECOND);
+            simulation.queue.after(duration, Event::ClientActs { client });
         }
-        simulation.begin_trouble();
-        let trouble = simulation.swarm.shape.trouble;
-        simulation.agenda.after(trouble, Happening::TroubleEnds);
-        simulation.agenda.after(200 * MILLISECOND, Happening::Looks);
+        simulation.schedule_faults();
+        let fault_phase = simulation.swarm.shape.fault_phase;
+        simulation.queue.after(fault_phase, Event::FaultPhaseEnds);
+        simulation.queue.after(200 * MILLISECOND, Event::CheckProgress);
         simulation
     }
 
-    fn go(&mut self) -> Verdict {
+    fn run_to_end(&mut self) -> CheckResult {
         while self.phase != Phase::Over {
-            let Some(happening) = self.agenda.take_next() else {
-                return Err(Violation::new(Checker::Liveness, "nothing happens any more"));
+            let Some(event) = self.queue.take_next() else {
+                return Err(Violation::new(Checker::Liveness, "the event queue is empty"));
             };
-            self.figures.events += 1;
-            if self.figures.events > HAPPENINGS_MAX {
-                let reason = format!("{HAPPENINGS_MAX} things have happened, and no end");
+            self.stats.events += 1;
+            if self.stats.events > EVENTS_MAX {
+                let reason = format!("the run did not end within {EVENTS_MAX} events");
                 return Err(Violation::new(Checker::Liveness, reason));
             }
-            self.hash = self.hash.word(self.agenda.now().0);
-            self.happen(happening)?;
+            self.hash = self.hash.word(self.queue.now().0);
+            self.dispatch(event)?;
         }
         self.check_history()
     }
 
-    fn happen(&mut self, happening: Happening) -> Verdict {
-        if let Happening::Arrives { from, to, .. } = &happening
+    fn dispatch(&mut self, event: Event) -> CheckResult {
+        if let Event::MessageArrives { from, to, .. } = &event
             && self.network.is_cut(*from, *to)
         {
             return Ok(());
         }
-        let now = self.agenda.now();
-        let Some(id) = self.process_of(&happening) else { return self.perform(happening) };
+        let now = self.queue.now();
+        let Some(id) = self.process_of(&event) else { return self.perform(event) };
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
         let is_busy = node.is_up() && (node.ready_at > now || !node.inbox.is_empty());
         if !is_busy {
-            return self.perform(happening);
+            return self.perform(event);
         }
-        if node.inbox.len() < INBOX_MAX || !matches!(happening, Happening::Arrives { .. }) {
-            node.inbox.push_back(happening);
+        if node.inbox.len() < INBOX_MAX || !matches!(event, Event::MessageArrives { .. }) {
+            node.inbox.push_back(event);
         }
         self.wake_when_ready(id);
         Ok(())
     }
 
-    /// Has a process that is busy or paused come to what waits for it.
+    /// Schedules a busy or paused process to handle its inbox when it becomes ready.
     pub(crate) fn wake_when_ready(&mut self, id: ReplicaId) {
         let node = self.node(id);
         if !node.has_wake && !node.inbox.is_empty() {
             node.has_wake = true;
             let ready_at = node.ready_at;
-            self.agenda.at(ready_at, Happening::Wakes { node: id });
+            self.queue.at(ready_at, Event::Wake { node: id });
         }
     }
 
-    /// Has a process that stands still go on earlier than it was to.
+    /// Resumes a paused process early.
     pub(crate) fn wake_at(&mut self, id: ReplicaId, at: Time) {
         let node = self.node(id);
         (node.ready_at, node.has_wake) = (at, false);
         self.wake_when_ready(id);
     }
 
-    fn wakes(&mut self, id: ReplicaId) -> Verdict {
-        let now = self.agenda.now();
+    fn on_wake(&mut self, id: ReplicaId) -> CheckResult {
+        let now = self.queue.now();
         let node = self.node(id);
         node.has_wake = false;
         if !node.is_up() {
             node.inbox.clear();
         } else if node.ready_at <= now
-            && let Some(happening) = node.inbox.pop_front()
+            && let Some(event) = node.inbox.pop_front()
         {
-            self.perform(happening)?;
+            self.perform(event)?;
         }
         self.wake_when_ready(id);
         Ok(())
     }
 
-    fn perform(&mut self, happening: Happening) -> Verdict {
-        match happening {
-            Happening::Wakes { node } => self.wakes(node),
-            Happening::Tick { node, life } => self.ticks(node, life),
-            Happening::Work { node, life } => self.works(node, life),
-            Happening::Arrives { to, bytes, .. } => self.arrives(to, &bytes),
-            Happening::Departs { from, life, to, bytes, word } => {
-                if self.nodes[&from].life == life && self.nodes[&from].is_up() {
-                    return self.send(from, to, bytes, word);
+    fn perform(&mut self, event: Event) -> CheckResult {
+        match event {
+            Event::Wake { node } => self.on_wake(node),
+            Event::Tick { node, lifetime } => self.ticks(node, lifetime),
+            Event::Work { node, lifetime } => self.do_background_work(node, lifetime),
+            Event::MessageArrives { to, bytes, .. } => self.on_message(to, &bytes),
+            Event::MessageDeparts { from, lifetime, to, bytes, promise } => {
+                if self.nodes[&from].lifetime == lifetime && self.nodes[&from].is_up() {
+                    return self.send(from, to, bytes, promise);
                 }
                 Ok(())
             }
-            Happening::WriteEnds { node, life, write } => self.write_ends(node, life, write),
-            Happening::Opens { node } => self.opens(node),
-            Happening::Replaces { node } => {
-                self.replaces(node);
+            Event::WriteCompletes { node, lifetime, write } => {
+                self.on_write_complete(node, lifetime, write)
+            }
+            Event::Start { node } => self.start_node(node),
+            Event::ReplaceDisk { node } => {
+                self.restart_on_empty_disk(node);
                 Ok(())
             }
-            Happening::Acts { client } => self.acts(client),
-            Happening::Asked { node, client, token, request } => {
-                self.asked(node, client, token, request)
+            Event::ClientActs { client } => self.on_client_ready(client),
+            Event::RequestArrives { node, client, token, request } => {
+                self.on_request(node, client, token, request)
             }
-            Happening::Told { client, token, reply } => self.told(client, token, reply),
-            Happening::Expires { client, token } => self.expires(client, token),
-            Happening::Strikes(class) => self.strikes(class),
-            Happening::Passes(class, node) => {
-                self.passes(class, node);
+            Event::ReplyArrives { client, token, reply } => self.on_reply(client, token, reply),
+            Event::RequestTimesOut { client, token } => self.on_timeout(client, token),
+            Event::FaultStarts(class) => self.inject_fault(class),
+            Event::FaultEnds(class, node) => {
+                self.end_fault(class, node);
                 Ok(())
             }
-            Happening::Joins { cut } => {
-                self.network.join(cut);
+            Event::PartitionHeals { cut } => {
+                self.network.heal(cut);
                 Ok(())
             }
-            Happening::TroubleEnds => self.trouble_ends(SETTLES_WITHIN),
-            Happening::CoupFails(coup) => {
-                self.coup_fails(coup);
+            Event::FaultPhaseEnds => self.end_fault_phase(SETTLES_WITHIN),
+            Event::Figure8TimesOut(figure8) => {
+                self.on_figure8_timeout(figure8);
                 Ok(())
             }
-            Happening::CoupGoesOn => self.coup_goes_on(),
-            Happening::AwakeningGoesOn(stage) => {
-                self.awakening_goes_on(stage);
+            Event::Figure8Advances => self.advance_figure8(),
+            Event::StaleLeaderAdvances(stage) => {
+                self.advance_stale_leader(stage);
                 Ok(())
             }
-            Happening::Looks => self.looks(SETTLES_WITHIN),
+            Event::CheckProgress => self.check_progress(SETTLES_WITHIN),
         }
     }
 
-    /// Whose process it is that this happens to, and that may be busy.
-    fn process_of(&self, happening: &Happening) -> Option<ReplicaId> {
-        match happening {
-            Happening::Tick { node, .. }
-            | Happening::Work { node, .. }
-            | Happening::WriteEnds { node, .. }
-            | Happening::Asked { node, .. }
-            | Happening::Arrives { to: node, .. } => Some(*node),
+    /// Returns the node whose process handles this event, if the event must wait for that process.
+    fn process_of(&self, event: &Event) -> Option<ReplicaId> {
+        match event {
+            Event::Tick { node, .. }
+            | Event::Work { node, .. }
+            | Event::WriteCompletes { node, .. }
+            | Event::RequestArrives { node, .. }
+            | Event::MessageArrives { to: node, .. } => Some(*node),
             _ => None,
         }
     }
 
-    fn ended(mut self, violation: Option<Violation>) -> Ended {
-        self.figures.simulated_us = self.agenda.now().0;
-        self.figures.messages = self.network.counters.sent;
-        self.figures.partitions = self.network.counters.cuts;
-        self.figures.elections = u64::try_from(self.leaders.count()).unwrap_or(u64::MAX);
+    fn finish(mut self, violation: Option<Violation>) -> RunResult {
+        self.stats.simulated_us = self.queue.now().0;
+        self.stats.messages = self.network.counters.sent;
+        self.stats.partitions = self.network.counters.cuts;
+        self.stats.elections = u64::try_from(self.leaders.count()).unwrap_or(u64::MAX);
         let mut hash = self.hash;
         for node in self.nodes.values() {
             hash = hash.word(node.disk.event_hash());
         }
-        for (name, figure) in self.figures.all() {
-            hash = hash.bytes(name.as_bytes()).word(figure);
+        for (name, count) in self.stats.all() {
+            hash = hash.bytes(name.as_bytes()).word(count);
         }
-        Ended { violation, figures: self.figures, hash: hash.get() }
+        RunResult { violation, stats: self.stats, hash: hash.get() }
     }
 
-    /// Prints what happens, if anybody wants to know.
-    pub(crate) fn tell(&self, what: impl FnOnce() -> String) {
-        if self.is_told {
-            println!("{} {}", self.agenda.now(), what());
+    /// Prints a line of the trace, if tracing is enabled.
+    pub(crate) fn trace(&self, what: impl FnOnce() -> String) {
+        if self.is_traced {
+            println!("{} {}", self.queue.now(), what());
         }
     }
 
-    /// A node that exists.
+    /// Returns a node, which must exist.
     pub(crate) fn node(&mut self, id: ReplicaId) -> &mut Node {
-        self.nodes.get_mut(&id).expect("nodes are never taken away")
+        self.nodes.get_mut(&id).expect("nodes are never removed from the map")
     }
 
-    /// The nodes with a process.
+    /// Returns the nodes whose process is running.
     pub(crate) fn running(&self) -> Vec<ReplicaId> {
         self.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect()
     }
 }
 
-/// What the network does in this swarm.
-fn weather(swarm: &Swarm) -> Weather {
-    let mut weather = Weather {
-        loss: swarm.chance(Class::Loss, 300),
-        duplicates: swarm.chance(Class::Duplicates, 200),
-        garbling: swarm.chance(Class::Garbling, 50),
-        reorders: swarm.strength(Class::Reordering).is_some(),
-        ..Weather::FAIR
+/// Returns the link behaviour for this run.
+fn link_faults(swarm: &Swarm) -> LinkFaults {
+    let mut link_faults = LinkFaults {
+        loss: swarm.chance(FaultClass::Loss, 300),
+        duplicates: swarm.chance(FaultClass::Duplicates, 200),
+        garbling: swarm.chance(FaultClass::Garbling, 50),
+        reorders: swarm.strength(FaultClass::Reordering).is_some(),
+        ..LinkFaults::NONE
     };
-    if swarm.strength(Class::Delay).is_some() {
-        weather.delay_max = swarm.scaled(Class::Delay, MILLISECOND, 60 * MILLISECOND);
-        weather.spikes = swarm.chance(Class::Delay, 30);
-        weather.spike_max = swarm.scaled(Class::Delay, 50 * MILLISECOND, 3 * SECOND);
+    if swarm.strength(FaultClass::Delay).is_some() {
+        link_faults.delay_max = swarm.scaled(FaultClass::Delay, MILLISECOND, 60 * MILLISECOND);
+        link_faults.spikes = swarm.chance(FaultClass::Delay, 30);
+        link_faults.spike_max = swarm.scaled(FaultClass::Delay, 50 * MILLISECOND, 3 * SECOND);
     }
-    if weather.reorders {
-        weather.delay_max = weather.delay_max.max(3 * MILLISECOND);
+    if link_faults.reorders {
+        link_faults.delay_max = link_faults.delay_max.max(3 * MILLISECOND);
     }
-    weather
+    link_faults
 }

@@ -1,47 +1,50 @@
-//! A few seeds of each kind, so that the simulator itself does not rot; thousands are run in `.ci/run`.
+//! A few seeds that keep the simulator itself working. CI runs thousands.
 #![allow(clippy::unwrap_used)]
 
-use strandline_simulator::figures::Figures;
-use strandline_simulator::profiles;
+use strandline_simulator::faults::profiles;
+use strandline_simulator::faults::swarm::Swarm;
 use strandline_simulator::runner;
-use strandline_simulator::swarm::Swarm;
+use strandline_simulator::runner::stats::Stats;
 
-/// Runs seeds twice each; returns what they amounted to.
-fn run(profile: &str, seeds: std::ops::Range<u64>) -> Figures {
-    let mut figures = Figures::default();
+/// Runs each seed twice and returns the summed counters.
+fn run(profile: &str, seeds: std::ops::Range<u64>) -> Stats {
+    let mut stats = Stats::default();
     for seed in seeds {
-        let swarm = Swarm::draw(seed, profiles::named(profile).unwrap());
+        let swarm = Swarm::generate(seed, profiles::named(profile).unwrap());
         let ended = runner::run_twice(&swarm);
         if let Some(violation) = ended.violation {
             panic!("seed {seed} of profile {profile}: {violation}");
         }
-        figures.add(&ended.figures);
+        stats.add(&ended.stats);
     }
-    figures
+    stats
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "minutes without optimisation; .ci/run has it optimised")]
+#[cfg_attr(
+    debug_assertions,
+    ignore = "run has it optimised/takes minutes in a debug build; CI runs it in a release build/run has it optimised"
+)]
 fn clusters_without_faults_serve_and_agree() {
-    let figures = run("calm", 1..2);
-    assert!(figures.acknowledged > 0 && figures.reads > 0, "{figures:?}");
+    let stats = run("calm", 1..2);
+    assert!(stats.acknowledged > 0 && stats.reads > 0, "{stats:?}");
     // The only power cut is the one at the end.
-    assert_eq!((figures.kills, figures.stops, figures.partitions), (0, 0, 0));
-    assert_eq!(figures.executed, figures.acknowledged, "nothing is refused once executed");
+    assert_eq!((stats.kills, stats.stops, stats.partitions), (0, 0, 0));
+    assert_eq!(stats.executed, stats.acknowledged, "nothing is refused once executed");
 }
 
 #[test]
 fn clusters_with_faults_keep_their_promises() {
-    let figures = run("default", 1..8);
-    assert!(figures.power_cuts > 0 && figures.kills > 0 && figures.acknowledged > 0);
+    let stats = run("default", 1..8);
+    assert!(stats.power_cuts > 0 && stats.kills > 0 && stats.acknowledged > 0);
     run("reads", 1..3);
     run("snapshots", 1..3);
 }
 
 #[test]
-fn different_seeds_run_differently_and_equal_ones_alike() {
+fn a_run_is_determined_by_its_seed() {
     let hash = |seed| {
-        let swarm = Swarm::draw(seed, profiles::named("votes").unwrap());
+        let swarm = Swarm::generate(seed, profiles::named("votes").unwrap());
         runner::run(&swarm, false).hash
     };
     assert_eq!(hash(3), hash(3));

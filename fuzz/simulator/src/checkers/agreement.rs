@@ -1,72 +1,74 @@
-//! The truth: what stands at which index, as told by the first replica that executed it.
+//! The oracle: the command at each index, as reported by the first replica that executed it.
 //!
-//! Every other replica, and every later life of the same one, must execute the same command with the
-//! same answer at the same index, and its whole state must be that of the model there. The model
-//! executes the commands a second time, in a map, by code of its own.
+//! Every other replica, and the same replica after a restart, must execute the same command with
+//! the same answer at that index. Its whole state must also match a reference model, which executes
+//! the commands on an in-memory map with separate code.
 
 use std::collections::BTreeMap;
 
 use strandline_engine::{Index, Skipped};
 
+use crate::checkers::violation::{CheckResult, Checker, Violation};
 use crate::hash::{self, Digest};
-use crate::machine::{Note, link};
-use crate::operation::{Action, Answer, Operation, read_register, register_key, register_value};
-use crate::violation::{Checker, Verdict, Violation};
+use crate::workload::machine::{ApplyEvent, link};
+use crate::workload::operation::{
+    Action, Answer, Operation, read_register, register_key, register_value,
+};
 
-/// What was executed at an index.
+/// The command executed at one index.
 #[derive(Clone, Debug)]
 pub struct Executed {
-    /// The reign in which it was proposed.
+    /// The entry's term.
     pub term: u64,
-    /// What it is.
+    /// The command.
     pub operation: Operation,
-    /// What it answered.
+    /// The command's result.
     pub answer: Answer,
-    /// The chain of all commands up to here.
+    /// The hash chain including this command.
     chain: u64,
-    /// The hash of the model's state after it.
+    /// The hash of the model's state after this command.
     state: u64,
 }
 
-/// What has been executed by anybody.
+/// The record of all commands executed by any replica.
 #[derive(Debug, Default)]
-pub struct Truth {
+pub struct Oracle {
     executed: BTreeMap<Index, Executed>,
-    /// What was passed over: the term of the entry, and whose which operation it was.
+    /// The term, client ID, operation number and reason of each skipped entry.
     skipped: BTreeMap<Index, (u64, u64, u64, Skipped)>,
-    /// Where each client's operations were executed.
-    places: BTreeMap<(u64, u64), Index>,
-    /// The state after the last command executed by anybody.
+    /// The index of each executed operation, by client ID and operation number.
+    indexes: BTreeMap<(u64, u64), Index>,
+    /// The reference state after the last executed command.
     model: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The hash of `model`.
     state: u64,
 }
 
-impl Truth {
-    /// Compares what a replica did with what is known.
+impl Oracle {
+    /// Records an action of a replica and checks it against the earlier ones.
     ///
     /// # Errors
     ///
-    /// It did something else than others, or something a second time.
-    pub fn note(&mut self, who: &str, note: &Note) -> Verdict {
+    /// Fails if the replica disagrees with another replica or executes a request twice.
+    pub fn note(&mut self, who: &str, note: &ApplyEvent) -> CheckResult {
         match note {
-            Note::Restored { index, chain } => {
+            ApplyEvent::Restored { index, chain } => {
                 let known = self.executed.get(index).map_or(0, |executed| executed.chain);
                 if known != *chain {
-                    let reason = format!("{who} begins at index {index} with another past");
+                    let reason = format!("{who} restores index {index} with a different history");
                     return Err(Violation::new(Checker::Agreement, reason));
                 }
                 Ok(())
             }
-            Note::Session { .. } => Ok(()),
-            Note::Skipped { index, term, operation, reason } => {
+            ApplyEvent::Session { .. } => Ok(()),
+            ApplyEvent::Skipped { index, term, operation, reason } => {
                 self.skip(who, *index, *term, operation, *reason)
             }
-            Note::Executed { index, term, operation, answer, chain } => {
+            ApplyEvent::Executed { index, term, operation, answer, chain } => {
                 if let Some((_, client, number, reason)) = self.skipped.get(index) {
                     let reason = format!(
                         "{who} executes operation {} of client {} at index {index}, where operation \
-                         {number} of client {client} was passed over as {reason:?}",
+                         {number} of client {client} was skipped as {reason:?}",
                         operation.number, operation.client
                     );
                     return Err(Violation::new(Checker::Agreement, reason));
@@ -82,7 +84,7 @@ impl Truth {
                     }
                     if known.answer != *answer || known.chain != *chain {
                         let reason = format!(
-                            "{who} answers {answer:?} at index {index} after another past than \
+                            "{who} answers {answer:?} at index {index} after a different history than \
                              those who answered {:?}",
                             known.answer
                         );
@@ -95,7 +97,7 @@ impl Truth {
         }
     }
 
-    /// Somebody passes over a command: others do so too, and a retry is one.
+    /// Checks that all replicas skip this entry, and that a duplicate really was executed earlier.
     fn skip(
         &mut self,
         who: &str,
@@ -103,21 +105,21 @@ impl Truth {
         term: u64,
         operation: &Operation,
         reason: Skipped,
-    ) -> Verdict {
+    ) -> CheckResult {
         let found = (term, operation.client, operation.number, reason);
         let known = *self.skipped.entry(index).or_insert(found);
         if known != found || self.executed.contains_key(&index) {
             let reason = format!(
-                "{who} passes over operation {} of client {} of term {term} at index {index} as \
+                "{who} skips operation {} of client {} of term {term} at index {index} as \
                  {reason:?}, and others did not",
                 operation.number, operation.client
             );
             return Err(Violation::new(Checker::Agreement, reason));
         }
-        let place = self.place(operation.client, operation.number);
-        if reason == Skipped::Repeated && place.is_none_or(|place| place >= index) {
+        let position = self.index_of(operation.client, operation.number);
+        if reason == Skipped::Repeated && position.is_none_or(|position| position >= index) {
             let reason = format!(
-                "{who} passes over operation {} of client {} at index {index} as repeated, and \
+                "{who} skips operation {} of client {} at index {index} as repeated, and \
                  nobody has executed it before",
                 operation.number, operation.client
             );
@@ -126,7 +128,7 @@ impl Truth {
         Ok(())
     }
 
-    /// Somebody executes at an index where nobody has executed yet.
+    /// Records the first execution of an index.
     fn first(
         &mut self,
         who: &str,
@@ -135,17 +137,17 @@ impl Truth {
         operation: &Operation,
         answer: Answer,
         chain: u64,
-    ) -> Verdict {
+    ) -> CheckResult {
         if let Some((last, _)) = self.executed.last_key_value()
             && *last > index
         {
-            let reason = format!("{who} executes at index {index}, which others passed over");
+            let reason = format!("{who} executes at index {index}, which others skipped");
             return Err(Violation::new(Checker::Agreement, reason));
         }
         let request = (operation.client, operation.number);
-        if let Some(place) = self.places.insert(request, index) {
+        if let Some(position) = self.indexes.insert(request, index) {
             let reason = format!(
-                "operation {} of client {} is executed at index {place} and, by {who}, at {index}",
+                "operation {} of client {} is executed at index {position} and, by {who}, at {index}",
                 operation.number, operation.client
             );
             return Err(Violation::new(Checker::ExactlyOnce, reason));
@@ -157,7 +159,8 @@ impl Truth {
         }
         let past = self.executed.last_key_value().map_or(0, |(_, executed)| executed.chain);
         if link(past, index, term, &operation.command(), answer) != chain {
-            let reason = format!("{who} executes at index {index} after another past than others");
+            let reason =
+                format!("{who} executes at index {index} after a different history than others");
             return Err(Violation::new(Checker::Agreement, reason));
         }
         let state = self.state;
@@ -170,10 +173,10 @@ impl Truth {
         let found = self.model.get(&key).and_then(|bytes| read_register(bytes)).unwrap_or(0);
         let (answer, value) = match operation.action {
             Action::Put { value, .. } => (Answer::Done, Some(value)),
-            Action::Exchange { expected, value, .. } if found == expected => {
+            Action::CompareAndSwap { expected, value, .. } if found == expected => {
                 (Answer::Done, Some(value))
             }
-            Action::Exchange { .. } => (Answer::Differs(found), None),
+            Action::CompareAndSwap { .. } => (Answer::Mismatch(found), None),
         };
         if let Some(value) = value {
             let bytes = (value > 0).then(|| register_value(value, operation.padding));
@@ -198,12 +201,12 @@ impl Truth {
         }
     }
 
-    /// Whether the whole state of a replica that has applied everything up to an index is the model's.
+    /// Compares a replica's state with the model's state at the replica's applied index.
     ///
     /// # Errors
     ///
-    /// It is not.
-    pub fn compare(&self, who: &str, applied: Index, found: Digest) -> Verdict {
+    /// Fails if the states differ.
+    pub fn compare(&self, who: &str, applied: Index, found: Digest) -> CheckResult {
         let last = self.executed.range(..=applied).next_back();
         let expected = last.map_or(0, |(_, executed)| executed.state);
         if found.hash == expected {
@@ -217,27 +220,27 @@ impl Truth {
         Err(Violation::new(Checker::Agreement, reason))
     }
 
-    /// What was executed at an index.
+    /// Returns the command executed at an index.
     pub fn at(&self, index: Index) -> Option<&Executed> {
         self.executed.get(&index)
     }
 
-    /// Where a client's operation was executed.
-    pub fn place(&self, client: u64, number: u64) -> Option<Index> {
-        self.places.get(&(client, number)).copied()
+    /// Returns the index at which a client's operation was executed.
+    pub fn index_of(&self, client: u64, number: u64) -> Option<Index> {
+        self.indexes.get(&(client, number)).copied()
     }
 
-    /// Every operation executed so far: client, number, index.
-    pub fn places(&self) -> impl Iterator<Item = (u64, u64, Index)> + '_ {
-        self.places.iter().map(|((client, number), index)| (*client, *number, *index))
+    /// Returns the client ID, operation number and index of every executed operation.
+    pub fn indexes(&self) -> impl Iterator<Item = (u64, u64, Index)> + '_ {
+        self.indexes.iter().map(|((client, number), index)| (*client, *number, *index))
     }
 
-    /// The last index at which anybody executed a command.
+    /// Returns the highest index at which any replica executed a command.
     pub fn last(&self) -> Index {
         self.executed.last_key_value().map_or(Index(0), |(index, _)| *index)
     }
 
-    /// The state after the last command.
+    /// Returns the reference state after the last command.
     pub fn model(&self) -> &BTreeMap<Vec<u8>, Vec<u8>> {
         &self.model
     }
@@ -247,15 +250,15 @@ impl Truth {
 mod tests {
     use super::*;
 
-    /// Notes of a replica that executes these, as (index, term, client, number, action).
-    fn notes(lines: &[(u64, u64, u64, u64, Action)]) -> Vec<Note> {
-        let (mut chain, mut truth) = (0, Truth::default());
+    /// Builds a replica's reports from rows of (index, term, client, number, action).
+    fn apply_events(lines: &[(u64, u64, u64, u64, Action)]) -> Vec<ApplyEvent> {
+        let (mut chain, mut oracle) = (0, Oracle::default());
         let execute = |(index, term, client, number, action): &(u64, u64, u64, u64, Action)| {
             let (client, number, action) = (*client, *number, *action);
             let operation = Operation { client, number, action, padding: 0 };
-            let answer = truth.execute(&operation);
+            let answer = oracle.execute(&operation);
             chain = link(chain, Index(*index), *term, &operation.command(), answer);
-            Note::Executed { index: Index(*index), term: *term, operation, answer, chain }
+            ApplyEvent::Executed { index: Index(*index), term: *term, operation, answer, chain }
         };
         lines.iter().map(execute).collect()
     }
@@ -264,86 +267,88 @@ mod tests {
         Action::Put { key: 1, value }
     }
 
-    fn all(truth: &mut Truth, who: &str, notes: &[Note]) -> Verdict {
-        notes.iter().try_for_each(|note| truth.note(who, note))
+    fn all(oracle: &mut Oracle, who: &str, apply_events: &[ApplyEvent]) -> CheckResult {
+        apply_events.iter().try_for_each(|note| oracle.note(who, note))
     }
 
     #[test]
-    fn the_same_everywhere_is_agreed() {
-        let good = notes(&[(2, 1, 1, 1, put(5)), (3, 1, 2, 1, put(6)), (9, 2, 1, 2, put(0))]);
-        let mut truth = Truth::default();
-        all(&mut truth, "1", &good).unwrap();
-        all(&mut truth, "2", &good[..2]).unwrap();
-        let Note::Executed { index, chain, .. } = good[1] else { panic!("it executes") };
-        truth.note("2", &Note::Restored { index, chain }).unwrap();
-        truth.note("2", &good[2]).unwrap();
-        assert_eq!(truth.last(), Index(9));
-        assert_eq!(truth.place(1, 2), Some(Index(9)));
+    fn identical_executions_agree() {
+        let good =
+            apply_events(&[(2, 1, 1, 1, put(5)), (3, 1, 2, 1, put(6)), (9, 2, 1, 2, put(0))]);
+        let mut oracle = Oracle::default();
+        all(&mut oracle, "1", &good).unwrap();
+        all(&mut oracle, "2", &good[..2]).unwrap();
+        let ApplyEvent::Executed { index, chain, .. } = good[1] else { panic!("it executes") };
+        oracle.note("2", &ApplyEvent::Restored { index, chain }).unwrap();
+        oracle.note("2", &good[2]).unwrap();
+        assert_eq!(oracle.last(), Index(9));
+        assert_eq!(oracle.index_of(1, 2), Some(Index(9)));
         let digest = |skipped| {
             let mut digest = Digest::default();
-            truth.model().iter().skip(skipped).for_each(|(key, value)| digest.add(key, value));
+            oracle.model().iter().skip(skipped).for_each(|(key, value)| digest.add(key, value));
             digest
         };
         assert_eq!(digest(0).pairs, 3, "three traces, and the register is deleted");
-        truth.compare("2", Index(12), digest(0)).unwrap();
-        assert!(truth.compare("2", Index(8), digest(0)).is_err());
-        assert!(truth.compare("2", Index(12), digest(1)).is_err());
+        oracle.compare("2", Index(12), digest(0)).unwrap();
+        assert!(oracle.compare("2", Index(8), digest(0)).is_err());
+        assert!(oracle.compare("2", Index(12), digest(1)).is_err());
     }
 
     #[test]
-    fn another_command_another_term_and_another_past_are_found() {
-        let good = notes(&[(1, 1, 1, 1, put(5)), (2, 1, 2, 1, put(6))]);
+    fn a_different_command_term_or_history_is_detected() {
+        let good = apply_events(&[(1, 1, 1, 1, put(5)), (2, 1, 2, 1, put(6))]);
         for bad in [
-            notes(&[(1, 1, 1, 1, put(7))]),
-            notes(&[(1, 2, 1, 1, put(5))]),
-            notes(&[(2, 1, 2, 1, put(6))]),
+            apply_events(&[(1, 1, 1, 1, put(7))]),
+            apply_events(&[(1, 2, 1, 1, put(5))]),
+            apply_events(&[(2, 1, 2, 1, put(6))]),
         ] {
-            let mut truth = Truth::default();
-            all(&mut truth, "1", &good).unwrap();
-            let found = all(&mut truth, "2", &bad).unwrap_err();
+            let mut oracle = Oracle::default();
+            all(&mut oracle, "1", &good).unwrap();
+            let found = all(&mut oracle, "2", &bad).unwrap_err();
             assert_eq!(found.checker, Checker::Agreement, "{found}");
         }
-        let mut truth = Truth::default();
-        all(&mut truth, "1", &good).unwrap();
-        let restored = Note::Restored { index: Index(1), chain: 77 };
-        assert!(truth.note("2", &restored).is_err());
-        // A place that everybody else passed over.
-        let sparse = notes(&[(1, 1, 1, 1, put(5)), (3, 1, 2, 1, put(6))]);
-        let mut truth = Truth::default();
-        all(&mut truth, "1", &sparse).unwrap();
-        assert!(truth.note("2", &notes(&[(2, 1, 9, 1, put(1))])[0]).is_err());
+        let mut oracle = Oracle::default();
+        all(&mut oracle, "1", &good).unwrap();
+        let restored = ApplyEvent::Restored { index: Index(1), chain: 77 };
+        assert!(oracle.note("2", &restored).is_err());
+        // A command at an index that the other replicas skipped.
+        let sparse = apply_events(&[(1, 1, 1, 1, put(5)), (3, 1, 2, 1, put(6))]);
+        let mut oracle = Oracle::default();
+        all(&mut oracle, "1", &sparse).unwrap();
+        assert!(oracle.note("2", &apply_events(&[(2, 1, 9, 1, put(1))])[0]).is_err());
     }
 
     #[test]
-    fn what_is_passed_over_is_passed_over_everywhere_and_was_executed() {
-        let good = notes(&[(1, 1, 1, 1, put(5))]);
+    fn a_duplicate_must_be_skipped_by_all_and_executed_earlier() {
+        let good = apply_events(&[(1, 1, 1, 1, put(5))]);
         let skip = |index, number| {
             let operation = Operation { client: 1, number, action: put(5), padding: 0 };
             let reason = Skipped::Repeated;
-            Note::Skipped { index: Index(index), term: 1, operation, reason }
+            ApplyEvent::Skipped { index: Index(index), term: 1, operation, reason }
         };
-        let mut truth = Truth::default();
-        all(&mut truth, "1", &good).unwrap();
-        truth.note("1", &skip(2, 1)).unwrap();
-        truth.note("2", &skip(2, 1)).unwrap();
-        let found = truth.note("1", &skip(3, 2)).unwrap_err();
+        let mut oracle = Oracle::default();
+        all(&mut oracle, "1", &good).unwrap();
+        oracle.note("1", &skip(2, 1)).unwrap();
+        oracle.note("2", &skip(2, 1)).unwrap();
+        let found = oracle.note("1", &skip(3, 2)).unwrap_err();
         assert_eq!(found.checker, Checker::ExactlyOnce);
-        let found = truth.note("1", &skip(1, 1)).unwrap_err();
+        let found = oracle.note("1", &skip(1, 1)).unwrap_err();
         assert_eq!(found.checker, Checker::Agreement);
-        let executed = &notes(&[(2, 1, 2, 1, put(6))])[0];
-        assert_eq!(truth.note("2", executed).unwrap_err().checker, Checker::Agreement);
+        let executed = &apply_events(&[(2, 1, 2, 1, put(6))])[0];
+        assert_eq!(oracle.note("2", executed).unwrap_err().checker, Checker::Agreement);
     }
 
     #[test]
     fn a_wrong_answer_and_a_second_execution_are_found() {
-        let mut wrong = notes(&[(1, 1, 1, 1, Action::Exchange { key: 1, expected: 4, value: 5 })]);
-        if let Note::Executed { answer, .. } = &mut wrong[0] {
+        let mut wrong =
+            apply_events(&[(1, 1, 1, 1, Action::CompareAndSwap { key: 1, expected: 4, value: 5 })]);
+        if let ApplyEvent::Executed { answer, .. } = &mut wrong[0] {
             *answer = Answer::Done;
         }
-        let found = all(&mut Truth::default(), "1", &wrong).unwrap_err();
+        let found = all(&mut Oracle::default(), "1", &wrong).unwrap_err();
         assert_eq!(found.checker, Checker::Agreement);
-        let twice = notes(&[(1, 1, 1, 1, put(5)), (2, 1, 1, 1, put(5))]);
-        let found = all(&mut Truth::default(), "1", &twice).unwrap_err();
+        let twice = apply_events(&[(1, 1, 1, 1, put(5)), (2, 1, 1, 1, put(5))]);
+        let found = all(&mut Oracle::default(), "1", &twice).unwrap_err();
         assert_eq!(found.checker, Checker::ExactlyOnce);
     }
 }

@@ -1,30 +1,30 @@
-//! One leader for each term, in all lives of all replicas.
+//! Checks that each term has at most one leader, including across restarts.
 
 use std::collections::BTreeMap;
 
 use strandline_replication::{ReplicaId, Term};
 
-use crate::violation::{Checker, Verdict, Violation};
+use crate::checkers::violation::{CheckResult, Checker, Violation};
 
-/// Who led when.
+/// The leader of each term.
 #[derive(Debug, Default)]
 pub struct Leaders {
     leaders: BTreeMap<Term, (ReplicaId, u64)>,
 }
 
 impl Leaders {
-    /// A replica, in one of its lives, has been elected.
+    /// Records that a replica was elected in the given process lifetime.
     ///
     /// # Errors
     ///
-    /// Another one was elected in that term, or this one in an earlier life: it can only have been
-    /// elected twice by votes that were given twice.
-    pub fn elected(&mut self, term: Term, leader: ReplicaId, life: u64) -> Verdict {
-        match self.leaders.insert(term, (leader, life)) {
-            Some((other, other_life)) if (other, other_life) != (leader, life) => {
+    /// Fails if another replica, or this one before a restart, was elected in the same term. Either
+    /// case means that some voter voted twice.
+    pub fn elected(&mut self, term: Term, leader: ReplicaId, lifetime: u64) -> CheckResult {
+        match self.leaders.insert(term, (leader, lifetime)) {
+            Some((other, other_lifetime)) if (other, other_lifetime) != (leader, lifetime) => {
                 let reason = format!(
-                    "term {term} has two leaders: replica {other} in its life {other_life}, and \
-                     replica {leader} in its life {life}"
+                    "term {term} has two leaders: replica {other} in lifetime {other_lifetime}, and \
+                     replica {leader} in lifetime {lifetime}"
                 );
                 Err(Violation::new(Checker::Election, reason))
             }
@@ -32,7 +32,7 @@ impl Leaders {
         }
     }
 
-    /// How many terms had a leader.
+    /// Returns the number of terms that had a leader.
     pub fn count(&self) -> usize {
         self.leaders.len()
     }

@@ -1,32 +1,33 @@
-//! Whether the calls on one register fit into one order that time allows.
+//! Checks that the calls on each register are linearizable.
 //!
-//! The search is that of Wing and Gong with the memory of Lowe: take a call that may be first, that is
-//! one that began before any other ended; see whether its outcome fits the register as it is; go on
-//! with the rest; if nothing fits, step back. Which calls were taken and what the register was then is
-//! remembered, and no such place is searched twice. Registers do not interact, so each is checked alone.
+//! This is the Wing and Gong search with Lowe's memoization. It picks a call that began before any
+//! remaining call ended, checks its result against the register, and continues with the other
+//! calls. It backtracks when no call fits. Each combination of linearized calls and register value
+//! is visited once. Registers are independent, so each is checked separately.
 //!
-//! A write of unknown outcome may be taken at any time after it began, or never. One whose value
-//! nobody ever saw is left out, as if it came last: that changes no verdict and saves most of the search.
+//! A write with an unknown outcome may take effect at any time after it began, or never. If no call
+//! observed its value it is dropped, which does not change the result and saves most of the search.
 //!
-//! The search can take exponential time. It gives up after a number of steps, says so, and is counted.
+//! The search can take exponential time. It stops at a fixed limit and counts the register as
+//! inconclusive.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use crate::history::{Asked, Call, History, Told};
-use crate::operation::Action;
-use crate::violation::{Checker, Verdict, Violation};
+use crate::checkers::violation::{CheckResult, Checker, Violation};
+use crate::workload::history::{Call, CallKind, CallResult, History};
+use crate::workload::operation::Action;
 
-/// How many places are searched for one register before it is given up: a second or so.
-const PLACES_MAX: usize = 400_000;
+/// The limit on search states per register, which takes about a second to reach.
+const STATES_MAX: usize = 400_000;
 
-/// What has been checked.
+/// Counts of the work done by the checker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checked {
-    /// Calls on registers that were decided.
+    /// Calls on verified registers.
     pub operations: u64,
-    /// Registers decided.
+    /// Registers verified.
     pub registers: u64,
-    /// Registers given up.
+    /// Registers for which the search hit its limit.
     pub inconclusive: u64,
 }
 
@@ -34,25 +35,25 @@ pub struct Checked {
 ///
 /// # Errors
 ///
-/// The first register whose calls fit into no order.
-pub fn check(history: &History) -> Verdict<Checked> {
+/// Reports the first register that is not linearizable.
+pub fn check(history: &History) -> CheckResult<Checked> {
     let mut registers: BTreeMap<u16, Vec<Call>> = BTreeMap::new();
-    // Reads that may be stale are checked for themselves.
-    let is_strict = |call: &&Call| !matches!(call.asked, Asked::Stale { .. });
+    // The staleness checker covers bounded-staleness reads.
+    let is_strict = |call: &&Call| !matches!(call.kind, CallKind::Stale { .. });
     for call in history.calls().iter().filter(is_strict) {
-        registers.entry(call.asked.key()).or_default().push(*call);
+        registers.entry(call.kind.key()).or_default().push(*call);
     }
     let mut checked = Checked::default();
     for (key, calls) in registers {
         let calls = relevant(&calls);
-        match Search::new(&calls).run(PLACES_MAX) {
+        match Search::new(&calls).run(STATES_MAX) {
             Some(true) => {
                 checked.registers += 1;
                 checked.operations += u64::try_from(calls.len()).unwrap_or(u64::MAX);
             }
             None => checked.inconclusive += 1,
             Some(false) => {
-                let reason = format!("no order fits the calls on register {key}: {}", tell(&calls));
+                let reason = format!("register {key} is not linearizable: {}", describe(&calls));
                 return Err(Violation::new(Checker::Linearizability, reason));
             }
         }
@@ -60,73 +61,77 @@ pub fn check(history: &History) -> Verdict<Checked> {
     Ok(checked)
 }
 
-/// Leaves out what says nothing: reads without an answer, writes that were not done, and writes of
-/// unknown outcome that nobody saw.
+/// Drops calls that constrain nothing: unanswered reads, rejected calls, and unobserved writes with
+/// an unknown outcome.
 fn relevant(calls: &[Call]) -> Vec<Call> {
     let seen: BTreeSet<u64> = calls
         .iter()
-        .filter_map(|call| match (call.asked, call.told) {
-            (_, Told::Found(value) | Told::Differs(value)) => Some(value),
-            (Asked::Write(Action::Exchange { expected, .. }), _) => Some(expected),
+        .filter_map(|call| match (call.kind, call.result) {
+            (_, CallResult::Found(value) | CallResult::Mismatch(value)) => Some(value),
+            (CallKind::Write(Action::CompareAndSwap { expected, .. }), _) => Some(expected),
             _ => None,
         })
         .collect();
-    let says_something = |call: &&Call| match (call.asked, call.told) {
-        (_, Told::Nothing) | (Asked::Read { .. }, Told::Unknown) => false,
-        (Asked::Write(Action::Put { value, .. }), Told::Unknown)
-        | (Asked::Write(Action::Exchange { value, .. }), Told::Unknown) => seen.contains(&value),
+    let says_something = |call: &&Call| match (call.kind, call.result) {
+        (_, CallResult::Rejected) | (CallKind::Read { .. }, CallResult::Unknown) => false,
+        (CallKind::Write(Action::Put { value, .. }), CallResult::Unknown)
+        | (CallKind::Write(Action::CompareAndSwap { value, .. }), CallResult::Unknown) => {
+            seen.contains(&value)
+        }
         _ => true,
     };
     calls.iter().filter(says_something).copied().collect()
 }
 
-/// The calls in words, the last ones if there are many.
-fn tell(calls: &[Call]) -> String {
+/// Formats the last calls for an error message.
+fn describe(calls: &[Call]) -> String {
     const CALLS_MAX: usize = 40;
     let skipped = calls.len().saturating_sub(CALLS_MAX);
     let mut text = if skipped > 0 { format!("({skipped} before) ") } else { String::new() };
     for call in &calls[skipped..] {
-        let asked = match call.asked {
-            Asked::Read { .. } | Asked::Stale { .. } => "read".to_owned(),
-            Asked::Write(Action::Put { value, .. }) => format!("put {value}"),
-            Asked::Write(Action::Exchange { expected, value, .. }) => {
-                format!("exchange {expected} for {value}")
+        let kind = match call.kind {
+            CallKind::Read { .. } | CallKind::Stale { .. } => "read".to_owned(),
+            CallKind::Write(Action::Put { value, .. }) => format!("put {value}"),
+            CallKind::Write(Action::CompareAndSwap { expected, value, .. }) => {
+                format!("swap {expected} for {value}")
             }
         };
         let ended = call.ended.map_or("..".to_owned(), |ended| ended.to_string());
         text +=
-            &format!("[{}-{ended} client {} {asked}: {:?}] ", call.began, call.client, call.told);
+            &format!("[{}-{ended} client {} {kind}: {:?}] ", call.began, call.client, call.result);
     }
     text.trim_end().to_owned()
 }
 
-/// What a call makes of the register: none if its outcome does not fit.
+/// Returns the register's value after the call, or `None` if the call's result is impossible here.
 fn fits(call: &Call, register: u64) -> Option<u64> {
-    match (call.asked, call.told) {
-        (Asked::Read { .. }, Told::Found(value)) => (value == register).then_some(register),
-        (Asked::Write(Action::Put { value, .. }), _) => Some(value),
-        (Asked::Write(Action::Exchange { expected, .. }), Told::Differs(found)) => {
+    match (call.kind, call.result) {
+        (CallKind::Read { .. }, CallResult::Found(value)) => {
+            (value == register).then_some(register)
+        }
+        (CallKind::Write(Action::Put { value, .. }), _) => Some(value),
+        (CallKind::Write(Action::CompareAndSwap { expected, .. }), CallResult::Mismatch(found)) => {
             (found == register && expected != register).then_some(register)
         }
-        (Asked::Write(Action::Exchange { expected, value, .. }), _) => {
+        (CallKind::Write(Action::CompareAndSwap { expected, value, .. }), _) => {
             (expected == register).then_some(value)
         }
-        (Asked::Read { .. } | Asked::Stale { .. }, _) => Some(register),
+        (CallKind::Read { .. } | CallKind::Stale { .. }, _) => Some(register),
     }
 }
 
-/// Beginnings and ends of calls in a list from which calls are taken and put back.
+/// The search state: a doubly linked list of call starts and ends that supports undoing removals.
 struct Search<'a> {
     calls: &'a [Call],
-    /// For each place of the list: the call, and whether it begins here.
+    /// For each list position, the call and whether this is its start.
     events: Vec<(usize, bool)>,
-    /// The place after each; place 0 is before the first. 0 after the last.
+    /// The successor of each position. Position 0 is the list's sentinel.
     next: Vec<usize>,
-    /// The place before each.
+    /// The predecessor of each position.
     previous: Vec<usize>,
-    /// For each call: the place of its end; 0 if it has none.
+    /// The position of each call's end, or 0 if it never ended.
     end_of: Vec<usize>,
-    /// How many calls have to be taken: those that ended.
+    /// The number of completed calls that remain to be linearized.
     to_take: usize,
 }
 
@@ -135,7 +140,7 @@ impl<'a> Search<'a> {
         let mut moments = Vec::with_capacity(calls.len() * 2);
         for (at, call) in calls.iter().enumerate() {
             moments.push((call.began, at, true));
-            if let Some(ended) = call.ended.filter(|_| call.told != Told::Unknown) {
+            if let Some(ended) = call.ended.filter(|_| call.result != CallResult::Unknown) {
                 moments.push((ended, at, false));
             }
         }
@@ -155,29 +160,29 @@ impl<'a> Search<'a> {
         Self { calls, events, next, previous, end_of, to_take }
     }
 
-    fn take(&mut self, place: usize) {
-        let (next, previous) = (self.next[place], self.previous[place]);
+    fn take(&mut self, position: usize) {
+        let (next, previous) = (self.next[position], self.previous[position]);
         self.next[previous] = next;
         self.previous[next] = previous;
     }
 
-    fn put_back(&mut self, place: usize) {
-        let (next, previous) = (self.next[place], self.previous[place]);
-        self.next[previous] = place;
-        self.previous[next] = place;
+    fn put_back(&mut self, position: usize) {
+        let (next, previous) = (self.next[position], self.previous[position]);
+        self.next[previous] = position;
+        self.previous[next] = position;
     }
 
-    /// Whether there is an order; none if it was not found out within so many places.
-    fn run(mut self, places_max: usize) -> Option<bool> {
+    /// Returns whether a linearization exists, or `None` if the search hit its limit.
+    fn run(mut self, states_max: usize) -> Option<bool> {
         let mut searched: HashSet<(Vec<u64>, u64)> = HashSet::new();
         let mut taken = vec![0_u64; self.calls.len().div_ceil(64)];
-        let mut way: Vec<(usize, u64)> = Vec::new();
-        let (mut register, mut place) = (0, self.next[0]);
+        let mut path: Vec<(usize, u64)> = Vec::new();
+        let (mut register, mut position) = (0, self.next[0]);
         while self.to_take > 0 {
-            let (call, begins) = self.events[place];
-            // An end that is met before its call was taken, or the end of the list: nothing fits here.
-            if place == 0 || !begins {
-                let Some((back, before)) = way.pop() else { return Some(false) };
+            let (call, begins) = self.events[position];
+            // Backtrack at the end of the list, or at the end of a call that is not linearized yet.
+            if position == 0 || !begins {
+                let Some((back, before)) = path.pop() else { return Some(false) };
                 let (call, _) = self.events[back];
                 taken[call / 64] &= !(1 << (call % 64));
                 register = before;
@@ -186,28 +191,28 @@ impl<'a> Search<'a> {
                     self.to_take += 1;
                 }
                 self.put_back(back);
-                place = self.next[back];
+                position = self.next[back];
                 continue;
             }
             if let Some(after) = fits(&self.calls[call], register) {
                 taken[call / 64] |= 1 << (call % 64);
                 if searched.insert((taken.clone(), after)) {
-                    if searched.len() > places_max {
+                    if searched.len() > states_max {
                         return None;
                     }
-                    way.push((place, register));
+                    path.push((position, register));
                     register = after;
-                    self.take(place);
+                    self.take(position);
                     if self.end_of[call] > 0 {
                         self.take(self.end_of[call]);
                         self.to_take -= 1;
                     }
-                    place = self.next[0];
+                    position = self.next[0];
                     continue;
                 }
                 taken[call / 64] &= !(1 << (call % 64));
             }
-            place = self.next[place];
+            position = self.next[position];
         }
         Some(true)
     }
@@ -219,94 +224,97 @@ mod tests {
 
     const KEY: u16 = 1;
 
-    fn put(value: u64) -> Asked {
-        Asked::Write(Action::Put { key: KEY, value })
+    fn put(value: u64) -> CallKind {
+        CallKind::Write(Action::Put { key: KEY, value })
     }
 
-    fn exchange(expected: u64, value: u64) -> Asked {
-        Asked::Write(Action::Exchange { key: KEY, expected, value })
+    fn swap(expected: u64, value: u64) -> CallKind {
+        CallKind::Write(Action::CompareAndSwap { key: KEY, expected, value })
     }
 
-    const READ: Asked = Asked::Read { key: KEY };
+    const READ: CallKind = CallKind::Read { key: KEY };
 
-    /// A history from lines of (what, began, ended, told).
-    fn verdict(lines: &[(Asked, u64, u64, Told)]) -> Option<bool> {
+    /// Checks a history given as rows of (request, began, ended, result).
+    fn is_linearizable(lines: &[(CallKind, u64, u64, CallResult)]) -> Option<bool> {
         let calls: Vec<Call> = lines
             .iter()
             .enumerate()
-            .map(|(at, (asked, began, ended, told))| Call {
+            .map(|(at, (kind, began, ended, result))| Call {
                 client: u64::try_from(at).unwrap(),
                 number: 1,
-                asked: *asked,
+                kind: *kind,
                 began: *began,
-                ended: Some(*ended).filter(|_| *told != Told::Unknown),
-                told: *told,
+                ended: Some(*ended).filter(|_| *result != CallResult::Unknown),
+                result: *result,
             })
             .collect();
-        Search::new(&relevant(&calls)).run(PLACES_MAX)
+        Search::new(&relevant(&calls)).run(STATES_MAX)
     }
 
     #[test]
-    fn what_happens_one_after_the_other_is_read_as_written() {
-        use Told::{Differs, Done, Found};
+    fn a_sequential_history_is_linearizable() {
+        use CallResult::{Done, Found, Mismatch};
         let good = [
             (READ, 1, 2, Found(0)),
             (put(5), 3, 4, Done),
             (READ, 5, 6, Found(5)),
-            (exchange(5, 6), 7, 8, Done),
-            (exchange(5, 7), 9, 10, Differs(6)),
+            (swap(5, 6), 7, 8, Done),
+            (swap(5, 7), 9, 10, Mismatch(6)),
             (READ, 11, 12, Found(6)),
             (put(0), 13, 14, Done),
             (READ, 15, 16, Found(0)),
         ];
-        assert_eq!(verdict(&good), Some(true));
+        assert_eq!(is_linearizable(&good), Some(true));
     }
 
     #[test]
-    fn a_stale_read_fits_nowhere() {
-        use Told::{Done, Found};
+    fn a_stale_read_is_detected() {
+        use CallResult::{Done, Found};
         let bad = [(put(1), 1, 2, Done), (put(2), 3, 4, Done), (READ, 5, 6, Found(1))];
-        assert_eq!(verdict(&bad), Some(false));
+        assert_eq!(is_linearizable(&bad), Some(false));
         let overlapping = [(put(1), 1, 2, Done), (put(2), 3, 6, Done), (READ, 4, 5, Found(1))];
-        assert_eq!(verdict(&overlapping), Some(true));
+        assert_eq!(is_linearizable(&overlapping), Some(true));
     }
 
     #[test]
     fn reads_do_not_go_back() {
-        use Told::{Done, Found};
+        use CallResult::{Done, Found};
         let bad = [
             (put(1), 1, 2, Done),
             (put(2), 3, 10, Done),
             (READ, 4, 5, Found(2)),
             (READ, 6, 7, Found(1)),
         ];
-        assert_eq!(verdict(&bad), Some(false));
+        assert_eq!(is_linearizable(&bad), Some(false));
     }
 
     #[test]
-    fn a_lost_write_shows() {
-        use Told::{Done, Found};
-        assert_eq!(verdict(&[(put(1), 1, 2, Done), (READ, 3, 4, Found(0))]), Some(false));
+    fn a_lost_write_is_detected() {
+        use CallResult::{Done, Found};
+        assert_eq!(is_linearizable(&[(put(1), 1, 2, Done), (READ, 3, 4, Found(0))]), Some(false));
     }
 
     #[test]
-    fn a_write_that_was_not_done_is_not_read() {
-        use Told::{Found, Nothing};
-        assert_eq!(verdict(&[(put(1), 1, 2, Nothing), (READ, 3, 4, Found(1))]), Some(false));
+    fn reading_a_rejected_write_is_detected() {
+        use CallResult::{Found, Rejected};
+        assert_eq!(
+            is_linearizable(&[(put(1), 1, 2, Rejected), (READ, 3, 4, Found(1))]),
+            Some(false)
+        );
     }
 
     #[test]
     fn an_unknown_write_happens_late_or_never_but_once() {
-        use Told::{Done, Found, Unknown};
+        use CallResult::{Done, Found, Unknown};
         let never = [(put(1), 1, 0, Unknown), (put(2), 2, 3, Done), (READ, 4, 5, Found(2))];
-        assert_eq!(verdict(&never), Some(true));
+        assert_eq!(is_linearizable(&never), Some(true));
         let late = [
             (put(1), 1, 0, Unknown),
             (put(2), 2, 3, Done),
             (READ, 4, 5, Found(2)),
             (READ, 6, 7, Found(1)),
         ];
-        assert_eq!(verdict(&late), Some(true));
+        assert_eq!(is_linearizable(&late), Some(true));
         let twice = [
             (put(1), 1, 0, Unknown),
             (READ, 2, 3, Found(1)),
@@ -314,48 +322,47 @@ mod tests {
             (READ, 6, 7, Found(2)),
             (READ, 8, 9, Found(1)),
         ];
-        assert_eq!(verdict(&twice), Some(false));
+        assert_eq!(is_linearizable(&twice), Some(false));
     }
 
     #[test]
     fn two_exchanges_of_one_value_cannot_both_succeed() {
-        use Told::Done;
-        let bad =
-            [(put(1), 1, 2, Done), (exchange(1, 2), 3, 9, Done), (exchange(1, 3), 4, 8, Done)];
-        assert_eq!(verdict(&bad), Some(false));
+        use CallResult::Done;
+        let bad = [(put(1), 1, 2, Done), (swap(1, 2), 3, 9, Done), (swap(1, 3), 4, 8, Done)];
+        assert_eq!(is_linearizable(&bad), Some(false));
     }
 
     #[test]
-    fn an_exchange_that_differs_proves_another_value() {
-        use Told::{Differs, Done};
-        let bad = [(put(1), 1, 2, Done), (exchange(1, 2), 3, 4, Differs(0))];
-        assert_eq!(verdict(&bad), Some(false));
+    fn a_failed_compare_and_swap_observes_a_value() {
+        use CallResult::{Done, Mismatch};
+        let bad = [(put(1), 1, 2, Done), (swap(1, 2), 3, 4, Mismatch(0))];
+        assert_eq!(is_linearizable(&bad), Some(false));
         let late = [
-            (put(9), 1, 0, Told::Unknown),
+            (put(9), 1, 0, CallResult::Unknown),
             (put(1), 2, 3, Done),
-            (exchange(1, 2), 4, 5, Differs(9)),
+            (swap(1, 2), 4, 5, Mismatch(9)),
         ];
-        assert_eq!(verdict(&late), Some(true), "the unknown write is seen by the exchange");
+        assert_eq!(is_linearizable(&late), Some(true), "the unknown write is seen by the swap");
     }
 
     #[test]
-    fn many_concurrent_writes_are_decided_and_a_cap_gives_up() {
+    fn many_concurrent_writes_are_decided_and_the_limit_stops_the_search() {
         let mut lines: Vec<_> =
-            (1..=12).map(|value| (put(value), value, 100, Told::Done)).collect();
+            (1..=12).map(|value| (put(value), value, 100, CallResult::Done)).collect();
         for value in (1..=12).rev() {
-            lines.push((READ, 200 + value, 201 + value, Told::Found(value)));
+            lines.push((READ, 200 + value, 201 + value, CallResult::Found(value)));
         }
-        // The reads are one after the other, and no write is left for the second one.
-        assert_eq!(verdict(&lines), Some(false));
+        // The reads are sequential, and no write remains to explain the second one.
+        assert_eq!(is_linearizable(&lines), Some(false));
         let calls: Vec<Call> = lines
             .iter()
-            .map(|(asked, began, ended, told)| Call {
+            .map(|(kind, began, ended, result)| Call {
                 client: 0,
                 number: 0,
-                asked: *asked,
+                kind: *kind,
                 began: *began,
                 ended: Some(*ended),
-                told: *told,
+                result: *result,
             })
             .collect();
         assert_eq!(Search::new(&calls).run(10), None);

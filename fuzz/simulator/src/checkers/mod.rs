@@ -1,15 +1,15 @@
-//! The checkers: each judges by what clients were told, what machines executed, or both.
+//! The checkers. Each uses the client history, the commands that replicas executed, or both.
 //!
-//! | checker | when | file |
+//! | checker | runs | module |
 //! |---|---|---|
-//! | agreement, exactly-once | at every executed command, and at every look into a state | `agreement.rs` |
-//! | election | at every election | `election.rs` |
-//! | promises | at every message that binds its sender | `promises.rs` |
-//! | linearizability | at the end | `linearizability.rs` |
-//! | staleness | at the end | `staleness.rs` |
-//! | durability, refusal | at the end, when every replica has caught up | `durability.rs` |
-//! | liveness, opening, identity, panic | as they happen | the modules that run the cluster |
-//! | repetition | by running a seed twice | `runner.rs` |
+//! | agreement, exactly-once | at every executed command and state comparison | [`agreement`] |
+//! | election | at every election | [`election`] |
+//! | promises | at every vote, acknowledgement and read request | [`promises`] |
+//! | linearizability | at the end | [`linearizability`] |
+//! | staleness | at the end | [`staleness`] |
+//! | durability, rejection | after the cluster has settled | [`durability`] |
+//! | liveness, opening, identity | continuously | [`crate::cluster`] |
+//! | panic, determinism | around each run | [`crate::runner`] |
 
 pub mod agreement;
 pub mod durability;
@@ -17,3 +17,4 @@ pub mod election;
 pub mod linearizability;
 pub mod promises;
 pub mod staleness;
+pub mod violation;

@@ -1,125 +1,137 @@
-//! What a replica says binds it in all its lives, on whatever disk.
+//! Checks that a replica honours its earlier messages after a restart or a disk replacement.
 //!
-//! | who has said | never says in a later life |
+//! | after a replica has | it must never |
 //! |---|---|
-//! | that it has a leader's entries | in a lower term that it has another's, that it hears one whose reads wait for that, or that it votes |
-//! | that it votes for somebody in a term | that it votes for another one in that term |
-//! | what names a read | the same of another read |
+//! | acknowledged entries in a term | acknowledge, confirm a read or vote in a lower term |
+//! | voted for a candidate in a term | vote for another candidate in that term |
+//! | used a read ID | reuse that ID in another lifetime |
 //!
-//! A vote in doubt is none here: it counts only where all agree, and so it may be given twice. Within one life a process
-//! goes by its memory; and what it says after a sync may leave later than what it says next.
+//! The conditional vote of a recovering replica is exempt. It counts only if all voters agree, so
+//! it may be cast twice. The first rule applies only across restarts, because within one lifetime a
+//! message that waits for a sync can leave after a later message.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use strandline_replication::{Body, Envelope, Index, ReplicaId, Term, VoteKind};
 
+use crate::checkers::violation::{CheckResult, Checker, Violation};
 use crate::hash::Hash;
-use crate::violation::{Checker, Verdict, Violation};
 
-/// What binds the sender of a message.
+/// The promise that a message makes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Word {
-    /// It has entries of the leader of this term.
-    Has(Term),
-    /// It hears the leader of this term, whose reads wait for that.
-    Hears(Term),
-    /// It votes in this term for this candidate.
+pub enum Promise {
+    /// The sender has entries from the leader of this term.
+    HasEntries(Term),
+    /// The sender confirms the leader of this term for a read.
+    ConfirmsLeader(Term),
+    /// The sender votes for this candidate in this term.
     Votes(Term, ReplicaId),
-    /// It asks whether a read may be answered, under this name.
-    Asks(u64),
+    /// The sender requests confirmation of the read with this ID.
+    RequestsRead(u64),
 }
 
-impl Word {
-    /// What a message says that binds its sender; none if that is nothing.
-    pub fn of(envelope: &Envelope) -> Option<Word> {
+impl Promise {
+    /// Returns the promise that a message makes, if any.
+    pub fn of(envelope: &Envelope) -> Option<Promise> {
         let term = envelope.message.term;
         match &envelope.message.body {
-            // Whoever is behind is told the term by an answer for no entry.
-            Body::Appended { last, .. } if *last > Index(0) => Some(Word::Has(term)),
-            Body::HeartbeatAnswer { context, .. } if !context.is_empty() => Some(Word::Hears(term)),
+            // An answer with index 0 only informs a stale leader of the current term.
+            Body::Appended { last, .. } if *last > Index(0) => Some(Promise::HasEntries(term)),
+            Body::HeartbeatAnswer { context, .. } if !context.is_empty() => {
+                Some(Promise::ConfirmsLeader(term))
+            }
             Body::VoteAnswer { kind: VoteKind::Real, granted: true, lost_in: Term(0), .. } => {
-                Some(Word::Votes(term, envelope.to))
+                Some(Promise::Votes(term, envelope.to))
             }
             Body::ReadRequest { context } | Body::Heartbeat { context, .. }
                 if !context.is_empty() =>
             {
-                Some(Word::Asks(Hash::default().bytes(context).get()))
+                Some(Promise::RequestsRead(Hash::default().bytes(context).get()))
             }
             _ => None,
         }
     }
 }
 
-/// What a replica has said.
+/// The promises of one replica.
 #[derive(Debug, Default)]
-struct Said {
-    /// The life in which it spoke last.
-    life: u64,
-    /// The highest term in which it had a leader's entries, in that life or an earlier one,
+struct Promised {
+    /// The lifetime in which the replica last sent a promise.
+    lifetime: u64,
+    /// The highest term in which it acknowledged entries.
     has: Term,
-    /// and in the earlier ones alone.
+    /// The same, counting only earlier lifetimes.
     had: Term,
     /// Its last vote.
     vote: Option<(Term, ReplicaId)>,
 }
 
-/// What all replicas have said.
+/// The promises of all replicas.
 #[derive(Debug, Default)]
 pub struct Promises {
-    said: BTreeMap<ReplicaId, Said>,
-    /// Whose the names of reads are, and of which life.
+    promised: BTreeMap<ReplicaId, Promised>,
+    /// The replica and lifetime that created each read ID.
     reads: BTreeMap<u64, (ReplicaId, u64)>,
-    /// Who was asked for a read under which name, in which life: who does not lead passes it on.
-    asked: BTreeSet<(ReplicaId, u64, u64)>,
+    /// The read IDs that each replica received in each lifetime, and may therefore forward.
+    received_reads: BTreeSet<(ReplicaId, u64, u64)>,
 }
 
 impl Promises {
-    /// A message comes to a replica, in one of its lives.
-    pub fn hears(&mut self, envelope: &Envelope, life: u64) {
-        if let (Body::ReadRequest { .. }, Some(Word::Asks(name))) =
-            (&envelope.message.body, Word::of(envelope))
+    /// Records a message that a replica receives.
+    pub fn on_receive(&mut self, envelope: &Envelope, lifetime: u64) {
+        if let (Body::ReadRequest { .. }, Some(Promise::RequestsRead(read_id))) =
+            (&envelope.message.body, Promise::of(envelope))
         {
-            self.asked.insert((envelope.to, life, name));
+            self.received_reads.insert((envelope.to, lifetime, read_id));
         }
     }
 
-    /// A message leaves a replica, in one of its lives.
+    /// Records a promise that a replica sends.
     ///
     /// # Errors
     ///
-    /// It had promised not to say that.
-    pub fn says(&mut self, id: ReplicaId, life: u64, word: Word) -> Verdict {
-        let said = self.said.entry(id).or_default();
-        if said.life != life {
-            (said.life, said.had) = (life, said.has);
+    /// Fails if it contradicts an earlier promise.
+    pub fn on_send(&mut self, id: ReplicaId, lifetime: u64, promise: Promise) -> CheckResult {
+        let promised = self.promised.entry(id).or_default();
+        if promised.lifetime != lifetime {
+            (promised.lifetime, promised.had) = (lifetime, promised.has);
         }
-        let reason = match word {
-            Word::Has(term) | Word::Hears(term) | Word::Votes(term, _) if term < said.had => {
-                let had = said.had;
+        let reason = match promise {
+            Promise::HasEntries(term) | Promise::ConfirmsLeader(term) | Promise::Votes(term, _)
+                if term < promised.had =>
+            {
+                let had = promised.had;
                 format!(
-                    "says {word:?}, and had entries of the leader of term {had} in an earlier life"
+                    "sends {promise:?} after acknowledging entries in term {had} before a restart"
                 )
             }
-            Word::Has(term) => {
-                said.has = said.has.max(term);
+            Promise::HasEntries(term) => {
+                promised.has = promised.has.max(term);
                 return Ok(());
             }
-            Word::Hears(_) => return Ok(()),
-            Word::Votes(term, candidate) => match said.vote.replace((term, candidate)) {
+            Promise::ConfirmsLeader(_) => return Ok(()),
+            Promise::Votes(term, candidate) => match promised.vote.replace((term, candidate)) {
                 Some((before, other)) if before == term && other != candidate => {
                     format!("votes for {candidate} in term {term}, and has voted for {other}")
                 }
                 _ => return Ok(()),
             },
-            Word::Asks(name) if self.asked.contains(&(id, life, name)) => return Ok(()),
-            Word::Asks(name) => match self.reads.insert(name, (id, life)) {
-                Some((other, before)) if (other, before) != (id, life) => {
-                    format!("asks for a read as replica {other} did in its life {before}")
+            Promise::RequestsRead(read_id)
+                if self.received_reads.contains(&(id, lifetime, read_id)) =>
+            {
+                return Ok(());
+            }
+            Promise::RequestsRead(read_id) => match self.reads.insert(read_id, (id, lifetime)) {
+                Some((other, before)) if (other, before) != (id, lifetime) => {
+                    format!("reuses a read ID of replica {other} in lifetime {before}")
                 }
                 _ => return Ok(()),
             },
         };
-        Err(Violation::new(Checker::Promises, format!("replica {id} in its life {life} {reason}")))
+        Err(Violation::new(
+            Checker::Promises,
+            format!("replica {id} in lifetime {lifetime} {reason}"),
+        ))
     }
 }
 
@@ -131,28 +143,32 @@ mod tests {
     const TWO: ReplicaId = ReplicaId(2);
 
     #[test]
-    fn what_was_acknowledged_in_an_earlier_life_binds() {
+    fn an_acknowledgement_binds_after_a_restart() {
         let mut promises = Promises::default();
-        promises.says(ONE, 1, Word::Has(Term(5))).unwrap();
-        promises.says(ONE, 1, Word::Has(Term(4))).unwrap();
-        promises.says(TWO, 1, Word::Has(Term(4))).unwrap();
-        promises.says(ONE, 2, Word::Has(Term(5))).unwrap();
-        for word in [Word::Has(Term(4)), Word::Hears(Term(4)), Word::Votes(Term(4), TWO)] {
-            let broken = promises.says(ONE, 3, word).unwrap_err();
+        promises.on_send(ONE, 1, Promise::HasEntries(Term(5))).unwrap();
+        promises.on_send(ONE, 1, Promise::HasEntries(Term(4))).unwrap();
+        promises.on_send(TWO, 1, Promise::HasEntries(Term(4))).unwrap();
+        promises.on_send(ONE, 2, Promise::HasEntries(Term(5))).unwrap();
+        for promise in [
+            Promise::HasEntries(Term(4)),
+            Promise::ConfirmsLeader(Term(4)),
+            Promise::Votes(Term(4), TWO),
+        ] {
+            let broken = promises.on_send(ONE, 3, promise).unwrap_err();
             assert_eq!(broken.checker, Checker::Promises);
         }
-        promises.says(ONE, 3, Word::Votes(Term(5), TWO)).unwrap();
+        promises.on_send(ONE, 3, Promise::Votes(Term(5), TWO)).unwrap();
     }
 
     #[test]
-    fn a_vote_is_given_once_and_a_name_too() {
+    fn votes_and_read_ids_cannot_be_reused() {
         let mut promises = Promises::default();
-        promises.says(ONE, 1, Word::Votes(Term(5), TWO)).unwrap();
-        promises.says(ONE, 2, Word::Votes(Term(5), TWO)).unwrap();
-        assert!(promises.says(ONE, 2, Word::Votes(Term(5), ReplicaId(3))).is_err());
-        promises.says(ONE, 2, Word::Asks(7)).unwrap();
-        promises.says(ONE, 2, Word::Asks(7)).unwrap();
-        assert!(promises.says(TWO, 2, Word::Asks(7)).is_err());
-        assert!(promises.says(TWO, 3, Word::Asks(7)).is_err());
+        promises.on_send(ONE, 1, Promise::Votes(Term(5), TWO)).unwrap();
+        promises.on_send(ONE, 2, Promise::Votes(Term(5), TWO)).unwrap();
+        assert!(promises.on_send(ONE, 2, Promise::Votes(Term(5), ReplicaId(3))).is_err());
+        promises.on_send(ONE, 2, Promise::RequestsRead(7)).unwrap();
+        promises.on_send(ONE, 2, Promise::RequestsRead(7)).unwrap();
+        assert!(promises.on_send(TWO, 2, Promise::RequestsRead(7)).is_err());
+        assert!(promises.on_send(TWO, 3, Promise::RequestsRead(7)).is_err());
     }
 }

@@ -1,47 +1,47 @@
-//! Reads that a replica answered alone: no older than their bound, and never back in time.
+//! Checks bounded-staleness reads.
 //!
-//! What a replica answers alone must be the register's value in the state at some index that is not before
-//! the least one: the last command that anybody had executed when the bound began, by true time. And who
-//! asks the same process again must not be shown an older state than before, whatever register it is.
+//! A local read must return the register's value at an index no lower than the last command that
+//! any replica had executed at the start of the staleness window, in true time. Reads must also be
+//! monotonic: one process must never show a client an older state than before, for any register.
 
 use std::collections::BTreeMap;
 
 use strandline_engine::Index;
 use strandline_replication::ReplicaId;
 
-use super::agreement::Truth;
-use crate::operation::{Action, Answer};
-use crate::violation::{Checker, Verdict, Violation};
+use super::agreement::Oracle;
+use crate::checkers::violation::{CheckResult, Checker, Violation};
+use crate::workload::operation::{Action, Answer};
 
-/// A read that did not ask for the state as it is now, as it was answered.
+/// A bounded-staleness read and its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StaleRead {
-    /// Whose it is.
+    /// The client ID.
     pub client: u64,
-    /// Who answered,
+    /// The replica that answered.
     pub node: ReplicaId,
-    /// and in which of its lives.
-    pub life: u64,
+    /// The replica's process lifetime.
+    pub lifetime: u64,
     /// The register.
     pub key: u16,
-    /// The answer.
+    /// The value returned.
     pub value: u64,
-    /// The state has to be at this index or later.
+    /// The lowest index that the staleness bound allows.
     pub least: Index,
-    /// Nothing later was executed when it was answered.
+    /// The highest index that had been executed when the read was answered.
     pub most: Index,
 }
 
-/// The values of all registers, by the index at which they became so.
+/// The successive values of each register, with the index of each change.
 type Values = BTreeMap<u16, Vec<(Index, u64)>>;
 
-fn values(truth: &Truth) -> Values {
-    let mut places: Vec<Index> = truth.places().map(|(_, _, index)| index).collect();
-    places.sort_unstable();
+fn values(oracle: &Oracle) -> Values {
+    let mut indexes: Vec<Index> = oracle.indexes().map(|(_, _, index)| index).collect();
+    indexes.sort_unstable();
     let mut values = Values::new();
-    for index in places {
-        let Some(executed) = truth.at(index) else { continue };
-        let (Action::Put { key, value } | Action::Exchange { key, value, .. }) =
+    for index in indexes {
+        let Some(executed) = oracle.at(index) else { continue };
+        let (Action::Put { key, value } | Action::CompareAndSwap { key, value, .. }) =
             executed.operation.action;
         if executed.answer == Answer::Done {
             values.entry(key).or_default().push((index, value));
@@ -50,7 +50,7 @@ fn values(truth: &Truth) -> Values {
     values
 }
 
-/// The first index from `least` to `most` at which a register has this value.
+/// Returns the first index in `least..=most` at which the register had this value.
 fn find(changes: &[(Index, u64)], value: u64, least: Index, most: Index) -> Option<Index> {
     let next = changes.partition_point(|(index, _)| *index <= least);
     let there = next.checked_sub(1).map_or(0, |at| changes[at].1);
@@ -61,17 +61,17 @@ fn find(changes: &[(Index, u64)], value: u64, least: Index, most: Index) -> Opti
     later.into_iter().find(|(_, later)| *later == value).map(|(index, _)| *index)
 }
 
-/// Checks all such reads, in the order in which they were answered.
+/// Checks the reads, which must be in the order in which they were answered.
 ///
 /// # Errors
 ///
-/// The first that is older than its bound, or goes back in time.
-pub fn check(reads: &[StaleRead], truth: &Truth) -> Verdict {
-    let values = values(truth);
+/// Reports the first read that is too stale or not monotonic.
+pub fn check(reads: &[StaleRead], oracle: &Oracle) -> CheckResult {
+    let values = values(oracle);
     let mut seen: BTreeMap<(u64, ReplicaId, u64), Index> = BTreeMap::new();
     for read in reads {
         let changes = values.get(&read.key).map_or(&[][..], Vec::as_slice);
-        let session = (read.client, read.node, read.life);
+        let session = (read.client, read.node, read.lifetime);
         let before = seen.get(&session).copied().unwrap_or_default();
         match find(changes, read.value, read.least.max(before), read.most) {
             Some(index) => {
@@ -80,18 +80,18 @@ pub fn check(reads: &[StaleRead], truth: &Truth) -> Verdict {
             None => {
                 let is_back = find(changes, read.value, read.least, read.most).is_some();
                 let reason = match is_back {
-                    true => format!("goes back behind index {before}, which it was shown before"),
+                    true => format!("is older than index {before}, which the client already saw"),
                     false => {
                         let of = changes.iter().rev().find(|(_, other)| *other == read.value);
-                        let of = of.map_or("of no index".to_owned(), |(index, _)| {
-                            format!("of index {index}")
+                        let of = of.map_or("from no index".to_owned(), |(index, _)| {
+                            format!("from index {index}")
                         });
-                        format!("is {of}, and not of {} to {}", read.least, read.most)
+                        format!("is {of}, outside {} to {}", read.least, read.most)
                     }
                 };
-                let StaleRead { client, node, life, key, value, .. } = read;
+                let StaleRead { client, node, lifetime, key, value, .. } = read;
                 let reason = format!(
-                    "replica {node} in its life {life} tells client {client} that register {key} is \
+                    "replica {node} in lifetime {lifetime} tells client {client} that register {key} is \
                      {value}, which {reason}"
                 );
                 return Err(Violation::new(Checker::Staleness, reason));
@@ -104,12 +104,12 @@ pub fn check(reads: &[StaleRead], truth: &Truth) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::{Note, link};
-    use crate::operation::Operation;
+    use crate::workload::machine::{ApplyEvent, link};
+    use crate::workload::operation::Operation;
 
     /// Register 1 becomes 11, 12, 0 and 13 at the indexes 1 to 4; register 2 becomes 21 at index 5.
-    fn truth() -> Truth {
-        let mut truth = Truth::default();
+    fn oracle() -> Oracle {
+        let mut oracle = Oracle::default();
         let mut chain = 0;
         let puts = [(1, 11), (1, 12), (1, 0), (1, 13), (2, 21)];
         for (number, (key, value)) in (1..).zip(puts) {
@@ -117,37 +117,39 @@ mod tests {
             let operation = Operation { client: 1, number, action, padding: 0 };
             let (index, answer) = (Index(number), Answer::Done);
             chain = link(chain, index, 1, &operation.command(), answer);
-            truth.note("1", &Note::Executed { index, term: 1, operation, answer, chain }).unwrap();
+            oracle
+                .note("1", &ApplyEvent::Executed { index, term: 1, operation, answer, chain })
+                .unwrap();
         }
-        truth
+        oracle
     }
 
     fn read(key: u16, value: u64, least: u64) -> StaleRead {
-        let (client, node, life) = (7, ReplicaId(1), 1);
-        StaleRead { client, node, life, key, value, least: Index(least), most: Index(5) }
+        let (client, node, lifetime) = (7, ReplicaId(1), 1);
+        StaleRead { client, node, lifetime, key, value, least: Index(least), most: Index(5) }
     }
 
     #[test]
-    fn a_read_is_of_some_state_within_the_bound() {
-        let truth = truth();
+    fn a_read_must_be_within_the_staleness_bound() {
+        let oracle = oracle();
         for (key, value, least) in [(1, 11, 1), (1, 12, 1), (1, 0, 0), (1, 13, 4), (2, 0, 4)] {
-            check(&[read(key, value, least)], &truth).unwrap();
+            check(&[read(key, value, least)], &oracle).unwrap();
         }
         for (key, value, least) in [(1, 11, 2), (1, 12, 3), (1, 0, 4), (2, 0, 5), (1, 99, 0)] {
-            let found = check(&[read(key, value, least)], &truth).unwrap_err();
+            let found = check(&[read(key, value, least)], &oracle).unwrap_err();
             assert_eq!(found.checker, Checker::Staleness);
         }
         let too_early = StaleRead { most: Index(3), ..read(1, 13, 1) };
-        assert!(check(&[too_early], &truth).is_err(), "nobody had executed it");
+        assert!(check(&[too_early], &oracle).is_err(), "nobody had executed it");
     }
 
     #[test]
-    fn nobody_is_shown_an_older_state_by_the_same_process() {
-        let truth = truth();
-        check(&[read(1, 11, 0), read(1, 13, 0), read(2, 0, 0), read(2, 21, 0)], &truth).unwrap();
-        assert!(check(&[read(1, 13, 0), read(1, 12, 0)], &truth).is_err());
-        assert!(check(&[read(2, 21, 0), read(1, 0, 0)], &truth).is_err(), "over registers");
-        let other = StaleRead { life: 2, ..read(1, 12, 0) };
-        check(&[read(1, 13, 0), other], &truth).unwrap();
+    fn reads_from_one_process_are_monotonic() {
+        let oracle = oracle();
+        check(&[read(1, 11, 0), read(1, 13, 0), read(2, 0, 0), read(2, 21, 0)], &oracle).unwrap();
+        assert!(check(&[read(1, 13, 0), read(1, 12, 0)], &oracle).is_err());
+        assert!(check(&[read(2, 21, 0), read(1, 0, 0)], &oracle).is_err(), "over registers");
+        let other = StaleRead { lifetime: 2, ..read(1, 12, 0) };
+        check(&[read(1, 13, 0), other], &oracle).unwrap();
     }
 }

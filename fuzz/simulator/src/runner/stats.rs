@@ -1,22 +1,22 @@
-//! What runs amounted to.
+//! Counters that summarize one or more runs.
 
-use crate::time::SECOND;
+use crate::cluster::time::SECOND;
 
-macro_rules! figures {
+macro_rules! stats {
     ($($(#[$doc:meta])* $field:ident,)*) => {
-        /// How much of what there was.
+        /// Counts of the faults, operations and checks in one or more runs.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-        pub struct Figures {
+        pub struct Stats {
             $($(#[$doc])* pub $field: u64,)*
         }
 
-        impl Figures {
-            /// Adds those of another run.
-            pub fn add(&mut self, other: &Figures) {
+        impl Stats {
+            /// Adds the counters of another run.
+            pub fn add(&mut self, other: &Stats) {
                 $(self.$field += other.$field;)*
             }
 
-            /// All of them by name.
+            /// Returns every counter with its name.
             pub fn all(&self) -> Vec<(&'static str, u64)> {
                 vec![$((stringify!($field), self.$field),)*]
             }
@@ -24,50 +24,50 @@ macro_rules! figures {
     };
 }
 
-figures! {
+stats! {
     /// Runs.
     seeds,
     /// Virtual time in microseconds.
     simulated_us,
-    /// Virtual time of second runs, which are compared with the first and not counted elsewhere.
+    /// Virtual time of repeated runs, in microseconds. Other counters exclude these runs.
     repeated_us,
-    /// Things that happened.
+    /// Events processed.
     events,
-    /// Nodes that lost power, in blackouts too.
+    /// Power cuts of single nodes, including those in blackouts.
     power_cuts,
     /// Processes killed.
     kills,
-    /// Processes closed in good order.
+    /// Clean restarts.
     restarts,
-    /// Cuts of the network.
+    /// Network partitions.
     partitions,
     /// Messages handed to the network.
     messages,
-    /// Messages that were refused by who received them.
+    /// Messages that the receiver rejected.
     messages_refused,
-    /// Operations of disks that were made to fail.
+    /// Injected I/O errors.
     failed_operations,
     /// Replicas that stopped with an error.
     stops,
-    /// Disks that were full for a while.
+    /// Periods with a full disk.
     full_disks,
-    /// Disks that rotted or had a write go astray.
-    damages,
-    /// Corrupt states that were replaced by a leader's.
+    /// Injected bit rot and misdirected writes.
+    corruptions,
+    /// Corrupt states that were replaced by a snapshot from the leader.
     states_replaced,
-    /// Replicas that were not let in again because of their disk.
+    /// Replicas that were given up because of their disk.
     lost_replicas,
     /// Disks replaced by empty ones.
     wipes,
-    /// Nodes that were gone for good.
+    /// Machines permanently lost.
     departures,
-    /// Changes of membership asked for.
+    /// Membership changes requested.
     membership_changes,
     /// Terms that had a leader.
     elections,
-    /// Commands executed, once each.
+    /// Distinct commands executed.
     executed,
-    /// Snapshots installed, as told by replicas that began from one.
+    /// States restored from a checkpoint or a snapshot.
     snapshots,
     /// Rewrites of value files.
     rewrites,
@@ -75,41 +75,41 @@ figures! {
     sessions,
     /// Writes acknowledged.
     acknowledged,
-    /// Writes refused for good.
+    /// Calls that were rejected and abandoned.
     refused,
-    /// Writes whose outcome was never learnt.
+    /// Writes whose outcome the client never learned.
     unknown,
-    /// Attempts beyond the first of a request.
+    /// Retried requests.
     retries,
     /// Reads answered.
     reads,
-    /// Reads that a replica answered alone, from a state that may be stale.
+    /// Bounded-staleness reads that a replica answered locally.
     stale_reads,
-    /// Reads that a leader answered by its lease.
+    /// Reads answered under a leader lease.
     lease_reads,
-    /// Whole states compared with the model.
+    /// Comparisons of a replica's state with the oracle.
     states_compared,
-    /// Calls decided by the check for linearizability.
+    /// Calls verified by the linearizability checker.
     operations_checked,
-    /// Registers decided.
+    /// Registers verified by the linearizability checker.
     registers_checked,
-    /// Registers given up.
+    /// Registers for which the linearizability search hit its limit.
     inconclusive,
 }
 
-impl Figures {
-    /// Virtual time in hours, with two decimals.
+impl Stats {
+    /// Returns the virtual time in hours, with two decimals.
     pub fn simulated_hours(&self) -> String {
         let hundredths = self.simulated_us / (36 * SECOND);
         format!("{}.{:02}", hundredths / 100, hundredths % 100)
     }
 
-    /// How many times faster than real time all of it was, if it took so many microseconds.
+    /// Returns the ratio of virtual time to the real time `took_us`.
     pub fn speed(&self, took_us: u64) -> u64 {
         (self.simulated_us + self.repeated_us) / took_us.max(1)
     }
 
-    /// Registers given up, in parts of a hundred thousand.
+    /// Returns the share of inconclusive registers, in parts per 100,000.
     pub fn inconclusive_share(&self) -> u64 {
         let all = self.registers_checked + self.inconclusive;
         (self.inconclusive * 100_000).checked_div(all).unwrap_or(0)
@@ -121,9 +121,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_add_up() {
-        let mut sum = Figures { simulated_us: 3600 * SECOND, ..Figures::default() };
-        sum.add(&Figures { simulated_us: 1800 * SECOND, inconclusive: 1, ..Figures::default() });
+    fn stats_add_up() {
+        let mut sum = Stats { simulated_us: 3600 * SECOND, ..Stats::default() };
+        sum.add(&Stats { simulated_us: 1800 * SECOND, inconclusive: 1, ..Stats::default() });
         assert_eq!(sum.simulated_hours(), "1.50");
         sum.registers_checked = 999;
         assert_eq!(sum.inconclusive_share(), 100);

@@ -1,23 +1,24 @@
-//! How a run ends: everything settles, loses power once more, settles again, and is compared.
+//! The end of a run: the cluster settles, loses power, settles again, and its replicas are
+//! compared.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use strandline_engine::Index;
 use strandline_replication::{MembershipChange, RecoveryStatus, ReplicaId};
 
+use crate::checkers::violation::{CheckResult, Checker, Violation};
 use crate::checkers::{durability, linearizability, staleness};
-use crate::node::Node;
-use crate::simulation::{Happening, Phase, Simulation};
-use crate::time::{MILLISECOND, SECOND, Time};
-use crate::violation::{Checker, Verdict, Violation};
+use crate::cluster::node::Node;
+use crate::cluster::time::{MILLISECOND, SECOND, Time};
+use crate::simulation::{Event, Phase, Simulation};
 
 impl Simulation {
-    /// A look at how far everything is.
-    pub(crate) fn looks(&mut self, settles_within: u64) -> Verdict {
-        self.agenda.after(100 * MILLISECOND, Happening::Looks);
+    /// The periodic check that compares replicas with the oracle and advances the phase of the run.
+    pub(crate) fn check_progress(&mut self, settles_within: u64) -> CheckResult {
+        self.queue.after(100 * MILLISECOND, Event::CheckProgress);
         match self.phase {
-            Phase::Trouble => {
-                self.forgive_corruption();
+            Phase::Faults => {
+                self.mark_recovered_disks();
                 let running = self.running();
                 if !running.is_empty() && self.random.chance(200) {
                     let id = running[self.random.index(running.len())];
@@ -27,24 +28,24 @@ impl Simulation {
             }
             Phase::Settling { until } => {
                 if !self.is_settled(until)? {
-                    return self.help_the_wounded(until);
+                    return self.intervene_as_operator(until);
                 }
                 self.compare_all()?;
-                self.tell(|| "settled; the power goes once more".to_owned());
+                self.trace(|| "settled; cutting power to all nodes".to_owned());
                 self.blackout();
                 for client in &mut self.clients {
                     client.finished = 0;
                 }
                 for client in 0..self.clients.len() {
-                    self.agenda.after(MILLISECOND, Happening::Acts { client });
+                    self.queue.after(MILLISECOND, Event::ClientActs { client });
                 }
-                let until = self.agenda.now().after(settles_within);
+                let until = self.queue.now().after(settles_within);
                 self.phase = Phase::LastSettling { until };
                 Ok(())
             }
             Phase::LastSettling { until } => {
                 if !self.is_settled(until)? {
-                    return self.help_the_wounded(until);
+                    return self.intervene_as_operator(until);
                 }
                 self.compare_all()?;
                 self.phase = Phase::Over;
@@ -54,14 +55,16 @@ impl Simulation {
         }
     }
 
-    /// A replica that lacks a part of its log which nobody else has stays apart, and with another one in
-    /// doubt of its tail nobody may lead. Whoever runs the cluster does what the manual says: puts an empty
-    /// disk under it. It is corrupt already, so no more is corrupt then than before.
+    /// Acts as the operator when the cluster has not settled after 20 seconds.
     ///
-    /// Who is in doubt may have to hear all voters. If one of them is gone for good it is taken out, or begins anew with an
-    /// empty disk where nobody leads.
-    fn help_the_wounded(&mut self, until: Time) -> Verdict {
-        if until.since(self.agenda.now()) > 40 * SECOND {
+    /// A replica cannot repair a part of its log that no other node has. If another replica is also
+    /// recovering its tail, no leader can be elected. The operator then gives the corrupt replica
+    /// an empty disk, as the manual advises. This does not increase the number of corrupt disks.
+    ///
+    /// A recovering replica may also need an answer from every voter. If one voter is permanently
+    /// lost, the operator removes it, or restarts it on an empty disk when there is no leader.
+    fn intervene_as_operator(&mut self, until: Time) -> CheckResult {
+        if until.since(self.queue.now()) > 40 * SECOND {
             return Ok(());
         }
         let mut statuses = self.nodes.values().filter_map(|node| Some(node.replica()?.status()));
@@ -80,16 +83,17 @@ impl Simulation {
         };
         if let Some(id) = nodes.find(is_log_corrupt).map(|node| node.id) {
             self.lose(id);
-        } else if let Some(id) = missed.or_else(|| self.removed_in_vain()) {
-            self.replaces(id);
+        } else if let Some(id) = missed.or_else(|| self.lost_node_being_removed()) {
+            self.restart_on_empty_disk(id);
         }
         Ok(())
     }
 
-    /// Whether every client has written once more, and every replica has executed everything.
-    fn is_settled(&self, until: Time) -> Verdict<bool> {
+    /// Returns true once every client has completed a write and every member has applied
+    /// everything.
+    fn is_settled(&self, until: Time) -> CheckResult<bool> {
         let waiting = self.clients.iter().filter(|client| client.finished == 0).count();
-        let last = self.truth.last();
+        let last = self.oracle.last();
         let members = self.present_members();
         let behind: Vec<(ReplicaId, Index)> = self
             .nodes
@@ -100,14 +104,14 @@ impl Simulation {
             .collect();
         let is_quiet =
             !matches!(self.phase, Phase::LastSettling { .. }) || self.is_at_rest(&members);
-        if waiting == 0 && behind.is_empty() && !self.meets_corruption() && is_quiet {
+        if waiting == 0 && behind.is_empty() && !self.has_unrepaired_state() && is_quiet {
             return Ok(true);
         }
-        if self.agenda.now() < until {
+        if self.queue.now() < until {
             return Ok(false);
         }
         let mut reason = format!(
-            "all is repaired for long, and {waiting} of {} clients still wait; the last command is \
+            "the cluster did not settle: {waiting} of {} clients still wait; the last command is \
              at index {last}",
             self.clients.len()
         );
@@ -126,7 +130,7 @@ impl Simulation {
                         status.durable,
                         status.last,
                         status.recovery_status,
-                        if status.is_log_corrupt { ", wounded" } else { "" }
+                        if status.is_log_corrupt { ", log corrupt" } else { "" }
                     )
                 }
             };
@@ -136,12 +140,12 @@ impl Simulation {
             let (id, state, matched) = (peer.id, peer.state, peer.matched);
             let sending = peer.sending.map(|transfer| (transfer.bytes, transfer.bytes_total));
             reason +=
-                &format!("; the leader has {id} as {state:?} at {matched}, sends {sending:?}");
+                &format!("; the leader sees {id} as {state:?} at {matched}, sending {sending:?}");
         }
         Err(Violation::new(Checker::Liveness, reason))
     }
 
-    /// Whether every member is sure of itself, and has all of its log on disk and committed.
+    /// Returns true if no member is recovering and every member's log is durable and committed.
     fn is_at_rest(&self, members: &BTreeSet<ReplicaId>) -> bool {
         let replicas = members.iter().filter_map(|id| self.nodes[id].replica());
         let mut statuses = replicas.map(strandline_replication::Replica::status);
@@ -151,13 +155,13 @@ impl Simulation {
         })
     }
 
-    /// Whether a disk was corrupt where nobody has read since: then that state is replaced first.
-    fn meets_corruption(&self) -> bool {
+    /// Reads the state of corrupt disks and returns true if one of them still needs to be replaced.
+    fn has_unrepaired_state(&self) -> bool {
         let corrupt = self.nodes.values().filter(|node| node.health.is_corrupt);
         corrupt.into_iter().any(|node| node.pairs().is_err() && self.has_corrupt_state(node.id))
     }
 
-    /// The members as the leader has them, without those that are gone. Whoever has been taken away may stay behind for ever.
+    /// Returns the leader's membership without lost machines. Removed nodes need not catch up.
     fn present_members(&self) -> BTreeSet<ReplicaId> {
         let leader = self.leader().and_then(|id| self.nodes[&id].replica());
         let mut members: BTreeSet<ReplicaId> =
@@ -169,9 +173,9 @@ impl Simulation {
         members
     }
 
-    /// Every replica has everything, the same everything, and all that was acknowledged.
-    fn compare_all(&mut self) -> Verdict {
-        durability::check_truth(&self.history, &self.truth)?;
+    /// Checks that all replicas have the same state and that it holds every acknowledged write.
+    fn compare_all(&mut self) -> CheckResult {
+        durability::check_oracle(&self.history, &self.oracle)?;
         let members = self.present_members();
         let mut digests: BTreeMap<Index, (ReplicaId, u64)> = BTreeMap::new();
         for id in self.running() {
@@ -203,15 +207,15 @@ impl Simulation {
         Ok(())
     }
 
-    /// The checks that need the whole history.
-    pub(crate) fn check_history(&mut self) -> Verdict {
-        durability::check_truth(&self.history, &self.truth)?;
+    /// Runs the checks that need the complete history.
+    pub(crate) fn check_history(&mut self) -> CheckResult {
+        durability::check_oracle(&self.history, &self.oracle)?;
         let checked = linearizability::check(&self.history)?;
-        self.figures.operations_checked += checked.operations;
-        self.figures.registers_checked += checked.registers;
-        self.figures.inconclusive += checked.inconclusive;
-        staleness::check(&self.stale, &self.truth)?;
-        self.figures.executed = u64::try_from(self.truth.places().count()).unwrap_or(u64::MAX);
+        self.stats.operations_checked += checked.operations;
+        self.stats.registers_checked += checked.registers;
+        self.stats.inconclusive += checked.inconclusive;
+        staleness::check(&self.stale, &self.oracle)?;
+        self.stats.executed = u64::try_from(self.oracle.indexes().count()).unwrap_or(u64::MAX);
         Ok(())
     }
 }

@@ -1,45 +1,48 @@
-//! Members come and go: whoever runs the cluster adds nodes, changes roles, and takes nodes away.
+//! Membership changes: a simulated operator adds nodes, promotes learners and removes nodes.
 //!
-//! A new member is a new node under a new name, which knows nobody until a leader adds it. What the
-//! leader refuses is not asked again. A cluster keeps at least two voters, and grows to five members.
+//! A new member is a new node with a new ID. It knows no peers until a leader adds it. Rejected
+//! changes are not retried. The cluster keeps at least two voters and grows to at most five
+//! members.
 
-use strandline_replication::{Event, Member, MemberRole, MembershipChange, ReplicaId};
+use strandline_replication::{
+    Event as ReplicaEvent, Member, MemberRole, MembershipChange, ReplicaId,
+};
 
-use crate::node::Node;
-use crate::simulation::{Happening, Simulation};
-use crate::swarm::Class;
-use crate::time::MILLISECOND;
-use crate::violation::Verdict;
+use crate::checkers::violation::CheckResult;
+use crate::cluster::node::Node;
+use crate::cluster::time::MILLISECOND;
+use crate::faults::swarm::FaultClass;
+use crate::simulation::{Event, Simulation};
 
-/// More members than this make runs slow and nothing else.
+/// Larger clusters make runs slower without exposing more bugs.
 const MEMBERS_MAX: usize = 5;
-/// How many nodes a run may have in all.
+/// The limit on nodes created in one run, including removed ones.
 const NODES_MAX: usize = 10;
 
 impl Simulation {
-    /// Whoever runs the cluster asks its leader for a change.
-    pub(crate) fn change_members(&mut self) -> Verdict {
+    /// Asks the leader for a random membership change.
+    pub(crate) fn change_members(&mut self) -> CheckResult {
         let Some(leader) = self.leader() else { return Ok(()) };
         let Some(replica) = self.nodes[&leader].replica() else { return Ok(()) };
         let members = replica.status().membership.members;
         let changes = match self.gone_member() {
-            Some(gone) => self.draw_succession(gone, &members),
-            None => self.draw_changes(&members),
+            Some(gone) => self.random_replacement(gone, &members),
+            None => self.random_changes(&members),
         };
         self.ask_for_members(leader, changes)
     }
 
-    /// Asks a leader for changes, unless it is busy.
+    /// Submits membership changes to the leader, unless it is busy.
     pub(crate) fn ask_for_members(
         &mut self,
         leader: ReplicaId,
         changes: Vec<MembershipChange>,
-    ) -> Verdict {
-        if changes.is_empty() || self.nodes[&leader].ready_at > self.agenda.now() {
+    ) -> CheckResult {
+        if changes.is_empty() || self.nodes[&leader].ready_at > self.queue.now() {
             return Ok(());
         }
-        self.tell(|| format!("{leader} is asked for {changes:?}"));
-        self.figures.membership_changes += 1;
+        self.trace(|| format!("{leader} receives membership changes {changes:?}"));
+        self.stats.membership_changes += 1;
         self.tokens += 1;
         let token = self.tokens;
         let removed = changes.iter().filter_map(|change| match change {
@@ -47,19 +50,19 @@ impl Simulation {
             MembershipChange::Set(_) => None,
         });
         self.removals.extend(removed);
-        self.prepare_schism(leader, changes.len());
-        self.process(leader, Event::ChangeMembership { token, changes })
+        self.arm_joint_partition(leader, changes.len());
+        self.process(leader, ReplicaEvent::ChangeMembership { token, changes })
     }
 
-    /// What is done about a member that is gone for good: it is taken out, or another one is added, or both at once.
-    fn draw_succession(&mut self, gone: ReplicaId, members: &[Member]) -> Vec<MembershipChange> {
+    /// Chooses how to handle a permanently lost member: remove it, add a learner, or replace it.
+    fn random_replacement(&mut self, gone: ReplicaId, members: &[Member]) -> Vec<MembershipChange> {
         let may_grow = members.len() < MEMBERS_MAX && self.nodes.len() < NODES_MAX;
-        let random = self.streams.get_mut(&Class::Membership).expect("the class is on");
+        let random = self.streams.get_mut(&FaultClass::Membership).expect("the class is on");
         let which = if may_grow { random.below(3) } else { 0 };
         let mut changes = Vec::new();
         if which > 0 {
-            // A voter more would have to be in every quorum, and could acknowledge nothing before the one who is gone is
-            // heard: the leader refuses that, once it has noticed.
+            // A voter is added only together with the removal. On its own it would be needed for
+            // every quorum, but could not acknowledge anything before hearing from the lost node.
             let role = if which == 1 { MemberRole::Voter } else { MemberRole::Learner };
             let id = self.new_node();
             changes.push(MembershipChange::Set(Member { id, role }));
@@ -70,7 +73,7 @@ impl Simulation {
         changes
     }
 
-    fn draw_changes(&mut self, members: &[Member]) -> Vec<MembershipChange> {
+    fn random_changes(&mut self, members: &[Member]) -> Vec<MembershipChange> {
         let voters: Vec<ReplicaId> = members
             .iter()
             .filter(|member| member.role == MemberRole::Voter)
@@ -82,7 +85,7 @@ impl Simulation {
             .map(|member| member.id)
             .collect();
         let set = |id, role| MembershipChange::Set(Member { id, role });
-        let random = self.streams.get_mut(&Class::Membership).expect("the class is on");
+        let random = self.streams.get_mut(&FaultClass::Membership).expect("the class is on");
         let which = random.below(6);
         let pick = |random: &mut strandline_wal::disk::simulated::Random, ids: &[ReplicaId]| {
             if ids.is_empty() { None } else { Some(ids[random.index(ids.len())]) }
@@ -96,7 +99,7 @@ impl Simulation {
             (2, _, Some(learner)) => vec![set(learner, MemberRole::Voter)],
             (3, Some(voter), _) if voters.len() > 2 => vec![MembershipChange::Remove(voter)],
             (3, _, Some(learner)) => vec![MembershipChange::Remove(learner)],
-            // Some at once: jointly.
+            // Several changes at once use joint consensus.
             (4, Some(voter), _) if self.nodes.len() < NODES_MAX => {
                 let new = self.new_node();
                 vec![set(new, MemberRole::Voter), MembershipChange::Remove(voter)]
@@ -113,15 +116,15 @@ impl Simulation {
         }
     }
 
-    /// A machine with an empty disk, whose replica waits to be added.
+    /// Creates a node with an empty disk that waits to be added to the cluster.
     fn new_node(&mut self) -> ReplicaId {
         let last = self.nodes.keys().next_back().expect("a cluster has nodes");
         let id = ReplicaId(last.0 + 1);
         let mut node = Node::new(id, &self.swarm);
         node.is_joining = true;
         self.nodes.insert(id, node);
-        let span = 1 + self.random.below(50 * MILLISECOND);
-        self.agenda.after(span, Happening::Opens { node: id });
+        let duration = 1 + self.random.below(50 * MILLISECOND);
+        self.queue.after(duration, Event::Start { node: id });
         id
     }
 }

@@ -1,47 +1,48 @@
-//! A network that loses, delays, doubles, reorders and garbles, and that can be cut.
+//! A simulated network that loses, delays, duplicates, reorders and corrupts messages.
 //!
-//! Messages are bytes. A link goes one way, from one replica to another, and keeps the order of what
-//! it carries unless reordering is on. Whether a message arrives is decided when it is sent; a cut also
-//! loses what is under way, which is asked again on arrival ([`Network::is_cut`]). Cuts add up, and each ends by itself.
+//! A link is one direction between two replicas. It preserves order unless reordering is enabled.
+//! The fate of a message is decided when it is sent. A partition also drops messages in flight,
+//! because the simulator checks [`Network::is_cut`] again on arrival. Partitions can overlap, and
+//! each heals independently.
 //!
-//! | cut | who hears whom |
+//! | partition | connectivity |
 //! |---|---|
-//! | [`Cut::Split`] | two sides, each only itself |
-//! | [`Cut::Pair`] | two replicas do not hear each other; both hear the others |
-//! | [`Cut::OneWay`] | one is heard by nobody, or hears nobody |
-//! | [`Cut::Bridge`] | two sides, and one replica that hears both |
+//! | [`Partition::Split`] | two groups that cannot reach each other |
+//! | [`Partition::Pair`] | two replicas cannot reach each other, but reach all others |
+//! | [`Partition::OneWay`] | one replica can only send or only receive |
+//! | [`Partition::Bridge`] | two groups, and one replica that reaches both |
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use strandline_replication::ReplicaId;
 use strandline_wal::disk::simulated::Random;
 
-use crate::time::Time;
+use crate::cluster::time::Time;
 
-/// What the network does to messages. Chances are in parts of a thousand, spans in microseconds.
+/// The behaviour of every link. Probabilities are per thousand, and times are in microseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Weather {
-    /// Chance that a message is lost.
+pub struct LinkFaults {
+    /// Probability that a message is lost.
     pub loss: u32,
-    /// Chance that it arrives twice.
+    /// Probability that a message arrives twice.
     pub duplicates: u32,
-    /// Chance that a bit of it is inverted.
+    /// Probability that one bit of a message is flipped.
     pub garbling: u32,
     /// Shortest delay.
     pub delay_min: u64,
     /// Longest delay.
     pub delay_max: u64,
-    /// Chance that a message takes up to `spike_max` longer.
+    /// Probability that a message is delayed by up to `spike_max` more.
     pub spikes: u32,
     /// The longest extra delay.
     pub spike_max: u64,
-    /// Whether messages overtake each other on a link.
+    /// True if messages can overtake each other on a link.
     pub reorders: bool,
 }
 
-impl Weather {
-    /// A quiet local network.
-    pub const FAIR: Weather = Weather {
+impl LinkFaults {
+    /// A healthy local network.
+    pub const NONE: LinkFaults = LinkFaults {
         loss: 0,
         duplicates: 0,
         garbling: 0,
@@ -53,65 +54,65 @@ impl Weather {
     };
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// When it arrives.
+    /// The arrival time.
     pub at: Time,
-    /// What arrives.
+    /// The bytes that arrive.
     pub bytes: Vec<u8>,
 }
 
-/// A way of cutting the network.
+/// The shape of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cut {
-    /// Two sides.
+pub enum Partition {
+    /// Separates two groups.
     Split,
-    /// Two replicas from each other.
+    /// Separates two replicas.
     Pair,
-    /// One replica in one direction.
+    /// Cuts one replica's links in one direction.
     OneWay,
-    /// Two sides with one replica that reaches both.
+    /// Separates two groups, except for one replica that reaches both.
     Bridge,
 }
 
-/// How often what happened.
+/// Message and partition counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Messages handed over.
+    /// Messages sent.
     pub sent: u64,
-    /// Messages lost, at a cut or by chance.
+    /// Messages dropped by a partition or by random loss.
     pub lost: u64,
-    /// Messages that arrive twice.
+    /// Messages duplicated.
     pub doubled: u64,
-    /// Messages with an inverted bit.
+    /// Messages with a flipped bit.
     pub garbled: u64,
-    /// Cuts made.
+    /// Partitions created.
     pub cuts: u64,
 }
 
 /// The network between the replicas.
 #[derive(Debug)]
 pub struct Network {
-    /// What it does now.
-    pub weather: Weather,
-    /// What it has done.
+    /// The current behaviour of the links.
+    pub link_faults: LinkFaults,
+    /// Counts since the start of the run.
     pub counters: Counters,
-    /// The links that each cut has left without a message, as (from, to), by the number of the cut.
+    /// The `(from, to)` links that each active partition blocks, by partition ID.
     cuts: BTreeMap<u64, BTreeSet<(ReplicaId, ReplicaId)>>,
-    /// When the last message of a link arrives, so that order is kept.
+    /// The latest arrival time on each link, used to preserve order.
     last: BTreeMap<(ReplicaId, ReplicaId), Time>,
     random: Random,
 }
 
 impl Network {
-    /// A network in this weather.
-    pub fn new(weather: Weather, random: Random) -> Self {
+    /// Creates a fully connected network.
+    pub fn new(link_faults: LinkFaults, random: Random) -> Self {
         let (cuts, last) = (BTreeMap::new(), BTreeMap::new());
-        Self { weather, counters: Counters::default(), cuts, last, random }
+        Self { link_faults, counters: Counters::default(), cuts, last, random }
     }
 
-    /// When, and as what, the bytes arrive: not at all, once or twice.
+    /// Sends a message and returns its deliveries: none, one or two.
     pub fn send(
         &mut self,
         now: Time,
@@ -120,17 +121,17 @@ impl Network {
         mut bytes: Vec<u8>,
     ) -> Vec<Delivery> {
         self.counters.sent += 1;
-        if self.is_cut(from, to) || self.random.chance(self.weather.loss) {
+        if self.is_cut(from, to) || self.random.chance(self.link_faults.loss) {
             self.counters.lost += 1;
             return Vec::new();
         }
-        if !bytes.is_empty() && self.random.chance(self.weather.garbling) {
+        if !bytes.is_empty() && self.random.chance(self.link_faults.garbling) {
             self.counters.garbled += 1;
             let at = self.random.index(bytes.len());
             bytes[at] ^= 1 << self.random.below(8);
         }
         let mut deliveries = Vec::with_capacity(1);
-        if self.random.chance(self.weather.duplicates) {
+        if self.random.chance(self.link_faults.duplicates) {
             self.counters.doubled += 1;
             deliveries.push(Delivery { at: self.arrival(now, from, to), bytes: bytes.clone() });
         }
@@ -139,14 +140,14 @@ impl Network {
     }
 
     fn arrival(&mut self, now: Time, from: ReplicaId, to: ReplicaId) -> Time {
-        let weather = &self.weather;
-        let between = weather.delay_max.saturating_sub(weather.delay_min);
-        let mut delay = weather.delay_min + self.random.below(between + 1);
-        if self.random.chance(weather.spikes) {
-            delay += self.random.below(weather.spike_max + 1);
+        let link_faults = &self.link_faults;
+        let between = link_faults.delay_max.saturating_sub(link_faults.delay_min);
+        let mut delay = link_faults.delay_min + self.random.below(between + 1);
+        if self.random.chance(link_faults.spikes) {
+            delay += self.random.below(link_faults.spike_max + 1);
         }
         let mut at = now.after(delay);
-        if !weather.reorders {
+        if !link_faults.reorders {
             let last = self.last.entry((from, to)).or_default();
             at = at.max(*last);
             *last = at;
@@ -154,15 +155,19 @@ impl Network {
         at
     }
 
-    /// Whether the link carries nothing.
+    /// Returns true if a partition blocks this link.
     pub fn is_cut(&self, from: ReplicaId, to: ReplicaId) -> bool {
         self.cuts.values().any(|links| links.contains(&(from, to)))
     }
 
-    /// Cuts links between these replicas, drawn at random, in addition to what is cut already.
-    /// `favoured`, the leader say, is rather cut off than any other. Returns the number of the cut, by which
-    /// it is joined.
-    pub fn cut(&mut self, cut: Cut, replicas: &[ReplicaId], favoured: Option<ReplicaId>) -> u64 {
+    /// Adds a random partition of the given shape and returns its ID for [`Network::heal`].
+    /// `favoured`, usually the leader, is more likely to be cut off than the other replicas.
+    pub fn cut(
+        &mut self,
+        cut: Partition,
+        replicas: &[ReplicaId],
+        favoured: Option<ReplicaId>,
+    ) -> u64 {
         if replicas.len() < 2 {
             return 0;
         }
@@ -176,12 +181,12 @@ impl Network {
             order.swap(0, at);
         }
         match cut {
-            Cut::Split => {
+            Partition::Split => {
                 let (left, right) = order.split_at(1 + self.random.index(order.len() - 1));
                 self.cut_between(left, right)
             }
-            Cut::Pair => self.cut_between(&order[..1], &order[1..2]),
-            Cut::OneWay => {
+            Partition::Pair => self.cut_between(&order[..1], &order[1..2]),
+            Partition::OneWay => {
                 let outward = self.random.chance(500);
                 let link = |other: &ReplicaId| match outward {
                     true => (order[0], *other),
@@ -189,7 +194,7 @@ impl Network {
                 };
                 self.cut_links(order[1..].iter().map(link).collect())
             }
-            Cut::Bridge => {
+            Partition::Bridge => {
                 let sides = &order[1..];
                 let (left, right) = sides.split_at(sides.len() / 2);
                 self.cut_between(left, right)
@@ -197,7 +202,7 @@ impl Network {
         }
     }
 
-    /// Cuts some replicas off from the others. Returns the number of the cut.
+    /// Separates `some` from the other replicas and returns the partition's ID.
     pub fn cut_off(&mut self, some: &[ReplicaId], replicas: &[ReplicaId]) -> u64 {
         let others: Vec<ReplicaId> =
             replicas.iter().copied().filter(|other| !some.contains(other)).collect();
@@ -215,18 +220,18 @@ impl Network {
         self.counters.cuts
     }
 
-    /// Ends one cut; the others remain.
-    pub fn join(&mut self, cut: u64) {
+    /// Heals one partition and leaves the others in place.
+    pub fn heal(&mut self, cut: u64) {
         self.cuts.remove(&cut);
     }
 
-    /// How many cuts have not ended.
+    /// Returns the number of active partitions.
     pub fn cut_count(&self) -> usize {
         self.cuts.len()
     }
 
-    /// Joins everything again.
-    pub fn join_all(&mut self) {
+    /// Heals all partitions.
+    pub fn heal_all(&mut self) {
         self.cuts.clear();
     }
 }
@@ -240,8 +245,8 @@ mod tests {
     }
 
     #[test]
-    fn a_fair_network_keeps_order_and_loses_nothing() {
-        let mut network = Network::new(Weather::FAIR, Random::new(1));
+    fn a_healthy_network_keeps_order_and_loses_nothing() {
+        let mut network = Network::new(LinkFaults::NONE, Random::new(1));
         let mut last = Time(0);
         for number in 0..100 {
             let sent = network.send(Time(number), ReplicaId(1), ReplicaId(2), vec![7]);
@@ -253,10 +258,15 @@ mod tests {
     }
 
     #[test]
-    fn foul_weather_loses_doubles_garbles_and_reorders() {
-        let weather =
-            Weather { loss: 300, duplicates: 300, garbling: 300, reorders: true, ..Weather::FAIR };
-        let mut network = Network::new(weather, Random::new(2));
+    fn a_faulty_network_loses_duplicates_corrupts_and_reorders() {
+        let link_faults = LinkFaults {
+            loss: 300,
+            duplicates: 300,
+            garbling: 300,
+            reorders: true,
+            ..LinkFaults::NONE
+        };
+        let mut network = Network::new(link_faults, Random::new(2));
         let mut arrivals = Vec::new();
         for _ in 0..1000 {
             arrivals.extend(network.send(Time(0), ReplicaId(1), ReplicaId(2), vec![0; 4]));
@@ -270,44 +280,44 @@ mod tests {
     }
 
     #[test]
-    fn each_cut_cuts_what_it_says() {
+    fn each_partition_shape_blocks_the_expected_links() {
         let links = |network: &Network, ids: &[ReplicaId]| {
             let pairs = ids.iter().flat_map(|one| ids.iter().map(move |other| (*one, *other)));
             pairs.filter(|(one, other)| network.is_cut(*one, *other)).count()
         };
         for seed in 0..50 {
-            let mut network = Network::new(Weather::FAIR, Random::new(seed));
-            network.cut(Cut::Pair, &ids(5), None);
+            let mut network = Network::new(LinkFaults::NONE, Random::new(seed));
+            network.cut(Partition::Pair, &ids(5), None);
             assert_eq!(links(&network, &ids(5)), 2);
-            network.join_all();
-            network.cut(Cut::OneWay, &ids(5), Some(ReplicaId(3)));
+            network.heal_all();
+            network.cut(Partition::OneWay, &ids(5), Some(ReplicaId(3)));
             assert_eq!(links(&network, &ids(5)), 4);
-            network.join_all();
-            network.cut(Cut::Bridge, &ids(5), None);
+            network.heal_all();
+            network.cut(Partition::Bridge, &ids(5), None);
             assert_eq!(links(&network, &ids(5)), 8);
-            network.join_all();
-            network.cut(Cut::Split, &ids(5), None);
+            network.heal_all();
+            network.cut(Partition::Split, &ids(5), None);
             assert!([8, 12].contains(&links(&network, &ids(5))));
             let one = ids(5).into_iter().find(|id| network.is_cut(*id, ReplicaId(1)));
             assert!(
                 one.is_none_or(|id| network.send(Time(0), id, ReplicaId(1), vec![]).is_empty())
             );
-            network.join_all();
+            network.heal_all();
             assert_eq!(links(&network, &ids(5)), 0);
         }
     }
 
     #[test]
-    fn the_end_of_a_cut_joins_no_other() {
-        let mut network = Network::new(Weather::FAIR, Random::new(1));
+    fn healing_one_partition_leaves_the_others() {
+        let mut network = Network::new(LinkFaults::NONE, Random::new(1));
         let [one, two, three] = [1, 2, 3].map(ReplicaId);
         let first = network.cut_off(&[one], &ids(3));
         let second = network.cut_off(&[one, two], &ids(3));
-        network.join(first);
+        network.heal(first);
         assert!(network.is_cut(one, three) && network.is_cut(three, two));
         assert!(!network.is_cut(one, two));
-        network.join(first);
-        network.join(second);
+        network.heal(first);
+        network.heal(second);
         assert!(!network.is_cut(one, three));
     }
 }

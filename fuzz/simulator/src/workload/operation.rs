@@ -1,40 +1,39 @@
-//! What clients ask for: operations on registers, as commands in entries.
+//! Operations on registers and their encoding in log entries.
 //!
-//! A register is a key whose value is a number; 0 is a register that is not there. Values are unique
-//! over a run, so that a read tells which write it saw. A value is followed by padding, so that logs
-//! and memtables fill up.
+//! A register is a key with an integer value, where 0 means absent. Values are unique within a run,
+//! so a read identifies the write that it observed. Values are padded to fill logs and memtables.
 //!
-//! Every executed operation leaves a trace in the state, under its client and number: the answer. So
-//! the state itself tells which writes were executed.
+//! Every executed operation also stores its answer under a trace key made of the client ID and the
+//! operation number. The state therefore shows which writes were executed.
 
 use strandline_engine::{EntryHeader, EntryKind};
 
-/// What an operation does to a register.
+/// A change to a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Sets it; to 0: deletes it.
+    /// Sets the register, or deletes it if the value is 0.
     Put {
-        /// Which register.
+        /// The register.
         key: u16,
-        /// To what.
+        /// The new value.
         value: u64,
     },
-    /// Sets it if it is as expected.
-    Exchange {
-        /// Which register.
+    /// Sets the register if it holds the expected value.
+    CompareAndSwap {
+        /// The register.
         key: u16,
-        /// What it has to be.
+        /// The value that the register must hold.
         expected: u64,
-        /// To what.
+        /// The new value.
         value: u64,
     },
 }
 
 impl Action {
-    /// Which register it is about.
+    /// Returns the register that the action changes.
     pub fn key(self) -> u16 {
         match self {
-            Action::Put { key, .. } | Action::Exchange { key, .. } => key,
+            Action::Put { key, .. } | Action::CompareAndSwap { key, .. } => key,
         }
     }
 }
@@ -42,20 +41,20 @@ impl Action {
 /// A write by a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Whose it is.
+    /// The client ID.
     pub client: u64,
-    /// The client's how manyth it is.
+    /// The client's sequence number for this write.
     pub number: u64,
-    /// What it does.
+    /// The change to make.
     pub action: Action,
-    /// How many bytes of padding a value has.
+    /// The number of padding bytes after the value.
     pub padding: u16,
 }
 
 const LEN: usize = 37;
 
 impl Operation {
-    /// The payload of an entry.
+    /// Encodes the operation as a log entry with a header.
     pub fn payload(&self, time_ms: u64) -> Vec<u8> {
         let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let mut bytes = header.encode().to_vec();
@@ -63,12 +62,12 @@ impl Operation {
         bytes
     }
 
-    /// The command alone.
+    /// Encodes the operation without the entry header.
     pub fn command(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(LEN);
         let (tag, expected, value) = match self.action {
             Action::Put { value, .. } => (1, 0, value),
-            Action::Exchange { expected, value, .. } => (2, expected, value),
+            Action::CompareAndSwap { expected, value, .. } => (2, expected, value),
         };
         bytes.push(tag);
         bytes.extend_from_slice(&self.action.key().to_le_bytes());
@@ -79,7 +78,7 @@ impl Operation {
         bytes
     }
 
-    /// The operation that stands in a command; none if it is not one.
+    /// Decodes an operation. Returns `None` if the command is malformed.
     pub fn decode(command: &[u8]) -> Option<Operation> {
         let bytes: &[u8; LEN] = command.try_into().ok()?;
         let half = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
@@ -92,19 +91,19 @@ impl Operation {
         let (expected, value, client, number) = (word(5), word(13), word(21), word(29));
         let action = match bytes[0] {
             1 if expected == 0 => Action::Put { key, value },
-            2 => Action::Exchange { key, expected, value },
+            2 => Action::CompareAndSwap { key, expected, value },
             _ => return None,
         };
         Some(Operation { client, number, action, padding })
     }
 
-    /// The key in the state under which the answer is found.
+    /// Returns the key that stores this operation's answer.
     pub fn trace_key(&self) -> Vec<u8> {
         trace_key(self.client, self.number)
     }
 }
 
-/// The key in the state of a register.
+/// Returns the key that stores a register.
 pub fn register_key(key: u16) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(14);
     bytes.extend_from_slice(b"register/");
@@ -112,7 +111,7 @@ pub fn register_key(key: u16) -> Vec<u8> {
     bytes
 }
 
-/// The key in the state under which the answer to a client's operation is found.
+/// Returns the key that stores the answer to a client's operation.
 pub fn trace_key(client: u64, number: u64) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(23);
     bytes.extend_from_slice(b"trace/");
@@ -122,8 +121,8 @@ pub fn trace_key(client: u64, number: u64) -> Vec<u8> {
     bytes
 }
 
-/// Appends a decimal number with leading zeros. Keys are made for every command on every replica, and
-/// `format!` would be one part in forty of a whole run.
+/// Appends a zero-padded decimal number. Using `format!` here costs 2.5% of a run, because every
+/// replica builds keys for every command.
 fn put_number(bytes: &mut Vec<u8>, number: u64, width: usize) {
     let mut digits = [b'0'; 20];
     let (mut rest, mut first) = (number, digits.len());
@@ -135,7 +134,7 @@ fn put_number(bytes: &mut Vec<u8>, number: u64, width: usize) {
     bytes.extend_from_slice(&digits[first.min(digits.len() - width)..]);
 }
 
-/// The bytes of a register: the number, and padding that depends on it.
+/// Encodes a register value, followed by padding derived from the value.
 pub fn register_value(value: u64, padding: u16) -> Vec<u8> {
     let mut bytes = value.to_le_bytes().to_vec();
     let low = value.to_le_bytes()[0];
@@ -143,27 +142,27 @@ pub fn register_value(value: u64, padding: u16) -> Vec<u8> {
     bytes
 }
 
-/// The number in the bytes of a register.
+/// Decodes a register value. Returns `None` if the padding is wrong.
 pub fn read_register(bytes: &[u8]) -> Option<u64> {
     let (word, padding) = bytes.split_first_chunk::<8>()?;
     padding.iter().all(|byte| *byte == word[0]).then(|| u64::from_le_bytes(*word))
 }
 
-/// What an executed operation answers.
+/// The result of an executed operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// It was done.
+    /// The write took effect.
     Done,
-    /// The register was not as expected but this; nothing was changed.
-    Differs(u64),
+    /// The register held this unexpected value and was not changed.
+    Mismatch(u64),
 }
 
 impl Answer {
-    /// As it stands in the state.
+    /// Encodes the answer for storage under the trace key.
     pub fn bytes(self) -> Vec<u8> {
         match self {
             Answer::Done => vec![1],
-            Answer::Differs(found) => {
+            Answer::Mismatch(found) => {
                 let mut bytes = vec![2];
                 bytes.extend_from_slice(&found.to_le_bytes());
                 bytes
@@ -181,7 +180,7 @@ mod tests {
     fn operations_are_decoded_as_they_were_encoded() {
         let actions = [
             Action::Put { key: 7, value: u64::MAX },
-            Action::Exchange { key: 65535, expected: 3, value: 4 },
+            Action::CompareAndSwap { key: 65535, expected: 3, value: 4 },
         ];
         for action in actions {
             let operation = Operation { client: 1 << 40, number: 9, action, padding: 300 };

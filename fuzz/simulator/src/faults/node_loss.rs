@@ -1,21 +1,20 @@
-//! Departures: machines that are gone for good.
+//! Permanent loss of machines.
 //!
-//! | who | when |
-//! |---|---|
-//! | a node that was taken out of the cluster | its operator switches it off |
-//! | a member, rather the leader | three vote, and no other one is gone or has lost its disk |
+//! The simulator switches off a node that was removed from the cluster. If there is none, it
+//! destroys a member (preferably the leader), provided that there are at least three voters.
 //!
-//! A cluster stands that once all members agree who they are: nobody is in doubt, and no change is under way. The
-//! operator makes no other change then before the one who is gone has been taken out, perhaps for a new one.
+//! A cluster tolerates such a loss only when all members are healthy and agree on the membership.
+//! The simulated operator then makes no other membership change until it has removed or replaced
+//! the lost member.
 
 use strandline_replication::{Membership, RecoveryStatus, ReplicaId, Status};
 
-use crate::node::Node;
+use crate::cluster::node::Node;
+use crate::faults::swarm::FaultClass;
 use crate::simulation::Simulation;
-use crate::swarm::Class;
 
 impl Simulation {
-    /// The members, if all of them run, are sound and sure of themselves, and agree who they are.
+    /// Returns the membership if all members are running, healthy, not recovering, and agree on it.
     pub(crate) fn agreed_members(&self) -> Option<Membership> {
         let leader = self.leader().and_then(|id| self.nodes[&id].replica())?.status();
         let agrees = |status: &Status| {
@@ -32,37 +31,38 @@ impl Simulation {
         nodes.all(is_well).then_some(leader.membership)
     }
 
-    /// The members, as who knows that has applied most.
+    /// Returns the membership known to the replica with the highest applied index.
     fn newest_members(&self) -> Option<Membership> {
         let statuses = self.nodes.values().filter_map(|node| Some(node.replica()?.status()));
         Some(statuses.max_by_key(|status| status.applied)?.membership)
     }
 
-    /// The member that is gone for good.
+    /// Returns the member whose machine is permanently lost, if any.
     pub(crate) fn gone_member(&self) -> Option<ReplicaId> {
         let newest = self.newest_members()?;
         let mut gone = self.nodes.values().filter(|node| node.is_gone).map(|node| node.id);
         gone.find(|id| newest.contains(*id))
     }
 
-    /// One that is gone for good and was removed, while that is not over: whoever is in doubt may still ask for it.
-    pub(crate) fn removed_in_vain(&self) -> Option<ReplicaId> {
+    /// Returns a lost node whose removal is still in progress. A recovering replica may still be
+    /// waiting for its answer.
+    pub(crate) fn lost_node_being_removed(&self) -> Option<ReplicaId> {
         let mut replicas = self.nodes.values().filter_map(|node| node.replica());
         let is_changing = replicas.any(|replica| replica.status().is_changing);
-        // To begin anew with one that was removed long ago, and is asked for by nobody, would be one lost disk more.
+        // Restarting a node that was removed long ago would only add one more empty disk.
         let mut removals = self.removals.iter().rev().filter(|_| is_changing);
         removals.find(|id| self.nodes[id].is_gone).copied()
     }
 
-    /// Somebody is gone for good, if the cluster can stand it.
-    pub(crate) fn depart(&mut self, victim: ReplicaId) {
+    /// Permanently loses a machine, if the cluster can tolerate it.
+    pub(crate) fn lose_machine(&mut self, victim: ReplicaId) {
         let Some(membership) = self.agreed_members() else { return };
         let mut running = self.running().into_iter();
         let removed = running.find(|id| !membership.contains(*id));
         let may_lose = membership.voters().len() >= 3 && membership.contains(victim);
         let Some(id) = removed.or(may_lose.then_some(victim)) else { return };
-        self.tell(|| format!("{id} is gone for good"));
-        self.figures.departures += 1;
+        self.trace(|| format!("{id} is permanently lost"));
+        self.stats.departures += 1;
         let fault = strandline_wal::disk::simulated::Fault::PowerCut;
         let node = self.node(id);
         node.crash(fault);
@@ -70,11 +70,13 @@ impl Simulation {
         node.is_gone = true;
     }
 
-    /// Whether no disk may be corrupt because members come, go, or are gone. One at a time may be, also while the members
-    /// change: what is acknowledged is on two disks at least, if there never was a single voter.
-    pub(crate) fn spares_disks(&self) -> bool {
+    /// Returns true if membership changes or lost machines rule out corrupting a disk now.
+    ///
+    /// One disk may be corrupt even during a membership change, because an acknowledged write is on
+    /// at least two disks unless the cluster once had a single voter.
+    pub(crate) fn forbids_corruption(&self) -> bool {
         let mut nodes = self.nodes.values();
-        if self.swarm.strength(Class::Membership).is_none() {
+        if self.swarm.strength(FaultClass::Membership).is_none() {
             return nodes.any(|node| node.is_gone);
         }
         let votes = self.newest_members().map_or(0, |members| members.voters().len());

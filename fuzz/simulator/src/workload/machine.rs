@@ -1,9 +1,8 @@
-//! The machine that every replica runs, and what it tells the simulator.
+//! The state machine that every simulated replica runs.
 //!
-//! It executes operations on registers and nothing else. Its small state is a chain: a hash over every
-//! command that it has executed, with index, term and answer. Two replicas that have the same chain
-//! have executed the same commands in the same order. What it does is told to the simulator through a
-//! [`Feed`], which takes no part in what is done.
+//! It executes operations on registers. It also keeps a hash chain over the index, term and answer
+//! of every executed command, so two replicas with equal chains have executed the same commands in
+//! the same order. It reports its actions to the simulator through a [`ApplyLog`].
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -12,84 +11,87 @@ use strandline_engine::{
 };
 
 use crate::hash::Hash;
-use crate::operation::{Action, Answer, Operation, read_register, register_key, register_value};
+use crate::workload::operation::{
+    Action, Answer, Operation, read_register, register_key, register_value,
+};
 
-/// What a machine has done.
+/// An action of the state machine, reported to the simulator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Note {
-    /// It began from the state that was kept with the tables.
+pub enum ApplyEvent {
+    /// The state machine was restored from a checkpoint.
     Restored {
-        /// The last command in it,
+        /// The index of the last command in the checkpoint.
         index: Index,
-        /// and the chain up to there.
+        /// The hash chain up to that command.
         chain: u64,
     },
-    /// An entry of a session comes by: to open it, or with a command of it, which follows.
+    /// A session entry was applied. It opens a session or carries a command, which is reported
+    /// next.
     Session {
-        /// Where the entry stands.
+        /// The entry's index.
         index: Index,
-        /// The reign in which it was proposed.
+        /// The entry's term.
         term: u64,
     },
-    /// It passed over a command.
+    /// A command was skipped.
     Skipped {
-        /// Where the entry stands.
+        /// The entry's index.
         index: Index,
-        /// The reign in which it was proposed.
+        /// The entry's term.
         term: u64,
-        /// What it is.
+        /// The command.
         operation: Operation,
-        /// Why.
+        /// The reason for skipping it.
         reason: Skipped,
     },
-    /// It executed a command.
+    /// A command was executed.
     Executed {
-        /// Where the entry stands.
+        /// The entry's index.
         index: Index,
-        /// The reign in which it was proposed.
+        /// The entry's term.
         term: u64,
-        /// What it is.
+        /// The command.
         operation: Operation,
-        /// What it answers.
+        /// The command's result.
         answer: Answer,
-        /// The chain up to here.
+        /// The hash chain including this command.
         chain: u64,
     },
 }
 
-/// What one machine has done since this was last emptied.
+/// A queue of one state machine's actions that the simulator has not read yet.
 #[derive(Clone, Debug, Default)]
-pub struct Feed(Arc<Mutex<Vec<Note>>>);
+pub struct ApplyLog(Arc<Mutex<Vec<ApplyEvent>>>);
 
-impl Feed {
-    /// Takes the notes out.
-    pub fn take(&self) -> Vec<Note> {
+impl ApplyLog {
+    /// Removes and returns the queued actions.
+    pub fn take(&self) -> Vec<ApplyEvent> {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn add(&self, note: Note) {
+    fn add(&self, note: ApplyEvent) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(note);
     }
 }
 
-/// Registers.
+/// A state machine of integer registers.
 #[derive(Debug)]
 pub struct Registers {
-    /// The last command executed.
+    /// The index of the last command executed.
     index: Index,
-    /// The hash over all commands executed.
+    /// The hash chain over all commands executed.
     chain: u64,
-    feed: Feed,
+    apply_log: ApplyLog,
 }
 
 impl Registers {
-    /// No commands yet.
-    pub fn new(feed: Feed) -> Self {
-        Self { index: Index(0), chain: 0, feed }
+    /// Creates an empty state machine that reports to `apply_log`.
+    pub fn new(apply_log: ApplyLog) -> Self {
+        Self { index: Index(0), chain: 0, apply_log }
     }
 }
 
-/// The chain with one more command.
+/// Extends the hash chain with one command.
 pub fn link(chain: u64, index: Index, term: u64, command: &[u8], answer: Answer) -> u64 {
     let hash = Hash::default().word(chain).word(index.0).word(term);
     hash.bytes(command).bytes(&answer.bytes()).get()
@@ -104,7 +106,7 @@ impl StateMachine for Registers {
         let key = register_key(operation.action.key());
         let value = match operation.action {
             Action::Put { value, .. } => Ok(value),
-            Action::Exchange { expected, value, .. } => {
+            Action::CompareAndSwap { expected, value, .. } => {
                 let found = match changes.get(keyspace, &key)? {
                     None => 0,
                     Some(bytes) => read_register(&bytes)
@@ -114,7 +116,7 @@ impl StateMachine for Registers {
             }
         };
         let answer = match value {
-            Err(found) => Answer::Differs(found),
+            Err(found) => Answer::Mismatch(found),
             Ok(0) => {
                 changes.delete(keyspace, &key)?;
                 Answer::Done
@@ -128,21 +130,27 @@ impl StateMachine for Registers {
         let (index, term) = (entry.index, entry.header.term);
         self.index = index;
         self.chain = link(self.chain, index, term, entry.command, answer);
-        self.feed.add(Note::Executed { index, term, operation, answer, chain: self.chain });
+        self.apply_log.add(ApplyEvent::Executed {
+            index,
+            term,
+            operation,
+            answer,
+            chain: self.chain,
+        });
         Ok(())
     }
 
     fn observe(&mut self, entry: &Entry<'_>) {
         if entry.header.kind == EntryKind::SESSION {
             let (index, term) = (entry.index, entry.header.term);
-            self.feed.add(Note::Session { index, term });
+            self.apply_log.add(ApplyEvent::Session { index, term });
         }
     }
 
     fn skipped(&mut self, entry: &Entry<'_>, reason: Skipped) {
         if let Some(operation) = Operation::decode(entry.command) {
             let (index, term) = (entry.index, entry.header.term);
-            self.feed.add(Note::Skipped { index, term, operation, reason });
+            self.apply_log.add(ApplyEvent::Skipped { index, term, operation, reason });
         }
     }
 
@@ -159,10 +167,10 @@ impl StateMachine for Registers {
                 let (words, _) = state.as_chunks::<8>();
                 (u64::from_le_bytes(words[0]), u64::from_le_bytes(words[1]))
             }
-            len => return Err(malformed("state of the machine", format!("{len} bytes"))),
+            len => return Err(malformed("state machine checkpoint", format!("{len} bytes"))),
         };
         (self.index, self.chain) = (Index(index), chain);
-        self.feed.add(Note::Restored { index: self.index, chain });
+        self.apply_log.add(ApplyEvent::Restored { index: self.index, chain });
         Ok(())
     }
 }

@@ -1,24 +1,24 @@
-//! Canaries: deliberate bugs that the simulator must find.
+//! Canaries are deliberate bugs that the simulator must find.
 //!
-//! Each row says within how many seeds, in which profile, and which checker must catch it; what another
-//! checker finds on the way is no catch, because an unrelated failure must not pass for a find. One
-//! that is missed needs a new way of going wrong (see `docs/internals/simulator.md`), not more seeds.
+//! Each canary names a profile, a budget of seeds and the checkers that must catch it. A failure in
+//! another checker does not count, because it may be unrelated. If a canary is missed, add a fault
+//! or a scenario that exposes it instead of raising its budget.
 
+use crate::checkers::violation::Checker;
 use crate::runner::{self, Failure, Plan};
-use crate::violation::Checker;
 
-/// A row of the table.
+/// A deliberate bug and the conditions under which it must be found.
 #[derive(Debug)]
 pub struct Canary {
-    /// Its number in `docs/internals/canaries.md`.
+    /// The number that enables it in `strandline_wal::canary`.
     pub number: u8,
-    /// What is wrong.
+    /// A short description of the bug.
     pub name: &'static str,
-    /// Seeds within which it must be found.
+    /// The number of seeds within which it must be found.
     pub seeds: u64,
-    /// The profile in which it is looked for.
+    /// The profile to run.
     pub profile: &'static str,
-    /// Who must catch it.
+    /// The checkers that count as catching it.
     pub by: &'static [Checker],
 }
 
@@ -26,8 +26,7 @@ use Checker::{
     Agreement, Durability, Election, Identity, Linearizability, Liveness, Opening, Promises,
 };
 
-/// All canaries that the simulator is to find. Those of the log and the engine alone are found by
-/// their own tests.
+/// The canaries that the simulator must find. The WAL's and the engine's own tests find the others.
 pub const CANARIES: &[Canary] = &[
     Canary {
         number: 1,
@@ -90,7 +89,7 @@ pub const CANARIES: &[Canary] = &[
         name: "applied before committed",
         seeds: 50,
         profile: "figure8",
-        // The consensus asserts that what is reported as applied was committed.
+        // The consensus crate asserts that every applied entry is committed.
         by: &[Agreement, Checker::Panic],
     },
     Canary {
@@ -125,7 +124,7 @@ pub const CANARIES: &[Canary] = &[
         number: 16,
         name: "linearizable read before the leader's first commit of its term",
         seeds: 50,
-        profile: "successors",
+        profile: "new-leader",
         by: &[Linearizability],
     },
     Canary {
@@ -179,48 +178,48 @@ pub const CANARIES: &[Canary] = &[
     },
 ];
 
-/// What became of a canary.
+/// The result of searching for one canary.
 #[derive(Clone, Debug)]
-pub struct Hunt {
-    /// The find, if it was the right one.
+pub struct Search {
+    /// The first failure reported by one of the expected checkers.
     pub caught: Option<Failure>,
-    /// How many seeds were run.
+    /// The number of seeds run.
     pub seeds: u64,
-    /// What other checkers found on the way.
+    /// All other failures.
     pub others: Vec<Failure>,
 }
 
-/// How many seeds are run at a time: finds beyond the first are wasted.
-const AT_A_TIME: u64 = 20;
+/// Seeds per batch. It is small because the search stops after the first batch with a catch.
+const BATCH_SIZE: u64 = 20;
 
-/// Looks for the bug that is switched on.
+/// Runs seeds until the canary is caught or its budget is spent. The caller enables the canary.
 ///
 /// # Panics
 ///
-/// If its profile does not exist.
-pub fn hunt(canary: &Canary, from: u64, threads: usize) -> Hunt {
-    let profile = crate::profiles::named(canary.profile).expect("the table names profiles");
-    let mut hunt = Hunt { caught: None, seeds: 0, others: Vec::new() };
-    while hunt.caught.is_none() && hunt.seeds < canary.seeds {
+/// Panics if the canary's profile does not exist.
+pub fn search(canary: &Canary, from: u64, threads: usize) -> Search {
+    let profile = crate::faults::profiles::named(canary.profile).expect("the table names profiles");
+    let mut search = Search { caught: None, seeds: 0, others: Vec::new() };
+    while search.caught.is_none() && search.seeds < canary.seeds {
         let plan = Plan {
-            from: from.wrapping_add(hunt.seeds),
-            seeds: AT_A_TIME.min(canary.seeds - hunt.seeds),
+            from: from.wrapping_add(search.seeds),
+            seeds: BATCH_SIZE.min(canary.seeds - search.seeds),
             time: None,
             twice_every: 0,
             threads,
             failures_max: usize::MAX,
         };
         let report = runner::run_many(plan, std::slice::from_ref(profile), &|_| ());
-        hunt.seeds += plan.seeds;
+        search.seeds += plan.seeds;
         for failure in report.failures {
             let is_right = canary.by.contains(&failure.violation.checker);
-            match is_right && hunt.caught.is_none() {
-                true => hunt.caught = Some(failure),
-                false => hunt.others.push(failure),
+            match is_right && search.caught.is_none() {
+                true => search.caught = Some(failure),
+                false => search.others.push(failure),
             }
         }
     }
-    hunt
+    search
 }
 
 #[cfg(test)]
@@ -230,7 +229,7 @@ mod tests {
     #[test]
     fn every_row_names_a_profile_and_a_checker() {
         for canary in CANARIES {
-            assert!(crate::profiles::named(canary.profile).is_some(), "{}", canary.name);
+            assert!(crate::faults::profiles::named(canary.profile).is_some(), "{}", canary.name);
             assert!(!canary.by.is_empty());
         }
         assert!(CANARIES.windows(2).all(|pair| pair[0].number < pair[1].number));

@@ -1,4 +1,8 @@
-//! Runs seeds: one, again without some classes, or many on two threads.
+//! Runs seeds, singly or in parallel, and turns panics into violations.
+
+pub mod canaries;
+pub mod minimise;
+pub mod stats;
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -7,25 +11,25 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::figures::Figures;
-use crate::profiles::{self, Profile};
-use crate::simulation::{self, Ended};
-use crate::swarm::Swarm;
-use crate::violation::{Checker, Violation};
+use crate::checkers::violation::{Checker, Violation};
+use crate::faults::profiles::{self, Profile};
+use crate::faults::swarm::Swarm;
+use crate::runner::stats::Stats;
+use crate::simulation::{self, RunResult};
 
 /// A seed that failed.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// Which one.
+    /// The seed.
     pub seed: u64,
-    /// In which profile.
+    /// The profile's name.
     pub profile: &'static str,
-    /// What was found.
+    /// The violation found.
     pub violation: Violation,
 }
 
 impl Failure {
-    /// The command that runs it again.
+    /// Returns the command that replays the failure.
     pub fn command(&self) -> String {
         format!(
             "cargo run --release -p strandline-simulator -- --seed {} --profile {}",
@@ -35,11 +39,11 @@ impl Failure {
 }
 
 thread_local! {
-    /// Where the last panic of this thread was, and what it said.
+    /// The location and message of this thread's last panic.
     static PANIC: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// Has panics remembered instead of printed: they are finds. For a program whose panics are all finds.
+/// Installs a process-wide panic hook that records panics for [`run`] instead of printing them.
 pub fn catch_panics() {
     std::panic::set_hook(Box::new(|info| {
         let text = info.to_string().replace('\n', " ");
@@ -47,14 +51,14 @@ pub fn catch_panics() {
     }));
 }
 
-/// Runs a swarm; a panic is a find of the checker of this name.
-pub fn run(swarm: &Swarm, is_told: bool) -> Ended {
-    let ended = catch_unwind(AssertUnwindSafe(|| simulation::run(swarm.clone(), is_told)));
+/// Runs one simulation. A panic is reported as a violation of [`Checker::Panic`].
+pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
+    let ended = catch_unwind(AssertUnwindSafe(|| simulation::run(swarm.clone(), is_traced)));
     ended.unwrap_or_else(|panic| {
         let kept = PANIC.with(|kept| std::mem::take(&mut *kept.borrow_mut()));
         let reason = if kept.is_empty() { text_of(&*panic) } else { kept };
         let violation = Some(Violation::new(Checker::Panic, reason));
-        Ended { violation, figures: Figures { seeds: 1, ..Figures::default() }, hash: 0 }
+        RunResult { violation, stats: Stats { seeds: 1, ..Stats::default() }, hash: 0 }
     })
 }
 
@@ -63,75 +67,74 @@ fn text_of(panic: &(dyn Any + Send)) -> String {
     text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default()
 }
 
-/// Runs a swarm twice: both runs must be the same.
-pub fn run_twice(swarm: &Swarm) -> Ended {
+/// Runs a simulation twice and checks that both runs are identical.
+pub fn run_twice(swarm: &Swarm) -> RunResult {
     let (mut first, second) = (run(swarm, false), run(swarm, false));
     if first.violation.is_none() && (first.hash != second.hash || second.violation.is_some()) {
         let reason =
-            format!("one run ends with {:016x}, the next with {:016x}", first.hash, second.hash);
-        first.violation = Some(Violation::new(Checker::Repetition, reason));
+            format!("two runs of one seed differ: {:016x} and {:016x}", first.hash, second.hash);
+        first.violation = Some(Violation::new(Checker::Determinism, reason));
     }
-    first.figures.repeated_us += second.figures.simulated_us;
+    first.stats.repeated_us += second.stats.simulated_us;
     first
 }
 
-/// Which seeds to run, and until when.
+/// The seeds to run and the conditions for stopping.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     /// The first seed.
     pub from: u64,
-    /// How many.
+    /// The number of seeds.
     pub seeds: u64,
-    /// For how long at the most.
+    /// The time limit.
     pub time: Option<Duration>,
-    /// Of how many seeds one is run twice; 0 for none.
+    /// One seed in this many is run twice to check determinism. Zero disables the check.
     pub twice_every: u64,
-    /// How many threads.
+    /// The number of worker threads.
     pub threads: usize,
-    /// How many failures end it.
+    /// The number of failures after which to stop.
     pub failures_max: usize,
 }
 
-/// What became of many seeds.
+/// The result of running many seeds.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Those that failed, by seed.
+    /// The failures, sorted by seed.
     pub failures: Vec<Failure>,
-    /// What all of them amounted to.
-    pub figures: Figures,
-    /// How long it took.
+    /// The counters summed over all runs.
+    pub stats: Stats,
+    /// The elapsed real time.
     pub took: Duration,
-    /// How much time processors spent on it, where the system tells.
+    /// The CPU time used, if the operating system reports it.
     pub processor_time: Option<Duration>,
 }
 
-/// The processor time of this process so far.
+/// Returns the CPU time that this process has used.
 fn processor_time() -> Option<Duration> {
     let text = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The name of the program comes before, and may have any characters in it.
+    // Skip the program name, which may contain any character.
     let (_, fields) = text.rsplit_once(')')?;
     let mut times = fields.split_whitespace().skip(11);
     let (user, system): (u64, u64) = (times.next()?.parse().ok()?, times.next()?.parse().ok()?);
-    // In hundredths of a second, on every system that Rust's standard library supports.
+    // Linux reports these in hundredths of a second.
     Some(Duration::from_millis(10 * (user + system)))
 }
 
-/// Disks come and go with each run, and an allocator that gave their memory back to the system would have
-/// to be given it again, page by page. The one of glibc keeps as much as twice of what was once freed in
-/// one piece.
+/// Stops glibc from returning memory to the kernel after each run, only to fault it in again for
+/// the next. glibc raises its trim threshold to twice the size of the largest block freed.
 fn keep_memory() {
     drop(std::hint::black_box(vec![1_u8; 16 << 20]));
 }
 
-/// Runs many seeds, in each of the profiles in turn. `told` hears of each failure as it is found.
+/// Runs many seeds, cycling through `profiles`. Calls `on_failure` as each failure is found.
 ///
 /// # Panics
 ///
-/// If there is no profile.
+/// Panics if `profiles` is empty.
 pub fn run_many(
     plan: Plan,
     profiles: &'static [Profile],
-    told: &(dyn Fn(&Failure) + Sync),
+    on_failure: &(dyn Fn(&Failure) + Sync),
 ) -> Report {
     keep_memory();
     let (began, processors_began) = (Instant::now(), processor_time());
@@ -146,16 +149,16 @@ pub fn run_many(
             }
             let seed = plan.from.wrapping_add(number);
             let profile = profiles::in_turn(profiles, number);
-            let swarm = Swarm::draw(seed, profile);
-            // Over all profiles, whatever their number.
+            let swarm = Swarm::generate(seed, profile);
+            // Count whole cycles, so that every profile gets repeated runs.
             let turn = number / u64::try_from(profiles.len()).unwrap_or(1);
             let is_twice = plan.twice_every > 0 && turn.is_multiple_of(plan.twice_every);
             let ended = if is_twice { run_twice(&swarm) } else { run(&swarm, false) };
             let mut report = report.lock().expect("no holder of this lock panics");
-            report.figures.add(&ended.figures);
+            report.stats.add(&ended.stats);
             if let Some(violation) = ended.violation {
                 let failure = Failure { seed, profile: profile.name, violation };
-                told(&failure);
+                on_failure(&failure);
                 report.failures.push(failure);
                 if report.failures.len() >= plan.failures_max {
                     is_over.store(true, Ordering::Relaxed);

@@ -1,40 +1,40 @@
-//! What a checker finds.
+//! The properties that the simulator checks, and their violations.
 
 use std::fmt;
 
-/// Who finds something. Each canary names the one that must catch it.
+/// A checked property. Each canary names the checkers that must catch it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Checker {
-    /// Same index, same commands, same state: on all replicas, in all their lives.
+    /// All replicas execute the same command and reach the same state at each index.
     Agreement,
-    /// One leader for each term.
+    /// Each term has at most one leader.
     Election,
-    /// What a replica has said binds it in all its lives.
+    /// A replica honours its votes and acknowledgements across restarts.
     Promises,
-    /// Reads and writes of each register fit into one order that time allows.
+    /// The reads and writes of each register are linearizable.
     Linearizability,
-    /// What a replica answers alone is no older than it may be.
+    /// Local reads are no older than the staleness bound.
     Staleness,
-    /// What was acknowledged is there.
+    /// Every acknowledged write is present.
     Durability,
-    /// What was refused, or lost its place, is not there.
-    RejectReason,
+    /// No rejected or overwritten write takes effect.
+    Rejection,
     /// No request is executed twice.
     ExactlyOnce,
-    /// When all faults are over everything goes on in bounded time.
+    /// The cluster makes progress within a bounded time after the faults end.
     Liveness,
-    /// A replica whose disk was not corrupt opens.
+    /// A replica with a healthy disk opens and keeps running.
     Opening,
-    /// A replica whose disk has lost everything is not let in under its old identity.
+    /// A replica refuses to start on a wiped disk unless the operator allows it.
     Identity,
-    /// Assertions within the code under test.
+    /// No assertion in the code under test fails.
     Panic,
-    /// The same seed, the same run.
-    Repetition,
+    /// The same seed produces the same run.
+    Determinism,
 }
 
 impl Checker {
-    /// As it is called in reports.
+    /// Returns the name used in reports.
     pub fn name(self) -> &'static str {
         match self {
             Checker::Agreement => "agreement",
@@ -43,13 +43,13 @@ impl Checker {
             Checker::Linearizability => "linearizability",
             Checker::Staleness => "staleness",
             Checker::Durability => "durability",
-            Checker::RejectReason => "refusal",
+            Checker::Rejection => "rejection",
             Checker::ExactlyOnce => "exactly-once",
             Checker::Liveness => "liveness",
             Checker::Opening => "opening",
             Checker::Identity => "identity",
             Checker::Panic => "panic",
-            Checker::Repetition => "repetition",
+            Checker::Determinism => "determinism",
         }
     }
 }
@@ -60,17 +60,17 @@ impl fmt::Display for Checker {
     }
 }
 
-/// A promise that was not kept.
+/// A violated property.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Who found it.
+    /// The checker that found it.
     pub checker: Checker,
-    /// What is wrong.
+    /// A description of the failure.
     pub reason: String,
 }
 
 impl Violation {
-    /// A promise that was not kept.
+    /// Creates a violation.
     pub fn new(checker: Checker, reason: impl Into<String>) -> Self {
         Self { checker, reason: reason.into() }
     }
@@ -82,5 +82,5 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What is not a violation.
-pub type Verdict<T = ()> = std::result::Result<T, Violation>;
+/// The result of a check.
+pub type CheckResult<T = ()> = std::result::Result<T, Violation>;

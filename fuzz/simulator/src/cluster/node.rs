@@ -1,11 +1,11 @@
-//! A node: a disk that lives on, and on it one replica after the other.
+//! A simulated machine: a disk, a clock, and at most one replica process.
 //!
-//! The disk is the machine's; a replica is a process on it. A crash ends the process and all its
-//! handles, and what is left on the disk is what the disk says. The next process is the node's next
-//! *life*. A node whose disk was corrupt may refuse to open; then it is *lost*, for good.
+//! A crash ends the process and invalidates its file handles, and the simulated disk decides which
+//! data survives. Each restart begins a new process *lifetime*. A replica may refuse to open on a
+//! corrupt disk. The node is then *lost* until its disk is replaced.
 //!
-//! A process does one thing after the other. While it is busy, paused, or waits for a sync outside of
-//! the log, everything else waits for it: that is [`Node::ready_at`].
+//! A process handles one event at a time. While it is busy, paused or blocked in an fsync outside
+//! the WAL, its events queue up until [`Node::ready_at`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
@@ -13,116 +13,116 @@ use std::sync::Arc;
 
 use strandline_engine::{DbOptions, Index, KeyspaceId, Range, Read};
 use strandline_replication::{
-    Error, Event, LeaseOptions, Member, Options, Output, Replica, ReplicaId, Result,
+    Error, Event as ReplicaEvent, LeaseOptions, Member, Options, Output, Replica, ReplicaId, Result,
 };
 use strandline_wal::canary;
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk};
 
+use crate::cluster::time::{Clock, Time};
+use crate::faults::swarm::{FaultClass, Swarm};
 use crate::hash::Digest;
-use crate::machine::{Feed, Note, Registers};
-use crate::operation::{read_register, register_key};
-use crate::simulation::Happening;
-use crate::swarm::{Class, Swarm};
-use crate::time::{Clock, Time};
+use crate::simulation::Event;
+use crate::workload::machine::{ApplyEvent, ApplyLog, Registers};
+use crate::workload::operation::{read_register, register_key};
 
-/// Where a replica lives on its disk.
+/// The replica's directory on its disk.
 pub(crate) const DIR: &str = "/replica";
 
-/// Keys and values, by key.
+/// Key-value pairs sorted by key.
 pub(crate) type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// What a node is doing.
+/// The state of a node's process.
 #[derive(Debug)]
 pub(crate) enum State {
-    /// No process.
+    /// The process is not running.
     Down,
-    /// A process.
+    /// The process is running.
     Up(Box<Replica>),
-    /// No process until somebody puts in another disk.
+    /// The process stays down until the disk is replaced.
     Lost,
 }
 
-/// What is wrong with a node's disk.
+/// The faults that have affected a node's disk.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health {
-    /// It has rotted, a write went astray, or it came back empty: what it holds may be refused.
+    /// The disk had bit rot, a misdirected write or a wipe, so the replica may refuse its contents.
     pub(crate) is_corrupt: bool,
-    /// It was replaced by an empty one.
+    /// The disk was wiped and no replica has opened it since.
     pub(crate) is_wiped: bool,
-    /// That it came back empty is all that is wrong with it.
+    /// A wipe is the only corruption of this disk.
     pub(crate) is_blank: bool,
-    /// How many faults it had met when the process began.
+    /// The disk's fault count when the process started.
     faults_before: u64,
-    /// It is full just now.
+    /// The disk is full now.
     pub(crate) is_full: bool,
-    /// It has been full since the process began.
+    /// The disk has been full at some time since the process started.
     pub(crate) was_full: bool,
-    /// How often its process has stopped with an error.
+    /// The number of times that the process stopped with an error.
     pub(crate) stops: u32,
-    /// How often in a row it could not be opened.
+    /// The number of consecutive unexplained failures to open.
     pub(crate) refusals: u32,
 }
 
 impl Health {
-    /// Something on the disk is not what was written there.
+    /// Records that data on the disk was corrupted.
     pub(crate) fn corrupt(&mut self) {
         (self.is_corrupt, self.is_blank) = (true, false);
     }
 }
 
-/// A machine with a disk, and perhaps a replica.
+/// A machine with a disk and possibly a running replica.
 #[derive(Debug)]
 pub(crate) struct Node {
-    /// Who its replica is.
+    /// The replica's ID.
     pub(crate) id: ReplicaId,
     /// The machine's disk.
     pub(crate) disk: Arc<SimulatedDisk>,
-    /// What is wrong with it.
+    /// The faults that have affected the disk.
     pub(crate) health: Health,
-    /// The process.
+    /// The replica process.
     pub(crate) state: State,
-    /// How many processes there were.
-    pub(crate) life: u64,
-    /// Rewrites of value files in this life that have been counted.
+    /// The number of the current process lifetime, starting at 1.
+    pub(crate) lifetime: u64,
+    /// Value file rewrites already counted in this lifetime.
     pub(crate) rewrites: u64,
-    /// Whether an earlier process has opened the replica: an empty directory is a loss then.
+    /// True if the replica has been opened before, so an empty directory means data loss.
     pub(crate) has_existed: bool,
-    /// Whether it was not among the first members, and waits to be added.
+    /// True if the node is not an initial member and must be added to the cluster.
     pub(crate) is_joining: bool,
-    /// Whether the machine is gone, and nobody will bring it back.
+    /// True if the machine is permanently lost.
     pub(crate) is_gone: bool,
-    /// Whether whoever runs it has put in an empty disk, and lets it begin with that.
+    /// True if the operator replaced the disk and allows the replica to start empty.
     pub(crate) is_replaced: bool,
-    /// What it takes for the time.
+    /// The node's clock.
     pub(crate) clock: Clock,
-    /// When the process goes on.
+    /// The time at which the process can handle its next event.
     pub(crate) ready_at: Time,
-    /// How long it takes for anything, in microseconds.
+    /// The processing time per event, in microseconds.
     pub(crate) cost: u64,
-    /// Least and most time of a durable write, in microseconds.
+    /// The minimum and maximum latency of a durable write, in microseconds.
     pub(crate) latency: (u64, u64),
-    /// The next durable write takes so much longer, in microseconds.
+    /// An extra delay for the next durable write, in microseconds.
     pub(crate) hang: u64,
-    /// Proposals that wait for being executed: by index and term, the token of the attempt.
+    /// The request tokens of proposals that wait to be applied, by index and term.
     pub(crate) waiting: BTreeMap<(Index, u64), u64>,
-    /// Reads that wait for being allowed: token and register.
+    /// The registers of pending reads, by request token.
     pub(crate) reads: BTreeMap<u64, u16>,
-    /// Those among them that may be stale: whose they are, and at which index the state has to be.
+    /// For pending bounded-staleness reads, the client ID and the lowest acceptable index.
     pub(crate) stale: BTreeMap<u64, (u64, Index)>,
-    /// What waits for the process, oldest first.
-    pub(crate) inbox: VecDeque<Happening>,
-    /// Whether it is on the agenda that the process comes to that.
+    /// Events queued while the process is busy, oldest first.
+    pub(crate) inbox: VecDeque<Event>,
+    /// True if an event is scheduled to process the inbox.
     pub(crate) has_wake: bool,
-    /// Durable writes whose end is on the agenda.
+    /// The durable writes whose completion is already scheduled.
     scheduled: BTreeSet<u64>,
-    /// What the machine tells.
-    feed: Feed,
-    /// Draws its latencies.
+    /// The state machine's reports.
+    apply_log: ApplyLog,
+    /// The source of this node's latencies and seeds.
     random: Random,
 }
 
 impl Node {
-    /// A machine with an empty disk.
+    /// Creates a stopped node with an empty disk.
     pub(crate) fn new(id: ReplicaId, swarm: &Swarm) -> Self {
         let mut random = swarm.stream(&format!("node {id}"));
         let disk = new_disk(random.next_u64());
@@ -133,7 +133,7 @@ impl Node {
             disk,
             health: Health::default(),
             state: State::Down,
-            life: 0,
+            lifetime: 0,
             rewrites: 0,
             has_existed: false,
             is_replaced: false,
@@ -150,27 +150,27 @@ impl Node {
             inbox: VecDeque::new(),
             has_wake: false,
             scheduled: BTreeSet::new(),
-            feed: Feed::default(),
+            apply_log: ApplyLog::default(),
             random,
         }
     }
 
-    /// Starts the next process.
+    /// Starts a new process.
     ///
     /// # Errors
     ///
-    /// Of the replica; there is no process then.
+    /// Returns the replica's error, in which case the node stays down.
     pub(crate) fn open(&mut self, swarm: &Swarm, members: &[Member]) -> Result<()> {
-        assert!(matches!(self.state, State::Down), "a machine runs one process");
-        self.life += 1;
+        assert!(matches!(self.state, State::Down), "the node is already running");
+        self.lifetime += 1;
         self.rewrites = 0;
-        self.feed = Feed::default();
+        self.apply_log = ApplyLog::default();
         self.health.faults_before = self.disk.counters().faults;
         self.health.was_full = self.health.is_full;
         let mut options = options(self.id, swarm, members);
         options.seed = self.random.next_u64();
         options.may_create = self.may_create();
-        let machine = Box::new(Registers::new(self.feed.clone()));
+        let machine = Box::new(Registers::new(self.apply_log.clone()));
         let replica = Replica::open(self.disk.mount(), Path::new(DIR), options, machine)?;
         self.has_existed = true;
         self.is_replaced = false;
@@ -180,7 +180,7 @@ impl Node {
         Ok(())
     }
 
-    /// How late it is by the clock that the process counts with.
+    /// Returns the time on the clock that the process uses for leases, in microseconds.
     pub(crate) fn now_us(&self, now: Time) -> u64 {
         match canary::is_on(canary::LEASE_BY_WALL_CLOCK) {
             true => self.clock.wall_ms(now) * 1000,
@@ -188,7 +188,7 @@ impl Node {
         }
     }
 
-    /// Lets the process know how late it is.
+    /// Passes the current time to the replica.
     pub(crate) fn tell_time(&mut self, now: Time) {
         let now_us = self.now_us(now);
         if let State::Up(replica) = &mut self.state {
@@ -196,16 +196,16 @@ impl Node {
         }
     }
 
-    /// Lets the process take an event; nothing happens if there is none.
+    /// Delivers an event to the replica. Does nothing if the process is down.
     ///
     /// # Errors
     ///
-    /// Of the replica.
-    pub(crate) fn step(&mut self, event: Event, output: &mut Output) -> Result<()> {
+    /// Returns the replica's error.
+    pub(crate) fn step(&mut self, event: ReplicaEvent, output: &mut Output) -> Result<()> {
         match &mut self.state {
             State::Up(replica) => match event {
-                // As by a driver that takes in all that waits before it steps the replica.
-                Event::Propose { token, entries, session } if !self.inbox.is_empty() => {
+                // Like the real driver, batch proposals while more input is queued.
+                ReplicaEvent::Propose { token, entries, session } if !self.inbox.is_empty() => {
                     replica.offer(token, entries, session, output)
                 }
                 event => replica.step_and_apply(event, output),
@@ -214,12 +214,12 @@ impl Node {
         }
     }
 
-    /// Reads that the process has answered by a lease.
+    /// Returns the number of reads that the process has answered under a lease.
     pub(crate) fn lease_reads(&self) -> u64 {
         self.replica().map_or(0, Replica::lease_reads)
     }
 
-    /// The running replica.
+    /// Returns the replica if it is running.
     pub(crate) fn replica(&self) -> Option<&Replica> {
         match &self.state {
             State::Up(replica) => Some(replica),
@@ -227,12 +227,12 @@ impl Node {
         }
     }
 
-    /// Whether a process runs.
+    /// Returns true if the process is running.
     pub(crate) fn is_up(&self) -> bool {
         self.replica().is_some()
     }
 
-    /// Ends the process, if there is one, and leaves the disk as after a power cut or a kill.
+    /// Ends the process, if any, and applies a power cut or a kill to the disk.
     pub(crate) fn crash(&mut self, fault: Fault) {
         if self.disk.restart().is_none() {
             match fault {
@@ -243,11 +243,11 @@ impl Node {
         self.forget();
     }
 
-    /// Ends the process in good order.
+    /// Shuts the process down cleanly.
     ///
     /// # Errors
     ///
-    /// Of the replica; the process has ended in any case.
+    /// Returns the replica's error. The process has ended either way.
     pub(crate) fn close(&mut self) -> Result<()> {
         let closed = match std::mem::replace(&mut self.state, State::Down) {
             State::Up(replica) => replica.close(),
@@ -271,7 +271,7 @@ impl Node {
         self.ready_at = Time(0);
     }
 
-    /// The machine gets an empty disk in place of its own.
+    /// Cuts the power and swaps in an empty disk.
     pub(crate) fn wipe(&mut self) {
         self.crash(Fault::PowerCut);
         self.disk = new_disk(self.random.next_u64());
@@ -280,12 +280,12 @@ impl Node {
         self.health.is_blank = true;
     }
 
-    /// Whether a replica may begin with an empty disk.
+    /// Returns true if the replica is allowed to start on an empty disk.
     pub(crate) fn may_create(&self) -> bool {
         !self.has_existed || self.is_replaced
     }
 
-    /// The machine gets an empty disk, with which the replica is to begin.
+    /// Swaps in an empty disk and allows the replica to start on it.
     pub(crate) fn replace(&mut self) {
         self.state = State::Down;
         self.wipe();
@@ -294,56 +294,56 @@ impl Node {
         self.is_replaced = true;
     }
 
-    /// There will be no process any more.
+    /// Stops the node until its disk is replaced.
     pub(crate) fn lose(&mut self) {
         self.forget();
         self.state = State::Lost;
     }
 
-    /// What the machine has done since this was asked last.
-    pub(crate) fn notes(&self) -> Vec<Note> {
-        self.feed.take()
+    /// Returns the state machine's actions since the last call.
+    pub(crate) fn apply_events(&self) -> Vec<ApplyEvent> {
+        self.apply_log.take()
     }
 
-    /// Durable writes that were submitted since this was asked last: id, and how long each takes.
+    /// Returns the ID and latency of each durable write submitted since the last call.
     pub(crate) fn new_writes(&mut self) -> Vec<(u64, u64)> {
         let mut new = Vec::new();
         for id in self.disk.in_flight_ids() {
             if self.scheduled.insert(id) {
                 let (least, most) = self.latency;
-                let span = least + self.random.below(most - least + 1);
-                new.push((id, span + std::mem::take(&mut self.hang)));
+                let duration = least + self.random.below(most - least + 1);
+                new.push((id, duration + std::mem::take(&mut self.hang)));
             }
         }
         new
     }
 
-    /// A durable write ends, if it has not ended otherwise.
+    /// Completes a durable write if it is still in flight.
     pub(crate) fn complete(&mut self, write: u64) -> bool {
         self.scheduled.remove(&write);
         self.disk.complete_id(write)
     }
 
-    /// Whether the disk has given this process a reason to stop. That a fault was planned is none: it may
-    /// never have been met.
-    pub(crate) fn has_met_fault(&self) -> bool {
+    /// Returns true if a disk fault has hit this process. An armed fault that never fired does not
+    /// count.
+    pub(crate) fn hit_fault(&self) -> bool {
         self.health.was_full || self.disk.counters().faults > self.health.faults_before
     }
 
-    /// How many syncs there were outside of the log.
+    /// Returns the number of file and directory syncs outside the WAL.
     pub(crate) fn syncs(&self) -> u64 {
         let counters = self.disk.counters();
         counters.syncs + counters.directory_syncs
     }
 
-    /// The value of a register, as it is now; 0 if it is not there.
+    /// Reads the current value of a register, or 0 if it does not exist.
     ///
     /// # Errors
     ///
-    /// What is wrong with it.
+    /// Fails if the process is down, the read fails or the value is malformed.
     pub(crate) fn register(&self, key: u16) -> Result<u64> {
         let Some(replica) = self.replica() else {
-            return Err(Error::Stopped { reason: "there is no process".into() });
+            return Err(Error::Stopped { reason: "the node is down".into() });
         };
         match replica.db().get(KeyspaceId::DEFAULT, &register_key(key))? {
             None => Ok(0),
@@ -354,11 +354,11 @@ impl Node {
         }
     }
 
-    /// The digest of the whole state, and the index up to which everything is in it.
+    /// Returns the applied index and the digest of the whole state.
     ///
     /// # Errors
     ///
-    /// Of the store.
+    /// Returns the store's read error.
     pub(crate) fn digest(&self) -> strandline_engine::Result<(Index, Digest)> {
         let Some(replica) = self.replica() else { return Ok((Index(0), Digest::default())) };
         let view = replica.db().view();
@@ -370,11 +370,11 @@ impl Node {
         Ok((view.index(), digest))
     }
 
-    /// The whole state, and the index up to which everything is in it.
+    /// Returns the applied index and all key-value pairs.
     ///
     /// # Errors
     ///
-    /// Of the store.
+    /// Returns the store's read error.
     pub(crate) fn pairs(&self) -> strandline_engine::Result<(Index, Pairs)> {
         let Some(replica) = self.replica() else { return Ok((Index(0), Vec::new())) };
         let view = replica.db().view();
@@ -391,14 +391,14 @@ fn new_disk(seed: u64) -> Arc<SimulatedDisk> {
     disk
 }
 
-/// Whether an error says that the replica knows its disk to be corrupt, or not to be its own.
+/// Returns true if the error can be the replica's response to a corrupt or foreign disk.
 pub(crate) fn is_detection(error: &Error) -> bool {
     matches!(error, Error::Identity { .. } | Error::Corruption { .. })
         || matches!(error, Error::Wal(_) | Error::Engine(_))
 }
 
-/// Whether something that belongs to its state could not be read, or is not what was written.
-pub(crate) fn is_of_state(error: &Error) -> bool {
+/// Returns true if the error reports a corrupt or unreadable file in the state directory.
+pub(crate) fn is_state_file(error: &Error) -> bool {
     use strandline_wal::Error as Corruption;
     let Error::Engine(strandline_engine::Error::Wal(error)) = error else { return false };
     match error {
@@ -410,7 +410,7 @@ pub(crate) fn is_of_state(error: &Error) -> bool {
     }
 }
 
-/// How its tables and value files are kept.
+/// Returns the engine options for this run.
 fn engine_options(swarm: &Swarm) -> strandline_engine::Options {
     let mut options = strandline_engine::Options {
         memtable_size: swarm.shape.memtable_size,
@@ -420,7 +420,7 @@ fn engine_options(swarm: &Swarm) -> strandline_engine::Options {
         level_1_size: 256 << 10,
         ..strandline_engine::Options::default()
     };
-    if let Some(strength) = swarm.strength(Class::ValueFiles) {
+    if let Some(strength) = swarm.strength(FaultClass::ValueFiles) {
         options.large_value_len_min = [1, 8, 100][swarm.stream("value files").index(3)];
         options.garbage_percent_max = 50 - u32::try_from(strength / 21).unwrap_or(0);
         options.level_0_trigger = 2;
@@ -428,7 +428,8 @@ fn engine_options(swarm: &Swarm) -> strandline_engine::Options {
     options
 }
 
-/// How a replica runs in this swarm: small, so that a short run fills segments and tables.
+/// Returns the replica options for this run. Sizes are small so that a short run fills segments and
+/// tables.
 fn options(id: ReplicaId, swarm: &Swarm, members: &[Member]) -> Options {
     let shape = &swarm.shape;
     let db = DbOptions {
@@ -439,7 +440,7 @@ fn options(id: ReplicaId, swarm: &Swarm, members: &[Member]) -> Options {
             pending_size_max: 64 << 10,
             background: false,
             new_log_id: 1000 + id.0,
-            compress: match swarm.strength(Class::CompressedLogs) {
+            compress: match swarm.strength(FaultClass::CompressedLogs) {
                 Some(strength) => strength > 500 || id.0 % 2 == 1,
                 None => false,
             },
@@ -449,10 +450,10 @@ fn options(id: ReplicaId, swarm: &Swarm, members: &[Member]) -> Options {
         background: false,
         ..DbOptions::default()
     };
-    let has_leases = swarm.strength(Class::Leases).is_some();
+    let has_leases = swarm.strength(FaultClass::Leases).is_some();
     let drift_per_mille = swarm.drift_per_mille();
-    let is_small = swarm.strength(Class::SmallMessages).is_some();
-    let in_flight = 5 - swarm.scaled(Class::SmallMessages, 1, 4);
+    let is_small = swarm.strength(FaultClass::SmallMessages).is_some();
+    let in_flight = 5 - swarm.scaled(FaultClass::SmallMessages, 1, 4);
     let mut random = swarm.stream("options");
     let mut pick = |choices: [u32; 4]| choices[random.index(4)];
     let message_len_max = pick([16 << 10, 16 << 10, 64 << 10, 1 << 20]);
@@ -471,7 +472,7 @@ fn options(id: ReplicaId, swarm: &Swarm, members: &[Member]) -> Options {
         in_flight_messages_max: if is_small { u32::try_from(in_flight).unwrap_or(1) } else { 64 },
         message_len_max: if is_small { 1 } else { message_len_max },
         uncommitted_len_max: if is_small { 8 << 10 } else { 1 << 20 },
-        retention_bytes_max: match swarm.strength(Class::SmallLogs) {
+        retention_bytes_max: match swarm.strength(FaultClass::SmallLogs) {
             Some(strength) => (256 << 10) - strength * 190 * 1024 / 1000,
             None => 64 << 20,
         },

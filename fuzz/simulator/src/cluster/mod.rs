@@ -1,0 +1,7 @@
+//! The simulated cluster: nodes, their processes, the network and virtual time.
+
+pub mod network;
+pub(crate) mod node;
+mod process;
+mod settling;
+pub mod time;

@@ -1,0 +1,165 @@
+//! Simulated clients: their choice of operations, target nodes and retry delays.
+//!
+//! A client has one call in progress at a time. It sends the call to the node that it believes is
+//! the leader, and tries another node after a rejection or a timeout. After a write times out, a
+//! client with a session retries until it learns the outcome. A client without a session leaves the
+//! outcome unknown and continues under a new client ID.
+
+use strandline_replication::{ReplicaId, Request};
+use strandline_wal::disk::simulated::Random;
+
+use crate::faults::swarm::{FaultClass, Shape, Swarm};
+use crate::workload::history::{CallId, CallKind};
+use crate::workload::operation::{Action, Answer, Operation};
+
+/// A node's reply to a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reply {
+    /// This attempt had no effect and never will.
+    Refused {
+        /// The current leader, if the node knows it.
+        leader: Option<ReplicaId>,
+    },
+    /// The write was executed.
+    Executed(Answer),
+    /// The write was skipped, and the node no longer knows whether it was executed earlier.
+    Expired,
+    /// The register's value.
+    Found(u64),
+    /// The session with this ID was opened.
+    Opened(u64),
+}
+
+/// A call in progress.
+#[derive(Clone, Debug)]
+pub(crate) struct PendingCall {
+    /// The call's entry in the history. `None` while opening a session.
+    pub(crate) call: Option<(CallId, CallKind)>,
+    /// The operation, if the call is a write.
+    pub(crate) operation: Option<Operation>,
+    /// True if an attempt timed out, so the write may have been executed.
+    pub(crate) is_unknown: bool,
+    /// Identifies the current attempt. Zero between attempts.
+    pub(crate) token: u64,
+    /// The number of attempts so far.
+    pub(crate) attempts: u32,
+}
+
+/// The state of one client.
+#[derive(Debug)]
+pub(crate) struct Client {
+    /// The client ID. It changes when the client gives up on a write.
+    pub(crate) id: u64,
+    /// True if the client uses sessions.
+    pub(crate) has_sessions: bool,
+    /// The session ID, once the session is open.
+    pub(crate) session: Option<u64>,
+    /// The number of writes started.
+    pub(crate) number: u64,
+    /// The call in progress.
+    pub(crate) pending: Option<PendingCall>,
+    /// The node that receives the next attempt.
+    pub(crate) target: ReplicaId,
+    /// The request timeout in microseconds.
+    pub(crate) timeout: u64,
+    /// The number of writes completed in the current settling phase.
+    pub(crate) finished: u64,
+    /// The last value that this client saw in each register.
+    known: Vec<u64>,
+    random: Random,
+}
+
+impl Client {
+    /// Creates an idle client.
+    pub(crate) fn new(id: u64, swarm: &Swarm) -> Self {
+        let mut random = swarm.stream(&format!("client {id}"));
+        let shape = &swarm.shape;
+        Self {
+            id,
+            has_sessions: random.chance(shape.sessions),
+            session: None,
+            number: 0,
+            pending: None,
+            target: ReplicaId(1 + random.below(shape.replicas)),
+            timeout: 200_000 + random.below(1_000_000),
+            finished: 0,
+            known: vec![0; usize::from(shape.keys)],
+            random,
+        }
+    }
+
+    /// Chooses the next call and its padding. `value` must not have been written before.
+    pub(crate) fn choose(
+        &mut self,
+        swarm: &Swarm,
+        value: u64,
+        writes_only: bool,
+    ) -> (CallKind, u16) {
+        let shape = &swarm.shape;
+        let at = self.random.index(self.known.len());
+        let key = u16::try_from(at).unwrap_or(0);
+        let padding = self.padding(swarm);
+        if !writes_only && self.random.chance(shape.reads) {
+            let stale = swarm.chance(FaultClass::StaleReads, 700);
+            return match stale > 0 && self.random.chance(stale) {
+                true => (CallKind::Stale { key }, 0),
+                false => (CallKind::Read { key }, 0),
+            };
+        }
+        if self.random.chance(shape.swaps) {
+            let expected = self.known[at];
+            return (CallKind::Write(Action::CompareAndSwap { key, expected, value }), padding);
+        }
+        let value = if self.random.chance(50) { 0 } else { value };
+        (CallKind::Write(Action::Put { key, value }), padding)
+    }
+
+    fn padding(&mut self, swarm: &Swarm) -> u16 {
+        let most = swarm.scaled(FaultClass::BigValues, 100, 4000);
+        u16::try_from(self.random.below(most + 1)).unwrap_or(0)
+    }
+
+    /// Returns the session and request number that let replicas recognize a retry.
+    pub(crate) fn request(&self, operation: &Operation) -> Option<Request> {
+        self.session.map(|session| Request { session, number: operation.number })
+    }
+
+    /// Records the value seen in a register.
+    pub(crate) fn learn(&mut self, key: u16, value: u64) {
+        self.known[usize::from(key)] = value;
+    }
+
+    /// Chooses the next target: usually the suggested leader, otherwise a random node.
+    pub(crate) fn choose_target(&mut self, hint: Option<ReplicaId>, nodes: &[ReplicaId]) {
+        let any = nodes[self.random.index(nodes.len())];
+        self.target = match hint {
+            Some(leader) if nodes.contains(&leader) && !self.random.chance(50) => leader,
+            _ => any,
+        };
+    }
+
+    /// Returns the think time before the next operation, in microseconds.
+    pub(crate) fn think(&mut self, shape: &Shape) -> u64 {
+        self.random.below(shape.think + 1)
+    }
+
+    /// Returns the delay before a retry, in microseconds.
+    pub(crate) fn pause(&mut self) -> u64 {
+        1_000 + self.random.below(40_000)
+    }
+
+    /// Returns the latency of one message to or from a node, in microseconds.
+    pub(crate) fn latency(&mut self) -> u64 {
+        100 + self.random.below(900)
+    }
+
+    /// Decides whether to abandon a rejected call.
+    pub(crate) fn gives_up(&mut self) -> bool {
+        self.random.chance(150)
+    }
+
+    /// Continues under a new client ID after a write whose outcome is unknown.
+    pub(crate) fn rename(&mut self, id: u64) {
+        (self.id, self.number, self.session, self.pending) = (id, 0, None, None);
+    }
+}

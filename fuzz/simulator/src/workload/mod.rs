@@ -1,0 +1,7 @@
+//! The workload: clients, their operations and history, and the state machine that they use.
+
+pub(crate) mod client;
+pub mod history;
+pub mod machine;
+pub mod operation;
+pub(crate) mod requests;

@@ -1,0 +1,332 @@
+//! The request path: clients send requests, nodes serve them, and replies enter the history.
+
+use strandline_engine::Index;
+use strandline_replication::{Event as ReplicaEvent, RejectReason, ReplicaId, open_session_entry};
+
+use crate::checkers::staleness::StaleRead;
+use crate::checkers::violation::{CheckResult, Checker, Violation};
+use crate::cluster::time::{MILLISECOND, Time};
+use crate::faults::swarm::FaultClass;
+use crate::simulation::{Event, Phase, Simulation};
+use crate::workload::client::{PendingCall, Reply};
+use crate::workload::history::{CallKind, CallResult};
+use crate::workload::operation::{Action, Answer, Operation};
+
+/// A request from a client to a node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Request {
+    /// A linearizable read.
+    Read { key: u16 },
+    /// A read that may be stale by up to the run's staleness bound.
+    Stale { key: u16 },
+    /// Opens a session.
+    Open,
+    /// A write, with the session that identifies retries of it.
+    Write { operation: Operation, session: Option<strandline_replication::Request> },
+}
+
+impl Simulation {
+    /// Starts a client's next call or retries its current one.
+    pub(crate) fn on_client_ready(&mut self, at: usize) -> CheckResult {
+        // An attempt is already in flight.
+        if self.clients[at].pending.as_ref().is_some_and(|pending| pending.token != 0) {
+            return Ok(());
+        }
+        if self.clients[at].pending.is_none() {
+            let is_settling = self.phase != Phase::Faults;
+            if is_settling && self.clients[at].finished > 0 {
+                return Ok(());
+            }
+            let client = &mut self.clients[at];
+            if client.has_sessions && client.session.is_none() {
+                let (call, operation) = (None, None);
+                let (is_unknown, token, attempts) = (false, 0, 0);
+                client.pending = Some(PendingCall { call, operation, is_unknown, token, attempts });
+                self.attempt(at);
+                return Ok(());
+            }
+            self.values += 1;
+            let (kind, padding) = client.choose(&self.swarm, self.values, is_settling);
+            let mut operation = None;
+            if let CallKind::Write(action) = kind {
+                client.number += 1;
+                let (client, number) = (client.id, client.number);
+                operation = Some(Operation { client, number, action, padding });
+            }
+            let number = operation.map_or(0, |operation| operation.number);
+            let call = Some((self.history.begin(client.id, number, kind), kind));
+            let (is_unknown, token, attempts) = (false, 0, 0);
+            client.pending = Some(PendingCall { call, operation, is_unknown, token, attempts });
+        }
+        self.attempt(at);
+        Ok(())
+    }
+
+    /// Sends the client's current call to its target node.
+    fn attempt(&mut self, at: usize) {
+        self.tokens += 1;
+        let token = self.tokens;
+        let client = &mut self.clients[at];
+        let Some(mut pending) = client.pending.take() else { return };
+        pending.token = token;
+        pending.attempts += 1;
+        self.stats.retries += u64::from(pending.attempts > 1);
+        let request = match (pending.call, pending.operation) {
+            (None, _) => Request::Open,
+            (Some((_, CallKind::Stale { key })), None) => Request::Stale { key },
+            (Some((_, kind)), None) => Request::Read { key: kind.key() },
+            (Some(_), Some(operation)) => {
+                Request::Write { operation, session: client.request(&operation) }
+            }
+        };
+        client.pending = Some(pending);
+        let (node, latency, timeout) = (client.target, client.latency(), client.timeout);
+        self.attempts.insert(token, at);
+        self.queue.after(latency, Event::RequestArrives { node, client: at, token, request });
+        self.queue.after(timeout, Event::RequestTimesOut { client: at, token });
+    }
+
+    /// Handles a request that arrives at a node.
+    pub(crate) fn on_request(
+        &mut self,
+        id: ReplicaId,
+        client: usize,
+        token: u64,
+        request: Request,
+    ) -> CheckResult {
+        // A witness has no state and cannot serve clients.
+        if !self.nodes[&id].is_up() || self.swarm.is_witness(id) {
+            let latency = self.clients[client].latency();
+            let reply = Reply::Refused { leader: None };
+            self.queue.after(latency, Event::ReplyArrives { client, token, reply });
+            return Ok(());
+        }
+        let time_ms = self.nodes[&id].clock.wall_ms(self.queue.now());
+        let event = match request {
+            Request::Read { key } => {
+                self.node(id).reads.insert(token, key);
+                ReplicaEvent::Read { token }
+            }
+            Request::Stale { key } => return self.on_stale_read(id, client, token, key),
+            Request::Open => {
+                self.openings.insert(token);
+                ReplicaEvent::Propose { token, entries: vec![open_session_entry()], session: None }
+            }
+            Request::Write { operation, session } => {
+                ReplicaEvent::Propose { token, entries: vec![operation.payload(time_ms)], session }
+            }
+        };
+        self.process(id, event)
+    }
+
+    /// Sends a reply to the client, unless the reply is lost.
+    pub(crate) fn reply(&mut self, token: u64, reply: Reply) {
+        let Some(client) = self.attempts.remove(&token) else { return };
+        if self.random.chance(self.swarm.chance(FaultClass::LostReplies, 200))
+            && self.phase == Phase::Faults
+        {
+            return;
+        }
+        let latency = self.clients[client].latency();
+        self.queue.after(latency, Event::ReplyArrives { client, token, reply });
+    }
+
+    pub(crate) fn refused(&mut self, id: ReplicaId, token: u64, reason: &RejectReason) {
+        self.node(id).reads.remove(&token);
+        self.node(id).stale.remove(&token);
+        let leader = match reason {
+            RejectReason::NotLeader { leader } => *leader,
+            _ => None,
+        };
+        self.reply(token, Reply::Refused { leader });
+    }
+
+    /// Answers a read that the replica has confirmed.
+    pub(crate) fn readable(&mut self, id: ReplicaId, token: u64) -> CheckResult {
+        let Some(key) = self.node(id).reads.remove(&token) else { return Ok(()) };
+        match self.nodes[&id].register(key) {
+            Ok(value) => {
+                if let Some((client, least)) = self.node(id).stale.remove(&token) {
+                    self.read_stale(id, client, key, value, least);
+                }
+                self.reply(token, Reply::Found(value));
+                Ok(())
+            }
+            Err(_) if self.has_corrupt_state(id) => {
+                self.node(id).stale.remove(&token);
+                self.reply(token, Reply::Refused { leader: None });
+                Ok(())
+            }
+            Err(error) => self.stops(id, &error),
+        }
+    }
+
+    /// Serves a bounded-staleness read locally if the state is fresh enough, and as a linearizable
+    /// read otherwise.
+    fn on_stale_read(&mut self, id: ReplicaId, client: usize, token: u64, key: u16) -> CheckResult {
+        let age_us_max = self.swarm.age_max();
+        self.process(id, ReplicaEvent::KeepFresh { age_us_max })?;
+        let (now, who) = (self.queue.now(), self.clients[client].id);
+        let node = &self.nodes[&id];
+        let Some(replica) = node.replica() else { return Ok(()) };
+        let now_us = node.now_us(now);
+        let fresh_us = replica.fresh_us();
+        let is_fresh =
+            fresh_us.is_some_and(|fresh_us| now_us.saturating_sub(fresh_us) <= age_us_max);
+        let bound = if is_fresh { node.clock.duration(age_us_max) + 5 } else { 0 };
+        let least = self.executed_before(Time(now.0.saturating_sub(bound)));
+        // The bound has 5 µs of slack because both clocks round to whole microseconds.
+        self.trace(|| {
+            format!("{id} serves a stale read of {key}, fresh {is_fresh}, least {least}")
+        });
+        self.node(id).reads.insert(token, key);
+        self.node(id).stale.insert(token, (who, least));
+        if is_fresh {
+            self.stats.stale_reads += 1;
+            return self.readable(id, token);
+        }
+        self.process(id, ReplicaEvent::Read { token })
+    }
+
+    fn read_stale(&mut self, node: ReplicaId, client: u64, key: u16, value: u64, least: Index) {
+        let (lifetime, most) = (self.nodes[&node].lifetime, self.oracle.last());
+        self.stale.push(StaleRead { client, node, lifetime, key, value, least, most });
+    }
+
+    /// Returns the index of the last command that any replica had executed at `time`.
+    fn executed_before(&self, time: Time) -> Index {
+        let later = self.executed.partition_point(|(at, _)| *at <= time);
+        later.checked_sub(1).map_or(Index(0), |at| self.executed[at].1)
+    }
+
+    /// Reports a violation for an accepted request that has no outcome although its index is
+    /// applied.
+    pub(crate) fn unanswered(&mut self, id: ReplicaId, at: Index, token: u64) -> CheckResult {
+        let Some(client) = self.attempts.get(&token) else { return Ok(()) };
+        let pending = self.clients[*client].pending.as_ref();
+        // The client has abandoned this attempt and would ignore the reply.
+        if pending.is_none_or(|pending| pending.token != token) {
+            return Ok(());
+        }
+        let reason = format!(
+            "replica {id} has applied everything up to index {at}, where a request was accepted, and \
+             it was neither executed nor skipped nor overwritten"
+        );
+        Err(Violation::new(Checker::Durability, reason))
+    }
+
+    /// Handles a reply that arrives at a client.
+    pub(crate) fn on_reply(&mut self, at: usize, token: u64, reply: Reply) -> CheckResult {
+        let Some(pending) = self.clients[at].pending.clone() else { return Ok(()) };
+        if pending.token != token {
+            return Ok(());
+        }
+        match reply {
+            Reply::Refused { leader } => {
+                let nodes: Vec<ReplicaId> = self.nodes.keys().copied().collect();
+                let is_fault_phase = self.phase == Phase::Faults;
+                let client = &mut self.clients[at];
+                client.choose_target(leader, &nodes);
+                if is_fault_phase
+                    && !pending.is_unknown
+                    && pending.call.is_some()
+                    && client.gives_up()
+                {
+                    self.end(at, &pending, CallResult::Rejected);
+                } else {
+                    let pause = client.pause();
+                    // Ignore any later reply to this attempt.
+                    self.silence(at);
+                    self.queue.after(pause, Event::ClientActs { client: at });
+                }
+            }
+            Reply::Executed(Answer::Done) => {
+                if let Some((_, CallKind::Write(action))) = pending.call {
+                    let (Action::Put { key, value } | Action::CompareAndSwap { key, value, .. }) =
+                        action;
+                    self.clients[at].learn(key, value);
+                }
+                self.end(at, &pending, CallResult::Done);
+            }
+            Reply::Executed(Answer::Mismatch(found)) => {
+                if let Some((_, kind)) = pending.call {
+                    self.clients[at].learn(kind.key(), found);
+                }
+                self.end(at, &pending, CallResult::Mismatch(found));
+            }
+            Reply::Found(value) => {
+                if let Some((_, kind)) = pending.call {
+                    self.clients[at].learn(kind.key(), value);
+                }
+                self.end(at, &pending, CallResult::Found(value));
+            }
+            Reply::Opened(session) => {
+                self.stats.sessions += 1;
+                self.clients[at].session = Some(session);
+                self.clients[at].pending = None;
+                self.queue.after(1, Event::ClientActs { client: at });
+            }
+            Reply::Expired => {
+                self.give_up(at);
+                self.queue.after(1, Event::ClientActs { client: at });
+            }
+        }
+        Ok(())
+    }
+
+    fn silence(&mut self, at: usize) {
+        if let Some(pending) = &mut self.clients[at].pending {
+            pending.token = 0;
+        }
+    }
+
+    /// Handles a request timeout.
+    pub(crate) fn on_timeout(&mut self, at: usize, token: u64) -> CheckResult {
+        let Some(pending) = self.clients[at].pending.clone() else { return Ok(()) };
+        if pending.token != token {
+            return Ok(());
+        }
+        let nodes: Vec<ReplicaId> = self.nodes.keys().copied().collect();
+        let client = &mut self.clients[at];
+        client.choose_target(None, &nodes);
+        let pause = client.pause();
+        let is_write = pending.operation.is_some();
+        if is_write && client.session.is_none() {
+            self.give_up(at);
+        } else if let Some(pending) = &mut client.pending {
+            pending.is_unknown = is_write;
+            pending.token = 0;
+        }
+        self.queue.after(pause, Event::ClientActs { client: at });
+        Ok(())
+    }
+
+    /// Abandons a write with an unknown outcome and gives the client a new ID.
+    fn give_up(&mut self, at: usize) {
+        self.stats.unknown += 1;
+        self.names += 1;
+        let name = self.names;
+        self.clients[at].rename(name);
+    }
+
+    /// Records the outcome of a call and schedules the client's next one.
+    fn end(&mut self, at: usize, pending: &PendingCall, result: CallResult) {
+        let Some((call, _)) = pending.call else { return };
+        self.history.end(call, result);
+        match result {
+            CallResult::Done | CallResult::Mismatch(_) => self.stats.acknowledged += 1,
+            CallResult::Found(_) => self.stats.reads += 1,
+            CallResult::Rejected => self.stats.refused += 1,
+            CallResult::Unknown => {}
+        }
+        let is_settling = self.phase != Phase::Faults;
+        let client = &mut self.clients[at];
+        client.pending = None;
+        let is_executed = matches!(result, CallResult::Done | CallResult::Mismatch(_));
+        if is_settling && is_executed {
+            client.finished += 1;
+        }
+        let think = client.think(&self.swarm.shape).max(MILLISECOND / 10);
+        self.queue.after(think, Event::ClientActs { client: at });
+    }
+}
