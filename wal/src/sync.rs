@@ -3,10 +3,10 @@
 
 #[cfg(not(models))]
 mod system {
-    #[cfg(all(target_os = "linux", not(strandline_portable)))]
-    pub(crate) use rustix::thread::futex;
     #[cfg(any(not(target_os = "linux"), strandline_portable))]
     pub(crate) use super::portable_futex as futex;
+    #[cfg(all(target_os = "linux", not(strandline_portable)))]
+    pub(crate) use rustix::thread::futex;
     pub(crate) use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
     pub(crate) use std::sync::{Mutex, MutexGuard};
     pub(crate) use std::thread::{Thread, current, park, yield_now};

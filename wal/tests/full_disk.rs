@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use strandline_wal::disk::{RealDisk};
+use strandline_wal::disk::RealDisk;
 use strandline_wal::{Lsn, Options, Wal};
 
 /// Names the directory of the full disk, to the process that is to open it.

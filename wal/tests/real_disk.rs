@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex};
 use strandline_wal::Error;
 use strandline_wal::disk::probe::PREFERENCE_ORDER;
 use strandline_wal::disk::{
-    ALIGNMENT_MAX, Buffer, Disk, DurableWrite, File, OpenMode, RealDisk, Submitted, SyncMethod,
-    ProbeResult, WriteQueue, probe, replace_file,
+    ALIGNMENT_MAX, Buffer, Disk, DurableWrite, File, OpenMode, ProbeResult, RealDisk, Submitted,
+    SyncMethod, WriteQueue, probe, replace_file,
 };
 
 /// Calls `test` with a disk on every sync method that works, and an empty directory for it.

@@ -89,9 +89,7 @@ fn threads_and_rings_do_not_grow_with_the_logs() {
                 assert_eq!(wal.last(), Lsn(3));
                 wal.close().unwrap();
             }
-            within_a_minute("without a log there is no thread and no ring", || {
-                threads() == 0
-            });
+            within_a_minute("without a log there is no thread and no ring", || threads() == 0);
         }
     }
 }

@@ -1,6 +1,23 @@
 //! The interface between a group and the state machine that it replicates.
 
-use strandline_engine::{Changes, Entry, Index, KeyspaceId, Result};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use strandline_engine::{
+    Changes, Db, Entry, EntryHeader, EntryKind, Error, Index, KeyspaceId, Result, StateMachine,
+    keyspace_create_entry,
+};
+
+use super::proposals::{Matcher, Registry, lock};
+use super::{LogId, PeerAddresses, Waiter, nodes};
+
+/// The kind of the entry that replaces the list of nodes. Its command is the highest node id ever
+/// used (8 bytes, little-endian), followed by the list as text.
+const ADDRESSES: EntryKind = EntryKind(17);
+
+/// The saved state of a [`GroupMachine`] is this magic, the length of the encoded
+/// [`PeerAddresses`] (4 bytes, little-endian), the addresses, and the inner machine's state.
+const STATE_MAGIC: [u8; 4] = *b"SLG2";
 
 /// A deterministic state machine that executes commands and writes their replies.
 ///
@@ -56,4 +73,242 @@ pub struct ReplyBuffer<'a> {
     /// The encoding that the proposer asked for, such as a protocol version. It is not in the log
     /// and is 0 on replicas where nobody waits, so it must not influence what the command writes.
     pub format: u8,
+}
+
+/// Returns the entries that create those of `keyspaces` that `db` lacks.
+///
+/// # Errors
+///
+/// If a name is not a valid keyspace name.
+pub fn keyspace_entries(db: &Db, keyspaces: &[String]) -> Result<Vec<Vec<u8>>> {
+    let missing = keyspaces.iter().filter(|name| db.keyspace(name).is_none());
+    missing.map(|name| keyspace_create_entry(name)).collect()
+}
+
+pub(super) fn addresses_entry(list: &str, id_last: u64) -> Vec<u8> {
+    [&EntryHeader::of_kind(ADDRESSES).encode()[..], &id_last.to_le_bytes(), list.as_bytes()]
+        .concat()
+}
+
+/// The state that a [`GroupMachine`] shares with the threads that propose and read.
+#[derive(Default)]
+pub struct Shared {
+    pub(super) registry: Arc<Registry>,
+    /// Applied addresses that the replica has not taken yet.
+    pub(super) addresses: Mutex<Option<PeerAddresses>>,
+    published: AtomicU64,
+    failure: OnceLock<String>,
+    hook: OnceLock<Box<dyn Fn(Option<&Error>) + Send + Sync>>,
+}
+
+impl Shared {
+    /// Registers `count` entries that were appended at `first`. Call this in the order of the
+    /// appends, and before the entries can be applied.
+    pub fn register(&self, first: LogId, count: u64, waiter: Waiter) {
+        self.registry.register(first, count, waiter);
+    }
+
+    /// The last entry that was applied from this node's log and is visible. Unlike the store's
+    /// applied index, it does not advance when a snapshot is installed.
+    pub fn published(&self) -> Index {
+        Index(self.published.load(Ordering::Acquire))
+    }
+
+    /// The error that stopped the store, if any.
+    pub fn failure(&self) -> Option<&str> {
+        self.failure.get().map(String::as_str)
+    }
+
+    /// Sets a function that is called when entries become visible, and once with the error if the
+    /// store stops. Only the first hook takes effect.
+    pub fn set_hook(&self, hook: impl Fn(Option<&Error>) + Send + Sync + 'static) {
+        let _ = self.hook.set(Box::new(hook));
+    }
+}
+
+impl std::fmt::Debug for Shared {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Shared").field("published", &self.published).finish_non_exhaustive()
+    }
+}
+
+/// Runs a [`Machine`] in the engine, routes its replies to the proposers, and keeps the replicated
+/// list of nodes.
+pub struct GroupMachine {
+    inner: Box<dyn Machine>,
+    shared: Arc<Shared>,
+    matcher: Matcher,
+    addresses: PeerAddresses,
+    last_entry: Index,
+}
+
+impl GroupMachine {
+    /// Wraps `inner`. Proposals are registered through `shared`.
+    pub fn new(inner: Box<dyn Machine>, shared: Arc<Shared>) -> Self {
+        let matcher = Matcher::new(shared.registry.clone());
+        Self { inner, shared, matcher, addresses: PeerAddresses::default(), last_entry: Index(0) }
+    }
+
+    fn set_addresses(&mut self, addresses: PeerAddresses) {
+        *lock(&self.shared.addresses) = Some(addresses.clone());
+        self.addresses = addresses;
+    }
+}
+
+impl std::fmt::Debug for GroupMachine {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("GroupMachine").field("matcher", &self.matcher).finish_non_exhaustive()
+    }
+}
+
+fn decode_addresses(entry: &Entry<'_>) -> Option<PeerAddresses> {
+    let (id_last, list) = entry.command.split_first_chunk()?;
+    let list = String::from_utf8(list.to_vec()).ok()?;
+    nodes::check_list(&list).ok()?;
+    Some(PeerAddresses { index: entry.index.0, id_last: u64::from_le_bytes(*id_last), list })
+}
+
+/// Splits a saved state into the addresses and the inner machine's state.
+fn decode_state(state: &[u8]) -> Option<(PeerAddresses, &[u8])> {
+    let (len, rest) = state.strip_prefix(&STATE_MAGIC)?.split_first_chunk()?;
+    let (addresses, inner) =
+        rest.split_at_checked(usize::try_from(u32::from_le_bytes(*len)).ok()?)?;
+    Some((PeerAddresses::decode(addresses)?, inner))
+}
+
+impl StateMachine for GroupMachine {
+    fn observe(&mut self, entry: &Entry<'_>) {
+        self.last_entry = entry.index;
+        self.matcher.begin(entry.index, &entry.header);
+        // The engine or the replica executes these kinds, and they have no reply.
+        if entry.header.kind < EntryKind::COMMAND {
+            self.matcher.executed();
+        }
+    }
+
+    fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
+        if entry.header.kind == ADDRESSES {
+            self.set_addresses(decode_addresses(entry).ok_or_else(|| Error::Malformed {
+                what: "list of nodes",
+                offset: 0,
+                reason: format!("the entry at index {} cannot be decoded", entry.index),
+            })?);
+        } else {
+            let before = self.matcher.reply().bytes.len();
+            if let Err(error) = self.inner.apply(entry, changes, self.matcher.reply()) {
+                // The proposer must not receive half a reply.
+                self.matcher.reply().bytes.truncate(before);
+                return Err(error);
+            }
+        }
+        self.matcher.executed();
+        Ok(())
+    }
+
+    fn published(&mut self, index: Index) {
+        self.inner.published(index);
+        self.shared.published.fetch_max(self.last_entry.min(index).0, Ordering::Release);
+        self.matcher.deliver();
+        if let Some(hook) = self.shared.hook.get() {
+            hook(None);
+        }
+    }
+
+    fn failed(&mut self, error: &Error) {
+        let is_first = self.shared.failure.set(error.to_string()).is_ok();
+        if let Some(hook) = self.shared.hook.get().filter(|_| is_first) {
+            hook(Some(error));
+        }
+        self.matcher.abandon();
+    }
+
+    fn state(&self) -> Vec<u8> {
+        let addresses = self.addresses.encode();
+        let len = u32::try_from(addresses.len()).expect("the list of nodes is bounded");
+        [&STATE_MAGIC[..], &len.to_le_bytes(), &addresses, &self.inner.state()].concat()
+    }
+
+    fn restore(&mut self, state: &[u8]) -> Result<()> {
+        let (addresses, inner) = decode_state(state).ok_or_else(|| Error::Malformed {
+            what: "machine state",
+            offset: 0,
+            reason: "this directory was written by another program or an incompatible version; \
+                     open it with the program that wrote it"
+                .into(),
+        })?;
+        self.inner.restore(inner)?;
+        self.set_addresses(addresses);
+        self.matcher.abandon();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_engine::{Batch, DbOptions, Durability};
+    use strandline_wal::disk::SimulatedDisk;
+
+    use super::*;
+    use crate::group::{Completion, Failure, Tag};
+
+    struct Echo;
+
+    impl Machine for Echo {
+        fn apply(
+            &mut self,
+            entry: &Entry<'_>,
+            _: &mut Changes<'_>,
+            reply: ReplyBuffer<'_>,
+        ) -> Result<()> {
+            reply.bytes.extend_from_slice(entry.command);
+            Ok(())
+        }
+    }
+
+    fn open(shared: &Arc<Shared>) -> Db {
+        let options = DbOptions { background: false, ..DbOptions::default() };
+        let machine = Box::new(GroupMachine::new(Box::new(Echo), shared.clone()));
+        Db::open_with(SimulatedDisk::new(1), "/node".as_ref(), options, machine).unwrap()
+    }
+
+    fn register(shared: &Shared, count: u64) -> Arc<Mutex<Vec<Completion>>> {
+        let sink = Arc::<Mutex<Vec<Completion>>>::default();
+        let waiter =
+            Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink: sink.clone() };
+        shared.register(LogId { index: Index(1), term: 0 }, count, waiter);
+        sink
+    }
+
+    #[test]
+    fn batches_and_commands_complete_a_proposal() {
+        let shared = Arc::default();
+        let db = open(&shared);
+        let sink = register(&shared, 2);
+        let mut batch = Batch::new();
+        batch.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
+        let command = [&EntryHeader::of_kind(EntryKind::COMMAND).encode()[..], b"hello"].concat();
+        db.wait(db.append(&[batch.as_entry(), &command], Durability::Disk).unwrap()).unwrap();
+        let done = lock(&sink).remove(0);
+        assert_eq!((done.executed, &done.replies[..], done.failure), (2, &b"hello"[..], None));
+    }
+
+    #[test]
+    fn addresses_arrive_in_an_entry_or_a_snapshot_and_a_snapshot_abandons_proposals() {
+        let shared = Arc::default();
+        let db = open(&shared);
+        let list = "1=a:1@2,4=b:1@2";
+        db.wait(db.append(&[&addresses_entry(list, 4)], Durability::Disk).unwrap()).unwrap();
+        let expected = Some(PeerAddresses { index: 1, id_last: 4, list: list.into() });
+        assert_eq!(lock(&shared.addresses).take(), expected);
+
+        let other = Arc::<Shared>::default();
+        let mut machine = GroupMachine::new(Box::new(Echo), other.clone());
+        let sink = register(&other, 2);
+        db.flush().unwrap();
+        let state = db.machine_state();
+        assert!(machine.restore(&state[..state.len() - 1]).is_err());
+        machine.restore(&state).unwrap();
+        assert_eq!((lock(&other.addresses).take(), machine.state()), (expected, state));
+        assert_eq!(lock(&sink)[0].failure, Some(Failure::Unknown));
+    }
 }

@@ -1,11 +1,43 @@
 //! One node's part in a replication group, without clocks, threads or sockets.
+//!
+//! A [`Replica`](crate::Replica) replicates log entries. This module adds what clients need on top
+//! of that: a write can be proposed on any node, and its proposer learns the outcome and the reply.
+//!
+//! ```text
+//!             Input                                    Effects
+//!   proposals, reads, peer messages, ticks ---> GroupReplica ---> peer messages, results
+//!                                                |        |
+//!                      registers each proposal   |        | ApplyTask, run on any thread
+//!                                                v        v
+//!                                             Shared <--- GroupMachine ---> the user's Machine
+//!                                                              |
+//!                                                              +---> Completion, to the proposer
+//! ```
+//!
+//! The `node` crate drives [`GroupReplica`] with threads and TCP, and the simulator drives the same
+//! code with a virtual clock and network. A group that is not replicated uses only the lower half
+//! of the diagram.
 
 pub mod addresses;
+mod ids;
 mod machine;
+mod membership;
+mod message;
 pub mod nodes;
+mod proposals;
+mod refusal;
+mod replica;
 mod reply_cache;
+mod time;
 
 pub use addresses::PeerAddresses;
-pub use machine::{Machine, ReplyBuffer};
+pub use ids::{ClusterId, GroupId, LogId, NodeId};
+pub use machine::{GroupMachine, Machine, ReplyBuffer, Shared, keyspace_entries};
+pub use membership::{AdminCommand, LAG_ENTRIES_MAX};
+pub use message::{Copies, PeerMessage};
 pub use nodes::{NodeInfo, NodeList};
+pub use proposals::{Completion, CompletionSink, Failure, Proposal, Tag, Waiter};
+pub use refusal::Refusal;
+pub use replica::{Effects, GroupConfig, GroupReplica, Input};
 pub use reply_cache::{CACHED_REPLY_LEN_MAX, ReplyCache, RequestState};
+pub use time::Now;

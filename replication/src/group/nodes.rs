@@ -17,19 +17,16 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
-use super::PeerAddresses;
-use crate::ReplicaId;
+use super::{ClusterId, NodeId, PeerAddresses};
 
 /// The most nodes: each has a link to every other one, and a majority of more is no faster and hardly safer.
 pub const NODES_MAX: usize = 32;
-/// The cluster, and its one replication group, unless a setting names another.
-pub const GROUP: u64 = 1;
 
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
     /// Its replica.
-    pub id: ReplicaId,
+    pub id: NodeId,
     /// `HOST:PORT` for clients.
     pub address: String,
     /// `HOST:PEERPORT` for the other nodes.
@@ -41,22 +38,21 @@ pub struct NodeInfo {
 /// The nodes of the cluster, and which of them this one is.
 ///
 /// ```
-/// use strandline_replication::ReplicaId;
-/// use strandline_replication::group::NodeList;
+/// use strandline_replication::group::{NodeId, NodeList};
 ///
 /// let nodes = NodeList::parse(2, "1=a.example:6379@7379,2=[::1]:6379@7379,3=c.example:6379@7379+witness")?;
 /// assert_eq!(nodes.own().peer_address, "[::1]:7379");
-/// assert!(nodes.get(ReplicaId(3)).is_some_and(|node| node.is_witness));
+/// assert!(nodes.get(NodeId(3)).is_some_and(|node| node.is_witness));
 /// assert_eq!(nodes.others().count(), 2);
 /// # Ok::<(), strandline_replication::group::nodes::Error>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeList {
     /// This node.
-    pub own: ReplicaId,
+    pub own: NodeId,
     /// The cluster that they form, which is also its replication group; part of what the ends of a link
     /// compare.
-    pub group: u64,
+    pub cluster: ClusterId,
     /// Of the book that the list is from; 0 if it is from the command line.
     pub index: u64,
     /// The highest id that a node ever had, as far as is known.
@@ -71,57 +67,42 @@ impl fmt::Display for NodeInfo {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (_, peer_port) = self.peer_address.rsplit_once(':').unwrap_or_default();
         let role = if self.is_witness { "+witness" } else { "" };
+        if self.address.is_empty() {
+            return write!(out, "{}={}{role}", self.id, self.peer_address);
+        }
         write!(out, "{}={}@{peer_port}{role}", self.id, self.address)
     }
 }
 
 /// What is wrong with the list of nodes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// A part of the list cannot be read.
+    #[error(
+        "in \"{text}\" {reason}; write each node as {syntax}, followed by +witness for a witness"
+    )]
     Node {
         /// The part.
         text: String,
         /// What is wrong with it.
         reason: &'static str,
+        /// The expected form.
+        syntax: &'static str,
     },
     /// Two nodes have the same id.
-    SameId(ReplicaId),
+    #[error("two nodes have the id {0}; give each node its own id")]
+    SameId(NodeId),
     /// Two ports are at the same place.
+    #[error("{0} is named twice; give each port its own address")]
     SameAddress(String),
     /// This node is not in the list.
-    OwnMissing(ReplicaId),
+    #[error("node {0} is not in the list; add it, or correct this node's id")]
+    OwnMissing(NodeId),
     /// More than [`NODES_MAX`].
+    #[error("{0} nodes are listed, but the limit is {NODES_MAX}")]
     TooMany(usize),
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Node { text, reason } => write!(
-                out,
-                "--cluster: in \"{text}\" {reason}; each node is ID=HOST:PORT@PEERPORT, with +witness \
-                 after it if it keeps no state"
-            ),
-            Error::SameId(id) => {
-                write!(out, "--cluster: two nodes have the id {id}; each node needs its own")
-            }
-            Error::SameAddress(address) => {
-                write!(out, "--cluster: {address} is named twice; each port needs its own place")
-            }
-            Error::OwnMissing(id) => write!(
-                out,
-                "--cluster: node {id} is not in the list; name this node there too, or repair --node-id"
-            ),
-            Error::TooMany(count) => {
-                write!(out, "--cluster: {count} nodes are listed, {NODES_MAX} at the most can be")
-            }
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 impl NodeList {
     /// Reads `--node-id` and `--cluster`.
@@ -130,13 +111,32 @@ impl NodeList {
     ///
     /// [`Error`] says what is wrong and what to type instead.
     pub fn parse(own: u64, text: &str) -> Result<NodeList, Error> {
-        let list = parse_list(text)?;
-        let own = ReplicaId(own);
+        Self::new(own, parse_list(text, NodeInfo::parse)?)
+    }
+
+    /// Parses a list of nodes that serve no clients, each written as `ID=HOST:PORT`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`] says what is wrong and how to correct it.
+    pub fn parse_peers(own: u64, text: &str) -> Result<NodeList, Error> {
+        Self::new(own, parse_list(text, NodeInfo::parse_peer)?)
+    }
+
+    fn new(own: u64, list: Vec<NodeInfo>) -> Result<NodeList, Error> {
+        let own = NodeId(own);
         if !list.iter().any(|node| node.id == own) {
             return Err(Error::OwnMissing(own));
         }
         let id_last = list.last().map_or(0, |node| node.id.0);
-        Ok(NodeList { own, group: GROUP, index: 0, id_last, given: list.clone(), list })
+        Ok(NodeList {
+            own,
+            cluster: ClusterId::DEFAULT,
+            index: 0,
+            id_last,
+            given: list.clone(),
+            list,
+        })
     }
 
     /// These nodes after a newer book: its list, and this node as it was started. None if the book is
@@ -145,7 +145,7 @@ impl NodeList {
         if book.index <= self.index {
             return None;
         }
-        let mut list = parse_list(&book.list).ok()?;
+        let mut list = parse_list(&book.list, parse_either).ok()?;
         list.retain(|node| node.id != self.own);
         list.push(self.own().clone());
         list.sort_by_key(|node| node.id);
@@ -154,13 +154,13 @@ impl NodeList {
     }
 
     /// The node with this id as the command line has it, if that is another address than the book's.
-    pub fn given_elsewhere(&self, id: ReplicaId) -> Option<&NodeInfo> {
+    pub fn given_elsewhere(&self, id: NodeId) -> Option<&NodeInfo> {
         let given = self.given.iter().find(|node| node.id == id)?;
         self.get(id).filter(|known| known.peer_address != given.peer_address).map(|_| given)
     }
 
     /// The list as on the command line, and `changed` in it: put into it, or taken out.
-    pub fn list_with(&self, changed: Result<&NodeInfo, ReplicaId>) -> String {
+    pub fn list_with(&self, changed: Result<&NodeInfo, NodeId>) -> String {
         let id = changed.map_or_else(|id| id, |node| node.id);
         let mut list: Vec<&NodeInfo> = self.list.iter().filter(|node| node.id != id).collect();
         list.extend(changed);
@@ -170,7 +170,7 @@ impl NodeList {
 
     /// Whether a node of this id may call: it is in the list, or newer than what is known here. One that
     /// was removed is neither. A node that joins knows nobody but itself, and lets itself be called.
-    pub fn may_call(&self, id: ReplicaId) -> bool {
+    pub fn may_call(&self, id: NodeId) -> bool {
         let joins = self.index == 0 && self.list.len() == 1;
         id != self.own && (joins || self.get(id).is_some() || id.0 > self.id_last)
     }
@@ -186,7 +186,7 @@ impl NodeList {
     }
 
     /// The node with this id.
-    pub fn get(&self, id: ReplicaId) -> Option<&NodeInfo> {
+    pub fn get(&self, id: NodeId) -> Option<&NodeInfo> {
         let place = self.list.binary_search_by_key(&id, |node| node.id).ok()?;
         Some(&self.list[place])
     }
@@ -214,7 +214,18 @@ impl NodeInfo {
     ///
     /// [`Error`] says what is wrong and what to type instead.
     pub fn parse(text: &str) -> Result<NodeInfo, Error> {
-        parse_node(text).map_err(|reason| Error::Node { text: text.into(), reason })
+        let syntax = "ID=HOST:PORT@PEERPORT";
+        parse_node(text, true).map_err(|reason| Error::Node { text: text.into(), reason, syntax })
+    }
+
+    /// Parses `ID=HOST:PORT`, optionally followed by `+witness`, for a node that serves no clients.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`] says what is wrong and how to correct it.
+    pub fn parse_peer(text: &str) -> Result<NodeInfo, Error> {
+        let syntax = "ID=HOST:PORT";
+        parse_node(text, false).map_err(|reason| Error::Node { text: text.into(), reason, syntax })
     }
 
     /// Whether it is on this machine; see [`NodeList::is_loopback`].
@@ -227,22 +238,23 @@ impl NodeInfo {
 }
 
 /// Reads a list; its nodes in the order of their ids.
-fn parse_list(text: &str) -> Result<Vec<NodeInfo>, Error> {
+fn parse_list(
+    text: &str,
+    parse: fn(&str) -> Result<NodeInfo, Error>,
+) -> Result<Vec<NodeInfo>, Error> {
     let count = text.split(',').count();
     if count > NODES_MAX {
         return Err(Error::TooMany(count));
     }
-    let mut list = text
-        .split(',')
-        .map(|part| NodeInfo::parse(part.trim()))
-        .collect::<Result<Vec<NodeInfo>, Error>>()?;
+    let mut list =
+        text.split(',').map(|part| parse(part.trim())).collect::<Result<Vec<NodeInfo>, Error>>()?;
     list.sort_by_key(|node| node.id);
     if let Some(pair) = list.windows(2).find(|pair| pair[0].id == pair[1].id) {
         return Err(Error::SameId(pair[0].id));
     }
     let mut addresses = BTreeSet::new();
     for address in list.iter().flat_map(|node| [&node.address, &node.peer_address]) {
-        if !addresses.insert(address) {
+        if !address.is_empty() && !addresses.insert(address) {
             return Err(Error::SameAddress(address.clone()));
         }
     }
@@ -255,15 +267,15 @@ fn parse_list(text: &str) -> Result<Vec<NodeInfo>, Error> {
 ///
 /// As for [`NodeList::parse`].
 pub fn check_list(text: &str) -> Result<(), Error> {
-    parse_list(text).map(|_| ())
+    parse_list(text, parse_either).map(|_| ())
 }
 
 /// Reads `ID=HOST:PORT@PEERPORT+witness`, or says what is wrong with it.
-fn parse_node(text: &str) -> Result<NodeInfo, &'static str> {
+fn parse_node(text: &str, has_clients: bool) -> Result<NodeInfo, &'static str> {
     let (id, place) = text.split_once('=').ok_or("there is no '='")?;
     let id = match id.trim().parse() {
         Ok(0) => return Err("the id is 0, and ids begin at 1"),
-        Ok(id) => ReplicaId(id),
+        Ok(id) => NodeId(id),
         Err(_) => return Err("the id is not a number"),
     };
     let (place, is_witness) = match place.split_once('+') {
@@ -271,6 +283,12 @@ fn parse_node(text: &str) -> Result<NodeInfo, &'static str> {
         Some((place, "witness")) => (place, true),
         Some(_) => return Err("what follows '+' is not \"witness\""),
     };
+    if !has_clients {
+        let (host, port) = place.rsplit_once(':').ok_or("there is no port after the host")?;
+        let peer_address = format!("{host}:{}", parse_port(port)?);
+        check_host(host)?;
+        return Ok(NodeInfo { id, address: String::new(), peer_address, is_witness });
+    }
     let (address, peer_port) = place.split_once('@').ok_or("there is no '@' with the peer port")?;
     let (host, port) = address.rsplit_once(':').ok_or("there is no port after the host")?;
     let (port, peer_port) = (parse_port(port)?, parse_port(peer_port)?);
@@ -281,6 +299,10 @@ fn parse_node(text: &str) -> Result<NodeInfo, &'static str> {
         peer_address: format!("{host}:{peer_port}"),
         is_witness,
     })
+}
+
+fn parse_either(text: &str) -> Result<NodeInfo, Error> {
+    if text.contains('@') { NodeInfo::parse(text) } else { NodeInfo::parse_peer(text) }
 }
 
 fn parse_port(text: &str) -> Result<u16, &'static str> {
@@ -339,10 +361,10 @@ mod tests {
         assert_eq!(nodes.all().map(|node| node.id.0).collect::<Vec<_>>(), [1, 2, 3]);
         assert_eq!(nodes.others().map(|node| node.id.0).collect::<Vec<_>>(), [2, 3]);
         assert_eq!(nodes.own().address, "10.0.0.1:6379");
-        assert_eq!(nodes.get(ReplicaId(2)).unwrap().peer_address, "[fe80::1]:7379");
-        assert!(nodes.get(ReplicaId(3)).unwrap().is_witness);
+        assert_eq!(nodes.get(NodeId(2)).unwrap().peer_address, "[fe80::1]:7379");
+        assert!(nodes.get(NodeId(3)).unwrap().is_witness);
         assert!(!nodes.own().is_witness);
-        assert!(nodes.get(ReplicaId(4)).is_none());
+        assert!(nodes.get(NodeId(4)).is_none());
     }
 
     #[test]
@@ -394,19 +416,19 @@ mod tests {
         assert_eq!(list, "1=a:1@2,2=b:1@2,3=c:1@2+witness,4=d:1@2");
         let book = PeerAddresses { index: 7, id_last: 4, list };
         let with = nodes.after(&book).unwrap();
-        assert_eq!(with.get(ReplicaId(4)), Some(&four));
+        assert_eq!(with.get(NodeId(4)), Some(&four));
         assert_eq!(with.after(&book), None, "it is not newer");
-        assert!(!nodes.may_call(ReplicaId(3)) && nodes.may_call(ReplicaId(4)));
-        let list = with.list_with(Err(ReplicaId(2)));
+        assert!(!nodes.may_call(NodeId(3)) && nodes.may_call(NodeId(4)));
+        let list = with.list_with(Err(NodeId(2)));
         let without = with.after(&PeerAddresses { index: 9, id_last: 4, list }).unwrap();
-        assert!(without.get(ReplicaId(2)).is_none() && !without.may_call(ReplicaId(2)));
-        assert!(without.may_call(ReplicaId(5)), "it may be in a newer book");
+        assert!(without.get(NodeId(2)).is_none() && !without.may_call(NodeId(2)));
+        assert!(without.may_call(NodeId(5)), "it may be in a newer book");
         // The others have moved, and nobody leads who could say so in the book.
         let moved =
             NodeList::parse(3, "1=a:1@2,2=new:1@2,3=c:1@2+witness").unwrap().after(&book).unwrap();
-        assert_eq!(moved.get(ReplicaId(2)).unwrap().peer_address, "b:2");
-        assert_eq!(moved.given_elsewhere(ReplicaId(2)).unwrap().peer_address, "new:2");
-        assert!([1, 3, 4].iter().all(|id| moved.given_elsewhere(ReplicaId(*id)).is_none()));
+        assert_eq!(moved.get(NodeId(2)).unwrap().peer_address, "b:2");
+        assert_eq!(moved.given_elsewhere(NodeId(2)).unwrap().peer_address, "new:2");
+        assert!([1, 3, 4].iter().all(|id| moved.given_elsewhere(NodeId(*id)).is_none()));
         let removed =
             with.after(&PeerAddresses { index: 9, id_last: 4, list: "1=a:1@2".into() }).unwrap();
         assert_eq!(removed.own().address, "c:1", "a node that was removed still knows itself");

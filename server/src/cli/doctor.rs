@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use clap::Args;
 use rustix::process::{Resource, getrlimit};
 use serde_json::{Value, json};
-use strandline_wal::disk::{ProbeReport, SyncMethod, ProbeResult, probe};
+use strandline_wal::disk::{ProbeReport, ProbeResult, SyncMethod, probe};
 
 use super::error::{self, Error, Result};
 

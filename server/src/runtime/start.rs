@@ -194,7 +194,7 @@ fn cluster_of(config: &Config) -> Result<Option<(NodeList, Security, Option<tls:
     }
     config.check_leases().map_err(Error::Config)?;
     let mut nodes = NodeList::parse(id, config.get("cluster")).map_err(Error::Cluster)?;
-    nodes.group = u64::try_from(config.number("cluster-id")).unwrap_or(cluster::nodes::GROUP);
+    nodes.cluster.0 = u64::try_from(config.number("cluster-id")).unwrap_or(1);
     let secret = match config.get("cluster-secret-file") {
         "" => None,
         path => Some(Secret::load(Path::new(path)).map_err(Error::Secret)?),
@@ -278,7 +278,7 @@ fn open_replica(
     let nodes = book.as_ref().and_then(|book| nodes.after(book)).unwrap_or(nodes);
     let options = strandline_replication::Options {
         id: nodes.own,
-        group: nodes.group,
+        group: nodes.cluster.0,
         is_witness: nodes.own().is_witness,
         members,
         seed: Randomness::new().draw(),

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-pub(crate) use loom::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 use loom::sync::Condvar;
+pub(crate) use loom::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 pub(crate) use loom::sync::{Mutex, MutexGuard};
 pub(crate) use loom::thread::yield_now;
 pub(crate) use loom::thread_local;

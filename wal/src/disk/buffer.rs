@@ -94,7 +94,8 @@ impl Buffer {
 
     /// Returns the ID of the current allocation. It changes when the buffer is reallocated, and is
     /// never reused.
-    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))] pub(super) fn allocation(&self) -> u64 {
+    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
+    pub(super) fn allocation(&self) -> u64 {
         self.allocation
     }
 

@@ -179,7 +179,8 @@ mod tests {
         for stepped in [false, true] {
             let (disk, writes) = case(12, 1);
             disk.set_stepped(stepped);
-            let queue = BarrierQueue { inner: disk.write_queue().unwrap(), barrier: Barrier::new(4) };
+            let queue =
+                BarrierQueue { inner: disk.write_queue().unwrap(), barrier: Barrier::new(4) };
             write_all(&queue, writes, 4).unwrap();
             assert!((0..12).all(|at| is_written(&disk, at)));
             assert!(disk.in_flight().is_empty());

@@ -63,7 +63,7 @@ pub use buffer::Buffer;
 pub(crate) use durable_writes::{write_all, write_now};
 pub use map::Map;
 pub(crate) use parallel::parallel_map;
-pub use probe::{ProbeReport, SyncMethodReport, ProbeResult, probe};
+pub use probe::{ProbeReport, ProbeResult, SyncMethodReport, probe};
 pub use real::RealDisk;
 pub use retry::twice;
 pub use shared::{SharedDisk, WorkerSlot};

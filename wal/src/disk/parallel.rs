@@ -30,7 +30,8 @@ pub(crate) fn parallel_map<T: Sync, R: Send>(
             .collect();
         let mut results = work();
         for other in others {
-            results.extend(other.join().expect("disk errors are returned, so workers do not panic"));
+            results
+                .extend(other.join().expect("disk errors are returned, so workers do not panic"));
         }
         results
     });

@@ -182,8 +182,9 @@ impl Wal {
         }
         shared.prepare_at_opening(background)?;
         if background {
-            let worker = shared.disk.background_worker().map(|slot| slot.get::<crate::BackgroundWorker>());
-worker.unwrap_or_default().keep(shared)?;
+            let worker =
+                shared.disk.background_worker().map(|slot| slot.get::<crate::BackgroundWorker>());
+            worker.unwrap_or_default().keep(shared)?;
         }
         Ok((wal, recovery))
     }

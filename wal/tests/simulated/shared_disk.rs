@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Barrier};
 
-use strandline_wal::disk::simulated::{Fault, SimulatedDisk};
 use strandline_wal::disk::SharedDisk;
+use strandline_wal::disk::simulated::{Fault, SimulatedDisk};
 use strandline_wal::{Error, Lsn, Options, Wal};
-
 
 fn options() -> Options {
     Options {

@@ -227,7 +227,7 @@ impl Identity {
     pub(crate) fn new(nodes: &NodeList, secret: Option<Secret>) -> Identity {
         Identity {
             own: nodes.own,
-            group: nodes.group,
+            group: nodes.cluster.0,
             nodes: Known::new(nodes.clone()),
             secret,
             #[cfg(feature = "tls")]

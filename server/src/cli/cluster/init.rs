@@ -294,7 +294,7 @@ fn random_bytes() -> Result<[u8; SECRET_LEN]> {
 fn random_cluster_id() -> Result<u64> {
     let bytes = random_bytes()?;
     let (first, _) = bytes.split_first_chunk().expect("the array has more than eight bytes");
-    let unnamed = crate::cluster::nodes::GROUP;
+    let unnamed = strandline_replication::group::ClusterId::DEFAULT.0;
     Ok((u64::from_le_bytes(*first) % CLUSTER_ID_END).max(unnamed + 1))
 }
 

@@ -66,7 +66,9 @@ impl FileSystem {
     pub(crate) fn objection(&self, sync_method: SyncMethod) -> Option<String> {
         let name = &self.name;
         if sync_method.is_direct() && self.has_orphaned_writes {
-            return Some(format!("on {name}, a direct write can complete after its process was killed"));
+            return Some(format!(
+                "on {name}, a direct write can complete after its process was killed"
+            ));
         }
         let ignores_dsync = sync_method.relies_on_marks() && !self.honors_dsync;
         ignores_dsync.then(|| format!("{name} is not known to honor RWF_DSYNC"))
@@ -97,7 +99,8 @@ fn describe(node: &Path) -> Device {
 
 /// Describes the file system that holds `dir`.
 pub(crate) fn file_system_of(dir: &Path) -> Result<FileSystem> {
-    let facts = rustix::fs::statvfs(dir).map_err(|error| io_error("statfs", dir, 0, error.into()))?;
+    let facts =
+        rustix::fs::statvfs(dir).map_err(|error| io_error("statfs", dir, 0, error.into()))?;
     let magic = platform::file_system_magic(dir).unwrap_or(0);
     Ok(describe_file_system(magic, facts.f_bavail.saturating_mul(facts.f_frsize)))
 }

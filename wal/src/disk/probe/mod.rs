@@ -154,7 +154,8 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
     let mut sync_methods: Vec<SyncMethodReport> = Vec::new();
     for sync_method in PREFERENCE_ORDER {
         let is_sufficient = |report: &SyncMethodReport| {
-            report.sync_method != SyncMethod::IoUring && matches!(report.result, ProbeResult::Works(_))
+            report.sync_method != SyncMethod::IoUring
+                && matches!(report.result, ProbeResult::Works(_))
         };
         let result = match &file {
             None => ProbeResult::NotTried { reason: "the disk is full".into() },
@@ -168,7 +169,8 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
         };
         sync_methods.push(SyncMethodReport { sync_method, result });
     }
-    let io_uring_refused = write_queue(SyncMethod::IoUring, dir).err().map(|error| error.to_string());
+    let io_uring_refused =
+        write_queue(SyncMethod::IoUring, dir).err().map(|error| error.to_string());
     let direct_alignment = file.and_then(|file| file.direct_alignment().ok());
     let (chosen, why) = choose(&sync_methods, device.as_ref(), &file_system).ok_or_else(|| {
         let refusals =
@@ -226,7 +228,8 @@ pub(crate) fn choose(
         matches!(result, Some(ProbeResult::Refused { .. }))
     };
     if file_system.in_memory && !refused(FALLBACK_SYNC_METHOD) {
-        let why = format!("{} is in memory, so no method can make writes durable", file_system.name);
+        let why =
+            format!("{} is in memory, so no method can make writes durable", file_system.name);
         return Some((FALLBACK_SYNC_METHOD, why));
     }
     if timing(SyncMethod::IoUring).is_some() && timing(SyncMethod::Pwritev2).is_some() {
@@ -244,10 +247,7 @@ fn choose_direct_method(device: Option<&Device>) -> (SyncMethod, String) {
     let disk = device.map_or_else(|| "an unknown device".to_string(), Device::to_string);
     // Timings are deliberately not used. A short trial on a shared machine is so noisy that the
     // choice flipped between runs, and a wrong choice cost far more than a right one gained.
-    (
-        SyncMethod::Pwritev2,
-        format!("{disk} must flush its cache for each write"),
-    )
+    (SyncMethod::Pwritev2, format!("{disk} must flush its cache for each write"))
 }
 
 impl fmt::Display for SyncMethodReport {
@@ -318,7 +318,13 @@ mod tests {
 
     fn file_system() -> FileSystem {
         let (honors_dsync, has_orphaned_writes) = (true, false);
-        FileSystem { name: "f".into(), free_bytes: 0, in_memory: false, honors_dsync, has_orphaned_writes }
+        FileSystem {
+            name: "f".into(),
+            free_bytes: 0,
+            in_memory: false,
+            honors_dsync,
+            has_orphaned_writes,
+        }
     }
 
     #[test]

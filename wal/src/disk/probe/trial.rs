@@ -94,7 +94,8 @@ impl TrialFile {
             }
             _ => &self.buffered,
         };
-        let mut micros = sequential_latencies(file, queue, effort).map_err(|error| error.to_string())?;
+        let mut micros =
+            sequential_latencies(file, queue, effort).map_err(|error| error.to_string())?;
         micros.sort_unstable();
         let at = |share: usize| micros[(micros.len() * share / 100).min(micros.len() - 1)];
         let allows_concurrency = matches!(sync_method, SyncMethod::IoUring | SyncMethod::Pwritev2);
@@ -139,14 +140,17 @@ fn open_direct(path: &Path, file: &RealFile) -> std::result::Result<Candidates, 
     let alignments = match direct_alignment(file) {
         DirectAlignment::Bytes(bytes) => vec![bytes.max(SECTOR)],
         DirectAlignment::Unknown => vec![SECTOR, ALIGNMENT_MAX],
-        DirectAlignment::Impossible => return Err("the file system does not support direct I/O".into()),
+        DirectAlignment::Impossible => {
+            return Err("the file system does not support direct I/O".into());
+        }
     };
     let open = |alignment: usize| {
         if !alignment.is_power_of_two() || alignment > ALIGNMENT_MAX {
             return Err(format!("direct I/O here needs an alignment of {alignment} bytes"));
         }
         let access = Access { direct: true, alignment, sync: SyncCall::Fdatasync };
-        let file = RealFile::open(path, OpenMode::Log, access).map_err(|error| error.to_string())?;
+        let file =
+            RealFile::open(path, OpenMode::Log, access).map_err(|error| error.to_string())?;
         Ok((Arc::new(file.without_path_check()) as Arc<dyn File>, alignment))
     };
     alignments.into_iter().map(open).collect()
@@ -187,7 +191,11 @@ fn zeros() -> Arc<Buffer> {
 }
 
 /// Returns the latencies of one or more sequential writes, in microseconds.
-fn sequential_latencies(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort) -> Result<Vec<u64>> {
+fn sequential_latencies(
+    file: &Arc<dyn File>,
+    queue: &dyn WriteQueue,
+    effort: Effort,
+) -> Result<Vec<u64>> {
     let bytes = zeros();
     let begun = Instant::now();
     let mut micros = Vec::new();

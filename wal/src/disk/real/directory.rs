@@ -7,10 +7,12 @@
 
 use std::ffi::OsString;
 use std::fs;
-use std::io; use std::os::unix::fs::DirBuilderExt;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use super::DIRECTORY_MODE; use crate::disk::{io_error, platform};
+use super::DIRECTORY_MODE;
+use crate::disk::{io_error, platform};
 use crate::{Error, Result};
 
 /// Returns the directory that contains `path`.

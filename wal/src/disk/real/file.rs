@@ -20,10 +20,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::mapped_file::{self, Identity};
 use super::path_check::PathCheck;
-use super::{FILE_MODE, orphaned_writes};
 use super::transfer::write_fully;
+use super::{FILE_MODE, orphaned_writes};
 use crate::disk::probe::trial::SECTOR;
-use crate::disk::{ALIGNMENT_MAX, Buffer, DurableWrite, File, OpenMode, SyncMethod, io_error, platform};
+use crate::disk::{
+    ALIGNMENT_MAX, Buffer, DurableWrite, File, OpenMode, SyncMethod, io_error, platform,
+};
 use crate::{Error, Result};
 
 /// The maximum size of a bounce buffer. It is large enough to amortize the system call, and small
@@ -130,16 +132,27 @@ impl RealFile {
         let metadata = file.metadata().map_err(|error| io_error("stat", path, 0, error))?;
         let (path, identity) = (path.to_path_buf(), Identity::of(&metadata));
         let Access { alignment, sync, .. } = access;
-// A new file is written under a temporary name and then renamed, so it is not checked.
-let path_check = (mode == OpenMode::Log).then(|| PathCheck::new(&path, identity));
+        // A new file is written under a temporary name and then renamed, so it is not checked.
+        let path_check = (mode == OpenMode::Log).then(|| PathCheck::new(&path, identity));
         static NEXT: AtomicU64 = AtomicU64::new(1);
         let handle_id = NEXT.fetch_add(1, Ordering::Relaxed);
         let (file, is_marked) = (Arc::new(file), AtomicBool::new(false));
-        Ok(Self { file, is_marked, path, log, direct, alignment, sync, handle_id, identity, path_check })
+        Ok(Self {
+            file,
+            is_marked,
+            path,
+            log,
+            direct,
+            alignment,
+            sync,
+            handle_id,
+            identity,
+            path_check,
+        })
     }
 
     /// Returns the ID of this handle. Unlike a descriptor, it is never reused.
-#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
+    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
     pub(crate) fn handle_id(&self) -> u64 {
         self.handle_id
     }
@@ -167,19 +180,19 @@ let path_check = (mode == OpenMode::Log).then(|| PathCheck::new(&path, identity)
 
     /// Allows durable writes after the file has been unlinked on purpose.
     pub(crate) fn without_path_check(mut self) -> Self {
-self.path_check = None;
-self
-}
+        self.path_check = None;
+        self
+    }
 
     /// Fails with [`Error::Vanished`] if the file is found to have lost its path. Call this before
     /// every durable write.
     pub(crate) fn verify_path(&self) -> Result<()> {
- self.path_check.as_ref().map_or(Ok(()), PathCheck::verify)
-}
+        self.path_check.as_ref().map_or(Ok(()), PathCheck::verify)
+    }
 
     /// Marks the file for [`orphaned_writes`]. Call this before a write that can outlive the
     /// process.
-#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
+    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
     pub(crate) fn mark(&self) {
         if !self.is_marked.load(Ordering::Relaxed) && orphaned_writes::mark(&self.file, &self.path)
         {
@@ -188,13 +201,13 @@ self
     }
 
     /// Returns the path used to open the file.
-#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
+    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// See [`Access::alignment`].
-#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
+    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
     pub(crate) fn alignment(&self) -> usize {
         self.alignment
     }

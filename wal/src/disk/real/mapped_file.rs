@@ -107,9 +107,8 @@ const PAGE_LEN: usize = 4096;
 
 /// Loads `range` into memory, and reports the offset of the first page that cannot be read.
 fn touch(mapped: &Mmap, path: &Path, range: Range<usize>) -> Result<()> {
-    let populate = |start: usize, len: usize| -> io::Result<()> {
-        platform::populate(mapped, start, len)
-    };
+    let populate =
+        |start: usize, len: usize| -> io::Result<()> { platform::populate(mapped, start, len) };
     let Err(error) = populate(range.start, range.len()) else { return Ok(()) };
     match error.raw_os_error().map(Errno::from_raw_os_error) {
         // The system does not support populating a mapping.

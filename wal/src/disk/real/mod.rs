@@ -36,9 +36,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use self::file::Access;
-use crate::disk::probe::trial::SECTOR;
 use crate::Result;
-use crate::disk::{Disk, File, Lock, Map, OpenMode, Profile, SyncMethod, WriteQueue, io_error, probe, sync_method};
+use crate::disk::probe::trial::SECTOR;
+use crate::disk::{
+    Disk, File, Lock, Map, OpenMode, Profile, SyncMethod, WriteQueue, io_error, probe, sync_method,
+};
 
 /// The permissions of new files. They hold user data, so other users get no access.
 const FILE_MODE: u32 = 0o600;
@@ -89,7 +91,7 @@ impl RealDisk {
             None => {
                 directory::create_all(dir)?;
                 let report = probe::probe_quickly(dir)?;
-(report.chosen, report.direct_alignment.unwrap_or(SECTOR), report.why)
+                (report.chosen, report.direct_alignment.unwrap_or(SECTOR), report.why)
             }
         };
         let access = Access::of(sync_method, alignment);
@@ -154,7 +156,7 @@ impl Disk for RealDisk {
     }
 
     fn event_queue(&self) -> Result<Box<dyn WriteQueue>> {
-sync_method::event_queue(self.sync_method, self.is_probed, &self.dir)
+        sync_method::event_queue(self.sync_method, self.is_probed, &self.dir)
     }
 
     fn profile(&self) -> Profile {

@@ -101,7 +101,9 @@ fn wait_for(file: &fs::File, begun: Instant) -> std::result::Result<(), Errno> {
                 return Ok(());
             }
             Err(Errno::INTR) => {}
-            Err(Errno::WOULDBLOCK) if begun.elapsed() < TIMEOUT => std::thread::sleep(POLL_INTERVAL),
+            Err(Errno::WOULDBLOCK) if begun.elapsed() < TIMEOUT => {
+                std::thread::sleep(POLL_INTERVAL)
+            }
             Err(Errno::WOULDBLOCK) => return Err(Errno::TIMEDOUT),
             Err(error) => return Err(error),
         }

@@ -82,7 +82,10 @@ fn lock_file(state: &mut State, path: &Path) -> io::Result<Option<(FileId, u64)>
 ///
 /// On a real disk, accessing such a sector without touching it first kills the process. Here it
 /// causes a checksum mismatch instead, which a test can tell from a read error.
-fn mask_unreadable(bytes: &mut [u8], unreadable_in: impl Fn(Range<usize>) -> Option<usize>) -> Vec<usize> {
+fn mask_unreadable(
+    bytes: &mut [u8],
+    unreadable_in: impl Fn(Range<usize>) -> Option<usize>,
+) -> Vec<usize> {
     let mut lost = Vec::new();
     let mut from = 0;
     while from < bytes.len()

@@ -39,9 +39,7 @@ impl Fault {
             Fault::PowerCut | Fault::Kill => down(),
             Fault::Eio => io::Error::from_raw_os_error(EIO),
             Fault::Enospc => no_space(),
-            Fault::ShortWrite => {
-                io::Error::new(io::ErrorKind::WriteZero, "simulated short write")
-            }
+            Fault::ShortWrite => io::Error::new(io::ErrorKind::WriteZero, "simulated short write"),
         }
     }
 }

@@ -87,10 +87,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 mod content;
+mod disk;
 mod fault;
 mod file;
 mod image;
-mod disk;
 mod names;
 mod pages;
 mod queue;

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::super::{Buffer, Completion, DurableWrite, Submitted, WriteQueue, io_error};
+use super::disk::DEPTH_MAX;
 use super::fault::{self, Fault, Operation};
 use super::file::SimulatedFile;
-use super::disk::DEPTH_MAX;
 use super::names::FileId;
 use super::state::{Shared, State, bounded, lock_state, to_u64};
 use crate::{Error, Result};
@@ -134,7 +134,8 @@ impl State {
     /// probability.
     pub(super) fn apply_orphaned_writes(&mut self, all: bool) {
         while !self.orphaned_writes.is_empty() && (all || self.orphan_timing.chance(20)) {
-            let flight = self.orphaned_writes.remove(self.orphan_timing.index(self.orphaned_writes.len()));
+            let flight =
+                self.orphaned_writes.remove(self.orphan_timing.index(self.orphaned_writes.len()));
             // The file may have been deleted.
             if let Some(content) = self.files.get_mut(&flight.file) {
                 content.write(flight.offset, &flight.bytes);
@@ -172,7 +173,10 @@ impl SimulatedQueue {
             .downcast_ref::<SimulatedFile>()
             .filter(|file| file.is_of(&self.state))
             .ok_or_else(|| Error::InvalidOption {
-                reason: format!("cannot write to {:?}: the file belongs to another disk", write.file),
+                reason: format!(
+                    "cannot write to {:?}: the file belongs to another disk",
+                    write.file
+                ),
             })?;
         file.check_log(state, write.offset, write.bytes.len())?;
         let operation = Operation::DurableWrite;

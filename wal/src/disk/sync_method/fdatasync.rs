@@ -27,7 +27,7 @@ pub(crate) struct SyncQueue {
 impl SyncQueue {
     fn write_durably(&self, write: &DurableWrite) -> Result<()> {
         let file = RealFile::of(write)?;
-file.verify_path()?;
+        file.verify_path()?;
         // The lock guards no data, so poisoning is harmless.
         let _turn = self.one_at_a_time.lock().unwrap_or_else(PoisonError::into_inner);
         file.write_aligned(&write.bytes, write.offset)?;

@@ -41,7 +41,7 @@ impl WriteQueue for Pwritev2Queue {
 /// Those of [`RealFile::of`], and [`Error::Io`](crate::Error::Io) of the failed call.
 pub(crate) fn write_durably(write: &DurableWrite) -> Result<()> {
     let file = RealFile::of(write)?;
-file.verify_path()?;
+    file.verify_path()?;
     write_fully(file.path(), &write.bytes, write.offset, file.alignment(), |rest, offset| {
         Ok(pwritev2(file, &[IoSlice::new(rest)], offset, ReadWriteFlags::DSYNC)?)
     })

@@ -14,7 +14,10 @@ fn an_unreadable_sector_returns_errors_until_rewritten() {
     assert_eq!(file.read_at(&mut into[..512], 0).unwrap(), 512);
     assert_eq!(file.read_at(&mut into, 1024).unwrap(), 600);
     file.write_at(&[2; 10], 700).unwrap();
-    assert!(file.read_at(&mut into, 512).is_err(), "a partial overwrite does not repair the sector");
+    assert!(
+        file.read_at(&mut into, 512).is_err(),
+        "a partial overwrite does not repair the sector"
+    );
     file.write_at(&[2; 512], 512).unwrap();
     assert_eq!(file.read_at(&mut into, 512).unwrap(), 600);
     disk.power_cut();
@@ -46,7 +49,10 @@ fn touching_a_map_reports_unreadable_sectors() {
     assert_eq!(map[..], expected, "unreadable sectors do not expose their data");
     file.write_at(&[1; 2000], 0).unwrap();
     let error = map.touch(1024..1990).unwrap_err();
-    assert!(matches!(error, Error::Io { offset: 1536, .. }), "still unreadable in this map: {error}");
+    assert!(
+        matches!(error, Error::Io { offset: 1536, .. }),
+        "still unreadable in this map: {error}"
+    );
     disk.fail_reads(&path("a"), 1999, 2);
     let map = disk.map(&path("a")).unwrap();
     assert!(map.touch(1536..1537).is_err());

@@ -30,7 +30,11 @@ fn all_handles_end_with_the_process() {
         let new_queue = disk.write_queue().unwrap();
         let old_file = submit(&*new_queue, write_of(1, &log, 0, 1, 4096));
         assert!(old_file.is_err(), "a new queue does not revive an old file");
-        assert_eq!(before, (disk.event_hash(), disk.operations()), "rejected operations are not counted");
+        assert_eq!(
+            before,
+            (disk.event_hash(), disk.operations()),
+            "rejected operations are not counted"
+        );
         assert!(exists(&disk.mount(), "a"), "a new mount works");
     }
 }

@@ -12,8 +12,8 @@ mod corruption;
 mod crash;
 mod durable_write;
 mod every_operation;
-mod names;
 mod full_disk;
+mod names;
 
 /// The durable directory that every test starts with.
 const DIR: &str = "/db";

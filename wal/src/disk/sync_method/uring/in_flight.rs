@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::disk::real::file::RealFile;
-use crate::disk::real::transfer::{TRANSFER_MAX, no_progress, aligned_progress};
+use crate::disk::real::transfer::{TRANSFER_MAX, aligned_progress, no_progress};
 use crate::disk::{DurableWrite, io_error};
 use crate::{Error, Result};
 

@@ -42,7 +42,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use io_uring::{EnterFlags, IoUring, opcode, types};
 use rustix::io::ReadWriteFlags;
 
-use self::in_flight::{PendingWrite, PAUSE, persist_while_busy};
+use self::in_flight::{PAUSE, PendingWrite, persist_while_busy};
 use self::registered::{BUFFER_LEN_MAX, BUFFER_LEN_MIN, Slots};
 use super::event_fd::EventFd;
 use super::pwritev2::write_durably;
@@ -159,7 +159,7 @@ impl UringQueue {
             let error = io::Error::other("the ring refused an earlier write");
             return Err(flight.failed_at("io_uring_enter", error));
         }
-file.verify_path()?;
+        file.verify_path()?;
         file.mark();
         let rest = &bytes[flight.done..];
         let len = u32::try_from(rest.len().min(TRANSFER_MAX)).expect("a transfer fits a u32");
@@ -418,7 +418,8 @@ mod tests {
         };
         let mut bytes = Buffer::with_capacity(BUFFER_LEN_MIN);
         bytes.resize(BUFFER_LEN_MIN);
-        let write = DurableWrite { bytes: bytes.into(), ..PendingWrite::of_8192_bytes(dir.path()).write };
+        let write =
+            DurableWrite { bytes: bytes.into(), ..PendingWrite::of_8192_bytes(dir.path()).write };
         for _ in 0..4 {
             assert!(matches!(queue.submit(write.clone()), Submitted::Queued));
             queue.complete().pop().unwrap().result.unwrap();

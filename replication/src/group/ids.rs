@@ -1,0 +1,69 @@
+//! Identifiers of clusters, groups, nodes and log entries.
+
+use std::fmt;
+
+use crate::{Index, ReplicaId};
+
+/// Identifies a cluster. Nodes of different clusters refuse to talk to each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ClusterId(pub u64);
+
+impl ClusterId {
+    /// The id of a cluster that was not given one.
+    pub const DEFAULT: ClusterId = ClusterId(1);
+}
+
+/// Identifies a replication group within a cluster: one log and one state machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct GroupId(pub u64);
+
+impl GroupId {
+    /// The group that every cluster has.
+    pub const FIRST: GroupId = GroupId(1);
+}
+
+/// Identifies a node within a cluster. Ids start at 1 and are never reused.
+pub use crate::ReplicaId as NodeId;
+
+impl NodeId {
+    /// The replica that this node hosts.
+    ///
+    /// A node joins a group only once, so its replica can have the same number. This function and
+    /// [`hosting`](Self::hosting) are the only places that rely on that.
+    pub fn replica(self) -> ReplicaId {
+        ReplicaId(self.0)
+    }
+
+    /// The node that hosts `replica`.
+    pub fn hosting(replica: ReplicaId) -> NodeId {
+        NodeId(replica.0)
+    }
+}
+
+/// Identifies a log entry by its index and the term in which it was proposed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogId {
+    /// The entry's position in the log.
+    pub index: Index,
+    /// The entry's term. It is 0 in a group that is not replicated.
+    pub term: u64,
+}
+
+impl LogId {
+    /// Combines the higher index with the higher term.
+    pub fn max(self, other: LogId) -> LogId {
+        LogId { index: self.index.max(other.index), term: self.term.max(other.term) }
+    }
+}
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(out)
+    }
+}
+
+impl fmt::Display for GroupId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(out)
+    }
+}

@@ -1,0 +1,469 @@
+//! Matches applied entries to the proposals that wait for them.
+//!
+//! A proposal is a batch of consecutive entries, such as the writes of one pipeline. The state
+//! machine appends each reply to the proposal's buffer. When the last entry is visible to readers,
+//! the proposer receives one [`Completion`].
+//!
+//! An entry belongs to a proposal if both its index and its term match. Terms never decrease along
+//! the log, so once an entry of a later term is applied, the rest of an earlier proposal has been
+//! overwritten and will never be executed.
+//!
+//! A follower does not know at which index the leader appends a forwarded proposal. It puts a random
+//! id into the seed field of the first entry, and the leader accepts the proposal only in the term
+//! that the follower named. The follower can then recognize the entry when it applies it, or
+//! conclude that it was lost, even if the leader dies without answering.
+//!
+//! A proposal must be registered before its entries can be applied.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use strandline_engine::{EntryHeader, Index};
+
+use super::{LogId, NodeId, Refusal, ReplyBuffer};
+
+/// Entries to be appended consecutively, and the proposer that waits for their replies.
+#[derive(Debug)]
+pub struct Proposal {
+    /// Encoded entries, each a header followed by a command. There must be at least one.
+    pub entries: Vec<Vec<u8>>,
+    /// Receives the outcome.
+    pub waiter: Waiter,
+}
+
+/// The proposer's own description of a proposal. The group returns it unchanged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tag {
+    /// The client that waits.
+    pub client: u64,
+    /// Distinguishes the proposals of one client.
+    pub sequence: u64,
+    /// The share of the proposer's in-flight budget that the proposal holds.
+    pub cost: u32,
+}
+
+/// Describes where and how to report the outcome of a proposal.
+pub struct Waiter {
+    /// Returned in the [`Completion`].
+    pub tag: Tag,
+    /// Passed to the state machine as [`ReplyBuffer::format`].
+    pub format: u8,
+    /// An empty buffer for the replies. A proposer can reuse the one from its last completion.
+    pub replies: Vec<u8>,
+    /// Receives the completion.
+    pub sink: Arc<dyn CompletionSink>,
+}
+
+impl Waiter {
+    /// Completes a proposal of which no entry is known to have been executed.
+    pub fn fail(self, failure: Failure) {
+        self.complete(0, LogId::default(), Some(failure));
+    }
+
+    pub(super) fn complete(self, executed: u64, last: LogId, failure: Option<Failure>) {
+        let Waiter { tag, replies, sink, .. } = self;
+        if sink.push(Completion { tag, replies, executed, last, failure }) {
+            sink.wake();
+        }
+    }
+}
+
+impl fmt::Debug for Waiter {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Waiter").field("tag", &self.tag).finish_non_exhaustive()
+    }
+}
+
+/// The outcome of a proposal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Completion {
+    /// From the [`Waiter`].
+    pub tag: Tag,
+    /// The replies of the executed entries, concatenated in order.
+    pub replies: Vec<u8>,
+    /// How many entries, counted from the first, were committed and executed.
+    pub executed: u64,
+    /// The last executed entry, or the default if there is none.
+    pub last: LogId,
+    /// What happened to the remaining entries, or `None` if all were executed.
+    pub failure: Option<Failure>,
+}
+
+/// Why entries have no reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// They were not executed and never will be. It is safe to propose them again.
+    Refused(Refusal),
+    /// They may have been executed, or may still be.
+    Unknown,
+}
+
+/// Receives completions. Its methods are called on the group's threads and must not block.
+pub trait CompletionSink: Send + Sync {
+    /// Stores a completion and returns whether [`wake`](Self::wake) must be called. The group pushes
+    /// all completions that are ready before it wakes anyone.
+    fn push(&self, completion: Completion) -> bool;
+
+    /// Wakes the thread that takes the completions.
+    fn wake(&self) {}
+}
+
+/// A sink that is polled.
+impl CompletionSink for Mutex<Vec<Completion>> {
+    fn push(&self, completion: Completion) -> bool {
+        lock(self).push(completion);
+        false
+    }
+}
+
+/// A proposal whose position in the log is known.
+#[derive(Debug)]
+struct Pending {
+    first: LogId,
+    count: u64,
+    executed: u64,
+    waiter: Waiter,
+}
+
+impl Pending {
+    fn end(&self) -> u64 {
+        self.first.index.0 + self.count
+    }
+}
+
+/// A proposal that was sent to the leader.
+#[derive(Debug)]
+pub(super) struct Forwarded {
+    pub(super) waiter: Waiter,
+    pub(super) count: u64,
+    pub(super) leader: NodeId,
+    /// The only term in which the leader may accept it.
+    pub(super) term: u64,
+    /// When the outcome is reported as unknown, on the steady clock.
+    pub(super) deadline_us: u64,
+    /// Whether this replica will see the entries if they are committed. A witness does not, and a
+    /// snapshot can skip them.
+    pub(super) is_traceable: bool,
+}
+
+/// The proposals that the proposing thread passes to the applying thread.
+#[derive(Debug, Default)]
+pub(super) struct Registry {
+    /// In the order in which they were appended.
+    appended: Mutex<Vec<Pending>>,
+    forwarded: Mutex<BTreeMap<u64, Forwarded>>,
+    /// The size of `forwarded`, which saves a lock per entry when it is empty.
+    forwarded_len: AtomicUsize,
+    /// Appended proposals that have not been completed.
+    unfinished: AtomicUsize,
+}
+
+impl Registry {
+    pub(super) fn register(&self, first: LogId, count: u64, waiter: Waiter) {
+        self.unfinished.fetch_add(1, Ordering::Relaxed);
+        lock(&self.appended).push(Pending { first, count, executed: 0, waiter });
+    }
+
+    pub(super) fn has_unfinished(&self) -> bool {
+        self.unfinished.load(Ordering::Relaxed) > 0
+    }
+
+    /// Gives access to the forwarded proposals, by id. The thread that removes one completes it.
+    pub(super) fn with_forwarded<T>(
+        &self,
+        change: impl FnOnce(&mut BTreeMap<u64, Forwarded>) -> T,
+    ) -> T {
+        let mut forwarded = lock(&self.forwarded);
+        let result = change(&mut forwarded);
+        self.forwarded_len.store(forwarded.len(), Ordering::Release);
+        result
+    }
+
+    /// Removes and returns the forwarded proposals that satisfy `is_taken`.
+    pub(super) fn take_forwarded(&self, is_taken: impl Fn(&Forwarded) -> bool) -> Vec<Forwarded> {
+        self.with_forwarded(|all| {
+            let ids: Vec<u64> =
+                all.iter().filter(|(_, one)| is_taken(one)).map(|(id, _)| *id).collect();
+            ids.iter().filter_map(|id| all.remove(id)).collect()
+        })
+    }
+}
+
+/// The applying thread's side: collects replies and completes proposals.
+#[derive(Debug)]
+pub(super) struct Matcher {
+    registry: Arc<Registry>,
+    /// In the order in which they were appended.
+    pending: VecDeque<Pending>,
+    /// Completed once the applied entries are visible.
+    finished: Vec<(Pending, Option<Failure>)>,
+    /// The term of the previous entry.
+    term: u64,
+    /// Whether the current entry belongs to the first pending proposal.
+    is_matched: bool,
+    /// Receives the replies that nobody waits for.
+    discarded: Vec<u8>,
+}
+
+impl Matcher {
+    pub(super) fn new(registry: Arc<Registry>) -> Self {
+        Self {
+            registry,
+            pending: VecDeque::new(),
+            finished: Vec::new(),
+            term: 0,
+            is_matched: false,
+            discarded: Vec::new(),
+        }
+    }
+
+    /// Starts an entry of any kind: finds its proposal, and fails the proposals that it overwrote.
+    pub(super) fn begin(&mut self, index: Index, header: &EntryHeader) {
+        let term = header.term;
+        loop {
+            if self.pending.front().is_none_or(|front| front.first.index > index) {
+                self.take_registered();
+            }
+            let is_overwritten = |Pending { first, .. }: &Pending| {
+                first.term < term || first.index <= index && first.term != term
+            };
+            if !self.pending.front().is_some_and(is_overwritten) {
+                break;
+            }
+            let lost = self.pending.pop_front().expect("the front was just examined");
+            self.finished.push((lost, Some(Failure::Refused(Refusal::Overwritten))));
+        }
+        let is_new_term = std::mem::replace(&mut self.term, term) != term;
+        if self.registry.forwarded_len.load(Ordering::Acquire) > 0 {
+            self.match_forwarded(LogId { index, term }, header.seed, is_new_term);
+        }
+        self.is_matched = self.pending.front().is_some_and(|front| front.first.index <= index);
+        if let Some(front) = self.pending.front().filter(|_| self.is_matched) {
+            debug_assert_eq!(front.first.index.0 + front.executed, index.0, "no entry is skipped");
+        }
+    }
+
+    fn match_forwarded(&mut self, entry: LogId, seed: u64, is_new_term: bool) {
+        if is_new_term {
+            let is_lost = |sent: &Forwarded| sent.is_traceable && sent.term < entry.term;
+            for lost in self.registry.take_forwarded(is_lost) {
+                lost.waiter.fail(Failure::Refused(Refusal::Overwritten));
+            }
+        }
+        let found = self.registry.with_forwarded(|all| {
+            all.get(&seed).filter(|sent| sent.is_traceable && sent.term == entry.term)?;
+            all.remove(&seed)
+        });
+        if let Some(Forwarded { waiter, count, .. }) = found {
+            self.registry.unfinished.fetch_add(1, Ordering::Relaxed);
+            self.pending.push_front(Pending { first: entry, count, executed: 0, waiter });
+        }
+    }
+
+    fn take_registered(&mut self) {
+        self.pending.extend(lock(&self.registry.appended).drain(..));
+    }
+
+    /// The buffer for the current entry's reply.
+    pub(super) fn reply(&mut self) -> ReplyBuffer<'_> {
+        match self.pending.front_mut().filter(|_| self.is_matched) {
+            Some(Pending { waiter, .. }) => {
+                ReplyBuffer { bytes: &mut waiter.replies, format: waiter.format }
+            }
+            None => {
+                self.discarded.clear();
+                ReplyBuffer { bytes: &mut self.discarded, format: 0 }
+            }
+        }
+    }
+
+    /// Records that the current entry has been executed.
+    pub(super) fn executed(&mut self) {
+        if !std::mem::take(&mut self.is_matched) {
+            return;
+        }
+        let front = self.pending.front_mut().expect("a matched entry has a proposal");
+        front.executed += 1;
+        if front.first.index.0 + front.executed == front.end() {
+            self.finished.extend(self.pending.pop_front().map(|done| (done, None)));
+        }
+    }
+
+    /// Completes the finished proposals. Their entries must be visible to readers.
+    pub(super) fn deliver(&mut self) {
+        self.registry.unfinished.fetch_sub(self.finished.len(), Ordering::Relaxed);
+        let mut sleeping = Vec::new();
+        for (Pending { first, executed, waiter, .. }, failure) in self.finished.drain(..) {
+            let last = match executed {
+                0 => LogId::default(),
+                _ => LogId { index: Index(first.index.0 + executed - 1), term: first.term },
+            };
+            let Waiter { tag, replies, sink, .. } = waiter;
+            if sink.push(Completion { tag, replies, executed, last, failure }) {
+                sleeping.push(sink);
+            }
+        }
+        sleeping.iter().for_each(|sink| sink.wake());
+    }
+
+    /// Reports every outstanding entry as unknown, because it will not be applied here: the store
+    /// has stopped, or a snapshot has replaced the state. The leader can still answer for forwarded
+    /// proposals.
+    pub(super) fn abandon(&mut self) {
+        self.registry.with_forwarded(|all| {
+            all.values_mut().for_each(|sent| sent.is_traceable = false);
+        });
+        self.take_registered();
+        self.is_matched = false;
+        self.finished.extend(self.pending.drain(..).map(|lost| (lost, Some(Failure::Unknown))));
+        self.deliver();
+    }
+}
+
+/// These locks protect plain queues, which a panic cannot leave inconsistent.
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_engine::EntryKind;
+
+    use super::*;
+
+    const LOST: Option<Failure> = Some(Failure::Refused(Refusal::Overwritten));
+
+    struct Fixture {
+        matcher: Matcher,
+        sink: Arc<Mutex<Vec<Completion>>>,
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            Self { matcher: Matcher::new(Arc::default()), sink: Arc::default() }
+        }
+
+        fn waiter(&self, client: u64) -> Waiter {
+            let tag = Tag { client, ..Tag::default() };
+            Waiter { tag, format: 0, replies: Vec::new(), sink: self.sink.clone() }
+        }
+
+        /// The client of the proposal is its first index.
+        fn propose(&self, term: u64, first: u64, count: u64) {
+            let id = LogId { index: Index(first), term };
+            self.matcher.registry.register(id, count, self.waiter(first));
+        }
+
+        fn forward(&self, id: u64, term: u64, count: u64) {
+            let (waiter, leader) = (self.waiter(id), NodeId(2));
+            let sent =
+                Forwarded { waiter, count, leader, term, deadline_us: 0, is_traceable: true };
+            self.matcher.registry.with_forwarded(|all| all.insert(id, sent));
+        }
+
+        /// Applies an entry that replies with its index.
+        fn apply(&mut self, term: u64, index: u64, seed: u64) {
+            let header = EntryHeader { term, seed, ..EntryHeader::of_kind(EntryKind::COMMAND) };
+            self.matcher.begin(Index(index), &header);
+            self.matcher.reply().bytes.push(u8::try_from(index).unwrap());
+            self.matcher.executed();
+        }
+
+        fn completed(&mut self) -> Vec<(u64, Vec<u8>, Option<Failure>)> {
+            self.matcher.deliver();
+            let all = std::mem::take(&mut *lock(&self.sink));
+            all.into_iter().map(|one| (one.tag.client, one.replies, one.failure)).collect()
+        }
+    }
+
+    #[test]
+    fn replies_reach_their_proposal_only_when_visible() {
+        let mut fixture = Fixture::new();
+        fixture.propose(0, 5, 2);
+        fixture.propose(0, 8, 1);
+        (4..=8).for_each(|index| fixture.apply(0, index, 0));
+        assert!(lock(&fixture.sink).is_empty() && fixture.matcher.registry.has_unfinished());
+        assert_eq!(fixture.completed(), [(5, vec![5, 6], None), (8, vec![8], None)]);
+        assert!(!fixture.matcher.registry.has_unfinished());
+    }
+
+    #[test]
+    fn overwritten_proposals_are_refused() {
+        let mut fixture = Fixture::new();
+        for (term, first, count) in [(2, 5, 2), (2, 7, 1), (4, 7, 1)] {
+            fixture.propose(term, first, count);
+        }
+        for (term, index) in [(3, 5), (3, 6), (4, 7)] {
+            fixture.apply(term, index, 0);
+        }
+        assert_eq!(fixture.completed(), [(5, vec![], LOST), (7, vec![], LOST), (7, vec![7], None)]);
+        // The log was truncated, and is shorter when this node leads again.
+        fixture.propose(4, 20, 1);
+        fixture.apply(4, 8, 0);
+        fixture.propose(6, 9, 1);
+        fixture.apply(6, 9, 0);
+        assert_eq!(fixture.completed(), [(20, vec![], LOST), (9, vec![9], None)]);
+    }
+
+    #[test]
+    fn proposals_behind_an_overwritten_one_get_their_own_replies() {
+        let mut fixture = Fixture::new();
+        fixture.propose(2, 10, 1);
+        fixture.propose(2, 11, 1);
+        fixture.apply(2, 10, 0);
+        fixture.propose(4, 13, 2);
+        fixture.apply(4, 13, 0);
+        fixture.apply(4, 14, 0);
+        let expected = [(10, vec![10], None), (11, vec![], LOST), (13, vec![13, 14], None)];
+        assert_eq!(fixture.completed(), expected);
+    }
+
+    #[test]
+    fn the_surviving_prefix_of_a_proposal_is_reported_as_executed() {
+        let mut fixture = Fixture::new();
+        fixture.propose(2, 11, 4);
+        fixture.propose(4, 14, 1);
+        for (term, index) in [(2, 11), (2, 12), (4, 14)] {
+            fixture.apply(term, index, 0);
+        }
+        fixture.matcher.deliver();
+        let kept = lock(&fixture.sink)[0].clone();
+        assert_eq!((kept.executed, kept.last), (2, LogId { index: Index(12), term: 2 }));
+        assert_eq!(fixture.completed(), [(11, vec![11, 12], LOST), (14, vec![14], None)]);
+    }
+
+    #[test]
+    fn abandoning_reports_the_remaining_entries_as_unknown() {
+        let mut fixture = Fixture::new();
+        fixture.propose(0, 1, 3);
+        fixture.apply(0, 1, 0);
+        fixture.propose(0, 4, 1);
+        fixture.matcher.abandon();
+        let unknown = Some(Failure::Unknown);
+        assert_eq!(fixture.completed(), [(1, vec![1], unknown.clone()), (4, vec![], unknown)]);
+    }
+
+    #[test]
+    fn a_follower_decides_forwarded_proposals_from_its_own_log() {
+        let mut fixture = Fixture::new();
+        fixture.forward(77, 2, 2);
+        fixture.forward(78, 2, 1);
+        for (index, seed) in [(1, 5), (2, 77), (3, 6)] {
+            fixture.apply(2, index, seed);
+        }
+        assert_eq!(fixture.completed(), [(77, vec![2, 3], None)]);
+        fixture.apply(3, 4, 0);
+        assert_eq!(fixture.completed(), [(78, vec![], LOST)]);
+    }
+
+    #[test]
+    fn a_forwarded_proposal_that_a_snapshot_may_contain_is_not_refused() {
+        let mut fixture = Fixture::new();
+        fixture.forward(77, 2, 1);
+        fixture.matcher.abandon();
+        fixture.apply(3, 9, 0);
+        assert_eq!(fixture.completed(), []);
+    }
+}

@@ -1,0 +1,92 @@
+//! The reasons for which a group refuses a request.
+
+use super::NodeId;
+use crate::RejectReason;
+
+/// Why a request was not executed. A refused request has had no effect and never will.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Refusal {
+    /// An election is in progress, or no majority is running.
+    #[error("no leader is known")]
+    NoLeader,
+    /// The request could not be passed to this leader.
+    #[error("the leader, node {0}, cannot be reached from this node")]
+    LeaderUnreachable(NodeId),
+    /// Only the leader, which is named, accepts this request.
+    #[error("node {0} is the leader; send the request there")]
+    NotLeader(NodeId),
+    /// The leader could not confirm a read with a majority.
+    #[error("no majority of the nodes answers")]
+    NoQuorum,
+    /// A new leader was elected before the write was committed, and discarded it.
+    #[error("the leader changed before the write was committed")]
+    Overwritten,
+    /// Too many requests are in progress.
+    #[error("too many requests are in progress")]
+    Overloaded,
+    /// The leader's disk is full.
+    #[error("the disk is full")]
+    DiskFull,
+    /// This replica cannot serve reads until its state has been replaced.
+    #[error("this node's state is corrupt and is being replaced by the leader's")]
+    Corrupt,
+    /// This node is a witness.
+    #[error("this node is a witness: it votes but holds no data")]
+    Witness,
+    /// An error has stopped this replica.
+    #[error("this replica has stopped after an error; see its log")]
+    Stopped,
+    /// The group is being closed.
+    #[error("this node is shutting down")]
+    Closed,
+    /// A group that is not replicated cannot write to its storage.
+    #[error("{0}")]
+    Storage(String),
+    /// A membership change must wait for a node.
+    #[error("{0}")]
+    NotReady(String),
+    /// A membership change or leadership transfer needs more running nodes.
+    #[error("{0}")]
+    TooFewNodes(String),
+    /// The request can never succeed.
+    #[error("{0}")]
+    Invalid(String),
+}
+
+impl Refusal {
+    /// Whether the cause usually passes within an election or two, so that a retry makes sense.
+    pub fn is_transient(&self) -> bool {
+        matches!(
+            self,
+            Self::NoLeader
+                | Self::LeaderUnreachable(_)
+                | Self::NoQuorum
+                | Self::Overwritten
+                | Self::Overloaded
+                | Self::Corrupt
+                | Self::NotReady(_)
+        )
+    }
+}
+
+impl From<RejectReason> for Refusal {
+    fn from(reason: RejectReason) -> Self {
+        match reason {
+            RejectReason::NotLeader { leader: None } => Self::NoLeader,
+            RejectReason::NotLeader { leader: Some(leader) } => {
+                Self::LeaderUnreachable(NodeId::hosting(leader))
+            }
+            RejectReason::NoQuorum => Self::NoQuorum,
+            RejectReason::Overloaded => Self::Overloaded,
+            RejectReason::Full => Self::DiskFull,
+            RejectReason::Corrupt => Self::Corrupt,
+            RejectReason::Stopped => Self::Stopped,
+            RejectReason::Unheard { voter } => Self::TooFewNodes(format!(
+                "node {voter} is not responding, and a new voter must hear from every voter before \
+                 it acknowledges writes; start node {voter}, or remove it first if it is lost"
+            )),
+            RejectReason::Invalid { reason } => Self::Invalid(reason),
+        }
+    }
+}

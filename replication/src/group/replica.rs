@@ -1,0 +1,765 @@
+//! [`GroupReplica`]: a replica that accepts requests on any node.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader};
+use strandline_wal::disk::Disk;
+
+use super::machine::addresses_entry;
+use super::membership::{self, Steps};
+use super::proposals::{Forwarded, lock};
+use super::time::LeaderClock;
+use super::{
+    AdminCommand, Completion, Copies, Failure, GroupMachine, LogId, Machine, NodeId, NodeList, Now,
+    PeerAddresses, PeerMessage, Proposal, Refusal, Shared, Tag, Waiter, keyspace_entries,
+};
+use crate::{
+    Applied, ApplyTask, Error, Event, Index, Options, Outcome, Output, Replica, Result, Role,
+};
+
+/// Proposals are offered to the replica together up to this size. A larger one is offered alone, so
+/// that no other proposal is refused because of its size.
+const OFFER_LEN_MAX: usize = 64 << 10;
+
+/// A forwarded proposal is reported as unknown after this time at the latest.
+const FORWARD_TIMEOUT_US: u64 = 60_000_000;
+
+/// After losing the leader, a follower waits this many election timeouts for its own log to reveal
+/// the outcome of forwarded proposals. That allows for several split votes.
+const TRACE_ELECTIONS: u64 = 12;
+
+/// The settings of a [`GroupReplica`] beyond those of its replica.
+#[derive(Clone, Debug)]
+pub struct GroupConfig {
+    /// The nodes that are known at startup, including this one.
+    pub nodes: NodeList,
+    /// The interval between ticks in microseconds.
+    pub tick_us: u64,
+    /// Whether peers must prove their identity. If not, only loopback nodes can be added.
+    pub is_authenticated: bool,
+}
+
+/// An event for a [`GroupReplica`].
+///
+/// A driver works in rounds. It passes all inputs that are ready and ends the round with `Flush`,
+/// or with `Tick` if one is due. Proposals, reads and replies wait for the end of the round, so that
+/// a busy replica handles them in batches.
+#[derive(Debug)]
+pub enum Input {
+    /// Ends a round, and advances logical time.
+    Tick,
+    /// Ends a round. Also needed whenever the log's durable position has moved.
+    Flush,
+    /// Writes from this node's clients. Each waiter is completed at most once.
+    Propose(Vec<Proposal>),
+    /// Asks for a linearizable read. The answer appears in [`Effects::results`].
+    Read {
+        /// Identifies the request.
+        token: u64,
+    },
+    /// Asks which nodes have an entry on disk. The answer appears in [`Effects::copies`], unless a
+    /// message is lost.
+    Wait {
+        /// Identifies the request.
+        token: u64,
+        /// The entry.
+        entry: LogId,
+    },
+    /// An operator's request. It succeeds in [`Effects::results`] once it is in the leader's log or
+    /// the transfer has started.
+    Admin {
+        /// Identifies the request. Reads and commands must use different tokens.
+        token: u64,
+        /// The request.
+        command: AdminCommand,
+    },
+    /// A message from an authenticated peer.
+    Received(NodeId, PeerMessage),
+    /// A peer's list of nodes. It is adopted if it is newer.
+    Addresses(PeerAddresses),
+    /// The [`PeerMessage::Forward`] with this id was certainly not sent.
+    NotSent(u64),
+    /// The connection to a peer has closed, so its process has probably ended.
+    Disconnected(NodeId),
+    /// The connection from a peer has closed, so its latest messages may be lost.
+    Interrupted(NodeId),
+    /// The task from [`Effects::apply`] has run.
+    Applied(Applied),
+    /// An event that is passed to the replica unchanged, such as [`Event::KeepFresh`].
+    Replica(Event),
+}
+
+/// The work that a step leaves for the driver, which must empty every field.
+#[derive(Debug, Default)]
+pub struct Effects {
+    /// A newer list of nodes, to be saved and given to the transport before sending the messages.
+    pub addresses: Option<PeerAddresses>,
+    /// Messages to send, in order.
+    pub messages: Vec<(NodeId, PeerMessage)>,
+    /// Committed entries to apply, on any thread.
+    pub apply: Option<ApplyTask>,
+    /// The results of reads and operator commands, by token.
+    pub results: Vec<(u64, std::result::Result<(), Refusal>)>,
+    /// The results of [`Input::Wait`], by token. `None` means that no leader can tell at present.
+    pub copies: Vec<(u64, Option<Copies>)>,
+    /// The replica's other outcomes, such as role changes, for logging and checking.
+    pub outcomes: Vec<Outcome>,
+    /// Whether a proposal was refused because this node's disk is full.
+    pub is_disk_full: bool,
+}
+
+/// A proposal that has not been appended or forwarded yet.
+#[derive(Debug)]
+struct Queued {
+    proposal: Proposal,
+    /// For a proposal that a peer forwarded, the only term in which it may be appended.
+    term: Option<u64>,
+}
+
+/// Consecutive proposals that are appended together.
+#[derive(Default)]
+struct Offer {
+    entries: Vec<Vec<u8>>,
+    len: usize,
+    /// The number of entries in each proposal, and its waiter.
+    waiters: Vec<(u64, Waiter)>,
+}
+
+/// One node's member of a replicated group. It adds forwarding, reply delivery, the leader's clock
+/// and membership commands to a [`Replica`].
+pub struct GroupReplica {
+    replica: Replica,
+    shared: Arc<Shared>,
+    nodes: Arc<NodeList>,
+    keyspaces: Vec<String>,
+    is_authenticated: bool,
+    election_us: u64,
+    role: Role,
+    term: u64,
+    leader: Option<NodeId>,
+    /// The term in which this leader last proposed the machine's missing keyspaces.
+    prepared_term: u64,
+    clock: LeaderClock,
+    now: Now,
+    /// Proposals that wait for a membership change to finish.
+    held: Vec<Queued>,
+    /// Reads that wait for the end of the round or for the leader's time.
+    reads: Vec<u64>,
+    /// Receives the completions of proposals that peers forwarded.
+    remote: Arc<Mutex<Vec<Completion>>>,
+    /// Differs in every process lifetime, so that a late reply cannot match a new request.
+    nonce: u64,
+    forwards_sent: u64,
+    /// The first error of the current step.
+    error: Option<Error>,
+    output: Output,
+}
+
+impl GroupReplica {
+    /// Opens or creates the replica in `dir`. `options.seed` must differ each time.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Replica::open`].
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: Options,
+        config: GroupConfig,
+        machine: Box<dyn Machine>,
+    ) -> Result<Self> {
+        let keyspaces = machine.keyspaces().iter().map(|(name, _)| (*name).to_owned()).collect();
+        let shared = Arc::new(Shared::default());
+        let machine = Box::new(GroupMachine::new(machine, shared.clone()));
+        let election_us = config.tick_us * u64::from(options.election_ticks);
+        let seed = mix(mix(options.seed) ^ options.id.0);
+        let replica = Replica::open(disk, dir, options, machine)?;
+        let status = replica.status();
+        Ok(Self {
+            nonce: mix(seed ^ replica.hard_state().open_count),
+            replica,
+            shared,
+            nodes: Arc::new(config.nodes),
+            keyspaces,
+            is_authenticated: config.is_authenticated,
+            election_us,
+            role: status.role,
+            term: status.term.0,
+            leader: status.leader.map(NodeId::hosting),
+            prepared_term: 0,
+            clock: LeaderClock::default(),
+            now: Now::default(),
+            held: Vec::new(),
+            reads: Vec::new(),
+            remote: Arc::default(),
+            forwards_sent: 0,
+            error: None,
+            output: Output::default(),
+        })
+    }
+
+    /// Handles one input and adds its consequences to `effects`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Message`] means that a peer's message was rejected. Any other error has stopped the
+    /// replica, which refuses requests from then on. The effects are valid in either case.
+    pub fn step(&mut self, input: Input, now: Now, effects: &mut Effects) -> Result<()> {
+        self.now = now;
+        self.replica.set_time(now.steady_us);
+        match input {
+            Input::Tick => {
+                self.end_round(Event::Tick, effects);
+                self.tick(effects);
+            }
+            Input::Flush => self.end_round(Event::LogMoved, effects),
+            Input::Propose(proposals) => {
+                let queued = proposals.into_iter().map(|proposal| Queued { proposal, term: None });
+                self.propose(queued, effects);
+            }
+            Input::Read { token } => self.reads.push(token),
+            Input::Wait { token, entry } => self.wait(token, entry, effects),
+            Input::Admin { token, command } => {
+                if let Err(refusal) = self.admin(token, &command, effects) {
+                    effects.results.push((token, Err(refusal)));
+                }
+            }
+            Input::Received(from, message) => self.receive(from, message, effects),
+            Input::Addresses(addresses) => self.adopt(addresses, effects),
+            Input::NotSent(id) => {
+                if let Some(sent) = self.take_forwarded(id) {
+                    sent.waiter.fail(Failure::Refused(Refusal::LeaderUnreachable(sent.leader)));
+                }
+            }
+            Input::Disconnected(peer) => {
+                self.hurry_forwarded(|leader| leader == peer);
+                self.step_replica(Event::Lost(peer.replica()), effects);
+            }
+            Input::Interrupted(peer) => self.hurry_forwarded(|leader| leader == peer),
+            Input::Applied(applied) => self.step_replica(Event::Applied(applied), effects),
+            Input::Replica(event) => self.step_replica(event, effects),
+        }
+        self.error.take().map_or(Ok(()), Err)
+    }
+
+    /// The replica, for its status and its store.
+    pub fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    /// The state shared with the state machine.
+    pub fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    /// The newest known list of nodes.
+    pub fn nodes(&self) -> &Arc<NodeList> {
+        &self.nodes
+    }
+
+    /// Whether this node is the leader.
+    pub fn is_leader(&self) -> bool {
+        self.role == Role::Leader
+    }
+
+    /// Whether any proposal in this node's log still waits for its outcome.
+    pub fn has_pending_proposals(&self) -> bool {
+        self.shared.registry.has_unfinished() || !lock(&self.remote).is_empty()
+    }
+
+    /// The milliseconds to add to this node's steady clock to get the leader's wall clock, by which
+    /// reads must judge expiry. `None` means that this node's own wall clock applies.
+    pub fn clock_offset_ms(&self) -> Option<i64> {
+        self.clock.offset_ms().filter(|_| !self.is_leader())
+    }
+
+    /// The time on the steady clock up to which all committed writes are known to be applied here.
+    /// See [`Replica::fresh_us`].
+    pub fn fresh_us(&self) -> Option<u64> {
+        self.replica.fresh_us().filter(|_| self.knows_time())
+    }
+
+    /// Completes the proposals that wait outside this node's log, before a shutdown.
+    pub fn abandon_requests(&mut self, effects: &mut Effects) {
+        for Queued { proposal, .. } in self.held.drain(..) {
+            proposal.waiter.fail(Failure::Refused(Refusal::Closed));
+        }
+        for sent in self.shared.registry.take_forwarded(|_| true) {
+            sent.waiter.fail(Failure::Unknown);
+        }
+        self.reply_to_peers(effects);
+    }
+
+    /// Makes everything durable and releases the directory.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Replica::close`].
+    pub fn close(self) -> Result<()> {
+        self.replica.close()
+    }
+
+    fn end_round(&mut self, event: Event, effects: &mut Effects) {
+        if !self.held.is_empty() && !self.is_changing_members() {
+            let held = std::mem::take(&mut self.held);
+            self.propose(held.into_iter(), effects);
+        }
+        if self.is_leader() {
+            // A refusal is retried in the next round.
+            let _ = self.prepare(effects);
+        }
+        if self.knows_time() {
+            for token in std::mem::take(&mut self.reads) {
+                self.step_replica(Event::Read { token }, effects);
+            }
+        }
+        self.step_replica(event, effects);
+        self.reply_to_peers(effects);
+    }
+
+    fn tick(&mut self, effects: &mut Effects) {
+        let Now { steady_us, wall_ms } = self.now;
+        for sent in self.shared.registry.take_forwarded(|sent| sent.deadline_us <= steady_us) {
+            sent.waiter.fail(Failure::Unknown);
+        }
+        if self.is_leader() && self.clock.lead(steady_us) {
+            let times = self.nodes.others().map(|node| (node.id, PeerMessage::Time(wall_ms)));
+            effects.messages.extend(times);
+        }
+    }
+
+    fn step_replica(&mut self, event: Event, effects: &mut Effects) {
+        let mut output = std::mem::take(&mut self.output);
+        let result = self.replica.step(event, &mut output);
+        self.note(result);
+        let applied = lock(&self.shared.addresses).take();
+        if let Some(addresses) = applied {
+            self.adopt(addresses, effects);
+        }
+        if let Some(task) = output.apply.take() {
+            effects.apply = Some(task);
+        }
+        for envelope in output.messages.drain(..) {
+            effects.messages.push((NodeId::hosting(envelope.to), PeerMessage::Raft(envelope)));
+        }
+        for outcome in output.outcomes.drain(..) {
+            match outcome {
+                Outcome::Readable { token, .. } | Outcome::Accepted { token, .. } => {
+                    effects.results.push((token, Ok(())));
+                }
+                Outcome::Refused { token, reason } => {
+                    effects.results.push((token, Err(reason.into())));
+                }
+                Outcome::RoleChanged { role, term, leader } => {
+                    (self.role, self.term) = (role, term.0);
+                    self.leader = leader.map(NodeId::hosting);
+                    if let Some(new) = self.leader {
+                        self.hurry_forwarded(|leader| leader != new);
+                    }
+                    effects.outcomes.push(outcome);
+                }
+                outcome => effects.outcomes.push(outcome),
+            }
+        }
+        self.output = output;
+    }
+
+    /// Keeps the most serious error of this step.
+    fn note(&mut self, result: Result<()>) {
+        if let Err(error) = result
+            && matches!(self.error, None | Some(Error::Message { .. }))
+        {
+            self.error = Some(error);
+        }
+    }
+
+    fn receive(&mut self, from: NodeId, message: PeerMessage, effects: &mut Effects) {
+        match message {
+            PeerMessage::Raft(envelope) if envelope.from == from.replica() => {
+                self.step_replica(Event::Received(envelope), effects);
+            }
+            PeerMessage::Raft(envelope) => {
+                let reason = format!("node {from} sent a message as replica {}", envelope.from);
+                self.note(Err(Error::Message { offset: 0, reason }));
+            }
+            PeerMessage::Forward { id, term, format, entries } => {
+                let tag = Tag { client: from.0, sequence: id, cost: 0 };
+                let waiter = Waiter { tag, format, replies: Vec::new(), sink: self.remote.clone() };
+                let queued = Queued { proposal: Proposal { entries, waiter }, term: Some(term) };
+                self.propose([queued].into_iter(), effects);
+            }
+            PeerMessage::ForwardReply { id, executed, last, failure, replies } => {
+                let Some(Forwarded { waiter, count, .. }) = self.take_forwarded(id) else { return };
+                match executed <= count && failure.is_none() == (executed == count) {
+                    true => Waiter { replies, ..waiter }.complete(executed, last, failure),
+                    false => waiter.fail(Failure::Unknown),
+                }
+            }
+            // A deposed leader may still be sending its time.
+            PeerMessage::Time(wall_ms) if self.leader.is_none_or(|leader| leader == from) => {
+                self.clock.sample(from, wall_ms, self.now.steady_us);
+            }
+            PeerMessage::Time(_) => {}
+            PeerMessage::WaitRequest { id, entry } => {
+                let copies = Copies::count(&self.replica.status(), entry);
+                effects.messages.push((from, PeerMessage::WaitReply { id, copies }));
+            }
+            PeerMessage::WaitReply { id, copies } => effects.copies.push((id ^ self.nonce, copies)),
+        }
+    }
+
+    /// Appends proposals on the leader, and forwards or refuses them elsewhere.
+    fn propose(&mut self, proposals: impl Iterator<Item = Queued>, effects: &mut Effects) {
+        let mut offer = Offer::default();
+        for queued in proposals {
+            let Some(Proposal { entries, waiter }) = self.route(queued, effects) else { continue };
+            let len: usize = entries.iter().map(Vec::len).sum();
+            if offer.len + len > OFFER_LEN_MAX {
+                self.offer(std::mem::take(&mut offer), effects);
+            }
+            offer.len += len;
+            offer.waiters.push((count(&entries), waiter));
+            offer.entries.extend(entries);
+        }
+        self.offer(offer, effects);
+    }
+
+    /// Returns the proposal if it is to be appended now. Otherwise holds, forwards or refuses it.
+    fn route(&mut self, queued: Queued, effects: &mut Effects) -> Option<Proposal> {
+        // Later proposals queue behind held ones, to keep their order.
+        if !self.held.is_empty() || self.is_changing_members() {
+            self.held.push(queued);
+            return None;
+        }
+        let Queued { mut proposal, term } = queued;
+        let is_well_formed = !proposal.entries.is_empty()
+            && proposal.entries.iter().all(|entry| Entry::decode(Index(0), entry).is_ok());
+        let checked = match (term, self.leader) {
+            _ if !is_well_formed => Err(Refusal::Invalid("malformed log entry".into())),
+            _ if self.is_leader() && term.is_none_or(|term| term == self.term) => {
+                self.prepare(effects)
+            }
+            (None, Some(leader)) if leader != self.nodes.own => {
+                self.forward(leader, proposal, effects);
+                return None;
+            }
+            // A proposal is never forwarded twice.
+            _ => Err(Refusal::NoLeader),
+        };
+        if let Err(refusal) = checked {
+            proposal.waiter.fail(Failure::Refused(refusal));
+            return None;
+        }
+        for entry in &mut proposal.entries {
+            EntryHeader::stamp_time(entry, self.now.wall_ms).expect("the header was checked");
+        }
+        Some(proposal)
+    }
+
+    fn is_changing_members(&self) -> bool {
+        self.is_leader() && self.replica.is_changing()
+    }
+
+    /// Proposes the machine's missing keyspaces, once per term and before any command.
+    fn prepare(&mut self, effects: &mut Effects) -> std::result::Result<(), Refusal> {
+        if self.prepared_term != self.term {
+            let entries = keyspace_entries(self.replica.db(), &self.keyspaces)
+                .map_err(|error| Refusal::Invalid(error.to_string()))?;
+            if !entries.is_empty() {
+                self.append(entries, effects)?;
+            }
+            self.prepared_term = self.term;
+        }
+        Ok(())
+    }
+
+    fn offer(&mut self, offer: Offer, effects: &mut Effects) {
+        if offer.entries.is_empty() {
+            return;
+        }
+        let mut appended = self.append(offer.entries, effects);
+        for (count, waiter) in offer.waiters {
+            match &mut appended {
+                Ok(first) => {
+                    self.shared.register(*first, count, waiter);
+                    first.index.0 += count;
+                }
+                Err(Refusal::Stopped) if self.error.is_some() => waiter.fail(Failure::Unknown),
+                Err(refusal) => waiter.fail(Failure::Refused(refusal.clone())),
+            }
+        }
+    }
+
+    /// Appends all entries or none, and returns the position of the first. They cannot be committed
+    /// before the replica's next step.
+    fn append(
+        &mut self,
+        entries: Vec<Vec<u8>>,
+        effects: &mut Effects,
+    ) -> std::result::Result<LogId, Refusal> {
+        let mut output = Output::default();
+        let result = self.replica.offer(0, entries, None, &mut output);
+        self.note(result);
+        let refusal = match output.outcomes.pop() {
+            Some(Outcome::Accepted { first, term, .. }) => {
+                return Ok(LogId { index: first, term: term.0 });
+            }
+            Some(Outcome::Refused { reason, .. }) => Refusal::from(reason),
+            _ => Refusal::Stopped,
+        };
+        effects.is_disk_full |= refusal == Refusal::DiskFull;
+        Err(refusal)
+    }
+
+    /// Sends a proposal to the leader. It is never sent again, because it might be executed twice.
+    fn forward(&mut self, leader: NodeId, proposal: Proposal, effects: &mut Effects) {
+        let Proposal { mut entries, waiter } = proposal;
+        self.forwards_sent += 1;
+        let id = mix(self.nonce.wrapping_add(self.forwards_sent));
+        let header = Entry::decode(Index(0), &entries[0]).expect("the header was checked").header;
+        entries[0][..ENTRY_HEADER_LEN]
+            .copy_from_slice(&EntryHeader { seed: id, ..header }.encode());
+        let (term, format) = (self.term, waiter.format);
+        let sent = Forwarded {
+            waiter,
+            count: count(&entries),
+            leader,
+            term,
+            deadline_us: self.now.steady_us + FORWARD_TIMEOUT_US,
+            is_traceable: !self.nodes.own().is_witness,
+        };
+        self.shared.registry.with_forwarded(|all| all.insert(id, sent));
+        effects.messages.push((leader, PeerMessage::Forward { id, term, format, entries }));
+    }
+
+    fn take_forwarded(&self, id: u64) -> Option<Forwarded> {
+        self.shared.registry.with_forwarded(|all| all.remove(&id))
+    }
+
+    /// Shortens the wait for proposals whose leader may never answer.
+    fn hurry_forwarded(&self, is_lost: impl Fn(NodeId) -> bool) {
+        self.shared.registry.with_forwarded(|all| {
+            for sent in all.values_mut().filter(|sent| is_lost(sent.leader)) {
+                let elections = if sent.is_traceable { TRACE_ELECTIONS } else { 2 };
+                let deadline_us = self.now.steady_us + elections * self.election_us;
+                sent.deadline_us = sent.deadline_us.min(deadline_us);
+            }
+        });
+    }
+
+    fn reply_to_peers(&self, effects: &mut Effects) {
+        for Completion { tag, replies, executed, last, failure } in lock(&self.remote).drain(..) {
+            let id = tag.sequence;
+            let reply = PeerMessage::ForwardReply { id, executed, last, failure, replies };
+            effects.messages.push((NodeId(tag.client), reply));
+        }
+    }
+
+    /// Whether reads here would use the leader's clock. Without a leader they are refused anyway.
+    fn knows_time(&self) -> bool {
+        self.is_leader() || self.leader.is_none_or(|leader| self.clock.follows(leader))
+    }
+
+    fn wait(&self, token: u64, entry: LogId, effects: &mut Effects) {
+        // The caller may not know the term of an entry applied here, but it is at most this one.
+        let entry = entry.max(LogId { index: Index(0), term: self.term });
+        match self.leader.filter(|leader| *leader != self.nodes.own) {
+            Some(leader) => {
+                let id = token ^ self.nonce;
+                effects.messages.push((leader, PeerMessage::WaitRequest { id, entry }));
+            }
+            None => effects.copies.push((token, Copies::count(&self.replica.status(), entry))),
+        }
+    }
+
+    fn admin(
+        &mut self,
+        token: u64,
+        command: &AdminCommand,
+        effects: &mut Effects,
+    ) -> std::result::Result<(), Refusal> {
+        if !self.is_leader() {
+            return Err(self.leader.map_or(Refusal::NoLeader, Refusal::NotLeader));
+        }
+        let Steps { addresses, change, transfer } =
+            membership::plan(command, &self.nodes, &self.replica.status(), self.is_authenticated)?;
+        if let Some((list, id_last)) = addresses {
+            self.append(vec![addresses_entry(&list, id_last)], effects)?;
+        }
+        if let Some(to) = transfer {
+            self.step_replica(Event::Transfer { to }, effects);
+        }
+        match change {
+            Some(change) => {
+                self.step_replica(
+                    Event::ChangeMembership { token, changes: vec![change] },
+                    effects,
+                );
+            }
+            None => effects.results.push((token, Ok(()))),
+        }
+        Ok(())
+    }
+
+    fn adopt(&mut self, addresses: PeerAddresses, effects: &mut Effects) {
+        if let Some(nodes) = self.nodes.after(&addresses) {
+            self.nodes = Arc::new(nodes);
+            effects.addresses = Some(addresses);
+        }
+    }
+}
+
+impl std::fmt::Debug for GroupReplica {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("GroupReplica").field("replica", &self.replica).finish_non_exhaustive()
+    }
+}
+
+fn count(entries: &[Vec<u8>]) -> u64 {
+    u64::try_from(entries.len()).expect("a length fits 64 bits")
+}
+
+/// The SplitMix64 output function, which maps distinct inputs to distinct, random-looking values.
+fn mix(mut value: u64) -> u64 {
+    value = (value ^ value >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    value = (value ^ value >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ value >> 31
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::collections::VecDeque;
+
+    use strandline_engine::{Changes, DbOptions, EntryKind};
+    use strandline_wal::disk::SimulatedDisk;
+
+    use super::*;
+    use crate::group::{GroupId, ReplyBuffer};
+    use crate::{Member, MemberRole, ReplicaId};
+
+    const TICK_US: u64 = 10_000;
+
+    /// Replies with the command.
+    struct Echo;
+
+    impl Machine for Echo {
+        fn apply(
+            &mut self,
+            entry: &Entry<'_>,
+            _: &mut Changes<'_>,
+            reply: ReplyBuffer<'_>,
+        ) -> strandline_engine::Result<()> {
+            reply.bytes.extend_from_slice(entry.command);
+            Ok(())
+        }
+    }
+
+    pub(in crate::group) fn open(id: u64) -> GroupReplica {
+        let nodes = NodeList::parse_peers(id, "1=localhost:1,2=localhost:2,3=localhost:3").unwrap();
+        let member = |id| Member { id: ReplicaId(id), role: MemberRole::Voter };
+        let mut db = DbOptions { background: false, ..DbOptions::default() };
+        db.wal.segment_size = 1 << 20;
+        let members = (1..=3).map(member).collect();
+        let options = Options { id: ReplicaId(id), members, seed: id, db, ..Options::default() };
+        let config = GroupConfig { nodes, tick_us: TICK_US, is_authenticated: false };
+        let disk = SimulatedDisk::new(id);
+        GroupReplica::open(disk, Path::new("/node"), options, config, Box::new(Echo)).unwrap()
+    }
+
+    struct Cluster {
+        nodes: Vec<GroupReplica>,
+        now: Now,
+        /// Returns true for the messages that are lost, given the sender.
+        drops: Box<dyn Fn(NodeId, &PeerMessage) -> bool>,
+        completions: Arc<Mutex<Vec<Completion>>>,
+    }
+
+    impl Cluster {
+        /// Returns a cluster, its leader and a follower.
+        fn start() -> (Self, NodeId, NodeId) {
+            let mut cluster = Self {
+                nodes: (1..=3).map(open).collect(),
+                now: Now::default(),
+                drops: Box::new(|_, _| false),
+                completions: Arc::default(),
+            };
+            cluster.run(100);
+            let leader = cluster.nodes[0].leader.unwrap();
+            (cluster, leader, NodeId(leader.0 % 3 + 1))
+        }
+
+        fn step(&mut self, node: NodeId, input: Input) {
+            let mut queue = VecDeque::from([(node, input)]);
+            while let Some((node, input)) = queue.pop_front() {
+                let group = &mut self.nodes[usize::try_from(node.0 - 1).unwrap()];
+                let mut effects = Effects::default();
+                group.step(input, self.now, &mut effects).unwrap();
+                group.step(Input::Flush, self.now, &mut effects).unwrap();
+                queue.extend(effects.apply.map(|task| (node, Input::Applied(task.run()))));
+                for (to, message) in effects.messages {
+                    let (_, message) = PeerMessage::decode(message.encode(GroupId::FIRST)).unwrap();
+                    if !(self.drops)(node, &message) {
+                        queue.push_back((to, Input::Received(node, message)));
+                    }
+                }
+            }
+        }
+
+        fn run(&mut self, ticks: u64) {
+            for _ in 0..ticks {
+                self.now.steady_us += TICK_US;
+                (1..=3).for_each(|id| self.step(NodeId(id), Input::Tick));
+            }
+        }
+
+        fn propose(&mut self, node: NodeId) {
+            let entry = [&EntryHeader::of_kind(EntryKind::COMMAND).encode()[..], b"hi"].concat();
+            let sink = self.completions.clone();
+            let waiter = Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink };
+            self.step(node, Input::Propose(vec![Proposal { entries: vec![entry; 2], waiter }]));
+        }
+
+        fn outcome(&mut self) -> (Vec<u8>, Option<Failure>) {
+            self.run(200);
+            let mut completions = lock(&self.completions);
+            assert_eq!(completions.len(), 1);
+            let Completion { replies, failure, .. } = completions.remove(0);
+            (replies, failure)
+        }
+    }
+
+    #[test]
+    fn any_node_accepts_a_write() {
+        let (mut cluster, leader, follower) = Cluster::start();
+        for node in [leader, follower] {
+            cluster.propose(node);
+            assert_eq!(cluster.outcome(), (b"hihi".to_vec(), None));
+        }
+    }
+
+    #[test]
+    fn a_follower_replies_from_its_own_log_when_the_leaders_reply_is_lost() {
+        let (mut cluster, _, follower) = Cluster::start();
+        cluster.drops = Box::new(|_, message| matches!(message, PeerMessage::ForwardReply { .. }));
+        cluster.propose(follower);
+        assert_eq!(cluster.outcome(), (b"hihi".to_vec(), None));
+    }
+
+    #[test]
+    fn a_write_that_dies_with_the_leader_is_refused() {
+        let (mut cluster, leader, follower) = Cluster::start();
+        cluster.drops = Box::new(move |from, _| from == leader);
+        cluster.propose(follower);
+        assert_eq!(cluster.outcome(), (Vec::new(), Some(Failure::Refused(Refusal::Overwritten))));
+    }
+
+    #[test]
+    fn a_forward_lost_with_its_connection_has_an_unknown_outcome() {
+        let (mut cluster, leader, follower) = Cluster::start();
+        cluster.drops = Box::new(|_, message| matches!(message, PeerMessage::Forward { .. }));
+        cluster.propose(follower);
+        cluster.step(follower, Input::Interrupted(leader));
+        assert_eq!(cluster.outcome(), (Vec::new(), Some(Failure::Unknown)));
+    }
+}
