@@ -1,8 +1,10 @@
-//! Every deliberate bug of the log must be found by the simulation, within its budget of seeds.
+//! Checks that the tests detect every deliberate bug of the log within a budget of seeds.
 //!
-//! In a release there is nothing to find, and nothing is tested here.
+//! This is a separate binary because canaries are switched on for the whole process. Release builds
+//! contain no canaries.
 #![cfg(any(feature = "canary", debug_assertions))]
 
+#[path = "wal/common/mod.rs"]
 mod common;
 use common::Family;
 
@@ -11,18 +13,18 @@ use std::time::Duration;
 
 use strandline_wal::canary;
 
-/// A seed that does not end is a find of its own: a waiter hangs.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// A seed that takes longer than this is reported as a hang.
+const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a checker says of a seed: nothing, or what it found.
+/// Runs one seed and returns the violation that it found, if any.
 type Checker = fn(u64, Family) -> Option<String>;
 
 fn simulation(seed: u64, family: Family) -> Option<String> {
     common::run_on(seed, Some(family)).err()
 }
 
-fn late(seed: u64, _: Family) -> Option<String> {
-    common::late::late(seed).err()
+fn orphaned_writes(seed: u64, _: Family) -> Option<String> {
+    common::orphaned_writes::run(seed).err()
 }
 
 fn flipped_bit(seed: u64, family: Family) -> Option<String> {
@@ -33,35 +35,36 @@ fn misdirected_write(seed: u64, family: Family) -> Option<String> {
     common::misdirect(seed, family).err()
 }
 
-/// Number, budget of seeds, the checker that must find it, and a word of what it says.
+/// Each entry has a canary, its budget of seeds, the checker that must detect it, and a fragment of
+/// the expected message.
 const CANARIES: [(u8, u64, Checker, &str); 12] = [
     (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 50, simulation, ""),
-    (canary::CORRUPTION_TAKEN_FOR_TORN_TAIL, 200, flipped_bit, "and no word"),
+    (canary::CORRUPTION_TAKEN_FOR_TORN_TAIL, 200, flipped_bit, "no error was reported"),
     (canary::SYNC_ERROR_IGNORED, 50, simulation, ""),
     (canary::SYNC_RETRIED_AND_BELIEVED, 50, simulation, ""),
     (canary::RECOVERY_TRUSTS_PAGE_CACHE, 1000, simulation, ""),
     (canary::RECYCLED_GROUPS_VALID_AGAIN, 200, simulation, ""),
-    (canary::CHECKSUM_NOT_VERIFIED, 200, flipped_bit, "and no word"),
-    (canary::POSITION_NOT_COVERED, 1000, misdirected_write, "and no word"),
+    (canary::CHECKSUM_NOT_VERIFIED, 200, flipped_bit, "no error was reported"),
+    (canary::POSITION_NOT_COVERED, 1000, misdirected_write, "no error was reported"),
     (canary::HALF_BATCH_VISIBLE, 200, simulation, "leaves nothing behind"),
     (canary::WATERMARK_STANDS_STILL, 50, simulation, "hangs"),
     (canary::POINT_AHEAD_OF_DISK, 200, simulation, ""),
-    (canary::LATE_WRITES_NOT_AWAITED, 200, late, ""),
+    (canary::LATE_WRITES_NOT_AWAITED, 200, orphaned_writes, ""),
 ];
 
-/// Runs a checker on a thread of its own, so that one that hangs is found out.
+/// Runs a checker on its own thread, so that a hang can be detected.
 fn caught(checker: Checker, seed: u64, family: Family) -> Option<String> {
     let (sender, receiver) = mpsc::channel();
     let thread = std::thread::spawn(move || {
         let found = checker(seed, family);
-        // Nobody listens any more if this came too late.
+        // The receiver is gone after a timeout.
         let _ = sender.send(found);
     });
-    match receiver.recv_timeout(PATIENCE) {
+    match receiver.recv_timeout(TIMEOUT) {
         Ok(found) => found,
         Err(mpsc::RecvTimeoutError::Timeout) => Some("a waiter hangs".into()),
         Err(mpsc::RecvTimeoutError::Disconnected) => {
-            let panic = thread.join().expect_err("it ended without a word");
+            let panic = thread.join().expect_err("the thread exited without a result");
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| text.to_string()));
             Some(text.unwrap_or_default())
@@ -69,9 +72,9 @@ fn caught(checker: Checker, seed: u64, family: Family) -> Option<String> {
     }
 }
 
-/// One process-wide switch: one test.
+/// This is a single test because only one canary can be active in a process.
 #[test]
-fn each_is_caught_within_its_budget() {
+fn every_canary_is_caught_within_its_budget() {
     let mut missed = Vec::new();
     let families = Family::ALL.into_iter();
     let cases = families.flat_map(|family| CANARIES.map(|canary| (family, canary)));

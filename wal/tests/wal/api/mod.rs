@@ -1,0 +1,11 @@
+//! The public API: appending, waiting, reading and limits.
+
+mod basics;
+mod early_completion;
+mod idle;
+mod large_appends;
+mod pinned_records;
+mod reserve_segment;
+mod shared_disk;
+mod size_cap;
+mod tickets;

@@ -1,0 +1,9 @@
+//! Detecting, repairing and salvaging corrupted logs.
+
+mod bad_sector;
+mod concurrent_repair;
+mod matrix;
+mod misdirected_write;
+mod read_errors;
+mod repair;
+mod salvage;

@@ -1,0 +1,253 @@
+//! Fails the disk at every operation while many callers are waiting. Every caller must get a
+//! result, and every acknowledged record must survive a power cut that loses all unsynced data.
+//!
+//! The callers are blocking threads, futures, or a single thread that pumps the log. Each runs on
+//! every disk family, with one failure (which is rewritten in a new segment), with two, and with a
+//! permanent failure (which poisons the log).
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use strandline_wal::disk::simulated::{SimulatedDisk, Survival};
+use strandline_wal::{Error, Lsn, Options, Ticket, Wal};
+
+use crate::common::sweep::stride;
+use crate::common::{DIR, Family, options};
+
+/// A run that takes longer than this is considered hung.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const THREADS: u8 = 4;
+const RECORDS: u8 = 12;
+
+/// How callers wait for durability.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Way {
+    Threads,
+    Futures,
+    Pumped,
+}
+
+/// The appended records and the highest acknowledged LSN.
+#[derive(Default)]
+struct History {
+    appended: BTreeMap<u64, Vec<u8>>,
+    acknowledged: u64,
+}
+
+fn payload(thread: u8, number: u8) -> Vec<u8> {
+    vec![thread * RECORDS + number + 1; 200 + 700 * usize::from(number % 5)]
+}
+
+/// Asserts that this error is a legitimate result of a disk failure.
+fn expected(error: &Error) {
+    let is_known = matches!(error, Error::Poisoned { .. } | Error::Io { .. } | Error::Full { .. });
+    assert!(is_known, "{error}");
+}
+
+fn threads(wal: &Wal) -> History {
+    let workers: Vec<_> = (0..THREADS)
+        .map(|thread| {
+            let wal = wal.clone();
+            std::thread::spawn(move || {
+                let mut history = History::default();
+                for number in 0..RECORDS {
+                    let payload = payload(thread, number);
+                    let lsn = match wal.append(&payload) {
+                        Ok(lsn) => lsn,
+                        Err(error) => {
+                            expected(&error);
+                            break;
+                        }
+                    };
+                    history.appended.insert(lsn.0, payload);
+                    match wal.wait(lsn) {
+                        Ok(()) => history.acknowledged = history.acknowledged.max(lsn.0),
+                        Err(error) => expected(&error),
+                    }
+                }
+                history
+            })
+        })
+        .collect();
+    let mut all = History::default();
+    for worker in workers {
+        let history = worker.join().unwrap();
+        all.appended.extend(history.appended);
+        all.acknowledged = all.acknowledged.max(history.acknowledged);
+    }
+    all
+}
+
+fn futures(wal: &Wal) -> History {
+    let mut history = History::default();
+    let mut tickets = Vec::new();
+    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    let poll = |ticket: &mut Ticket| Pin::new(ticket).poll(&mut Context::from_waker(&waker));
+    for (thread, number) in all_records() {
+        let payload = payload(thread, number);
+        match wal.submit(&[&payload]) {
+            Ok(mut ticket) => {
+                history.appended.insert(ticket.lsn().0, payload);
+                // The first poll asks the log's own threads to write the record.
+                let first = poll(&mut ticket);
+                tickets.push((ticket, first));
+            }
+            Err(error) => expected(&error),
+        }
+    }
+    for (mut ticket, mut polled) in tickets {
+        if polled.is_pending() {
+            polled = poll(&mut ticket);
+        }
+        while polled.is_pending() {
+            std::thread::park();
+            polled = poll(&mut ticket);
+        }
+        match polled {
+            Poll::Ready(Ok(lsn)) => history.acknowledged = history.acknowledged.max(lsn.0),
+            Poll::Ready(Err(error)) => expected(&error),
+            Poll::Pending => unreachable!("the loop above waits for the result"),
+        }
+    }
+    history
+}
+
+struct Unpark(std::thread::Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+fn pumped(wal: &Wal, disk: &SimulatedDisk) -> History {
+    let mut history = History::default();
+    let mut tickets = Vec::new();
+    for (thread, number) in all_records() {
+        let payload = payload(thread, number);
+        match wal.try_submit(&[&payload]) {
+            Ok(Some(ticket)) => {
+                history.appended.insert(ticket.lsn().0, payload);
+                tickets.push(ticket);
+            }
+            Ok(None) => {}
+            Err(error) => expected(&error),
+        }
+        if number % 3 == 2 {
+            for _ in 0..4 {
+                wal.pump().unwrap_or_else(|error| expected(&error));
+                while disk.complete_one().is_some() {}
+            }
+            // There is no background thread to preallocate segments.
+            wal.prepare(false).unwrap_or_else(|error| expected(&error));
+        }
+    }
+    for _ in 0..20 {
+        wal.pump().unwrap_or_else(|error| expected(&error));
+        while disk.complete_one().is_some() {}
+    }
+    for ticket in tickets {
+        let lsn = ticket.lsn();
+        let was_durable = ticket.is_durable();
+        match ticket.wait() {
+            Ok(_) => history.acknowledged = history.acknowledged.max(lsn.0),
+            Err(error) => {
+                expected(&error);
+                assert!(!was_durable, "a durable ticket must not fail");
+            }
+        }
+    }
+    history
+}
+
+fn all_records() -> impl Iterator<Item = (u8, u8)> {
+    (0..THREADS).flat_map(|thread| (0..RECORDS).map(move |number| (thread, number)))
+}
+
+/// Fails `count` writes, starting at the `k`th operation after opening. Returns whether the run
+/// reached that operation.
+fn run(family: Family, way: Way, k: u64, count: u64, survival: Survival) -> bool {
+    let disk = SimulatedDisk::new(k);
+    family.set_up(&disk);
+    disk.set_survival(survival);
+    let options = Options { background: way == Way::Futures, ..options() };
+    let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options).unwrap();
+    let at = disk.operations() + k;
+    disk.fail_writes_from(at, count);
+    let history = match way {
+        Way::Threads => threads(&wal),
+        Way::Futures => futures(&wal),
+        Way::Pumped => pumped(&wal, &disk),
+    };
+    let was_injected = disk.operations() >= at;
+    assert!(wal.durable().0 >= history.acknowledged);
+    disk.clear_faults();
+    disk.set_survival(Survival::NOTHING);
+    disk.power_cut();
+    drop(wal);
+    let what = format!("{family:?}, {way:?}, {count} from {k}");
+    let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), self::options())
+        .unwrap_or_else(|error| panic!("{what}: {error}"));
+    let mut last = 0;
+    let mut reader = wal.reader(Lsn(1));
+    while let Some(records) = reader.next_records().unwrap() {
+        for record in records.iter() {
+            let (lsn, record) = record.unwrap();
+            let was = history.appended.get(&lsn.0);
+            assert_eq!(was.map(Vec::as_slice), Some(record.payload), "{what}: LSN {lsn}");
+            last = lsn.0;
+        }
+    }
+    assert!(last >= history.acknowledged, "{what}: {last} of {}", history.acknowledged);
+    was_injected
+}
+
+#[test]
+fn every_waiter_gets_a_result_after_a_write_failure() {
+    let (sender, receiver) = mpsc::channel();
+    let sender = Arc::new(sender);
+    for family in Family::ALL {
+        for way in [Way::Threads, Way::Futures, Way::Pumped] {
+            let mut runs = 0;
+            for count in [1, 2, u64::MAX] {
+                for survival in [Survival::NOTHING, Survival::of(500)] {
+                    let stride = stride(13, 3);
+                    for k in (1..).step_by(stride) {
+                        let sender = sender.clone();
+                        let thread = std::thread::spawn(move || {
+                            // The receiver is gone after a timeout.
+                            let _ = sender.send(run(family, way, k, count, survival));
+                        });
+                        // A panic sends nothing, so also watch for the thread to exit.
+                        let began = std::time::Instant::now();
+                        let was_injected = loop {
+                            assert!(
+                                began.elapsed() < TIMEOUT,
+                                "{family:?}, {way:?}, {count} from {k}: a waiter hangs"
+                            );
+                            match receiver.recv_timeout(Duration::from_millis(200)) {
+                                Ok(was_injected) => break was_injected,
+                                Err(_) if thread.is_finished() => match receiver.try_recv() {
+                                    Ok(was_injected) => break was_injected,
+                                    Err(_) => {
+                                        thread.join().unwrap();
+                                        unreachable!("the thread exited without a result");
+                                    }
+                                },
+                                Err(_) => {}
+                            }
+                        };
+                        runs += 1;
+                        if !was_injected {
+                            break;
+                        }
+                    }
+                }
+            }
+            println!("{family:?}, {way:?}: {runs} runs, nothing lost, no hangs");
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! The on-disk format and its optional structures.
+
+mod compression;
+mod footers;
+mod golden;
+mod large_records;
+mod tail_hints;
+mod unknown_fields;

@@ -1,0 +1,147 @@
+//! Files, directories, locks and mappings.
+
+use strandline_wal::Error;
+use strandline_wal::disk::{ALIGNMENT_MAX, Buffer, Disk, OpenMode, replace_file};
+
+use super::{on_every_sync_method, pattern, read};
+
+#[test]
+fn a_file_that_ends_inside_a_block_is_read_to_its_end() {
+    on_every_sync_method(|disk, dir| {
+        let path = dir.join("odd");
+        let bytes = pattern(3, 3 << 20);
+        for len in [1, 511, 512, 513, 4095, 5000, (1 << 20) + 1, (2 << 20) - 1] {
+            let file = disk.open(&path, OpenMode::Create).unwrap();
+            file.write_at(&bytes[..len], 0).unwrap();
+            file.sync().unwrap();
+            drop(file);
+            let file = disk.open(&path, OpenMode::Log).unwrap();
+            assert_eq!(read(&*file, 0, 3 << 20), bytes[..len], "{len}");
+            assert_eq!(read(&*file, 0, len), bytes[..len], "{len}");
+            let offset = u64::try_from(len - 1).unwrap();
+            assert_eq!(read(&*file, offset, 5000), bytes[len - 1..len], "{len}");
+            disk.remove(&path).unwrap();
+        }
+    });
+}
+
+#[test]
+fn allocating_sets_the_length_and_keeps_the_contents() {
+    on_every_sync_method(|disk, dir| {
+        let file = disk.open(&dir.join("log"), OpenMode::CreateLog).unwrap();
+        for len in [1 << 20, 1 << 16, 0, 4096] {
+            file.allocate(len).unwrap();
+            assert_eq!(file.len().unwrap(), len);
+        }
+        file.write_at(&[5; 4096], 0).unwrap();
+        file.allocate(8192).unwrap();
+        assert_eq!(read(&*file, 0, 4096), [5; 4096]);
+        // A huge allocation is not tested, because a file system may fill the disk before failing.
+    });
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_full_disk_is_reported() {
+    on_every_sync_method(|disk, _| {
+        let full = disk.open("/dev/full".as_ref(), OpenMode::Write).unwrap();
+        let error = full.write_at(&[1; 4096], 0).unwrap_err();
+        assert!(error.is_full(), "{error}");
+    });
+}
+
+#[test]
+fn a_lock_is_exclusive_until_it_is_dropped() {
+    on_every_sync_method(|disk, dir| {
+        let path = dir.join("LOCK");
+        let held = disk.lock(&path).unwrap();
+        let refused = disk.lock(&path).unwrap_err();
+        assert!(matches!(&refused, Error::Locked { path: of } if *of == path), "{refused}");
+        let holder = std::fs::read_to_string(&path).unwrap();
+        assert_eq!(holder.trim(), std::process::id().to_string());
+        drop(held);
+        drop(disk.lock(&path).unwrap());
+    });
+}
+
+#[test]
+fn a_map_outlives_the_name_of_its_file() {
+    on_every_sync_method(|disk, dir| {
+        let path = dir.join("sealed");
+        let bytes = pattern(9, 10_001);
+        let file = disk.open(&path, OpenMode::Create).unwrap();
+        file.write_at(&bytes, 0).unwrap();
+        file.sync().unwrap();
+        let map = disk.map(&path).unwrap();
+        disk.remove(&path).unwrap();
+        drop(file);
+        assert_eq!(map[..], bytes[..]);
+        disk.open(&path, OpenMode::Create).unwrap();
+        assert!(disk.map(&path).unwrap().is_empty());
+        assert!(disk.map(&dir.join("none")).unwrap_err().is_not_found());
+    });
+}
+
+/// A segment's footer is written after the range that readers have mapped.
+#[test]
+fn writes_after_the_mapped_range_do_not_change_the_map() {
+    on_every_sync_method(|disk, dir| {
+        let path = dir.join("segment");
+        let bytes = pattern(9, 5 * ALIGNMENT_MAX);
+        let file = disk.open(&path, OpenMode::CreateLog).unwrap();
+        let block = |bytes: &[u8]| {
+            let mut block = Buffer::with_capacity(bytes.len());
+            block.extend(bytes);
+            block
+        };
+        file.write_at(&block(&bytes), 0).unwrap();
+        let front = 4 * ALIGNMENT_MAX;
+        let offset = u64::try_from(front).unwrap();
+        let map = disk.map_front(&path, offset).unwrap();
+        assert_eq!(map[..], bytes[..front]);
+        file.write_at(&block(&[7; ALIGNMENT_MAX]), offset).unwrap();
+        assert_eq!(map[..], bytes[..front], "the map ends before the write");
+        let whole = disk.map(&path).unwrap();
+        assert_eq!((&whole[..front], &whole[front..]), (&bytes[..front], &[7; ALIGNMENT_MAX][..]));
+    });
+}
+
+#[test]
+fn files_are_renamed_linked_removed_and_listed() {
+    on_every_sync_method(|disk, dir| {
+        let deep = dir.join("a/b/c");
+        disk.create_dir_all(&deep).unwrap();
+        disk.create_dir_all(&deep).unwrap();
+        for name in ["two", "one", "three"] {
+            disk.open(&deep.join(name), OpenMode::Create).unwrap();
+        }
+        disk.rename(&deep.join("three"), &deep.join("two")).unwrap();
+        disk.link(&deep.join("one"), &deep.join("zero")).unwrap();
+        assert!(disk.link(&deep.join("one"), &deep.join("zero")).is_err());
+        disk.sync_dir(&deep).unwrap();
+        assert_eq!(disk.list(&deep).unwrap(), ["one", "two", "zero"]);
+        disk.remove(&deep.join("one")).unwrap();
+        assert!(!disk.exists(&deep.join("one")).unwrap());
+        assert!(disk.exists(&deep.join("zero")).unwrap());
+        assert!(disk.exists(&deep).unwrap());
+        assert!(disk.remove(&deep.join("one")).unwrap_err().is_not_found());
+        assert!(disk.list(&dir.join("none")).unwrap_err().is_not_found());
+        assert!(disk.sync_dir(&dir.join("none")).unwrap_err().is_not_found());
+        disk.create_dir_all(&deep.join("zero")).unwrap_err();
+        disk.create_dir_all(&deep.join("zero/below")).unwrap_err();
+    });
+}
+
+#[test]
+fn replacing_a_file_removes_a_leftover_temporary_file() {
+    on_every_sync_method(|disk, dir| {
+        let path = dir.join("manifest");
+        for content in [&b"first"[..], b"", b"the third, which is longer"] {
+            std::fs::write(dir.join("manifest.tmp"), "left over from a crash, and rather long")
+                .unwrap();
+            replace_file(disk, &path, content).unwrap();
+            assert_eq!(std::fs::read(&path).unwrap(), content);
+            assert_eq!(disk.list(dir).unwrap(), ["manifest"]);
+        }
+    });
+}

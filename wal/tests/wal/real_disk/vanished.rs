@@ -1,0 +1,66 @@
+//! A log stops acknowledging writes when its directory or active segment disappears.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use strandline_wal::disk::RealDisk;
+use strandline_wal::{Error, Options, Wal};
+
+use super::on_every_sync_method;
+
+const ACTIVE: &str = "data/log/0000000000000001.segment";
+
+/// Moves the active segment away and puts a copy in its place.
+fn replace_segment(dir: &Path) {
+    fs::copy(dir.join(ACTIVE), dir.join("copy")).unwrap();
+    fs::rename(dir.join("copy"), dir.join(ACTIVE)).unwrap();
+}
+
+fn replace_directory(dir: &Path) {
+    fs::rename(dir.join("data"), dir.join("old")).unwrap();
+    fs::create_dir_all(dir.join("data/log")).unwrap();
+    fs::copy(dir.join(ACTIVE.replace("data", "old")), dir.join(ACTIVE)).unwrap();
+}
+
+#[test]
+fn a_log_stops_when_its_storage_vanishes() {
+    let accidents: [fn(&Path); 6] = [
+        |dir| fs::remove_dir_all(dir.join("data")).unwrap(),
+        |dir| fs::rename(dir.join("data"), dir.join("old")).unwrap(),
+        replace_directory,
+        |dir| fs::remove_file(dir.join(ACTIVE)).unwrap(),
+        |dir| fs::rename(dir.join(ACTIVE), dir.join("data/log/old")).unwrap(),
+        replace_segment,
+    ];
+    on_every_sync_method(|disk, dir| {
+        std::thread::scope(|scope| {
+            for (number, accident) in accidents.into_iter().enumerate() {
+                let dir = dir.join(number.to_string());
+                scope.spawn(move || assert_stops(disk, &dir, number % 2 == 0, accident));
+            }
+        });
+    });
+}
+
+fn assert_stops(disk: &RealDisk, dir: &Path, events: bool, accident: fn(&Path)) {
+    let options =
+        Options { segment_size: 256 << 10, background: false, events, ..Options::default() };
+    let (wal, _) = Wal::open(Arc::new(disk.clone()), &dir.join("data/log"), options).unwrap();
+    let commit = || wal.append(b"record").and_then(|lsn| wal.wait(lsn));
+    commit().unwrap();
+    accident(dir);
+    let began = Instant::now();
+    let error = loop {
+        // Write slowly enough that the log is still in its first segment when the check is due.
+        std::thread::sleep(Duration::from_millis(50));
+        match commit() {
+            Ok(()) => assert!(began.elapsed().as_secs() < 60, "writes are still acknowledged"),
+            Err(error) => break error,
+        }
+    };
+    assert!(matches!(error, Error::Poisoned { .. }), "{error}");
+    assert!(error.to_string().contains("removed, renamed or replaced"), "{error}");
+    assert!(matches!(commit(), Err(Error::Poisoned { .. })), "the log stays stopped");
+}
