@@ -1,135 +1,119 @@
-//! What can go wrong in the engine.
+//! The errors of the engine.
 
-use std::fmt;
+use crate::{BATCH_LEN_MAX, Index, KEY_LEN_MAX, VALUE_LEN_MAX};
 
 /// The result of an engine operation.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// What went wrong.
-#[derive(Debug)]
+/// An error of the store or the engine.
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The log or the disk refused; see [`strandline_wal::Error`].
-    Wal(strandline_wal::Error),
-    /// A key is over [`KEY_LEN_MAX`](crate::KEY_LEN_MAX) or empty.
+    /// The WAL or the disk failed, or a file is corrupt.
+    #[error("{0}")]
+    Wal(#[from] strandline_wal::Error),
+    /// A key is empty or longer than [`KEY_LEN_MAX`].
+    #[error("key has {len} bytes, but must have 1 to {KEY_LEN_MAX}")]
     KeyLength {
-        /// Its length in bytes.
+        /// The length of the key, in bytes.
         len: usize,
     },
-    /// A value is over [`VALUE_LEN_MAX`](crate::VALUE_LEN_MAX).
+    /// A value is longer than [`VALUE_LEN_MAX`].
+    #[error("value has {len} bytes, but the limit is {VALUE_LEN_MAX}")]
     ValueLength {
-        /// Its length in bytes.
+        /// The length of the value, in bytes.
         len: usize,
     },
-    /// A batch is over [`BATCH_LEN_MAX`](crate::BATCH_LEN_MAX).
+    /// A batch is longer than [`BATCH_LEN_MAX`].
+    #[error("batch has {len} bytes, but the limit is {BATCH_LEN_MAX}")]
     BatchLength {
-        /// Its length in bytes.
+        /// The encoded length of the batch, in bytes.
         len: usize,
     },
-    /// A batch or entry that was read is not well formed.
+    /// A batch, an entry or another structure could not be decoded.
+    #[error("malformed {what} at byte {offset}: {reason}")]
     Malformed {
-        /// What was being decoded.
+        /// The kind of structure.
         what: &'static str,
-        /// Offset in bytes within it.
+        /// The offset of the problem within it, in bytes.
         offset: usize,
-        /// What was expected there and what was found.
+        /// A description of the problem.
         reason: String,
     },
-    /// A keyspace that does not exist.
+    /// The keyspace does not exist.
+    #[error("unknown keyspace {keyspace}")]
     UnknownKeyspace {
         /// Its number or name.
         keyspace: String,
     },
-    /// A setting that cannot work.
+    /// A setting or an argument is invalid.
+    #[error("invalid option: {reason}")]
     InvalidOption {
-        /// Which, and why.
+        /// The setting and its valid range.
         reason: String,
     },
-    /// Background work cannot go on and the backlog is at its bound: the write was refused before
-    /// anything changed. It may succeed later.
+    /// Background work is failing and the backlog is at its limit. The write changed nothing and
+    /// may succeed later.
+    #[error(
+        "write rejected because tables cannot be written: {reason}; writes resume once that is \
+         repaired"
+    )]
     Stalled {
         /// The error of the background work.
         reason: String,
     },
-    /// The store is a replica's: entries are proposed to the replica.
+    /// The store belongs to a replica, so writes must be proposed to the replica.
+    #[error("this store belongs to a replica; propose writes to the replica instead")]
     Replicated,
-    /// An entry could not be applied: the store has stopped, reads are still served.
+    /// An entry could not be applied. The store rejects writes but still serves reads.
+    #[error("the store has stopped taking writes because an entry could not be applied: {reason}")]
     Stopped {
-        /// The first error.
+        /// The error that stopped the store.
         reason: String,
     },
-    /// A sync of the manifest failed: what is flushed or compacted cannot be installed any more.
-    /// Reads go on, and writes as far as memory goes; open the store again.
+    /// The state machine panicked. The entry's writes were discarded and no later entry is applied.
+    /// The store rejects writes, and reads return the state before that entry.
+    #[error(
+        "the store has stopped taking writes because the state machine panicked while applying \
+         entry {index}: {message}; reopen it with a corrected program, or restore it from a \
+         replica or backup"
+    )]
+    ApplyPanicked {
+        /// The index of the entry.
+        index: Index,
+        /// The panic message.
+        message: String,
+    },
+    /// A write to the manifest failed, so flushes and compactions can no longer complete. Reads
+    /// continue, and so do writes until the memtables are full.
+    #[error(
+        "database is read-only: manifest write failed ({reason}); no acknowledged write is lost, \
+         so check the disk and reopen the store"
+    )]
     ReadOnly {
-        /// The first error, as text.
+        /// The error of the failed write.
         reason: String,
     },
     /// The store was closed.
+    #[error("the store is closed")]
     Closed,
 }
 
 impl Error {
-    /// Whether the disk was full; the write was refused and may succeed later.
+    /// Returns whether the disk was full. The write changed nothing and may succeed later.
     pub fn is_full(&self) -> bool {
         matches!(self, Error::Wal(error) if error.is_full())
     }
-}
 
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Wal(error) => error.fmt(out),
-            Error::KeyLength { len } => {
-                write!(out, "a key of {len} bytes: keys have 1 to {} bytes", crate::KEY_LEN_MAX)
-            }
-            Error::ValueLength { len } => write!(
-                out,
-                "a value of {len} bytes: values have at most {} bytes",
-                crate::VALUE_LEN_MAX
-            ),
-            Error::BatchLength { len } => write!(
-                out,
-                "a batch of {len} bytes: batches have at most {} bytes",
-                crate::BATCH_LEN_MAX
-            ),
-            Error::Malformed { what, offset, reason } => {
-                write!(out, "a malformed {what} at byte {offset}: {reason}")
-            }
-            Error::UnknownKeyspace { keyspace } => write!(out, "there is no keyspace {keyspace}"),
-            Error::InvalidOption { reason } => write!(out, "invalid option: {reason}"),
-            Error::Stalled { reason } => write!(
-                out,
-                "the write was refused because tables cannot be written: {reason}; once that is \
-                 repaired, writes resume"
-            ),
-            Error::Replicated => {
-                out.write_str("this store is a replica's: entries are proposed to the replica")
-            }
-            Error::Stopped { reason } => write!(
-                out,
-                "the store has stopped taking writes because an entry could not be applied: {reason}"
-            ),
-            Error::ReadOnly { reason } => write!(
-                out,
-                "the manifest takes no edits after a failed write ({reason}): nothing that was \
-                 acknowledged is lost; check the disk, then open the store again"
-            ),
-            Error::Closed => write!(out, "the store is closed"),
-        }
-    }
-}
-
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Error::Wal(error) => Some(error),
-            _ => None,
-        }
-    }
-}
-
-impl From<strandline_wal::Error> for Error {
-    fn from(error: strandline_wal::Error) -> Self {
-        Error::Wal(error)
+    /// Returns whether a key, a value or a batch was outside its size limit.
+    ///
+    /// Such an error depends only on the writes, so it occurs on every replica alike. A state
+    /// machine should [roll back](crate::Changes::rollback) and reply with an error instead of
+    /// returning it from `apply`.
+    pub fn is_over_limit(&self) -> bool {
+        matches!(
+            self,
+            Error::KeyLength { .. } | Error::ValueLength { .. } | Error::BatchLength { .. }
+        )
     }
 }

@@ -1,7 +1,22 @@
-//! An ordered key-value store in a directory: [`Db`] is what a program embeds.
+//! An ordered key-value store in a directory: a write-ahead log (WAL) in front of an LSM tree.
 //!
-//! Below it [`Engine`] is the state: deterministic, advanced by entries of the log, kept in memtables and tables. A [`StateMachine`]
-//! executes commands of a program's own, alike on every replica.
+//! [`Db`] is the type that a program embeds. It appends each write to the WAL as an *entry* and
+//! applies committed entries to the [`Engine`], which keeps the state in memtables and tables. An
+//! entry is either a [`Batch`] of puts and deletes or a command that a [`StateMachine`] executes.
+//! Applying the same entries always produces the same state, so the store can be replicated.
+//!
+//! The modules are layered. Each one builds on those listed after it.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `db` | the store: WAL, apply loop, background threads |
+//! | `recovery` | checkpoints, verification, opening a corrupt state |
+//! | `tree` | the LSM tree and its readers |
+//! | `compaction` | flushes, compactions and backpressure |
+//! | `manifest` | the durable list of tables |
+//! | `value` | value files, which keep large values out of compactions |
+//! | `table`, `memtable` | sorted data on disk and in memory |
+//! | `types` | keys, batches, entries and keyspaces |
 
 mod compaction;
 mod db;
@@ -17,7 +32,8 @@ mod types;
 mod value;
 
 pub use compaction::backpressure::PRESSURE_MAX;
-pub use db::changes::Changes;
+pub use db::changes::{Changes, Savepoint};
+pub use db::state_machine::StateMachine;
 pub use db::{Commit, Db, DbOptions, Durability, group_dir, log_dir, state_dir};
 pub use error::{Error, Result};
 pub use manifest::inspect_manifest;
@@ -34,13 +50,13 @@ pub use tree::engine::Engine;
 pub use tree::view::View;
 pub use tree::work::Worked;
 pub use types::batch::{Batch, Op};
-pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Skipped, StateMachine};
+pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Skipped};
 pub use types::keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX};
 pub use types::keyspace_entry::{create as keyspace_create_entry, drop as keyspace_drop_entry};
 pub use types::read::{Direction, Pair, Range, Read, Value};
 
-/// Place of an entry in the log; also the version number of what the entry wrote. Counted from 1;
-/// 0 is before the first.
+/// The position of an entry in the log, which is also the version number of everything that the
+/// entry wrote. The first entry has index 1, and 0 means "before the first entry".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Index(pub u64);
 
@@ -50,20 +66,20 @@ impl std::fmt::Display for Index {
     }
 }
 
-/// Names a keyspace. Numbers are given by the engine and never used again.
+/// Identifies a keyspace. The engine assigns the numbers and never reuses one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyspaceId(pub u32);
 
 impl KeyspaceId {
-    /// The keyspace that is always there, called `default`.
+    /// The keyspace named `default`, which always exists.
     pub const DEFAULT: KeyspaceId = KeyspaceId(0);
 }
 
-/// The longest key, in bytes.
+/// The maximum length of a key, in bytes.
 pub const KEY_LEN_MAX: usize = 64 << 10;
 
-/// The longest value, in bytes.
+/// The maximum length of a value, in bytes.
 pub const VALUE_LEN_MAX: usize = 32 << 20;
 
-/// The largest batch, in encoded bytes.
+/// The maximum encoded length of a batch, in bytes.
 pub const BATCH_LEN_MAX: usize = 48 << 20;

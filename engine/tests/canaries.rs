@@ -1,13 +1,13 @@
-//! Every deliberate bug of the engine must be found by the simulation, within its budget of seeds.
+//! Checks that the simulation finds each canary (injected bug) within its budget of seeds.
 //!
-//! In a release there is nothing to find, and nothing is tested here.
+//! Release builds have no canaries, so this file is then empty.
 #![cfg(any(feature = "canary", debug_assertions))]
 
 mod common;
 
 use strandline_wal::canary;
 
-/// Number and budget of seeds.
+/// Each canary's number and its budget of seeds.
 const CANARIES: [(u8, u64); 4] = [
     (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 50),
     (canary::NO_DIRECTORY_SYNC_AFTER_RENAME, 50),
@@ -15,7 +15,7 @@ const CANARIES: [(u8, u64); 4] = [
     (canary::REWRITE_DROPS_LIVE_VALUE, 500),
 ];
 
-/// One process-wide switch: one test.
+/// The canary switch is process-wide, so this binary has a single test.
 #[test]
 fn each_is_caught_within_its_budget() {
     let mut missed = Vec::new();

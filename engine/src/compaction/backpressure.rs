@@ -1,35 +1,34 @@
-//! How hard the background work presses on the writers, as a smooth number.
+//! Turns the backlog of background work into a smooth backpressure signal.
 //!
-//! A store that stops its writers at a limit, and lets them run freely just below it, has latencies
-//! like cliffs. Here the pressure rises steadily from the point where work begins to pile up to the
-//! limit, and a writer can spend a share of its time in `work` that follows it. Only at 1000 per
-//! mille does it have to.
+//! A store that lets writers run freely up to a limit and then stops them has latency spikes. Here
+//! the pressure rises linearly from the point where work starts to pile up, so writers can slow
+//! down in proportion. They must wait only at [`PRESSURE_MAX`].
 
 use crate::Options;
 
-/// The pressure at which writers have to help or wait.
+/// The pressure at which writers must help or wait.
 pub const PRESSURE_MAX: u32 = 1000;
 
-/// Bytes above the levels' targets from which the pressure rises, and where it nearly stops writers.
-/// That much debt costs space, not correctness, so it slows writers down but never stops them.
+/// The compaction debt, in bytes, at which pressure starts to rise and at which it peaks. Debt
+/// costs only space, so it slows writers down but never stops them.
 const DEBT_FROM: u64 = 8 << 30;
 const DEBT_TO: u64 = 64 << 30;
 const DEBT_PRESSURE_MAX: u64 = 900;
 
-/// What is waiting to be done.
+/// The amount of pending background work.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Backlog {
-    /// Memory of all memtables, in bytes.
+    /// Memory used by all memtables, in bytes.
     pub memtable_bytes: u64,
-    /// How many sealed memtables there are.
+    /// The number of sealed memtables.
     pub sealed: usize,
-    /// How many tables level 0 has.
+    /// The number of tables in level 0.
     pub level_0: usize,
-    /// Bytes by which levels are over their targets.
+    /// The bytes by which levels exceed their target sizes.
     pub debt: u64,
 }
 
-/// The pressure of a backlog: 0 to 1000 per mille.
+/// Returns the pressure for a backlog, from 0 to [`PRESSURE_MAX`].
 pub(crate) fn pressure(backlog: &Backlog, options: &Options) -> u32 {
     let memtable_size = to_u64(options.memtable_size);
     let sealed_max = to_u64(options.sealed_max);
@@ -38,7 +37,7 @@ pub(crate) fn pressure(backlog: &Backlog, options: &Options) -> u32 {
         memtable_size.saturating_mul(2),
         memtable_size.saturating_mul(sealed_max + 1),
     );
-    // Many small sealed memtables, as a checkpoint may leave, are bounded as well.
+    // Frequent checkpoints can leave many small sealed memtables, so their number is limited too.
     let of_sealed =
         if to_u64(backlog.sealed) > 2 * sealed_max { u64::from(PRESSURE_MAX) } else { 0 };
     let of_level_0 = ramp(
@@ -55,7 +54,7 @@ fn to_u64(number: usize) -> u64 {
     u64::try_from(number).unwrap_or(u64::MAX)
 }
 
-/// 0 up to `from`, 1000 from `to` on, and linear between them.
+/// Returns 0 up to `from`, [`PRESSURE_MAX`] from `to` on, and a linear ramp in between.
 fn ramp(value: u64, from: u64, to: u64) -> u64 {
     let max = u64::from(PRESSURE_MAX);
     if value <= from {
@@ -63,7 +62,7 @@ fn ramp(value: u64, from: u64, to: u64) -> u64 {
     } else if value >= to {
         max
     } else {
-        // Divided first where it would not fit, which costs no precision that anyone sees.
+        // Divide first if the product would overflow. The lost precision is negligible.
         let (above, width) = (value - from, to - from);
         above.checked_mul(max).map_or_else(|| above / (width / max).max(1), |above| above / width)
     }

@@ -1,78 +1,78 @@
-//! Flush: writing a sealed memtable out as a table, and its large values as a value file.
+//! Flushes: writing a sealed memtable to a level 0 table, and its large values to a value file.
 //!
-//! A flush runs in slices, like a compaction, and leaves the same things out. It holds no cursor
-//! between slices, only the place it has come to, so the memtable is not borrowed meanwhile. The
-//! memtable stays readable until the table is installed in its place.
+//! A flush runs in slices and drops the same obsolete cells as a compaction. Between slices it
+//! keeps only its position, so it does not borrow the memtable. The memtable stays readable until
+//! the table is installed.
 
 use std::sync::Arc;
 
 use crate::compaction::CELL_COST;
-use crate::compaction::output::{Older, Place, Retention, Sink};
+use crate::compaction::output::{OlderTables, OutputWriter, Retention, Storage};
 use crate::manifest::VALUES;
 use crate::manifest::edit::Edit;
 use crate::manifest::version::Version;
 use crate::memtable::Memtable;
+use crate::table::pointer;
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind};
 use crate::types::keyspace::Keyspaces;
-use crate::value::pointer;
 use crate::value::separation::Separation;
 use crate::{Index, Options, Result};
 
-/// A memtable that is not written any more.
+/// A memtable that no longer receives writes.
 pub(crate) struct Sealed {
     /// Its cells.
     pub memtable: Arc<Memtable>,
-    /// The last entry that was applied before it was sealed.
+    /// The index of the last entry applied before it was sealed.
     pub last: Index,
-    /// The machine's state as of that entry.
+    /// The state machine's state as of that entry.
     pub machine_state: Vec<u8>,
 }
 
-/// A flush under way.
+/// A running flush.
 pub(crate) struct Flush {
-    /// Where the memtable is found, in its sealed form.
+    /// The memtable being flushed.
     sealed: Arc<Sealed>,
-    /// The last cell that was looked at.
+    /// The position of the last cell processed.
     reached: Option<(Vec<u8>, Index)>,
     retention: Retention,
     separation: Separation,
-    table: Sink,
-    values: Sink,
+    table: OutputWriter,
+    values: OutputWriter,
 }
 
 impl Flush {
-    /// Prepares to flush the oldest sealed memtable. Readers are at `floor` or above, from now on;
+    /// Prepares to flush the oldest sealed memtable. No current or future reader is below `floor`.
     /// `keyspaces` is the catalogue as of the memtable's last entry.
     pub(crate) fn new(
         sealed: Arc<Sealed>,
         version: &Version,
         floor: Index,
         keyspaces: Arc<Keyspaces>,
-        place: Place,
+        storage: Storage,
         options: &Options,
     ) -> Flush {
         Flush {
             sealed,
             reached: None,
             separation: Separation::new(options, &keyspaces),
-            retention: Retention::new(floor, keyspaces, Older::than_memtables(version)),
-            // Tables of level 0 are told apart by their entries.
-            table: Sink::of_one_table(place.clone()),
-            values: Sink::of_values(place),
+            retention: Retention::new(floor, keyspaces, OlderTables::than_memtables(version)),
+            // Level 0 is ordered by index range, so a flush must produce a single table.
+            table: OutputWriter::of_one_table(storage.clone()),
+            values: OutputWriter::of_values(storage),
         }
     }
 
-    /// The memtable being flushed.
+    /// Returns the memtable being flushed.
     pub(crate) fn sealed(&self) -> &Arc<Sealed> {
         &self.sealed
     }
 
-    /// Writes about `budget` bytes; returns whether it came to the end.
+    /// Processes about `budget` bytes and returns whether the end was reached.
     ///
     /// # Errors
     ///
-    /// What the disk refuses; then it can only be abandoned.
+    /// If the disk fails. The flush must then be abandoned.
     pub(crate) fn step(&mut self, budget: usize) -> Result<bool> {
         let mut cursor = self.sealed.memtable.cursor();
         match &self.reached {
@@ -103,11 +103,12 @@ impl Flush {
         Ok(true)
     }
 
-    /// Makes the files durable, and gives the edit that adds them; there are none if nothing was worth keeping.
+    /// Makes the output durable and returns the edit that adds it. There are no files if every cell
+    /// was dropped.
     ///
     /// # Errors
     ///
-    /// What the disk refuses; then it can only be abandoned.
+    /// If the disk fails. The flush must then be abandoned.
     pub(crate) fn finish(&mut self) -> Result<Edit> {
         let mut edit = Edit::default();
         edit.add(0, self.table.finish()?);
@@ -115,7 +116,7 @@ impl Flush {
         Ok(edit)
     }
 
-    /// Removes what was written.
+    /// Removes the output.
     pub(crate) fn abandon(self) {
         self.table.abandon();
         self.values.abandon();

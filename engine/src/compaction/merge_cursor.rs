@@ -1,12 +1,11 @@
-//! Many cursors as one: a k-way merge in the engine's order, both ways.
+//! A bidirectional k-way merge of cursors.
 //!
-//! A heap orders the children by the place of their cell. A step moves the child at the top and
-//! sifts it down, which ends at once while the same child keeps winning, as it does in long runs.
-//! When the direction turns, every other child is put on the other side of the current place first;
-//! that costs a seek per child, and turning is rare.
+//! A heap orders the children by their current cell. A step advances the top child and sifts it
+//! down, which is cheap while the same child stays on top. Changing direction costs one seek per
+//! child, but is rare.
 //!
-//! Two children never hold a cell at the same place: an index writes a key once, and a cell lives
-//! in one memtable or in one table. The merge does not look for such duplicates.
+//! Two children never have a cell at the same position, because an entry writes each key once and
+//! each cell is in one memtable or table. The merge does not handle duplicates.
 
 use std::cmp::Ordering;
 
@@ -14,10 +13,9 @@ use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, compare};
 use crate::{Direction, Index, Result, Value};
 
-/// The union of its children.
+/// A cursor over the union of its children.
 ///
-/// Invariant: `heap` holds the children that are on a cell, and its first one has the foremost cell
-/// in `direction`.
+/// Invariant: `heap` holds the valid children, and its top has the next cell in `direction`.
 pub(crate) struct MergeCursor<C> {
     children: Vec<C>,
     /// Positions in `children`, as a binary heap.
@@ -26,13 +24,13 @@ pub(crate) struct MergeCursor<C> {
 }
 
 impl<C: Cursor> MergeCursor<C> {
-    /// The union of `children`, off the end.
+    /// Creates an invalid cursor over `children`.
     pub(crate) fn new(children: Vec<C>) -> Self {
         let heap = Vec::with_capacity(children.len());
         Self { children, heap, direction: Direction::Forward }
     }
 
-    /// Puts every child somewhere and orders them anew.
+    /// Repositions every child and rebuilds the heap.
     fn place_all(
         &mut self,
         direction: Direction,
@@ -57,7 +55,8 @@ impl<C: Cursor> MergeCursor<C> {
         }
     }
 
-    /// Whether child `a` comes before child `b`, both being on a cell.
+    /// Returns whether the cell of child `a` comes before that of child `b` in the current
+    /// direction.
     fn comes_before(&self, a: usize, b: usize) -> bool {
         let place = |child: usize| {
             let cell = self.children[child].cell().expect("the heap holds children on a cell");
@@ -89,7 +88,7 @@ impl<C: Cursor> MergeCursor<C> {
         }
     }
 
-    /// Moves one cell on in `direction`, in which all children already go.
+    /// Moves one cell in the current direction.
     fn step(&mut self) -> Result<()> {
         let Some(&top) = self.heap.first() else { return Ok(()) };
         let child = &mut self.children[top];
@@ -110,7 +109,7 @@ impl<C: Cursor> MergeCursor<C> {
         Ok(())
     }
 
-    /// Turns around at the current cell: the other children go to the far side of it.
+    /// Changes direction at the current cell by moving the other children to its far side.
     fn turn(&mut self, direction: Direction) -> Result<()> {
         let Some(&top) = self.heap.first() else { return Ok(()) };
         let cell = self.children[top].cell().expect("the heap holds children on a cell");
@@ -168,7 +167,7 @@ impl<C: Cursor> Cursor for MergeCursor<C> {
     }
 
     fn value(&self) -> Value {
-        let top = *self.heap.first().expect("a cursor off the end has no value");
+        let top = *self.heap.first().expect("an invalid cursor has no value");
         self.children[top].value()
     }
 }
@@ -180,7 +179,7 @@ mod tests {
     use crate::{Batch, KeyspaceId};
 
     #[test]
-    fn a_merge_of_parts_walks_like_the_whole_and_turns_anywhere() {
+    fn merge_matches_a_single_cursor_in_both_directions() {
         let whole = Memtable::new();
         let parts = [Memtable::new(), Memtable::new(), Memtable::new()];
         let mut scratch = Scratch::default();
@@ -196,7 +195,8 @@ mod tests {
         let mut merged = MergeCursor::new(parts.iter().map(Memtable::cursor).collect());
         expected.first().unwrap();
         merged.first().unwrap();
-        // The walk is a fixed pattern with turns of every length, and back off the end and in again.
+        // A fixed pattern with turns after runs of every length, which also leaves and re-enters
+        // the range.
         for round in 0..200_usize {
             let steps = round % 17;
             for _ in 0..steps {

@@ -1,17 +1,17 @@
-//! Compaction: merging tables, so that lookups stay cheap and space is given back.
+//! Compaction: merging tables to keep lookups cheap and to reclaim space.
 //!
-//! A compaction reads its inputs in the engine's order, leaves out what nobody can see any more
-//! ([`merge`]), and writes the rest as tables of the next level. Its inputs stay in use until the
-//! outcome is installed by one edit of the manifest, so it may fail, or be abandoned by a crash, at
-//! any point. Which tables come next is decided by the [`picker`], in [`turns`] with value files; how writers are slowed down when
-//! work piles up, by [`pacing`].
+//! A compaction merges its inputs, drops the cells that no reader can see ([`output`]), and writes
+//! the rest to the next level. The inputs stay in use until one manifest edit installs the result,
+//! so a compaction may fail or crash at any point. The [`scheduler`] alternates between tables,
+//! chosen by the [`picker`], and value files. [`backpressure`] slows writers down when work piles
+//! up.
 //!
-//! A [rewrite](crate::compaction::rewrite) of value files is a compaction, too: it keeps what the tables point at.
+//! A [`rewrite`] of value files also runs as a compaction. It keeps the values that tables point
+//! to.
 //!
-//! It is run in slices: whoever has time to spare calls [`Compaction::step`]. One compaction runs at
-//! a time, beside flushes, which only add newer tables to level 0. So what is below and beside its
-//! inputs does not change while it runs, except for what flushes add; and they point at none of the
-//! values that are there.
+//! Compactions run in slices ([`Compaction::step`]), one compaction at a time. Only a [`flush`] can
+//! run concurrently. It adds a newer table to level 0 that points to no existing value file, so it
+//! does not affect a running compaction.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ use crate::manifest::version::Version;
 use crate::table::Table;
 use crate::types::cursor::Cursor;
 use crate::types::key::Cell;
-use crate::value::garbage::Meter;
+use crate::value::garbage::GarbageMeter;
 use crate::{Index, Result};
 
 pub(crate) mod backpressure;
@@ -36,27 +36,27 @@ pub(crate) mod picker;
 pub(crate) mod rewrite;
 pub(crate) mod scheduler;
 
-use output::{Below, Older, Place, Retention, Sink};
-use picker::{BELOW_TABLES_MAX, Inputs};
+use output::{Grandparents, OlderTables, OutputWriter, Retention, Storage};
+use picker::{Inputs, OVERLAP_TABLES_MAX};
 
-/// A compaction under way.
+/// A running compaction.
 pub(crate) struct Compaction {
-    /// What is merged.
+    /// The input tables and the output level.
     inputs: Inputs,
-    /// Size of what is merged, in bytes.
+    /// The total size of the inputs, in bytes.
     input_bytes: u64,
     cursor: MergeCursor<Box<dyn Cursor + Send>>,
-    /// Whether the cursor was placed.
+    /// Whether the cursor has been positioned.
     is_started: bool,
     keep: Keep,
-    sink: Sink,
+    sink: OutputWriter,
 }
 
-/// What a compaction keeps.
+/// The rule for which cells a compaction keeps.
 enum Keep {
-    /// Of tables: what somebody can see. What it drops is counted, if it points at a value.
-    Visible(Retention, Meter),
-    /// Of value files: what the tables of this version point at.
+    /// For tables: keep visible cells, and count dropped pointers as garbage.
+    Visible(Retention, GarbageMeter),
+    /// For value files: keep the values that the tables of this version point to.
     PointedAt(Arc<Version>),
 }
 
@@ -71,7 +71,7 @@ impl Keep {
                 Ok(keeps)
             }
             Keep::PointedAt(version) if canary::is_on(canary::REWRITE_DROPS_LIVE_VALUE) => {
-                // Tables that have just been flushed are forgotten.
+                // The injected bug ignores pointers in level 0.
                 let pointing = version.pointing_at(cell.key, cell.index)?;
                 let is_new = |table| version.levels[0].iter().any(|new| Arc::ptr_eq(new, table));
                 Ok(pointing.is_some_and(|table| !is_new(table)))
@@ -82,12 +82,12 @@ impl Keep {
 }
 
 impl Compaction {
-    /// Prepares to merge `inputs` of `version`. Readers are at `floor` or above, from now on.
+    /// Prepares to merge `inputs` of `version`. No current or future reader is below `floor`.
     pub(crate) fn new(
         version: &Arc<Version>,
         inputs: Inputs,
         floor: Index,
-        place: Place,
+        storage: Storage,
         table_size: u64,
     ) -> Compaction {
         let mut cursors: Vec<Box<dyn Cursor + Send>> = Vec::new();
@@ -100,34 +100,41 @@ impl Compaction {
             input_bytes += tables.iter().map(|table| table.meta().size).sum::<u64>();
             if position == 0 || position == VALUES {
                 for table in tables {
-                    cursors.push(Box::new(table.cursor_past_cache()));
+                    cursors.push(Box::new(table.uncached_cursor()));
                 }
             } else if !tables.is_empty() {
-                cursors.push(Box::new(LevelCursor::past_cache(Arc::new(tables))));
+                cursors.push(Box::new(LevelCursor::uncached(Arc::new(tables))));
             }
         }
         let visible = |older| {
             let retention = Retention::new(floor, Arc::clone(&version.keyspaces), older);
-            Keep::Visible(retention, Meter::new(version.values.clone()))
+            Keep::Visible(retention, GarbageMeter::new(version.values.clone()))
         };
         let (keep, sink) = match inputs.to {
-            VALUES => (Keep::PointedAt(Arc::clone(version)), Sink::of_values(place)),
-            // Tables of level 0 are told apart by their entries, so the outcome must be one table.
-            0 => (visible(Older::than_level_0(version, &inputs.tables)), Sink::of_one_table(place)),
+            VALUES => (Keep::PointedAt(Arc::clone(version)), OutputWriter::of_values(storage)),
+            // Level 0 is ordered by index range, so the output must be a single table.
+            0 => (
+                visible(OlderTables::than_level_0(version, &inputs.tables)),
+                OutputWriter::of_one_table(storage),
+            ),
             to => {
-                let below = Below::new(version, to, table_size.saturating_mul(BELOW_TABLES_MAX));
-                (visible(Older::below(version, to)), Sink::new(place, table_size, below))
+                let below =
+                    Grandparents::new(version, to, table_size.saturating_mul(OVERLAP_TABLES_MAX));
+                (
+                    visible(OlderTables::below(version, to)),
+                    OutputWriter::new(storage, table_size, below),
+                )
             }
         };
         let cursor = MergeCursor::new(cursors);
         Compaction { inputs, input_bytes, cursor, is_started: false, keep, sink }
     }
 
-    /// Merges about `budget` bytes; returns whether it came to the end.
+    /// Merges about `budget` bytes and returns whether the end was reached.
     ///
     /// # Errors
     ///
-    /// If an input is corrupt or the disk refuses; then it can only be abandoned.
+    /// If an input is corrupt or the disk fails. The compaction must then be abandoned.
     pub(crate) fn step(&mut self, budget: usize) -> Result<bool> {
         if !self.is_started {
             self.cursor.first()?;
@@ -145,11 +152,11 @@ impl Compaction {
         Ok(false)
     }
 
-    /// Makes the outcome durable, and gives the edit that puts it in the place of the inputs.
+    /// Makes the output durable and returns the edit that replaces the inputs with it.
     ///
     /// # Errors
     ///
-    /// What the disk refuses, or corruption; then it can only be abandoned.
+    /// If an input is corrupt or the disk fails. The compaction must then be abandoned.
     pub(crate) fn finish(&mut self) -> Result<Edit> {
         let written = self.sink.finish()?;
         let mut edit = Edit { removed: self.inputs.tables.clone(), ..Edit::default() };
@@ -162,21 +169,22 @@ impl Compaction {
         Ok(edit)
     }
 
-    /// Removes what was written.
+    /// Removes the output.
     pub(crate) fn abandon(self) {
         self.sink.abandon();
     }
 
-    /// Whether it is a rewrite of value files.
+    /// Returns whether this compaction rewrites value files.
     pub(crate) fn is_rewrite(&self) -> bool {
         self.inputs.to == VALUES
     }
 
-    /// Size of what is merged, in bytes.
+    /// Returns the total size of the inputs, in bytes.
     pub(crate) fn input_bytes(&self) -> u64 {
         self.input_bytes
     }
 }
 
-/// What a cell costs beside its bytes, as bytes: keeps slices short when cells are tiny.
+/// The bytes charged to a slice for each cell besides its key and value. This keeps slices short
+/// when cells are tiny.
 pub(crate) const CELL_COST: usize = 32;

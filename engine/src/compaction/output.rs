@@ -1,10 +1,10 @@
-//! What becomes of the cells of a flush or a compaction: which are kept, and which table they go to.
+//! The output side of flushes and compactions: which cells are kept, and which tables they go to.
 //!
-//! A version of a key is dropped if a newer one exists that every reader sees instead: one at or
-//! below the *floor*, the index of the oldest view (or of now, if no view is held). A tombstone that
-//! every reader sees is itself dropped if no table outside of this merge can hold something older of
-//! its key. Cells of keyspaces that were dropped at or before the flushed index go in any case: no
-//! replay begins before it.
+//! The *floor* is the index of the oldest open view, or the applied index if there is none. A
+//! version is dropped if a newer version of its key is at or below the floor, because no reader can
+//! see it. A tombstone at or below the floor is dropped too, unless a table outside the merge may
+//! hold an older version of its key. Cells of keyspaces dropped at or before the flushed index are
+//! always discarded, because replay never starts earlier.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,38 +15,41 @@ use strandline_wal::disk::Disk;
 
 use crate::manifest::LEVELS;
 use crate::manifest::version::{Level, Version, table_for};
-use crate::memtable::keyspace_of;
-use crate::table::{self, Table, TableId, TableMeta, TableOptions, TableWriter};
+use crate::table::pointer::weight;
+use crate::table::{self, Table, TableId, TableMeta, TableOptions, TableWriter, Written};
+use crate::types::key::keyspace_of;
 use crate::types::key::{Cell, CellKind, KEYSPACE_LEN};
 use crate::types::keyspace::Keyspaces;
-use crate::value::garbage::weight;
 use crate::{Error, Index, Result};
 
-/// Tables outside of a merge that may hold older versions of its keys.
-pub(crate) struct Older {
-    /// Tables in any order.
+/// The tables outside a merge that may hold older versions of its keys.
+pub(crate) struct OlderTables {
+    /// Level 0 tables, in any order.
     single: Vec<Arc<Table>>,
     /// Sorted levels.
     levels: Vec<Level>,
 }
 
-impl Older {
-    /// All tables of the version: they are older than any memtable.
-    pub(crate) fn than_memtables(version: &Version) -> Older {
-        Older { single: version.levels[0].to_vec(), levels: Self::levels_from(version, 1) }
+impl OlderTables {
+    /// Returns all tables of the version, which are older than any memtable.
+    pub(crate) fn than_memtables(version: &Version) -> OlderTables {
+        OlderTables { single: version.levels[0].to_vec(), levels: Self::levels_from(version, 1) }
     }
 
-    /// The levels below `level`.
-    pub(crate) fn below(version: &Version, level: u8) -> Older {
-        Older { single: Vec::new(), levels: Self::levels_from(version, usize::from(level) + 1) }
+    /// Returns the levels below `level`.
+    pub(crate) fn below(version: &Version, level: u8) -> OlderTables {
+        OlderTables {
+            single: Vec::new(),
+            levels: Self::levels_from(version, usize::from(level) + 1),
+        }
     }
 
-    /// What is older than these tables of level 0.
-    pub(crate) fn than_level_0(version: &Version, inputs: &[(u8, TableId)]) -> Older {
+    /// Returns the tables that may be older than these level 0 inputs.
+    pub(crate) fn than_level_0(version: &Version, inputs: &[(u8, TableId)]) -> OlderTables {
         let is_input = |table: &Arc<Table>| inputs.iter().any(|(_, id)| *id == table.meta().id);
-        // Newest first; whatever is not merged and is newer does no harm in the list.
+        // This may include newer tables, which at worst keeps a tombstone longer.
         let single = version.levels[0].iter().filter(|table| !is_input(table)).cloned().collect();
-        Older { single, levels: Self::levels_from(version, 1) }
+        OlderTables { single, levels: Self::levels_from(version, 1) }
     }
 
     fn levels_from(version: &Version, first: usize) -> Vec<Level> {
@@ -64,29 +67,29 @@ impl Older {
     }
 }
 
-/// Decides cell by cell, in the engine's order, what is kept.
+/// Decides which cells to keep. It must see the cells in sort order.
 pub(crate) struct Retention {
-    /// The newest index that every reader is at or above.
+    /// The lowest index that any reader uses.
     floor: Index,
     /// The catalogue as of the flushed index.
     keyspaces: Arc<Keyspaces>,
-    /// Whether any keyspace was dropped: if not, none is looked up.
+    /// Whether any keyspace was dropped. If not, the catalogue is never consulted.
     has_dropped: bool,
-    older: Older,
-    /// The key of the last cell.
+    older: OlderTables,
+    /// The key of the previous cell.
     key: Vec<u8>,
-    /// Whether a version of that key at or below the floor was met.
+    /// Whether a version of that key at or below the floor has been seen.
     is_settled: bool,
 }
 
 impl Retention {
-    /// Keeps what readers at or above `floor` need.
-    pub(crate) fn new(floor: Index, keyspaces: Arc<Keyspaces>, older: Older) -> Self {
+    /// Creates a filter that keeps what readers at or above `floor` can see.
+    pub(crate) fn new(floor: Index, keyspaces: Arc<Keyspaces>, older: OlderTables) -> Self {
         let has_dropped = keyspaces.has_dropped();
         Self { floor, keyspaces, has_dropped, older, key: Vec::new(), is_settled: false }
     }
 
-    /// Whether the next cell is kept.
+    /// Returns whether to keep the next cell.
     pub(crate) fn keeps(&mut self, cell: &Cell<'_>) -> bool {
         if self.key != cell.key {
             self.key.clear();
@@ -104,7 +107,7 @@ impl Retention {
         }
         self.is_settled = true;
         if canary::is_on(canary::COMPACTION_DROPS_NEEDED) {
-            // A needed tombstone is lost; so is now and then the newest version.
+            // The injected bug loses needed tombstones, and sometimes the newest version.
             let is_unlucky = cell.key[KEYSPACE_LEN..].last().is_some_and(|byte| byte % 16 == 0);
             self.is_settled = !is_unlucky;
             return !is_unlucky && cell.kind != CellKind::Delete;
@@ -113,30 +116,31 @@ impl Retention {
     }
 }
 
-/// Where tables are written.
+/// The directory of an engine, and what is needed to create tables in it.
 #[derive(Clone)]
-pub(crate) struct Place {
+pub(crate) struct Storage {
     /// The disk.
     pub disk: Arc<dyn Disk>,
     /// The engine's directory.
     pub dir: PathBuf,
-    /// How they are written.
+    /// The settings for new tables.
     pub options: TableOptions,
-    /// The next number of a table.
+    /// The number of the next table.
     pub next_table: Arc<AtomicU64>,
-    /// Whether the directory may be another engine's, which gives the same numbers.
+    /// Whether the engine is closed. Another engine may then own the directory and use the same
+    /// numbers.
     pub is_closed: Arc<RwLock<bool>>,
 }
 
-impl Place {
-    /// To be held by whoever makes or removes files, for as long as that takes. Not twice by one thread:
-    /// who closes waits in between.
+impl Storage {
+    /// Returns a guard that must be held while creating or removing files. A thread must not take
+    /// it twice, because a concurrent close would deadlock.
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`] if the directory may be another's.
-    pub(crate) fn changing(&self) -> Result<RwLockReadGuard<'_, bool>> {
-        // A flag is whole at every time.
+    /// [`Error::Closed`] if the engine is closed.
+    pub(crate) fn lock_for_changes(&self) -> Result<RwLockReadGuard<'_, bool>> {
+        // A panic cannot leave a flag half written.
         let is_closed = self.is_closed.read().unwrap_or_else(PoisonError::into_inner);
         if *is_closed { Err(Error::Closed) } else { Ok(is_closed) }
     }
@@ -147,21 +151,24 @@ impl Place {
     }
 }
 
-/// The level below the one that tables are written to. A table that overlaps much of it could only go down with all of that
-/// at once: it is ended earlier, as in LevelDB (`Compaction::ShouldStopBefore`).
+/// The level below the output level. An output table that overlaps too much of it would make its
+/// next compaction huge, so the table is ended early, as in LevelDB's
+/// `Compaction::ShouldStopBefore`.
 #[derive(Default)]
-pub(crate) struct Below {
-    /// The largest key of each table there, and its weight.
+pub(crate) struct Grandparents {
+    /// The largest key and the weight of each table in that level.
     tables: Vec<(Vec<u8>, u64)>,
-    /// How many of them lie before the last cell, and how many bytes of these since the table was begun.
+    /// The number of those tables that end before the current key, and the bytes passed since the
+    /// current output table began.
     at: usize,
     passed: u64,
-    /// How many bytes may.
+    /// The limit on `passed`.
     passed_max: u64,
 }
 
-impl Below {
-    /// Below tables of `level`; a table may overlap `passed_max` bytes and one table more.
+impl Grandparents {
+    /// Tracks the level below `level`. An output table may overlap `passed_max` bytes plus one
+    /// table.
     pub(crate) fn new(version: &Version, level: u8, passed_max: u64) -> Self {
         let tables =
             version.levels.get(usize::from(level) + 1).into_iter().flat_map(|it| it.iter());
@@ -169,7 +176,7 @@ impl Below {
         Self { tables: tables.collect(), at: 0, passed: 0, passed_max }
     }
 
-    /// The next key is this one; whether too much lies before it.
+    /// Advances to `key` and returns whether the output table overlaps too much.
     fn pass(&mut self, key: &[u8]) -> bool {
         while let Some((_, size)) = self.tables.get(self.at).filter(|(last, _)| &last[..] < key) {
             self.passed = self.passed.saturating_add(*size);
@@ -179,37 +186,28 @@ impl Below {
     }
 }
 
-/// Tables being written, one after the other, from cells in the engine's order.
+/// Writes sorted cells to a sequence of tables.
 ///
-/// All versions of a key go to the same table, so that the tables of a level never share a key.
-pub(crate) struct Sink {
-    place: Place,
-    /// A new table is begun at this [weight](TableMeta::weight).
+/// All versions of a key go to the same table, so the tables of a level never share a key.
+pub(crate) struct OutputWriter {
+    storage: Storage,
+    /// A new table is started at this [weight](TableMeta::weight).
     table_size: u64,
-    /// What the tables will lie on.
-    below: Below,
+    /// The level below the output.
+    below: Grandparents,
     writer: Option<TableWriter>,
-    /// The key of the last cell.
+    /// The key of the previous cell.
     key: Vec<u8>,
     finished: Vec<TableMeta>,
-    /// Of the keys and values of all cells.
+    /// The total length of all keys and values written.
     bytes: u64,
 }
 
-/// What a [`Sink`] has made durable.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Written<'a> {
-    /// The tables; none if there was no cell.
-    pub tables: &'a [TableMeta],
-    /// Of the keys and values in them, before compression.
-    pub bytes: u64,
-}
-
-impl Sink {
-    /// Nothing written yet.
-    pub(crate) fn new(place: Place, table_size: u64, below: Below) -> Self {
+impl OutputWriter {
+    /// Creates a writer that splits its output at `table_size`.
+    pub(crate) fn new(storage: Storage, table_size: u64, below: Grandparents) -> Self {
         Self {
-            place,
+            storage,
             table_size,
             below,
             writer: None,
@@ -219,22 +217,22 @@ impl Sink {
         }
     }
 
-    /// Writes one table, however large.
-    pub(crate) fn of_one_table(place: Place) -> Self {
-        Self::new(place, u64::MAX, Below::default())
+    /// Creates a writer that produces a single table of any size.
+    pub(crate) fn of_one_table(storage: Storage) -> Self {
+        Self::new(storage, u64::MAX, Grandparents::default())
     }
 
-    /// Writes one [value file](crate::value::file).
-    pub(crate) fn of_values(mut place: Place) -> Self {
-        place.options.filters = false;
-        Self::of_one_table(place)
+    /// Creates a writer that produces one [value file](crate::value::file).
+    pub(crate) fn of_values(mut storage: Storage) -> Self {
+        storage.options.filters = false;
+        Self::of_one_table(storage)
     }
 
     /// Writes a cell.
     ///
     /// # Errors
     ///
-    /// What the disk refuses; then the sink can only be abandoned.
+    /// If the disk fails. The output must then be abandoned.
     pub(crate) fn add(&mut self, cell: Cell<'_>) -> Result<()> {
         if self.key != cell.key {
             let is_wide = self.below.pass(cell.key);
@@ -244,13 +242,13 @@ impl Sink {
                 self.finish_table()?;
             }
             if self.writer.is_none() {
-                // What lies before its first key the next table does not lie on.
+                // The new table does not overlap anything before its first key.
                 self.below.passed = 0;
             }
         }
         let writer = match &mut self.writer {
             Some(writer) => writer,
-            None => self.writer.insert(self.place.create()?),
+            None => self.writer.insert(self.storage.create()?),
         };
         self.key.clear();
         self.key.extend_from_slice(cell.key);
@@ -265,28 +263,27 @@ impl Sink {
         Ok(())
     }
 
-    /// Finishes the last table and makes all of them durable, with their names.
+    /// Finishes the last table and syncs the directory.
     ///
     /// # Errors
     ///
-    /// What the disk refuses; then the sink can only be abandoned.
+    /// If the disk fails. The output must then be abandoned.
     pub(crate) fn finish(&mut self) -> Result<Written<'_>> {
         self.finish_table()?;
         if !self.finished.is_empty() && !canary::is_on(canary::NO_DIRECTORY_SYNC_AFTER_CREATE) {
-            self.place.disk.sync_dir(&self.place.dir)?;
+            self.storage.disk.sync_dir(&self.storage.dir)?;
         }
         Ok(Written { tables: &self.finished, bytes: self.bytes })
     }
 
-    /// Removes everything that was written. What cannot be removed now is removed as an orphan when
-    /// the engine is opened the next time.
+    /// Removes the output. Files that cannot be removed now are removed at the next opening.
     pub(crate) fn abandon(self) {
         if let Some(writer) = self.writer {
             writer.abandon();
         }
         for table in self.finished {
-            let path = self.place.dir.join(crate::table::file_name(table.id));
-            let _ = self.place.disk.remove(&path);
+            let path = self.storage.dir.join(crate::table::file_name(table.id));
+            let _ = self.storage.disk.remove(&path);
         }
     }
 }
@@ -297,7 +294,7 @@ mod tests {
     use crate::KeyspaceId;
     use crate::types::key::full_key;
 
-    fn kept(floor: u64, older: Older, cells: &[(u32, u64, CellKind)]) -> Vec<(u32, u64)> {
+    fn kept(floor: u64, older: OlderTables, cells: &[(u32, u64, CellKind)]) -> Vec<(u32, u64)> {
         let mut keyspaces = Keyspaces::new();
         let id = keyspaces.create(Index(1), "dropped").unwrap();
         keyspaces.drop(Index(2), id).unwrap();
@@ -313,25 +310,26 @@ mod tests {
         kept
     }
 
-    fn nothing_older() -> Older {
-        Older { single: Vec::new(), levels: Vec::new() }
+    fn nothing_older() -> OlderTables {
+        OlderTables { single: Vec::new(), levels: Vec::new() }
     }
 
-    /// What lay before the first key of a compaction ended its first table after one key.
+    /// Regression: tables before the compaction's first key counted as overlap, so the first output
+    /// table ended after one key.
     #[test]
-    fn only_what_a_table_lies_on_ends_it() {
+    fn only_overlapped_grandparents_end_a_table() {
         let key = |number: u8| full_key(KeyspaceId(1), &[number]);
         let tables = (0..100).map(|number| (key(number), 10)).collect();
-        let below = Below { tables, passed_max: 200, ..Below::default() };
+        let below = Grandparents { tables, passed_max: 200, ..Grandparents::default() };
         let disk: Arc<dyn Disk> = strandline_wal::disk::SimulatedDisk::new(1);
-        let place = Place {
+        let storage = Storage {
             disk,
             dir: PathBuf::new(),
             options: TableOptions::default(),
             next_table: Arc::default(),
             is_closed: Arc::default(),
         };
-        let mut sink = Sink::new(place, u64::MAX, below);
+        let mut sink = OutputWriter::new(storage, u64::MAX, below);
         for number in 50..100 {
             let cell = Cell { key: &key(number), index: Index(9), kind: CellKind::Put, value: b"" };
             sink.add(cell).unwrap();
@@ -351,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn cells_of_a_dropped_keyspace_go() {
+    fn cells_of_a_dropped_keyspace_are_discarded() {
         let cells = [(0, 9, CellKind::Put), (1, 8, CellKind::Put)];
         assert_eq!(kept(2, nothing_older(), &cells), [(0, 9)]);
     }

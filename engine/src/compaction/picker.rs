@@ -1,72 +1,72 @@
-//! Which tables to compact next: a pure function of the shape of a version.
+//! Chooses the next tables to compact, as a pure function of the shape of a version.
 //!
-//! The level that is furthest over its target goes first. Level 0 counts its tables, because each of
-//! them costs every lookup; the others count bytes, with those that their pointers stand for
-//! ([`TableMeta::weight`]). What level 0 holds goes down all at once, since
-//! the cost is that of level 1 anyway; from the others goes the one table that has the least below
-//! it, which is what keeps the bytes written per byte stored low.
+//! The level that is furthest over its target goes first. Level 0 is measured in tables, because
+//! each one slows every lookup. The other levels are measured in bytes, including the values that
+//! they point to ([`TableMeta::weight`]). Level 0 is compacted all at once, since level 1 has to be
+//! rewritten anyway. From other levels, the table with the least overlap below it is chosen, which
+//! minimizes write amplification.
 //!
-//! Two cheap ways go before that: tables of dropped keyspaces are removed without being read, unless
-//! their pointers have to be counted as garbage, and a table with nothing below it moves down by an edit alone. Keys that arrive in order are never
-//! rewritten.
+//! Two shortcuts avoid merging. Tables of dropped keyspaces are removed without being read, unless
+//! their pointers must be counted as garbage. A table with no overlap below it moves down by a
+//! manifest edit, so keys written in order are never rewritten.
 //!
-//! Where nothing is due, tables that delete at least half of what lies below them go down: it keeps its space until they have
-//! met it. They are small themselves, so nothing else would ask for them.
+//! When no level is over its target, tables that delete much of the data below them are compacted.
+//! Tombstones are small, so size alone would never trigger that.
 //!
-//! When flushes outrun compaction and level 1 has grown large, the tables of level 0 are first
-//! merged among themselves, as a universal compaction does: lookups get cheaper at once, and level 1
-//! is then rewritten once for all of them.
+//! When flushes outrun compaction and level 1 is large, level 0 tables are first merged with each
+//! other, as in universal compaction. Lookups get cheaper at once, and level 1 is rewritten only
+//! once for all of them.
 
 use crate::manifest::LEVELS;
 use crate::manifest::version::Shape;
-use crate::memtable::keyspace_of;
 use crate::table::{TableId, TableMeta};
+use crate::types::key::keyspace_of;
 use crate::types::keyspace::Keyspaces;
 use crate::{KeyspaceId, Options};
 
-/// Each level is this many times as large as the one above it.
+/// The size ratio between consecutive levels.
 const FAN_OUT: u64 = 10;
-/// Tables of level 0 that one compaction takes at most. Bounds the space that it needs meanwhile.
+/// The maximum number of level 0 tables in one compaction, which bounds its temporary space.
 const LEVEL_0_INPUTS_MAX: usize = 16;
-/// Tables of dropped keyspaces that one compaction reads at most.
+/// The maximum number of tables of dropped keyspaces that one compaction reads.
 const DROPPED_INPUTS_MAX: usize = 256;
-/// From this many times the trigger on, level 0 may be merged within itself.
+/// Level 0 may be merged within itself from this multiple of the trigger.
 const ESCAPE_TRIGGERS: usize = 3;
-/// Level 0 is merged within itself if level 1 is more than this many times as large as what would
-/// go down to it.
+/// Level 0 is merged within itself if its overlap in level 1 is more than this many times its size.
 const ESCAPE_RATIO: u64 = 4;
-/// Fewer tables are not worth being merged within level 0.
+/// The minimum number of tables for a merge within level 0.
 const ESCAPE_TABLES_MIN: usize = 4;
 
-/// A table overlaps no more than so many whole ones of the level below the next: so many bytes one compaction takes.
-pub(crate) const BELOW_TABLES_MAX: u64 = 25;
+/// A table may overlap at most this many full tables in the level below it, which bounds the size
+/// of one compaction.
+pub(crate) const OVERLAP_TABLES_MAX: u64 = 25;
 
-/// What to do next.
+/// A unit of compaction work.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Task {
-    /// Remove these tables; nothing in them can be read any more.
+    /// Remove these tables, which hold no visible data.
     Remove(Vec<(u8, TableId)>),
     /// Move this table one level down.
     Move {
-        /// The level it is at.
+        /// The table's current level.
         from: u8,
-        /// Which.
+        /// The table to move.
         table: TableId,
     },
     /// Merge these tables.
     Merge(Inputs),
 }
 
-/// What to merge, and where to.
+/// The inputs and the output level of a merge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Inputs {
-    /// The tables, with their level.
+    /// The input tables, each with its level.
     pub tables: Vec<(u8, TableId)>,
-    /// The level that the outcome goes to.
+    /// The output level.
     pub to: u8,
 }
 
-/// The most urgent task, if there is any.
+/// Returns the most urgent task, if there is one.
 pub(crate) fn pick(shape: &Shape<'_>, keyspaces: &Keyspaces, options: &Options) -> Option<Task> {
     if keyspaces.has_dropped() {
         let dropped = dropped_tables(shape, keyspaces);
@@ -75,7 +75,7 @@ pub(crate) fn pick(shape: &Shape<'_>, keyspaces: &Keyspaces, options: &Options) 
         if !unread.is_empty() {
             return Some(Task::Remove(unread));
         }
-        // There may be thousands, and writers wait for level 0.
+        // There may be thousands of these, so level 0, which can stall writers, goes first.
         if !dropped.is_empty() && shape[0].len() < options.level_0_trigger {
             return Some(count_dropped(&dropped, options));
         }
@@ -88,12 +88,13 @@ pub(crate) fn pick(shape: &Shape<'_>, keyspaces: &Keyspaces, options: &Options) 
         return Some(pick_level_0(shape, options));
     }
     let table = least_below(&shape[level], &shape[level + 1])?;
-    Some(goes_down(shape, level, table, options))
+    Some(push_down(shape, level, table, options))
 }
 
-/// The first of these tables of dropped keyspaces are merged into nothing, which counts their pointers.
+/// Merges a batch of tables of dropped keyspaces. This writes nothing but counts their pointers as
+/// garbage.
 fn count_dropped(dropped: &[(u8, &TableMeta)], options: &Options) -> Task {
-    let mut left = options.table_size.saturating_mul(BELOW_TABLES_MAX);
+    let mut left = options.table_size.saturating_mul(OVERLAP_TABLES_MAX);
     let fits = |(_, table): &&(u8, &TableMeta)| {
         let has_room = left > 0;
         left = left.saturating_sub(table.size);
@@ -104,8 +105,8 @@ fn count_dropped(dropped: &[(u8, &TableMeta)], options: &Options) -> Task {
     Task::Merge(Inputs { tables, to: dropped[0].0 })
 }
 
-/// A table of a sorted level goes one down, together with what it overlaps there.
-fn goes_down(shape: &Shape<'_>, level: usize, table: &TableMeta, options: &Options) -> Task {
+/// Returns the task that moves or merges a table of a sorted level into the next level.
+fn push_down(shape: &Shape<'_>, level: usize, table: &TableMeta, options: &Options) -> Task {
     let below = overlapping(&shape[level + 1], &table.smallest, &table.largest);
     let from = level_number(level);
     if below.is_empty() && !is_wide(shape, level, table, options) {
@@ -116,15 +117,15 @@ fn goes_down(shape: &Shape<'_>, level: usize, table: &TableMeta, options: &Optio
     Task::Merge(Inputs { tables, to: from + 1 })
 }
 
-/// Whether a table would overlap more than one compaction is to take, if it went down as it is: then it is written anew, in
-/// pieces.
+/// Returns whether the table, moved down unchanged, would overlap too much of the level after that.
+/// It is then rewritten in smaller pieces.
 fn is_wide(shape: &Shape<'_>, level: usize, table: &TableMeta, options: &Options) -> bool {
     let after_next = shape.get(level + 2).map_or(&[][..], Vec::as_slice);
     let below = weight(overlapping(after_next, &table.smallest, &table.largest));
-    below > options.table_size.saturating_mul(BELOW_TABLES_MAX)
+    below > options.table_size.saturating_mul(OVERLAP_TABLES_MAX)
 }
 
-/// What deletes at least half of what lies below it goes down, the uppermost first.
+/// Picks the uppermost table that deletes at least half of the data below it.
 fn pick_deletions(shape: &Shape<'_>, options: &Options) -> Option<Task> {
     let live = |table: &&TableMeta| table.cells.saturating_sub(table.tombstones);
     let below = |level: usize, smallest: &[u8], largest: &[u8]| -> u64 {
@@ -146,17 +147,18 @@ fn pick_deletions(shape: &Shape<'_>, options: &Options) -> Option<Task> {
             is_worth(table.tombstones, below(level, &table.smallest, &table.largest))
         };
         let table = shape[level].iter().find(deletes)?;
-        Some(goes_down(shape, level, table, options))
+        Some(push_down(shape, level, table, options))
     })
 }
 
-/// Bytes by which the levels are over their targets. By size, not by weight: it stands for work, and pointers are little.
+/// Returns the bytes by which the levels exceed their targets. It estimates work, so it uses file
+/// sizes and ignores the values behind pointers.
 pub(crate) fn debt(bytes: &[u64; LEVELS], options: &Options) -> u64 {
     let over = |level: usize| bytes[level].saturating_sub(target(level, options));
     (1..LEVELS - 1).map(over).sum()
 }
 
-/// A level is due from this score on, in thousandths of its target.
+/// A level needs compaction from this score, in thousandths of its target.
 const SCORE_DUE: u64 = 1000;
 
 fn most_urgent(shape: &Shape<'_>, options: &Options) -> (usize, u64) {
@@ -186,7 +188,7 @@ fn level_number(level: usize) -> u8 {
     u8::try_from(level).expect("levels are few")
 }
 
-/// Tables that hold dropped keyspaces and nothing else.
+/// Returns the tables that hold only dropped keyspaces.
 fn dropped_tables<'a>(shape: &Shape<'a>, keyspaces: &Keyspaces) -> Vec<(u8, &'a TableMeta)> {
     let is_dropped = |table: &TableMeta| {
         let (first, last) = (keyspace_of(&table.smallest), keyspace_of(&table.largest));
@@ -200,7 +202,7 @@ fn dropped_tables<'a>(shape: &Shape<'a>, keyspaces: &Keyspaces) -> Vec<(u8, &'a 
     dropped
 }
 
-/// The tables of a sorted level that overlap the keys from `smallest` to `largest`, both included.
+/// Returns the tables of a sorted level that overlap `smallest..=largest`.
 fn overlapping<'s, 'a>(
     level: &'s [&'a TableMeta],
     smallest: &[u8],
@@ -212,7 +214,7 @@ fn overlapping<'s, 'a>(
 }
 
 fn pick_level_0(shape: &Shape<'_>, options: &Options) -> Task {
-    // Newest first, so the oldest ones are at the end.
+    // Level 0 is ordered newest first.
     let level_0 = &shape[0];
     let oldest = level_0.last().expect("an empty level is not due");
     if overlapping(&shape[1], &oldest.smallest, &oldest.largest).is_empty()
@@ -237,8 +239,8 @@ fn pick_level_0(shape: &Shape<'_>, options: &Options) -> Task {
     Task::Merge(Inputs { tables, to: 1 })
 }
 
-/// The newest tables, as long as each next older one is not larger than those before it together:
-/// so that what was merged once is not merged again for a little more.
+/// Returns the newest tables, up to the first one that is larger than all newer ones together. This
+/// avoids merging a large table again for little gain.
 fn newest_run<'s, 'a>(level_0: &'s [&'a TableMeta]) -> &'s [&'a TableMeta] {
     let mut total = 0_u64;
     let mut len = 0;
@@ -252,7 +254,8 @@ fn newest_run<'s, 'a>(level_0: &'s [&'a TableMeta]) -> &'s [&'a TableMeta] {
     &level_0[..len]
 }
 
-/// The table of `level` with the fewest bytes below it per byte of its own; of equals the first.
+/// Returns the first table of `level` with the smallest ratio of overlap in `next` to its own
+/// weight.
 fn least_below<'a>(level: &[&'a TableMeta], next: &[&'a TableMeta]) -> Option<&'a TableMeta> {
     let cost = |table: &TableMeta| {
         let below = weight(overlapping(next, &table.smallest, &table.largest));
@@ -306,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn level_0_goes_down_with_what_it_overlaps() {
+    fn level_0_is_merged_with_its_overlap() {
         let tables = [table(4, ("a", "c"), 10), table(3, ("b", "d"), 10), table(1, ("d", "f"), 50)];
         let other = table(2, ("x", "z"), 50);
         let levels = [(0, &tables[0]), (0, &tables[1]), (1, &tables[2]), (1, &other)];
@@ -323,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_with_the_least_below_it_goes_first() {
+    fn table_with_the_least_overlap_is_picked() {
         let tables = [table(1, ("a", "c"), 100), table(2, ("d", "f"), 100)];
         let below = [table(3, ("a", "c"), 90), table(4, ("e", "e"), 10)];
         let levels = [(1, &tables[0]), (1, &tables[1]), (2, &below[0]), (2, &below[1])];
@@ -331,9 +334,10 @@ mod tests {
         assert_eq!(picked(&levels), Some(Task::Merge(expected)));
     }
 
-    /// Deleted data kept its space for good: what deletes it is small, and was never due. Found by reading.
+    /// Regression: deleted data was never reclaimed, because the tombstones were too small to
+    /// trigger a compaction.
     #[test]
-    fn what_deletes_half_of_what_is_below_goes_down() {
+    fn table_that_deletes_half_of_the_data_below_is_compacted() {
         let data = TableMeta { cells: 10, ..table(1, ("a", "z"), 50) };
         let deleting =
             |id, tombstones| TableMeta { cells: 8, tombstones, ..table(id, ("b", "c"), 1) };
@@ -344,13 +348,13 @@ mod tests {
         let moved = |from| Some(Task::Move { from, table: TableId(3) });
         assert_eq!(picked(&[(0, &many), (3, &data)]), moved(0));
         assert_eq!(picked(&[(1, &many), (3, &data)]), moved(1));
-        assert_eq!(picked(&[(3, &many), (2, &data)]), None, "nothing lies below");
+        assert_eq!(picked(&[(3, &many), (2, &data)]), None, "nothing is below it");
     }
 
     #[test]
-    fn a_table_over_very_much_is_cut_when_it_goes_down() {
+    fn table_with_a_large_grandparent_overlap_is_split() {
         let wide = TableMeta { cells: 8, tombstones: 8, ..table(2, ("a", "z"), 1) };
-        let data = table(1, ("b", "c"), BELOW_TABLES_MAX * TABLE_SIZE + 1);
+        let data = table(1, ("b", "c"), OVERLAP_TABLES_MAX * TABLE_SIZE + 1);
         for from in [0, 1] {
             let alone = Inputs { tables: vec![(from, TableId(2))], to: from + 1 };
             let levels = [(usize::from(from), &wide), (usize::from(from) + 2, &data)];
@@ -374,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn pointers_of_a_dropped_keyspace_are_read_many_tables_at_a_time_and_not_before_level_0() {
+    fn dropped_tables_with_pointers_are_batched_and_yield_to_level_0() {
         let mut keyspaces = Keyspaces::new();
         let id = keyspaces.create(Index(1), "one").unwrap();
         keyspaces.drop(Index(2), id).unwrap();
@@ -391,7 +395,7 @@ mod tests {
         assert_eq!(pick(&shape, &keyspaces, &options), Some(down));
     }
 
-    /// Also one that several of them share: it stayed for ever. Found by reading.
+    /// Regression: a table shared by several dropped keyspaces was never removed.
     #[test]
     fn a_table_of_dropped_keyspaces_is_removed_unread() {
         let mut only = table(1, ("a", "c"), 10);

@@ -1,24 +1,27 @@
-//! Which value files to rewrite next: a pure function of their usage.
+//! Chooses the next value files to rewrite, as a pure function of their usage.
 //!
-//! A rewrite is a [compaction](crate::compaction) of neighbouring value files into one, which keeps what a table points
-//! at. Neighbours, so that the outcome has a range of indexes to itself. In this order:
+//! A rewrite is a [compaction](crate::compaction) that merges adjacent value files into one and
+//! keeps the values that tables point to. The files must be adjacent so that the output has its own
+//! index range. There are two rules, in this order:
 //!
-//! 1. While there is more garbage than allowed, the file with the largest share of it is rewritten: that frees the most
-//!    for each byte written (the greedy policy of Rosenblum and Ousterhout, *The Design and Implementation of a
-//!    Log-Structured File System*, 1992, section 3.5). Neighbours that are over the allowance, too, go with it.
-//! 2. Small files are joined, so that their number stays in proportion to their bytes.
+//! 1. While there is too much garbage, the file with the largest share of it is rewritten, together
+//!    with neighbours that are also over the limit. This frees the most space per byte written (the
+//!    greedy policy in Rosenblum and Ousterhout, *The Design and Implementation of a Log-Structured
+//!    File System*, 1992, section 3.5).
+//! 2. Small files are merged, so that the number of files stays proportional to their size.
 
 use std::ops::Range;
 
 use crate::value::garbage::Usage;
 
-/// Files that one rewrite takes at the most.
+/// The maximum number of files in one rewrite.
 const INPUTS_MAX: usize = 16;
-/// Fewer small files are not worth being joined.
+/// The minimum number of small files that is worth merging.
 const SMALL_FILES_MIN: usize = 4;
 
-/// Which of `files`, which ascend by index, are rewritten next, if any are: while no more than `garbage_percent_max` of
-/// all may be garbage, and several files together may keep `live_max` bytes.
+/// Returns the range of `files`, which ascend by index, to rewrite next. Garbage may be at most
+/// `garbage_percent_max` percent of the total, and a rewrite of several files may keep at most
+/// `live_max` bytes.
 pub(crate) fn pick(
     files: &[Usage],
     garbage_percent_max: u32,
@@ -49,14 +52,14 @@ pub(crate) fn pick(
     })
 }
 
-/// The share of garbage.
+/// Returns the share of garbage, in millionths.
 fn per_million(usage: &Usage) -> u32 {
     let share = u128::from(usage.garbage) * 1_000_000 / u128::from(usage.bytes.max(1));
     u32::try_from(share).unwrap_or(u32::MAX)
 }
 
-/// Whether no file has more than half of all: then a value that is written again comes to lie in a file of twice the size
-/// or more, which cannot happen often.
+/// Returns whether no file holds more than half of the run. Each rewrite then at least doubles the
+/// size of the file that a value is in, which bounds write amplification.
 fn is_even(run: &[Usage]) -> bool {
     let live = Usage::sum(run.iter().copied()).live();
     run.iter().all(|file| file.live() <= live / 2)
@@ -66,7 +69,7 @@ fn is_even(run: &[Usage]) -> bool {
 mod tests {
     use super::*;
 
-    /// Of files with so many bytes and so much garbage, where 100 bytes may be kept.
+    /// Picks among files given as (bytes, garbage), keeping at most 100 bytes.
     fn picked(files: &[(u64, u64)]) -> Option<Range<usize>> {
         let files: Vec<_> =
             files.iter().map(|&(bytes, garbage)| Usage { bytes, garbage }).collect();
@@ -80,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_file_goes_first_with_the_neighbours_that_are_worth_it_and_fit() {
+    fn worst_file_is_picked_with_qualifying_neighbours() {
         assert_eq!(picked(&[(100, 60), (100, 40), (100, 90), (100, 40)]), Some(2..3));
         assert_eq!(picked(&[(100, 55), (100, 55), (100, 90), (100, 70)]), Some(0..3));
         assert_eq!(picked(&[(100, 0), (100, 80), (100, 90), (100, 70)]), Some(1..4));
@@ -88,12 +91,12 @@ mod tests {
     }
 
     #[test]
-    fn small_files_are_joined_and_a_large_one_not_for_a_little_more() {
+    fn small_files_are_merged_without_their_large_neighbours() {
         assert_eq!(picked(&[(100, 0), (5, 0), (5, 0), (5, 0), (100, 0)]), None);
         assert_eq!(picked(&[(50, 0), (5, 0), (5, 0), (5, 0), (5, 0), (100, 0)]), Some(1..5));
     }
 
-    /// Whatever the size of each flush, files stay few and no byte is written often.
+    /// For any flush size, the number of files and the write amplification stay bounded.
     #[test]
     fn many_flushes_leave_few_files() {
         for len in [1, 7, 60, 240, 260] {

@@ -1,7 +1,8 @@
-//! What is compacted next: tables and value files take turns.
+//! Alternates between compacting tables and rewriting value files.
 //!
-//! Neither may wait for the other to have nothing to do: under load there is always a table to merge, and the garbage
-//! would fill the disk; on a full disk a merge fails again and again, and a rewrite makes the room for it.
+//! Neither kind of work may wait until the other is idle. Under load there is always a table to
+//! merge, so garbage would fill the disk. On a full disk a merge keeps failing, and only a rewrite
+//! frees space.
 
 use std::sync::Arc;
 
@@ -9,23 +10,23 @@ use super::picker::{self, Inputs, Task};
 use crate::compaction::rewrite;
 use crate::manifest::VALUES;
 use crate::manifest::version::Version;
-use crate::memtable::keyspace_of;
 use crate::table::Table;
 use crate::types::cursor::Cursor;
 use crate::types::key::full_key;
+use crate::types::key::keyspace_of;
 use crate::{Index, Options};
 
-/// Whose turn it is.
+/// Decides which kind of compaction runs next.
 #[derive(Default)]
-pub(crate) struct Turns {
-    /// Whether the last merge was one of tables.
-    is_of_values: bool,
-    /// Whether a compaction has failed for want of room: value files take as little as they can in their next turn.
-    pub is_cramped: bool,
+pub(crate) struct Scheduler {
+    /// Whether value files go first, because the last merge was one of tables.
+    is_values_turn: bool,
+    /// Whether a compaction failed on a full disk. The next rewrite then takes a single file.
+    pub is_disk_full: bool,
 }
 
-impl Turns {
-    /// The next task in `version`, if there is any.
+impl Scheduler {
+    /// Returns the next task for `version`, if there is one.
     pub(crate) fn pick(&mut self, version: &Version, options: &Options) -> Option<Task> {
         if let Some(dead) = dead_values(version) {
             return Some(dead);
@@ -34,21 +35,22 @@ impl Turns {
             let task = picker::pick(&version.shape(), &version.keyspaces, options);
             task.or_else(|| shared_with_dropped(version))
         };
-        let mut values = || rewrite_values(version, options, std::mem::take(&mut self.is_cramped));
-        let task = match self.is_of_values {
+        let mut values =
+            || rewrite_values(version, options, std::mem::take(&mut self.is_disk_full));
+        let task = match self.is_values_turn {
             true => values().or_else(tables),
             false => tables().or_else(values),
         };
-        // What only edits the manifest uses no turn up.
+        // A task that only edits the manifest does not use up a turn.
         if let Some(Task::Merge(inputs)) = &task {
-            self.is_of_values = inputs.to != VALUES;
+            self.is_values_turn = inputs.to != VALUES;
         }
         task
     }
 }
 
-/// Value files that are all garbage go unread, which also makes room on a full disk. Only if the tables, which have counted
-/// for themselves, point at as much as the other files are said to hold.
+/// Removes value files that hold only garbage without reading them, which works on a full disk. As
+/// a safeguard, the tables' own pointer totals must match the live bytes of the remaining files.
 fn dead_values(version: &Version) -> Option<Task> {
     let dead = version.values.all().iter().filter(|file| file.usage.live() == 0);
     let dead: Vec<_> = dead.map(|file| (VALUES, file.table.meta().id)).collect();
@@ -57,18 +59,18 @@ fn dead_values(version: &Version) -> Option<Task> {
     (!dead.is_empty() && pointed() == version.values.usage().live()).then_some(Task::Remove(dead))
 }
 
-fn rewrite_values(version: &Version, options: &Options, is_cramped: bool) -> Option<Task> {
+fn rewrite_values(version: &Version, options: &Options, is_disk_full: bool) -> Option<Task> {
     let files = version.values.all();
     let usage: Vec<_> = files.iter().map(|file| file.usage).collect();
-    // No larger than what a flush makes.
-    let live_max = if is_cramped { 0 } else { u64::try_from(options.memtable_size).ok()? };
+    // Keep the output no larger than that of a flush.
+    let live_max = if is_disk_full { 0 } else { u64::try_from(options.memtable_size).ok()? };
     let run = &files[rewrite::pick(&usage, options.garbage_percent_max, live_max)?];
     let tables = run.iter().map(|file| (VALUES, file.table.meta().id)).collect();
     Some(Task::Merge(Inputs { tables, to: VALUES }))
 }
 
-/// A table with pointers that a dropped keyspace shares with others is merged with itself. The picker cannot know of it
-/// without reading.
+/// Rewrites a table with pointers that is shared between a dropped keyspace and live ones. The
+/// picker cannot detect this case, because it does not read tables.
 fn shared_with_dropped(version: &Version) -> Option<Task> {
     let dropped: Vec<_> = version.keyspaces.dropped().collect();
     let holds_dropped = |table: &&Arc<Table>| {
@@ -78,7 +80,7 @@ fn shared_with_dropped(version: &Version) -> Option<Task> {
             dropped[first..].iter().take_while(|id| **id <= keyspace_of(&meta.largest));
         within.any(|id| {
             let mut cursor = table.cursor();
-            // If the search fails, the merge meets the reason and tells of it.
+            // If the seek fails, the merge will hit the same error and report it.
             cursor.seek(&full_key(*id, b""), Index(u64::MAX)).is_err()
                 || cursor.cell().is_some_and(|cell| keyspace_of(cell.key) == *id)
         })

@@ -1,7 +1,8 @@
-//! The store's own threads: they flush memtables and compact tables, slice by slice.
+//! The background threads that flush memtables and compact tables.
 //!
-//! They sleep until a memtable is sealed. A writer that finds the backlog high does a slice itself,
-//! so that writes slow down in proportion and never stop all at once.
+//! The threads sleep until a memtable is sealed and then work in bounded slices. A writer that
+//! finds a large backlog runs a slice itself, so writes slow down gradually instead of stopping
+//! abruptly.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -13,45 +14,46 @@ use strandline_wal::{Lsn, Wal};
 use crate::tree::engine::Engine;
 use crate::{Error, Index, Result, Worked};
 
-/// Backlog, in thousandths of the bound, from which on writers help.
+/// The pressure, in thousandths, from which writers help with background work.
 const HELP_FROM: u32 = 600;
-/// Without a reason the threads look as often: another one may have left something half done, and nobody says when the last
-/// reader of a replaced table has gone.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
-/// Between two looks at what another thread flushes.
+/// How often idle threads check for work. Another thread may have left a job unfinished, and
+/// nothing signals when the last reader of an obsolete table goes away.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// How long to sleep while waiting for another thread's flush.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Flushing and compacting for one store.
+/// Schedules flushes and compactions for one store.
 pub(crate) struct Background {
     engine: Arc<Engine>,
     wal: Wal,
-    /// Whether the log is trimmed behind each flush.
+    /// Whether the WAL is trimmed after each flush.
     trims: bool,
-    /// The log is kept from this entry on, for who still reads it.
+    /// The WAL is retained from this index on.
     kept: AtomicU64,
     state: Mutex<State>,
-    /// Signalled when there may be something to do, or something has been done.
+    /// Signalled when there may be new work or when work has progressed.
     changed: Condvar,
 }
 
 #[derive(Default)]
 struct State {
     stopping: bool,
-    /// Rises with every reason to look for work.
-    reasons: u64,
-    /// The last error of background work, cleared by the next success.
+    /// Incremented whenever there may be new work.
+    wakeups: u64,
+    /// The last error of background work. The next success clears it.
     error: Option<Error>,
-    /// Since when work fails, and not for want of room, without more than up to this entry coming into tables.
+    /// The flushed index and the time at which work began to fail without progress. A full disk
+    /// does not count.
     failing: Option<(Index, Instant)>,
 }
 
-/// So long tables may fail before who does not wait for them is told: most often the next attempt succeeds.
+/// How long background work may fail before a replica is notified. Most failures succeed on retry.
 const FAILING_MAX: Duration = Duration::from_secs(2);
 
-/// A kind of background work: does one slice of it.
+/// Runs one slice of one kind of background work.
 type Work = fn(&Background) -> Result<Worked>;
 
-/// The threads; joined when dropped.
+/// The background threads, which are joined on drop.
 pub(crate) struct Threads {
     background: Arc<Background>,
     threads: Vec<JoinHandle<()>>,
@@ -62,7 +64,7 @@ impl Drop for Threads {
         self.background.lock().stopping = true;
         self.background.changed.notify_all();
         for thread in self.threads.drain(..) {
-            // The last handle may be dropped by one of the threads themselves.
+            // A background thread may itself drop the last handle.
             if thread.thread().id() != std::thread::current().id() {
                 let _ = thread.join();
             }
@@ -77,7 +79,8 @@ impl Background {
         Arc::new(Self { engine, wal, trims, kept, state, changed })
     }
 
-    /// Keeps the log from `index` on, though it is in tables; none: as much as is not.
+    /// Retains the WAL from `index` on. With `None`, only entries that are not flushed are
+    /// retained.
     pub(crate) fn keep_from(&self, index: Option<Index>) {
         let kept = index.map_or(u64::MAX, |index| index.0);
         if self.kept.swap(kept, Ordering::AcqRel) != kept {
@@ -85,7 +88,7 @@ impl Background {
         }
     }
 
-    /// Lets go of the log that is in tables, if that is this store's business.
+    /// Trims the flushed part of the WAL, unless a replica manages it.
     pub(crate) fn trim(&self) {
         if !self.trims {
             return;
@@ -94,7 +97,7 @@ impl Background {
         self.wal.trim(Lsn(self.engine.trimmable().0.min(kept.saturating_sub(1))));
     }
 
-    /// Starts one thread that flushes and one that compacts.
+    /// Starts one flush thread and one compaction thread.
     pub(crate) fn start(self: &Arc<Self>) -> Result<Threads> {
         let mut threads = Threads { background: self.clone(), threads: Vec::new() };
         let works: [(&str, Work); 2] =
@@ -125,15 +128,15 @@ impl Background {
             {
                 let mut state = self.lock();
                 let mut is_time = false;
-                while state.reasons == seen && !state.stopping && !is_time {
-                    let woken = self.changed.wait_timeout(state, LOOK_AGAIN);
+                while state.wakeups == seen && !state.stopping && !is_time {
+                    let woken = self.changed.wait_timeout(state, POLL_INTERVAL);
                     let (woken, waited) = woken.unwrap_or_else(PoisonError::into_inner);
                     (state, is_time) = (woken, waited.timed_out());
                 }
                 if state.stopping {
                     return;
                 }
-                seen = state.reasons;
+                seen = state.wakeups;
             }
             loop {
                 match work(self) {
@@ -141,7 +144,7 @@ impl Background {
                     Ok(Worked::Done) => {
                         let mut state = self.lock();
                         state.error = None;
-                        // What one thread has done is a reason for the other to look.
+                        // Progress by this thread may have created work for the other.
                         if self.engine.pressure() > 0 {
                             self.changed.notify_all();
                         }
@@ -170,20 +173,21 @@ impl Background {
         state.error = Some(error);
     }
 
-    /// As if work had begun to fail that long ago.
+    /// Pretends that work has been failing for `ago`.
     #[cfg(test)]
     pub(crate) fn fail_since(&self, ago: Duration) {
         let mut state = self.lock();
         state.failing = state.failing.map(|(upto, _)| (upto, Instant::now() - ago));
     }
 
-    /// Says that there may be something to do.
-    pub(crate) fn poke(&self) {
-        self.lock().reasons += 1;
+    /// Wakes the background threads.
+    pub(crate) fn wake(&self) {
+        self.lock().wakeups += 1;
         self.changed.notify_all();
     }
 
-    /// Whether tables can be written, for who does not wait for that. Room may come by itself; of corruption others take care.
+    /// Reports a lasting failure to write tables. A full disk is not reported because space may be
+    /// freed, and corruption is reported elsewhere.
     pub(crate) fn check(&self) -> Result<()> {
         let state = self.lock();
         let lasts = state.failing.is_some_and(|(_, since)| since.elapsed() > FAILING_MAX);
@@ -197,32 +201,33 @@ impl Background {
         }
     }
 
-    /// Says that there may be something to do, unless the disk was full: then a write that is refused says so.
-    pub(crate) fn go_on(&self) {
+    /// Wakes the background threads unless the disk was full. In that case the next rejected write
+    /// wakes them.
+    pub(crate) fn wake_unless_full(&self) {
         if !self.lock().error.as_ref().is_some_and(Error::is_full) {
-            self.poke();
+            self.wake();
         }
     }
 
-    /// Flushes what can be flushed, in one slice, and lets go of the log behind it.
+    /// Runs one slice of a flush, and trims the WAL if the flush completed.
     pub(crate) fn flush(&self) -> Result<Worked> {
         let before = self.engine.trimmable();
         let worked = self.engine.flush_work(Index(self.wal.durable().0))?;
         let trimmable = self.engine.trimmable();
         if trimmable > before {
             self.trim();
-            // A flush makes work for the compaction.
-            self.poke();
+            // The new table may trigger a compaction.
+            self.wake();
         }
         Ok(worked)
     }
 
-    /// One slice of compaction.
+    /// Runs one slice of a compaction.
     pub(crate) fn compact(&self) -> Result<Worked> {
         self.engine.compact_work()
     }
 
-    /// Flushes until memtables hold no more than they may. On a disk that takes nothing memory holds what it has to.
+    /// Flushes until the memtables are within their limit. Gives up if the disk fails.
     pub(crate) fn relieve(&self) {
         while self.engine.is_overrun() {
             match self.flush() {
@@ -233,14 +238,16 @@ impl Background {
         }
     }
 
-    /// As [`relieve`](Background::relieve), for entries that nobody waits for on the disk: only what is durable is flushed.
+    /// Like [`relieve`](Background::relieve), but syncs the WAL first, because only durable entries
+    /// can be flushed.
     pub(crate) fn relieve_early(&self) {
         if self.wal.sync().is_ok() {
             self.relieve();
         }
     }
 
-    /// Called before a write is taken: helps with the backlog, or waits while it is at its bound.
+    /// Applies backpressure before a write: helps with the backlog, and blocks while the engine is
+    /// stalled.
     pub(crate) fn admit(&self) -> Result<()> {
         if self.engine.pressure() < HELP_FROM {
             return Ok(());
@@ -251,23 +258,22 @@ impl Background {
         while self.engine.stalled() {
             let error = self.lock().error.as_ref().map(ToString::to_string);
             if let Some(reason) = error {
-                // It may be an old one, and what waits to be flushed not durable yet.
+                // The error may be stale, and the sealed memtables may not be durable yet.
                 self.wal.sync()?;
-                // The next write finds out whether the reason has gone.
-                self.poke();
+                // The next write finds out whether the cause has gone.
+                self.wake();
                 return Err(Error::Stalled { reason });
             }
-            self.poke();
+            self.wake();
             let done = [self.flush()?, self.compact()?];
             if done != [Worked::Idle, Worked::Idle] || !self.engine.stalled() {
                 continue;
             }
             if self.wal.durable() < self.wal.last() {
-                // Only what is durable is flushed, and nobody may be waiting for that: writers at
-                // level memory do not.
+                // Only durable entries can be flushed, and writers at level `Memory` never sync.
                 self.wal.sync()?;
             } else {
-                // The other threads hold all the work that there is.
+                // Other threads are running all available jobs.
                 std::thread::yield_now();
             }
         }
@@ -295,7 +301,7 @@ mod tests {
         }
     }
 
-    /// A store without threads, with memtables of so many bytes.
+    /// Opens a store without background threads.
     fn store(memtable_size: usize, machine: impl StateMachine + 'static) -> Db {
         let options = DbOptions {
             engine: Options { memtable_size, ..Options::default() },
@@ -306,8 +312,8 @@ mod tests {
         Db::open_with(disk, Path::new("/store"), options, Box::new(machine)).unwrap()
     }
 
-    /// Memtables were full of entries that were not durable, so none could be flushed; the writers,
-    /// who did not wait for the disk, waited for a flush for ever.
+    /// Regression: the memtables were full of entries that were not durable, so writers waited
+    /// forever for a flush.
     #[test]
     fn writers_at_level_memory_are_not_stalled_for_ever() {
         let db = store(8 << 10, Nothing);
@@ -319,19 +325,19 @@ mod tests {
         assert!(db.get(KeyspaceId::DEFAULT, &[0]).unwrap().is_some());
     }
 
-    /// An entry of a few bytes that writes much.
-    struct Swelling;
+    /// Writes a large value for each short entry.
+    struct Amplifying;
 
-    impl StateMachine for Swelling {
+    impl StateMachine for Amplifying {
         fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
             changes.put(KeyspaceId::DEFAULT, entry.command, &[7; 50_000])
         }
     }
 
-    /// All entries of an append at level memory were applied before anybody looked how much memory that took.
+    /// Regression: all entries of one append were applied before memory use was checked.
     #[test]
-    fn what_short_entries_write_at_level_memory_is_bounded() {
-        let db = store(64 << 10, Swelling);
+    fn memory_is_bounded_when_short_unsynced_entries_write_much() {
+        let db = store(64 << 10, Amplifying);
         let header = EntryHeader::of_kind(EntryKind::COMMAND).encode();
         let entries: Vec<Vec<u8>> =
             (0..200).map(|number| [&header[..], &[number]].concat()).collect();

@@ -1,46 +1,88 @@
-//! What one entry is changing: a batch that can be read through.
+//! The writes of the entry that is being applied, layered over the state before it.
 
-use std::cell::{Cell, Ref, RefCell};
+use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
+use crate::types::key::{FullRange, KEYSPACE_LEN, full_key};
 use crate::{Batch, Direction, KeyspaceId, Pair, Range, Read, Result, Value};
 
-/// The changes of one entry over the state before it. Reads see the entry's own writes.
+/// The writes of one entry. Reads see these writes on top of the state before the entry.
+///
+/// A write that fails changes nothing. To undo earlier writes as well, take a
+/// [`savepoint`](Changes::savepoint) first:
+///
+/// ```
+/// use strandline_engine::{Changes, KeyspaceId, Result};
+///
+/// /// Writes all keys or none, and returns whether they fit.
+/// fn put_all(changes: &mut Changes<'_>, keys: &[&[u8]], value: &[u8]) -> Result<bool> {
+///     let start = changes.savepoint();
+///     match keys.iter().try_for_each(|key| changes.put(KeyspaceId::DEFAULT, key, value)) {
+///         Err(error) if error.is_over_limit() => {
+///             changes.rollback(start);
+///             Ok(false)
+///         }
+///         result => result.map(|()| true),
+///     }
+/// }
+/// ```
 pub struct Changes<'a> {
     /// The state before the entry.
     base: &'a dyn Read,
-    /// What the entry writes, in the order written.
+    /// The entry's writes, in order.
     batch: &'a mut Batch,
-    /// The newest write of every changed key; none deletes it. Filled from the batch when it is read:
-    /// most entries write once and read nothing after that.
-    newest: RefCell<Newest>,
-    /// How many bytes of the batch are in `newest`.
-    indexed: Cell<usize>,
+    /// The end of the operations that the batch held before this entry.
+    start: Savepoint,
+    /// Built on demand, because most entries read nothing after they have written.
+    overlay: RefCell<Overlay>,
 }
 
-type Newest = BTreeMap<(KeyspaceId, Vec<u8>), Option<Value>>;
+/// A point in an entry's writes that [`Changes::rollback`] can return to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Savepoint {
+    /// The number of operations in the batch.
+    count: usize,
+    /// Their encoded length.
+    len: usize,
+}
+
+/// A new value, or `None` for a deletion.
+type Write = Option<Value>;
+
+/// A sorted index of a prefix of the batch.
+#[derive(Default)]
+struct Overlay {
+    /// The last write to each full key.
+    writes: BTreeMap<Vec<u8>, Write>,
+    /// For each indexed operation, the write that it replaced in `writes`.
+    undo: Vec<Option<Write>>,
+    /// The number of encoded bytes that are indexed.
+    indexed_len: usize,
+}
 
 impl<'a> Changes<'a> {
-    /// No changes yet over `base`; what is written is added to `batch`.
+    /// Starts with no writes on top of `base`. Writes are appended to `batch`.
     pub fn new(base: &'a dyn Read, batch: &'a mut Batch) -> Self {
-        let indexed = Cell::new(batch.encoded().len());
-        Self { base, batch, newest: RefCell::default(), indexed }
+        let start = Savepoint { count: batch.len(), len: batch.encoded().len() };
+        let overlay = RefCell::new(Overlay { indexed_len: start.len, ..Overlay::default() });
+        Self { base, batch, start, overlay }
     }
 
     /// Sets `key` to `value`.
     ///
     /// # Errors
     ///
-    /// As for [`Batch::put`].
+    /// The same as [`Batch::put`]. See [`Error::is_over_limit`](crate::Error::is_over_limit).
     pub fn put(&mut self, keyspace: KeyspaceId, key: &[u8], value: &[u8]) -> Result<()> {
         self.batch.put(keyspace, key, value)
     }
 
-    /// Sets `key` to a value in two parts that lie apart.
+    /// Sets `key` to the concatenation of two slices.
     ///
     /// # Errors
     ///
-    /// As for [`Batch::put`].
+    /// The same as [`put`](Changes::put).
     pub fn put_parts(&mut self, keyspace: KeyspaceId, key: &[u8], value: [&[u8]; 2]) -> Result<()> {
         self.batch.put_parts(keyspace, key, value)
     }
@@ -49,50 +91,117 @@ impl<'a> Changes<'a> {
     ///
     /// # Errors
     ///
-    /// As for [`Batch::delete`].
+    /// The same as [`put`](Changes::put).
     pub fn delete(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result<()> {
         self.batch.delete(keyspace, key)
     }
 
-    /// Takes over an encoded batch whole.
+    /// Adds all operations of an encoded batch, or none of them.
     ///
     /// # Errors
     ///
-    /// If the bytes are not a batch within the limits.
+    /// If the bytes are not a valid batch, or the entry's writes would exceed their limit.
     pub fn put_batch(&mut self, encoded: &[u8]) -> Result<()> {
-        for op in Batch::decode(encoded) {
+        let start = self.savepoint();
+        let added = Batch::decode(encoded).try_for_each(|op| {
             let op = op?;
             match op.value {
-                Some(value) => self.batch.put(op.keyspace, op.key, value)?,
-                None => self.batch.delete(op.keyspace, op.key)?,
+                Some(value) => self.batch.put(op.keyspace, op.key, value),
+                None => self.batch.delete(op.keyspace, op.key),
             }
-        }
-        Ok(())
+        });
+        added.inspect_err(|_| self.rollback(start))
     }
 
-    /// What the entry has written so far, to be read.
-    fn newest(&self) -> Ref<'_, Newest> {
-        let encoded = self.batch.encoded();
-        if self.indexed.get() < encoded.len() {
-            let mut newest = self.newest.borrow_mut();
-            for op in Batch::decode(&encoded[self.indexed.get()..]) {
-                let op = op.expect("a batch holds what it encoded");
-                let value = op.value.map(|value| Value::from(value.to_vec()));
-                newest.insert((op.keyspace, op.key.to_vec()), value);
+    /// Returns the number of puts and deletes so far. A key that was written twice counts twice.
+    pub fn written_rows(&self) -> usize {
+        self.batch.len() - self.start.count
+    }
+
+    /// Returns the encoded length of the writes so far: their keys and values plus 13 bytes each.
+    /// Writes fail when this would exceed [`BATCH_LEN_MAX`](crate::BATCH_LEN_MAX).
+    pub fn written_bytes(&self) -> usize {
+        self.batch.encoded().len() - self.start.len
+    }
+
+    /// Marks the current point in the entry's writes. Savepoints cost nothing and can be nested.
+    pub fn savepoint(&self) -> Savepoint {
+        Savepoint { count: self.batch.len(), len: self.batch.encoded().len() }
+    }
+
+    /// Discards the writes made since `savepoint`, in time proportional to their number. The
+    /// savepoint stays valid, and later ones become invalid.
+    ///
+    /// # Panics
+    ///
+    /// If `savepoint` is invalid or belongs to another entry, as far as that can be detected.
+    pub fn rollback(&mut self, savepoint: Savepoint) {
+        const INVALID: &str = "the savepoint is still valid";
+        let discarded = self.batch.encoded().get(savepoint.len..).expect(INVALID);
+        let discarded: Vec<_> = Batch::decode(discarded).map(|op| op.expect(INVALID)).collect();
+        assert_eq!(savepoint.count + discarded.len(), self.batch.len(), "{INVALID}");
+        let kept = savepoint.count.checked_sub(self.start.count).expect(INVALID);
+
+        let overlay = self.overlay.get_mut();
+        if overlay.undo.len() > kept {
+            for (op, replaced) in discarded.iter().zip(overlay.undo.drain(kept..)).rev() {
+                let key = full_key(op.keyspace, op.key);
+                match replaced {
+                    Some(write) => overlay.writes.insert(key, write),
+                    None => overlay.writes.remove(&key),
+                };
             }
-            self.indexed.set(encoded.len());
+            overlay.indexed_len = savepoint.len;
         }
-        self.newest.borrow()
+        self.batch.truncate(savepoint.count, savepoint.len);
+    }
+
+    /// Returns the overlay, after indexing the writes made since the last read.
+    fn overlay(&self) -> Ref<'_, Overlay> {
+        let encoded = self.batch.encoded();
+        // Writing needs `&mut self`, so no iterator borrows the overlay while it is out of date.
+        if self.overlay.borrow().indexed_len < encoded.len() {
+            let overlay = &mut *self.overlay.borrow_mut();
+            for op in Batch::decode(&encoded[overlay.indexed_len..]) {
+                let op = op.expect("a batch decodes its own operations");
+                let write = op.value.map(|value| Value::from(value.to_vec()));
+                overlay.undo.push(overlay.writes.insert(full_key(op.keyspace, op.key), write));
+            }
+            overlay.indexed_len = encoded.len();
+        }
+        self.overlay.borrow()
+    }
+
+    /// Iterates over the entry's own writes in `range`, with one seek per step.
+    fn writes_in(
+        &self,
+        keyspace: KeyspaceId,
+        range: &Range,
+    ) -> impl Iterator<Item = (Vec<u8>, Write)> + use<'_, 'a> {
+        let (mut rest, direction) = (FullRange::new(keyspace, range), range.direction);
+        let overlay = self.overlay();
+        std::iter::from_fn(move || {
+            if rest.start >= rest.end {
+                return None;
+            }
+            let bounds = (Bound::Included(&rest.start[..]), Bound::Excluded(&rest.end[..]));
+            let mut writes = overlay.writes.range::<[u8], _>(bounds);
+            let (key, write) = match direction {
+                Direction::Forward => writes.next()?,
+                Direction::Backward => writes.next_back()?,
+            };
+            rest.advance_past(key, direction);
+            Some((key[KEYSPACE_LEN..].to_vec(), write.clone()))
+        })
     }
 }
 
 impl Read for Changes<'_> {
     fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
-        let newest = self.newest();
-        if !newest.is_empty()
-            && let Some(newest) = newest.get(&(keyspace, key.to_vec()))
+        if self.written_rows() > 0
+            && let Some(write) = self.overlay().writes.get(&full_key(keyspace, key))
         {
-            return Ok(newest.clone());
+            return Ok(write.clone());
         }
         self.base.get(keyspace, key)
     }
@@ -102,39 +211,34 @@ impl Read for Changes<'_> {
         keyspace: KeyspaceId,
         range: Range,
     ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
-        let newest = self.newest();
-        let changed = newest
-            .range((keyspace, Vec::new())..)
-            .take_while(move |((other, _), _)| *other == keyspace)
-            .filter(|((_, key), _)| range.contains(key))
-            .map(|((_, key), value)| (key.clone(), value.clone()));
-        let direction = range.direction;
-        let mut changed: Vec<_> = changed.collect();
-        if direction == Direction::Backward {
-            changed.reverse();
+        if self.written_rows() == 0 {
+            return self.base.range(keyspace, range);
         }
-        let mut changed = changed.into_iter().peekable();
+        let direction = range.direction;
+        let mut writes = self.writes_in(keyspace, &range).peekable();
         let mut base = self.base.range(keyspace, range).peekable();
+        let mut has_failed = false;
         Box::new(std::iter::from_fn(move || {
-            loop {
-                let takes_base = match (base.peek(), changed.peek()) {
-                    (None, None) => return None,
+            while !has_failed {
+                let is_base_next = match (base.peek(), writes.peek()) {
+                    (None, None) => break,
                     (Some(Err(_)), _) | (Some(_), None) => true,
                     (None, Some(_)) => false,
-                    (Some(Ok((key, _))), Some((own, _))) => match direction {
-                        Direction::Forward => key < own,
-                        Direction::Backward => key > own,
+                    (Some(Ok((key, _))), Some((written, _))) => match direction {
+                        Direction::Forward => key < written,
+                        Direction::Backward => key > written,
                     },
                 };
-                if takes_base {
-                    return base.next();
+                if is_base_next {
+                    return base.next().inspect(|pair| has_failed = pair.is_err());
                 }
-                let (key, value) = changed.next().expect("peeked just above");
-                base.next_if(|pair| matches!(pair, Ok((other, _)) if *other == key));
-                if let Some(value) = value {
+                let (key, write) = writes.next()?;
+                base.next_if(|pair| matches!(pair, Ok((hidden, _)) if *hidden == key));
+                if let Some(value) = write {
                     return Some(Ok((key, value)));
                 }
             }
+            None
         }))
     }
 }
@@ -190,5 +294,74 @@ mod tests {
         let backward: Vec<_> = expected.into_iter().rev().collect();
         assert_eq!(keys(Range::all().backward()), backward);
         assert!(changes.get(KeyspaceId::DEFAULT, b"c").unwrap().is_none());
+    }
+
+    #[test]
+    fn nested_rollbacks_and_ranges_match_a_sorted_map() {
+        let base = Pairs(vec![(b"a", b"1"), (b"c", b"3"), (b"e", b"5")]);
+        let keyspace = KeyspaceId::DEFAULT;
+        for seed in 0..50 {
+            let mut random = strandline_wal::disk::simulated::Random::new(seed);
+            let mut batch = Batch::new();
+            let mut changes = Changes::new(&base, &mut batch);
+            let mut model: BTreeMap<_, _> =
+                base.0.iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
+            let mut savepoints = vec![(changes.savepoint(), model.clone())];
+            for step in 0..200_u8 {
+                let [key, other] = [(); 2].map(|()| vec![b"abcdefg"[random.index(7)]]);
+                match random.below(8) {
+                    0..3 => {
+                        changes.put(keyspace, &key, &[step]).unwrap();
+                        model.insert(key, vec![step]);
+                    }
+                    3 => {
+                        changes.delete(keyspace, &key).unwrap();
+                        model.remove(&key);
+                    }
+                    4 => savepoints.push((changes.savepoint(), model.clone())),
+                    5 => {
+                        savepoints.truncate(1 + random.index(savepoints.len()));
+                        let (savepoint, saved) = savepoints.last().unwrap();
+                        changes.rollback(*savepoint);
+                        model.clone_from(saved);
+                    }
+                    _ => {
+                        let value = changes.get(keyspace, &key).unwrap();
+                        assert_eq!(value.as_deref(), model.get(&key).map(Vec::as_slice));
+                        let mut bound = |key| match random.below(3) {
+                            0 => Bound::Unbounded,
+                            1 => Bound::Included(key),
+                            _ => Bound::Excluded(key),
+                        };
+                        let range = Range { start: bound(key), end: bound(other), ..Range::all() };
+                        let read = |range| {
+                            let pairs = changes.range(keyspace, range).map(Result::unwrap);
+                            pairs.map(|(key, value)| (key, value.to_vec())).collect::<Vec<_>>()
+                        };
+                        let mut expected: Vec<_> = model.clone().into_iter().collect();
+                        expected.retain(|(key, _)| range.contains(key));
+                        assert_eq!(read(range.clone()), expected, "seed {seed}");
+                        expected.reverse();
+                        assert_eq!(read(range.backward()), expected, "seed {seed}");
+                    }
+                }
+            }
+            changes.rollback(savepoints[0].0);
+            assert_eq!(batch, Batch::new(), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn an_entry_over_its_limit_can_roll_back_and_continue() {
+        let (base, mut batch) = (Pairs(Vec::new()), Batch::new());
+        let mut changes = Changes::new(&base, &mut batch);
+        changes.put(KeyspaceId::DEFAULT, b"kept", b"1").unwrap();
+        let savepoint = changes.savepoint();
+        let large = vec![0; crate::VALUE_LEN_MAX];
+        changes.put(KeyspaceId::DEFAULT, b"a", &large).unwrap();
+        assert!(changes.put(KeyspaceId::DEFAULT, b"b", &large).unwrap_err().is_over_limit());
+        changes.rollback(savepoint);
+        assert_eq!((changes.written_rows(), changes.written_bytes()), (1, 13 + 5));
+        changes.put(KeyspaceId::DEFAULT, b"b", &large).unwrap();
     }
 }

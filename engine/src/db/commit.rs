@@ -1,18 +1,19 @@
-//! Applying committed entries, in the order of the log, once each.
+//! Applies committed entries exactly once, in log order.
 //!
-//! Standalone, an entry is committed when it is durable (D3). Whoever completes a write in the log
-//! calls [`Committer::apply_durable`] through the log's hook: it reads the newly durable entries from
-//! the log's own buffers and applies them, before the writers who wait are woken. The same code
-//! replays the unflushed part of the log when a store is opened.
+//! In a standalone store an entry is committed when it is durable. The thread that completes a WAL
+//! write calls [`Committer::apply_durable`] through the WAL's hook. It reads the new entries from
+//! the WAL's buffers and applies them before the waiting writers are woken. The same code replays
+//! the WAL when the store is opened.
 //!
-//! In a replica an entry is committed when a quorum holds it: [`Commit::External`](crate::Commit).
-//! Then what is applied, here and at a replay, ends at the limit that the replica has raised.
+//! In a replica ([`Commit::External`](crate::Commit)) an entry is committed when a quorum has it.
+//! Entries are then applied only up to a limit that the replica raises.
 //!
-//! An entry written at [`Durability::Memory`](crate::Durability) is committed as soon as everything
-//! before it is. It is taken down under the log's lock, so that none is missing when its turn comes: then
-//! whoever applies applies it. Nobody waits for that here.
+//! An entry written at [`Durability::Memory`](crate::Durability) is committed as soon as all
+//! earlier entries are. Such an *early* entry is queued under the WAL's lock, which keeps the queue
+//! in log order. It is applied by whichever thread applies the entry before it.
 
 use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -21,72 +22,74 @@ use strandline_wal::{Lsn, Reader, Records, Wal};
 use crate::db::changes::Changes;
 use crate::tree::engine::Engine;
 use crate::tree::view::View;
-use crate::types::keyspace_entry;
+use crate::types::keyspace_entry::{self, Decoded};
 use crate::types::read::{Pair, Range, Read};
 use crate::{
     Batch, CheckpointInstall, Entry, EntryKind, Error, Index, KeyspaceId, Result, StateMachine,
     Value,
 };
 
-/// Within a large group the machine is told of what is visible every so many entries: those who wait
-/// for the first need not wait for the last, and do their next write meanwhile.
+/// Within a large group commit, results are published after this many entries. The first writers
+/// can then send their next write while the rest of the group is applied.
 const PUBLISH_EVERY: u64 = 128;
 
-/// A memtable is sealed, whatever it holds, when the log has grown by so many times its size: entries may write little or nothing,
-/// and the log is kept until they are in tables. A replica decides itself how much log it keeps.
+/// A memtable is sealed, however small it is, when the WAL has grown by this multiple of
+/// `memtable_size`. Otherwise entries that write little would keep the WAL from being trimmed.
+/// Replicas manage their own log size.
 const LOG_PER_MEMTABLE: usize = 16;
-/// What a group takes in the log beside its entries, at the most: it fills whole blocks.
+/// The maximum padding of one group commit in the WAL, which writes whole blocks.
 const GROUP_OVERHEAD: usize = 4 << 10;
 
-/// See the module's documentation.
+/// Applies committed entries to the engine and owns the state machine.
 pub(crate) struct Committer {
     engine: Arc<Engine>,
     applier: Mutex<Applier>,
-    /// Shared with the applier.
+    /// The queue of early entries, shared with the applier.
     early: Arc<Early>,
-    /// Whether an error has stopped the store: asked before every write, without waiting for whoever
-    /// is applying.
+    /// Whether an error has stopped the store. Every write checks this, so it is kept outside the
+    /// applier's lock.
     has_failed: AtomicBool,
 }
 
-/// Entries that are committed in memory and wait for their turn, in the order of the log. No other lock
-/// is taken under this one.
+/// Entries written at level `Memory` that are not applied yet, in log order. No other lock may be
+/// taken while this one is held.
 type Early = Mutex<VecDeque<(Index, Vec<u8>)>>;
 
-/// What one applying thread at a time needs.
+/// The state of the apply loop. One thread at a time holds it.
 struct Applier {
     machine: Box<dyn StateMachine>,
-    /// Follows the log's durable end; none until the log is open.
+    /// Reads durable entries from the WAL. `None` until replay starts.
     reader: Option<Reader>,
-    /// Records that were read and lie, in part, beyond the limit.
+    /// Records that were read from the WAL but not all applied.
     unfinished: Option<Records>,
-    /// Nothing beyond this is applied, durable or not.
+    /// Entries after this index are not applied, even if they are durable.
     limit: Index,
-    /// Whether what entries write is kept.
+    /// False if the writes of entries are discarded.
     keeps_state: bool,
-    /// Reused for the changes of each entry.
+    /// The buffer for the writes of the current entry.
     batch: Batch,
     early: Arc<Early>,
-    /// About how much log the active memtable stands for, in bytes.
+    /// Approximate bytes of WAL written since the last memtable was sealed.
     log_len: usize,
-    /// Whether a memtable was sealed since that was last asked.
+    /// Whether a memtable was sealed since this flag was last cleared.
     sealed: bool,
-    /// Whether the machine has begun an entry that has not taken effect: its state is of no index.
-    is_between: bool,
+    /// Whether the state machine has started an entry that has not taken effect. Its state then
+    /// matches no index and must not be saved.
+    is_mid_entry: bool,
     /// The error that stopped the store.
     failed: Option<Error>,
 }
 
 impl Committer {
-    /// Takes up the machine's state at the flushed index. Nothing beyond `limit` is applied until it is
-    /// raised.
+    /// Restores the state machine to the flushed index. No entry after `limit` is applied until the
+    /// limit is raised.
     pub(crate) fn new(
         engine: Arc<Engine>,
         mut machine: Box<dyn StateMachine>,
         limit: Index,
         keeps_state: bool,
     ) -> Result<Self> {
-        // A hollow state may not know its machine's.
+        // An engine that was opened without tables may have lost the state machine's state.
         if engine.flushed() > Index(0)
             && !(engine.is_without_tables() && engine.machine_state().is_empty())
         {
@@ -103,7 +106,7 @@ impl Committer {
             early: Arc::clone(&early),
             log_len: 0,
             sealed: false,
-            is_between: false,
+            is_mid_entry: false,
             failed: None,
         };
         Ok(Self { engine, applier: Mutex::new(applier), early, has_failed: AtomicBool::new(false) })
@@ -112,7 +115,7 @@ impl Committer {
     fn lock(&self) -> MutexGuard<'_, Applier> {
         self.applier.lock().unwrap_or_else(|poisoned| {
             let mut applier = poisoned.into_inner();
-            // Entries were read and not applied: what is behind them would be applied over the gap.
+            // A thread panicked after reading entries. Continuing would skip them.
             if applier.failed.is_none() {
                 self.fail(&mut applier, panicked());
             }
@@ -120,8 +123,8 @@ impl Committer {
         })
     }
 
-    /// Applies what the log holds beyond the flushed index. `relieve` is called whenever a memtable
-    /// has been sealed, to flush it.
+    /// Applies the entries after the flushed index. Calls `relieve` between groups of entries so
+    /// that the caller can flush sealed memtables.
     pub(crate) fn replay(&self, wal: &Wal, relieve: &mut dyn FnMut()) -> Result<()> {
         let flushed = self.engine.flushed();
         let (first, last) = (wal.first(), wal.durable());
@@ -130,39 +133,48 @@ impl Committer {
                 what: "log",
                 offset: 0,
                 reason: format!(
-                    "it holds entries {first} to {last}, but the tables end at {flushed}: files of \
-                     the log are missing or from another time; restore the whole directory"
+                    "the log holds entries {first} to {last}, but the tables end at {flushed}; log \
+                     files are missing or come from a different backup, so restore the whole directory"
                 ),
             });
         }
         self.lock().reader = Some(wal.reader(Lsn(flushed.0 + 1)));
         loop {
             let mut applier = self.lock();
-            let is_done = !applier.apply_some(&self.engine)?;
+            let is_done = match applier.apply_some(&self.engine) {
+                Ok(has_applied) => !has_applied,
+                // Failing to open would make the earlier state unreachable, and invite a restart
+                // loop.
+                Err(error @ Error::ApplyPanicked { .. }) => {
+                    self.fail(&mut applier, error);
+                    true
+                }
+                Err(error) => return Err(error),
+            };
             drop(applier);
             if is_done {
-                // The reader holds the last segment that it was in.
-                self.follow_anew(wal);
+                // Replace the reader, which pins the last segment that it read.
+                self.restart_reader(wal);
                 return Ok(());
             }
             relieve();
         }
     }
 
-    /// Nothing beyond what is applied is applied before it is told again.
+    /// Lowers the limit to the applied index.
     pub(crate) fn forget_limit(&self) {
         self.lock().limit = self.engine.applied();
     }
 
-    /// Applies entries that are durable, up to `index`, and stops early where the backlog of the
-    /// tables is at its bound. Returns whether a memtable was sealed.
+    /// Applies durable entries up to `index`, stopping early if the engine stalls. Returns whether
+    /// a memtable was sealed.
     pub(crate) fn apply_until(&self, index: Index) -> Result<bool> {
         let mut applier = self.lock();
         applier.check()?;
-        if applier.is_between
+        if applier.is_mid_entry
             && let Some(corruption) = self.engine.corruption()
         {
-            // The entry that met it has not taken effect, nor may those behind it.
+            // An entry failed on corrupt data. Later entries must not be applied before it.
             return Err(corruption.into());
         }
         applier.limit = applier.limit.max(index);
@@ -170,7 +182,8 @@ impl Committer {
             match applier.apply_some(&self.engine) {
                 Ok(true) => {}
                 Ok(false) => break,
-                // Nothing has stopped: once the state has been replaced, the entry is in it or comes again.
+                // The store does not stop: a checkpoint will replace the state, and the entry is
+                // either included in it or applied again.
                 Err(error) if self.engine.corruption().is_some() => return Err(error),
                 Err(error) => {
                     self.fail(&mut applier, error);
@@ -181,46 +194,53 @@ impl Committer {
         Ok(std::mem::take(&mut applier.sealed))
     }
 
-    /// Stops the store.
+    /// Stops the store with `error`.
     pub(crate) fn stop(&self, error: Error) {
         self.fail(&mut self.lock(), error);
     }
 
     fn fail(&self, applier: &mut Applier, error: Error) {
         self.has_failed.store(true, Ordering::Release);
-        // Before the machine is told: one that has panicked may do so again.
         let error = applier.failed.insert(error);
-        applier.machine.failed(error);
+        notify_failure(&mut *applier.machine, error);
     }
 
-    /// Replaces the state by a checkpoint, and the machine's with it.
-    pub(crate) fn install(&self, adoption: &CheckpointInstall) -> Result<()> {
+    /// Replaces the engine's state and the state machine's state with a checkpoint.
+    pub(crate) fn install(&self, install: &CheckpointInstall) -> Result<()> {
         let mut applier = self.lock();
-        applier.check()?;
-        // If that fails, what is here goes on.
-        self.engine.finish_install(adoption)?;
+        // A checkpoint from a replica that did apply the entry recovers from a panic.
+        if !matches!(applier.failed, Some(Error::ApplyPanicked { index, .. }) if index <= install.index())
+        {
+            applier.check()?;
+        }
+        // If this fails, the old state remains in use.
+        self.engine.finish_install(install)?;
         applier.unfinished = None;
         applier.reader = None;
         if applier.limit != Index(u64::MAX) {
-            // What was committed beyond it is told again, and may be less at first.
-            applier.limit = adoption.index();
+            // The replica reports its commit index again, which may at first be lower.
+            applier.limit = install.index();
         }
-        applier.machine.restore(adoption.machine_state())?;
-        applier.is_between = false;
-        applier.machine.published(adoption.index());
+        applier.machine.restore(install.machine_state())?;
+        applier.is_mid_entry = false;
+        applier.failed = None;
+        self.has_failed.store(false, Ordering::Release);
+        applier.machine.published(install.index());
         Ok(())
     }
 
-    /// Begins to read behind the applied index: the log has changed there, and what was read is void; or a segment is to be let go.
-    pub(crate) fn follow_anew(&self, wal: &Wal) {
+    /// Restarts reading the WAL after the applied index. This discards records that a truncation
+    /// has invalidated and unpins the reader's segment.
+    pub(crate) fn restart_reader(&self, wal: &Wal) {
         let mut applier = self.lock();
         applier.unfinished = None;
         applier.reader = Some(wal.reader(Lsn(self.engine.applied().0 + 1)));
     }
 
-    /// Applies every entry that has become durable. Returns whether a memtable was sealed.
+    /// Applies every durable entry. Returns whether a memtable was sealed.
     ///
-    /// Short entries may write much: `relieve` is called whenever memtables hold far more than writers are admitted for.
+    /// A short entry can write a lot of data, so `relieve` is called whenever the memtables are far
+    /// over their limit.
     pub(crate) fn apply_durable(&self, relieve: &mut dyn FnMut()) -> bool {
         loop {
             let mut applier = self.lock();
@@ -248,16 +268,16 @@ impl Committer {
         }
     }
 
-    /// Takes down entries that are committed in memory, the last of them at `last`. Called under the log's
-    /// lock.
+    /// Queues entries written at level `Memory`, the last of which has index `last`. The caller
+    /// holds the WAL's lock.
     pub(crate) fn take_early(&self, payloads: Vec<Vec<u8>>, last: Index) {
-        let count = u64::try_from(payloads.len()).expect("it is in memory");
+        let count = u64::try_from(payloads.len()).expect("a length fits 64 bits");
         let mut early = self.early.lock().unwrap_or_else(PoisonError::into_inner);
         early.extend((last.0 + 1 - count..).map(Index).zip(payloads));
     }
 
-    /// Applies the entries committed in memory whose turn it is. Returns whether a memtable was sealed. `relieve` is called as by
-    /// [`apply_durable`](Committer::apply_durable).
+    /// Applies the early entries whose predecessors are applied. Returns whether a memtable was
+    /// sealed. `relieve` is used as in [`apply_durable`](Committer::apply_durable).
     pub(crate) fn apply_early(&self, relieve: &mut dyn FnMut()) -> Result<bool> {
         loop {
             let mut applier = self.lock();
@@ -279,7 +299,7 @@ impl Committer {
         }
     }
 
-    /// The error that stopped the store, if one did.
+    /// Returns the error that stopped the store, if any.
     pub(crate) fn check(&self) -> Result<()> {
         match self.has_failed.load(Ordering::Acquire) || self.applier.is_poisoned() {
             true => self.lock().check(),
@@ -287,22 +307,22 @@ impl Committer {
         }
     }
 
-    /// The log has stopped: what waits there will not be applied.
+    /// Notifies the state machine that the WAL has failed and pending entries will not be applied.
     pub(crate) fn log_failed(&self, error: &Error) {
-        self.lock().machine.failed(error);
+        notify_failure(&mut *self.lock().machine, error);
     }
 
-    /// Whether a memtable waits to be flushed that can be, now that everything up to `durable` is.
+    /// Returns whether the oldest sealed memtable can be flushed once `durable` is durable.
     pub(crate) fn awaits_flush(&self, durable: Index) -> bool {
         self.engine.state().sealed.last().is_some_and(|sealed| sealed.last <= durable)
     }
 
-    /// Seals the active memtable whatever its size.
+    /// Seals the active memtable regardless of its size.
     pub(crate) fn seal(&self) -> Result<()> {
         let mut applier = self.lock();
-        if applier.is_between {
-            let reason =
-                "an entry could not be applied, and what the machine made of it is not kept";
+        if applier.is_mid_entry {
+            applier.check()?;
+            let reason = "the state machine is in the middle of a failed entry and cannot be saved";
             return Err(Error::Stopped { reason: reason.into() });
         }
         applier.seal(&self.engine);
@@ -311,7 +331,7 @@ impl Committer {
 }
 
 impl Applier {
-    /// Applies the next entries that lie together in the log; `false` if there were none.
+    /// Applies the next run of records from the WAL. Returns false if there were none.
     fn apply_some(&mut self, engine: &Engine) -> Result<bool> {
         if self.limit <= engine.applied() {
             return Ok(false);
@@ -319,7 +339,7 @@ impl Applier {
         let records = match (self.unfinished.take(), &mut self.reader) {
             (Some(records), _) => Some(records),
             (None, Some(reader)) => {
-                // What was applied at level memory may be in tables by now, and gone from the log.
+                // Early entries may already be flushed and trimmed from the WAL.
                 reader.skip_to(Lsn(engine.applied().0 + 1));
                 reader.next_records()?
             }
@@ -346,7 +366,7 @@ impl Applier {
             }
             let has_sealed = self.apply(engine, Index(lsn.0), record.payload)?;
             if has_sealed && engine.is_overrun() {
-                // The rest of them comes when there is room.
+                // Apply the rest after a flush has freed memory.
                 is_overrun = true;
                 break;
             }
@@ -362,7 +382,8 @@ impl Applier {
         Ok(true)
     }
 
-    /// Applies the entries committed in memory whose turn it is; true if memtables hold too much before all of them are.
+    /// Applies the early entries that are next in log order. Returns true if it stopped because the
+    /// memtables are over their limit.
     fn apply_early(&mut self, engine: &Engine) -> Result<bool> {
         while let Some((index, payload)) = self.next_early(engine.applied()) {
             if self.apply(engine, index, &payload)? && engine.is_overrun() {
@@ -380,14 +401,14 @@ impl Applier {
         }
     }
 
-    /// Applies one entry, unless that has been done. Returns whether a memtable was sealed.
+    /// Applies one entry unless it is already applied. Returns whether a memtable was sealed.
     fn apply(&mut self, engine: &Engine, index: Index, payload: &[u8]) -> Result<bool> {
         if index <= engine.applied() {
             return Ok(false);
         }
         let entry = Entry::decode(index, payload)?;
-        self.is_between = true;
-        self.machine.observe(&entry);
+        self.is_mid_entry = true;
+        catch_panic(index, || self.machine.observe(&entry))?;
         self.batch.clear();
         let mut has_dropped = false;
         match entry.header.kind {
@@ -395,21 +416,22 @@ impl Applier {
             EntryKind::BATCH | EntryKind::KEYSPACE if !self.keeps_state => {}
             EntryKind::BATCH => self.batch.load(entry.command)?,
             EntryKind::KEYSPACE => {
-                has_dropped = keyspace_entry::apply(engine, index, entry.command)?;
+                has_dropped = apply_keyspace_entry(engine, index, entry.command)?;
             }
             _ => {
                 let base = AtApplied::new(engine);
                 let mut changes = Changes::new(&base, &mut self.batch);
-                self.machine.apply(&entry, &mut changes)?;
+                catch_panic(index, || self.machine.apply(&entry, &mut changes))??;
             }
         }
         if !self.keeps_state {
             self.batch.clear();
         }
         engine.apply(index, &self.batch)?;
-        self.is_between = false;
+        self.is_mid_entry = false;
         self.log_len += payload.len();
-        // Tables of a dropped keyspace go when its end is in tables, too. One memtable after the other: many may be dropped.
+        // The tables of a dropped keyspace are removed only after the drop is flushed. Seal only if
+        // no flush is pending, because many keyspaces may be dropped in a row.
         let seals = engine.wants_seal() || has_dropped && engine.state().sealed.is_empty();
         if seals {
             self.seal(engine);
@@ -426,28 +448,61 @@ impl Applier {
     fn check(&self) -> Result<()> {
         match &self.failed {
             Some(Error::Stopped { reason }) => Err(Error::Stopped { reason: reason.clone() }),
+            Some(Error::ApplyPanicked { index, message }) => {
+                Err(Error::ApplyPanicked { index: *index, message: message.clone() })
+            }
             Some(error) => Err(Error::Stopped { reason: error.to_string() }),
             None => Ok(()),
         }
     }
 
-    /// As [`check`](Applier::check), for entries that are in the log. They may have come there after the machine
-    /// was told to give up, and it is told again.
+    /// Like [`check`](Applier::check), but also notifies the state machine again, because entries
+    /// may have been appended since it was first notified.
     fn check_appended(&mut self) -> Result<()> {
-        self.check().inspect_err(|error| self.machine.failed(error))
+        self.check().inspect_err(|error| notify_failure(&mut *self.machine, error))
     }
 }
 
-/// Why a store has stopped in which somebody panicked while entries were applied.
+/// Runs a call into the state machine for the entry at `index`, and turns a panic into an error.
+///
+/// The entry's writes are still only in the applier's batch, so the engine is unchanged. The state
+/// machine may be inconsistent, but `is_mid_entry` keeps its state from being saved.
+fn catch_panic<T>(index: Index, call: impl FnOnce() -> T) -> Result<T> {
+    catch_unwind(AssertUnwindSafe(call)).map_err(|payload| {
+        let message = payload.downcast_ref::<String>().map(String::as_str);
+        let message = message.or_else(|| payload.downcast_ref::<&str>().copied());
+        Error::ApplyPanicked { index, message: message.unwrap_or("no message").to_owned() }
+    })
+}
+
+/// Calls [`StateMachine::failed`]. A state machine that has panicked once may panic again, and the
+/// store has stopped either way.
+fn notify_failure(machine: &mut dyn StateMachine, error: &Error) {
+    let _ = catch_unwind(AssertUnwindSafe(|| machine.failed(error)));
+}
+
+/// Executes a keyspace command and returns whether a keyspace was dropped.
+fn apply_keyspace_entry(engine: &Engine, index: Index, command: &[u8]) -> Result<bool> {
+    match keyspace_entry::decode(command)? {
+        Decoded::Create(name) => engine.create_keyspace(index, name).map(|_| false),
+        // Dropping a keyspace that does not exist has no effect, on every replica.
+        Decoded::Drop(keyspace) => match engine.drop_keyspace(index, keyspace) {
+            Err(Error::UnknownKeyspace { .. }) => Ok(false),
+            dropped => dropped.map(|()| true),
+        },
+    }
+}
+
+/// Returns the error for a store that stopped because a thread panicked while applying entries.
 pub(crate) fn panicked() -> Error {
-    let reason = "a panic, of which the process has told; open the store again";
+    let reason = "a thread panicked; reopen the store";
     Error::Stopped { reason: reason.into() }
 }
 
-/// The engine's state as an entry finds it.
+/// Reads the engine's state as of the last applied entry.
 struct AtApplied<'a> {
     engine: &'a Engine,
-    /// Made when the first range is read.
+    /// Created by the first range read.
     view: std::cell::OnceCell<View>,
 }
 

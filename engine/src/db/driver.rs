@@ -1,21 +1,23 @@
-//! A store whose log is driven on behalf of others: by an event loop, or by threads made for it.
+//! Methods for servers that drive the WAL themselves, from an event loop or from commit threads.
 
 use crate::{Db, Error, Result};
 
 impl Db {
-    /// Takes what the disk has completed, and applies it, without waiting: for an event loop over a log
-    /// opened with [`events`](strandline_wal::Options::events), when its
-    /// [`completion_fd`](strandline_wal::Wal::completion_fd) is readable. Submit what is due after that.
+    /// Processes completed WAL writes and applies their entries, without blocking.
+    ///
+    /// An event loop calls this when [`completion_fd`](strandline_wal::Wal::completion_fd) is
+    /// readable, and then calls [`submit_due`](Db::submit_due). The WAL must have been opened with
+    /// [`events`](strandline_wal::Options::events).
     pub fn poll_completions(&self) {
         self.inner.wal.poll_completions();
     }
 
-    /// Submits what is due, without waiting: at the end of a turn in which the loop has appended, or has
-    /// taken what ended.
+    /// Submits pending WAL writes without blocking. An event loop calls this at the end of each
+    /// iteration in which it appended entries or processed completions.
     ///
     /// # Errors
     ///
-    /// The error that stopped the log; the machine has been told.
+    /// The error that stopped the WAL. The state machine has been notified of it.
     pub fn submit_due(&self) -> Result<()> {
         self.stepped(self.inner.wal.submit_due())
     }
@@ -28,11 +30,11 @@ impl Db {
         })
     }
 
-    /// Commits on behalf of others until the store is closed: for a server's commit threads.
+    /// Runs group commits for other threads until the store is closed.
     ///
     /// # Errors
     ///
-    /// The error that stopped the log; the machine has been told.
+    /// The error that stopped the WAL. The state machine has been notified of it.
     pub fn lead(&self) -> Result<()> {
         self.stepped(self.inner.wal.lead())
     }

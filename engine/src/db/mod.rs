@@ -1,4 +1,8 @@
-//! The embedded face: a store in a directory.
+//! The store: a WAL and an LSM tree in one directory.
+//!
+//! A write is appended to the WAL. Once it is committed, [`commit`] applies it to the tree, and
+//! [`background`] later flushes it to a table and trims the WAL. [`open`] replays the entries that
+//! were not flushed. [`replicated`] has the additional methods that a replica needs.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -18,52 +22,56 @@ mod commit;
 mod driver;
 mod open;
 mod replicated;
+pub(crate) mod state_machine;
 
 pub use self::open::{group_dir, log_dir, state_dir};
 
-/// When a write is acknowledged.
+/// The point at which a write is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
-    /// When it is in memory: a crash of the process or the machine may lose it, and all that was written at this level since
-    /// something was last written at level `Disk`: no clock has it written. Asked for by name. It is applied in the order of the
-    /// log, so what is before it at level `Disk` is waited for.
+    /// Acknowledge once the write is in memory. A crash of the process or the machine may lose
+    /// every write made at this level since the last write at level `Disk`; no timer syncs the WAL.
+    /// Writes are applied in log order, so this write still waits for earlier writes at level
+    /// `Disk`.
     Memory,
-    /// When it is on this machine's disk: it survives a power cut.
+    /// Acknowledge once the write is durable on the local disk, so that it survives a power cut.
     #[default]
     Disk,
 }
 
-/// When an entry is committed, so that it is applied.
+/// The rule that decides when an entry is committed and may be applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Commit {
-    /// When it is durable in this store's log.
+    /// An entry is committed when it is durable in the local WAL.
     #[default]
     WhenDurable,
-    /// When it is durable and [`Db::commit`] says so: for a replica, which waits for a quorum. The
-    /// replica alone appends to the log, through [`Db::log`], and trims it.
+    /// An entry is committed when it is durable and [`Db::commit`] has been called with its index.
+    /// Replicas use this to wait for a quorum. The replica appends to the WAL through [`Db::log`]
+    /// and trims it itself.
     External,
-    /// As [`External`](Commit::External), and what entries write is dropped: for a replica that keeps a
-    /// log and no state. The machine sees every entry, and its own state is kept.
+    /// Like [`External`](Commit::External), but the writes of each entry are discarded. A witness
+    /// uses this to keep a log and no data. The state machine still sees every entry, and its own
+    /// state is saved.
     WithoutState,
 }
 
-/// Settings of a store.
+/// The settings of a [`Db`].
 #[derive(Clone, Debug)]
 pub struct DbOptions {
-    /// Settings of the log.
+    /// The settings of the WAL.
     pub wal: strandline_wal::Options,
-    /// Settings of the tables.
+    /// The settings of the LSM tree.
     pub engine: Options,
-    /// How durable writes are made; probed by default.
+    /// How the WAL makes writes durable. With `None`, the default, the disk is probed.
     pub sync_method: Option<SyncMethod>,
     /// When entries are committed.
     pub commit: Commit,
-    /// Whether a store that is corrupt is opened all the same: nothing of a corrupt state is read, and it waits to be
-    /// replaced by a checkpoint; the log waits to be [repaired](strandline_wal::Wal::repair). For a replica that has
-    /// peers. Default false.
+    /// Whether to open a corrupt store instead of failing, for a replica that can be repaired from
+    /// its peers. Reads of a corrupt state fail until a checkpoint replaces it, and a corrupt WAL
+    /// waits to be [repaired](strandline_wal::Wal::repair). The default is false.
     pub allow_corrupt_tail: bool,
-    /// Whether the store runs threads of its own. Without them the caller steps it with
-    /// [`Db::work`]. Default true.
+    /// Whether the store starts background threads. Without them, the caller must call [`Db::work`]
+    /// regularly. The default is true.
     pub background: bool,
 }
 
@@ -80,8 +88,10 @@ impl Default for DbOptions {
     }
 }
 
-/// A store: an ordered map from keys to values, in one directory. A cheap handle that can be cloned
-/// and sent; the store closes when the last one is dropped.
+/// An ordered map from keys to values, stored in one directory.
+///
+/// `Db` is a handle that is cheap to clone and can be shared between threads. The store closes when
+/// the last handle is dropped.
 ///
 /// ```
 /// use strandline_engine::{Db, DbOptions, Durability, KeyspaceId, Batch};
@@ -108,67 +118,69 @@ pub(crate) struct Inner {
     pub(crate) engine: Arc<Engine>,
     pub(crate) committer: Arc<Committer>,
     pub(crate) background: Arc<Background>,
-    /// Joined when the store is dropped or closed, before the directory is free.
+    /// The background threads. They are joined on close, before the directory is unlocked.
     threads: Mutex<Option<Threads>>,
     recovery: Recovery,
     commit: Commit,
-    /// Whether the machine executes any; see [`StateMachine::has_commands`](crate::StateMachine::has_commands).
+    /// The result of [`StateMachine::has_commands`](crate::StateMachine::has_commands).
     has_commands: bool,
 }
 
 impl Inner {
-    /// See [`Db::close`].
+    /// Implements [`Db::close`].
     fn close(&self) -> Result<()> {
-        // First of all: a disk that hangs under the tables would be waited for. Closing says what fails.
+        // Sync before joining the threads, which may be stuck on a hanging disk. If the sync fails,
+        // closing the WAL reports the error.
         let _ = self.wal.sync();
         self.threads.lock().unwrap_or_else(PoisonError::into_inner).take();
         self.engine.close();
-        // The lock of the directory goes with the log.
+        // Closing the WAL releases the directory lock.
         Ok(self.wal.close()?)
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        // Whoever wanted to know of errors called `close`.
+        // A caller that wants to see errors calls `close` explicitly.
         let _ = self.close();
     }
 }
 
 impl Db {
-    /// What opening the log found.
+    /// Returns the report of the WAL recovery that ran when the store was opened.
     pub fn recovery(&self) -> &Recovery {
         &self.inner.recovery
     }
 
-    /// Sets `key` to `value`, durably.
+    /// Sets `key` to `value` and waits until the write is durable.
     ///
     /// # Errors
     ///
-    /// As for [`write`](Db::write).
+    /// The same as [`write`](Db::write).
     pub fn put(&self, keyspace: KeyspaceId, key: &[u8], value: &[u8]) -> Result<Index> {
         let mut batch = Batch::new();
         batch.put(keyspace, key, value)?;
         self.write(&batch, Durability::Disk)
     }
 
-    /// Deletes `key`, durably.
+    /// Deletes `key` and waits until the deletion is durable.
     ///
     /// # Errors
     ///
-    /// As for [`write`](Db::write).
+    /// The same as [`write`](Db::write).
     pub fn delete(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Index> {
         let mut batch = Batch::new();
         batch.delete(keyspace, key)?;
         self.write(&batch, Durability::Disk)
     }
 
-    /// Applies a batch atomically and returns its index, acknowledged at `durability`.
+    /// Applies a batch atomically, waits until it has reached `durability`, and returns its index.
     ///
     /// # Errors
     ///
-    /// A full disk refuses before anything has changed ([`Error::is_full`]). After a failed sync that
-    /// could not be repaired the outcome of this write is unknown and every later one is refused.
+    /// If the disk is full ([`Error::is_full`]), the write is rejected and nothing changes. If an
+    /// fsync fails and cannot be retried, the outcome of this write is unknown and all later writes
+    /// are rejected.
     pub fn write(&self, batch: &Batch, durability: Durability) -> Result<Index> {
         if batch.is_empty() {
             return Ok(self.applied());
@@ -176,36 +188,40 @@ impl Db {
         for op in batch.ops() {
             self.check_keyspace(op.keyspace)?;
         }
-        let index = self.append_sound(&[batch.as_entry()], durability, |_| ())?;
-        // At level memory it is applied already, unless something before it waits for the disk.
+        let index = self.append_unchecked(&[batch.as_entry()], durability, |_| ())?;
+        // A write at level `Memory` is already applied, unless an earlier write is still waiting
+        // for the disk.
         if durability == Durability::Disk || self.applied() < index {
             self.wait(index)?;
         }
         Ok(index)
     }
 
-    /// Takes entries (an encoded [`EntryHeader`](crate::EntryHeader) and a command each), all or none,
-    /// and returns the last one's index. It does not wait for the disk: at [`Durability::Memory`] they have
-    /// been applied if everything before them has, else they will be right after that.
+    /// Appends entries atomically and returns the index of the last one. Each payload is an encoded
+    /// [`EntryHeader`](crate::EntryHeader) followed by a command.
+    ///
+    /// This method does not wait for the disk. At [`Durability::Memory`] the entries are applied as
+    /// soon as all earlier entries are, which may be before it returns.
     ///
     /// # Errors
     ///
-    /// As for [`write`](Db::write), and [`Error::Malformed`] if one of them could not be applied.
+    /// The same as [`write`](Db::write), and [`Error::Malformed`] if an entry could never be
+    /// applied.
     pub fn append(&self, payloads: &[&[u8]], durability: Durability) -> Result<Index> {
         self.append_then(payloads, durability, |_| ())
     }
 
-    /// As [`append`](Db::append), and calls `then` with the last index before any of the entries can
-    /// be applied. It must not call the store, whose log is locked meanwhile.
+    /// Like [`append`](Db::append), but calls `then` with the last index before any of the entries
+    /// can be applied. `then` runs under the WAL's lock, so it must not call the store.
     ///
     /// # Errors
     ///
-    /// As for [`append`](Db::append). If `then` was called all the same, at level memory, the entries are in the log and could
-    /// not be applied.
+    /// The same as [`append`](Db::append). At level `Memory` an error can also follow the call of
+    /// `then`: the entries are then in the WAL but could not be applied.
     ///
     /// # Panics
     ///
-    /// If there is no payload.
+    /// If `payloads` is empty.
     pub fn append_then(
         &self,
         payloads: &[&[u8]],
@@ -213,11 +229,11 @@ impl Db {
         then: impl FnOnce(Index),
     ) -> Result<Index> {
         Entry::check_appended(payloads, self.inner.has_commands)?;
-        self.append_sound(payloads, durability, then)
+        self.append_unchecked(payloads, durability, then)
     }
 
-    /// As [`append_then`](Db::append_then), of entries that need no check.
-    fn append_sound(
+    /// Like [`append_then`](Db::append_then), for entries that are known to be valid.
+    fn append_unchecked(
         &self,
         payloads: &[&[u8]],
         durability: Durability,
@@ -240,31 +256,31 @@ impl Db {
         });
         let lsn = self.or_make_room(appended)?;
         if inner.committer.apply_early(&mut || inner.background.relieve_early())? {
-            inner.background.poke();
+            inner.background.wake();
         }
         Ok(Index(lsn.0))
     }
 
     fn or_make_room(&self, appended: strandline_wal::Result<Lsn>) -> Result<Lsn> {
         if appended.as_ref().is_err_and(strandline_wal::Error::is_full) {
-            // At level memory nobody may have waited for it, and only what is durable is flushed.
+            // Only durable entries can be flushed, and writers at level `Memory` never sync.
             let _ = self.inner.wal.sync();
             self.request_room();
         }
         Ok(appended?)
     }
 
-    /// Has a thread that is in [`lead`](Db::lead) make everything up to `index` durable.
+    /// Asks a thread that is running [`lead`](Db::lead) to make all entries up to `index` durable.
     pub fn request(&self, index: Index) {
         self.inner.wal.request(Lsn(index.0));
     }
 
-    /// Waits until everything up to `index` is durable and applied. On a replica, which is told what is committed, until it is
-    /// durable.
+    /// Waits until all entries up to `index` are durable and applied. With [`Commit::External`] it
+    /// only waits until they are durable.
     ///
     /// # Errors
     ///
-    /// If it cannot be made durable or applied any more.
+    /// If the WAL has failed or the store has stopped applying entries.
     pub fn wait(&self, index: Index) -> Result<()> {
         if let Err(error) = self.inner.wal.wait(Lsn(index.0)) {
             let error = Error::from(error);
@@ -277,7 +293,7 @@ impl Db {
         Ok(())
     }
 
-    /// The value of `key`, or none.
+    /// Returns the value of `key`, or `None` if the key does not exist.
     ///
     /// # Errors
     ///
@@ -286,16 +302,16 @@ impl Db {
         self.inner.engine.get(keyspace, key)
     }
 
-    /// A consistent view of everything applied so far.
+    /// Returns a consistent snapshot of everything applied so far.
     pub fn view(&self) -> View {
         self.inner.engine.view()
     }
 
-    /// The keyspace of this name, created if it is missing.
+    /// Returns the keyspace with this name, creating it if it does not exist.
     ///
     /// # Errors
     ///
-    /// As for [`write`](Db::write).
+    /// The same as [`write`](Db::write).
     pub fn create_keyspace(&self, name: &str) -> Result<KeyspaceId> {
         if let Some(keyspace) = self.keyspace(name) {
             return Ok(keyspace);
@@ -306,21 +322,24 @@ impl Db {
         self.keyspace(name).ok_or_else(|| Error::UnknownKeyspace { keyspace: name.into() })
     }
 
-    /// Drops a keyspace with all its keys. Its number is not given again. The default one is always there.
+    /// Drops a keyspace and all its keys. Its number is never reused. The default keyspace cannot
+    /// be dropped.
     ///
     /// # Errors
     ///
-    /// As for [`write`](Db::write), or [`Error::UnknownKeyspace`].
+    /// The same as [`write`](Db::write), and [`Error::UnknownKeyspace`].
     pub fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<()> {
         self.check_keyspace(keyspace)?;
         if keyspace == KeyspaceId::DEFAULT {
-            return Err(Error::UnknownKeyspace { keyspace: "0 that can be dropped".into() });
+            return Err(Error::UnknownKeyspace {
+                keyspace: "0 (the default keyspace cannot be dropped)".into(),
+            });
         }
         let index = self.append(&[&keyspace_entry::drop(keyspace)], Durability::Disk)?;
         self.wait(index)
     }
 
-    /// The keyspace of this name.
+    /// Looks up a keyspace by name.
     pub fn keyspace(&self, name: &str) -> Option<KeyspaceId> {
         self.inner.engine.keyspace(name)
     }
@@ -332,27 +351,41 @@ impl Db {
         }
     }
 
-    /// The last index that has been applied.
+    /// Checks that the store still applies entries.
+    ///
+    /// If the state machine panics during replay, opening succeeds so that the earlier state can be
+    /// exported. That state may lack acknowledged writes, so a program with a state machine should
+    /// call this after opening and before it serves reads.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::ApplyPanicked`] or [`Error::Stopped`] if the store has stopped.
+    pub fn check_running(&self) -> Result<()> {
+        self.inner.committer.check()
+    }
+
+    /// Returns the index of the last applied entry.
     pub fn applied(&self) -> Index {
         self.inner.engine.applied()
     }
 
-    /// The last index that is on disk.
+    /// Returns the index of the last durable entry.
     pub fn durable(&self) -> Index {
         Index(self.inner.wal.durable().0)
     }
 
-    /// Keeps the log from `index` on, though it is in tables: somebody reads it. None: nobody does.
+    /// Retains the WAL from `index` on, even after those entries are flushed, so that it can still
+    /// be read. `None` removes the restriction.
     pub fn keep_from(&self, index: Option<Index>) {
         self.inner.background.keep_from(index);
     }
 
-    /// Counters of the engine and of the log.
+    /// Returns the statistics of the engine and of the WAL.
     pub fn stats(&self) -> (crate::Stats, strandline_wal::Stats) {
         (self.inner.engine.stats(), self.inner.wal.stats())
     }
 
-    /// A digest of everything visible: equal state at an equal index, equal digest.
+    /// Hashes all visible data. Stores with equal contents have equal digests.
     ///
     /// # Errors
     ///
@@ -361,11 +394,11 @@ impl Db {
         self.inner.engine.digest()
     }
 
-    /// Reads all tables and all records of the log, and checks every checksum.
+    /// Reads every table and every WAL record and verifies their checksums.
     ///
     /// # Errors
     ///
-    /// The first corruption found.
+    /// If the WAL is corrupt. Corrupt tables are listed in the report.
     pub fn verify(&self) -> Result<VerifyReport> {
         let report = self.inner.engine.verify()?;
         let mut reader = self.inner.wal.reader(self.inner.wal.first());
@@ -373,7 +406,7 @@ impl Db {
             match reader.next_records() {
                 Ok(Some(_)) => {}
                 Ok(None) => return Ok(report),
-                // Trimmed while it was being read.
+                // The WAL was trimmed while it was being read.
                 Err(strandline_wal::Error::OutOfRange { first, .. }) => {
                     reader = self.inner.wal.reader(Lsn(first));
                 }
@@ -382,11 +415,11 @@ impl Db {
         }
     }
 
-    /// Writes everything that is in memory to tables, and waits for that.
+    /// Flushes all memtables to tables and waits until that is done.
     ///
     /// # Errors
     ///
-    /// If the disk is full or fails; if an entry could not be applied.
+    /// If the disk is full or fails, or if an entry could not be applied.
     pub fn flush(&self) -> Result<()> {
         self.inner.wal.sync()?;
         self.flush_applied()
@@ -395,22 +428,23 @@ impl Db {
     fn flush_applied(&self) -> Result<()> {
         let applied = self.applied();
         self.inner.committer.seal()?;
-        // Writes at level memory may have been sealed with the rest, and only what is durable is flushed.
+        // The sealed memtable may hold writes at level `Memory`, and only durable entries can be
+        // flushed.
         self.inner.wal.sync()?;
         while self.inner.engine.flushed() < applied {
             if self.inner.background.flush()? == Worked::Idle {
-                // Another thread is at it.
+                // Another thread is running the flush.
                 std::thread::sleep(std::time::Duration::from_millis(1));
             }
         }
         Ok(())
     }
 
-    /// Does one slice of background work: for stores opened without threads of their own.
+    /// Runs one slice of background work, for stores opened without background threads.
     ///
     /// # Errors
     ///
-    /// If the disk is full or fails, or a table is corrupt.
+    /// If the disk is full or fails, or if a table is corrupt.
     pub fn work(&self) -> Result<Worked> {
         let wal = self.inner.wal.prepare(true);
         if self.inner.background.flush()? == Worked::Done {
@@ -423,11 +457,12 @@ impl Db {
         }
     }
 
-    /// Makes everything durable and gives the directory free. Other handles get errors from then on.
+    /// Makes all writes durable and unlocks the directory. Writes through other handles fail from
+    /// then on.
     ///
     /// # Errors
     ///
-    /// If not everything could be made durable.
+    /// If some writes could not be made durable.
     pub fn close(&self) -> Result<()> {
         self.inner.close()
     }
@@ -453,7 +488,7 @@ mod tests {
         Db::open_with(disk.clone(), Path::new("/store"), options, Box::new(BatchesOnly)).unwrap()
     }
 
-    /// A handle that went on working removed tables that the next one to open the store had in its manifest.
+    /// Regression: a closed handle kept compacting and removed tables that the next opener needed.
     #[test]
     fn a_closed_store_leaves_the_directory_alone() {
         let disk = SimulatedDisk::new(1);
@@ -479,9 +514,9 @@ mod tests {
         assert_eq!(db.applied(), Index(0));
     }
 
-    /// It was not durable, so nothing of its memtable could be flushed.
+    /// Regression: the write was not durable, so its memtable could never be flushed.
     #[test]
-    fn a_flush_ends_though_others_write_at_level_memory() {
+    fn flush_finishes_despite_unsynced_writes() {
         let db = open(&SimulatedDisk::new(2));
         let mut batch = Batch::new();
         batch.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();

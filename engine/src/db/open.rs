@@ -1,4 +1,5 @@
-//! Opening a store: its log, its state, and what brings the second up to the first.
+//! Opening a store: recovers the WAL, opens the tree, and replays the entries that were not
+//! flushed.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use crate::db::background::Background;
 use crate::db::commit::{Committer, panicked};
 use crate::{Changes, Engine, Entry, Error, Index, Result, StateMachine, Worked};
 
-/// A store without commands of its own: batches only.
+/// The state machine of a store that holds only batches.
 struct Batches;
 
 impl StateMachine for Batches {
@@ -32,38 +33,42 @@ impl StateMachine for Batches {
     }
 }
 
-/// Where a replication group keeps its files below a store's directory.
+/// Returns the directory of the replication group inside the store directory `dir`.
 pub fn group_dir(dir: &Path) -> PathBuf {
     dir.join("groups").join("1")
 }
 
-/// Where a group keeps its log.
+/// Returns the directory of the WAL inside the store directory `dir`.
 pub fn log_dir(dir: &Path) -> PathBuf {
     group_dir(dir).join("log")
 }
 
-/// Where a group keeps its tables and manifest.
+/// Returns the directory of the tables and the manifest inside the store directory `dir`.
 pub fn state_dir(dir: &Path) -> PathBuf {
     group_dir(dir).join("state")
 }
 
 impl Db {
-    /// Opens the store in `dir`, which is created if it is missing. Replays what is not in tables yet:
-    /// the time it takes does not grow with the store.
+    /// Opens the store in `dir`, creating it if it does not exist. Only entries that were not
+    /// flushed are replayed, so the time to open does not grow with the size of the store.
     ///
     /// # Errors
     ///
-    /// If the directory is in use, corrupt, foreign or newer than this program, or cannot be read.
+    /// If the directory is locked by another process, is corrupt, belongs to another program, has a
+    /// newer format, or cannot be read.
     pub fn open(dir: &Path, options: DbOptions) -> Result<Db> {
         let disk = RealDisk::open(dir, options.sync_method)?;
         Db::open_with(Arc::new(disk), dir, options, Box::new(Batches))
     }
 
-    /// Opens the store in `dir` of `disk`, whose entries are executed by `machine`.
+    /// Opens the store in `dir` on `disk`, with `machine` executing its commands.
+    ///
+    /// If `machine` panics during replay, the store opens stopped; see
+    /// [`check_running`](Db::check_running).
     ///
     /// # Errors
     ///
-    /// As for [`open`](Db::open).
+    /// The same as [`open`](Db::open).
     pub fn open_with(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -74,18 +79,20 @@ impl Db {
         Db::open_on(log, disk, dir, options, machine)
     }
 
-    /// Opens only the log of the store in `dir`, for [`open_on`](Db::open_on). What it says of its tail can be noted
-    /// before anything is built on it, if [`keep_suspect_tail`](strandline_wal::Options::keep_suspect_tail) is set.
+    /// Opens only the WAL of the store in `dir`, to be passed to [`open_on`](Db::open_on). With
+    /// [`keep_suspect_tail`](strandline_wal::Options::keep_suspect_tail), the caller can durably
+    /// record a suspect tail before anything is appended after it.
     ///
     /// # Errors
     ///
-    /// As for [`Wal::open`].
+    /// The same as [`Wal::open`].
     pub fn open_log(
         disk: Arc<dyn Disk>,
         dir: &Path,
         options: &DbOptions,
     ) -> Result<(Wal, Recovery)> {
-        // Where there are tables there was a log. A replica that has lost its own goes on with what others have.
+        // If there is a manifest, there must have been a WAL. A replica may lose its WAL, because
+        // it can recover from its peers.
         let must_exist = options.commit == Commit::WhenDurable
             && disk.exists(&state_dir(dir).join(crate::manifest::CURRENT))?;
         let (background, allow_corrupt_tail) = (options.background, options.allow_corrupt_tail);
@@ -94,11 +101,11 @@ impl Db {
         Ok(Wal::open(disk, &log_dir(dir), wal)?)
     }
 
-    /// Opens the store in `dir` of `disk` whose log is open, with the same options.
+    /// Opens the store on a WAL that [`open_log`](Db::open_log) opened with the same options.
     ///
     /// # Errors
     ///
-    /// As for [`open`](Db::open).
+    /// The same as [`open`](Db::open).
     pub fn open_on(
         (wal, recovery): (Wal, Recovery),
         disk: Arc<dyn Disk>,
@@ -108,43 +115,46 @@ impl Db {
     ) -> Result<Db> {
         disk.create_dir_all(&state_dir(dir))?;
         let engine = match options.allow_corrupt_tail {
-            true => Engine::open_or_hollow(disk, &state_dir(dir), options.engine, wal.first()),
+            true => {
+                Engine::open_allowing_corruption(disk, &state_dir(dir), options.engine, wal.first())
+            }
             false => Engine::open(disk, &state_dir(dir), options.engine),
         };
         let engine = Arc::new(engine?);
-        let told = options.commit != Commit::WhenDurable;
-        if told && wal.last().0 < engine.flushed().0 {
-            // A crash between the installation of a snapshot and the new beginning of the log.
+        let is_replica = options.commit != Commit::WhenDurable;
+        if is_replica && wal.last().0 < engine.flushed().0 {
+            // The process crashed after installing a snapshot and before resetting the WAL.
             engine.confirm()?;
             wal.reset(Lsn(engine.flushed().0 + 1))?;
         }
-        let limit = if told { engine.flushed() } else { Index(u64::MAX) };
+        let limit = if is_replica { engine.flushed() } else { Index(u64::MAX) };
         let keeps_state = options.commit != Commit::WithoutState;
         let has_commands = machine.has_commands();
         let committer = Committer::new(engine.clone(), machine, limit, keeps_state)?;
         let committer = Arc::new(committer);
-        let background = Background::new(engine.clone(), wal.clone(), !told);
-        let mut relieves = true;
+        let background = Background::new(engine.clone(), wal.clone(), !is_replica);
+        let mut can_flush = true;
         committer.replay(&wal, &mut || {
-            while relieves && engine.stalled() {
+            while can_flush && engine.stalled() {
                 let (flushed, compacted) = (background.flush(), background.compact());
                 if let (Ok(Worked::Idle), Ok(Worked::Idle)) = (&flushed, &compacted) {
                     break;
                 }
-                // On a full disk memory holds what it has to: the open store says so to who writes, and serves
-                // reads. Corruption ends compaction only.
-                relieves = flushed.is_ok() && (compacted.is_ok() || engine.is_compaction_corrupt());
+                // On a full disk, replay continues in memory. The store then serves reads and
+                // rejects writes. Corruption stops only compaction.
+                can_flush =
+                    flushed.is_ok() && (compacted.is_ok() || engine.is_compaction_corrupt());
             }
         })?;
         let hook = (Arc::downgrade(&committer), Arc::downgrade(&background));
-        if !told {
+        if !is_replica {
             wal.set_hook(Box::new(move |lsn| on_durable(&hook.0, &hook.1, Index(lsn.0))));
         }
         let threads = match options.background {
             true => Some(background.start()?),
             false => None,
         };
-        background.poke();
+        background.wake();
         let threads = Mutex::new(threads);
         let commit = options.commit;
         let inner =
@@ -153,21 +163,22 @@ impl Db {
     }
 }
 
-/// The log has grown durably: apply, and see that memtables are flushed.
+/// Called by the WAL when more entries are durable. Applies them and starts any flush that is due.
 fn on_durable(committer: &Weak<Committer>, background: &Weak<Background>, durable: Index) {
     let Some(committer) = committer.upgrade() else { return };
     let mut relieve = || background.upgrade().iter().for_each(|background| background.relieve());
     let apply = AssertUnwindSafe(|| committer.apply_durable(&mut relieve));
-    // A panic would end here what the log does for all who wait: they hear that the store has stopped.
+    // The hook runs inside the WAL's group commit. A panic must not unwind into it, or the waiting
+    // writers would never be woken.
     let has_sealed = catch_unwind(apply).unwrap_or_else(|_| {
         committer.stop(panicked());
         false
     });
-    // What was written at level memory may have been sealed before.
+    // A memtable with writes at level `Memory` may have been sealed before it was durable.
     if (has_sealed || committer.awaits_flush(durable))
         && let Some(background) = background.upgrade()
     {
-        background.go_on();
+        background.wake_unless_full();
     }
 }
 
@@ -184,7 +195,7 @@ mod tests {
         Db::open_with(disk.clone(), Path::new("/store"), options, Box::new(Batches))
     }
 
-    /// What is applied again is more than memtables may hold, and none can be flushed.
+    /// The replayed entries exceed the memtable limit, and no flush can succeed.
     #[test]
     fn a_store_opens_on_a_full_disk() {
         let disk = SimulatedDisk::new(1);
@@ -201,14 +212,14 @@ mod tests {
         }
     }
 
-    /// They were made durable, and the store could never be opened again. Found by reading.
+    /// Regression: such entries became durable, and the store could never be opened again.
     #[test]
     fn entries_that_cannot_be_applied_are_not_appended() {
         let disk = SimulatedDisk::new(5);
         let db = open(&disk, &Options::default()).unwrap();
         let entry =
             |kind, command: &[u8]| [&EntryHeader::of_kind(kind).encode()[..], command].concat();
-        let sound = entry(EntryKind::NOOP, b"");
+        let valid = entry(EntryKind::NOOP, b"");
         let others = [
             b"short".to_vec(),
             entry(EntryKind::BATCH, b"no batch"),
@@ -217,15 +228,15 @@ mod tests {
             entry(EntryKind::COMMAND, b"of a server"),
         ];
         for other in &others {
-            let refused = db.append(&[&sound, other], Durability::Disk);
+            let refused = db.append(&[&valid, other], Durability::Disk);
             assert!(matches!(refused, Err(Error::Malformed { .. })), "{refused:?}");
         }
-        assert_eq!(db.append(&[&sound], Durability::Disk).unwrap(), Index(1));
+        assert_eq!(db.append(&[&valid], Durability::Disk).unwrap(), Index(1));
         drop(db);
         assert_eq!(open(&disk, &Options::default()).unwrap().applied(), Index(1));
     }
 
-    /// The log's files are gone, and nothing was in tables yet: a new log was begun, and the store was empty. Found by reading.
+    /// Regression: with the WAL deleted and nothing flushed, the store opened as empty.
     #[test]
     fn a_store_that_has_lost_its_log_is_not_opened_empty() {
         let disk = SimulatedDisk::new(3);
@@ -243,10 +254,10 @@ mod tests {
         }
     }
 
-    /// The manifest is in the page cache and may not be on the disk, which is full: a power cut may bring back an earlier state,
-    /// and that needs the log. Found by reading.
+    /// On a full disk the manifest may exist only in the page cache. A power cut can then bring
+    /// back an earlier state, which needs the WAL.
     #[test]
-    fn the_log_is_kept_for_a_state_that_may_come_back() {
+    fn log_is_kept_until_the_manifest_is_durable() {
         let disk = SimulatedDisk::new(4);
         let db = open(&disk, &Options::default()).unwrap();
         db.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
@@ -266,7 +277,7 @@ mod tests {
         assert_eq!(db.get(KeyspaceId::DEFAULT, b"key").unwrap().unwrap()[..], *b"value");
     }
 
-    /// It wrote a manifest into a directory that could be another's. Found by reading.
+    /// Regression: a closed store wrote a manifest into a directory that it no longer owned.
     #[test]
     fn a_closed_store_confirms_nothing() {
         let disk = SimulatedDisk::new(6);
@@ -281,9 +292,9 @@ mod tests {
         assert!(matches!(db.confirm(), Err(Error::Closed)));
     }
 
-    /// A compaction that has to come before more is applied meets a corrupt table.
+    /// Replay stalls, and the compaction that it waits for finds a corrupt table.
     #[test]
-    fn corruption_that_compaction_meets_is_no_reason_not_to_open() {
+    fn store_opens_when_compaction_finds_corruption_during_replay() {
         let disk = SimulatedDisk::new(2);
         let db = open(&disk, &Options::default()).unwrap();
         for _ in 0..5 {

@@ -1,5 +1,5 @@
-//! What a replica does with its store beyond what everybody may: it appends to the log itself, says
-//! what is committed, and decides how much of the log is kept. See [`Commit::External`](crate::Commit).
+//! Methods for replicas. A replica appends to the WAL itself, reports the commit index, and decides
+//! when the WAL is trimmed. See [`Commit::External`](crate::Commit).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -10,189 +10,197 @@ use crate::db::Inner;
 use crate::{Checkpoint, CheckpointInstall, Db, Index, InstallProgress, Result};
 
 impl Db {
-    /// Says that everything up to `index` is committed: what of it is durable is applied. Returns the
-    /// applied index, which stays behind while tables cannot be written as fast; ask again later.
+    /// Marks all entries up to `index` as committed and applies those that are durable.
+    ///
+    /// Returns the applied index. It lags behind `index` while flushes cannot keep up, and the
+    /// caller should then call again later.
     ///
     /// # Errors
     ///
-    /// [`Error::Stopped`](crate::Error::Stopped) if an entry cannot be applied; [`Error::ReadOnly`](crate::Error::ReadOnly) or
-    /// [`Error::Stalled`](crate::Error::Stalled) if tables cannot be written, and not for want of room.
+    /// [`Error::Stopped`](crate::Error::Stopped) if an entry cannot be applied.
+    /// [`Error::ReadOnly`](crate::Error::ReadOnly) or [`Error::Stalled`](crate::Error::Stalled) if
+    /// tables cannot be written for a reason other than a full disk.
     pub fn commit(&self, index: Index) -> Result<Index> {
-        // While it is stalled nothing is sealed, and who works in the background may have given up.
+        // A stalled engine seals nothing, so nothing else would wake the background threads after a
+        // failure.
         if self.inner.committer.apply_until(index)? || self.stalled() {
-            self.inner.background.poke();
+            self.inner.background.wake();
             self.inner.background.check()?;
         }
         Ok(self.applied())
     }
 
-    /// Whoever says what is committed begins anew, and may know of less than before: nothing more is applied until it has said so.
+    /// Stops applying entries until the next call of [`commit`](Db::commit). A replica calls this
+    /// when it restarts its protocol and may know a lower commit index than before.
     pub fn forget_committed(&self) {
         self.inner.committer.forget_limit();
     }
 
-    /// Drops the log's entries after `last`.
+    /// Removes the WAL entries after `last`.
     ///
     /// # Errors
     ///
-    /// As for [`Wal::truncate`].
+    /// The same as [`Wal::truncate`].
     ///
     /// # Panics
     ///
-    /// If `last` is below the applied index: what is committed is never dropped.
+    /// If `last` is below the applied index, because committed entries must never be removed.
     pub fn truncate(&self, last: Index) -> Result<()> {
-        assert!(last >= self.applied(), "what is committed is never truncated");
+        assert!(last >= self.applied(), "committed entries are never truncated");
         let truncated = self.inner.wal.truncate(Lsn(last.0));
-        self.inner.committer.follow_anew(&self.inner.wal);
+        self.inner.committer.restart_reader(&self.inner.wal);
         Ok(truncated?)
     }
 
-    /// Drops the whole log: the next entry gets index `first`. See [`Wal::reset`].
+    /// Discards the whole WAL, so that the next entry gets index `first`. See [`Wal::reset`].
     ///
     /// # Errors
     ///
-    /// As for [`Wal::reset`] and [`confirm`](Db::confirm).
+    /// The same as [`Wal::reset`] and [`confirm`](Db::confirm).
     ///
     /// # Panics
     ///
-    /// If an entry would be left out.
+    /// If there would be a gap between the flushed index and `first`.
     pub fn reset_log(&self, first: Index) -> Result<()> {
-        assert!(first.0 <= self.flushed().0 + 1, "what the log loses is in tables");
+        assert!(first.0 <= self.flushed().0 + 1, "discarded entries must be flushed");
         self.confirm()?;
         let reset = self.inner.wal.reset(Lsn(first.0));
-        self.inner.committer.follow_anew(&self.inner.wal);
+        self.inner.committer.restart_reader(&self.inner.wal);
         Ok(reset?)
     }
 
-    /// Makes sure that a power cut brings no earlier state back: the disk may have been full when the store was opened.
+    /// Makes the manifest durable, so that a power cut cannot bring back an earlier state. This is
+    /// needed if the disk was full when the store was opened.
     ///
     /// # Errors
     ///
-    /// What the disk refuses; [`is_full`](crate::Error::is_full) tells that it still is.
+    /// If the disk fails or is [still full](crate::Error::is_full).
     pub fn confirm(&self) -> Result<()> {
         self.inner.engine.confirm()
     }
 
-    /// Lets go of the log's entries up to `index`, as far as they are in tables.
+    /// Trims the WAL up to `index`, or up to the flushed index if that is lower.
     pub fn trim(&self, index: Index) {
         self.inner.wal.trim(Lsn(index.min(self.inner.engine.trimmable()).0));
     }
 
-    /// Has what is in memory written to tables, in the background.
+    /// Starts a flush of all memtables in the background.
     pub fn request_flush(&self) {
-        // Where an entry could not be applied, the state waits to be replaced.
+        // Sealing fails after an entry could not be applied. The state is then about to be
+        // replaced.
         if self.inner.committer.seal().is_ok() {
-            self.inner.background.poke();
+            self.inner.background.wake();
         }
     }
 
-    /// Where the log has no room, has what is in memory written to tables, so that the log need not keep it; and what was
-    /// given up, for want of room or because somebody read it, is tried again.
+    /// Tries to free space when the WAL is full. Flushes the memtables so that the WAL can be
+    /// trimmed, and retries background work that failed or was postponed.
     pub fn request_room(&self) {
         let Inner { engine, committer, background, .. } = &*self.inner;
-        // What a crash kept from being noted as trimmed is in tables already, and no flush says so again.
+        // A crash may have lost an earlier trim, and no further flush would repeat it.
         background.trim();
-        // Not while something waits to be written already: each time would add to that.
+        // Do not seal while a flush is pending, or every call would add a memtable.
         if engine.state().sealed.is_empty() {
             let _ = committer.seal();
         }
-        background.poke();
+        background.wake();
     }
 
-    /// The machine's state as of [`flushed`](Db::flushed).
+    /// Returns the state machine's state as of [`flushed`](Db::flushed).
     pub fn machine_state(&self) -> Vec<u8> {
         self.inner.engine.machine_state()
     }
 
-    /// The state as far as it is in tables. Holding it keeps its files.
+    /// Returns a checkpoint of the flushed state. Its files are not removed while it exists.
     pub fn checkpoint(&self) -> Checkpoint {
         self.inner.engine.checkpoint()
     }
 
-    /// Begins to take over a checkpoint whose files lie, complete and synced, in `staging`.
+    /// Starts installing a checkpoint whose files are complete and synced in `staging`.
     ///
     /// # Errors
     ///
-    /// If its manifest is corrupt, or too new.
+    /// If the checkpoint's manifest is corrupt or has a newer format.
     pub fn begin_install(&self, staging: &Path) -> Result<CheckpointInstall> {
         self.inner.engine.begin_install(staging)
     }
 
-    /// Gives tables of the checkpoint names here, and checks one of them at the most. `checked` holds the names of those that were
-    /// sound when this process read them: they are not read again.
+    /// Links more of the checkpoint's tables into the store and verifies at most one of them.
+    /// `checked` holds the names of the tables that this process has already verified.
     ///
     /// # Errors
     ///
-    /// What the disk refuses: the checkpoint is then of no use.
+    /// If the disk fails. The installation must then be abandoned.
     pub fn continue_install(
         &self,
-        adoption: &mut CheckpointInstall,
+        install: &mut CheckpointInstall,
         checked: &mut BTreeSet<String>,
     ) -> Result<InstallProgress> {
-        self.inner.engine.continue_install(adoption, checked)
+        self.inner.engine.continue_install(install, checked)
     }
 
-    /// Where the files of the state are, by the names that they have in checkpoints.
+    /// Returns the path of each table, keyed by the name that it has in checkpoints.
     pub fn files(&self) -> BTreeMap<String, PathBuf> {
         self.inner.engine.files()
     }
 
-    /// Puts the checkpoint in the place of the state, the machine's included, and lets the log begin
-    /// after it. A crash leaves all as it was, or as it is to be when the store is opened again.
+    /// Replaces the state, including the state machine's, with the checkpoint and resets the WAL to
+    /// start after it. After a crash, the store opens with either the old state or the new one.
     ///
     /// # Errors
     ///
-    /// What the disk refuses: the store must be opened again.
-    pub fn install(&self, adoption: &CheckpointInstall) -> Result<()> {
-        self.inner.committer.install(adoption)?;
-        self.inner.background.poke();
-        self.reset_log(Index(adoption.index().0 + 1))
+    /// If the disk fails. The store must then be reopened.
+    pub fn install(&self, install: &CheckpointInstall) -> Result<()> {
+        self.inner.committer.install(install)?;
+        self.inner.background.wake();
+        self.reset_log(Index(install.index().0 + 1))
     }
 
-    /// As [`install`](Db::install), of a checkpoint with which the log agrees: it stays.
+    /// Like [`install`](Db::install), but keeps the WAL, which must agree with the checkpoint.
     ///
     /// # Errors
     ///
-    /// What the disk refuses: the store must be opened again.
-    pub fn install_under_log(&self, adoption: &CheckpointInstall) -> Result<()> {
-        self.inner.committer.install(adoption)?;
-        self.inner.background.poke();
-        self.inner.committer.follow_anew(&self.inner.wal);
+    /// If the disk fails. The store must then be reopened.
+    pub fn install_under_log(&self, install: &CheckpointInstall) -> Result<()> {
+        self.inner.committer.install(install)?;
+        self.inner.background.wake();
+        self.inner.committer.restart_reader(&self.inner.wal);
         Ok(())
     }
 
-    /// What is known to be corrupt of the state: whoever reads it meets an error. A checkpoint that is
-    /// installed ends that.
+    /// Returns the first known corruption of the state. Reads of the affected data fail until a
+    /// checkpoint is installed.
     pub fn corruption(&self) -> Option<strandline_wal::Error> {
         self.inner.engine.corruption()
     }
 
-    /// Verifies about so many bytes of tables: [`corruption`](Db::corruption) tells what is found. Returns whether a round has ended.
+    /// Verifies about `len` more bytes of tables and returns whether a full pass has ended.
+    /// [`corruption`](Db::corruption) reports the findings.
     pub fn scrub_tables(&self, len: u64) -> bool {
         self.inner.engine.scrub(len)
     }
 
-    /// What was corrupt of a state that opening has begun anew, because the log has everything.
+    /// Returns the corruption that caused the state to be rebuilt from the WAL on opening, if any.
     pub fn rebuilt(&self) -> Option<&strandline_wal::Error> {
         self.inner.engine.rebuilt()
     }
 
-    /// Stops the store, because of an error that nothing can be done about.
+    /// Stops the store because of an unrecoverable error.
     pub fn stop(&self, error: crate::Error) {
         self.inner.committer.stop(error);
     }
 
-    /// Everything up to here is in tables.
+    /// Returns the index up to which all entries are flushed to tables.
     pub fn flushed(&self) -> Index {
         self.inner.engine.flushed()
     }
 
-    /// Whether so much waits to be written to tables that writers should wait.
+    /// Returns whether flushes or compactions are so far behind that writers should wait.
     pub fn stalled(&self) -> bool {
         self.inner.engine.stalled()
     }
 
-    /// The log, for the replica that appends to it.
+    /// Returns the WAL, so that a replica can append to it.
     pub fn log(&self) -> &Wal {
         &self.inner.wal
     }
@@ -225,17 +233,21 @@ mod tests {
         Db::open_with(disk.clone(), Path::new("/store"), options, Box::new(BatchesOnly)).unwrap()
     }
 
-    /// Brings a checkpoint to the store, ready to be installed.
-    fn adopt(disk: &Arc<SimulatedDisk>, db: &Db, checkpoint: &Checkpoint) -> CheckpointInstall {
+    /// Stages a checkpoint and links its tables, ready to be installed.
+    fn prepare_install(
+        disk: &Arc<SimulatedDisk>,
+        db: &Db,
+        checkpoint: &Checkpoint,
+    ) -> CheckpointInstall {
         let staging = Path::new("/staging");
         stage(disk, staging, checkpoint).unwrap();
-        let mut adoption = db.begin_install(staging).unwrap();
+        let mut install = db.begin_install(staging).unwrap();
         let mut checked = BTreeSet::new();
         while !matches!(
-            db.continue_install(&mut adoption, &mut checked).unwrap(),
+            db.continue_install(&mut install, &mut checked).unwrap(),
             InstallProgress::All
         ) {}
-        adoption
+        install
     }
 
     fn append(db: &Db, value: &[u8]) -> Index {
@@ -248,9 +260,9 @@ mod tests {
         db.get(KeyspaceId::DEFAULT, b"key").unwrap().map(|value| value.to_vec())
     }
 
-    /// Nothing that came by the log was applied any more. Found by reading.
+    /// Regression: after the failed installation, no further entry was applied.
     #[test]
-    fn a_store_that_has_no_room_for_a_checkpoint_goes_on_with_its_log() {
+    fn log_is_still_applied_after_an_install_fails_on_a_full_disk() {
         let source = open(&SimulatedDisk::new(1));
         for at in 1..=9 {
             append(&source, &[at]);
@@ -263,9 +275,9 @@ mod tests {
         append(&db, b"first");
         db.log().sync().unwrap();
         db.commit(Index(1)).unwrap();
-        let adoption = adopt(&disk, &db, &source.checkpoint());
+        let install = prepare_install(&disk, &db, &source.checkpoint());
         disk.set_full(true);
-        assert!(db.install(&adoption).unwrap_err().is_full());
+        assert!(db.install(&install).unwrap_err().is_full());
         disk.set_full(false);
         append(&db, b"second");
         db.log().sync().unwrap();
@@ -273,9 +285,9 @@ mod tests {
         assert_eq!(value(&db), Some(b"second".to_vec()));
     }
 
-    /// A moment's failure stops no replica, and one that lasts does, once no more can be applied.
+    /// A brief failure is tolerated. A lasting one is reported once the store stalls.
     #[test]
-    fn tables_that_cannot_be_written_for_long_are_told_of() {
+    fn lasting_flush_failure_is_reported() {
         let disk = SimulatedDisk::new(1);
         let mut options = DbOptions { background: false, ..DbOptions::default() };
         options.engine.memtable_size = 8 << 10;
@@ -294,9 +306,9 @@ mod tests {
         assert!(matches!(refused, Error::Stalled { .. }), "{refused}");
     }
 
-    /// Its tables were removed as those of the attempt that had failed. Found by reading.
+    /// Regression: the tables were removed as leftovers of the failed attempt.
     #[test]
-    fn a_checkpoint_that_had_no_room_is_installed_once_there_is() {
+    fn install_can_be_retried_after_a_full_disk() {
         let source = open(&SimulatedDisk::new(1));
         append(&source, b"value");
         source.log().sync().unwrap();
@@ -304,16 +316,16 @@ mod tests {
         source.flush().unwrap();
         let disk = SimulatedDisk::new(2);
         let db = open(&disk);
-        let adoption = adopt(&disk, &db, &source.checkpoint());
+        let install = prepare_install(&disk, &db, &source.checkpoint());
         disk.set_full(true);
-        assert!(db.install(&adoption).unwrap_err().is_full());
+        assert!(db.install(&install).unwrap_err().is_full());
         disk.set_full(false);
-        db.install(&adoption).unwrap();
+        db.install(&install).unwrap();
         drop(db);
         assert_eq!(value(&open(&disk)), Some(b"value".to_vec()));
     }
 
-    /// Three entries in one group: each is applied when it is its turn, across a restart too.
+    /// Three entries in one group commit are applied one by one, also across a restart.
     #[test]
     fn durable_entries_are_applied_as_far_as_they_are_committed() {
         let disk = SimulatedDisk::new(1);
@@ -335,16 +347,16 @@ mod tests {
         assert_eq!(
             (db.applied(), db.flushed()),
             (Index(2), Index(2)),
-            "the third waits to be told"
+            "the third is not committed yet"
         );
         assert_eq!(db.commit(Index(9)).unwrap(), Index(3));
         assert_eq!(value(&db), Some(vec![3]));
     }
 
-    /// What a stalled store had been told was applied when it went on, though the replica had been taken up anew since and did
-    /// not know yet that it was committed: that ended the process. Found by reading.
+    /// Regression: a stalled store resumed and applied entries beyond the commit index of its
+    /// restarted replica, which aborted the process.
     #[test]
-    fn what_was_committed_is_forgotten_with_who_said_so() {
+    fn forget_committed_lowers_the_apply_limit() {
         let db = open(&SimulatedDisk::new(1));
         for at in 1..=3 {
             append(&db, &[at]);
@@ -356,9 +368,9 @@ mod tests {
         assert_eq!(db.commit(Index(3)).unwrap(), Index(3));
     }
 
-    /// A truncated entry must not be applied from what was read before it went.
+    /// A truncated entry must not be applied from records that were read before the truncation.
     #[test]
-    fn what_was_read_of_a_truncated_end_is_forgotten() {
+    fn truncated_entries_are_not_applied() {
         let disk = SimulatedDisk::new(2);
         let db = open(&disk);
         append(&db, b"kept");
@@ -372,10 +384,10 @@ mod tests {
         assert_eq!(value(&db), Some(b"new".to_vec()));
     }
 
-    /// A checkpoint brought as many tables as there may be. Nothing more was applied, so nothing was sealed,
-    /// and nobody woke the thread that compacts.
+    /// Regression: a checkpoint filled level 0, which stalled the store, and nothing woke the
+    /// compaction thread.
     #[test]
-    fn a_store_that_a_checkpoint_has_stalled_goes_on() {
+    fn store_stalled_by_a_checkpoint_resumes() {
         let engine = Options { level_0_trigger: 1, level_0_max: 3, ..Options::default() };
         let options =
             |background| DbOptions { engine: engine.clone(), background, ..DbOptions::default() };
@@ -389,16 +401,16 @@ mod tests {
         assert!(source.stalled());
         let disk = SimulatedDisk::new(5);
         let db = open_as(&disk, options(true));
-        // Time for the threads to find nothing to do.
+        // Let the background threads go to sleep.
         std::thread::sleep(std::time::Duration::from_millis(20));
-        db.install(&adopt(&disk, &db, &source.checkpoint())).unwrap();
+        db.install(&prepare_install(&disk, &db, &source.checkpoint())).unwrap();
         append(&db, b"next");
         db.log().sync().unwrap();
-        assert!(goes_on(&db));
+        assert!(catches_up(&db));
     }
 
-    /// Whether everything is applied at last, by a store with threads of its own.
-    fn goes_on(db: &Db) -> bool {
+    /// Returns whether a store with background threads eventually applies all entries.
+    fn catches_up(db: &Db) -> bool {
         let last = Index(db.log().last().0);
         (0..60_000).any(|_| {
             std::thread::sleep(std::time::Duration::from_millis(1));
@@ -406,9 +418,9 @@ mod tests {
         })
     }
 
-    /// The thread that flushes met a full disk, and slept on when there was room.
+    /// Regression: the flush thread found the disk full and did not retry when space was freed.
     #[test]
-    fn a_store_that_a_full_disk_has_stalled_goes_on() {
+    fn store_stalled_by_a_full_disk_resumes() {
         let disk = SimulatedDisk::new(8);
         let engine = Options { memtable_size: 8 << 10, sealed_max: 1, ..Options::default() };
         let db = open_as(&disk, DbOptions { engine, ..DbOptions::default() });
@@ -420,16 +432,16 @@ mod tests {
         while !db.stalled() {
             db.commit(Index(100)).unwrap();
         }
-        // Time for the thread to meet it.
+        // Let the flush thread run into the full disk.
         std::thread::sleep(std::time::Duration::from_millis(20));
         disk.set_full(false);
-        assert!(goes_on(&db));
+        assert!(catches_up(&db));
     }
 
-    /// One write of the manifest failed, and no table was written any more. When memory was full nothing was applied, and the replica,
-    /// a leader perhaps, did not hear of it. Found by reading.
+    /// Regression: after one failed manifest write, the store stalled without reporting an error to
+    /// its replica.
     #[test]
-    fn whatever_fails_once_a_store_goes_on_or_says_that_it_does_not() {
+    fn after_any_single_failure_the_store_resumes_or_reports_an_error() {
         let engine = Options { memtable_size: 8 << 10, sealed_max: 1, ..Options::default() };
         let mut refusals = 0;
         for at in 0..50 {
@@ -450,9 +462,9 @@ mod tests {
         assert!(refusals > 0);
     }
 
-    /// What was committed before the state was replaced says nothing of what is applied after it.
+    /// The commit index from before the installation must not apply afterwards.
     #[test]
-    fn a_checkpoint_takes_back_how_far_was_committed() {
+    fn install_resets_the_apply_limit() {
         let source = open(&SimulatedDisk::new(6));
         append(&source, b"1");
         source.log().sync().unwrap();
@@ -464,14 +476,14 @@ mod tests {
             append(&db, &[at]);
         }
         assert_eq!(db.commit(Index(3)).unwrap(), Index(0), "nothing is durable");
-        db.install_under_log(&adopt(&disk, &db, &source.checkpoint())).unwrap();
+        db.install_under_log(&prepare_install(&disk, &db, &source.checkpoint())).unwrap();
         db.log().sync().unwrap();
         assert_eq!(db.commit(Index(2)).unwrap(), Index(2));
     }
 
-    /// A crash after a snapshot was installed and before the log began anew.
+    /// Simulates a crash after a snapshot was installed and before the WAL was reset.
     #[test]
-    fn a_log_that_ends_before_the_tables_begins_anew() {
+    fn log_that_ends_before_the_flushed_index_is_reset() {
         let disk = SimulatedDisk::new(3);
         let db = open(&disk);
         append(&db, b"1");

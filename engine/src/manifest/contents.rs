@@ -1,5 +1,5 @@
-//! What the edits of a manifest add up to: which tables at which level, how far they go, and the
-//! catalogue of keyspaces. No open files; [`Version`](super::version::Version) has those.
+//! The result of applying a manifest's edits: the tables of each level, the flushed index and the
+//! keyspaces. It holds only metadata; [`Version`](super::version::Version) holds the open files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,29 +11,29 @@ use crate::table::{TableId, TableMeta};
 use crate::types::keyspace::Keyspaces;
 use crate::value::garbage::Usage;
 
-/// Tables in one edit of a snapshot: keeps a record far below the largest payload even if all keys
-/// are as long as keys can be.
+/// The maximum number of tables in one edit of a base. It keeps a record far below the payload
+/// limit even with the longest keys.
 pub(super) const TABLES_PER_EDIT: usize = 256;
 
-/// The sum of edits.
+/// The state described by a sequence of edits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Contents {
-    /// The tables of each level, and at [`VALUES`] the value files.
+    /// The tables of each level, followed by the value files at [`VALUES`].
     pub levels: [BTreeMap<TableId, TableMeta>; LEVELS + 1],
-    /// Of each value file, and of nothing else.
+    /// The usage of each value file.
     pub usage: BTreeMap<TableId, Usage>,
-    /// Everything up to here is in tables.
+    /// All entries up to this index are in tables.
     pub flushed: Index,
-    /// The machine's state as of `flushed`.
+    /// The state machine's state as of `flushed`.
     pub machine_state: Vec<u8>,
     /// The catalogue as of `flushed`.
     pub keyspaces: Keyspaces,
-    /// A number that no table has had yet, nor any larger one.
+    /// A number above that of every table created so far.
     pub next_table: u64,
 }
 
 impl Contents {
-    /// Nothing: what a new manifest says.
+    /// Returns the contents of an empty manifest.
     pub(crate) fn new() -> Self {
         Self {
             levels: std::array::from_fn(|_| BTreeMap::new()),
@@ -45,11 +45,11 @@ impl Contents {
         }
     }
 
-    /// Whether the tables of an edit fit, which must be known before it is written.
+    /// Checks that an edit is consistent with the contents. This is done before it is written.
     ///
     /// # Errors
     ///
-    /// Why they do not, as text for a report of corruption.
+    /// A description of the inconsistency, for a corruption report.
     pub(crate) fn check(&self, edit: &Edit) -> Result<(), String> {
         for (level, id) in &edit.removed {
             if !self.levels[usize::from(*level)].contains_key(id) {
@@ -57,7 +57,7 @@ impl Contents {
             }
         }
         if edit.next_table > NUMBER_MAX {
-            return Err(format!("table number {}, which is never given", edit.next_table));
+            return Err(format!("table number {}, which is out of range", edit.next_table));
         }
         let mut added = BTreeSet::new();
         for (_, table) in &edit.added {
@@ -67,7 +67,7 @@ impl Contents {
                 return Err(format!("adds table {}, which is there already", table.id.0));
             }
             if table.id.0 >= edit.next_table.max(self.next_table) {
-                return Err(format!("adds table {}, a number not yet given", table.id.0));
+                return Err(format!("adds table {}, a number not yet assigned", table.id.0));
             }
         }
         let flushed = edit.flushed.as_ref().map_or(self.flushed, |flushed| flushed.index);
@@ -82,13 +82,13 @@ impl Contents {
             let dropped = keyspace.dropped.unwrap_or(flushed);
             if keyspace.created > dropped || dropped > flushed {
                 let id = keyspace.id.0;
-                return Err(format!("keyspace {id} is not one of index {flushed}"));
+                return Err(format!("keyspace {id} is inconsistent with flushed index {flushed}"));
             }
         }
         self.check_usage(edit)
     }
 
-    /// Whether each value file has its usage after the edit, and nothing else has any.
+    /// Checks that after the edit exactly the value files have a usage.
     fn check_usage(&self, edit: &Edit) -> Result<(), String> {
         let added = edit.added.iter().filter(|(level, _)| *level == VALUES);
         let mut unknown: BTreeSet<TableId> = added.map(|(_, table)| table.id).collect();
@@ -104,11 +104,12 @@ impl Contents {
         }
     }
 
-    /// Whether the tables of the sorted levels, and the value files, lie side by side, as lookups take for granted.
+    /// Checks that neither the tables of a sorted level nor the value files overlap. Lookups depend
+    /// on this.
     ///
     /// # Errors
     ///
-    /// Which do not, as text for a report of corruption.
+    /// A description of the overlap, for a corruption report.
     pub(crate) fn check_levels(&self) -> Result<(), String> {
         for (level, tables) in self.levels.iter().enumerate().take(LEVELS).skip(1) {
             let mut tables: Vec<&TableMeta> = tables.values().collect();
@@ -126,16 +127,16 @@ impl Contents {
         }
     }
 
-    /// The same without any table.
+    /// Removes all tables and keeps the rest.
     pub(crate) fn without_tables(self) -> Self {
         Self { levels: Self::new().levels, usage: BTreeMap::new(), ..self }
     }
 
-    /// Takes an edit in.
+    /// Applies an edit.
     ///
     /// # Errors
     ///
-    /// Why it does not fit, as text for a report of corruption; the contents are then unusable.
+    /// A description of the inconsistency, for a corruption report. The contents are then unusable.
     pub(crate) fn apply(&mut self, edit: &Edit) -> Result<(), String> {
         self.check(edit)?;
         for (level, id) in &edit.removed {
@@ -157,7 +158,7 @@ impl Contents {
         Ok(())
     }
 
-    /// Edits that add up to this, starting from nothing.
+    /// Returns edits that build these contents from an empty manifest.
     pub(crate) fn as_edits(&self) -> Vec<Edit> {
         let first = Edit {
             next_table: self.next_table,
@@ -178,12 +179,12 @@ impl Contents {
         edits
     }
 
-    /// The usage of a table that is a value file, as an edit says it.
+    /// Returns the usage entry of a table if it is a value file.
     fn usage_of(&self, id: TableId) -> Option<(TableId, Usage)> {
         Some((id, *self.usage.get(&id)?))
     }
 
-    /// All tables, with their level; value files are among them.
+    /// Iterates over all tables and value files, with their levels.
     pub(crate) fn tables(&self) -> impl Iterator<Item = (u8, &TableMeta)> {
         (0..)
             .zip(&self.levels)
@@ -196,10 +197,10 @@ mod tests {
     use super::*;
     use crate::manifest::edit::tests::{sample, value_file};
 
-    /// With overlapping tables in a sorted level the process stopped when it was opened; with a keyspace
-    /// dropped after what is flushed, a flush and an opening later it was back.
+    /// Regression: overlapping tables caused a panic on opening, and a keyspace dropped after the
+    /// flushed index reappeared.
     #[test]
-    fn what_does_not_fit_together_is_refused() {
+    fn inconsistent_edits_are_rejected() {
         let mut edit = sample();
         edit.removed.clear();
         let refused = |change: fn(&mut Edit)| {
@@ -211,7 +212,7 @@ mod tests {
         assert!(refused(|edit| edit.keyspaces[0].created = Index(41)).contains("keyspace 1"));
         assert!(refused(|edit| edit.keyspaces[0].name.clear()).contains("keyspace 1"));
         assert!(refused(|edit| edit.keyspaces[0].id.0 = 0).contains("keyspace 0"));
-        assert!(refused(|edit| edit.next_table = u64::MAX).contains("never given"));
+        assert!(refused(|edit| edit.next_table = u64::MAX).contains("out of range"));
         assert!(refused(|edit| edit.added[0].1.index_max = Index(42)).contains("table 7"));
         assert!(refused(|edit| edit.added.push(edit.added[0].clone())).contains("there already"));
         let mut other = edit.added[0].clone();
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn value_files_have_their_usage_and_their_entries_to_themselves() {
+    fn value_files_need_a_usage_and_must_not_overlap() {
         let mut contents = Contents::new();
         contents.apply(&Edit { removed: Vec::new(), ..sample() }).unwrap();
         let first = value_file(8, 3, 20);
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn edits_add_up_and_can_be_written_again() {
+    fn contents_round_trip_through_edits() {
         let mut contents = Contents::new();
         let mut edit = sample();
         edit.removed.clear();

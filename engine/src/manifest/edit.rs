@@ -1,4 +1,4 @@
-//! One edit of the manifest, as a record's payload. See `docs/format/manifest.md`.
+//! The encoding of manifest records. See `docs/format/manifest.md`.
 //!
 //! ```text
 //! 0        8          16        24      25    32           40        48      52      56      60
@@ -8,98 +8,97 @@
 //! +--------+----------+---------+-------+-----+------------+---------+-------+------+-------+---
 //! ```
 //!
-//! The number of the manifest and the sequence number stand in the payload, so the record's checksum
-//! covers the position: a record that was left behind, or was written to the wrong place, is not
-//! taken for the one that belongs there. `durable` is the last record that was known to be durable
-//! when this one was written; it tells a torn tail from corruption. A *marker* ends after the flags
-//! and changes nothing.
+//! The manifest number and the sequence number are part of the payload, so the checksum covers the
+//! record's position. A stale or misdirected record is therefore detected. `durable` is the last
+//! record known to be durable when this one was written, which distinguishes a torn tail from
+//! corruption. A *marker* ends after the flags and changes nothing.
 
 use super::VALUES;
 use super::replay::NUMBER_MAX;
-use crate::compaction::output::Written;
-use crate::table::{TableId, TableMeta};
+
+use crate::table::{TableId, TableMeta, Written};
 use crate::types::keyspace::{KEYSPACE_NAME_LEN_MAX, Keyspace};
 use crate::value::garbage::Usage;
 use crate::{Index, KEY_LEN_MAX, KeyspaceId};
 
 const FLAG_MARKER: u8 = 1;
 const FLAG_FLUSHED: u8 = 2;
-/// Of every edit that is written now: it ends with what format version 2 has added.
+/// The edit ends with the fields added in format version 2. Set in every new edit.
 const FLAG_EXTENDED: u8 = 4;
-/// Bytes of every payload: the number, two sequence numbers, the flags and zeros.
+/// The length of the prefix that every payload has.
 const PREFIX_LEN: usize = 32;
-/// The largest state of a machine, in bytes: what [`StateMachine::state`](crate::StateMachine::state) allows,
-/// with room.
+/// The maximum length of a state machine's state. It leaves room above the documented limit of
+/// [`StateMachine::state`](crate::StateMachine::state).
 pub(crate) const MACHINE_STATE_LEN_MAX: usize = 8 << 20;
-/// More than any value file holds, and so little that sums do not overflow.
+/// An upper bound on the size of a value file, low enough that sums cannot overflow.
 const USAGE_BYTES_MAX: u64 = 1 << 40;
-/// The longest full key, in bytes.
+/// The maximum length of a full key, in bytes.
 const FULL_KEY_LEN_MAX: usize = crate::types::key::KEYSPACE_LEN + KEY_LEN_MAX;
 
-/// Where a record of the manifest belongs.
+/// The position of a record in the sequence of manifests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct RecordPosition {
     /// The number of the manifest file.
     pub number: u64,
-    /// The number of the record, counted on from manifest to manifest.
+    /// The sequence number of the record, which continues from one manifest to the next.
     pub sequence: u64,
 }
 
-/// What is flushed.
+/// The progress that a flush records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Flushed {
-    /// Everything up to here is in tables.
+    /// All entries up to this index are in tables.
     pub index: Index,
-    /// The machine's state as of that index.
+    /// The state machine's state as of that index.
     pub machine_state: Vec<u8>,
 }
 
-/// An atomic change of the set of files.
+/// An atomic change to the set of files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Edit {
-    /// A number that no table has had yet, nor any larger one.
+    /// A number above that of every table created so far.
     pub next_table: u64,
-    /// How far the tables go, if that changes.
+    /// The new flushed index, if it changes.
     pub flushed: Option<Flushed>,
-    /// Keyspaces that were created or dropped since.
+    /// The keyspaces created or dropped since the previous flush.
     pub keyspaces: Vec<Keyspace>,
-    /// Tables that no longer count, with their level. Takes effect before `added`.
+    /// The removed tables, with their levels. Removals take effect before additions.
     pub removed: Vec<(u8, TableId)>,
-    /// Tables that count from now on, with their level.
+    /// The added tables, with their levels.
     pub added: Vec<(u8, TableMeta)>,
-    /// The usage of value files: of each that is added, and of those that have more garbage now.
+    /// The usage of each added value file and of each one whose garbage grew.
     pub usage: Vec<(TableId, Usage)>,
 }
 
-/// A record of the manifest.
+/// A decoded manifest record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Told {
-    /// Where it belongs.
-    pub place: Place,
-    /// The last record that was known to be durable when this one was written.
+pub(crate) struct Record {
+    /// The position that the record was written for.
+    pub position: RecordPosition,
+    /// The last record known to be durable when this one was written.
     pub durable: u64,
-    /// What it says.
-    pub said: Said,
+    /// The marker or edit.
+    pub body: RecordBody,
 }
 
-/// What a record of the manifest says.
+/// The contents of a manifest record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Said {
-    /// The records before this one were durable when it was written.
+pub(crate) enum RecordBody {
+    /// States that the preceding records were durable when it was written.
     Marker,
-    /// The set of files changes.
+    /// Changes the set of files.
     Edit(Edit),
 }
 
-/// The payload of a marker.
-pub(crate) fn encode_marker(place: Place, durable: u64) -> Vec<u8> {
-    prefix(place, durable, FLAG_MARKER)
+/// Encodes a marker.
+pub(crate) fn encode_marker(position: RecordPosition, durable: u64) -> Vec<u8> {
+    prefix(position, durable, FLAG_MARKER)
 }
 
-fn prefix(place: Place, durable: u64, flags: u8) -> Vec<u8> {
+fn prefix(position: RecordPosition, durable: u64, flags: u8) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(256);
-    bytes.extend_from_slice(&place.number.to_le_bytes());
-    bytes.extend_from_slice(&place.sequence.to_le_bytes());
+    bytes.extend_from_slice(&position.number.to_le_bytes());
+    bytes.extend_from_slice(&position.sequence.to_le_bytes());
     bytes.extend_from_slice(&durable.to_le_bytes());
     bytes.push(flags);
     bytes.resize(PREFIX_LEN, 0);
@@ -116,7 +115,7 @@ fn put_count(bytes: &mut Vec<u8>, count: usize) {
 }
 
 impl Edit {
-    /// Adds tables that were written to `level`, or a value file without garbage.
+    /// Adds the output of a job to `level`. A new value file starts without garbage.
     pub(crate) fn add(&mut self, level: u8, written: Written<'_>) {
         for table in written.tables {
             self.added.push((level, table.clone()));
@@ -127,15 +126,15 @@ impl Edit {
         }
     }
 
-    /// The tables that it adds.
+    /// Returns the added tables.
     pub(crate) fn tables(&self) -> Vec<TableMeta> {
         self.added.iter().map(|(_, table)| table.clone()).collect()
     }
 
-    /// The payload of this edit's record.
-    pub(crate) fn encode(&self, place: Place, durable: u64) -> Vec<u8> {
+    /// Encodes the edit as the payload of a record.
+    pub(crate) fn encode(&self, position: RecordPosition, durable: u64) -> Vec<u8> {
         let flags = if self.flushed.is_some() { FLAG_FLUSHED } else { 0 };
-        let mut bytes = prefix(place, durable, flags | FLAG_EXTENDED);
+        let mut bytes = prefix(position, durable, flags | FLAG_EXTENDED);
         let (index, state) = match &self.flushed {
             Some(flushed) => (flushed.index, flushed.machine_state.as_slice()),
             None => (Index(0), &[][..]),
@@ -187,36 +186,36 @@ impl Edit {
     }
 }
 
-/// What a payload tells.
+/// Decodes the payload of a record.
 ///
 /// # Errors
 ///
-/// What is wrong with it, as text for a report of corruption.
-pub(crate) fn decode(payload: &[u8]) -> Result<Told, String> {
+/// A description of the problem, for a corruption report.
+pub(crate) fn decode(payload: &[u8]) -> Result<Record, String> {
     let mut input = Input { bytes: payload, offset: 0 };
-    let place = Place { number: input.u64()?, sequence: input.u64()? };
+    let position = RecordPosition { number: input.u64()?, sequence: input.u64()? };
     let durable = input.u64()?;
-    if place.sequence > NUMBER_MAX {
-        return Err(format!("record {}, a number that is never given", place.sequence));
+    if position.sequence > NUMBER_MAX {
+        return Err(format!("record {}, a number that is out of range", position.sequence));
     }
-    if durable >= place.sequence {
-        return Err(format!("record {} that was durable before it was written", place.sequence));
+    if durable >= position.sequence {
+        return Err(format!("record {} that was durable before it was written", position.sequence));
     }
     let flags = input.take(1)?[0];
     if input.take(7)?.iter().any(|byte| *byte != 0) {
         return Err("a reserved byte that is not zero".into());
     }
-    let said = match flags {
-        FLAG_MARKER => Said::Marker,
+    let body = match flags {
+        FLAG_MARKER => RecordBody::Marker,
         _ if flags & !(FLAG_FLUSHED | FLAG_EXTENDED) == 0 => {
-            Said::Edit(decode_edit(&mut input, flags)?)
+            RecordBody::Edit(decode_edit(&mut input, flags)?)
         }
         _ => return Err(format!("unknown flags {flags:#04x}")),
     };
     if input.offset != payload.len() {
         return Err(format!("{} bytes after the end", payload.len() - input.offset));
     }
-    Ok(Told { place, durable, said })
+    Ok(Record { position, durable, body })
 }
 
 fn decode_edit(input: &mut Input<'_>, flags: u8) -> Result<Edit, String> {
@@ -256,7 +255,7 @@ fn decode_usage(input: &mut Input<'_>) -> Result<Vec<(TableId, Usage)>, String> 
         let id = TableId(input.u64()?);
         let usage = Usage { bytes: input.u64()?, garbage: input.u64()? };
         if usage.garbage > usage.bytes || usage.bytes > USAGE_BYTES_MAX {
-            return Err(format!("value file {id} with {usage:?}, which none has"));
+            return Err(format!("value file {id} with {usage:?}, which is impossible"));
         }
         all.push((id, usage));
     }
@@ -319,7 +318,7 @@ impl<'a> Input<'a> {
     fn take(&mut self, len: usize) -> Result<&'a [u8], String> {
         let rest = &self.bytes[self.offset..];
         let Some(taken) = rest.get(..len) else {
-            return Err(format!("{} bytes at {} where {len} belong", rest.len(), self.offset));
+            return Err(format!("{} bytes at {}, expected {len}", rest.len(), self.offset));
         };
         self.offset += len;
         Ok(taken)
@@ -349,7 +348,7 @@ impl<'a> Input<'a> {
 fn level(level: u64) -> Result<u8, String> {
     match u8::try_from(level) {
         Ok(level) if level <= VALUES => Ok(level),
-        _ => Err(format!("level {level} where 0 to {VALUES} are known")),
+        _ => Err(format!("level {level} is not in 0 to {VALUES}")),
     }
 }
 
@@ -388,7 +387,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// Adds value file `id`, of the entries from `first` to `last`.
+    /// Returns an edit that adds value file `id` for the entries `first..=last`.
     pub(crate) fn value_file(id: u64, first: u64, last: u64) -> Edit {
         let (id, index_min, index_max) = (TableId(id), Index(first), Index(last));
         let table =
@@ -402,30 +401,30 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_edit_is_decoded_as_it_was_encoded_and_no_cut_of_it_is() {
-        let place = Place { number: 3, sequence: 17 };
+    fn edits_round_trip_and_truncations_are_rejected() {
+        let position = RecordPosition { number: 3, sequence: 17 };
         for edit in [sample(), value_file(9, 3, 20), Edit::default()] {
-            let bytes = edit.encode(place, 12);
-            let said = Said::Edit(edit);
-            assert_eq!(decode(&bytes).unwrap(), Told { place, durable: 12, said });
+            let bytes = edit.encode(position, 12);
+            let body = RecordBody::Edit(edit);
+            assert_eq!(decode(&bytes).unwrap(), Record { position, durable: 12, body });
             for end in 0..bytes.len() {
                 assert!(decode(&bytes[..end]).is_err(), "cut at {end}");
             }
         }
-        let told = Told { place, durable: 16, said: Said::Marker };
-        assert_eq!(decode(&encode_marker(place, 16)).unwrap(), told);
+        let record = Record { position, durable: 16, body: RecordBody::Marker };
+        assert_eq!(decode(&encode_marker(position, 16)).unwrap(), record);
     }
 
-    /// Describing a manifest counted on from the number of any record, and stopped at the last one.
+    /// Regression: `inspect` overflowed when it incremented such a sequence number.
     #[test]
-    fn a_record_of_a_number_that_is_never_given_is_refused() {
-        let place = Place { number: 3, sequence: u64::MAX };
-        assert!(decode(&encode_marker(place, 2)).unwrap_err().contains("never given"));
+    fn out_of_range_sequence_number_is_rejected() {
+        let position = RecordPosition { number: 3, sequence: u64::MAX };
+        assert!(decode(&encode_marker(position, 2)).unwrap_err().contains("out of range"));
     }
 
     #[test]
     fn no_flipped_bit_makes_the_decoder_panic() {
-        let bytes = sample().encode(Place { number: 3, sequence: 17 }, 16);
+        let bytes = sample().encode(RecordPosition { number: 3, sequence: 17 }, 16);
         for bit in 0..bytes.len() * 8 {
             let mut corrupt = bytes.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);

@@ -1,16 +1,16 @@
-//! A manifest as text, for people; as much as can be read of a corrupt one.
+//! Prints a manifest as text, including the readable parts of a corrupt one.
 
 use std::fmt::Write;
 use std::path::Path;
 
 use strandline_wal::disk::Disk;
 
-use super::edit::{Edit, Place, Said, Told};
-use super::replay::{HEADER_LEN, Header, proof_of_durability, said_at};
+use super::edit::{Edit, Record, RecordBody, RecordPosition};
+use super::replay::{HEADER_LEN, Header, proof_of_durability, record_at};
 use super::{VALUES, read_file};
 use crate::Result;
 
-/// Describes the manifest at `path`, record by record. What is corrupt is named and stepped over.
+/// Describes the manifest at `path`, record by record. Corrupt records are reported and skipped.
 ///
 /// # Errors
 ///
@@ -20,7 +20,7 @@ pub fn inspect_manifest(disk: &dyn Disk, path: &Path) -> Result<String> {
     Ok(describe(path, &bytes))
 }
 
-/// The text for the bytes of a manifest.
+/// Describes the bytes of a manifest.
 pub(super) fn describe(path: &Path, bytes: &[u8]) -> String {
     let mut out = String::new();
     let header = Header::decode(path, bytes);
@@ -35,37 +35,37 @@ pub(super) fn describe(path: &Path, bytes: &[u8]) -> String {
             Err(error) => format!("header: {error}"),
         },
     );
-    // Without a header every record counts, whatever it says of its place.
+    // Without a valid header, the position of the first record cannot be checked.
     let mut expected = header
         .as_ref()
         .ok()
-        .map(|header| Place { number: header.number, sequence: header.first_sequence });
+        .map(|header| RecordPosition { number: header.number, sequence: header.first_sequence });
     let mut offset = HEADER_LEN;
     while offset < bytes.len() {
-        match said_at(bytes, offset) {
-            Ok((Told { place, durable, said }, taken)) => {
-                let is_misplaced = expected.is_some_and(|expected| expected != place);
+        match record_at(bytes, offset) {
+            Ok((Record { position, durable, body }, taken)) => {
+                let is_misplaced = expected.is_some_and(|expected| expected != position);
                 let note = if is_misplaced { " (does not belong here)" } else { "" };
-                let what = match &said {
-                    Said::Marker => "marker".to_owned(),
-                    Said::Edit(edit) => describe_edit(edit),
+                let what = match &body {
+                    RecordBody::Marker => "marker".to_owned(),
+                    RecordBody::Edit(edit) => describe_edit(edit),
                 };
-                let Place { number, sequence } = place;
+                let RecordPosition { number, sequence } = position;
                 line(
                     &mut out,
                     offset,
                     format!("{number}/{sequence}{note}, durable {durable}: {what}"),
                 );
-                expected = Some(Place { number, sequence: sequence + 1 });
+                expected = Some(RecordPosition { number, sequence: sequence + 1 });
                 offset += taken;
             }
             Err(reason) => {
-                let next = (offset + 1..bytes.len()).find(|next| said_at(bytes, *next).is_ok());
+                let next = (offset + 1..bytes.len()).find(|next| record_at(bytes, *next).is_ok());
                 let proof =
-                    expected.and_then(|place| proof_of_durability(bytes, offset + 1, place));
-                let verdict = if proof.is_some() { "corrupt" } else { "torn tail, or corrupt" };
+                    expected.and_then(|position| proof_of_durability(bytes, offset + 1, position));
+                let diagnosis = if proof.is_some() { "corrupt" } else { "torn tail, or corrupt" };
                 let end = next.unwrap_or(bytes.len());
-                line(&mut out, offset, format!("{verdict}, {} bytes: {reason}", end - offset));
+                line(&mut out, offset, format!("{diagnosis}, {} bytes: {reason}", end - offset));
                 offset = end;
             }
         }
@@ -75,13 +75,13 @@ pub(super) fn describe(path: &Path, bytes: &[u8]) -> String {
 }
 
 fn line(out: &mut String, offset: usize, text: String) {
-    writeln!(out, "{offset:08x}  {text}").expect("a string takes what is written");
+    writeln!(out, "{offset:08x}  {text}").expect("writing to a string cannot fail");
 }
 
 fn describe_edit(edit: &Edit) -> String {
     let mut out = format!("edit, next table {}", edit.next_table);
     let mut item = |text: String| {
-        write!(out, "\n            {text}").expect("a string takes what is written");
+        write!(out, "\n            {text}").expect("writing to a string cannot fail");
     };
     if let Some(flushed) = &edit.flushed {
         let len = flushed.machine_state.len();
@@ -99,7 +99,7 @@ fn describe_edit(edit: &Edit) -> String {
         ));
     }
     for (level, id) in &edit.removed {
-        item(format!("remove table {} from {}", id.0, place_of(*level)));
+        item(format!("remove table {} from {}", id.0, level_name(*level)));
     }
     for (level, table) in &edit.added {
         item(format!(
@@ -107,7 +107,7 @@ fn describe_edit(edit: &Edit) -> String {
              {} tombstones, indexes {}..={}, keys {} ..= {}",
             table.id.0,
             table.written_as.0,
-            place_of(*level),
+            level_name(*level),
             table.size,
             table.checksum,
             table.cells,
@@ -130,11 +130,11 @@ fn describe_edit(edit: &Edit) -> String {
     out
 }
 
-fn place_of(level: u8) -> String {
+fn level_name(level: u8) -> String {
     if level == VALUES { "the value files".into() } else { format!("level {level}") }
 }
 
-/// A full key, shortened: the keyspace and the start of the user's key.
+/// Formats a full key as its keyspace and the start of the user's key.
 fn key(full_key: &[u8]) -> String {
     const SHOWN: usize = 24;
     let (keyspace, key) = full_key.split_at(crate::types::key::KEYSPACE_LEN.min(full_key.len()));

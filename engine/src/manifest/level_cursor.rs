@@ -1,7 +1,7 @@
-//! A level as one cursor: tables that do not overlap, one after the other.
+//! A cursor over a sorted level.
 //!
-//! Only the table under the cursor has a cursor of its own, so a walk over a level costs as much as
-//! a walk over one table, however many the level has.
+//! Only the current table has a cursor of its own, so the cost of a step does not depend on the
+//! number of tables.
 
 use std::sync::Arc;
 
@@ -10,24 +10,24 @@ use crate::types::cursor::Cursor;
 use crate::types::key::Cell;
 use crate::{Index, Result, Value};
 
-/// The cells of tables that are sorted and do not overlap.
+/// A cursor over sorted tables that do not overlap.
 pub(crate) struct LevelCursor {
-    /// Invariant: ascending, no key in two of them.
+    /// Invariant: the tables ascend by key, and no key is in two of them.
     tables: Arc<Vec<Arc<Table>>>,
-    /// Whether blocks that are read stay in the cache.
+    /// Whether blocks are added to the block cache.
     keep: bool,
-    /// Which table, and the position in it; none off the end.
+    /// The current table and the cursor in it, or `None` if this cursor is invalid.
     current: Option<(usize, TableCursor)>,
 }
 
 impl LevelCursor {
-    /// A cursor over `tables`, off the end.
+    /// Creates an invalid cursor over `tables`.
     pub(crate) fn new(tables: Arc<Vec<Arc<Table>>>) -> Self {
         Self::with_cache(tables, true)
     }
 
-    /// As [`new`](LevelCursor::new), leaving the block cache to others.
-    pub(crate) fn past_cache(tables: Arc<Vec<Arc<Table>>>) -> Self {
+    /// Like [`new`](LevelCursor::new), but does not fill the block cache.
+    pub(crate) fn uncached(tables: Arc<Vec<Arc<Table>>>) -> Self {
         Self::with_cache(tables, false)
     }
 
@@ -39,7 +39,7 @@ impl LevelCursor {
         Self { tables, keep, current: None }
     }
 
-    /// Opens the table at `position`, if there is one, and places the cursor in it.
+    /// Opens a cursor on the table at `position`, if there is one, and positions it.
     fn enter(
         &mut self,
         position: Option<usize>,
@@ -50,7 +50,7 @@ impl LevelCursor {
             return Ok(());
         };
         let table = &self.tables[position];
-        let mut cursor = if self.keep { table.cursor() } else { table.cursor_past_cache() };
+        let mut cursor = if self.keep { table.cursor() } else { table.uncached_cursor() };
         place(&mut cursor)?;
         self.current = Some((position, cursor));
         Ok(())
@@ -60,7 +60,7 @@ impl LevelCursor {
         self.current.as_ref().is_some_and(|(_, cursor)| cursor.cell().is_some())
     }
 
-    /// After a forward move that may have left the table: goes on in the next one.
+    /// Continues in the next table if a forward move left the current one.
     fn settle_forward(&mut self) -> Result<()> {
         while let Some((position, cursor)) = &self.current
             && cursor.cell().is_none()
@@ -71,7 +71,7 @@ impl LevelCursor {
         Ok(())
     }
 
-    /// After a backward move that may have left the table: goes on in the one before.
+    /// Continues in the previous table if a backward move left the current one.
     fn settle_backward(&mut self) -> Result<()> {
         while let Some((position, cursor)) = &self.current
             && cursor.cell().is_none()
@@ -129,7 +129,7 @@ impl Cursor for LevelCursor {
     }
 
     fn value(&self) -> Value {
-        assert!(self.is_on_a_cell(), "a cursor off the end has no value");
+        assert!(self.is_on_a_cell(), "an invalid cursor has no value");
         self.current.as_ref().expect("asserted just above").1.value()
     }
 }

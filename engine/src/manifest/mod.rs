@@ -1,22 +1,20 @@
-//! The manifest: which files make up the engine, as a log of edits.
+//! The manifest: a log of edits to the set of files that make up the engine.
 //!
-//! Every install is one record: a flush, a compaction, the keyspaces that go with a flush. Files are
-//! written, synced, and their names synced, *before* the record that names them is appended and
-//! synced; only then does anybody see them, and only then is anything removed that they replace. See
-//! `docs/format/manifest.md`.
+//! Each flush or compaction appends one record. Its files and their directory entries are synced
+//! *before* the record is appended and synced. Only then do readers see the new files, and only
+//! then are the replaced files removed. See `docs/format/manifest.md`.
 //!
-//! `CURRENT` names the manifest in use, and is replaced atomically. A manifest is put to use when it
-//! holds everything that the one before it held, synced.
+//! The file `CURRENT` names the manifest in use and is replaced atomically. It switches to a new
+//! manifest only after that one durably holds everything in the old one.
 //!
-//! - A failed *sync* is final for the file: nothing is appended to it again. If the disk was full,
-//!   the next edit goes to a new manifest, when there is room; after any other error the manifest
-//!   refuses all edits until the engine is opened again.
-//! - After a failed append nobody knows whether the edit is in the file. The files that it names
-//!   must stay until another manifest is in use; the caller keeps them.
-//! - What is read at open may never have been durable: a process that was killed leaves unsynced
-//!   records readable. So a manifest that was appended to, or has a torn tail, is never trusted in
-//!   place; its sum is written to a new one before anything is removed on its word. On a full disk
-//!   that waits for the first edit, and nothing is removed until then.
+//! - After a failed write or sync, nothing is appended to the file again. If the disk was full, the
+//!   next edit goes to a new manifest. After any other error, all edits are rejected until the
+//!   engine is reopened.
+//! - After a failed append, it is unknown whether the edit is in the file. The caller must keep the
+//!   files that it names until another manifest is in use.
+//! - Records read on opening may not be durable, because a killed process leaves unsynced data in
+//!   the page cache. A manifest that was appended to or has a torn tail is therefore rewritten to a
+//!   new file before anything is removed. On a full disk, both wait until the first edit.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,53 +34,53 @@ pub(crate) mod replay;
 pub(crate) mod version;
 
 use contents::{Contents, TABLES_PER_EDIT};
-use edit::{Edit, Place, encode_marker};
+use edit::{Edit, RecordPosition, encode_marker};
 pub use inspect::inspect_manifest;
 use replay::{FORMAT_VERSION, HEADER_LEN, Header, corruption, replay};
 
-/// How many levels there are: 0, whose tables overlap, and 1 to 6, each ten times the one before.
+/// The number of levels. Tables in level 0 may overlap; levels 1 to 6 are sorted.
 pub(crate) const LEVELS: usize = 7;
 
-/// What stands for the level of a table that is a [value file](crate::value): the number behind the last one.
+/// The pseudo-level under which [value files](crate::value) are recorded.
 pub(crate) const VALUES: u8 = 7;
 
 /// The file that names the manifest in use.
 pub(crate) const CURRENT: &str = "CURRENT";
-/// What [`replace_file`] may leave behind.
+/// The temporary file that [`replace_file`] may leave behind.
 pub(crate) const CURRENT_TEMPORARY: &str = "CURRENT.tmp";
 const NAME_PREFIX: &str = "MANIFEST-";
 
-/// Appended bytes after which a new manifest is begun, beside the size of its base: 4 MiB, some
-/// thousands of edits, are read within milliseconds at open.
+/// A new manifest is started when the file exceeds twice its base plus this many bytes. 4 MiB is a
+/// few thousand edits, which replay in milliseconds.
 const APPENDED_LEN_MAX: u64 = 4 << 20;
 
-/// The name of the manifest with this number.
+/// Returns the file name of the manifest with this number.
 pub(crate) fn manifest_name(number: u64) -> String {
     format!("{NAME_PREFIX}{number:016}")
 }
 
-/// The number in a manifest's name.
+/// Parses the number from a manifest's file name.
 pub(crate) fn manifest_number(name: &str) -> Option<u64> {
     let digits = name.strip_prefix(NAME_PREFIX)?;
     let number = digits.parse().ok()?;
     (manifest_name(number) == name).then_some(number)
 }
 
-/// The table that a file of this name holds.
+/// Parses the number from a table's file name.
 pub(crate) fn table_of_name(name: &str) -> Option<TableId> {
     let digits: String = name.chars().filter(char::is_ascii_digit).collect();
     let id = TableId(digits.parse().ok()?);
     (file_name(id) == name).then_some(id)
 }
 
-/// Whether the manifest takes edits.
+/// Whether the manifest accepts edits.
 #[derive(Debug)]
 enum Health {
-    /// It does.
+    /// Edits are appended to the current file.
     Ready,
-    /// A new file must be begun first.
+    /// The next edit must start a new file.
     Retired,
-    /// It does not, until the engine is opened again.
+    /// Edits are rejected until the engine is reopened.
     Failed(strandline_wal::Error),
 }
 
@@ -91,36 +89,36 @@ enum Health {
 pub(crate) struct Manifest {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// The number of the file in use.
+    /// The number of the current file.
     number: u64,
-    /// No manifest of this number or above was ever written.
+    /// A number above that of every manifest ever written.
     next_number: u64,
-    /// The file in use; none before the first one is written.
+    /// The current file, or `None` before the first one is written.
     file: Option<Arc<dyn File>>,
-    /// Where the next record goes.
+    /// The offset of the next record.
     offset: u64,
-    /// Bytes of the file when it was put to use.
+    /// The length of the file when it became current.
     base_len: u64,
-    /// The number of the next record.
+    /// The sequence number of the next record.
     next_sequence: u64,
-    /// The last record that is known to be durable.
+    /// The sequence number of the last record known to be durable.
     durable: u64,
-    /// What the edits add up to.
+    /// The result of applying all edits.
     contents: Contents,
     health: Health,
-    /// Whether what there was before could not be used, and stays as it is until the first edit.
+    /// Whether the files on disk are unusable and must be left alone until the first edit.
     is_without_tables: bool,
 }
 
 impl Manifest {
-    /// Reads the manifest that `CURRENT` names, or makes a first one if the directory holds none.
-    /// `names` is the listing of `dir`.
+    /// Reads the manifest that `CURRENT` names, or creates the first one. `names` is the listing of
+    /// `dir`.
     ///
     /// # Errors
     ///
-    /// Corruption, a newer format, or what the disk refuses.
+    /// If the manifest is corrupt or has a newer format, or if the disk fails.
     pub(crate) fn open(disk: &Arc<dyn Disk>, dir: &Path, names: &[String]) -> Result<Manifest> {
-        let mut manifest = Manifest::hollow(disk, dir, names, Contents::new());
+        let mut manifest = Manifest::detached(disk, dir, names, Contents::new());
         manifest.is_without_tables = false;
         if !names.iter().any(|name| name == CURRENT) {
             manifest.check_never_used(names)?;
@@ -131,8 +129,8 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Without `CURRENT` the engine is new, or died while its first manifest was made. If there is
-    /// more than that, `CURRENT` was lost, and starting from nothing would lose the rest.
+    /// Checks that a directory without `CURRENT` is new, or crashed while creating its first
+    /// manifest. Otherwise `CURRENT` was lost, and starting empty would lose data.
     fn check_never_used(&self, names: &[String]) -> Result<()> {
         let (unused, _) = encode_base(&Contents::new(), 1, 1);
         for name in names {
@@ -154,9 +152,9 @@ impl Manifest {
         Ok(())
     }
 
-    /// A manifest in the place of one that cannot be used: nothing is written or removed before the
-    /// first edit, which goes to a new file together with `contents`.
-    pub(crate) fn hollow(
+    /// Creates an in-memory manifest to stand in for an unusable one. Nothing on disk changes until
+    /// the first edit, which goes to a new file together with `contents`.
+    pub(crate) fn detached(
         disk: &Arc<dyn Disk>,
         dir: &Path,
         names: &[String],
@@ -201,17 +199,18 @@ impl Manifest {
         self.number = number;
         self.next_number = self.next_number.max(number + 1);
         self.next_sequence = replayed.next_sequence;
-        // The base at least, which is all that there is in a file that stays in use.
+        // The file stays in use only if it holds just its base, which is durable.
         self.durable = replayed.next_sequence - 1;
         self.contents = replayed.contents;
         self.offset = to_u64(bytes.len());
         self.base_len = self.offset;
-        // An older program would call our edits corruption in a file whose header says that it knows them.
+        // Never append new-format edits to an old-format file: an older program would report them
+        // as corruption.
         let is_ours = replayed.version == FORMAT_VERSION;
         if is_ours && !replayed.was_appended_to && replayed.torn_at.is_none() {
-            // Nothing is written by that: it is a read of what is stored, as the one before it.
+            // Opening writes nothing, so it is retried like a read.
             self.file = Some(twice(|| self.disk.open(&path, OpenMode::Write))?);
-            // A process that was killed may have left the rename of CURRENT unsynced.
+            // A killed process may have left the rename of `CURRENT` unsynced.
             self.disk.sync_dir(&self.dir)?;
             self.health = Health::Ready;
             return Ok(());
@@ -222,41 +221,41 @@ impl Manifest {
         }
     }
 
-    /// What the edits add up to.
+    /// Returns the result of applying all edits.
     pub(crate) fn contents(&self) -> &Contents {
         &self.contents
     }
 
-    /// The disk that it lies on.
+    /// Returns the disk that holds the manifest.
     pub(crate) fn disk(&self) -> &dyn Disk {
         &*self.disk
     }
 
-    /// The directory that it lies in.
+    /// Returns the directory that holds the manifest.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The file in use.
+    /// Returns the path of the current file.
     pub(crate) fn path(&self) -> PathBuf {
         self.dir.join(manifest_name(self.number))
     }
 
-    /// The number of the file in use.
+    /// Returns the number of the current file.
     pub(crate) fn number(&self) -> u64 {
         self.number
     }
 
-    /// Whether everything in [`contents`](Manifest::contents) is known to be durable.
+    /// Returns whether everything in [`contents`](Manifest::contents) is known to be durable.
     pub(crate) fn is_confirmed(&self) -> bool {
         matches!(self.health, Health::Ready)
     }
 
-    /// Why the manifest takes no edits, if it does not.
+    /// Checks that the manifest accepts edits.
     ///
     /// # Errors
     ///
-    /// The first error that made it so.
+    /// [`Error::ReadOnly`] with the first failure.
     pub(crate) fn check(&self) -> Result<()> {
         match &self.health {
             Health::Failed(error) => Err(Error::ReadOnly { reason: error.to_string() }),
@@ -268,13 +267,14 @@ impl Manifest {
     ///
     /// # Errors
     ///
-    /// What the disk refused; the edit is then not taken in, but it may be in the file. If the disk
-    /// was full the edit may be tried again.
+    /// If the disk fails. The edit is then not applied, but it may be in the file. If the disk was
+    /// full, it can be retried.
     pub(crate) fn append(&mut self, edit: &Edit) -> Result<()> {
         self.check()?;
         self.contents.check(edit).expect("an edit is made from the contents that it changes");
         if self.is_without_tables || edit.added.len() > TABLES_PER_EDIT {
-            // Old state or new one, and never the emptiness between; and a record has a bound.
+            // Write the edit as part of a new base. A crash then never leaves a valid but empty
+            // state, and no record exceeds the size limit.
             let mut contents = self.contents.clone();
             contents.apply(edit).expect("it was checked just above");
             let before = std::mem::replace(&mut self.contents, contents);
@@ -293,7 +293,7 @@ impl Manifest {
         if is_long || !matches!(self.health, Health::Ready) {
             self.begin()?;
         }
-        let payload = edit.encode(self.place(), self.durable);
+        let payload = edit.encode(self.position(), self.durable);
         if let Err(error) = self.write(&payload).and_then(|file| Ok(file.sync()?)) {
             self.fail(&error);
             return Err(error);
@@ -301,9 +301,9 @@ impl Manifest {
         self.durable = self.next_sequence;
         self.next_sequence += 1;
         self.contents.apply(edit).expect("checked before it was written");
-        // The edit is durable, whatever becomes of its marker. A marker that was not written whole
-        // must not be written over, so the file is then given up.
-        if self.write(&encode_marker(self.place(), self.durable)).is_ok() {
+        // The edit is durable even if its marker fails. A partly written marker must not be
+        // overwritten, so the file is then retired.
+        if self.write(&encode_marker(self.position(), self.durable)).is_ok() {
             self.next_sequence += 1;
         } else {
             self.health = Health::Retired;
@@ -311,11 +311,11 @@ impl Manifest {
         Ok(())
     }
 
-    fn place(&self) -> Place {
-        Place { number: self.number, sequence: self.next_sequence }
+    fn position(&self) -> RecordPosition {
+        RecordPosition { number: self.number, sequence: self.next_sequence }
     }
 
-    /// Writes a record at the end of the file, not durably.
+    /// Appends a record without syncing it.
     fn write(&mut self, payload: &[u8]) -> Result<&Arc<dyn File>> {
         let file = self.file.as_ref().expect("a manifest that is ready has a file");
         let mut bytes = encode_header(Kind::EDIT, payload).to_vec();
@@ -333,17 +333,17 @@ impl Manifest {
         };
     }
 
-    /// Writes the contents to a new file and puts that to use.
+    /// Writes the contents to a new file and makes that file current.
     fn begin(&mut self) -> Result<()> {
-        // Whatever fails on the way, nothing may be appended to the old file any more: once CURRENT
-        // has been touched, a power cut decides which of the two files is read.
+        // Retire the old file first. Once `CURRENT` has been touched, a power cut may leave it
+        // naming either file.
         self.health = Health::Retired;
         let number = self.next_number;
         self.next_number += 1;
         let begun = self.write_base(number);
         match begun {
             Ok((file, offset, next_sequence)) => {
-                // If the old one cannot be removed it is an orphan of the next opening.
+                // If removal fails, the next opening removes the file as an orphan.
                 if self.number != 0 {
                     let _ = self.disk.remove(&self.path());
                 }
@@ -378,35 +378,37 @@ impl Manifest {
     }
 }
 
-/// The bytes of a manifest that says `contents`, and the sequence number of its next record.
+/// Encodes a manifest file that holds `contents`. Also returns the sequence number of its next
+/// record.
 pub(crate) fn encode_base(contents: &Contents, number: u64, first_sequence: u64) -> (Vec<u8>, u64) {
     let edits = contents.as_edits();
     let base_records = u32::try_from(edits.len()).expect("a base has few records");
     let header = Header { version: FORMAT_VERSION, base_records, number, first_sequence };
     let mut bytes = header.encode().to_vec();
-    let mut place = Place { number, sequence: first_sequence };
+    let mut position = RecordPosition { number, sequence: first_sequence };
     for edit in &edits {
-        let payload = edit.encode(place, 0);
+        let payload = edit.encode(position, 0);
         bytes.extend_from_slice(&encode_header(Kind::EDIT, &payload));
         bytes.extend_from_slice(&payload);
-        place.sequence += 1;
+        position.sequence += 1;
     }
-    (bytes, place.sequence)
+    (bytes, position.sequence)
 }
 
-const _: () = assert!(HEADER_LEN > 0 && VALUES as usize == LEVELS, "value files are of no level");
+const _: () =
+    assert!(HEADER_LEN > 0 && VALUES as usize == LEVELS, "value files come after the last level");
 
 fn to_u64(len: usize) -> u64 {
     u64::try_from(len).expect("lengths fit 64 bits")
 }
 
-/// The content of `CURRENT`: a line that a person can read, with a checksum.
+/// Encodes `CURRENT`: one human-readable line with a checksum.
 fn encode_current(number: u64) -> String {
     let name = manifest_name(number);
     format!("{name} crc32 {:08x}\n", crc32fast::hash(name.as_bytes()))
 }
 
-/// The number of the manifest that `CURRENT` names.
+/// Returns the number of the manifest that `CURRENT` names.
 pub(crate) fn read_current(disk: &dyn Disk, dir: &Path) -> Result<u64> {
     let path = dir.join(CURRENT);
     let bytes = read_file(disk, &path)?;
@@ -422,7 +424,7 @@ pub(crate) fn read_current(disk: &dyn Disk, dir: &Path) -> Result<u64> {
     }
 }
 
-/// The whole content of a file.
+/// Reads a whole file.
 pub(crate) fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
     let file = twice(|| disk.open(path, OpenMode::Read))?;
     let len = usize::try_from(twice(|| file.len())?).map_err(|_| {

@@ -1,4 +1,4 @@
-//! The bytes of a manifest file: its header, and what its records add up to. No I/O.
+//! Decodes a manifest file and replays its records. This module does no I/O.
 //!
 //! ```text
 //! 0       8         10     12             16       24               32    36
@@ -7,13 +7,13 @@
 //! +-------+---------+------+--------------+--------+----------------+-----+-------+---------
 //! ```
 //!
-//! The records are framed like the log's, see [`record`]. The first `base records` of them were
-//! written and synced before the file was put to use, so corruption among them is always corruption.
-//! After them, the first invalid record is a torn tail, an edit that was never acknowledged, unless a
-//! valid record behind it tells that the corrupt one had been durable: that is corruption. A valid
-//! record alone tells nothing, for of two unsynced writes the later one may survive a power cut
-//! without the earlier. A marker follows every edit as soon as the edit is synced and tells so, which
-//! makes corruption to the last edit of a quiet manifest visible.
+//! Records are framed like those of the WAL; see [`record`]. The first `base records` were synced
+//! before the file became current, so an invalid record among them is always corruption.
+//!
+//! After the base, the first invalid record is a torn tail (an edit that was never acknowledged),
+//! unless a later valid record states that it was durable. A later valid record proves nothing by
+//! itself, because the second of two unsynced writes may survive a power cut without the first. A
+//! marker is written after every synced edit, so corruption of the last edit is detected too.
 
 use std::path::Path;
 
@@ -21,26 +21,26 @@ use strandline_wal::canary;
 use strandline_wal::record::{self, Kind, RECORD_HEADER_LEN};
 
 use super::contents::Contents;
-use super::edit::{Place, Said, Told, decode};
+use super::edit::{Record, RecordBody, RecordPosition, decode};
 
 /// The first bytes of a manifest.
 const MAGIC: [u8; 8] = *b"STRNDMNF";
-/// The newest format version known here.
+/// The newest format version that this program understands.
 pub(crate) const FORMAT_VERSION: u16 = 2;
-/// Bytes before the first record.
+/// The length of the file header, in bytes.
 pub(crate) const HEADER_LEN: usize = 40;
-/// Numbers of manifests, records and tables above this are never given: counting on from one that was
-/// read cannot overflow.
+/// The maximum number of a manifest, record or table. Incrementing a decoded number therefore
+/// cannot overflow.
 pub(super) const NUMBER_MAX: u64 = u64::MAX / 2;
-/// Bytes of the header that its checksum covers.
+/// The number of header bytes that the checksum covers.
 const HEADER_COVERED: usize = HEADER_LEN - 4;
 
-/// What stands at the start of a manifest.
+/// The header of a manifest file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     /// The format version.
     pub version: u16,
-    /// How many records were there before the file was put to use.
+    /// The number of records that were written before the file became current.
     pub base_records: u32,
     /// The number in the file's name.
     pub number: u64,
@@ -49,7 +49,7 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// The first bytes of the file.
+    /// Encodes the header.
     pub(crate) fn encode(&self) -> [u8; HEADER_LEN] {
         let mut bytes = [0; HEADER_LEN];
         bytes[0..8].copy_from_slice(&MAGIC);
@@ -62,8 +62,8 @@ impl Header {
         bytes
     }
 
-    /// The header of a file. The layout of the header is the same in all format versions, so the
-    /// checksum is looked at first: a flipped bit is not taken for a newer version.
+    /// Decodes the header. Its layout is the same in all format versions, so the checksum is
+    /// verified first and a flipped bit is not mistaken for a newer version.
     ///
     /// # Errors
     ///
@@ -106,18 +106,13 @@ impl Header {
         let (base_records, number, first_sequence) = (u32_at(12), u64_at(16), u64_at(24));
         let header = Header { version, base_records, number, first_sequence };
         if header.number.max(header.first_sequence) > NUMBER_MAX || header.first_sequence == 0 {
-            return Err(corruption(
-                path,
-                16,
-                "numbers that are given".into(),
-                format!("{header:?}"),
-            ));
+            return Err(corruption(path, 16, "numbers within range".into(), format!("{header:?}")));
         }
         Ok(header)
     }
 }
 
-/// An error of corruption.
+/// Builds a corruption error.
 pub(crate) fn corruption(
     path: &Path,
     offset: usize,
@@ -128,10 +123,10 @@ pub(crate) fn corruption(
     strandline_wal::Error::Corruption { path: path.to_path_buf(), offset, expected, found }
 }
 
-/// What the records of a manifest add up to.
+/// The result of replaying a manifest file.
 #[derive(Debug)]
 pub(crate) struct Replayed {
-    /// The sum.
+    /// The result of applying all edits.
     pub contents: Contents,
     /// The format version of the file.
     pub version: u16,
@@ -139,13 +134,13 @@ pub(crate) struct Replayed {
     pub number: u64,
     /// The sequence number of the next record.
     pub next_sequence: u64,
-    /// Whether records were added after the file was put to use.
+    /// Whether records were appended after the base.
     pub was_appended_to: bool,
-    /// Where a torn tail begins, if there is one.
+    /// The offset of a torn tail, if there is one.
     pub torn_at: Option<usize>,
 }
 
-/// Reads all records of a manifest file.
+/// Replays all records of a manifest file.
 ///
 /// # Errors
 ///
@@ -153,24 +148,24 @@ pub(crate) struct Replayed {
 pub(crate) fn replay(path: &Path, bytes: &[u8]) -> strandline_wal::Result<Replayed> {
     let header = Header::decode(path, bytes)?;
     let mut contents = Contents::new();
-    let mut place = Place { number: header.number, sequence: header.first_sequence };
+    let mut position = RecordPosition { number: header.number, sequence: header.first_sequence };
     let mut offset = HEADER_LEN;
     let mut records = 0_u32;
     let mut torn_at = None;
     while offset < bytes.len() {
-        match said_at(bytes, offset).and_then(|said| in_place(said, place)) {
-            Ok((told, taken)) => {
-                if let Said::Edit(edit) = told.said {
+        match record_at(bytes, offset).and_then(|decoded| check_position(decoded, position)) {
+            Ok((record, taken)) => {
+                if let RecordBody::Edit(edit) = record.body {
                     contents.apply(&edit).map_err(|reason| {
-                        corruption(path, offset, "an edit that fits".into(), reason)
+                        corruption(path, offset, "a consistent edit".into(), reason)
                     })?;
                 }
-                place.sequence += 1;
+                position.sequence += 1;
                 records = records.saturating_add(1);
                 offset += taken;
             }
             Err(reason) => {
-                let proof = proof_of_durability(bytes, offset + 1, place);
+                let proof = proof_of_durability(bytes, offset + 1, position);
                 if (records < header.base_records || proof.is_some())
                     && !canary::is_on(canary::CORRUPTION_TAKEN_FOR_TORN_TAIL)
                 {
@@ -186,51 +181,57 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> strandline_wal::Result<Replay
         return Err(corruption(path, offset, expected, format!("{records}")));
     }
     contents.check_levels().map_err(|reason| {
-        let expected = "sorted levels and value files that lie side by side".into();
+        let expected = "sorted levels and value files without overlap".into();
         corruption(path, offset, expected, reason)
     })?;
     Ok(Replayed {
         contents,
         version: header.version,
         number: header.number,
-        next_sequence: place.sequence,
+        next_sequence: position.sequence,
         was_appended_to: records > header.base_records,
         torn_at,
     })
 }
 
-/// The same record, if it belongs here. One that does not is no better than a corrupt one: a file
-/// whose length survived a power cut without its data may show a piece of a manifest that was deleted.
-fn in_place(said: (Told, usize), place: Place) -> Result<(Told, usize), String> {
-    let found = said.0.place;
-    if found != place && !canary::is_on(canary::POSITION_NOT_COVERED) {
+/// Rejects a record that was written for another position. If a file's new length survives a power
+/// cut without its data, the tail may contain records of a deleted manifest.
+fn check_position(
+    decoded: (Record, usize),
+    position: RecordPosition,
+) -> Result<(Record, usize), String> {
+    let found = decoded.0.position;
+    if found != position && !canary::is_on(canary::POSITION_NOT_COVERED) {
         return Err(format!(
             "record {} of manifest {} where record {} of {} belongs",
-            found.sequence, found.number, place.sequence, place.number
+            found.sequence, found.number, position.sequence, position.number
         ));
     }
-    Ok(said)
+    Ok(decoded)
 }
 
-/// The record at `offset`, and how many bytes it takes.
-pub(crate) fn said_at(bytes: &[u8], offset: usize) -> Result<(Told, usize), String> {
-    let (record, taken) =
-        record::decode(&bytes[offset..]).map_err(|refusal| refusal.to_string())?;
-    if record.kind != Kind::EDIT {
-        return Err(format!("a record of kind {}", record.kind.0));
+/// Decodes the record at `offset`, and returns it with its length.
+pub(crate) fn record_at(bytes: &[u8], offset: usize) -> Result<(Record, usize), String> {
+    let (frame, taken) = record::decode(&bytes[offset..]).map_err(|refusal| refusal.to_string())?;
+    if frame.kind != Kind::EDIT {
+        return Err(format!("a record of kind {}", frame.kind.0));
     }
-    Ok((decode(record.payload)?, taken))
+    Ok((decode(frame.payload)?, taken))
 }
 
-/// The offset, at or after `start`, of a record of this manifest that tells that the record at
-/// `place` had been durable. Looks at every offset; all but a few are refused by the bytes of the header that are
-/// known, without a checksum being computed.
-pub(crate) fn proof_of_durability(bytes: &[u8], start: usize, place: Place) -> Option<usize> {
+/// Searches from `start` for a record of this manifest which states that the record at `position`
+/// was durable, and returns its offset. Every offset is tried, but the fixed header bytes rule out
+/// most of them without computing a checksum.
+pub(crate) fn proof_of_durability(
+    bytes: &[u8],
+    start: usize,
+    position: RecordPosition,
+) -> Option<usize> {
     let last = bytes.len().checked_sub(RECORD_HEADER_LEN)?;
     (start..=last).find(|offset| {
         bytes[offset + 8..offset + RECORD_HEADER_LEN] == [Kind::EDIT.0, 0, 0, 0]
-            && said_at(bytes, *offset).is_ok_and(|(told, _)| {
-                told.place.number == place.number && told.durable >= place.sequence
+            && record_at(bytes, *offset).is_ok_and(|(record, _)| {
+                record.position.number == position.number && record.durable >= position.sequence
             })
     })
 }

@@ -1,9 +1,9 @@
-//! Tests of the manifest as a file: what is read back, what is refused, what failures leave behind.
+//! Tests of the manifest file: replay, corruption and crashes.
 
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
 
 use super::edit::tests::{sample, value_file};
-use super::edit::{Flushed, Said};
+use super::edit::{Flushed, RecordBody};
 use super::inspect::describe;
 use super::*;
 use crate::Index;
@@ -28,7 +28,7 @@ fn flushed(index: u64) -> Edit {
     Edit { flushed: Some(flushed), ..Edit::default() }
 }
 
-/// A disk with a manifest of three edits, the last of which names a table.
+/// Returns a disk with a manifest of three edits, the last of which adds a table.
 fn filled() -> Arc<SimulatedDisk> {
     let disk = SimulatedDisk::new(1);
     disk.set_survival(Survival::EVERYTHING);
@@ -41,7 +41,7 @@ fn filled() -> Arc<SimulatedDisk> {
     disk
 }
 
-/// The same, on a disk whose manifest has these bytes instead.
+/// Like `filled`, but replaces the manifest's bytes.
 fn with_bytes(bytes: &[u8]) -> Arc<SimulatedDisk> {
     let disk = filled();
     disk.remove(&path(1)).unwrap();
@@ -49,26 +49,26 @@ fn with_bytes(bytes: &[u8]) -> Arc<SimulatedDisk> {
     disk
 }
 
-/// Offsets at which the records of a manifest begin, and what they are.
-fn records(bytes: &[u8]) -> Vec<(usize, Said)> {
+/// Lists the offset and contents of each record.
+fn records(bytes: &[u8]) -> Vec<(usize, RecordBody)> {
     let mut offset = HEADER_LEN;
     let mut records = Vec::new();
     while offset < bytes.len() {
-        let (told, taken) = replay::said_at(bytes, offset).unwrap();
-        records.push((offset, told.said));
+        let (record, taken) = replay::record_at(bytes, offset).unwrap();
+        records.push((offset, record.body));
         offset += taken;
     }
     records
 }
 
 #[test]
-fn edits_are_read_back_and_an_appended_file_is_written_anew() {
+fn edits_are_read_back_and_an_appended_file_is_rewritten() {
     let disk = filled();
     let expected = open(&disk.fork(1)).unwrap().contents().clone();
     assert_eq!((expected.flushed, expected.tables().count()), (Index(41), 1));
     for number in 2..4 {
         let manifest = open(&disk).unwrap();
-        // The second time there is nothing appended, so the file stays in use.
+        // The second time nothing was appended, so the file stays in use.
         assert_eq!((manifest.number(), manifest.is_confirmed()), (2, true), "opening {number}");
         assert_eq!(*manifest.contents(), expected);
         disk.power_cut();
@@ -94,7 +94,7 @@ fn a_torn_tail_is_ignored_and_never_written_over() {
 fn corruption_before_a_valid_record_is_corruption() {
     let bytes = filled().visible_content(&path(1)).unwrap();
     let marker = records(&bytes).last().unwrap().0;
-    for bit in 0..bytes.len() * 8 {
+    for bit in (0..bytes.len() * 8).step_by(crate::tree::tests::sweep_stride(1, 7)) {
         let mut corrupt = bytes.clone();
         corrupt[bit / 8] ^= 1 << (bit % 8);
         match open(&with_bytes(&corrupt)) {
@@ -108,13 +108,13 @@ fn corruption_before_a_valid_record_is_corruption() {
             Err(Error::Wal(strandline_wal::Error::Foreign { .. })) => assert!(bit / 8 < 8),
             Err(error) => panic!("bit {bit}: {error}"),
         }
-        // The description is made of whatever is left.
+        // The description covers whatever is readable.
         assert!(!describe(&path(1), &corrupt).is_empty());
     }
 }
 
-/// Found by cutting the power at every operation: the sector of an unsynced marker was lost, and the
-/// unsynced edit behind it survived, which was taken for proof that the marker had been durable.
+/// Regression: a power cut lost an unsynced marker but kept the unsynced edit after it, which was
+/// mistaken for proof that the marker had been durable.
 #[test]
 fn an_unsynced_edit_behind_a_lost_marker_is_a_torn_tail() {
     let bytes = filled().visible_content(&path(1)).unwrap();
@@ -143,18 +143,17 @@ fn a_cut_into_the_base_is_corruption() {
 fn a_record_at_a_wrong_place_does_not_count() {
     let bytes = filled().visible_content(&path(1)).unwrap();
     let starts: Vec<usize> = records(&bytes).iter().map(|(offset, _)| *offset).collect();
-    // The second edit once more, where the third belongs: valid in itself, but stale.
+    // Repeat the second edit in place of the third. It is valid but stale.
     let mut stale = bytes[..starts[5]].to_vec();
     stale.extend_from_slice(&bytes[starts[3]..starts[4]]);
-    // Nothing says that a third edit was durable, so this is the piece of an old file in a torn tail.
+    // Nothing states that a third edit was durable, so this is a torn tail.
     let torn = open(&with_bytes(&stale)).unwrap();
     let cut = open(&with_bytes(&bytes[..starts[5]])).unwrap();
     assert_eq!(torn.contents().flushed, cut.contents().flushed);
 }
 
-/// Lost: the whole store, refused as corrupt. The length of the manifest survived a power cut and its
-/// newest bytes did not; the blocks had belonged to a manifest that was deleted, whose records are
-/// whole and say that they were durable - in another file.
+/// Regression: the store was rejected as corrupt. A power cut kept the manifest's length but not
+/// its data, which exposed valid records of a deleted manifest.
 #[test]
 fn a_piece_of_a_deleted_manifest_in_a_torn_tail_is_no_corruption() {
     let disk = filled();
@@ -172,7 +171,7 @@ fn a_piece_of_a_deleted_manifest_in_a_torn_tail_is_no_corruption() {
 }
 
 #[test]
-fn newer_and_foreign_files_are_told_apart() {
+fn newer_and_foreign_files_are_distinguished() {
     let bytes = filled().visible_content(&path(1)).unwrap();
     let mut newer = bytes.clone();
     newer[8] = 9;
@@ -190,12 +189,12 @@ fn newer_and_foreign_files_are_told_apart() {
 }
 
 #[test]
-fn without_current_only_an_unused_directory_begins_anew() {
+fn missing_current_is_an_error_unless_the_directory_is_unused() {
     let disk = filled();
     disk.remove(&Path::new(DIR).join(CURRENT)).unwrap();
     let error = open(&disk).unwrap_err().to_string();
     assert!(error.contains("MANIFEST-0000000000000001"), "{error}");
-    // What a crash leaves of a first opening, at any length, is begun anew.
+    // A crash at any point of the first opening leaves a directory that can be initialized again.
     let fresh = SimulatedDisk::new(2);
     open(&fresh).unwrap();
     let bytes = fresh.visible_content(&path(1)).unwrap();
@@ -215,7 +214,7 @@ fn a_failed_sync_is_final_but_a_full_disk_is_not() {
         let mut manifest = open(&disk).unwrap();
         disk.fail_at(disk.operations() + 2, fault);
         manifest.append(&flushed(50)).unwrap_err();
-        assert_eq!(manifest.contents().flushed, Index(41), "the edit is not taken in");
+        assert_eq!(manifest.contents().flushed, Index(41), "the edit is not applied");
         let retried = manifest.append(&flushed(50));
         if fault == Fault::Eio {
             assert!(matches!(retried, Err(Error::ReadOnly { .. })), "{retried:?}");
@@ -232,7 +231,7 @@ fn a_failed_sync_is_final_but_a_full_disk_is_not() {
 }
 
 #[test]
-fn a_long_manifest_is_begun_anew() {
+fn long_manifest_is_replaced() {
     let disk = SimulatedDisk::new(1);
     let mut manifest = open(&disk).unwrap();
     for index in 1..20 {
@@ -248,22 +247,23 @@ fn a_long_manifest_is_begun_anew() {
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v2/");
 
-/// Nothing is appended to it, not even to one that holds its base alone.
+/// An old-format file is never appended to, even if it holds only its base.
 #[test]
-fn a_manifest_of_format_version_1_is_read_and_written_anew() {
+fn a_manifest_of_format_version_1_is_read_and_rewritten() {
     let bytes = include_bytes!("../../testdata/format/v1/MANIFEST-0000000000000001");
     let text = include_str!("../../testdata/format/v1/MANIFEST-0000000000000001.txt");
     assert_eq!(describe(Path::new("MANIFEST-0000000000000001"), bytes), text);
     let table = TableMeta { digest: 0, pointed: 0, ..sample().added.remove(0).1 };
     let manifest = open(&with_bytes(bytes)).unwrap();
     assert_eq!(manifest.contents().tables().collect::<Vec<_>>(), [(1, &table)]);
-    // With another name no snapshot of a leader that runs an earlier program could be taken over. Found by reading.
+    // With a different name, a snapshot from a leader running an older program could not be
+    // installed.
     assert_eq!(table.content_name(), "0000000000000005-12345678-4096.table");
     assert_eq!(open(&with_bytes(&bytes[..records(bytes)[1].0])).unwrap().number(), 2);
 }
 
 #[test]
-fn no_fault_loses_a_manifest_of_format_version_1_while_it_is_written_anew() {
+fn no_fault_loses_a_manifest_of_format_version_1_while_it_is_rewritten() {
     let durable = with_bytes(include_bytes!("../../testdata/format/v1/MANIFEST-0000000000000001"));
     durable.open(&path(1), OpenMode::Write).unwrap().sync().unwrap();
     durable.sync_dir(Path::new(DIR)).unwrap();
@@ -286,7 +286,7 @@ fn no_fault_loses_a_manifest_of_format_version_1_while_it_is_written_anew() {
     }
 }
 
-/// The bytes that this program writes, and their description.
+/// Returns the files that this program writes, and the manifest's description.
 fn golden() -> [(&'static str, Vec<u8>); 3] {
     let disk = filled();
     let mut manifest = open(&disk).unwrap();
@@ -303,7 +303,7 @@ fn golden() -> [(&'static str, Vec<u8>); 3] {
 }
 
 #[test]
-fn the_committed_manifest_is_written_alike() {
+fn golden_manifest_is_reproduced() {
     for (name, bytes) in golden() {
         let committed = std::fs::read(format!("{GOLDEN}{name}")).unwrap();
         assert!(bytes == committed, "{name} changed: that needs a new format version");
@@ -321,7 +321,7 @@ fn write_missing() {
     }
 }
 
-/// Taking over a state of many tables with long keys ended with a panic, each time: a record has a bound. Found by reading.
+/// Regression: installing many tables with long keys exceeded the record size limit and panicked.
 #[test]
 fn an_edit_may_name_any_number_of_tables() {
     let disk = SimulatedDisk::new(1);

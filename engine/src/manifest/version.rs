@@ -1,11 +1,10 @@
-//! One immutable set of tables.
+//! Versions: immutable sets of open tables.
 //!
-//! Readers hold a version and keep its files alive by that; an install makes another version and
-//! leaves the old ones alone.
+//! A reader holds a version, which keeps its files from being removed. Each manifest edit creates a
+//! new version and leaves older ones unchanged.
 //!
-//! Newer data lies above older data: for every key, what level 0 holds is newer than what level 1
-//! holds, and so on down; within level 0 the tables are ordered by the entries they come from. So a
-//! lookup ends at the first table that has a version of the key.
+//! For any key, a higher level holds newer data than a lower one, and level 0 is ordered by index.
+//! A lookup can therefore stop at the first table that has the key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,39 +13,41 @@ use super::contents::Contents;
 use super::edit::Edit;
 use super::{LEVELS, VALUES};
 use crate::manifest::level_cursor::LevelCursor;
-use crate::table::{Found, Table, TableId, TableMeta};
+use crate::table::pointer::value_len;
+use crate::table::{Table, TableId, TableMeta};
 use crate::types::cursor::Cursor;
+use crate::types::key::{CellKind, Found};
 use crate::types::keyspace::Keyspaces;
 use crate::value::file::ValueFiles;
-use crate::{Index, Result};
+use crate::{Error, Index, Result, Value};
 
 /// The tables of one level, shared with its cursors.
 pub(crate) type Level = Arc<Vec<Arc<Table>>>;
 
-/// One immutable set of tables.
+/// An immutable set of open tables.
 ///
-/// Invariant: level 0 is ordered newest first; the others ascend by key and do not overlap.
+/// Invariant: level 0 is ordered newest first. The other levels ascend by key and do not overlap.
 pub(crate) struct Version {
     /// The tables of each level.
     pub levels: [Level; LEVELS],
-    /// What their pointers point at.
+    /// The value files that the tables point to.
     pub values: ValueFiles,
-    /// Everything up to here is in tables.
+    /// All entries up to this index are in tables.
     pub flushed: Index,
     /// The catalogue as of `flushed`.
     pub keyspaces: Arc<Keyspaces>,
     /// Size of each level, in bytes.
     pub bytes: [u64; LEVELS],
-    /// Counts the versions since the engine was opened.
+    /// The number of versions created before this one since the engine was opened.
     pub number: u64,
 }
 
 impl Version {
-    /// The version that a manifest says, its tables opened by `open`.
+    /// Builds the version for `contents`, opening each table with `open`.
     ///
     /// # Errors
     ///
-    /// The first error of `open`.
+    /// The first error that `open` returns.
     pub(crate) fn open(
         contents: &Contents,
         mut open: impl FnMut(&TableMeta) -> Result<Arc<Table>>,
@@ -88,7 +89,8 @@ impl Version {
         Version { levels, values, flushed: contents.flushed, keyspaces, bytes, number }
     }
 
-    /// This version after an edit, whose new tables are `opened`, and which `contents` have taken in.
+    /// Builds the next version. `opened` are the edit's new tables, and `contents` already include
+    /// the edit.
     pub(crate) fn after(&self, edit: &Edit, opened: &[Arc<Table>], contents: &Contents) -> Version {
         let mut known: BTreeMap<TableId, &Arc<Table>> =
             opened.iter().map(|table| (table.meta().id, table)).collect();
@@ -114,7 +116,7 @@ impl Version {
         Self::of_levels(levels, contents, keyspaces, self.number + 1)
     }
 
-    /// The newest version of `full_key` at or below `at`.
+    /// Returns the newest cell of `full_key` at or below `at`.
     ///
     /// # Errors
     ///
@@ -140,7 +142,7 @@ impl Version {
         Ok(None)
     }
 
-    /// Cursors that together walk over all cells.
+    /// Returns cursors that together cover all cells.
     pub(crate) fn cursors(&self) -> Vec<Box<dyn Cursor>> {
         let mut cursors: Vec<Box<dyn Cursor>> = Vec::new();
         for table in self.levels[0].iter() {
@@ -152,30 +154,88 @@ impl Version {
         cursors
     }
 
-    /// The tables of a level, or at [`VALUES`] the value files.
+    /// Iterates over the tables of a level, or over the value files for [`VALUES`].
     pub(crate) fn tables_of(&self, level: usize) -> impl Iterator<Item = &Arc<Table>> {
         let values = (level == usize::from(VALUES)).then(|| self.values.tables());
         let tables = self.levels.get(level).map(|level| level.iter());
         tables.into_iter().flatten().chain(values.into_iter().flatten())
     }
 
-    /// All tables; value files are among them.
+    /// Iterates over all tables and value files.
     pub(crate) fn tables(&self) -> impl Iterator<Item = &Arc<Table>> {
         self.levels.iter().flat_map(|level| level.iter()).chain(self.values.tables())
     }
 
-    /// What the tables say of themselves, level by level, in the order of the version.
+    /// Returns the metadata of the tables of each level, in order.
     pub(crate) fn shape(&self) -> Shape<'_> {
         std::array::from_fn(|position| {
             self.levels[position].iter().map(|table| table.meta()).collect()
         })
     }
+
+    /// Reads the value behind `pointer`, the cell of `full_key` at `index`.
+    ///
+    /// # Errors
+    ///
+    /// If the value file is corrupt, cannot be read, or does not have the value.
+    pub(crate) fn follow(&self, full_key: &[u8], index: Index, pointer: &[u8]) -> Result<Value> {
+        let found = match self.values.covering(index) {
+            Some(file) => file.table.get(full_key, index)?,
+            None => None,
+        };
+        match found {
+            Some(found)
+                if (found.index, found.kind) == (index, CellKind::Put)
+                    && value_len(pointer) == Some(found.value.len()) =>
+            {
+                Ok(found.value)
+            }
+            _ => Err(self.dangling(full_key, index)),
+        }
+    }
+
+    /// Returns the table that points to the value of `full_key` at `index`, or `None` if that value
+    /// is garbage.
+    ///
+    /// # Errors
+    ///
+    /// If a table is corrupt or cannot be read.
+    pub(crate) fn pointing_at(&self, full_key: &[u8], index: Index) -> Result<Option<&Arc<Table>>> {
+        let hash = crate::table::hash(full_key);
+        let sorted = self.levels[1..].iter().filter_map(|level| table_for(level, full_key));
+        for table in self.levels[0].iter().chain(sorted) {
+            if (table.meta().index_min..=table.meta().index_max).contains(&index)
+                && let Some(found) = table.get_hashed(full_key, hash, index)?
+                && (found.index, found.kind) == (index, CellKind::Pointer)
+            {
+                return Ok(Some(table));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Builds the error for a dangling pointer. It blames the table, because the value file may not
+    /// exist.
+    #[cold]
+    fn dangling(&self, full_key: &[u8], index: Index) -> Error {
+        let expected = format!("a pointer to a value that entry {index} wrote");
+        let found = match self.values.covering(index) {
+            Some(file) => format!("no such value in {}", file.table.path().display()),
+            None => "no value file of that entry".to_owned(),
+        };
+        match self.pointing_at(full_key, index) {
+            Ok(Some(table)) => table.corrupt_at(full_key, index, expected, found),
+            // A scan found the cell but a lookup does not.
+            Ok(None) => Error::Malformed { what: "table", offset: 0, reason: found },
+            Err(error) => error,
+        }
+    }
 }
 
-/// The outline of a version: all that is needed to decide what to compact.
+/// The table metadata of a version, which is all that the compaction picker needs.
 pub(crate) type Shape<'a> = [Vec<&'a TableMeta>; LEVELS];
 
-/// The table of a sorted level whose bounds enclose `full_key`.
+/// Returns the table of a sorted level whose key range contains `full_key`.
 pub(crate) fn table_for<'a>(level: &'a Level, full_key: &[u8]) -> Option<&'a Arc<Table>> {
     let position = level.partition_point(|table| table.meta().largest.as_slice() < full_key);
     level.get(position).filter(|table| table.meta().smallest.as_slice() <= full_key)

@@ -1,9 +1,8 @@
-//! Sorted writes in memory.
+//! Memtables: sorted writes in memory.
 //!
-//! A memtable takes batches from one thread and is read by any number of others at the same time.
-//! Every change is a cell of its own: nothing is overwritten, so a reader at an index sees exactly the
-//! cells up to that index, and a batch becomes visible when the engine moves its `applied` pointer
-//! past the batch's index, not before.
+//! One thread inserts while any number of threads read. Every write adds a cell and nothing is
+//! overwritten, so a reader at an index sees exactly the cells up to that index. A batch becomes
+//! visible only when the engine advances its applied index.
 //!
 //! ```text
 //! bounds      [ m ........ | t ........ | ... ]      one level of separators, few and hot
@@ -11,46 +10,45 @@
 //! leaves  [a c f k]   [m n p s]    [t u z]          sorted, up to LEAF_CELLS_MAX cells each
 //! ```
 //!
-//! It is a B-tree of two levels (Bayer and McCreight, 1972). What a search costs is the cache lines
-//! that it misses: a skip list misses one at nearly every step, this structure a few in one leaf. The
-//! directory is locked for writing only when a leaf is split; a leaf only while one cell goes in.
+//! The structure is a two-level B-tree (Bayer and McCreight, 1972). The cost of a search is
+//! dominated by cache misses: a skip list has one at nearly every step, while this structure has a
+//! few in one leaf. The directory is write-locked only to split a leaf, and a leaf only to insert
+//! one cell.
 //!
-//! A memtable is *active* until it is sealed, and then never written again.
+//! A memtable is *active* until it is sealed, after which it is immutable.
 
 mod leaf;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
-use crate::table::Found;
 use crate::types::cursor::Cursor;
-use crate::types::key::{Cell, CellKind, KEYSPACE_LEN, compare};
-use crate::{BATCH_LEN_MAX, Index, KeyspaceId, Op, Result, Value};
-use leaf::{Cells, Leaf, NewCell, Sought};
+use crate::types::key::{Cell, CellKind, Found, compare};
+use crate::{BATCH_LEN_MAX, Index, Op, Result, Value};
+use leaf::{Cells, Leaf, NewCell, SearchKey};
 
-/// What a cell costs in memory beside its key and value: its places in the leaf, which is not always
-/// full. An estimate; it keeps the memory of tiny values within bounds.
+/// The estimated memory per cell besides its key and value, including unused slots in leaves.
 const CELL_OVERHEAD: usize = 112;
 
-/// Sorted writes of a range of entries.
+/// The sorted writes of a range of entries.
 pub(crate) struct Memtable {
     directory: RwLock<Directory>,
     /// Estimated memory, in bytes.
     size: AtomicUsize,
 }
 
-/// The leaves in order, and what separates them.
+/// The leaves in order, and the separators between them.
 ///
-/// Invariant: there is one leaf more than there are bounds, and leaf `n` holds the cells from
-/// `bounds[n - 1]` on and before `bounds[n]`.
+/// Invariant: there is one more leaf than there are bounds, and leaf `n` holds the cells from
+/// `bounds[n - 1]` up to but excluding `bounds[n]`.
 struct Directory {
     bounds: Leaf,
     leaves: Vec<RwLock<Leaf>>,
 }
 
 impl Directory {
-    /// The leaf in which a place lies.
-    fn leaf_of(&self, sought: &Sought<'_>) -> usize {
+    /// Returns the number of the leaf that covers a position.
+    fn leaf_of(&self, sought: &SearchKey<'_>) -> usize {
         self.bounds.count_up_to(sought)
     }
 
@@ -60,21 +58,20 @@ impl Directory {
 }
 
 impl Memtable {
-    /// Nothing yet.
+    /// Creates an empty memtable.
     pub(crate) fn new() -> Self {
         let leaves = vec![RwLock::new(Leaf::default())];
         let directory = RwLock::new(Directory { bounds: Leaf::default(), leaves });
         Self { directory, size: AtomicUsize::new(0) }
     }
 
-    /// A panic elsewhere cannot leave the directory half changed: it is changed by what cannot panic.
+    /// Read-locks the directory. Poisoning is ignored because no change to it can panic halfway.
     fn directory(&self) -> RwLockReadGuard<'_, Directory> {
         self.directory.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Inserts what one entry changes; of several changes of one key the last one stays. `scratch`
-    /// is memory that the caller keeps for the next call. One caller at a time; what is inserted
-    /// must be invisible to readers until this returns, because `index` is above theirs.
+    /// Inserts the writes of one entry. The last write to a key wins. Only one thread may insert at
+    /// a time, and `index` must be above the index of every reader. `scratch` is a reusable buffer.
     pub(crate) fn insert<'b>(
         &self,
         index: Index,
@@ -92,7 +89,7 @@ impl Memtable {
                 None => (CellKind::Delete, &[][..]),
             };
             self.insert_cell(&NewCell { key: &scratch.key, index, kind, value });
-            // A leaf's memory grows by half: a quarter of it is idle.
+            // A leaf's buffer grows by half, so on average a quarter is unused.
             let len = scratch.key.len() + value.len();
             size += len + len / 4 + CELL_OVERHEAD;
         }
@@ -100,44 +97,45 @@ impl Memtable {
     }
 
     fn insert_cell(&self, cell: &NewCell<'_>) {
-        let place = cell.place();
+        let search_key = cell.search_key();
         let number = {
             let directory = self.directory();
-            let number = directory.leaf_of(&place);
+            let number = directory.leaf_of(&search_key);
             let mut leaf = directory.leaves[number].write().unwrap_or_else(PoisonError::into_inner);
-            if leaf.insert(&place, cell) {
+            if leaf.insert(&search_key, cell) {
                 return;
             }
             number
         };
-        // The leaf is full. Nobody else splits it: there is one writer.
+        // The leaf is full. There is only one writer, so no other thread can split it meanwhile.
         let mut directory = self.directory.write().unwrap_or_else(PoisonError::into_inner);
         let Directory { bounds, leaves } = &mut *directory;
         let is_last = number + 1 == leaves.len();
         let leaf = leaves[number].get_mut().unwrap_or_else(PoisonError::into_inner);
-        let mut upper = leaf.split(&place, is_last);
+        let mut upper = leaf.split(&search_key, is_last);
         let goes_up = upper.first().is_none_or(|(key, index)| {
             compare((key, index), (cell.key, cell.index)) != std::cmp::Ordering::Greater
         });
-        let taken = if goes_up { upper.insert(&place, cell) } else { leaf.insert(&place, cell) };
+        let taken =
+            if goes_up { upper.insert(&search_key, cell) } else { leaf.insert(&search_key, cell) };
         assert!(taken, "half a leaf has room");
         let (key, index) = upper.first().expect("a split leaves something on both sides");
         let bound = NewCell { key, index, kind: CellKind::Delete, value: &[] };
-        bounds.insert_at(number, &bound.place(), &bound);
+        bounds.insert_at(number, &bound.search_key(), &bound);
         leaves.insert(number + 1, RwLock::new(upper));
     }
 
-    /// The newest version of `full_key` at or below `at`.
+    /// Returns the newest version of `full_key` at or below `at`.
     pub(crate) fn get(&self, full_key: &[u8], at: Index) -> Option<Found> {
-        let sought = Sought::new(full_key, at);
+        let sought = SearchKey::new(full_key, at);
         let directory = self.directory();
         let mut number = directory.leaf_of(&sought);
-        // The first cell at or after the place may be the first one of the next leaf.
+        // The first cell at or after the position may be in the next leaf.
         while number < directory.leaves.len() {
             let leaf = directory.read_leaf(number);
             let position = leaf.count_before(&sought);
             if position < leaf.len() {
-                if !leaf.begins_like(position, &sought) {
+                if !leaf.has_prefix_of(position, &sought) {
                     return None;
                 }
                 let (cells, number) = (leaf.cells(), leaf.number(position));
@@ -152,77 +150,77 @@ impl Memtable {
         None
     }
 
-    /// A cursor over all cells, of any index.
+    /// Returns a cursor over all cells.
     pub(crate) fn cursor(&self) -> MemtableCursor<'_> {
         MemtableCursor {
             memtable: self,
             run: Cells::default(),
-            spare: Cells::default(),
+            next_run: Cells::default(),
             at: 0,
             run_len: RUN_LEN_MIN,
         }
     }
 
-    /// Estimated memory, in bytes.
+    /// Returns the estimated memory use, in bytes.
     pub(crate) fn size(&self) -> usize {
         self.size.load(Ordering::Relaxed)
     }
 }
 
-/// Memory that the applier keeps between batches.
+/// Buffers that the applier reuses between batches.
 #[derive(Default)]
 pub(crate) struct Scratch {
     /// A full key.
     key: Vec<u8>,
 }
 
-// Places within a leaf are kept in 32 bits: a leaf is bounded, and one batch may write one key often.
+// Offsets in a leaf have 32 bits, and one batch may overwrite the same cell many times.
 const _: () = assert!(BATCH_LEN_MAX < 1 << 31);
 
-/// A cursor takes so many cells at first: whoever seeks often wants one or two.
+/// The number of cells that a cursor copies after a seek. Many seeks need only one or two.
 const RUN_LEN_MIN: usize = 4;
-/// And so many at the most, when it has gone on for a while: a few leaves' worth of pointers.
+/// The maximum number of cells that a cursor copies at once during a long scan.
 const RUN_LEN_MAX: usize = 256;
 
-/// A cursor over a memtable. Cells that are inserted meanwhile may or may not be met.
+/// A cursor over a memtable. It may or may not see cells inserted after it was created.
 ///
-/// It holds no lock between calls: it copies a run of cells and fetches the next run from where that
-/// ends.
+/// It holds no lock between calls. Instead it copies a run of cells and fetches the next run when
+/// that one is exhausted.
 pub(crate) struct MemtableCursor<'a> {
     memtable: &'a Memtable,
-    /// Neighbouring cells, in the engine's order.
+    /// A copy of consecutive cells.
     run: Cells,
-    /// Memory for the next run.
-    spare: Cells,
-    /// The cell under the cursor; off the end if there is none.
+    /// A buffer for the next run.
+    next_run: Cells,
+    /// The position in `run`. It is out of bounds if the cursor is invalid.
     at: usize,
-    /// How many cells to take next time.
+    /// The length of the next run.
     run_len: usize,
 }
 
-/// Where a run of cells lies.
-enum From<'s> {
-    /// At the place or after it.
-    AtOrAfter(&'s Sought<'s>),
-    /// Strictly after the place.
-    After(&'s Sought<'s>),
-    /// Strictly before the place: the run ends there.
-    Before(&'s Sought<'s>),
-    /// At the very end.
+/// The place from which a run is copied.
+enum RunStart<'s> {
+    /// The run starts at or after the position.
+    AtOrAfter(&'s SearchKey<'s>),
+    /// The run starts strictly after the position.
+    After(&'s SearchKey<'s>),
+    /// The run ends strictly before the position.
+    Before(&'s SearchKey<'s>),
+    /// The run ends with the last cell.
     Last,
 }
 
 impl MemtableCursor<'_> {
-    /// Takes a run of cells and stands on the one nearest to `from`.
-    fn take(&mut self, from: From<'_>) {
+    /// Copies a run of cells and moves to the one nearest to `from`.
+    fn take(&mut self, from: RunStart<'_>) {
         self.run.clear();
         let directory = self.memtable.directory();
         match from {
-            From::AtOrAfter(sought) | From::After(sought) => {
+            RunStart::AtOrAfter(sought) | RunStart::After(sought) => {
                 let mut number = directory.leaf_of(sought);
                 let leaf = directory.read_leaf(number);
                 let mut start = match from {
-                    From::After(_) => leaf.count_up_to(sought),
+                    RunStart::After(_) => leaf.count_up_to(sought),
                     _ => leaf.count_before(sought),
                 };
                 leaf.copy(start, self.run_len, &mut self.run);
@@ -234,16 +232,16 @@ impl MemtableCursor<'_> {
                 }
                 self.at = 0;
             }
-            From::Before(_) | From::Last => {
+            RunStart::Before(_) | RunStart::Last => {
                 let mut number = match from {
-                    From::Before(sought) => directory.leaf_of(sought),
+                    RunStart::Before(sought) => directory.leaf_of(sought),
                     _ => directory.leaves.len() - 1,
                 };
-                // Counted and copied under one lock: a cell that goes in between would move those at
-                // the end out of what is copied, and a backward reader would miss them.
+                // Count and copy under one lock. Otherwise a concurrent insert could shift cells
+                // out of the copied range, and a backward scan would miss them.
                 let mut leaf = directory.read_leaf(number);
                 let mut end = match from {
-                    From::Before(sought) => leaf.count_before(sought),
+                    RunStart::Before(sought) => leaf.count_before(sought),
                     _ => leaf.len(),
                 };
                 loop {
@@ -262,9 +260,9 @@ impl MemtableCursor<'_> {
         self.run_len = (self.run_len * 2).min(RUN_LEN_MAX);
     }
 
-    /// The run that has ended; its successor gets other memory.
+    /// Takes the exhausted run and installs the other buffer for the next one.
     fn exchange_run(&mut self) -> Cells {
-        let next = std::mem::take(&mut self.spare);
+        let next = std::mem::take(&mut self.next_run);
         std::mem::replace(&mut self.run, next)
     }
 
@@ -276,26 +274,26 @@ impl MemtableCursor<'_> {
 impl Cursor for MemtableCursor<'_> {
     fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
         self.restart();
-        self.take(From::AtOrAfter(&Sought::new(key, index)));
+        self.take(RunStart::AtOrAfter(&SearchKey::new(key, index)));
         Ok(())
     }
 
     fn seek_before(&mut self, key: &[u8], index: Index) -> Result<()> {
         self.restart();
-        self.take(From::Before(&Sought::new(key, index)));
+        self.take(RunStart::Before(&SearchKey::new(key, index)));
         Ok(())
     }
 
     fn first(&mut self) -> Result<()> {
         self.restart();
-        // Nothing is before the empty key at the highest index.
-        self.take(From::AtOrAfter(&Sought::new(&[], Index(u64::MAX))));
+        // The empty key at the highest index is the first position.
+        self.take(RunStart::AtOrAfter(&SearchKey::new(&[], Index(u64::MAX))));
         Ok(())
     }
 
     fn last(&mut self) -> Result<()> {
         self.restart();
-        self.take(From::Last);
+        self.take(RunStart::Last);
         Ok(())
     }
 
@@ -304,8 +302,8 @@ impl Cursor for MemtableCursor<'_> {
             self.at += 1;
         } else if self.at < self.run.len() {
             let run = self.exchange_run();
-            self.take(From::After(&run.place(self.at)));
-            self.spare = run;
+            self.take(RunStart::After(&run.search_key(self.at)));
+            self.next_run = run;
         }
         Ok(())
     }
@@ -315,8 +313,8 @@ impl Cursor for MemtableCursor<'_> {
             self.at -= 1;
         } else if self.run.len() > 0 {
             let run = self.exchange_run();
-            self.take(From::Before(&run.place(0)));
-            self.spare = run;
+            self.take(RunStart::Before(&run.search_key(0)));
+            self.next_run = run;
         }
         Ok(())
     }
@@ -331,25 +329,17 @@ impl Cursor for MemtableCursor<'_> {
     }
 
     fn value(&self) -> Value {
-        assert!(self.at < self.run.len(), "a cursor off the end has no value");
+        assert!(self.at < self.run.len(), "an invalid cursor has no value");
         self.run.value(self.at)
     }
-}
-
-/// The keyspace of a full key.
-pub(crate) fn keyspace_of(full_key: &[u8]) -> KeyspaceId {
-    let mut number = 0;
-    for byte in &full_key[..KEYSPACE_LEN] {
-        number = (number << 8) | u32::from(*byte);
-    }
-    KeyspaceId(number)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::Batch;
-    use crate::types::key::full_key;
+    use crate::KeyspaceId;
+    use crate::types::key::{KEYSPACE_LEN, full_key, keyspace_of};
 
     fn filled() -> Memtable {
         let memtable = Memtable::new();
@@ -406,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn many_leaves_hold_what_a_sorted_map_holds() {
+    fn many_leaves_match_a_sorted_map() {
         let mut random = strandline_wal::disk::simulated::Random::new(7);
         for ascending in [false, true] {
             let memtable = Memtable::new();
@@ -414,7 +404,7 @@ mod tests {
             let mut model = std::collections::BTreeMap::new();
             for index in 1..=5_000_u64 {
                 let number = if ascending { index } else { random.below(900) };
-                // Short keys are zero-padded in a prefix, long ones go beyond it.
+                // Short keys are zero-padded in a prefix, and long keys extend beyond it.
                 let text = format!("{number:04}");
                 let long = text.repeat(5);
                 let key = if number % 2 == 0 { text.as_bytes() } else { long.as_bytes() };

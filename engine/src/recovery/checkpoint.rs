@@ -1,11 +1,12 @@
-//! Checkpoints: the engine's durable state at an index, to be kept or sent elsewhere, and
-//! [taken over](crate::recovery::install) there.
+//! Checkpoints: the engine's flushed state at one index, to be kept or [installed](super::install)
+//! elsewhere.
 //!
-//! A checkpoint is the set of tables of one version and a manifest that names them; taking one costs
-//! nothing, and holding it keeps its files. What is only in memtables is not in it: the log has that.
+//! A checkpoint consists of the tables of one version and a manifest that names them. Creating one
+//! copies no data, and its files are not removed while it exists. Entries that are only in
+//! memtables are not included; the log has them.
 //!
-//! A table of a checkpoint goes by the name of its content, so that whoever has the same file already,
-//! from an earlier checkpoint, does not need it again.
+//! Tables in a checkpoint are named after their contents, so a receiver can reuse files from an
+//! earlier checkpoint.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,13 +17,13 @@ use strandline_wal::canary;
 use crate::manifest::contents::Contents;
 use crate::manifest::encode_base;
 use crate::table::{Table, TableId, TableMeta};
-use crate::tree::engine::LIST_IS_SOUND;
+use crate::tree::engine::LIST_LOCK;
 use crate::{Engine, Index, Result};
 
-/// The name under which a checkpoint's manifest goes.
+/// The file name of a checkpoint's manifest.
 pub(crate) const MANIFEST_NAME: &str = "manifest";
 
-/// The engine's durable state at an index.
+/// The engine's flushed state at one index.
 pub struct Checkpoint {
     tables: Vec<Arc<Table>>,
     manifest: Vec<u8>,
@@ -33,26 +34,27 @@ pub struct Checkpoint {
 /// A file of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckpointFile {
-    /// Its name, which is also the one it needs where it is taken over.
+    /// The name that the file must have in the staging directory.
     pub name: String,
     /// Its length in bytes.
     pub len: u64,
-    /// CRC-32 over all of it.
+    /// The CRC-32 of the whole file.
     pub checksum: u32,
 }
 
 impl Checkpoint {
-    /// Everything up to here is in it.
+    /// Returns the index of the last entry that the checkpoint includes.
     pub fn index(&self) -> Index {
         self.index
     }
 
-    /// The machine's state at that index.
+    /// Returns the state machine's state at that index.
     pub fn machine_state(&self) -> &[u8] {
         &self.machine_state
     }
 
-    /// The same without its tables: where it is, and the machine's state, for who keeps no other.
+    /// Strips the tables, leaving the index and the state machine's state. This is all that a
+    /// witness needs.
     #[must_use]
     pub fn without_tables(self) -> Checkpoint {
         let contents = Contents {
@@ -64,7 +66,7 @@ impl Checkpoint {
         Checkpoint { tables: Vec::new(), manifest, ..self }
     }
 
-    /// Its files, the manifest first.
+    /// Lists the files, starting with the manifest.
     pub fn files(&self) -> Vec<CheckpointFile> {
         let len = u64::try_from(self.manifest.len()).expect("lengths fit 64 bits");
         let checksum = crc32fast::hash(&self.manifest);
@@ -77,11 +79,12 @@ impl Checkpoint {
         std::iter::once(manifest).chain(self.tables.iter().map(table)).collect()
     }
 
-    /// A part of the file at this place in the list; none if there is no such part.
+    /// Returns `len` bytes at `offset` of the file at position `file` in
+    /// [`files`](Checkpoint::files), or `None` if that is out of bounds.
     ///
     /// # Errors
     ///
-    /// If it cannot be read: then so is the state that it is part of.
+    /// If the bytes cannot be read. This is also recorded as corruption of the engine's state.
     pub fn read(&self, file: usize, offset: u64, len: usize) -> Result<Option<&[u8]>> {
         let Ok(start) = usize::try_from(offset) else { return Ok(None) };
         let range = start..start.saturating_add(len);
@@ -93,9 +96,9 @@ impl Checkpoint {
 }
 
 impl Engine {
-    /// The state as far as it is in tables.
+    /// Returns a checkpoint of the flushed state.
     pub fn checkpoint(&self) -> Checkpoint {
-        // Versions change under the manifest's lock only.
+        // Versions change only under the manifest's lock.
         let manifest = self.manifest();
         let mut contents = manifest.contents().clone();
         if canary::is_on(canary::SNAPSHOT_NEWER_THAN_DATA) {
@@ -105,7 +108,7 @@ impl Engine {
         let (bytes, _) = encode_base(&contents, 1, 1);
         let by_id: BTreeMap<TableId, &Arc<Table>> =
             version.tables().map(|table| (table.meta().id, table)).collect();
-        // In the order of the manifest, so that file and table are found by place.
+        // Keep the manifest's order, so that files and tables have the same positions.
         let table = |(_, meta): (u8, &TableMeta)| {
             let found = by_id.get(&meta.id).expect("a version has the tables of its manifest");
             Arc::clone(found)
@@ -118,10 +121,10 @@ impl Engine {
         }
     }
 
-    /// Where the files of the state are, by the names that they have in checkpoints.
+    /// Returns the path of each table, keyed by the name that it has in checkpoints.
     pub fn files(&self) -> BTreeMap<String, PathBuf> {
         let mut files: BTreeMap<_, _> =
-            self.rubble.lock().expect(LIST_IS_SOUND).iter().cloned().collect();
+            self.reusable_files.lock().expect(LIST_LOCK).iter().cloned().collect();
         let state = self.state();
         let tables = state.version.tables().map(|table| table.meta());
         files.extend(tables.map(|meta| (meta.content_name(), self.table_path(meta.id))));

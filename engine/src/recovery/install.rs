@@ -1,9 +1,10 @@
-//! Taking over a checkpoint.
+//! Installing a checkpoint.
 //!
-//! Its files lie in a directory beside the state, complete and synced. Checksum and digest of every table are held
-//! against its manifest's, and the file gets a second name, with a number of this engine. Then one edit of
-//! the manifest puts all of them in the place of all that was there. A crash before that edit leaves the old
-//! state and some names that the next opening removes; after it, the new state.
+//! The checkpoint's files are complete and synced in a staging directory. Each table is hard-linked
+//! into the engine's directory under a new number, and its checksum and digest are compared with
+//! the checkpoint's manifest. One manifest edit then replaces all old tables with the new ones. A
+//! crash before that edit leaves the old state and some orphans, and a crash after it leaves the
+//! new state.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use strandline_wal::canary;
 
-use crate::compaction::output::Place;
+use crate::compaction::output::Storage;
 use crate::manifest::contents::Contents;
 use crate::manifest::edit::{Edit, Flushed};
 use crate::manifest::replay::{corruption, replay};
@@ -22,78 +23,79 @@ use crate::table::{TableId, TableMeta, file_name};
 use crate::value::garbage::Usage;
 use crate::{Engine, Error, Index, Result};
 
-/// How many tables one slice gives names at the most.
-const NAMES_PER_SLICE: usize = 64;
+/// The maximum number of tables that one call links.
+const LINKS_PER_SLICE: usize = 64;
 
-/// A checkpoint that is being taken over. Dropped before it is installed, it leaves nothing behind.
+/// A checkpoint that is being installed. Dropping it before it is installed removes the links that
+/// it linked.
 pub struct CheckpointInstall {
     contents: Contents,
     staging: PathBuf,
-    /// Tables that have no name here yet, with their levels.
+    /// The tables that are not linked yet, with their levels.
     waiting: VecDeque<(u8, TableMeta)>,
-    /// Tables that have, and their new numbers.
-    made: Vec<(u8, TableMeta)>,
-    /// Of the value files among those.
+    /// The linked tables, with their new numbers.
+    linked: Vec<(u8, TableMeta)>,
+    /// The usage of the linked value files.
     usage: Vec<(TableId, Usage)>,
-    /// Where they have them.
-    place: Place,
-    /// Whether there may be an edit that names them: then their files are the engine's.
-    is_handed_over: AtomicBool,
+    /// The directory that they are linked into.
+    storage: Storage,
+    /// Whether a manifest edit may name the tables. The engine then owns their files.
+    is_owned_by_engine: AtomicBool,
 }
 
 impl Drop for CheckpointInstall {
     fn drop(&mut self) {
-        if *self.is_handed_over.get_mut() {
+        if *self.is_owned_by_engine.get_mut() {
             return;
         }
-        // If the store is closed, or the disk refuses, the next opening does it.
-        let Ok(_changing) = self.place.changing() else { return };
-        for (_, table) in &self.made {
-            let _ = self.place.disk.remove(&self.place.dir.join(file_name(table.id)));
+        // If the store is closed or removal fails, the next opening removes the files.
+        let Ok(_guard) = self.storage.lock_for_changes() else { return };
+        for (_, table) in &self.linked {
+            let _ = self.storage.disk.remove(&self.storage.dir.join(file_name(table.id)));
         }
     }
 }
 
-/// How far a checkpoint has been taken over.
+/// The progress of a checkpoint installation.
 #[derive(Debug)]
 pub enum InstallProgress {
-    /// There are more tables.
+    /// More tables remain to be linked.
     Part,
-    /// All tables are here.
+    /// All tables are linked.
     All,
-    /// This file is not what the manifest says, and is to be brought anew; then go on.
+    /// A file does not match the manifest. Fetch it again and continue.
     Corrupt {
-        /// Its name in the checkpoint.
+        /// The file's name in the checkpoint.
         name: String,
-        /// What is wrong with it.
+        /// The mismatch that was found.
         error: Error,
     },
 }
 
 impl CheckpointInstall {
-    /// Everything up to here is in it.
+    /// Returns the index of the last entry that the checkpoint includes.
     pub fn index(&self) -> Index {
         self.contents.flushed
     }
 
-    /// The machine's state at that index.
+    /// Returns the state machine's state at that index.
     pub fn machine_state(&self) -> &[u8] {
         &self.contents.machine_state
     }
 }
 
 impl Engine {
-    /// Begins to take over a checkpoint whose files lie in `staging`.
+    /// Starts installing a checkpoint whose files are in `staging`.
     ///
     /// # Errors
     ///
-    /// If its manifest is corrupt, or too new.
+    /// If the checkpoint's manifest is corrupt or has a newer format.
     pub fn begin_install(&self, staging: &Path) -> Result<CheckpointInstall> {
         let path = staging.join(MANIFEST_NAME);
-        let bytes = crate::manifest::read_file(&*self.place.disk, &path)?;
+        let bytes = crate::manifest::read_file(&*self.storage.disk, &path)?;
         let replayed = replay(&path, &bytes)?;
         if replayed.torn_at.is_some() {
-            let reason = "it is cut short".into();
+            let reason = "it is truncated".into();
             return Err(Error::Malformed { what: "checkpoint's manifest", offset: 0, reason });
         }
         let contents = replayed.contents;
@@ -102,31 +104,33 @@ impl Engine {
             contents,
             staging: staging.to_path_buf(),
             waiting,
-            made: Vec::new(),
+            linked: Vec::new(),
             usage: Vec::new(),
-            place: self.place.clone(),
-            is_handed_over: AtomicBool::new(false),
+            storage: self.storage.clone(),
+            is_owned_by_engine: AtomicBool::new(false),
         })
     }
 
-    /// Gives tables of the checkpoint names here, and checks one at the most. `checked` has those that were sound when this
-    /// process read them: a large state that is taken over anew, because it has changed, is not read again. What is corrupt
-    /// since is found by reads and scrubbing, as in any table.
+    /// Links more of the checkpoint's tables and verifies at most one of them.
+    ///
+    /// `checked` holds the tables that this process has already verified, so that restarting with a
+    /// newer checkpoint does not read a large state again. Reads and scrubbing detect any later
+    /// corruption.
     ///
     /// # Errors
     ///
-    /// What the disk refuses. The checkpoint can then only be given up.
+    /// If the disk fails. The installation must then be abandoned.
     pub fn continue_install(
         &self,
-        adoption: &mut CheckpointInstall,
+        install: &mut CheckpointInstall,
         checked: &mut BTreeSet<String>,
     ) -> Result<InstallProgress> {
-        let _changing = self.place.changing()?;
-        for _ in 0..NAMES_PER_SLICE {
-            let Some((_, meta)) = adoption.waiting.front() else { return Ok(InstallProgress::All) };
+        let _guard = self.storage.lock_for_changes()?;
+        for _ in 0..LINKS_PER_SLICE {
+            let Some((_, meta)) = install.waiting.front() else { return Ok(InstallProgress::All) };
             let name = meta.content_name();
             let is_checked = self.corruption().is_none() && checked.contains(&name);
-            if let Some(error) = self.adopt_table(adoption, &name, is_checked)? {
+            if let Some(error) = self.link_table(install, &name, is_checked)? {
                 checked.remove(&name);
                 return Ok(InstallProgress::Corrupt { name, error });
             }
@@ -135,38 +139,38 @@ impl Engine {
                 break;
             }
         }
-        Ok(if adoption.waiting.is_empty() { InstallProgress::All } else { InstallProgress::Part })
+        Ok(if install.waiting.is_empty() { InstallProgress::All } else { InstallProgress::Part })
     }
 
-    /// Gives the next table a name here; what is wrong with it, if anything is.
-    fn adopt_table(
+    /// Links the next table. Returns `Some` with the reason if the table is corrupt.
+    fn link_table(
         &self,
-        adoption: &mut CheckpointInstall,
+        install: &mut CheckpointInstall,
         name: &str,
         is_checked: bool,
     ) -> Result<Option<Error>> {
-        let Some((level, meta)) = adoption.waiting.front() else { return Ok(None) };
-        let number = self.place.next_table.fetch_add(1, Ordering::Relaxed);
+        let Some((level, meta)) = install.waiting.front() else { return Ok(None) };
+        let number = self.storage.next_table.fetch_add(1, Ordering::Relaxed);
         let here = TableMeta { id: TableId(number), ..meta.clone() };
         let level = *level;
         let path = self.table_path(here.id);
-        self.place.disk.link(&adoption.staging.join(name), &path)?;
+        self.storage.disk.link(&install.staging.join(name), &path)?;
         let found = match is_checked {
-            // It will be, and must not be met as unfit then.
+            // Open it anyway, so that the final installation does not fail on it.
             true => self.open_table(&here).map(drop),
             false => self.check_file(&here),
         };
         if let Err(error) = found {
-            self.place.disk.remove(&path)?;
+            self.storage.disk.remove(&path)?;
             return Ok(Some(error));
         }
-        adoption.usage.extend(adoption.contents.usage.get(&meta.id).map(|it| (here.id, *it)));
-        adoption.waiting.pop_front();
-        adoption.made.push((level, here));
+        install.usage.extend(install.contents.usage.get(&meta.id).map(|it| (here.id, *it)));
+        install.waiting.pop_front();
+        install.linked.push((level, here));
         Ok(None)
     }
 
-    /// Whether a table's file is, byte by byte, what its entry in a manifest says.
+    /// Checks a table's whole file against its checksum and digest in the manifest.
     fn check_file(&self, meta: &TableMeta) -> Result<()> {
         let table = self.open_table(meta)?;
         table.touch(0..table.bytes().len())?;
@@ -179,32 +183,30 @@ impl Engine {
         Err(corruption(&path, 0, expected, format!("{found:#010x}")).into())
     }
 
-    /// Puts the checkpoint in the place of everything that is here, atomically. Called by the applier,
-    /// between entries. Views that were taken before stay as they are.
+    /// Atomically replaces the whole state with the checkpoint. The applier calls this between
+    /// entries. Existing views are not affected.
     ///
     /// # Errors
     ///
-    /// What the disk refuses: then the old state goes on, or the new one is found when the engine is
-    /// opened again.
-    pub(crate) fn finish_install(&self, adoption: &CheckpointInstall) -> Result<()> {
-        assert!(adoption.waiting.is_empty(), "all tables are written");
-        let index = adoption.index();
-        assert!(index >= self.applied(), "a checkpoint does not lead back");
-        let _changing = self.place.changing()?;
-        let (corruption, was_hollow) = (self.corruption(), self.is_without_tables());
-        // Work under way would install what belongs to the old state.
-        let mut flushing = self.flushing.lock().expect("a flush that panicked is not followed");
+    /// If the disk fails. The old state then stays in use, but reopening may find the new one.
+    pub(crate) fn finish_install(&self, install: &CheckpointInstall) -> Result<()> {
+        assert!(install.waiting.is_empty(), "all tables are written");
+        let index = install.index();
+        assert!(index >= self.applied(), "a checkpoint is not older than the state");
+        let _guard = self.storage.lock_for_changes()?;
+        let (corruption, was_without_tables) = (self.corruption(), self.is_without_tables());
+        // Running jobs would install tables of the old state.
+        let mut flushing = self.flushing.lock().expect("an earlier flush panicked");
         if let Some(flush) = flushing.take() {
             flush.abandon();
         }
-        let mut compacting =
-            self.compacting.lock().expect("a compaction that panicked is not followed");
+        let mut compacting = self.compacting.lock().expect("an earlier compaction panicked");
         compacting.abandon();
         if let Some(corruption) = &corruption {
             self.set_aside(corruption);
         }
         if !canary::is_on(canary::SNAPSHOT_NOT_SYNCED) {
-            self.place.disk.sync_dir(&self.place.dir)?;
+            self.storage.disk.sync_dir(&self.storage.dir)?;
         }
         let edit = {
             let manifest = self.manifest();
@@ -212,28 +214,29 @@ impl Engine {
             Edit {
                 flushed: Some(Flushed {
                     index,
-                    machine_state: adoption.contents.machine_state.clone(),
+                    machine_state: install.contents.machine_state.clone(),
                 }),
-                keyspaces: adoption.contents.keyspaces.changed_since(&contents.keyspaces),
+                keyspaces: install.contents.keyspaces.changed_since(&contents.keyspaces),
                 removed: contents.tables().map(|(level, table)| (level, table.id)).collect(),
-                added: adoption.made.clone(),
-                usage: adoption.usage.clone(),
+                added: install.linked.clone(),
+                usage: install.usage.clone(),
                 ..Edit::default()
             }
         };
         let tables = edit.tables();
-        let _applier = self.applier.lock().expect("an applier that panicked is not followed");
-        adoption.is_handed_over.store(true, Ordering::Relaxed);
+        let _applier = self.applier.lock().expect("an earlier apply panicked");
+        install.is_owned_by_engine.store(true, Ordering::Relaxed);
         self.install(edit, &tables, |state| {
             state.active = Arc::new(Memtable::new());
             state.sealed.clear();
             state.keyspaces = Arc::clone(&state.version.keyspaces);
             state.missing = None;
-            // While nobody can take the state: the new one does not have what was there at the old index.
+            // Advance the index under the state's lock, because the new tables cannot be read at
+            // the old index.
             self.applied.store(index.0, Ordering::Release);
         })?;
         if corruption.is_some() {
-            self.clear_rubble(was_hollow);
+            self.clear_corruption(was_without_tables);
         }
         Ok(())
     }

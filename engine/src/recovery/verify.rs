@@ -1,7 +1,7 @@
-//! Verification: reading everything and checking every checksum.
+//! Verification of an open engine: reads everything and checks every checksum.
 //!
-//! Nothing is repaired and nothing stops at the first corruption: whoever runs this wants the whole list.
-//! Reads and writes go on meanwhile.
+//! Verification repairs nothing and reports all corruption instead of stopping at the first. Reads
+//! and writes continue meanwhile.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,34 +9,35 @@ use std::sync::Arc;
 use crate::manifest::replay::{corruption, replay};
 use crate::manifest::version::Version;
 use crate::manifest::{read_current, read_file};
+use crate::table::pointer;
 use crate::table::{Table, TableId};
 use crate::types::cursor::Cursor;
 use crate::types::key::CellKind;
-use crate::value::pointer;
 use crate::{Engine, Error, Index, Result};
 
-/// What a verification looked at, and what is wrong.
+/// The result of a verification.
 #[derive(Debug, Default)]
 pub struct VerifyReport {
-    /// Tables and value files that were read whole.
+    /// The number of tables and value files examined.
     pub tables: u64,
-    /// What those tables checked, summed: blocks or bytes, as tables count.
+    /// The number of cells in the tables that are intact.
     pub checked: u64,
-    /// Whether the manifest was read; it is not while it cannot be trusted (after a failed write).
+    /// Whether the manifest was verified. It is skipped after a failed manifest write.
     pub manifest: bool,
-    /// Everything up to here is in tables, by the manifest: the log is not asked for it. 0 without one.
+    /// The flushed index according to the manifest, or 0 if it was not read. Only
+    /// [`verify_state`](crate::verify_state) sets this.
     pub flushed: Index,
-    /// Every corruption that was found.
+    /// All corruption that was found.
     pub corruption: Vec<Error>,
 }
 
 impl VerifyReport {
-    /// Whether nothing is corrupt.
+    /// Returns whether no corruption was found.
     pub fn is_clean(&self) -> bool {
         self.corruption.is_empty()
     }
 
-    /// Takes in what the verification of one table has come to.
+    /// Records the result of verifying one table.
     pub(crate) fn add(&mut self, verified: Result<u64>) {
         self.tables += 1;
         match verified {
@@ -45,8 +46,8 @@ impl VerifyReport {
         }
     }
 
-    /// Follows every pointer of `version`, and counts what they stand for. Not if something is corrupt: that would be listed
-    /// once more.
+    /// Follows every pointer in `version` and checks the usage totals. Does nothing if corruption
+    /// was already found, which would be reported twice.
     pub(crate) fn check_pointers(&mut self, version: &Version) {
         if !self.is_clean() {
             return;
@@ -65,13 +66,13 @@ impl VerifyReport {
     }
 }
 
-/// Follows the pointers of one table, and adds what they stand for to `live`, by value file.
+/// Follows the pointers of one table and adds their weights to `live`, per value file.
 fn follow_all(
     version: &Version,
     table: &Arc<Table>,
     live: &mut BTreeMap<TableId, u64>,
 ) -> Result<()> {
-    let (mut cursor, mut pointed) = (table.cursor_past_cache(), 0);
+    let (mut cursor, mut pointed) = (table.uncached_cursor(), 0);
     cursor.first()?;
     while let Some(cell) = cursor.cell() {
         if cell.kind == CellKind::Pointer {
@@ -94,11 +95,12 @@ fn check_pointed(table: &Table, expected: u64, found: u64) -> Result<()> {
 }
 
 impl Engine {
-    /// Reads every table and the manifest, and checks all checksums, and that each pointer has its value.
+    /// Reads every table and the manifest, checks all checksums, and checks that every pointer has
+    /// its value.
     ///
     /// # Errors
     ///
-    /// None of its own at present: corruption, and what cannot be read, is listed in the report.
+    /// None at present. Corruption and read errors are listed in the report.
     pub fn verify(&self) -> Result<VerifyReport> {
         let mut report = VerifyReport::default();
         if let Err(error) = self.verify_manifest(&mut report) {

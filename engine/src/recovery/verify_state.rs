@@ -1,11 +1,11 @@
-//! Verification of a state that no engine has open.
+//! Offline verification of a state directory.
 //!
-//! The manifest says which tables there are; each is opened and read whole, past any cache. Nothing
-//! is changed, created or repaired, and nothing stops at the first corruption. Files that the manifest
-//! does not name were left behind by a crash and are not judged: opening removes them.
+//! Every table that the manifest names is read in full, bypassing the block cache. Nothing is
+//! changed, and all corruption is reported. Files that the manifest does not name are leftovers of
+//! a crash and are ignored.
 //!
-//! Without a readable manifest the tables cannot be judged either: which of them belong to the state
-//! is what was lost. Then the manifest's corruption is the only finding.
+//! If the manifest is unreadable, it is unknown which tables belong to the state, so only the
+//! manifest is reported.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,17 +18,17 @@ use crate::manifest::{CURRENT, manifest_name, read_current, read_file};
 use crate::table::{BlockCache, Table, TableMeta};
 use crate::{Result, VerifyReport};
 
-/// Reads the manifest and every table in `dir`, the state of a store that is not open.
+/// Verifies the manifest and every table in `dir`, the state directory of a store that is not open.
 ///
 /// # Errors
 ///
-/// If the directory cannot be listed. Corruption, and what cannot be read, is listed in the report.
+/// If the directory cannot be listed. Corruption and read errors are listed in the report.
 pub fn verify_state(disk: &Arc<dyn Disk>, dir: &Path) -> Result<VerifyReport> {
     let mut report = VerifyReport::default();
     let names = disk.list(dir)?;
     let is_new = names.iter().all(|name| crate::manifest::table_of_name(name).is_none());
     if is_new && !names.iter().any(|name| name == CURRENT) {
-        // It died while its first manifest was made: there is nothing that could be corrupt.
+        // The process crashed while creating its first manifest, so there is no data yet.
         return Ok(report);
     }
     if let Err(error) = verify_named(disk, dir, &mut report) {
@@ -40,10 +40,10 @@ pub fn verify_state(disk: &Arc<dyn Disk>, dir: &Path) -> Result<VerifyReport> {
 fn verify_named(disk: &Arc<dyn Disk>, dir: &Path, report: &mut VerifyReport) -> Result<()> {
     let path = dir.join(manifest_name(read_current(&**disk, dir)?));
     let replayed = replay(&path, &read_file(&**disk, &path)?)?;
-    // A torn tail is what a crash leaves: `replay` has made sure that nothing durable follows it.
+    // A torn tail is normal after a crash. `replay` has checked that no durable record follows it.
     report.manifest = true;
     report.flushed = replayed.contents.flushed;
-    // Blocks are checked past the cache, so it needs no room.
+    // Verification bypasses the cache.
     let cache = BlockCache::new(0);
     let open = |meta: &TableMeta| Table::open(disk, dir, meta.clone(), Arc::clone(&cache));
     for (_, meta) in replayed.contents.tables() {
@@ -64,7 +64,8 @@ mod tests {
     use super::*;
     use crate::{Db, DbOptions, KeyspaceId, state_dir};
 
-    /// A closed store with two tables: its directory, the disk and the tables' paths.
+    /// Creates a closed store with two tables. Returns its directory, its disk and the tables'
+    /// paths.
     fn store() -> (tempfile::TempDir, Arc<dyn Disk>, Vec<PathBuf>) {
         let dir = tempfile::tempdir().unwrap();
         let options = DbOptions { background: false, ..DbOptions::default() };
@@ -85,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_state_is_clean() {
+    fn an_intact_state_is_clean() {
         let (dir, disk, tables) = store();
         let report = verify_state(&disk, &state_dir(dir.path())).unwrap();
         assert!(report.is_clean() && report.manifest, "{report:?}");

@@ -1,31 +1,31 @@
-//! The block cache: decompressed blocks, bounded in bytes, shared by all tables of a store.
+//! The block cache: a bounded cache of decompressed blocks.
 //!
-//! Only blocks that had to be decompressed are kept here; the others are read in place from the
-//! mapped file and cached by the operating system.
+//! Uncompressed blocks are not kept here. They are read in place from the memory map and cached by
+//! the operating system.
 //!
-//! The cache is divided into shards, each with its own lock and its share of the bytes. A shard evicts
-//! by CLOCK: a hit marks the block, a hand goes round and drops the first block that is not marked,
-//! taking away marks as it passes. A hit so needs only a shared lock and one store. New blocks are
-//! not marked: one pass over everything, as a range read makes, drops itself first.
+//! The cache is split into shards, each with its own lock and its share of the capacity. A shard
+//! evicts with the CLOCK algorithm: a hit marks the block, and the hand clears marks until it finds
+//! an unmarked block. A hit therefore needs only a shared lock. New blocks start unmarked, so a
+//! large scan mostly evicts its own blocks.
 //!
-//! A block is known by who opened its table and by its offset. The owner's number is given anew each
-//! time a table is opened, so a block cannot outlive its file under the same name: after a restore,
-//! or in a second store that shares the cache, table 12 may be another file.
+//! A block's key is an owner number and its offset. A table gets a new owner number each time it is
+//! opened, because table numbers are not unique across restores or across stores that share the
+//! cache.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use super::corruption_log::Findings;
+use super::corruption_log::CorruptionLog;
 
-/// Locks of a large cache: many more than threads that read at once.
+/// The maximum number of shards, well above the usual number of concurrent readers.
 const SHARDS_MAX: usize = 16;
 
-/// A shard has at least this many bytes, so that blocks well over the usual size still fit.
+/// The minimum size of a shard, so that unusually large blocks still fit.
 const SHARD_SIZE_MIN: usize = 512 << 10;
 
-/// Memory of an entry besides its bytes: slot, map entry, allocation headers; counted in the bound.
+/// The memory charged per block besides its bytes: the slot, the map entry and allocation headers.
 const ENTRY_OVERHEAD: usize = 128;
 
 /// A decompressed block.
@@ -38,29 +38,29 @@ impl AsRef<[u8]> for DecodedBlock {
     }
 }
 
-/// Who opened a table, and a block's offset in it.
+/// The owner number of a table and the offset of a block in it.
 type Key = (u64, u64);
 
-/// Decompressed blocks, bounded in bytes.
+/// A bounded cache of decompressed blocks.
 #[derive(Debug)]
 pub(crate) struct BlockCache {
     shards: Box<[RwLock<Shard>]>,
-    /// The next number for one who opens a table.
+    /// The next owner number.
     owner_next: AtomicU64,
-    /// What was found corrupt in tables that read through the cache.
-    pub(crate) findings: Findings,
+    /// The corruption found in tables that use this cache.
+    pub(crate) corruption_log: CorruptionLog,
 }
 
 #[derive(Debug)]
 struct Shard {
     slots: Vec<Option<Slot>>,
-    /// Invariant: holds for every full slot its key, and nothing else.
+    /// Invariant: maps the key of every occupied slot to that slot.
     places: HashMap<Key, usize, BuildHasherDefault<KeyHasher>>,
-    /// Invariant: exactly the empty slots.
+    /// Invariant: lists exactly the empty slots.
     free: Vec<usize>,
-    /// The slot that the next eviction looks at first.
+    /// The slot that the next eviction examines first.
     hand: usize,
-    /// Invariant: the sum of all slots' charges, at most `size_max`.
+    /// Invariant: the total charge of all slots, at most `size_max`.
     size: usize,
     size_max: usize,
 }
@@ -69,7 +69,7 @@ struct Shard {
 struct Slot {
     key: Key,
     block: Arc<DecodedBlock>,
-    /// Whether it was read since the hand passed.
+    /// Whether the block was read since the hand last passed.
     marked: AtomicBool,
 }
 
@@ -84,7 +84,7 @@ fn charge(block: &DecodedBlock) -> usize {
 }
 
 impl BlockCache {
-    /// A cache of at most `capacity_bytes`; 0 keeps nothing.
+    /// Creates a cache of at most `capacity_bytes`. With 0 it keeps nothing.
     pub(crate) fn new(capacity_bytes: usize) -> Arc<Self> {
         let shards = (capacity_bytes / SHARD_SIZE_MIN).clamp(1, SHARDS_MAX);
         let shard = || {
@@ -100,34 +100,34 @@ impl BlockCache {
         Arc::new(Self {
             shards: (0..shards).map(|_| shard()).collect(),
             owner_next: AtomicU64::new(0),
-            findings: Findings::default(),
+            corruption_log: CorruptionLog::default(),
         })
     }
 
-    /// How many bytes are kept now.
+    /// Returns the bytes in use.
     pub(crate) fn size(&self) -> usize {
         let size =
             |shard: &RwLock<Shard>| shard.read().unwrap_or_else(PoisonError::into_inner).size;
         self.shards.iter().map(size).sum()
     }
 
-    /// A number for one who opens a table.
+    /// Allocates an owner number for a newly opened table.
     pub(super) fn owner(&self) -> u64 {
         self.owner_next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The block, if it is here.
+    /// Returns a block if it is cached.
     pub(super) fn get(&self, key: Key) -> Option<Arc<DecodedBlock>> {
         let shard = self.shard(key).read().unwrap_or_else(PoisonError::into_inner);
         let slot = shard.slots[*shard.places.get(&key)?].as_ref()?;
-        // Storing only what changes keeps a hot block's cache line shared between the cores.
+        // Skipping the redundant store keeps a hot block's cache line shared between cores.
         if !slot.marked.load(Ordering::Relaxed) {
             slot.marked.store(true, Ordering::Relaxed);
         }
         Some(Arc::clone(&slot.block))
     }
 
-    /// Keeps a block, at the expense of others. One that is larger than a shard is not kept.
+    /// Adds a block, evicting others if necessary. A block larger than a shard is not cached.
     pub(super) fn insert(&self, key: Key, block: &Arc<DecodedBlock>) {
         let mut shard = self.shard(key).write().unwrap_or_else(PoisonError::into_inner);
         shard.insert(key, block);
@@ -138,7 +138,7 @@ impl BlockCache {
         let mut hasher = KeyHasher::default();
         std::hash::Hash::hash(&key, &mut hasher);
         let shards = u64::try_from(self.shards.len()).expect("at most SHARDS_MAX");
-        // The map uses the lowest and the highest seven bits; these lie between.
+        // The hash map uses the lowest bits and the top seven, so take bits in between.
         let shard = (hasher.finish() >> 32) % shards;
         &self.shards[usize::try_from(shard).expect("less than SHARDS_MAX")]
     }
@@ -147,7 +147,7 @@ impl BlockCache {
 impl Shard {
     fn insert(&mut self, key: Key, block: &Arc<DecodedBlock>) {
         let charge = charge(block);
-        // Another reader may have been faster; both have the same bytes.
+        // Another reader may have inserted the same block first.
         if charge > self.size_max || self.places.contains_key(&key) {
             return;
         }
@@ -165,8 +165,8 @@ impl Shard {
         self.size += charge;
     }
 
-    /// Drops the first block from the hand on that is not marked: within two rounds, as the first
-    /// one takes all marks away and the lock is exclusive.
+    /// Evicts the first unmarked block from the hand on. This takes at most two rounds, because the
+    /// first clears all marks and the lock is exclusive.
     fn evict_one(&mut self) {
         assert!(self.size > 0, "there is a block to drop");
         loop {
@@ -185,7 +185,8 @@ impl Shard {
     }
 }
 
-/// Hashes pairs of our own numbers. Nobody outside chooses them, so it need not resist anyone.
+/// A fast hasher for cache keys. Clients cannot choose the keys, so it need not resist collision
+/// attacks.
 #[derive(Clone, Copy, Debug, Default)]
 struct KeyHasher(u64);
 
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bound_is_kept_whatever_comes() {
+    fn size_never_exceeds_the_capacity() {
         for capacity in [0, 1_000, 600_000, 2 << 20] {
             let cache = BlockCache::new(capacity);
             for round in 0..2_000_u64 {
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_stays_and_what_is_not_goes() {
+    fn hot_blocks_stay_and_cold_blocks_are_evicted() {
         let cache = BlockCache::new(100_000);
         cache.insert((1, 0), &block(1_000));
         for offset in 1..1_000 {

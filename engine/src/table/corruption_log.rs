@@ -1,7 +1,8 @@
-//! What readers have found corrupt or could not read, for who has it replaced.
+//! Records the corruption that readers find, so that a replica can repair its state.
 //!
-//! Whoever reads gets the error; a replica also has to learn that one was met, on whatever thread. The
-//! last one of each table is kept, for a few tables: one is reason enough to replace the state.
+//! A reader gets the error directly, but the replica must also learn of it, whichever thread it
+//! occurred on. The first error of each table is kept, for a few tables; one is enough to trigger a
+//! repair.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -10,19 +11,19 @@ use strandline_wal::Error;
 
 use super::TableId;
 
-/// How many tables are remembered. Those of old states, which views may still read, are among them.
+/// The maximum number of tables recorded, including obsolete tables that views still read.
 const TABLES_MAX: usize = 16;
 
-/// See the module's documentation.
+/// The first corruption found in each of a few tables.
 #[derive(Debug, Default)]
-pub(crate) struct Findings {
-    /// Whether there is any: asked at every step of a replica.
+pub(crate) struct CorruptionLog {
+    /// Whether anything is recorded. A replica checks this at every step, so it avoids the lock.
     is_any: AtomicBool,
     found: Mutex<Vec<(TableId, Error)>>,
 }
 
-impl Findings {
-    /// A reader of this table has met this.
+impl CorruptionLog {
+    /// Records an error from reading table `id`.
     pub(super) fn note(&self, id: TableId, error: &crate::Error) {
         let crate::Error::Wal(error) = error else { return };
         let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
@@ -36,7 +37,7 @@ impl Findings {
         self.is_any.store(true, Ordering::Release);
     }
 
-    /// The first corruption of a table that counts.
+    /// Returns the first corruption in a table for which `counts` returns true.
     pub(crate) fn find(&self, counts: impl Fn(TableId) -> bool) -> Option<Error> {
         if !self.is_any.load(Ordering::Acquire) {
             return None;

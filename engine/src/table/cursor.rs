@@ -1,8 +1,8 @@
-//! Walking the cells of a table, both ways.
+//! A bidirectional cursor over one table.
 //!
-//! The cursor holds the block it is in and the whole key of its cell. Forward, the next key is made
-//! from this one. Backward, keys cannot be unmade: the cursor goes to the restart before its cell and
-//! walks up to it. See [`crate::types::cursor`] for the contract.
+//! The cursor holds its current block and the full key of its cell. Keys are prefix-compressed, so
+//! moving forward derives the next key from the current one, while moving backward scans from the
+//! previous restart point.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,56 +17,56 @@ use crate::{Index, Result, Value};
 #[derive(Debug)]
 pub(crate) struct TableCursor {
     table: Arc<Table>,
-    /// Whether blocks that are decompressed stay in the cache.
+    /// Whether decompressed blocks are added to the cache.
     keep: bool,
-    /// Where it is; none off the end.
+    /// The current cell, or `None` if the cursor is invalid.
     at: Option<Position>,
-    /// The key of the cell it is on.
+    /// The key of the current cell.
     key: Vec<u8>,
 }
 
 /// A cell in a block.
 #[derive(Debug)]
 struct Position {
-    /// Number of the block in the table.
+    /// The number of the block in the table.
     number: usize,
-    /// Its bytes.
+    /// The bytes of the block.
     bytes: BlockBytes,
-    /// Of the cell, in the block.
+    /// The offset of the cell in the block.
     offset: usize,
     index: Index,
     kind: CellKind,
-    /// Of the value, in the block; the next cell starts at its end.
+    /// The range of the value in the block. The next cell starts at its end.
     value: Range<usize>,
 }
 
 impl Position {
-    fn new(number: usize, bytes: BlockBytes, offset: usize, cell: CellPlace) -> Self {
-        let CellPlace { index, kind, value } = cell;
+    fn new(number: usize, bytes: BlockBytes, offset: usize, cell: CellFields) -> Self {
+        let CellFields { index, kind, value } = cell;
         Self { number, bytes, offset, index, kind, value }
     }
 }
 
-/// What is kept of an encoded cell when its key has been taken.
-struct CellPlace {
+/// The fields of an encoded cell other than its key.
+struct CellFields {
     index: Index,
     kind: CellKind,
     value: Range<usize>,
 }
 
-impl From<EncodedCell<'_>> for CellPlace {
+impl From<EncodedCell<'_>> for CellFields {
     fn from(cell: EncodedCell<'_>) -> Self {
         Self { index: cell.index, kind: cell.kind, value: cell.value }
     }
 }
 
 impl TableCursor {
-    /// A cursor off the end.
+    /// Creates an invalid cursor.
     pub(super) fn new(table: Arc<Table>, keep: bool) -> Self {
         Self { table, keep, at: None, key: Vec::new() }
     }
 
-    /// Moves to the first cell of block `number`, or off the end if there is none.
+    /// Moves to the first cell of block `number`, or becomes invalid if there is no such block.
     fn enter_first_of(&mut self, number: usize) -> Result<()> {
         self.at = None;
         if number >= self.table.block_count() {
@@ -89,8 +89,7 @@ impl TableCursor {
         self.enter_last_before(number, bytes, end)
     }
 
-    /// Moves to the last cell that starts before `end`, the start of another cell or the end of all,
-    /// and not 0.
+    /// Moves to the last cell that starts before `end`, which must be a cell boundary other than 0.
     fn enter_last_before(&mut self, number: usize, bytes: BlockBytes, end: usize) -> Result<()> {
         let found = last_before(bytes.as_slice(), end, &mut self.key);
         let (offset, cell) = found.map_err(|malformed| self.table.malformed(number, malformed))?;
@@ -99,23 +98,23 @@ impl TableCursor {
     }
 }
 
-/// Decodes the cell at `offset`, making its key of that of the cell before.
+/// Decodes the cell at `offset`, and turns `key` from the previous key into this cell's key.
 fn step(
     bytes: &[u8],
     offset: usize,
     key: &mut Vec<u8>,
-) -> std::result::Result<CellPlace, Malformed> {
+) -> std::result::Result<CellFields, Malformed> {
     let cell = Block::new(bytes)?.cell_at(offset)?;
     cell.extend_key(key)?;
     Ok(cell.into())
 }
 
-/// The last cell that starts before `end`, and its key.
+/// Finds the last cell that starts before `end`, and stores its key in `key`.
 fn last_before(
     bytes: &[u8],
     end: usize,
     key: &mut Vec<u8>,
-) -> std::result::Result<(usize, CellPlace), Malformed> {
+) -> std::result::Result<(usize, CellFields), Malformed> {
     let block = Block::new(bytes)?;
     let mut offset = block.restart_before(end);
     key.clear();
@@ -137,7 +136,7 @@ impl Cursor for TableCursor {
         let malformed = |malformed| self.table.malformed(number, malformed);
         let block = Block::new(bytes.as_slice()).map_err(malformed)?;
         let Some((offset, cell)) = block.seek(key, index).map_err(malformed)? else {
-            // Between the block's last cell and its separator.
+            // The position is between the block's last cell and its separator.
             return self.enter_first_of(number + 1);
         };
         self.key.clear();
@@ -168,14 +167,14 @@ impl Cursor for TableCursor {
             Ok(block) if offset == block.cells_len() => return self.enter_first_of(number + 1),
             Ok(block) => block.cell_at(offset).and_then(|cell| {
                 cell.extend_key(&mut self.key)?;
-                Ok(CellPlace::from(cell))
+                Ok(CellFields::from(cell))
             }),
             Err(malformed) => Err(malformed),
         };
         match step {
             Ok(cell) => {
                 at.offset = offset;
-                CellPlace { index: at.index, kind: at.kind, value: at.value } = cell;
+                CellFields { index: at.index, kind: at.kind, value: at.value } = cell;
                 Ok(())
             }
             Err(malformed) => {

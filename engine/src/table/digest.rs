@@ -1,37 +1,39 @@
-//! The digest of a table: 64 bits that tell it from another one of the same number and size.
+//! The table digest: 64 bits that distinguish tables with the same number and size.
 //!
-//! The CRC-32 over the whole file does not. Each section ends in its own CRC-32, and bytes that are followed by theirs
-//! always leave the same remainder: so that of the file shows corruption, and is the same for all sound tables whose sections
-//! are equally long. The digest is taken over the checksums of the blocks, by other arithmetic.
+//! The CRC-32 of the whole file cannot do that. Each section ends with its own CRC-32, and data
+//! followed by its CRC always leaves the same remainder, so all intact tables with equal section
+//! lengths have the same file CRC. The digest combines the block checksums with different
+//! arithmetic.
 
 use super::format::trailer::{self, TRAILER_LEN};
 use super::reader::Table;
 use crate::Result;
 
-/// Of the blocks so far.
+/// The digest of the blocks added so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Digest(u64);
 
 impl Digest {
-    /// Takes in the block that has this trailer.
+    /// Adds the block with this trailer.
     pub(super) fn add(&mut self, trailer: &[u8; TRAILER_LEN]) {
-        // Each step can be undone, so one other checksum is always another digest.
+        // Each step is invertible, so changing one checksum always changes the digest.
         let mixed = (self.0 ^ u64::from(trailer::checksum_in(trailer))).wrapping_add(1);
         self.0 = mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
     }
 
-    /// As the manifest has it, where 0 stands for none.
+    /// Returns the digest for the manifest, which reserves 0 for "none".
     pub(super) fn finish(self) -> u64 {
         self.0.max(1)
     }
 }
 
 impl Table {
-    /// Whether these are the blocks that the manifest means, if it has a digest. All of the file has been touched.
+    /// Checks the blocks against the digest in the manifest, if there is one. The caller must have
+    /// touched the whole file.
     ///
     /// # Errors
     ///
-    /// If they are not.
+    /// If the digests differ.
     pub(crate) fn check_digest(&self) -> Result<()> {
         let mut digest = Digest::default();
         for number in 0..self.block_count() {

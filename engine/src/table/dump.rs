@@ -1,8 +1,8 @@
-//! A table as annotated text, for `inspect table` and for the golden files.
+//! Prints a table as annotated text, for `strandline inspect` and the golden files.
 //!
-//! Shows what stands in the file, section by section, and what is wrong where. It reads as much of a
-//! corrupt table as it can: a bad block is named and stepped over; if the footer or the block index
-//! is lost, the blocks are found one after the other by their checksums, up to the first that is bad.
+//! As much of a corrupt table as possible is shown. A corrupt block is reported and skipped. If the
+//! footer or the block index is lost, blocks are located by their checksums, up to the first
+//! corrupt one.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -18,23 +18,23 @@ use super::format::trailer::{self, Extent, TRAILER_LEN};
 use super::reader::Parts;
 use crate::Result;
 
-/// Cells shown at most; the text is meant for a person. All blocks are checked in any case.
+/// The maximum number of cells printed. All blocks are still verified.
 const CELLS_SHOWN_MAX: u64 = 10_000;
 
-/// Bytes of a key or value shown at most.
+/// The maximum number of bytes printed of a key or value.
 const BYTES_SHOWN_MAX: usize = 48;
 
-/// The table at `path`, annotated. Corruption is part of the text.
+/// Describes the table at `path`. Corruption is reported in the text.
 ///
 /// # Errors
 ///
-/// If the disk refuses, or if the header does not say which table this is: `Foreign`,
-/// `FormatVersion` or `Corruption`.
+/// If the file cannot be read, or its header is invalid (`Foreign`, `FormatVersion` or
+/// `Corruption`).
 pub fn inspect(disk: &Arc<dyn Disk>, path: &Path) -> Result<String> {
     let map = disk.map(path)?;
     map.touch(0..map.len())?;
     let id = decode_header(&map, path)?;
-    let mut dump = Dump { file: &map, id, text: String::new(), cells: 0, damages: 0 };
+    let mut dump = Dump { file: &map, id, text: String::new(), cells: 0, errors: 0 };
     dump.all();
     Ok(dump.text)
 }
@@ -43,20 +43,20 @@ struct Dump<'a> {
     file: &'a [u8],
     id: TableId,
     text: String,
-    /// How many cells were read.
+    /// The number of cells read.
     cells: u64,
-    /// How many damages were met.
-    damages: u64,
+    /// The number of corrupt structures found.
+    errors: u64,
 }
 
 impl Dump<'_> {
     fn line(&mut self, line: std::fmt::Arguments<'_>) {
-        self.text.write_fmt(line).expect("a string takes all that is written");
+        self.text.write_fmt(line).expect("writing to a string cannot fail");
         self.text.push('\n');
     }
 
     fn corruption(&mut self, corruption: &Corruption) {
-        self.damages += 1;
+        self.errors += 1;
         self.line(format_args!("  {corruption}"));
     }
 
@@ -90,14 +90,14 @@ impl Dump<'_> {
                 }
             }
         }
-        let (cells, damages) = (self.cells, self.damages);
+        let (cells, errors) = (self.cells, self.errors);
         if cells > CELLS_SHOWN_MAX {
             self.line(format_args!("the first {CELLS_SHOWN_MAX} cells are shown"));
         }
-        self.line(format_args!("{cells} cells read, {damages} damages"));
+        self.line(format_args!("{cells} cells read, {errors} errors"));
     }
 
-    /// Shows the blocks of a table that has lost what names them.
+    /// Prints the blocks of a table whose index is lost.
     fn found_by_checksum(&mut self) {
         let mut offset = u64::try_from(HEADER_LEN).expect("a small constant");
         while let Some(extent) = trailer::find(self.file, self.id, offset) {
@@ -199,7 +199,7 @@ impl Dump<'_> {
     }
 }
 
-/// The beginning of some bytes, quoted, and how many there are if that is not all.
+/// Quotes the start of `bytes`, adding their length if they are truncated.
 fn shown(bytes: &[u8]) -> String {
     match bytes.get(..BYTES_SHOWN_MAX) {
         Some(first) if bytes.len() > BYTES_SHOWN_MAX => {

@@ -1,5 +1,4 @@
-//! A way to single tables for the fuzz targets, which look in from outside. Hidden in
-//! the documentation, and without promises.
+//! Access to single tables for the fuzz targets. This is not a stable API.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,22 +15,22 @@ use crate::{Compression, Index, Result};
 pub struct Cell {
     /// The full key.
     pub key: Vec<u8>,
-    /// The entry that wrote it.
+    /// The index of the entry that wrote it.
     pub index: Index,
-    /// The value; none in a tombstone.
+    /// The value, or `None` for a tombstone.
     pub value: Option<Vec<u8>>,
 }
 
-/// The table's file in its directory.
+/// Returns the file name of table `id`.
 pub fn table_name(id: u64) -> String {
     table::file_name(TableId(id))
 }
 
-/// Writes the cells, which are in the engine's order and at least one, as table `id` in `dir`.
+/// Writes `cells`, which must be sorted and not empty, as table `id` in `dir`.
 ///
 /// # Errors
 ///
-/// If the disk refuses.
+/// If the disk fails.
 pub fn write_table(
     disk: &Arc<dyn Disk>,
     dir: &Path,
@@ -55,14 +54,14 @@ pub fn write_table(
 pub struct Table(Arc<table::Table>);
 
 impl Table {
-    /// Opens table `id` in `dir`, believing what it says of itself.
+    /// Opens table `id` in `dir`, trusting its own properties.
     ///
     /// # Errors
     ///
-    /// If it is corrupt outside its blocks.
+    /// If its metadata is corrupt.
     pub fn open(disk: &Arc<dyn Disk>, dir: &Path, id: u64) -> Result<Table> {
         let meta = table::meta_of(disk, &dir.join(table_name(id)))?;
-        // Small enough that blocks are thrown out of it.
+        // The cache is small enough to cause evictions.
         let cache = BlockCache::new(16 << 10);
         Ok(Table(table::Table::open(
             disk,
@@ -72,7 +71,7 @@ impl Table {
         )?))
     }
 
-    /// The newest cell of `key` at or below `at`.
+    /// Returns the newest cell of `key` at or below `at`.
     ///
     /// # Errors
     ///
@@ -86,36 +85,36 @@ impl Table {
         }))
     }
 
-    /// A cursor off the end.
+    /// Returns an unpositioned cursor.
     pub fn cursor(&self) -> Walk {
         Walk(self.0.cursor())
     }
 
-    /// Checks everything; returns the count of cells.
+    /// Verifies the whole table and returns the number of cells.
     ///
     /// # Errors
     ///
-    /// The first corruption.
+    /// The first corruption found.
     pub fn verify(&self) -> Result<u64> {
         self.0.verify()
     }
 }
 
-/// A cursor over a table: on a cell, or off the end.
+/// A cursor over a table.
 #[derive(Debug)]
 pub struct Walk(TableCursor);
 
 impl Walk {
-    /// Moves to the first cell at or after the place.
+    /// Moves to the first cell at or after the position.
     ///
     /// # Errors
     ///
-    /// As all of these, if the block is corrupt.
+    /// If the block is corrupt.
     pub fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
         self.0.seek(key, index)
     }
 
-    /// Moves to the last cell before the place.
+    /// Moves to the last cell before the position.
     ///
     /// # Errors
     ///
@@ -142,7 +141,7 @@ impl Walk {
         self.0.last()
     }
 
-    /// Moves one cell on.
+    /// Moves to the next cell.
     ///
     /// # Errors
     ///
@@ -151,7 +150,7 @@ impl Walk {
         self.0.next()
     }
 
-    /// Moves one cell back.
+    /// Moves to the previous cell.
     ///
     /// # Errors
     ///
@@ -160,7 +159,7 @@ impl Walk {
         self.0.prev()
     }
 
-    /// The cell that it is on.
+    /// Returns the current cell, if there is one.
     pub fn cell(&self) -> Option<Cell> {
         let cell = self.0.cell()?;
         let value = (cell.kind != CellKind::Delete).then(|| self.0.value().to_vec());

@@ -1,39 +1,33 @@
 //! Tables: immutable sorted files of cells.
 //!
-//! A table holds cells in the engine's order (full key ascending, then index descending), the several
-//! versions of a key side by side. It is written once, from the first byte to the last, synced, and
-//! never changed; then the manifest makes it visible. `docs/format/table.md` is the format's page.
+//! A table holds cells sorted by full key ascending and index descending. It is written
+//! sequentially, synced and never changed, and a manifest edit then makes it visible.
+//! `docs/format/table.md` specifies the format.
 //!
 //! ```text
 //! | header | block | block | ... | filter | block index | properties | footer |
 //! ```
 //!
-//! What is promised to a reader:
+//! Guarantees to readers:
 //!
-//! - A read gives what was written, or an error that names file and offset: never anything else, and
-//!   never a panic. Header, footer, filter, block index and properties are checked when the table is
-//!   opened, each block when it is first touched. A checksum covers the table's number and the offset
-//!   besides the bytes, so a block that was written to a wrong place is refused.
-//! - What cannot be read is an error too, if it is met when it is read the first time, or to be decompressed. What
-//!   was checked, was dropped from memory and cannot be read again ends the process; it is met as an error when
-//!   the next one reads it. See [`Map`](strandline_wal::disk::Map).
-//! - A lookup on cached blocks allocates nothing and hashes the key once, for the filters of all
-//!   tables ([`hash`], [`Table::get_hashed`]).
-//! - A value that was read shares the memory it was found in: the mapped file, or the decompressed
-//!   block in the cache.
+//! - A read returns what was written or an error that names the file and offset, and never panics.
+//!   The metadata is verified when the table is opened, and each block when it is first read.
+//!   Checksums cover the table number and the offset, so a misdirected write is detected.
+//! - An unreadable sector is an error when a block is first read or is decompressed. If a verified
+//!   page is evicted and then cannot be read again, the process ends, and the next process reports
+//!   the error. See [`Map`](strandline_wal::disk::Map).
+//! - A lookup in cached blocks allocates nothing, and hashes the key once for all tables ([`hash`],
+//!   [`Table::get_hashed`]).
+//! - A value shares memory with the mapped file or the cached block that it came from.
 //!
-//! What is left out: a table knows no keyspaces, no views and no visibility; it does not know whether
-//! it is still part of a version, and it does not delete itself.
+//! A table knows nothing about keyspaces, views or versions, and does not delete itself.
 //!
-//! What is assumed: the file does not change under the map. A raw block is checked once per opening
-//! of the table; if its memory is dropped by the operating system and read again from a disk that has
-//! decayed meanwhile, the lengths inside are checked as always and the values are not. `verify` checks
-//! everything anew each time.
+//! The file must not change while it is mapped. An uncompressed block is verified once per opening.
+//! If the kernel later evicts it and reads corrupt data back, its lengths are still checked but its
+//! values are not. `verify` always checks everything.
 //!
-//! The code in the order in which bytes move: [`writer`] fills a [`block`], puts a [`trailer`] behind
-//! it, adds it to the [`index`](mod@index) and its keys to the [`filter`], and ends with
-//! [`properties`] and [`footer`]. [`reader`] goes the other way, with the [`cache`] in between;
-//! [`cursor`] walks, [`verify`] checks, [`dump`] shows.
+//! [`writer`] builds a file from the sections in [`format`](mod@format). [`reader`] and [`cursor`]
+//! read it through the [`cache`], [`verify`] checks it, and [`dump`] prints it.
 
 mod cache;
 mod corruption_log;
@@ -54,14 +48,15 @@ use crate::Index;
 pub(crate) use cache::BlockCache;
 pub(crate) use cursor::TableCursor;
 pub use dump::inspect;
-// One hash per lookup, for all tables that are asked: see `Table::get_hashed`.
+// A lookup hashes its key once for all tables. See `Table::get_hashed`.
 pub(crate) use format::filter::hash;
+pub(crate) use format::pointer;
 pub use format::trailer::Compression;
+pub(crate) use reader::Table;
 pub(crate) use reader::meta_of;
-pub(crate) use reader::{Found, Table};
 pub(crate) use writer::TableWriter;
 
-/// Names a table. Numbers are given by the manifest and never used again.
+/// Identifies a table. Numbers are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct TableId(pub u64);
 
@@ -71,19 +66,19 @@ impl std::fmt::Display for TableId {
     }
 }
 
-/// What the manifest keeps of a table.
+/// The metadata that the manifest records for a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TableMeta {
-    /// Its name.
+    /// The number in the table's file name.
     pub id: TableId,
-    /// The number under which its file was written, which every checksum in it covers. That of its
-    /// name, unless the file was taken over from another engine.
+    /// The number under which the file was written, which its checksums cover. It differs from `id`
+    /// if the table came from another engine's checkpoint.
     pub written_as: TableId,
-    /// Of its file, in bytes.
+    /// The size of the file, in bytes.
     pub size: u64,
-    /// CRC-32 over the whole file: it shows corruption, and does not tell sound tables apart.
+    /// The CRC-32 of the whole file. It detects corruption but does not distinguish intact tables.
     pub checksum: u32,
-    /// Its [`digest`], which does; 0 for a table from a manifest of format version 1.
+    /// The [`digest`], which distinguishes intact tables. It is 0 in manifests of format version 1.
     pub digest: u64,
     /// The full key of its first cell.
     pub smallest: Vec<u8>,
@@ -93,57 +88,67 @@ pub(crate) struct TableMeta {
     pub index_min: Index,
     /// The highest index of a cell.
     pub index_max: Index,
-    /// How many cells it has.
+    /// The number of cells.
     pub cells: u64,
-    /// How many of them are tombstones.
+    /// The number of cells that are tombstones.
     pub tombstones: u64,
-    /// What its pointers stand for, in bytes of keys and values.
+    /// The bytes of keys and values that its pointers refer to.
     pub pointed: u64,
 }
 
 impl TableMeta {
-    /// A name for what is in the file, the same wherever the file lies and whatever it is called there.
+    /// Returns a name derived from the file's contents, which is the same on every node.
     pub(crate) fn content_name(&self) -> String {
         let Self { written_as, checksum, size, digest, .. } = self;
-        // Without one it keeps the name under which an earlier program sends it, or has staged it.
+        // Without a digest, keep the name that older programs send and stage.
         let digest = if *digest == 0 { String::new() } else { format!("-{digest:016x}") };
         format!("{:016}-{checksum:08x}-{size}{digest}.table", written_as.0)
     }
 
-    /// Its size with the values that it points at. Compaction goes by this, so that levels are what they would be with all
-    /// values inline: else a few small tables would hide the garbage of gigabytes, and never be due.
+    /// Returns the size including the values behind pointers. Compaction uses this so that levels
+    /// have the same shape as with inline values. Otherwise a few small tables could hide gigabytes
+    /// of garbage and never be compacted.
     pub(crate) fn weight(&self) -> u64 {
         self.size.saturating_add(self.pointed)
     }
 }
 
-/// How a table is written; none of it has to be known to read it.
+/// The durable output of a flush or compaction.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Written<'a> {
+    /// The tables. Empty if no cell was written.
+    pub tables: &'a [TableMeta],
+    /// The uncompressed length of their keys and values.
+    pub bytes: u64,
+}
+
+/// The settings for writing a table. Readers do not need them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TableOptions {
-    /// Up to how many bytes of cells are put in one block. A larger cell has a block to itself.
+    /// The maximum size of a block, in bytes. A larger cell gets a block of its own.
     pub block_size: usize,
-    /// How blocks are stored if that makes them smaller by an eighth or more.
+    /// The compression for blocks. It is used only where it saves at least an eighth.
     pub compression: Compression,
-    /// Bits that the filter has for each key.
+    /// Bloom filter bits per key.
     pub filter_bits_per_key: usize,
-    /// Whether there is a filter.
+    /// Whether to write a Bloom filter.
     pub filters: bool,
 }
 
 impl Default for TableOptions {
     fn default() -> Self {
         Self {
-            // What one read of a disk brings anyway.
+            // One page, which is the least that a disk read returns.
             block_size: 4096,
             compression: Compression::Lz4,
-            // One wrong "maybe" in a hundred.
+            // About 1% false positives.
             filter_bits_per_key: 10,
             filters: true,
         }
     }
 }
 
-/// The name of a table's file in its directory.
+/// Returns the file name of a table.
 pub(crate) fn file_name(id: TableId) -> String {
     format!("{:016}.table", id.0)
 }

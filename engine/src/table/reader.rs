@@ -1,9 +1,9 @@
-//! Reading a table: opening it, finding a key, getting hold of a block.
+//! Opening a table, looking up keys and loading blocks.
 //!
-//! A lookup goes: within the table's keys? in the filter? which block (an array in memory, then the
-//! mapped index)? the block (mapped, or from the cache), where in it. Blocks stored as they are
-//! serve reads in place; compressed ones are decompressed into the cache. Before the mapped bytes of a
-//! block are checked they are touched, so that a sector that cannot be read is an error and not a signal.
+//! A lookup checks the table's key range and Bloom filter, finds the block in the index, and
+//! searches the block. Uncompressed blocks are read in place from the memory map, and compressed
+//! ones are decompressed into the block cache. Mapped bytes are touched before they are verified,
+//! so that an unreadable sector causes an error instead of a signal.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -22,21 +22,10 @@ use super::format::index::BlockIndex;
 use super::format::properties;
 use super::format::trailer::{self, Compression, Extent};
 use super::{BlockCache, TableId, TableMeta, file_name};
-use crate::types::key::CellKind;
+use crate::types::key::Found;
 use crate::{Index, Result, Value};
 
-/// What a lookup found.
-#[derive(Clone, Debug)]
-pub(crate) struct Found {
-    /// Of the entry that wrote the cell.
-    pub index: Index,
-    /// Whether this is a value, a tombstone or a pointer.
-    pub kind: CellKind,
-    /// The value; empty for a tombstone.
-    pub value: Value,
-}
-
-/// The mapped file, as an owner of values.
+/// The mapped file, which values can share.
 #[derive(Debug)]
 pub(super) struct MappedFile(Map);
 
@@ -46,26 +35,26 @@ impl AsRef<[u8]> for MappedFile {
     }
 }
 
-/// The decoded bytes of a block, wherever they are.
+/// The uncompressed bytes of a block.
 #[derive(Clone, Debug)]
 pub(super) enum BlockBytes {
-    /// In the mapped file.
+    /// A range of the mapped file.
     Mapped(Arc<MappedFile>, Range<usize>),
-    /// Decompressed.
+    /// A decompressed copy.
     Decoded(Arc<DecodedBlock>),
 }
 
 impl BlockBytes {
-    /// The bytes.
+    /// Returns the bytes of the block.
     pub(super) fn as_slice(&self) -> &[u8] {
         match self {
-            // The range was checked when the block was; a map does not get shorter.
+            // The range was verified with the block, and a map never shrinks.
             BlockBytes::Mapped(file, range) => (**file).as_ref().get(range.clone()).unwrap_or(&[]),
             BlockBytes::Decoded(block) => &block.0,
         }
     }
 
-    /// The bytes `range` as a value that keeps them alive.
+    /// Returns `range` of the block as a value that keeps the block alive.
     pub(super) fn into_value(self, range: Range<usize>) -> Value {
         match self {
             BlockBytes::Mapped(file, block) => {
@@ -84,20 +73,20 @@ pub(crate) struct Table {
     file: Arc<MappedFile>,
     filter: Option<Filter>,
     index: BlockIndex,
-    /// A bit per block: whether the checksum of its mapped bytes was found right.
+    /// One bit per block, set once its mapped bytes have been verified.
     checked: Box<[AtomicU64]>,
     cache: Arc<BlockCache>,
-    /// Our number in the cache.
+    /// The number that identifies this table's blocks in the cache.
     owner: u64,
 }
 
 impl Table {
-    /// Opens the table that `meta` speaks of.
+    /// Opens the table described by `meta`.
     ///
     /// # Errors
     ///
-    /// If the disk refuses; `Foreign` if the file is no table or another one; `FormatVersion` if it
-    /// is too new; `Corruption` if it is corrupt outside its blocks, or not what `meta` says.
+    /// If the disk fails. `Foreign` if the file is not this table, `FormatVersion` if its format is
+    /// newer, and `Corruption` if its metadata is corrupt or differs from `meta`.
     pub(crate) fn open(
         disk: &Arc<dyn Disk>,
         dir: &Path,
@@ -122,7 +111,7 @@ impl Table {
         }
         touch_end(&map, id)?;
         let parts = Parts::decode(&map, id).map_err(|corruption| corruption.of(&path))?;
-        if !parts.says(&meta) {
+        if !parts.matches(&meta) {
             let offset = parts.footer.properties.offset;
             let corruption = Corruption::new(
                 offset,
@@ -144,12 +133,12 @@ impl Table {
         }))
     }
 
-    /// What the manifest keeps of the table.
+    /// Returns the table's metadata.
     pub(crate) fn meta(&self) -> &TableMeta {
         &self.meta
     }
 
-    /// The newest cell of `full_key` with an index of at most `at`.
+    /// Returns the newest cell of `full_key` at or below `at`.
     ///
     /// # Errors
     ///
@@ -158,11 +147,11 @@ impl Table {
         self.get_hashed(full_key, super::format::filter::hash(full_key), at)
     }
 
-    /// As [`get`](Table::get), with the key's [`hash`](super::hash), which serves all tables.
+    /// Like [`get`](Table::get), with the key's [`hash`](super::hash) already computed.
     ///
     /// # Errors
     ///
-    /// As for `get`.
+    /// The same as `get`.
     pub(crate) fn get_hashed(
         &self,
         full_key: &[u8],
@@ -172,8 +161,8 @@ impl Table {
         if !self.may_hold(full_key, hash) {
             return Ok(None);
         }
-        // If the place lies behind the block's last cell, its key has no older version at all: the
-        // separator would then be that last cell, see `index::separator`.
+        // One block is enough. If older versions of the key continued in the next block, the
+        // separator would be this block's last cell; see `index::separator`.
         let Some(number) = self.find_block(full_key, at)? else { return Ok(None) };
         let bytes = self.block(number, true)?;
         let malformed = |malformed| self.malformed(number, malformed);
@@ -185,53 +174,53 @@ impl Table {
         Ok(Some(Found { index, kind, value: bytes.into_value(value) }))
     }
 
-    /// Whether there may be a cell of this key, with this [`hash`](super::hash), as far as can be told without reading a block.
+    /// Returns whether the key range and the Bloom filter admit this key. Reads no data block.
     pub(crate) fn may_hold(&self, full_key: &[u8], hash: u64) -> bool {
         self.meta.smallest.as_slice() <= full_key
             && full_key <= self.meta.largest.as_slice()
             && self.filter.is_none_or(|filter| filter.may_contain(self.bytes(), hash))
     }
 
-    /// A cursor over all cells. Blocks that it decompresses stay in the cache.
+    /// Returns a cursor over all cells that fills the block cache.
     pub(crate) fn cursor(self: &Arc<Self>) -> TableCursor {
         TableCursor::new(Arc::clone(self), true)
     }
 
-    /// A cursor that leaves the cache to others: for reading a table from end to end, as compaction
-    /// does.
-    pub(crate) fn cursor_past_cache(self: &Arc<Self>) -> TableCursor {
+    /// Returns a cursor that does not fill the block cache, for compactions and other full scans.
+    pub(crate) fn uncached_cursor(self: &Arc<Self>) -> TableCursor {
         TableCursor::new(Arc::clone(self), false)
     }
 
-    /// How many data blocks there are.
+    /// Returns the number of data blocks.
     pub(super) fn block_count(&self) -> usize {
         self.index.count()
     }
 
-    /// The file.
+    /// Returns the path of the file.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Brings bytes of the file into memory, so that they can be looked at. Header, filter, block index,
-    /// properties and footer have been since the table was opened.
+    /// Faults a range of the file into memory, so that it can be read safely. The metadata sections
+    /// were touched when the table was opened.
     ///
     /// # Errors
     ///
-    /// If they cannot be read, which is remembered as corruption is.
+    /// If the range cannot be read. This is recorded as corruption.
     pub(crate) fn touch(&self, range: Range<usize>) -> Result<()> {
         touch(&self.file.0, range).map_err(|error| self.refused(error))
     }
 
-    /// The bytes of the file.
+    /// Returns the mapped file.
     pub(crate) fn bytes(&self) -> &[u8] {
         (*self.file).as_ref()
     }
 
-    /// The first block that can hold a cell at or after the place; none if all cells are before it.
+    /// Returns the first block that can hold a cell at or after the position, or `None` if all
+    /// cells are before it.
     pub(super) fn find_block(&self, key: &[u8], index: Index) -> Result<Option<usize>> {
-        // The index compares only what follows the bytes that all keys share, so it must not be
-        // asked for a key that does not begin with them.
+        // The index skips the prefix that all keys share, so it cannot handle keys outside the
+        // table's range.
         if key < self.meta.smallest.as_slice() {
             return Ok(Some(0));
         }
@@ -241,7 +230,8 @@ impl Table {
         self.index.find(self.bytes(), key, index).map_err(|corruption| self.corrupt(corruption))
     }
 
-    /// The bytes of block `number`, checked; `keep` says whether to leave them in the cache.
+    /// Returns the verified bytes of a block. With `keep`, a decompressed block is added to the
+    /// cache.
     pub(super) fn block(&self, number: usize, keep: bool) -> Result<BlockBytes> {
         let (extent, compression) = self.block_entry(number)?;
         let key = (self.owner, extent.offset);
@@ -270,20 +260,20 @@ impl Table {
         }
     }
 
-    /// Where block `number` is and how it is stored.
+    /// Returns the location and compression of a block.
     pub(super) fn block_entry(&self, number: usize) -> Result<(Extent, Compression)> {
         let entry = self.index.entry(self.bytes(), number).ok_or_else(|| self.index_changed())?;
         Ok((entry.extent, entry.compression))
     }
 
-    /// Checks the stored bytes of a block, whatever was found before.
+    /// Verifies the stored bytes of a block, even if they were verified before.
     pub(super) fn check_block(
         &self,
         extent: Extent,
         compression: Compression,
     ) -> Result<trailer::Section<'_>> {
         if let Some(range) = extent.range() {
-            // The trailer may lie on the next page.
+            // The trailer may be on the next page.
             self.touch(range.start..range.end.saturating_add(trailer::TRAILER_LEN))?;
         }
         let section = trailer::check(self.bytes(), self.meta.written_as, extent);
@@ -296,7 +286,7 @@ impl Table {
         Ok(section)
     }
 
-    /// Takes note if the whole file has another checksum than this one.
+    /// Records corruption if `found` is not the file's checksum in the manifest.
     pub(crate) fn check_file(&self, found: u32) {
         if found != self.meta.checksum {
             let expected = format!("a file with the checksum {:#010x}", self.meta.checksum);
@@ -304,21 +294,21 @@ impl Table {
         }
     }
 
-    /// The error for what a reader has found, which is also remembered.
+    /// Records corruption and returns its error.
     #[cold]
     pub(super) fn corrupt(&self, corruption: Corruption) -> crate::Error {
         let error = corruption.of(&self.path);
-        self.cache.findings.note(self.meta.id, &error);
+        self.cache.corruption_log.note(self.meta.id, &error);
         error
     }
 
-    /// The error for a table that is not what the manifest says, though no place in it is wrong.
+    /// Records that the table as a whole differs from the manifest, and returns the error.
     #[cold]
     pub(crate) fn corrupt_as_a_whole(&self, expected: String, found: String) -> crate::Error {
         self.corrupt(Corruption::new(0, expected, found))
     }
 
-    /// The error for a cell that is not what it should be, though its block is sound.
+    /// Records an invalid cell in a block with a valid checksum, and returns the error.
     #[cold]
     pub(crate) fn corrupt_at(
         &self,
@@ -332,19 +322,19 @@ impl Table {
         self.corrupt(Corruption::new(entry.map_or(0, |(extent, _)| extent.offset), expected, found))
     }
 
-    /// The error for what the disk has said, which is remembered too if something is lost that was stored.
+    /// Converts a disk error, and records it as corruption if stored data is lost.
     #[cold]
     pub(crate) fn refused(&self, error: strandline_wal::Error) -> crate::Error {
         let is_lost =
             error.is_unreadable() || matches!(error, strandline_wal::Error::Corruption { .. });
         let error = error.into();
         if is_lost {
-            self.cache.findings.note(self.meta.id, &error);
+            self.cache.corruption_log.note(self.meta.id, &error);
         }
         error
     }
 
-    /// The error for a block whose checksum is right and whose content is not.
+    /// Records a malformed block with a valid checksum, and returns the error.
     #[cold]
     pub(super) fn malformed(&self, number: usize, malformed: Malformed) -> crate::Error {
         let offset = self.block_entry(number).map_or(0, |(extent, _)| extent.offset);
@@ -352,7 +342,7 @@ impl Table {
         self.corrupt(Corruption::new(offset, malformed.expected, found))
     }
 
-    /// The error for a block index that is not any more what it was when the table was opened.
+    /// Records that the block index changed after the table was opened, and returns the error.
     #[cold]
     fn index_changed(&self) -> crate::Error {
         let offset = self.index.extent().offset;
@@ -364,15 +354,15 @@ fn touch(map: &Map, range: Range<usize>) -> strandline_wal::Result<()> {
     twice(|| map.touch(range.clone()))
 }
 
-/// Touches all that stands behind the blocks of a table written as `id`.
+/// Touches everything after the data blocks of a table written as `id`.
 fn touch_end(map: &Map, id: TableId) -> strandline_wal::Result<()> {
     touch(map, map.len().saturating_sub(FOOTER_LEN)..map.len())?;
-    // What is wrong with the footer is told by who decodes all of it.
+    // A corrupt footer is reported when the metadata is decoded.
     let Ok(footer) = Footer::decode(map, id) else { return Ok(()) };
     touch(map, usize::try_from(footer.blocks_end()).unwrap_or(map.len())..map.len())
 }
 
-/// What the table at `path` says of itself, for fuzz targets: they have no manifest.
+/// Reads a table's metadata from the file itself, for fuzz targets, which have no manifest.
 pub(crate) fn meta_of(disk: &Arc<dyn Disk>, path: &Path) -> Result<TableMeta> {
     let map = disk.map(path)?;
     let id = decode_header(&map, path)?;
@@ -380,7 +370,7 @@ pub(crate) fn meta_of(disk: &Arc<dyn Disk>, path: &Path) -> Result<TableMeta> {
     Ok(TableMeta { checksum: crc32fast::hash(&map), ..meta })
 }
 
-/// All of a table but its blocks, decoded and checked.
+/// The decoded and verified metadata sections of a table.
 #[derive(Debug)]
 pub(super) struct Parts {
     pub(super) footer: Footer,
@@ -390,14 +380,14 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    /// Whether the table says of itself what the manifest says. It knows neither its present name nor
-    /// what is counted over its file.
-    pub(super) fn says(&self, meta: &TableMeta) -> bool {
+    /// Returns whether the table's properties match `meta`, ignoring the fields that the file does
+    /// not store.
+    pub(super) fn matches(&self, meta: &TableMeta) -> bool {
         let TableMeta { id, checksum, digest, pointed, .. } = *meta;
         TableMeta { id, checksum, digest, pointed, ..self.meta.clone() } == *meta
     }
 
-    /// Decodes them from the whole file of a table written as `id`.
+    /// Decodes the metadata from the whole file of a table written as `id`.
     pub(super) fn decode(file: &[u8], id: TableId) -> std::result::Result<Self, Corruption> {
         let footer = Footer::decode(file, id)?;
         let section = |extent| trailer::check(file, id, extent)?.raw();

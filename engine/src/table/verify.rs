@@ -1,8 +1,8 @@
-//! Checking a table: every checksum, and that what the checksums cover makes sense together.
+//! Verifies a table: every checksum, and the consistency of its sections with each other.
 //!
-//! Opening a table has checked all but its blocks; what may have decayed since is checked again. The
-//! blocks are read past the cache, whether they were checked before or not. One corrupt block ends
-//! the check: its error names the place, and the table has to be replaced as a whole anyway.
+//! Everything is checked again, even if it was checked when the table was opened, and the block
+//! cache is bypassed. Verification stops at the first corrupt block, because the whole table must
+//! be replaced anyway.
 
 use super::format::block::{Block, EncodedCell};
 use super::format::corruption::Corruption;
@@ -12,7 +12,7 @@ use super::reader::{Parts, Table};
 use crate::types::key::{CellKind, compare};
 use crate::{Index, Result};
 
-/// What has been seen of a table's cells.
+/// A summary of the cells seen so far.
 #[derive(Debug, Default)]
 struct Seen {
     cells: u64,
@@ -20,18 +20,18 @@ struct Seen {
     index_min: Option<Index>,
     index_max: Option<Index>,
     smallest: Vec<u8>,
-    /// Of the last cell.
+    /// The key of the last cell.
     key: Vec<u8>,
     index: Index,
 }
 
 impl Table {
-    /// Reads everything and checks every checksum, the order of the cells, what block index and
-    /// properties say of them, and that the filter has every key. Returns the count of cells.
+    /// Verifies all checksums, the order of the cells, the block index, the properties and the
+    /// filter. Returns the number of cells.
     ///
     /// # Errors
     ///
-    /// The first corruption.
+    /// The first corruption found.
     pub(crate) fn verify(&self) -> Result<u64> {
         self.touch(0..self.bytes().len())?;
         let id = decode_header(self.bytes(), self.path())?;
@@ -42,15 +42,15 @@ impl Table {
             self.verify_block(&parts, number, &mut seen)?;
         }
         let meta = self.meta();
-        let as_said = seen.cells == meta.cells
+        let is_consistent = seen.cells == meta.cells
             && seen.tombstones == meta.tombstones
             && seen.smallest == meta.smallest
             && seen.key == meta.largest
             && seen.index_min == Some(meta.index_min)
             && seen.index_max == Some(meta.index_max)
             && crc32fast::hash(self.bytes()) == meta.checksum
-            && parts.says(meta);
-        if !as_said {
+            && parts.matches(meta);
+        if !is_consistent {
             let offset = parts.footer.properties.offset;
             let found = format!("{:?} and {seen:?}", parts.meta);
             return Err(self.corrupt(Corruption::new(offset, format!("{meta:?}"), found)));
@@ -66,7 +66,7 @@ impl Table {
         let malformed = |malformed| self.malformed(number, malformed);
         let block = Block::new(&decoded).map_err(malformed)?;
         let corruption = |expected: String| {
-            let found = format!("block {number} otherwise");
+            let found = format!("a violation in block {number}");
             Err(self.corrupt(Corruption::new(extent.offset, expected, found)))
         };
         let entry = parts.index.entry(self.bytes(), number);
@@ -88,7 +88,7 @@ impl Table {
             {
                 return corruption("a first cell after the separator before".into());
             }
-            // A walk from a restart and a search from the top must agree about every cell.
+            // A search must find every cell that a scan finds.
             let found = block.seek(&key, cell.index).map_err(malformed)?;
             if found.map(|(at, _)| at) != Some(offset) {
                 return corruption("cells that a search finds".into());

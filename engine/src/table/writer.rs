@@ -1,15 +1,14 @@
-//! Writing a table: cells in order, once, from the first byte to the last.
+//! Writes a table sequentially from sorted cells.
 //!
-//! The writer gathers a block's cells, stores the block and forgets them. It keeps the block index
-//! and a hash for each key until the end. A block is closed before the cell that would make it larger
-//! than asked for, so only a single large cell makes a larger block.
+//! The writer buffers one block at a time, and keeps the block index and one hash per key until the
+//! end. A block is closed before it would exceed the target size, so only a single large cell
+//! produces a larger block.
 //!
-//! The file is synced while it grows, so that the log's durable writes get their turn between.
+//! The file is synced as it grows, so that WAL syncs never queue behind a whole table.
 //!
-//! Crash: until the manifest names the table, nobody reads it, and what a crash leaves of it is an
-//! unnamed file for the next opening to remove. [`TableWriter::finish`] syncs the file, not its name;
-//! the caller syncs the directory before it writes the manifest. A writer that is dropped unfinished,
-//! for instance by an early return on an error, removes its file as [`TableWriter::abandon`] does.
+//! No reader uses a table until the manifest names it, so a crash leaves only an orphan that the
+//! next opening removes. [`TableWriter::finish`] syncs the file, and the caller must sync the
+//! directory before writing the manifest. Dropping an unfinished writer removes its file.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,15 +24,15 @@ use super::format::index::IndexBuilder;
 use super::format::properties;
 use super::format::trailer::{self, Compression, Extent};
 use super::{TableId, TableMeta, TableOptions, file_name};
+use crate::table::pointer;
 use crate::types::key::{Cell, CellKind, KEYSPACE_LEN, compare};
-use crate::value::pointer;
 use crate::{Index, KEY_LEN_MAX, Result, VALUE_LEN_MAX};
 
-/// Bytes gathered before they are given to the disk: few calls, little memory.
+/// The number of bytes buffered before each write.
 const WRITE_LEN: usize = 256 << 10;
 
-/// Bytes written before they are synced. The log shares the disk, and its durable writes wait behind
-/// what the disk is given at once: for tens of milliseconds if that is a whole table.
+/// The number of bytes written between syncs. The WAL shares the disk, and its syncs would wait
+/// tens of milliseconds behind a whole table.
 const SYNC_LEN: u64 = 1 << 20;
 
 /// Writes one table.
@@ -43,30 +42,30 @@ pub(crate) struct TableWriter {
     path: PathBuf,
     file: Arc<dyn File>,
     options: TableOptions,
-    /// Bytes not yet given to the disk; they follow the first `written` ones.
+    /// Buffered bytes, which follow the first `written` bytes of the file.
     pending: Vec<u8>,
     written: u64,
-    /// How many of them are synced.
+    /// The number of bytes synced.
     synced: u64,
-    /// Over the bytes given to the disk.
+    /// The checksum of the bytes written.
     checksum: crc32fast::Hasher,
-    /// Over the blocks that are closed.
+    /// The digest of the finished blocks.
     digest: Digest,
     /// The block being filled.
     block: BlockBuilder,
-    /// Memory for a block that is encoded, and for what compression makes of it.
+    /// Buffers for a block before and after compression.
     encoded: Vec<u8>,
     compressed: Vec<u8>,
     compress_table: CompressScratch,
     index: IndexBuilder,
     filter: Option<FilterBuilder>,
-    /// What is known so far; `size`, `checksum`, `digest` and `largest` are set at the end.
+    /// The metadata so far. `size`, `checksum`, `digest` and `largest` are set at the end.
     meta: TableMeta,
     /// Whether the file is complete and must stay when the writer is dropped.
     finished: bool,
 }
 
-/// The compressor's own memory, reused from block to block.
+/// The compressor's hash table, which is reused for all blocks.
 struct CompressScratch(CompressTable);
 
 impl std::fmt::Debug for CompressScratch {
@@ -80,7 +79,7 @@ impl TableWriter {
     ///
     /// # Errors
     ///
-    /// If the disk refuses, also because there is such a file already, which then stays as it is.
+    /// If the disk fails or the file already exists. An existing file is not changed.
     pub(crate) fn create(
         disk: &Arc<dyn Disk>,
         dir: &Path,
@@ -127,12 +126,11 @@ impl TableWriter {
     ///
     /// # Errors
     ///
-    /// If the disk refuses; the table cannot be finished then.
+    /// If the disk fails. The table must then be abandoned.
     ///
     /// # Panics
     ///
-    /// If the cell does not come after the one before in the engine's order, or is over the limits
-    /// for keys and values.
+    /// If the cell does not sort after the previous one, or its key or value is too long.
     pub(crate) fn add(&mut self, cell: Cell<'_>) -> Result<()> {
         assert!(cell.key.len() <= KEYSPACE_LEN + KEY_LEN_MAX, "a key within its limit");
         assert!(cell.value.len() <= VALUE_LEN_MAX, "a value within its limit");
@@ -161,28 +159,27 @@ impl TableWriter {
         Ok(())
     }
 
-    /// About how large the file would be if it were finished now.
+    /// Estimates the size of the file if it were finished now.
     pub(crate) fn size_estimate(&self) -> u64 {
         let filter = self.filter.as_ref().map_or(0, FilterBuilder::size_estimate);
         let rest = self.block.len() + self.index.len() + filter + FOOTER_LEN;
         self.position() + u64::try_from(rest).expect("a length is a word")
     }
 
-    /// About what it would [weigh](TableMeta::weight) then.
+    /// Estimates the table's [weight](TableMeta::weight) if it were finished now.
     pub(crate) fn weight_estimate(&self) -> u64 {
         self.size_estimate() + self.meta.pointed
     }
 
-    /// Ends the table and makes the file durable; its name is durable when the caller has synced the
-    /// directory.
+    /// Finishes the table and syncs the file. The caller must sync the directory.
     ///
     /// # Errors
     ///
-    /// If the disk refuses; the file is then removed.
+    /// If the disk fails. The file is then removed.
     ///
     /// # Panics
     ///
-    /// If no cell was added: a table without cells has no place in the order of tables.
+    /// If no cell was added, because an empty table has no key range.
     pub(crate) fn finish(mut self) -> Result<TableMeta> {
         assert!(self.meta.cells > 0, "a table has at least one cell");
         self.write_block(None)?;
@@ -210,12 +207,12 @@ impl TableWriter {
         Ok(self.meta.clone())
     }
 
-    /// Gives the table up and removes its file.
+    /// Discards the table and removes its file.
     pub(crate) fn abandon(self) {
         drop(self);
     }
 
-    /// Closes the block being filled, which a cell of the key `next` follows.
+    /// Writes the current block. `next` is the first key of the next block.
     fn write_block(&mut self, next: Option<&[u8]>) -> Result<()> {
         let mut encoded = std::mem::take(&mut self.encoded);
         self.block.finish(&mut encoded);
@@ -233,7 +230,7 @@ impl TableWriter {
             let table = &mut self.compress_table.0;
             let len = compress_into_with_table(encoded, &mut compressed, table)
                 .expect("the output has the largest size that can be needed");
-            // Less than an eighth saved is not worth decompressing and keeping a copy.
+            // Saving less than an eighth is not worth the decompression and the cache space.
             let helps = len <= encoded.len() - encoded.len() / 8;
             let written = helps
                 .then(|| self.write_section(&compressed[..len], Compression::Lz4, encoded.len()));
@@ -255,7 +252,7 @@ impl TableWriter {
         let offset = self.position();
         let len = u64::try_from(stored.len()).expect("a length is a word");
         let trailer = trailer::encode(self.meta.id, offset, stored, compression, decoded_len);
-        // It is taken when the last block is closed.
+        // The digest is read after the last block, so later sections do not affect it.
         self.digest.add(&trailer);
         self.pending.extend_from_slice(stored);
         self.pending.extend_from_slice(&trailer);
@@ -277,7 +274,7 @@ impl TableWriter {
         Ok(())
     }
 
-    /// Where the next byte comes to stand.
+    /// Returns the file offset of the next byte.
     fn position(&self) -> u64 {
         self.written + u64::try_from(self.pending.len()).expect("a length is a word")
     }
@@ -286,7 +283,7 @@ impl TableWriter {
 impl Drop for TableWriter {
     fn drop(&mut self) {
         if !self.finished {
-            // An error here changes nothing: the next opening removes files that nobody names.
+            // If this fails, the next opening removes the file as an orphan.
             let _ = self.disk.remove(&self.path);
         }
     }

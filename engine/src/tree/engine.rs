@@ -1,4 +1,4 @@
-//! The engine: committed entries in, consistent reads out.
+//! The [`Engine`]: applies committed entries and serves consistent reads.
 //!
 //! ```text
 //!   apply ---> active memtable --seal--> sealed memtables --flush--> level 0 --compact--> 1 .. 6
@@ -6,19 +6,18 @@
 //!                    +------------------ get, view ---------------------+
 //! ```
 //!
-//! The engine has no log and no threads. Whoever owns the log applies its committed entries in order,
-//! from one thread at a time, and replays those after [`flushed`](Engine::flushed) when it opens the
-//! engine again. Flushing, compacting and removing files happens in bounded slices inside
-//! [`work`](Engine::work), in whichever thread calls it.
+//! The engine has no log and no threads. Its owner applies committed entries in order, from one
+//! thread at a time, and after a restart replays those after [`flushed`](Engine::flushed). Flushes,
+//! compactions and file removal run in bounded slices inside [`work`](Engine::work), on whichever
+//! thread calls it.
 //!
-//! Readers take no lock for longer than it takes to copy a pointer. Everything that they read hangs
-//! on one `State`, which is replaced as a whole; a batch becomes visible when `applied` moves past
-//! its index. In all cases the state is read *before* `applied`: a state that is older than the index
-//! lacks the newest entries as a whole, but one that is newer than the index might have dropped
-//! versions that the index needs.
+//! Readers hold a lock only long enough to copy a pointer to the current `State`, which is replaced
+//! as a whole. A batch becomes visible when `applied` reaches its index. Readers must load the
+//! state *before* `applied`. A state older than the index only lacks whole entries, but a state
+//! newer than the index may have dropped versions that the reader needs.
 //!
-//! The order of locks: that of the directory (`Place::changing`), then a job (`flushing`, `compacting`),
-//! then `manifest`, then `state`, then the pins and lists, which take no other.
+//! Lock order: the directory (`Storage::lock_for_changes`), a job (`flushing`, `compacting`),
+//! `manifest`, `state`, and last the pins and lists, under which no other lock is taken.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,7 +27,7 @@ use strandline_wal::disk::Disk;
 
 use crate::compaction::backpressure::{self, Backlog, PRESSURE_MAX};
 use crate::compaction::flush::{Flush, Sealed};
-use crate::compaction::output::Place;
+use crate::compaction::output::Storage;
 use crate::compaction::picker;
 use crate::manifest::Manifest;
 use crate::manifest::edit::{Edit, MACHINE_STATE_LEN_MAX};
@@ -42,40 +41,40 @@ use crate::tree::work::Compacting;
 use crate::types::keyspace::Keyspaces;
 use crate::{Batch, Index, KeyspaceId, Options, Result, Value, View};
 
-/// A deterministic, ordered key-value state. See the module's documentation.
+/// An LSM tree: a deterministic, ordered key-value state without a log or threads of its own.
 pub struct Engine {
-    pub(crate) place: Place,
+    pub(crate) storage: Storage,
     pub(crate) options: Options,
     pub(crate) cache: Arc<BlockCache>,
-    /// What is read.
+    /// The current memtables and tables.
     state: RwLock<Arc<State>>,
-    /// The last entry that was applied; what is above it is not visible.
+    /// The index of the last applied entry. Newer cells are invisible.
     pub(crate) applied: AtomicU64,
-    /// What the applier keeps between entries. Held while it applies one.
+    /// Held while an entry is applied. Holds buffers that are reused between entries.
     pub(crate) applier: Mutex<Scratch>,
     pub(crate) pins: Arc<Pins>,
     manifest: Mutex<Manifest>,
-    /// The number of the manifest in use, for who must not wait for an install.
+    /// The number of the current manifest, readable without waiting for the manifest's lock.
     pub(crate) manifest_number: AtomicU64,
-    /// The last flushed entry that the manifest is known to hold durably.
+    /// The flushed index that is known to be durable in the manifest.
     pub(crate) confirmed: AtomicU64,
-    /// The flush under way.
+    /// The running flush.
     pub(crate) flushing: Mutex<Option<Flush>>,
-    /// The compaction under way.
+    /// The running compaction.
     pub(crate) compacting: Mutex<Compacting>,
-    /// The corruption that ended compaction, until the state is replaced.
+    /// The corruption that stopped compaction. Cleared when the state is replaced.
     pub(crate) compaction_corruption: RwLock<Option<String>>,
-    /// The corruption because of which everything is applied again.
+    /// The corruption that caused the state to be rebuilt from the WAL.
     pub(crate) rebuilt: OnceLock<strandline_wal::Error>,
-    /// How far the tables have been verified in this round.
+    /// The progress of the current scrub pass.
     pub(crate) scrub: Mutex<Scrub>,
-    /// What a hollow state has lain in: files that may be sound, by the names that they have in
-    /// checkpoints.
-    pub(crate) rubble: Mutex<Vec<(String, PathBuf)>>,
-    /// Tables that the version has no more, but somebody may still read.
+    /// The files of a state that was opened without tables, with their checkpoint names. Those that
+    /// are intact need not be transferred again.
+    pub(crate) reusable_files: Mutex<Vec<(String, PathBuf)>>,
+    /// Tables that the current version no longer has but that readers may still use.
     pub(crate) obsolete: Mutex<Vec<Arc<Table>>>,
-    /// Tables that may or may not be in a manifest that may come back: those of edits that failed, and of a
-    /// state that is applied again.
+    /// Tables that a manifest on disk may or may not name: those of failed edits, and those of a
+    /// state that is being rebuilt. They are removed after the next successful edit.
     pub(crate) uncertain: Mutex<Vec<TableId>>,
     pub(crate) counters: Counters,
 }
@@ -83,7 +82,7 @@ pub struct Engine {
 impl std::fmt::Debug for Engine {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("Engine")
-            .field("dir", &self.place.dir)
+            .field("dir", &self.storage.dir)
             .field("applied", &self.applied())
             .field("flushed", &self.flushed())
             .finish_non_exhaustive()
@@ -91,13 +90,13 @@ impl std::fmt::Debug for Engine {
 }
 
 impl Engine {
-    /// Opens the engine in `dir`, which is made if it is not there. Reads the manifest and the ends
-    /// of the tables, no data; removes files that no manifest names.
+    /// Opens the engine in `dir`, creating it if necessary. Reads the manifest and the metadata of
+    /// each table, and removes files that the manifest does not name.
     ///
     /// # Errors
     ///
-    /// Options that cannot work, corruption, a newer format, or what the disk refuses. A full disk is
-    /// not an error unless the engine is new.
+    /// If the options are invalid, a file is corrupt or has a newer format, or the disk fails. A
+    /// full disk is an error only for a new engine.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<Engine> {
         options.validate()?;
         disk.create_dir_all(dir)?;
@@ -109,11 +108,11 @@ impl Engine {
         let open = |meta: &TableMeta| open_table(&disk, dir, meta, &cache);
         let version = Arc::new(Version::open(contents, open)?);
         let engine = Self::of(disk, dir, options, (manifest, &names), cache, version);
-        engine.uncertain.lock().expect(LIST_IS_SOUND).extend(uncertain);
+        engine.uncertain.lock().expect(LIST_LOCK).extend(uncertain);
         Ok(engine)
     }
 
-    /// The engine over a manifest and the version that it says.
+    /// Builds the engine from a manifest and its version.
     pub(crate) fn of(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -123,7 +122,7 @@ impl Engine {
         version: Arc<Version>,
     ) -> Engine {
         let contents = manifest.contents();
-        // A file that could not be removed keeps its number.
+        // Skip the numbers of orphans that could not be removed.
         let seen = names.iter().filter_map(|name| crate::manifest::table_of_name(name));
         let unused = seen.map(|id| id.0.saturating_add(1)).max().unwrap_or(0);
         let next_table = Arc::new(AtomicU64::new(contents.next_table.max(unused)));
@@ -137,7 +136,7 @@ impl Engine {
             missing: None,
         };
         Engine {
-            place: Place {
+            storage: Storage {
                 disk,
                 dir: dir.to_path_buf(),
                 options: options.table(),
@@ -158,60 +157,62 @@ impl Engine {
             compaction_corruption: RwLock::default(),
             rebuilt: OnceLock::new(),
             scrub: Mutex::default(),
-            rubble: Mutex::default(),
+            reusable_files: Mutex::default(),
             obsolete: Mutex::default(),
             uncertain: Mutex::default(),
             counters: Counters::default(),
         }
     }
 
-    /// Everything up to this entry is in tables: a replay starts after it.
+    /// Returns the index up to which all entries are in tables. Replay starts after it.
     pub fn flushed(&self) -> Index {
         self.state().version.flushed
     }
 
-    /// The log may be trimmed up to this entry. It is [`flushed`](Engine::flushed), except between
-    /// an opening on a full disk and the next flush, when the manifest that was read is not yet known
-    /// to be durable.
+    /// Returns the index up to which the log may be trimmed. This equals
+    /// [`flushed`](Engine::flushed), except after opening on a full disk: until the next flush, the
+    /// manifest is not known to be durable.
     pub fn trimmable(&self) -> Index {
         Index(self.confirmed.load(Ordering::Acquire))
     }
 
-    /// Makes sure that a power cut brings no earlier state back, which would need more of the log. A corrupt one does not come back.
+    /// Makes the manifest durable, so that a power cut cannot bring back an earlier state that
+    /// needs more of the log. Does nothing if the engine was opened without tables.
     ///
     /// # Errors
     ///
-    /// What the disk refuses: it was full, and may still be.
+    /// If the disk fails or is still full.
     pub(crate) fn confirm(&self) -> Result<()> {
         if self.is_without_tables() || self.trimmable() >= self.flushed() {
             return Ok(());
         }
-        let _changing = self.place.changing()?;
+        let _guard = self.storage.lock_for_changes()?;
         self.install(Edit::default(), &[], |_| ())
     }
 
-    /// The machine's state as of [`flushed`](Engine::flushed).
+    /// Returns the state machine's state as of [`flushed`](Engine::flushed).
     pub fn machine_state(&self) -> Vec<u8> {
         self.manifest().contents().machine_state.clone()
     }
 
-    /// The last entry that was applied.
+    /// Returns the index of the last applied entry.
     pub fn applied(&self) -> Index {
         Index(self.applied.load(Ordering::Acquire))
     }
 
-    /// Takes in what the entry at `index` changes; readers see all of it or nothing. Changes of a
-    /// keyspace that is not there have no effect. An empty batch only moves `applied`.
+    /// Applies the writes of the entry at `index` atomically. Writes to a keyspace that does not
+    /// exist are ignored. An empty batch only advances the applied index.
     ///
     /// # Errors
     ///
-    /// None at present: what is applied is in the log, and is kept in memory until it is flushed.
+    /// None at present, because the writes only go to memory.
     ///
     /// # Panics
     ///
-    /// If `index` is not above [`applied`](Engine::applied), unless the entry was one that changed keyspaces.
+    /// If `index` is not above [`applied`](Engine::applied), unless the entry created or dropped a
+    /// keyspace.
     pub fn apply(&self, index: Index, ops: &Batch) -> Result<()> {
-        let mut scratch = self.applier.lock().expect("an applier that panicked is not followed");
+        let mut scratch = self.applier.lock().expect("an earlier apply panicked");
         let is_new = index > self.applied() || index == self.applied() && ops.is_empty();
         assert!(is_new, "entries are applied in order, each once");
         if !ops.is_empty() {
@@ -223,26 +224,29 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether the active memtable is large enough to be sealed.
+    /// Returns whether the active memtable is large enough to be sealed.
     pub fn wants_seal(&self) -> bool {
         self.state().active.size() >= self.options.memtable_size
     }
 
-    /// Seals the active memtable, so that it can be flushed; `machine_state` is the machine's state
-    /// as of [`applied`](Engine::applied). Called by the applier, between entries. Does nothing if
-    /// nothing was applied since the last time.
+    /// Seals the active memtable so that it can be flushed. `machine_state` is the state machine's
+    /// state as of [`applied`](Engine::applied). Call this between entries. It does nothing if no
+    /// entry was applied since the last call.
     ///
     /// # Panics
     ///
-    /// If the machine's state is over its limit of 8 MiB.
+    /// If `machine_state` is larger than 8 MiB.
     pub fn seal(&self, machine_state: Vec<u8>) {
-        assert!(machine_state.len() <= MACHINE_STATE_LEN_MAX, "a machine's state is small");
-        let _applier = self.applier.lock().expect("an applier that panicked is not followed");
+        assert!(
+            machine_state.len() <= MACHINE_STATE_LEN_MAX,
+            "the state machine's state exceeds its limit"
+        );
+        let _applier = self.applier.lock().expect("an earlier apply panicked");
         let last = self.applied();
         self.replace_state(|state| {
             let sealed_last =
                 state.sealed.first().map_or(state.version.flushed, |sealed| sealed.last);
-            assert!(sealed_last <= last, "applied does not go back");
+            assert!(sealed_last <= last, "the applied index never decreases");
             if sealed_last < last {
                 let memtable = std::mem::replace(&mut state.active, Arc::new(Memtable::new()));
                 state.sealed.insert(0, Arc::new(Sealed { memtable, last, machine_state }));
@@ -250,8 +254,8 @@ impl Engine {
         });
     }
 
-    /// How much the work that has piled up presses on writers: 0 to [`PRESSURE_MAX`] per mille. A
-    /// writer that spends that share of its time in [`work`](Engine::work) keeps the balance.
+    /// Returns the backpressure on writers, from 0 to [`PRESSURE_MAX`]. A writer that spends this
+    /// many thousandths of its time in [`work`](Engine::work) keeps the backlog stable.
     pub fn pressure(&self) -> u32 {
         let state = self.state();
         let mut memtable_bytes = state.active.size();
@@ -263,7 +267,7 @@ impl Engine {
             sealed: state.sealed.len(),
             ..Backlog::default()
         };
-        // Waiting for a compaction that will never come would be waiting for ever.
+        // If compaction has stopped, writers that waited for it would wait forever.
         if !self.is_compaction_corrupt() {
             backlog.level_0 = state.version.levels[0].len();
             backlog.debt = picker::debt(&state.version.bytes, &self.options);
@@ -271,19 +275,19 @@ impl Engine {
         backpressure::pressure(&backlog, &self.options)
     }
 
-    /// Whether so much work has piled up that writers have to help or wait.
+    /// Returns whether the backlog is so large that writers must help or wait.
     pub fn stalled(&self) -> bool {
         self.pressure() >= PRESSURE_MAX
     }
 
-    /// A consistent read of everything that is applied.
+    /// Returns a consistent snapshot of everything applied so far.
     pub fn view(&self) -> View {
-        // While this is held nothing is sealed, so the state has all that is applied.
-        let state = self.state.read().expect(STATE_IS_SOUND);
+        // No memtable can be sealed while this lock is held, so the state has every applied entry.
+        let state = self.state.read().expect(STATE_LOCK);
         View::new(Arc::clone(&state), &self.pins, || self.applied())
     }
 
-    /// The newest value of `key`, without the cost of a view.
+    /// Returns the newest value of `key`, without the cost of creating a view.
     ///
     /// # Errors
     ///
@@ -294,9 +298,10 @@ impl Engine {
         state.get(keyspace, key, applied)
     }
 
-    /// The entry that changed `key` last: put or deleted it. Exact for changes after the index of any
-    /// view that is held, which is what a transaction asks that read through the view; an older
-    /// change may be forgotten.
+    /// Returns the index of the last entry that put or deleted `key`.
+    ///
+    /// The result is exact for changes after the index of any open view, which is what a
+    /// transaction needs to detect conflicts. Older deletions may have been compacted away.
     ///
     /// # Errors
     ///
@@ -307,10 +312,9 @@ impl Engine {
         state.last_change(keyspace, key, applied)
     }
 
-    /// Creates the keyspace `name`, as the entry at `index` says, and gives its number; one that is
-    /// there already is given as it is. Numbers are given in the order of creation, so they are alike
-    /// on every replica. It becomes durable with the flush that covers `index`; until then the entry
-    /// is in the log. Called by the applier, which then applies an empty batch at `index`.
+    /// Creates the keyspace `name` for the entry at `index`, unless it exists, and returns its
+    /// number. Numbers are assigned in order, so they are the same on every replica. The caller
+    /// then applies an empty batch at `index`.
     ///
     /// # Errors
     ///
@@ -319,13 +323,12 @@ impl Engine {
         self.change_keyspaces(index, |keyspaces| keyspaces.create(index, name))
     }
 
-    /// Drops a keyspace, as the entry at `index` says: nothing in it can be read from now on, except
-    /// in views that were taken before. Its space is given back by compaction. Dropping one that is
-    /// dropped does nothing.
+    /// Drops a keyspace for the entry at `index`. Only earlier views can still read it, and
+    /// compaction reclaims its space. Dropping it again has no effect.
     ///
     /// # Errors
     ///
-    /// If there never was one, or it is the default one.
+    /// If the keyspace never existed or is the default keyspace.
     pub fn drop_keyspace(&self, index: Index, id: KeyspaceId) -> Result<()> {
         self.change_keyspaces(index, |keyspaces| keyspaces.drop(index, id))
     }
@@ -335,34 +338,35 @@ impl Engine {
         index: Index,
         change: impl FnOnce(&mut Keyspaces) -> Result<T>,
     ) -> Result<T> {
-        let _applier = self.applier.lock().expect("an applier that panicked is not followed");
+        let _applier = self.applier.lock().expect("an earlier apply panicked");
         let mut keyspaces = Keyspaces::clone(&self.state().keyspaces);
         let answer = change(&mut keyspaces)?;
         self.replace_state(|state| {
             state.keyspaces = Arc::new(keyspaces);
-            // While nobody can take the state: no view before this entry has what it changes.
+            // Advance the index under the state's lock, so that no view sees the new catalogue at
+            // the old index.
             self.applied.store(index.0, Ordering::Release);
         });
         Ok(answer)
     }
 
-    /// The number of the keyspace of this name, if it is there.
+    /// Looks up a keyspace by name.
     pub fn keyspace(&self, name: &str) -> Option<KeyspaceId> {
         self.state().keyspaces.find(name)
     }
 
-    /// Whether this keyspace is there: what is written to one that is not has no effect.
+    /// Returns whether the keyspace exists.
     pub fn has_keyspace(&self, id: KeyspaceId) -> bool {
         self.state().keyspaces.is_live(id)
     }
 
-    /// The keyspaces that are there, by number.
+    /// Lists the keyspaces in order of their numbers.
     pub fn keyspaces(&self) -> Vec<(KeyspaceId, String)> {
         let state = self.state();
         state.keyspaces.live().map(|keyspace| (keyspace.id, keyspace.name.clone())).collect()
     }
 
-    /// A digest of all that can be read now; see [`View::digest`].
+    /// Hashes all visible data. See [`View::digest`].
     ///
     /// # Errors
     ///
@@ -371,50 +375,50 @@ impl Engine {
         self.view().digest()
     }
 
-    /// Whether corruption has ended compaction.
+    /// Returns whether corruption has stopped compaction.
     pub(crate) fn is_compaction_corrupt(&self) -> bool {
-        self.compaction_corruption.read().expect(TEXT_IS_SOUND).is_some()
+        self.compaction_corruption.read().expect(ERROR_LOCK).is_some()
     }
 
-    /// What is read now.
+    /// Returns the current state.
     pub(crate) fn state(&self) -> Arc<State> {
-        Arc::clone(&self.state.read().expect(STATE_IS_SOUND))
+        Arc::clone(&self.state.read().expect(STATE_LOCK))
     }
 
-    /// Replaces what is read.
+    /// Replaces the state with a modified copy.
     pub(crate) fn replace_state<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.state.write().expect(STATE_IS_SOUND);
+        let mut state = self.state.write().expect(STATE_LOCK);
         let mut changed = State::clone(&state);
         let answer = change(&mut changed);
         let old = std::mem::replace(&mut *state, Arc::new(changed));
         drop(state);
-        // What only the old state held is given back after the lock.
+        // Free the old state after releasing the lock.
         drop(old);
         answer
     }
 
-    /// The manifest, for as long as the guard is held.
+    /// Locks the manifest.
     pub(crate) fn manifest(&self) -> MutexGuard<'_, Manifest> {
-        self.manifest.lock().expect("nobody panics while holding the manifest")
+        self.manifest.lock().expect("the manifest lock is not poisoned")
     }
 
-    /// The path of a table.
+    /// Returns the path of a table file.
     pub(crate) fn table_path(&self, id: TableId) -> PathBuf {
-        self.place.dir.join(crate::table::file_name(id))
+        self.storage.dir.join(crate::table::file_name(id))
     }
 
-    /// Opens a table that was written.
+    /// Opens a finished table.
     pub(crate) fn open_table(&self, meta: &TableMeta) -> Result<Arc<Table>> {
-        open_table(&self.place.disk, &self.place.dir, meta, &self.cache)
+        open_table(&self.storage.disk, &self.storage.dir, meta, &self.cache)
     }
 }
 
-/// Why the lock of the state is never poisoned.
-const STATE_IS_SOUND: &str = "nobody panics while holding the state, which is replaced whole";
-/// Why the lock of the text about compaction is never poisoned.
-pub(crate) const TEXT_IS_SOUND: &str = "nobody panics while holding a text";
-/// Why the locks of lists of tables are never poisoned.
-pub(crate) const LIST_IS_SOUND: &str = "nobody panics while holding a list of tables";
+/// The `expect` message for the lock of the state.
+const STATE_LOCK: &str = "the state lock is not poisoned";
+/// The `expect` message for the lock of the compaction error.
+pub(crate) const ERROR_LOCK: &str = "the compaction error lock is not poisoned";
+/// The `expect` message for the locks of table lists.
+pub(crate) const LIST_LOCK: &str = "the table list lock is not poisoned";
 
 fn open_table(
     disk: &Arc<dyn Disk>,
@@ -430,7 +434,7 @@ fn open_table(
     })
 }
 
-/// What the disk has said to opening a table: if there is none, one is missing.
+/// Turns a "file not found" error for a table into a corruption error.
 pub(crate) fn or_missing(path: &Path, error: strandline_wal::Error) -> strandline_wal::Error {
     match error.is_not_found() {
         true => {
@@ -441,8 +445,9 @@ pub(crate) fn or_missing(path: &Path, error: strandline_wal::Error) -> strandlin
     }
 }
 
-/// Removes what a crash left behind, or returns its tables if the manifest is not confirmed: they go with the first edit. What
-/// cannot be removed does no harm, and is tried again the next time; files with names that are not ours are left alone.
+/// Removes files that a crash left behind. If the manifest is not known to be durable, returns the
+/// orphaned tables instead, to be removed after the first edit. Failed removals are retried at the
+/// next opening. Files with unknown names are left alone.
 pub(crate) fn remove_orphans(
     disk: &dyn Disk,
     dir: &Path,

@@ -5,6 +5,7 @@
 
 pub(crate) mod engine;
 pub(crate) mod scrub;
+mod stats;
 pub(crate) mod view;
 pub(crate) mod visible;
 pub(crate) mod work;

@@ -1,11 +1,11 @@
-//! Verifying the tables of an open engine, a little at a time.
+//! Scrubbing: verifies the tables of an open engine a little at a time.
 //!
-//! What is never read may be corrupt for long, until it is wanted and no peer has it any more. So tables are
-//! read from end to end, one after the other by their numbers, and held against the checksum that the
-//! manifest has of each file. What is found is noted as if a reader had met it: [`Engine::corruption`].
+//! Data that is never read could stay corrupt until no peer has a good copy. The scrubber therefore
+//! reads the tables in order of their numbers and compares each file with its checksum in the
+//! manifest. [`Engine::corruption`] reports what it finds.
 //!
-//! The files are read, and not looked at where they are mapped: what cannot be read is then an error in every case, and
-//! a table that is lost while it is open is missed.
+//! It uses `read` calls instead of the memory map, so an unreadable sector is always an error
+//! rather than a signal, and a file that was deleted while open is noticed.
 
 use std::sync::Arc;
 
@@ -14,31 +14,31 @@ use strandline_wal::disk::{File, OpenMode, twice};
 
 use crate::Engine;
 use crate::table::{Table, TableId};
-use crate::tree::engine::{LIST_IS_SOUND, or_missing};
+use crate::tree::engine::{LIST_LOCK, or_missing};
 
-/// Bytes read at a time.
+/// The size of one read, in bytes.
 const READ_LEN: usize = 64 << 10;
 
-/// How far a round has come.
+/// The progress of a scrub pass.
 #[derive(Default)]
 pub(crate) struct Scrub {
-    /// The table that is being read, or the least number of the next one.
+    /// The table being read, or a lower bound on the number of the next one.
     table: TableId,
-    /// Its file, once it is open.
+    /// The table's file, once it is open.
     file: Option<Arc<dyn File>>,
-    /// Bytes of it that have been read.
+    /// The number of bytes read so far.
     offset: u64,
-    /// Over those.
+    /// The checksum of those bytes.
     checksum: Hasher,
 }
 
 impl Scrub {
-    /// Begins at this table, or the next one.
+    /// Starts at `table`, or at the next table that exists.
     fn at(table: TableId) -> Self {
         Self { table, ..Self::default() }
     }
 
-    /// Goes on reading the table, at most so many bytes; returns how many, 0 at the end.
+    /// Reads up to `len` more bytes of the table. Returns the number read, which is 0 at the end.
     fn read(
         &mut self,
         engine: &Engine,
@@ -49,11 +49,12 @@ impl Scrub {
             Some(file) => file,
             None => {
                 let path = table.path();
-                let opened = twice(|| engine.place.disk.open(path, OpenMode::Read));
+                let opened = twice(|| engine.storage.disk.open(path, OpenMode::Read));
                 self.file.insert(opened.map_err(|error| or_missing(path, error))?)
             }
         };
-        // A byte more than it should have, so that a longer file is found out; no more, for most tables of pointers are short.
+        // Read one byte past the expected end to detect a longer file. The buffer is no larger than
+        // that, because many tables are small.
         let rest = table.meta().size.saturating_sub(self.offset).saturating_add(1);
         let mut bytes = vec![0; len.min(READ_LEN).min(usize::try_from(rest).unwrap_or(READ_LEN))];
         let count = twice(|| file.read_at(&mut bytes, self.offset))?;
@@ -64,11 +65,11 @@ impl Scrub {
 }
 
 impl Engine {
-    /// Verifies about so many bytes of tables, and goes on there the next time. No more than the rest of a
-    /// round: returns whether that has ended.
+    /// Verifies about `len` more bytes of tables. Stops at the end of a pass and returns whether it
+    /// was reached.
     pub fn scrub(&self, len: u64) -> bool {
         let version = Arc::clone(&self.state().version);
-        let mut scrub = self.scrub.lock().expect(LIST_IS_SOUND);
+        let mut scrub = self.scrub.lock().expect(LIST_LOCK);
         let mut left = usize::try_from(len).unwrap_or(usize::MAX);
         while left > 0 {
             let rest = version.tables().filter(|table| table.meta().id >= scrub.table);
@@ -86,7 +87,8 @@ impl Engine {
                     left -= count;
                     continue;
                 }
-                // If it says nothing of what is stored there, the next round tries it again.
+                // An error that does not indicate lost data is not recorded, and the next pass
+                // retries.
                 Err(error) => {
                     let _ = table.refused(error);
                 }

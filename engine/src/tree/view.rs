@@ -1,13 +1,11 @@
-//! Views: consistent reads at an index, for as long as anyone wants.
+//! Views: consistent snapshots for reading.
 //!
-//! A view holds the memtables and the version that were there when it was taken, and reads in them
-//! at its index; whatever is written, flushed, compacted or dropped later leaves it as it is. It
-//! borrows nothing, so it can be kept, sent to other threads, and iterated while writes go on. It
-//! keeps the files that it needs from being removed: a view that is held for ever costs space for
-//! ever, which the statistics show.
+//! A view holds the memtables and the version that were current when it was created, and reads them
+//! at its index. Later writes, flushes and compactions do not affect it. It borrows nothing, so it
+//! can be kept and sent to other threads. While it exists, its files are not removed, so a
+//! forgotten view wastes space; the statistics count open views.
 //!
-//! Every view also registers its index. Compaction keeps what readers at registered indexes can see,
-//! so an index that is pinned stays readable in later versions too.
+//! Each view also pins its index. Compaction keeps every cell that is visible at a pinned index.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -16,31 +14,31 @@ use crate::compaction::flush::Sealed;
 use crate::compaction::merge_cursor::MergeCursor;
 use crate::manifest::version::Version;
 use crate::memtable::Memtable;
-use crate::table::Found;
 use crate::tree::visible::{Visible, visible_value};
 use crate::types::cursor::Cursor;
+use crate::types::key::Found;
 use crate::types::key::full_key;
 use crate::types::keyspace::Keyspaces;
 use crate::{Index, KeyspaceId, Pair, Range, Read, Result, Value};
 
-/// Everything that is read, at one moment: replaced as a whole, never changed, except that the
-/// active memtable grows.
+/// The memtables and tables at one moment. A state is immutable, except that its active memtable
+/// grows.
 #[derive(Clone)]
 pub(crate) struct State {
-    /// The memtable that is written.
+    /// The memtable that receives writes.
     pub active: Arc<Memtable>,
-    /// The memtables that wait for their flush, newest first.
+    /// The memtables waiting for a flush, newest first.
     pub sealed: Vec<Arc<Sealed>>,
     /// The tables.
     pub version: Arc<Version>,
-    /// The catalogue as of the last entry.
+    /// The catalogue as of the last applied entry.
     pub keyspaces: Arc<Keyspaces>,
-    /// Why the state is hollow, if it is: then nothing is read.
+    /// The corruption because of which the engine was opened without tables. Every read returns it.
     pub missing: Option<Arc<strandline_wal::Error>>,
 }
 
 impl State {
-    /// The value of `key` as of `at`, which is not below what was flushed.
+    /// Returns the value of `key` as of `at`, which must not be below the flushed index.
     pub(crate) fn get(&self, keyspace: KeyspaceId, key: &[u8], at: Index) -> Result<Option<Value>> {
         self.check()?;
         if !self.keyspaces.is_live(keyspace) {
@@ -50,7 +48,7 @@ impl State {
         visible_value(&self.version, &full_key, self.newest(&full_key, at)?)
     }
 
-    /// The entry at or below `at` that changed `key` last.
+    /// Returns the index of the last entry at or below `at` that changed `key`.
     pub(crate) fn last_change(
         &self,
         keyspace: KeyspaceId,
@@ -61,7 +59,7 @@ impl State {
         Ok(self.newest(&full_key(keyspace, key), at)?.map(|found| found.index))
     }
 
-    /// The newest cell of `full_key` at or below `at`.
+    /// Returns the newest cell of `full_key` at or below `at`.
     fn newest(&self, full_key: &[u8], at: Index) -> Result<Option<Found>> {
         match self.memtables().find_map(|memtable| memtable.get(full_key, at)) {
             Some(found) => Ok(Some(found)),
@@ -69,7 +67,7 @@ impl State {
         }
     }
 
-    /// Whether there is something to be read in.
+    /// Fails if the engine was opened without tables.
     pub(crate) fn check(&self) -> Result<()> {
         match &self.missing {
             Some(error) => Err(error.duplicate().into()),
@@ -101,35 +99,36 @@ impl State {
 
 type Pairs<'a> = Box<dyn Iterator<Item = Result<Pair>> + 'a>;
 
-/// The indexes at which views are held, with how many each.
+/// The number of open views at each index.
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
     held: Mutex<BTreeMap<Index, usize>>,
 }
 
 impl Pins {
-    /// Pins the index that `now` says, which is read while no floor can be taken.
+    /// Pins the index returned by `now`. It is read under the lock, so no floor above it can be
+    /// computed meanwhile.
     fn pin(self: &Arc<Self>, now: impl FnOnce() -> Index) -> Pin {
-        let mut held = self.held.lock().expect("nobody panics while holding the pins");
+        let mut held = self.held.lock().expect("the pin lock is not poisoned");
         let index = now();
         *held.entry(index).or_insert(0) += 1;
         Pin { pins: Arc::clone(self), index }
     }
 
-    /// The newest index that all readers, held and to come, are at or above.
+    /// Returns the lowest index that any current or future reader can use.
     pub(crate) fn floor(&self, now: impl FnOnce() -> Index) -> Index {
-        let held = self.held.lock().expect("nobody panics while holding the pins");
+        let held = self.held.lock().expect("the pin lock is not poisoned");
         let now = now();
         held.keys().next().map_or(now, |oldest| now.min(*oldest))
     }
 
-    /// How many views are held.
+    /// Returns the number of open views.
     pub(crate) fn count(&self) -> usize {
-        self.held.lock().expect("nobody panics while holding the pins").values().sum()
+        self.held.lock().expect("the pin lock is not poisoned").values().sum()
     }
 }
 
-/// One held index.
+/// Keeps one index pinned until it is dropped.
 struct Pin {
     pins: Arc<Pins>,
     index: Index,
@@ -137,7 +136,7 @@ struct Pin {
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        let mut held = self.pins.held.lock().expect("nobody panics while holding the pins");
+        let mut held = self.pins.held.lock().expect("the pin lock is not poisoned");
         let count = held.get_mut(&self.index).expect("a pin is registered until it is dropped");
         *count -= 1;
         if *count == 0 {
@@ -146,7 +145,7 @@ impl Drop for Pin {
     }
 }
 
-/// A consistent read at an index.
+/// A consistent snapshot of the store at one index.
 pub struct View {
     state: Arc<State>,
     pin: Pin,
@@ -159,8 +158,8 @@ impl std::fmt::Debug for View {
 }
 
 impl View {
-    /// A view of `state` at the index that `applied` says. The caller makes sure that no memtable is
-    /// sealed meanwhile, so that the state holds everything up to that index.
+    /// Creates a view of `state` at the index returned by `applied`. The caller must prevent
+    /// sealing meanwhile, so that the state holds every entry up to that index.
     pub(crate) fn new(
         state: Arc<State>,
         pins: &Arc<Pins>,
@@ -170,29 +169,29 @@ impl View {
         View { state, pin }
     }
 
-    /// The entry up to which this view sees everything, and after which nothing.
+    /// Returns the index of the last entry that this view sees.
     pub fn index(&self) -> Index {
         self.pin.index
     }
 
-    /// What the view reads in.
+    /// Returns the state that the view reads.
     pub(crate) fn state(&self) -> &State {
         &self.state
     }
 
-    /// The number of the keyspace of this name, if it was there at the view's index.
+    /// Looks up a keyspace by name, as of the view's index.
     pub fn keyspace(&self, name: &str) -> Option<KeyspaceId> {
         self.state.keyspaces.find(name)
     }
 
-    /// The keyspaces that were there at the view's index, by number.
+    /// Lists the keyspaces as of the view's index, in order of their numbers.
     pub fn keyspaces(&self) -> Vec<(KeyspaceId, String)> {
         let live = self.state.keyspaces.live();
         live.map(|keyspace| (keyspace.id, keyspace.name.clone())).collect()
     }
 
-    /// A digest of all that can be seen: equal for equal keyspaces, keys and values, whatever tables
-    /// and memtables they lie in, and whatever entries wrote them. Reads everything.
+    /// Reads and hashes all visible data. The digest depends only on keyspaces, keys and values,
+    /// not on the layout of tables or on the entries that wrote them.
     ///
     /// # Errors
     ///
@@ -209,7 +208,7 @@ impl View {
                 digest.add(&value);
                 count += 1;
             }
-            // Else a pair could pass for an empty keyspace.
+            // Without the count, a pair could hash like an empty keyspace.
             digest.add(&count.to_le_bytes());
         }
         Ok(digest.finish())
@@ -230,8 +229,8 @@ impl Read for View {
     }
 }
 
-/// A hash over a sequence of byte strings: FNV-1a with 64 bits over each one's length and bytes. Not
-/// against people who want collisions; it compares replicas that trust each other.
+/// A 64-bit FNV-1a hash of length-prefixed byte strings. It compares replicas that trust each other
+/// and does not resist deliberate collisions.
 struct Digest(u64);
 
 impl Digest {

@@ -8,8 +8,8 @@
 use std::ops::Bound;
 
 use crate::manifest::version::Version;
-use crate::table::Found;
 use crate::types::cursor::Cursor;
+use crate::types::key::Found;
 use crate::types::key::{Cell, CellKind, KEYSPACE_LEN, full_key};
 use crate::{Direction, Index, KeyspaceId, Pair, Range, Result, Value};
 

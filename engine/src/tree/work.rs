@@ -1,12 +1,11 @@
-//! Background work, in slices: flushing, compacting, removing files.
+//! Background work in bounded slices: flushes, compactions and file removal.
 //!
-//! Each call does a bounded piece and returns, so that whoever calls can be a thread of its own, a
-//! writer that helps, or a simulator that steps. Two threads may call at the same time: a flush and a
-//! compaction then run side by side, and a third thread finds nothing to do. A piece can take long in
-//! one way only: the last slice of a table waits for its sync.
+//! Each call does a small amount of work and returns, so the caller can be a background thread, a
+//! writer that helps, or a simulator. One flush and one compaction can run at the same time on two
+//! threads; a third thread finds nothing to do. A slice takes long only when it waits for an fsync.
 //!
-//! An install is the same for all: the tables are opened, one edit goes to the manifest, and the
-//! state is replaced. Files that the edit makes obsolete are removed when nobody reads them any more.
+//! Every job ends the same way: its tables are opened, one edit is appended to the manifest, and
+//! the state is replaced. Obsolete files are removed once no reader uses them.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -15,42 +14,43 @@ use std::sync::{Arc, PoisonError, TryLockError};
 use crate::compaction::Compaction;
 use crate::compaction::flush::Flush;
 use crate::compaction::picker::Task;
-use crate::compaction::scheduler::Turns;
+use crate::compaction::scheduler::Scheduler;
 use crate::manifest::edit::{Edit, Flushed};
 use crate::manifest::version::Version;
 use crate::stats::Counters;
 use crate::table::{Table, TableId, TableMeta};
-use crate::tree::engine::{LIST_IS_SOUND, TEXT_IS_SOUND};
+use crate::tree::engine::{ERROR_LOCK, LIST_LOCK};
 use crate::tree::view::State;
 use crate::{Engine, Error, Index, Result};
 
-/// What a call of [`Engine::work`] found to do.
+/// The outcome of a call of [`Engine::work`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Worked {
-    /// Nothing: calling again makes sense only after something was sealed, synced or dropped.
+    /// There was nothing to do. That changes only when a memtable is sealed, the log is synced, or
+    /// a view is dropped.
     Idle,
-    /// A piece of work; there may be more.
+    /// A slice of work was done, and there may be more.
     Done,
 }
 
-/// About how many bytes of cells one slice looks at. At 100 MB/s that is some milliseconds.
+/// The approximate bytes of cells that one slice processes: a few milliseconds at 100 MB/s.
 const SLICE_LEN: usize = 256 << 10;
 
-/// How many files one slice removes at most.
+/// The maximum number of files that one slice removes.
 const REMOVALS_PER_SLICE: usize = 8;
 
 /// The state of compaction.
 #[derive(Default)]
 pub(crate) struct Compacting {
-    /// The one under way.
+    /// The running compaction.
     job: Option<Compaction>,
-    /// The version in which nothing was found to do.
+    /// The number of the last version in which there was nothing to compact.
     idle_at: Option<u64>,
-    turns: Turns,
+    scheduler: Scheduler,
 }
 
 impl Compacting {
-    /// Gives up the job under way: what it merges is going.
+    /// Abandons the running compaction and removes its output.
     pub(crate) fn abandon(&mut self) {
         if let Some(job) = self.job.take() {
             job.abandon();
@@ -59,16 +59,16 @@ impl Compacting {
 }
 
 impl Engine {
-    /// Does one bounded piece of background work, a flush before a compaction. Only memtables whose
-    /// entries are all at or below `synced` are flushed: a table never holds what the log could
-    /// still lose.
+    /// Runs one slice of background work, preferring flushes to compactions. A memtable is flushed
+    /// only if all its entries are at or below `synced`, so a table never holds an entry that the
+    /// log could still lose.
     ///
     /// # Errors
     ///
-    /// What the disk refused, or corruption. After [`is_full`](strandline_wal::Error::is_full) everything
-    /// is as it was, and the work may be tried again. Corruption that a compaction meets is returned
-    /// once; compaction then rests until the engine is opened again, and reads and flushes go on.
-    /// [`Error::ReadOnly`] means that the manifest takes no edits any more.
+    /// If the disk fails or a table is corrupt. After [`is_full`](strandline_wal::Error::is_full)
+    /// nothing has changed and the call can be retried. Corruption found by a compaction is
+    /// returned once; compaction then stops until the engine is reopened, while reads and flushes
+    /// continue. [`Error::ReadOnly`] means that the manifest can no longer be written.
     pub fn work(&self, synced: Index) -> Result<Worked> {
         if self.flush_work(synced)? == Worked::Done {
             return Ok(Worked::Done);
@@ -76,17 +76,17 @@ impl Engine {
         self.compact_work()
     }
 
-    /// Like [`work`](Engine::work), for flushes only.
+    /// Like [`work`](Engine::work), but runs only flushes.
     ///
     /// # Errors
     ///
-    /// As for [`work`](Engine::work).
+    /// The same as [`work`](Engine::work).
     pub fn flush_work(&self, synced: Index) -> Result<Worked> {
-        let _changing = self.place.changing()?;
+        let _guard = self.storage.lock_for_changes()?;
         let mut flushing = match self.flushing.try_lock() {
             Ok(flushing) => flushing,
             Err(TryLockError::WouldBlock) => return Ok(Worked::Idle),
-            Err(TryLockError::Poisoned(_)) => panic!("a flush that panicked is not followed"),
+            Err(TryLockError::Poisoned(_)) => panic!("an earlier flush panicked"),
         };
         if flushing.is_none() {
             *flushing = self.next_flush(synced)?;
@@ -96,11 +96,11 @@ impl Engine {
             Ok(false) => return Ok(Worked::Done),
             Ok(true) => {}
             Err(error) => {
-                flushing.take().expect("under way").abandon();
+                flushing.take().expect("a job is running").abandon();
                 return Err(error);
             }
         }
-        let mut flush = flushing.take().expect("under way");
+        let mut flush = flushing.take().expect("a job is running");
         match flush.finish() {
             Ok(edit) => {
                 self.install_flush(&flush, edit)?;
@@ -113,14 +113,15 @@ impl Engine {
         }
     }
 
-    /// Whether memtables hold more than twice what writers are admitted for: entries write more than their own size.
+    /// Returns whether the sealed memtables hold more than twice the amount at which writes stall.
+    /// This happens when entries write much more than their own size.
     pub(crate) fn is_overrun(&self) -> bool {
         let state = self.state();
         let sealed = state.sealed.iter().map(|sealed| sealed.memtable.size()).sum::<usize>();
         sealed > 2 * self.options.memtable_size.saturating_mul(self.options.sealed_max + 1)
     }
 
-    /// Whether somebody writes a memtable to a table.
+    /// Returns whether a thread is running a slice of a flush.
     pub(crate) fn is_flushing(&self) -> bool {
         matches!(self.flushing.try_lock(), Err(TryLockError::WouldBlock))
     }
@@ -133,13 +134,13 @@ impl Engine {
         self.manifest().check()?;
         let floor = self.pins.floor(|| self.applied());
         let keyspaces = Arc::new(state.keyspaces.as_of(oldest.last));
-        let place = self.place.clone();
+        let storage = self.storage.clone();
         Ok(Some(Flush::new(
             Arc::clone(oldest),
             &state.version,
             floor,
             keyspaces,
-            place,
+            storage,
             &self.options,
         )))
     }
@@ -157,7 +158,7 @@ impl Engine {
             ..added
         };
         self.install(edit, tables, |state| {
-            let flushed = state.sealed.pop().expect("what is being flushed is sealed");
+            let flushed = state.sealed.pop().expect("the flushed memtable is sealed");
             assert!(Arc::ptr_eq(&flushed, sealed), "memtables are flushed oldest first");
         })?;
         Counters::add(&self.counters.flushes, 1);
@@ -165,36 +166,38 @@ impl Engine {
         Ok(())
     }
 
-    /// Like [`work`](Engine::work), without flushes.
+    /// Like [`work`](Engine::work), but runs no flushes.
     ///
     /// # Errors
     ///
-    /// As for [`work`](Engine::work).
+    /// The same as [`work`](Engine::work).
     pub fn compact_work(&self) -> Result<Worked> {
-        let _changing = self.place.changing()?;
-        // First of all: there may always be something to merge, and on a full disk nothing else makes room for it.
+        let _guard = self.storage.lock_for_changes()?;
+        // Remove files first. Under load there is always something to compact, and on a full disk
+        // only removal frees space.
         if self.remove_obsolete() == Worked::Done {
             return Ok(Worked::Done);
         }
         let mut compacting = match self.compacting.try_lock() {
             Ok(compacting) => compacting,
             Err(TryLockError::WouldBlock) => return Ok(Worked::Idle),
-            Err(TryLockError::Poisoned(_)) => panic!("a compaction that panicked is not followed"),
+            Err(TryLockError::Poisoned(_)) => panic!("an earlier compaction panicked"),
         };
         let worked = self.compact_slice(&mut compacting);
         if let Err(error) = &worked {
-            compacting.turns.is_cramped |= error.is_full();
-            // One that has read everything is under way no more.
-            let reads = compacting.job.take().map(Compaction::abandon).is_some();
-            let ends = match error {
-                Error::Wal(strandline_wal::Error::Corruption { .. }) => reads,
-                // Of an input; one of the tables that it wrote is only written again.
+            compacting.scheduler.is_disk_full |= error.is_full();
+            // If the job is already gone, the error came from installing its output, not from its
+            // inputs.
+            let was_reading = compacting.job.take().map(Compaction::abandon).is_some();
+            let is_input_corrupt = match error {
+                Error::Wal(strandline_wal::Error::Corruption { .. }) => was_reading,
+                // Only an unreadable input counts. An unreadable output is simply written again.
                 Error::Wal(error) => error.is_unreadable() && self.corruption().is_some(),
                 _ => false,
             };
-            if ends {
-                // It is met once: compaction rests from here on.
-                *self.compaction_corruption.write().expect(TEXT_IS_SOUND) = Some(error.to_string());
+            if is_input_corrupt {
+                // Report the corruption once and stop compacting.
+                *self.compaction_corruption.write().expect(ERROR_LOCK) = Some(error.to_string());
             }
         }
         worked
@@ -204,7 +207,7 @@ impl Engine {
         if let Some(job) = compacting.job.as_mut() {
             if job.step(SLICE_LEN)? {
                 let edit = job.finish()?;
-                let job = compacting.job.take().expect("under way");
+                let job = compacting.job.take().expect("a job is running");
                 self.install_compaction(&job, edit)?;
             }
             return Ok(Worked::Done);
@@ -214,7 +217,7 @@ impl Engine {
         if self.is_compaction_corrupt() || compacting.idle_at == Some(version.number) {
             return Ok(Worked::Idle);
         }
-        let Some(task) = compacting.turns.pick(version, &self.options) else {
+        let Some(task) = compacting.scheduler.pick(version, &self.options) else {
             compacting.idle_at = Some(version.number);
             return Ok(Worked::Idle);
         };
@@ -226,8 +229,8 @@ impl Engine {
             Task::Move { from, table } => self.move_down(version, from, table)?,
             Task::Merge(inputs) => {
                 let floor = self.pins.floor(|| self.applied());
-                let (place, table_size) = (self.place.clone(), self.options.table_size);
-                compacting.job = Some(Compaction::new(version, inputs, floor, place, table_size));
+                let (storage, table_size) = (self.storage.clone(), self.options.table_size);
+                compacting.job = Some(Compaction::new(version, inputs, floor, storage, table_size));
             }
         }
         Ok(Worked::Done)
@@ -255,13 +258,13 @@ impl Engine {
         Ok(())
     }
 
-    /// Waits for the slices under way and ends all work on files: the directory may be another's after this.
-    /// Reads go on.
+    /// Waits for running slices and stops all changes to files, because another engine may own the
+    /// directory afterwards. Reads keep working.
     pub(crate) fn close(&self) {
-        let mut is_closed = self.place.is_closed.write().unwrap_or_else(PoisonError::into_inner);
+        let mut is_closed = self.storage.is_closed.write().unwrap_or_else(PoisonError::into_inner);
         *is_closed = true;
-        // What unfinished jobs have written goes now: later the names may be another's. One that panicked is
-        // left to the next opening.
+        // Remove the output of unfinished jobs now, before another engine can reuse the file names.
+        // The output of a job that panicked is removed at the next opening.
         if let Ok(mut flushing) = self.flushing.lock()
             && let Some(flush) = flushing.take()
         {
@@ -272,8 +275,8 @@ impl Engine {
         }
     }
 
-    /// Makes an edit durable and then visible. `tables` are the new files among those it adds; if
-    /// this fails they must not be removed at once, see [`crate::manifest`].
+    /// Makes an edit durable and then visible. `tables` are the new files that it adds. If the
+    /// append fails, they must not be removed yet; see [`crate::manifest`].
     pub(crate) fn install(
         &self,
         mut edit: Edit,
@@ -281,24 +284,24 @@ impl Engine {
         change: impl FnOnce(&mut State),
     ) -> Result<()> {
         let mut manifest = self.manifest();
-        edit.next_table = self.place.next_table.load(Ordering::Relaxed);
+        edit.next_table = self.storage.next_table.load(Ordering::Relaxed);
         let opened: Result<Vec<Arc<Table>>> =
             tables.iter().map(|table| self.open_table(table)).collect();
         let opened = opened.inspect_err(|_| {
-            // No manifest names them.
+            // No manifest names these tables yet.
             for table in tables {
-                let _ = self.place.disk.remove(&self.table_path(table.id));
+                let _ = self.storage.disk.remove(&self.table_path(table.id));
             }
         })?;
         let appended = manifest.append(&edit);
         self.manifest_number.store(manifest.number(), Ordering::Relaxed);
         if let Err(error) = appended {
-            let mut uncertain = self.uncertain.lock().expect(LIST_IS_SOUND);
+            let mut uncertain = self.uncertain.lock().expect(LIST_LOCK);
             uncertain.extend(tables.iter().map(|table| table.id));
             return Err(error);
         }
-        // Versions change under the lock of the manifest only, so this one can be made from the
-        // current one before readers are kept waiting.
+        // Versions change only under the manifest's lock, so the new one can be built before the
+        // state is locked.
         let old = Arc::clone(&self.state().version);
         let version = Arc::new(old.after(&edit, &opened, manifest.contents()));
         let kept: BTreeSet<TableId> = edit.added.iter().map(|(_, table)| table.id).collect();
@@ -313,26 +316,27 @@ impl Engine {
             change(state);
         });
         self.confirmed.store(flushed.0, Ordering::Release);
-        self.obsolete.lock().expect(LIST_IS_SOUND).extend(obsolete);
-        // The edit is in a manifest that does not hold the failed ones, and no other can come back.
-        let uncertain = std::mem::take(&mut *self.uncertain.lock().expect(LIST_IS_SOUND));
+        self.obsolete.lock().expect(LIST_LOCK).extend(obsolete);
+        // This edit went to a manifest without the failed edits, and no older manifest can come
+        // back.
+        let uncertain = std::mem::take(&mut *self.uncertain.lock().expect(LIST_LOCK));
         for id in uncertain {
-            // A checkpoint that is installed once more has the same tables.
+            // A retried checkpoint installation adds the same tables again.
             if !kept.contains(&id) {
-                let _ = self.place.disk.remove(&self.table_path(id));
+                let _ = self.storage.disk.remove(&self.table_path(id));
             }
         }
         Ok(())
     }
 
-    /// Removes files of tables that nobody reads any more. What cannot be removed is left to the
+    /// Removes obsolete tables that no reader uses. A file that cannot be removed is left for the
     /// next opening.
     fn remove_obsolete(&self) -> Worked {
         let mut removed = Vec::new();
         {
-            let mut obsolete = self.obsolete.lock().expect(LIST_IS_SOUND);
-            // Nobody can begin to read a table of this list: no state has it any more, and whoever
-            // has an older state has a share of the table.
+            let mut obsolete = self.obsolete.lock().expect(LIST_LOCK);
+            // No new reader can reach these tables: the current state does not have them, and every
+            // older state holds a reference.
             while removed.len() < REMOVALS_PER_SLICE
                 && let Some(unread) =
                     obsolete.iter().position(|table| Arc::strong_count(table) == 1)
@@ -346,7 +350,7 @@ impl Engine {
         for table in removed {
             let path = self.table_path(table.meta().id);
             drop(table);
-            if self.place.disk.remove(&path).is_ok() {
+            if self.storage.disk.remove(&path).is_ok() {
                 Counters::add(&self.counters.tables_removed, 1);
             }
         }

@@ -1,4 +1,4 @@
-//! A batch: puts and deletes that take effect together, as one entry at one index.
+//! Write batches: puts and deletes that take effect atomically, as one entry.
 //!
 //! ```text
 //! 0     1          5            9              13
@@ -7,7 +7,7 @@
 //! +-----+----------+------------+--------------+-----+-------+
 //! ```
 //!
-//! The tag is 1 for a put and 2 for a delete (with a value length of 0).
+//! The tag is 1 for a put and 2 for a delete, whose value length is 0.
 
 use crate::{
     BATCH_LEN_MAX, ENTRY_HEADER_LEN, EntryHeader, EntryKind, Error, KEY_LEN_MAX, KeyspaceId,
@@ -18,30 +18,30 @@ const TAG_PUT: u8 = 1;
 const TAG_DELETE: u8 = 2;
 const OP_HEADER_LEN: usize = 13;
 
-/// One change of a batch.
+/// One put or delete in a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Op<'a> {
-    /// In which keyspace.
+    /// The keyspace of the key.
     pub keyspace: KeyspaceId,
-    /// Of which key.
+    /// The key.
     pub key: &'a [u8],
-    /// To which value; none deletes the key.
+    /// The new value, or `None` to delete the key.
     pub value: Option<&'a [u8]>,
-    /// Where the value starts in the encoded batch, in bytes.
+    /// The offset of the value in the encoded batch, in bytes.
     pub value_offset: usize,
 }
 
-/// Changes that take effect together. The last change of a key wins.
+/// Puts and deletes that take effect atomically. The last operation on a key wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// The encoded operations, behind room for the entry's header.
+    /// An entry header followed by the encoded operations. Empty until the first operation.
     bytes: Vec<u8>,
-    /// How many operations.
+    /// The number of operations.
     count: usize,
 }
 
 impl Batch {
-    /// An empty batch.
+    /// Creates an empty batch.
     pub fn new() -> Self {
         Self::default()
     }
@@ -50,16 +50,17 @@ impl Batch {
     ///
     /// # Errors
     ///
-    /// If the key, the value or the batch would be over its limit; the batch is then unchanged.
+    /// If the key is empty, or the key, the value or the batch would exceed its limit. The batch is
+    /// then unchanged.
     pub fn put(&mut self, keyspace: KeyspaceId, key: &[u8], value: &[u8]) -> Result<()> {
         self.put_parts(keyspace, key, [value, &[]])
     }
 
-    /// As [`put`](Batch::put), of a value in two parts that lie apart.
+    /// Sets `key` to the concatenation of two slices, which saves the caller a copy.
     ///
     /// # Errors
     ///
-    /// As for [`put`](Batch::put).
+    /// The same as [`put`](Batch::put).
     pub fn put_parts(&mut self, keyspace: KeyspaceId, key: &[u8], value: [&[u8]; 2]) -> Result<()> {
         let len = value[0].len() + value[1].len();
         if len > VALUE_LEN_MAX {
@@ -72,7 +73,7 @@ impl Batch {
     ///
     /// # Errors
     ///
-    /// As for [`put`](Batch::put).
+    /// The same as [`put`](Batch::put).
     pub fn delete(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result<()> {
         self.push(TAG_DELETE, keyspace, key, [&[], &[]])
     }
@@ -103,11 +104,11 @@ impl Batch {
         Ok(())
     }
 
-    /// Takes the operations of an encoded batch, in place of those it holds.
+    /// Replaces the contents with the operations of an encoded batch.
     ///
     /// # Errors
     ///
-    /// [`Error::Malformed`] if the bytes are not a batch within the limits; it is empty then.
+    /// [`Error::Malformed`] if the bytes are not a valid batch. The batch is then empty.
     pub fn load(&mut self, encoded: &[u8]) -> Result<()> {
         self.clear();
         let mut count = 0;
@@ -121,42 +122,48 @@ impl Batch {
         Ok(())
     }
 
-    /// How many operations.
+    /// Returns the number of operations.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there are none.
+    /// Returns whether the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Forgets all operations, keeps the memory.
+    /// Removes all operations and keeps the allocated memory.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.count = 0;
     }
 
-    /// The encoded operations.
+    /// Keeps the first `count` operations, which take `encoded_len` bytes.
+    pub(crate) fn truncate(&mut self, count: usize, encoded_len: usize) {
+        self.bytes.truncate(if count == 0 { 0 } else { ENTRY_HEADER_LEN + encoded_len });
+        self.count = count;
+    }
+
+    /// Returns the encoded operations.
     pub fn encoded(&self) -> &[u8] {
         self.bytes.get(ENTRY_HEADER_LEN..).unwrap_or(&[])
     }
 
-    /// The batch as the payload of a log record: an entry of kind [`EntryKind::BATCH`].
+    /// Returns the batch as the payload of a WAL record: an entry of kind [`EntryKind::BATCH`].
     pub fn as_entry(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The operations, in the order in which they were added.
+    /// Iterates over the operations in the order in which they were added.
     pub fn ops(&self) -> impl Iterator<Item = Op<'_>> {
         Batch::decode(self.encoded()).map(|op| op.expect("a batch holds what it encoded"))
     }
 
-    /// The operations of an encoded batch; ends after the first error.
+    /// Decodes the operations of an encoded batch. The iterator ends after the first error.
     ///
     /// # Errors
     ///
-    /// Each item is [`Error::Malformed`] where the bytes are not an operation within the limits.
+    /// An item is [`Error::Malformed`] if the bytes are not a valid operation.
     pub fn decode(bytes: &[u8]) -> impl Iterator<Item = Result<Op<'_>>> {
         let mut offset = 0;
         std::iter::from_fn(move || {
@@ -177,7 +184,7 @@ fn decode_op(bytes: &[u8], offset: usize) -> Result<Op<'_>> {
     let malformed = |reason: String| Error::Malformed { what: "batch", offset, reason };
     let rest = &bytes[offset..];
     let Some((header, body)) = rest.split_first_chunk::<OP_HEADER_LEN>() else {
-        return Err(malformed(format!("{} bytes where {OP_HEADER_LEN} belong", rest.len())));
+        return Err(malformed(format!("expected {OP_HEADER_LEN} bytes, found {}", rest.len())));
     };
     let u32_at = |at: usize| {
         u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
@@ -189,7 +196,7 @@ fn decode_op(bytes: &[u8], offset: usize) -> Result<Op<'_>> {
     }
     let Some(key_and_value) = body.get(..key_len + value_len) else {
         return Err(malformed(format!(
-            "{} bytes where {} belong",
+            "found {} bytes, expected {}",
             body.len(),
             key_len + value_len
         )));
@@ -209,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operations_come_back_in_order() {
+    fn operations_are_decoded_in_order() {
         let mut batch = Batch::new();
         batch.put(KeyspaceId(7), b"a", b"1").unwrap();
         batch.delete(KeyspaceId(0), b"b").unwrap();
@@ -226,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_refuse_and_change_nothing() {
+    fn exceeding_a_limit_leaves_the_batch_unchanged() {
         let mut batch = Batch::new();
         assert!(matches!(
             batch.put(KeyspaceId::DEFAULT, b"", b"v"),

@@ -1,31 +1,32 @@
-//! The contract of everything that walks cells in the engine's order (see [`crate::types::key`]).
+//! The [`Cursor`] trait, which memtables, tables and merges of them implement.
 
 use crate::types::key::Cell;
 use crate::{Index, Result, Value};
 
-/// A position in a sorted sequence of cells: on a cell, or off either end.
+/// A position in a sorted sequence of cells. See [`super::key`] for the order.
 ///
-/// A new cursor is off the end. After an error the cursor is off the end.
+/// A cursor is either on a cell or invalid. It is invalid when new, after moving past either end,
+/// and after an error.
 pub(crate) trait Cursor {
-    /// Moves to the first cell at or after the place (`key`, `index`).
+    /// Moves to the first cell at or after the position (`key`, `index`).
     fn seek(&mut self, key: &[u8], index: Index) -> Result<()>;
-    /// Moves to the last cell strictly before the place (`key`, `index`).
+    /// Moves to the last cell strictly before the position (`key`, `index`).
     fn seek_before(&mut self, key: &[u8], index: Index) -> Result<()>;
     /// Moves to the first cell.
     fn first(&mut self) -> Result<()>;
     /// Moves to the last cell.
     fn last(&mut self) -> Result<()>;
-    /// Moves one cell on; off the end stays off the end.
+    /// Moves to the next cell. An invalid cursor stays invalid.
     fn next(&mut self) -> Result<()>;
-    /// Moves one cell back; off the end stays off the end.
+    /// Moves to the previous cell. An invalid cursor stays invalid.
     fn prev(&mut self) -> Result<()>;
-    /// The cell under the cursor; none off the end.
+    /// Returns the current cell, or `None` if the cursor is invalid.
     fn cell(&self) -> Option<Cell<'_>>;
-    /// The value of the cell under the cursor, sharing its memory where that is possible.
+    /// Returns the value of the current cell, without copying where possible.
     ///
     /// # Panics
     ///
-    /// If the cursor is off the end.
+    /// If the cursor is invalid.
     fn value(&self) -> Value;
 }
 

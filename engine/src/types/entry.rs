@@ -1,8 +1,8 @@
-//! Entries, and the machine that turns them into changes.
+//! Log entries and their headers.
 //!
-//! An entry is what the log carries: a header that a reader can filter by, and a command. The
-//! machine executes committed entries one after the other. It reads no clock, draws no randomness and
-//! depends on no map's order: what would differ between replicas stands in the entry's header (D4).
+//! An entry is the payload of a WAL record: a fixed header followed by a command. The state machine
+//! must be deterministic, so it reads no clock, draws no random numbers and does not depend on the
+//! order of a hash map. The time and the random seed come from the header instead.
 //!
 //! ```text
 //! 0      1       2          4      6        8          16       24       32
@@ -11,62 +11,62 @@
 //! +------+-------+----------+------+--------+----------+--------+--------+---------+
 //! ```
 
-use crate::{BATCH_LEN_MAX, Changes, Error, Index, Result};
+use crate::{BATCH_LEN_MAX, Error, Index, Result};
 
-/// Bytes before the command.
+/// The length of an encoded [`EntryHeader`], in bytes.
 pub const ENTRY_HEADER_LEN: usize = 32;
 
-/// Where the time stands in a header.
+/// The offset of the time in an encoded header.
 const TIME_OFFSET: usize = 8;
 
-/// Where the term stands in an encoded header.
+/// The offset of the term in an encoded header.
 const TERM_OFFSET: usize = 24;
 
-/// What an entry's command is; the numbers are part of the format.
+/// The type of an entry's command. The numbers are part of the on-disk format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryKind(pub u8);
 
 impl EntryKind {
-    /// Nothing to do.
+    /// An entry without effect.
     pub const NOOP: EntryKind = EntryKind(0);
     /// An encoded [`Batch`](crate::Batch).
     pub const BATCH: EntryKind = EntryKind(1);
-    /// Creates or drops a keyspace; see `docs/format/entry.md`.
+    /// Creates or drops a keyspace. See `docs/format/entry.md`.
     pub const KEYSPACE: EntryKind = EntryKind(2);
-    /// A change of who the members of the replication group are; see `docs/format/entry.md`.
+    /// Changes the membership of the replication group. See `docs/format/entry.md`.
     pub const MEMBERSHIP: EntryKind = EntryKind(3);
-    /// Opens a session, or a command that is executed once in its session; see
-    /// `docs/format/entry.md`. Executed by a replica.
+    /// Opens a session, or carries a command that is executed at most once in its session. Replicas
+    /// execute these entries. See `docs/format/entry.md`.
     pub const SESSION: EntryKind = EntryKind(4);
-    /// A command of the server.
+    /// A command for the [`StateMachine`](crate::StateMachine).
     pub const COMMAND: EntryKind = EntryKind(16);
 }
 
-/// What a reader of the log can filter by without decoding the command.
+/// The fixed part of an entry. A reader can filter entries by it without decoding commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryHeader {
-    /// What the command is.
+    /// The type of the command.
     pub kind: EntryKind,
-    /// Which database of the server; 0 if there is only one.
+    /// The server's database number, or 0 if there is only one.
     pub database: u16,
-    /// Which hash slot; 0 if the database is not sharded.
+    /// The hash slot, or 0 if the database is not sharded.
     pub slot: u16,
-    /// The leader's time when it proposed the entry, in milliseconds since 1970 (UTC).
+    /// The leader's time when it proposed the entry, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// Randomness for the command, drawn by the leader.
+    /// A random seed for the command, chosen by the leader.
     pub seed: u64,
-    /// The reign in which a leader proposed the entry; 0 in a store that is not replicated. With the
-    /// entry's index it tells a proposer whether this entry is the one it proposed.
+    /// The term of the leader that proposed the entry, or 0 if the store is not replicated. Term
+    /// and index together identify an entry.
     pub term: u64,
 }
 
 impl EntryHeader {
-    /// A header of this kind with all else 0.
+    /// Returns a header of this kind whose other fields are 0.
     pub fn of_kind(kind: EntryKind) -> Self {
         Self { kind, database: 0, slot: 0, time_ms: 0, seed: 0, term: 0 }
     }
 
-    /// The bytes that precede the command.
+    /// Encodes the header.
     pub fn encode(&self) -> [u8; ENTRY_HEADER_LEN] {
         let mut bytes = [0; ENTRY_HEADER_LEN];
         bytes[0] = self.kind.0;
@@ -78,7 +78,8 @@ impl EntryHeader {
         bytes
     }
 
-    /// Changes the time of an encoded entry: the leader's clock counts, whoever took the command.
+    /// Overwrites the time in an encoded entry, so that the leader's clock is used no matter which
+    /// node received the command.
     ///
     /// # Errors
     ///
@@ -87,7 +88,7 @@ impl EntryHeader {
         Self::stamp(payload, TIME_OFFSET, time_ms)
     }
 
-    /// Fills in the term of an encoded entry: only the leader that proposes it knows the term.
+    /// Overwrites the term in an encoded entry. Only the proposing leader knows the term.
     ///
     /// # Errors
     ///
@@ -99,7 +100,7 @@ impl EntryHeader {
     fn stamp(payload: &mut [u8], offset: usize, word: u64) -> Result<()> {
         let len = payload.len();
         if len < ENTRY_HEADER_LEN {
-            let reason = format!("{len} bytes where {ENTRY_HEADER_LEN} belong");
+            let reason = format!("expected {ENTRY_HEADER_LEN} bytes, found {len}");
             return Err(Error::Malformed { what: "entry", offset: 0, reason });
         }
         payload[offset..offset + 8].copy_from_slice(&word.to_le_bytes());
@@ -107,24 +108,23 @@ impl EntryHeader {
     }
 }
 
-/// Why a committed entry is not executed.
+/// The reason why a committed entry was not executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Skipped {
-    /// It is a retry of a request that was executed.
+    /// The entry repeats a request that was already executed.
     Repeated,
-    /// Its session is not open (any more), or the request is too old for the session to know whether
-    /// it was executed.
+    /// The session is not open, or the request is too old to know whether it was executed.
     Expired,
 }
 
 /// A committed entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry<'a> {
-    /// Its place in the log.
+    /// The position of the entry in the log.
     pub index: Index,
-    /// What can be filtered by.
+    /// The decoded header.
     pub header: EntryHeader,
-    /// The command.
+    /// The bytes after the header.
     pub command: &'a [u8],
 }
 
@@ -137,7 +137,7 @@ impl<'a> Entry<'a> {
     pub fn decode(index: Index, payload: &'a [u8]) -> Result<Self> {
         let malformed = |offset, reason: String| Error::Malformed { what: "entry", offset, reason };
         let Some((bytes, command)) = payload.split_first_chunk::<ENTRY_HEADER_LEN>() else {
-            let reason = format!("{} bytes where {ENTRY_HEADER_LEN} belong", payload.len());
+            let reason = format!("expected {ENTRY_HEADER_LEN} bytes, found {}", payload.len());
             return Err(malformed(0, reason));
         };
         for offset in [1, 6, 7] {
@@ -162,12 +162,12 @@ impl<'a> Entry<'a> {
         Ok(Entry { index, header, command })
     }
 
-    /// Whether the engine can execute the command, for whoever proposes it: an entry that cannot be
-    /// applied stops every replica. Commands of machines are theirs to check.
+    /// Checks that the engine can apply this entry. Call it before proposing, because an entry that
+    /// cannot be applied stops every replica. State machine commands are not checked.
     ///
     /// # Errors
     ///
-    /// [`Error::Malformed`] says what is wrong.
+    /// [`Error::Malformed`] or [`Error::BatchLength`] if the entry is invalid.
     pub fn check(&self) -> Result<()> {
         match self.header.kind {
             EntryKind::BATCH if self.command.len() > BATCH_LEN_MAX => {
@@ -181,71 +181,20 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Checks what a store takes that is no replica's, whose machine may have commands: in the log, an entry that cannot be
-    /// applied would stop it at every opening.
+    /// Checks entries before a standalone store appends them. Once in the WAL, an entry that cannot
+    /// be applied would stop the store at every restart.
     pub(crate) fn check_appended(payloads: &[&[u8]], has_commands: bool) -> Result<()> {
         for payload in payloads {
             let entry = Entry::decode(Index(0), payload)?;
             entry.check()?;
             let kind = entry.header.kind;
             if kind > EntryKind::KEYSPACE && (kind < EntryKind::COMMAND || !has_commands) {
-                let reason = format!("nothing in this store executes kind {}", kind.0);
+                let reason = format!("this store cannot execute entries of kind {}", kind.0);
                 return Err(Error::Malformed { what: "entry", offset: 0, reason });
             }
         }
         Ok(())
     }
-}
-
-/// A deterministic state machine over the engine's keys.
-///
-/// The store calls [`apply`](StateMachine::apply) once for every committed entry, in the order of the log,
-/// from one thread at a time; after a restart it calls [`restore`](StateMachine::restore) with the state
-/// that belongs to the flushed part, and then `apply` again for the entries after it.
-pub trait StateMachine: Send {
-    /// Executes one entry: reads through `changes` and leaves there what it writes, which takes
-    /// effect atomically at the entry's index.
-    ///
-    /// # Errors
-    ///
-    /// Only errors of the store itself (a corrupt file, a failing disk). They stop the store, as a panic does: a
-    /// command that cannot be executed is not an error but an answer, alike on every replica.
-    fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()>;
-
-    /// Whether there are commands that it executes. If not, a store that is no replica's refuses to append any. Asked once, when
-    /// the store is opened.
-    fn has_commands(&self) -> bool {
-        true
-    }
-
-    /// An entry of any kind is about to be applied, those that the engine executes itself included;
-    /// it comes before [`apply`](StateMachine::apply).
-    fn observe(&mut self, _entry: &Entry<'_>) {}
-
-    /// An entry is not executed, alike on every replica; [`apply`](StateMachine::apply) is not called.
-    fn skipped(&mut self, _entry: &Entry<'_>, _reason: Skipped) {}
-
-    /// The store has stopped: entries that were appended and not applied have an unknown outcome.
-    fn failed(&mut self, _error: &Error) {}
-
-    /// A small state of the machine's own (counters, not data: at most 1 MiB) as of the last applied
-    /// entry; kept with every flush.
-    fn state(&self) -> Vec<u8> {
-        Vec::new()
-    }
-
-    /// Takes back what [`state`](StateMachine::state) gave at the flushed index.
-    ///
-    /// # Errors
-    ///
-    /// If the bytes are not such a state.
-    fn restore(&mut self, _state: &[u8]) -> Result<()> {
-        Ok(())
-    }
-
-    /// Everything applied so far, up to this index, is now visible to views: who waits for an answer
-    /// may have it and will read their own writes. Called once after each run of applied entries.
-    fn published(&mut self, _index: Index) {}
 }
 
 #[cfg(test)]
@@ -275,7 +224,7 @@ mod tests {
         assert!(Entry::decode(Index(9), &payload).is_err());
     }
 
-    /// One in a session was committed, and then stopped every replica. Found by reading.
+    /// Regression: such a batch was committed inside a session and stopped every replica.
     #[test]
     fn a_batch_over_its_limit_is_refused() {
         let header = EntryHeader::of_kind(EntryKind::BATCH);

@@ -1,12 +1,18 @@
-//! The order of everything the engine keeps: by full key, newest version first.
+//! Cells and their sort order.
+//!
+//! A *cell* is one version of one key. Memtables and tables sort cells by full key ascending and
+//! then by index descending, so the newest version of a key comes first. A *position* is a pair of
+//! a full key and an index in that order.
 
-use crate::{Index, KeyspaceId};
+use std::ops::Bound;
 
-/// Bytes of the keyspace in front of a full key.
+use crate::{Direction, Index, KeyspaceId, Range, Value};
+
+/// The length of the keyspace prefix of a full key, in bytes.
 pub(crate) const KEYSPACE_LEN: usize = 4;
 
-/// A full key: the keyspace's number, most significant byte first so that keyspaces are ranges, then
-/// the user's key.
+/// Builds a full key: the keyspace number followed by the user's key. The number is big-endian, so
+/// each keyspace is one contiguous range.
 pub(crate) fn full_key(keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {
     let mut full = Vec::with_capacity(KEYSPACE_LEN + key.len());
     full.extend([24, 16, 8, 0].map(|shift| (keyspace.0 >> shift).to_le_bytes()[0]));
@@ -14,14 +20,14 @@ pub(crate) fn full_key(keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {
     full
 }
 
-/// What a cell says; the numbers are part of the table format.
+/// The type of a cell. The numbers are part of the table format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CellKind {
     /// The key has this value.
     Put = 1,
-    /// The key is gone (a tombstone).
+    /// The key is deleted (a tombstone).
     Delete = 2,
-    /// The key's value lies in a value file; see [`crate::value::pointer`].
+    /// The value is stored in a value file. See [`crate::value`].
     Pointer = 3,
 }
 
@@ -30,15 +36,77 @@ pub(crate) enum CellKind {
 pub(crate) struct Cell<'a> {
     /// The full key.
     pub key: &'a [u8],
-    /// The entry that wrote it.
+    /// The index of the entry that wrote the cell.
     pub index: Index,
-    /// What it says.
+    /// The type of the cell.
     pub kind: CellKind,
-    /// The value; empty for a tombstone.
+    /// The value, which is empty for a tombstone.
     pub value: &'a [u8],
 }
 
-/// Compares places in the engine's order: full key ascending, then index *descending*.
+/// Compares two positions: by full key ascending, then by index *descending*.
 pub(crate) fn compare(a: (&[u8], Index), b: (&[u8], Index)) -> std::cmp::Ordering {
     a.0.cmp(b.0).then(b.1.cmp(&a.1))
+}
+
+/// Returns the keyspace of a full key.
+pub(crate) fn keyspace_of(full_key: &[u8]) -> KeyspaceId {
+    let mut number = 0;
+    for byte in &full_key[..KEYSPACE_LEN] {
+        number = (number << 8) | u32::from(*byte);
+    }
+    KeyspaceId(number)
+}
+
+/// The result of a point lookup.
+#[derive(Clone, Debug)]
+pub(crate) struct Found {
+    /// The index of the entry that wrote the cell.
+    pub index: Index,
+    /// Whether this is a value, a tombstone or a pointer.
+    pub kind: CellKind,
+    /// The value, which is empty for a tombstone.
+    pub value: Value,
+}
+
+/// Returns the smallest key after `key`.
+pub(crate) fn successor(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
+/// A half-open range of full keys. It is empty if `start` is not below `end`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct FullRange {
+    /// The inclusive lower bound.
+    pub start: Vec<u8>,
+    /// The exclusive upper bound.
+    pub end: Vec<u8>,
+}
+
+impl FullRange {
+    /// Converts a range of user keys in `keyspace`.
+    pub(crate) fn new(keyspace: KeyspaceId, range: &Range) -> Self {
+        let start = match &range.start {
+            Bound::Included(key) => full_key(keyspace, key),
+            Bound::Excluded(key) => successor(&full_key(keyspace, key)),
+            Bound::Unbounded => full_key(keyspace, b""),
+        };
+        let end = match &range.end {
+            Bound::Included(key) => successor(&full_key(keyspace, key)),
+            Bound::Excluded(key) => full_key(keyspace, key),
+            // The last number is never assigned to a keyspace.
+            Bound::Unbounded => full_key(KeyspaceId(keyspace.0.saturating_add(1)), b""),
+        };
+        Self { start, end }
+    }
+
+    /// Shrinks the range to the keys that follow `key` in `direction`.
+    pub(crate) fn advance_past(&mut self, key: &[u8], direction: Direction) {
+        let bound = if direction == Direction::Forward { &mut self.start } else { &mut self.end };
+        bound.clear();
+        bound.extend_from_slice(key);
+        if direction == Direction::Forward {
+            bound.push(0);
+        }
+    }
 }

@@ -1,48 +1,48 @@
-//! The catalogue of keyspaces, by index.
+//! The catalogue of keyspaces.
 //!
-//! Creating and dropping a keyspace is an entry of the log like any other write. So the catalogue is
-//! part of the state as of an index: it becomes durable with the flush that covers its index, in the
-//! same edit of the manifest, and what came later is replayed from the log. A replayed entry then
-//! meets exactly the catalogue that it met the first time. Were a creation durable by itself, an
-//! entry replayed before it would see a keyspace that did not exist yet, and a log that lost an
-//! unsynced tail would leave a keyspace that nobody created.
+//! Creating or dropping a keyspace is a log entry like any other write, so the catalogue is
+//! versioned by index. A change becomes durable in the manifest edit of the flush that covers its
+//! index, and later changes are replayed from the WAL. A replayed entry therefore sees the same
+//! catalogue as it did the first time. If a creation were made durable on its own, an earlier entry
+//! could be replayed against a keyspace that did not exist yet, and losing an unsynced WAL tail
+//! could leave a keyspace that no entry created.
 //!
-//! Numbers are given in the order of creation and never used again; a dropped keyspace stays in the
-//! catalogue, which is how compaction knows which cells to leave out. Nothing is assumed of the
-//! number of keyspaces but that people create them by hand: thousands, not millions.
+//! Numbers are assigned in order of creation and never reused. A dropped keyspace stays in the
+//! catalogue so that compaction knows which cells to discard. The catalogue is designed for
+//! thousands of keyspaces, not millions.
 
 use crate::{Error, Index, KeyspaceId, Result};
 
-/// The name of the keyspace that is always there.
+/// The name of the keyspace that always exists.
 pub const KEYSPACE_DEFAULT_NAME: &str = "default";
 
-/// The longest name of a keyspace, in bytes. A name is for people; 255 is what file systems take.
+/// The maximum length of a keyspace name, in bytes.
 pub const KEYSPACE_NAME_LEN_MAX: usize = 255;
 
-/// One keyspace, there or dropped.
+/// A live or dropped keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Keyspace {
-    /// Its number; also its position in the catalogue.
+    /// Its number, which is also its position in the catalogue.
     pub id: KeyspaceId,
-    /// What people call it.
+    /// Its name.
     pub name: String,
-    /// The entry that created it; 0 for the one that is always there.
+    /// The index of the entry that created it, or 0 for the default keyspace.
     pub created: Index,
-    /// The entry that dropped it.
+    /// The index of the entry that dropped it.
     pub dropped: Option<Index>,
 }
 
 /// All keyspaces that were ever created.
 ///
-/// Invariant: a keyspace stands at the position that its number says, and no two that are there
-/// have the same name.
+/// Invariant: each keyspace is at the position given by its number, and live keyspaces have
+/// distinct names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Keyspaces {
     all: Vec<Keyspace>,
 }
 
 impl Keyspaces {
-    /// The catalogue of a new engine.
+    /// Creates a catalogue that holds only the default keyspace.
     pub(crate) fn new() -> Self {
         let default = Keyspace {
             id: KeyspaceId::DEFAULT,
@@ -53,32 +53,32 @@ impl Keyspaces {
         Self { all: vec![default] }
     }
 
-    /// The number of the keyspace of this name, if it is there.
+    /// Looks up a live keyspace by name.
     pub(crate) fn find(&self, name: &str) -> Option<KeyspaceId> {
         self.live().find(|keyspace| keyspace.name == name).map(|keyspace| keyspace.id)
     }
 
-    /// Whether this keyspace is there.
+    /// Returns whether the keyspace exists and is not dropped.
     pub(crate) fn is_live(&self, id: KeyspaceId) -> bool {
         id == KeyspaceId::DEFAULT || self.get(id).is_some_and(|keyspace| keyspace.dropped.is_none())
     }
 
-    /// Whether this keyspace was there once and is no more.
+    /// Returns whether the keyspace was dropped.
     pub(crate) fn is_dropped(&self, id: KeyspaceId) -> bool {
         self.get(id).is_some_and(|keyspace| keyspace.dropped.is_some())
     }
 
-    /// Whether any keyspace was dropped.
+    /// Returns whether any keyspace was dropped.
     pub(crate) fn has_dropped(&self) -> bool {
         self.dropped().next().is_some()
     }
 
-    /// The keyspaces that were there once and are no more, by number.
+    /// Iterates over the dropped keyspaces in order of their numbers.
     pub(crate) fn dropped(&self) -> impl Iterator<Item = KeyspaceId> {
         self.all.iter().filter(|keyspace| keyspace.dropped.is_some()).map(|keyspace| keyspace.id)
     }
 
-    /// The keyspaces that are there, by number.
+    /// Iterates over the live keyspaces in order of their numbers.
     pub(crate) fn live(&self) -> impl Iterator<Item = &Keyspace> {
         self.all.iter().filter(|keyspace| keyspace.dropped.is_none())
     }
@@ -87,17 +87,17 @@ impl Keyspaces {
         self.all.get(usize::try_from(id.0).ok()?)
     }
 
-    /// The number of the keyspace `name`, created at `index` if it is not there.
+    /// Returns the number of the keyspace `name`, creating it at `index` if necessary.
     ///
     /// # Errors
     ///
-    /// If the name is empty or too long, or there is no number left.
+    /// If the name is empty or too long, or all numbers are used.
     pub(crate) fn create(&mut self, index: Index, name: &str) -> Result<KeyspaceId> {
         if name.is_empty() || name.len() > KEYSPACE_NAME_LEN_MAX {
             let len = name.len();
             return Err(Error::InvalidOption {
                 reason: format!(
-                    "a keyspace's name of {len} bytes: names have 1 to {KEYSPACE_NAME_LEN_MAX}"
+                    "keyspace name has {len} bytes, but must have 1 to {KEYSPACE_NAME_LEN_MAX}"
                 ),
             });
         }
@@ -105,11 +105,11 @@ impl Keyspaces {
             return Ok(id);
         }
         let id = match u32::try_from(self.all.len()) {
-            // The last number is left out so that every keyspace has a successor.
+            // The last number is never assigned, so that every keyspace has an upper bound.
             Ok(id) if id < u32::MAX => KeyspaceId(id),
             _ => {
                 return Err(Error::InvalidOption {
-                    reason: "all numbers of keyspaces are used".into(),
+                    reason: "all keyspace numbers are used".into(),
                 });
             }
         };
@@ -117,11 +117,11 @@ impl Keyspaces {
         Ok(id)
     }
 
-    /// Drops a keyspace at `index`; one that is dropped already stays as it is.
+    /// Drops a keyspace at `index`. Dropping it again has no effect.
     ///
     /// # Errors
     ///
-    /// If there never was one, or it is the one that is always there.
+    /// If the keyspace never existed or is the default keyspace.
     pub(crate) fn drop(&mut self, index: Index, id: KeyspaceId) -> Result<()> {
         let position = usize::try_from(id.0).unwrap_or(usize::MAX);
         match self.all.get_mut(position) {
@@ -129,11 +129,11 @@ impl Keyspaces {
                 keyspace.dropped.get_or_insert(index);
                 Ok(())
             }
-            _ => Err(Error::UnknownKeyspace { keyspace: format!("{} that can be dropped", id.0) }),
+            _ => Err(Error::UnknownKeyspace { keyspace: id.0.to_string() }),
         }
     }
 
-    /// The catalogue as it was at `index`.
+    /// Returns the catalogue as it was at `index`.
     pub(crate) fn as_of(&self, index: Index) -> Keyspaces {
         let mut all = self.all.clone();
         all.retain(|keyspace| keyspace.created <= index);
@@ -143,23 +143,23 @@ impl Keyspaces {
         Self { all }
     }
 
-    /// The keyspaces of this catalogue that `older`, an earlier state of it, does not have alike.
+    /// Returns the keyspaces that were created or dropped since `older`.
     pub(crate) fn changed_since(&self, older: &Keyspaces) -> Vec<Keyspace> {
         let changed = |keyspace: &&Keyspace| older.get(keyspace.id) != Some(*keyspace);
         self.all.iter().filter(changed).cloned().collect()
     }
 
-    /// Takes over a keyspace as another catalogue has it.
+    /// Adds or updates a keyspace from a manifest edit.
     ///
     /// # Errors
     ///
-    /// What is wrong with it, as text for a report of corruption.
+    /// A description of the inconsistency, for a corruption report.
     pub(crate) fn put(&mut self, keyspace: Keyspace) -> std::result::Result<(), String> {
         let position = usize::try_from(keyspace.id.0).unwrap_or(usize::MAX);
         let has_name = (1..=KEYSPACE_NAME_LEN_MAX).contains(&keyspace.name.len());
         let is_taken = self.find(&keyspace.name).is_some_and(|id| id != keyspace.id);
         if !has_name || (is_taken && keyspace.dropped.is_none()) {
-            return Err(format!("keyspace {} with a name that it cannot have", keyspace.id.0));
+            return Err(format!("keyspace {} with an invalid or duplicate name", keyspace.id.0));
         }
         if position == self.all.len() {
             self.all.push(keyspace);
@@ -173,7 +173,11 @@ impl Keyspaces {
                 *old = keyspace;
                 Ok(())
             }
-            _ => Err(format!("keyspace {} where {} are known", keyspace.id.0, self.all.len())),
+            _ => Err(format!(
+                "keyspace {} does not fit a catalogue of {}",
+                keyspace.id.0,
+                self.all.len()
+            )),
         }
     }
 }
@@ -183,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_given_in_order_and_never_again() {
+    fn numbers_are_sequential_and_never_reused() {
         let mut keyspaces = Keyspaces::new();
         let a = keyspaces.create(Index(3), "a").unwrap();
         assert_eq!((a, keyspaces.create(Index(4), "a").unwrap()), (KeyspaceId(1), a));
@@ -197,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_catalogue_of_an_index_does_not_know_what_came_later() {
+    fn as_of_ignores_later_changes() {
         let mut keyspaces = Keyspaces::new();
         let a = keyspaces.create(Index(3), "a").unwrap();
         keyspaces.drop(Index(5), a).unwrap();

@@ -1,4 +1,4 @@
-//! The command of a KEYSPACE entry: create by name, or drop by number.
+//! The command of a `KEYSPACE` entry, which creates a keyspace by name or drops one by number.
 //!
 //! ```text
 //! 0     1          5
@@ -7,19 +7,18 @@
 //! +-----+----------+------+
 //! ```
 //!
-//! The tag is 1 to create (the number is 0: the engine gives it, alike on every replica) and 2 to drop
-//! (the name is empty).
+//! Tag 1 creates a keyspace. Its number field is 0, because the engine assigns the number when it
+//! applies the entry. Tag 2 drops a keyspace, and its name is empty.
 
-use crate::tree::engine::Engine;
-use crate::{ENTRY_HEADER_LEN, EntryHeader, EntryKind, Error, Index, KeyspaceId, Result};
+use crate::{ENTRY_HEADER_LEN, EntryHeader, EntryKind, Error, KeyspaceId, Result};
 
 const TAG_CREATE: u8 = 1;
 const TAG_DROP: u8 = 2;
 
-/// The longest name of a keyspace, in bytes.
+/// The maximum length of a keyspace name, in bytes.
 pub(crate) const NAME_LEN_MAX: usize = 255;
 
-/// The entry that creates a keyspace, for whoever proposes entries.
+/// Encodes an entry that creates a keyspace.
 ///
 /// # Errors
 ///
@@ -27,13 +26,16 @@ pub(crate) const NAME_LEN_MAX: usize = 255;
 pub fn create(name: &str) -> Result<Vec<u8>> {
     if name.is_empty() || name.len() > NAME_LEN_MAX {
         return Err(Error::InvalidOption {
-            reason: format!("a keyspace name of {} bytes: 1 to {NAME_LEN_MAX}", name.len()),
+            reason: format!(
+                "keyspace name has {} bytes, but must have 1 to {NAME_LEN_MAX}",
+                name.len()
+            ),
         });
     }
     Ok(encode(TAG_CREATE, KeyspaceId(0), name))
 }
 
-/// The entry that drops a keyspace, for whoever proposes entries.
+/// Encodes an entry that drops a keyspace.
 pub fn drop(keyspace: KeyspaceId) -> Vec<u8> {
     encode(TAG_DROP, keyspace, "")
 }
@@ -47,13 +49,13 @@ fn encode(tag: u8, keyspace: KeyspaceId, name: &str) -> Vec<u8> {
     entry
 }
 
-/// What a command says.
-enum Decoded<'a> {
+/// A decoded keyspace command.
+pub(crate) enum Decoded<'a> {
     Create(&'a str),
     Drop(KeyspaceId),
 }
 
-fn decode(command: &[u8]) -> Result<Decoded<'_>> {
+pub(crate) fn decode(command: &[u8]) -> Result<Decoded<'_>> {
     let malformed = |reason: &str| Error::Malformed {
         what: "keyspace entry",
         offset: 0,
@@ -65,10 +67,10 @@ fn decode(command: &[u8]) -> Result<Decoded<'_>> {
     let keyspace = KeyspaceId(u32::from_le_bytes([head[1], head[2], head[3], head[4]]));
     match head[0] {
         TAG_CREATE => {
-            let name = std::str::from_utf8(name).map_err(|_| malformed("the name is no UTF-8"))?;
+            let name = std::str::from_utf8(name).map_err(|_| malformed("the name is not UTF-8"))?;
             match name.len() {
                 1..=NAME_LEN_MAX => Ok(Decoded::Create(name)),
-                _ => Err(malformed("the name has 1 to 255 bytes")),
+                _ => Err(malformed("the name must have 1 to 255 bytes")),
             }
         }
         TAG_DROP => Ok(Decoded::Drop(keyspace)),
@@ -76,19 +78,7 @@ fn decode(command: &[u8]) -> Result<Decoded<'_>> {
     }
 }
 
-/// Whether the command can be executed.
+/// Checks that the command is well formed.
 pub(crate) fn check(command: &[u8]) -> Result<()> {
     decode(command).map(|_| ())
-}
-
-/// Executes the command; returns whether a keyspace was dropped.
-pub(crate) fn apply(engine: &Engine, index: Index, command: &[u8]) -> Result<bool> {
-    match decode(command)? {
-        Decoded::Create(name) => engine.create_keyspace(index, name).map(|_| false),
-        // Dropping what is not there any more is an answer, not an error: alike on every replica.
-        Decoded::Drop(keyspace) => match engine.drop_keyspace(index, keyspace) {
-            Err(Error::UnknownKeyspace { .. }) => Ok(false),
-            dropped => dropped.map(|()| true),
-        },
-    }
 }

@@ -1,28 +1,29 @@
-//! Reading: what a view of the engine, and a machine in the middle of an entry, have in common.
+//! The read interface that views and state machines share.
 
 use std::ops::{Bound, Deref};
 use std::sync::Arc;
 
 use crate::{KeyspaceId, Result};
 
-/// A value that was read; shares memory with where it was found.
+/// A value that was read. It shares memory with the block or memtable that it came from, so cloning
+/// is cheap.
 #[derive(Clone)]
 pub struct Value {
-    /// What keeps the bytes alive.
+    /// The buffer that holds the bytes.
     owner: Arc<dyn AsRef<[u8]> + Send + Sync>,
-    /// Which of the owner's bytes.
+    /// The part of the buffer that is the value.
     range: std::ops::Range<usize>,
 }
 
 impl Value {
-    /// The bytes `range` of `owner`.
+    /// Creates a value from `range` of the bytes of `owner`.
     ///
     /// # Panics
     ///
-    /// If the range is not within the owner's bytes.
+    /// If the range is out of bounds.
     pub fn new(owner: Arc<dyn AsRef<[u8]> + Send + Sync>, range: std::ops::Range<usize>) -> Self {
         assert!(range.start <= range.end, "a value's range is ordered");
-        assert!(range.end <= (*owner).as_ref().len(), "a value lies within its owner");
+        assert!(range.end <= (*owner).as_ref().len(), "a value is within its buffer");
         Self { owner, range }
     }
 }
@@ -56,33 +57,33 @@ impl PartialEq<[u8]> for Value {
 /// A key and its value.
 pub type Pair = (Vec<u8>, Value);
 
-/// Which way an iteration goes.
+/// The direction of an iteration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// From the smallest key up.
+    /// In ascending key order.
     Forward,
-    /// From the largest key down.
+    /// In descending key order.
     Backward,
 }
 
-/// Which keys of a keyspace, and in which order.
+/// A range of keys and the order in which to visit them.
 #[derive(Clone, Debug)]
 pub struct Range {
-    /// From here.
+    /// The lower bound, in both directions.
     pub start: Bound<Vec<u8>>,
-    /// To here.
+    /// The upper bound, in both directions.
     pub end: Bound<Vec<u8>>,
-    /// Which way.
+    /// The order of iteration.
     pub direction: Direction,
 }
 
 impl Range {
-    /// All keys, ascending.
+    /// Returns the range of all keys, in ascending order.
     pub fn all() -> Self {
         Self { start: Bound::Unbounded, end: Bound::Unbounded, direction: Direction::Forward }
     }
 
-    /// The keys that start with `prefix`, ascending.
+    /// Returns the range of keys that start with `prefix`, in ascending order.
     pub fn prefix(prefix: &[u8]) -> Self {
         let mut end = prefix.to_vec();
         while end.last() == Some(&u8::MAX) {
@@ -98,14 +99,14 @@ impl Range {
         Self { start: Bound::Included(prefix.to_vec()), end, direction: Direction::Forward }
     }
 
-    /// The same keys, descending.
+    /// Returns the same range in descending order.
     #[must_use]
     pub fn backward(mut self) -> Self {
         self.direction = Direction::Backward;
         self
     }
 
-    /// Whether `key` lies within the bounds.
+    /// Returns whether `key` is within the bounds.
     pub fn contains(&self, key: &[u8]) -> bool {
         let from_start = match &self.start {
             Bound::Included(start) => key >= start.as_slice(),
@@ -121,11 +122,11 @@ impl Range {
     }
 }
 
-/// Something that can be read at one consistent index.
+/// Reads from one consistent state.
 pub trait Read {
-    /// The value of `key`, or none.
+    /// Returns the value of `key`, or `None` if the key does not exist.
     fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>>;
-    /// The pairs in `range`, in its direction. The iterator ends after its first error.
+    /// Iterates over the pairs in `range`. The iterator ends after its first error.
     fn range<'a>(
         &'a self,
         keyspace: KeyspaceId,

@@ -1,70 +1,71 @@
-//! The value files of a version: the map from a range of indexes to the file that has its large values.
+//! The value files of a version, looked up by index.
 //!
-//! A value file is a table of puts, without a filter: whoever asks it knows that the value is there. So it is written,
-//! checked, scrubbed, sent and taken over as any table is.
+//! A value file is a table of puts without a Bloom filter, since every lookup is for a value that
+//! exists. It is written, verified, scrubbed and transferred like any other table.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::garbage::Usage;
-use crate::compaction::output::Written;
-use crate::table::{Table, TableId, TableMeta};
+
+use crate::table::{Table, TableId, TableMeta, Written};
 use crate::{Index, Result};
 
 /// One value file.
 #[derive(Clone)]
 pub(crate) struct ValueFile {
-    /// Its cells.
+    /// The open file.
     pub table: Arc<Table>,
-    /// How much of it is garbage.
+    /// Its size and its amount of garbage.
     pub usage: Usage,
 }
 
 /// The value files of a version.
 ///
-/// Invariant: they ascend by index, and no two have one in common.
+/// Invariant: they ascend by index, and their index ranges do not overlap.
 #[derive(Clone)]
 pub(crate) struct ValueFiles(Arc<[ValueFile]>);
 
 impl ValueFiles {
-    /// These tables, in any order, with the usage that the manifest has of each.
+    /// Sorts `tables` and pairs each with its usage from the manifest.
     pub(crate) fn new(mut tables: Vec<Arc<Table>>, usage: &BTreeMap<TableId, Usage>) -> Self {
         tables.sort_by_key(|table| table.meta().index_min);
         for pair in tables.windows(2) {
             let [before, after] = [pair[0].meta(), pair[1].meta()];
-            assert!(before.index_max < after.index_min, "value files have no index in common");
+            assert!(before.index_max < after.index_min, "value files do not overlap");
         }
         let file = |table: Arc<Table>| ValueFile { usage: usage[&table.meta().id], table };
         Self(tables.into_iter().map(file).collect())
     }
 
-    /// All of them, oldest entries first.
+    /// Returns all files, oldest first.
     pub(crate) fn all(&self) -> &[ValueFile] {
         &self.0
     }
 
-    /// Their tables.
+    /// Iterates over their tables.
     pub(crate) fn tables(&self) -> impl Iterator<Item = &Arc<Table>> {
         self.0.iter().map(|file| &file.table)
     }
 
-    /// The one that has the large values of the entry at `index`, if any is left.
+    /// Returns the file whose index range contains `index`.
     pub(crate) fn covering(&self, index: Index) -> Option<&ValueFile> {
         let position = self.0.partition_point(|file| file.table.meta().index_max < index);
         self.0.get(position).filter(|file| file.table.meta().index_min <= index)
     }
 
-    /// Of all of them together.
+    /// Returns the total usage of all files.
     pub(crate) fn usage(&self) -> Usage {
         Usage::sum(self.0.iter().map(|file| file.usage))
     }
 
-    /// Whether a rewrite of `inputs` has `written` what they were known to hold, of their entries and of no others. It is the
-    /// only copy that goes with them, and what keeps it has asked filters, which are checked only when a table is opened.
+    /// Checks that a rewrite of `inputs` wrote exactly their live bytes, within their index range.
+    /// The inputs are the only copy, and the decision to drop a value relied on Bloom filters that
+    /// were verified only when their table was opened.
     ///
     /// # Errors
     ///
-    /// If it has not, as corruption of the first of them.
+    /// A corruption error for the first input if the check fails.
     pub(crate) fn check_rewrite(
         &self,
         inputs: &[(u8, TableId)],

@@ -1,32 +1,33 @@
-//! Garbage: values that no table points at any more.
+//! Accounting for garbage: values that no table points to.
 //!
-//! It comes about in one way: a compaction drops a pointer. That counts it, and the edit that installs the compaction
-//! says the new sums. They are exact, and nothing is removed on their word alone: a rewrite asks the tables what to keep, and
-//! has to come to the same sum; a file goes unread only if the sums of all tables agree with those of all value files.
+//! A value becomes garbage only when a compaction drops its pointer. The compaction counts it, and
+//! its manifest edit records the new totals. The totals are exact, but no data is removed on their
+//! word alone. A rewrite asks the tables what to keep and must reach the same total. A file is
+//! removed unread only if the totals of all tables match those of all value files.
 
 use std::collections::BTreeMap;
 
 use super::file::ValueFiles;
-use super::pointer;
-use crate::table::TableId;
+
+use crate::table::{TableId, pointer};
 use crate::types::key::{Cell, CellKind};
 
-/// What a value file holds, in bytes of full keys and values before compression.
+/// The contents of a value file, in uncompressed bytes of full keys and values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
-    /// All that was written to it.
+    /// The bytes written to the file.
     pub bytes: u64,
-    /// What of that is garbage; no more than `bytes`.
+    /// The part of `bytes` that is garbage.
     pub garbage: u64,
 }
 
 impl Usage {
-    /// What a table points at.
+    /// Returns the bytes that tables still point to.
     pub(crate) fn live(self) -> u64 {
         self.bytes - self.garbage
     }
 
-    /// Of several files together.
+    /// Adds up the usage of several files.
     pub(crate) fn sum(all: impl IntoIterator<Item = Usage>) -> Usage {
         all.into_iter().fold(Usage::default(), |sum, usage| Usage {
             bytes: sum.bytes.saturating_add(usage.bytes),
@@ -35,25 +36,20 @@ impl Usage {
     }
 }
 
-/// What a value of this length counts for, with its key.
-pub(crate) fn weight(full_key: &[u8], value_len: usize) -> u64 {
-    u64::try_from(full_key.len().saturating_add(value_len)).unwrap_or(u64::MAX)
-}
-
-/// Counts the garbage that one compaction makes.
-pub(crate) struct Meter {
-    /// As they were when it began. Nothing else changes their usage before it ends.
+/// Counts the garbage that one compaction creates.
+pub(crate) struct GarbageMeter {
+    /// The value files when the compaction began. Nothing else changes their usage until it ends.
     files: ValueFiles,
     changed: BTreeMap<TableId, Usage>,
 }
 
-impl Meter {
-    /// Nothing counted yet.
+impl GarbageMeter {
+    /// Starts counting from the current usage of `files`.
     pub(crate) fn new(files: ValueFiles) -> Self {
         Self { files, changed: BTreeMap::new() }
     }
 
-    /// This cell is dropped.
+    /// Records that `cell` was dropped.
     pub(crate) fn count(&mut self, cell: &Cell<'_>) {
         if cell.kind == CellKind::Pointer
             && let Some(file) = self.files.covering(cell.index)
@@ -63,7 +59,7 @@ impl Meter {
         }
     }
 
-    /// The usage of the value files that have more garbage now.
+    /// Returns the new usage of each value file whose garbage grew.
     pub(crate) fn changed(&self) -> impl Iterator<Item = (TableId, Usage)> {
         self.changed.iter().map(|(id, usage)| (*id, *usage))
     }

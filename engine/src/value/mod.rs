@@ -1,4 +1,5 @@
-//! Large values: kept in value files, so that compaction does not write them again.
+//! Key-value separation: large values are kept in value files so that compaction does not rewrite
+//! them.
 //!
 //! ```text
 //!   memtable --flush--> table       key, index, pointer  --compact--> ... the pointer is dropped
@@ -6,18 +7,19 @@
 //!                    -> value file  key, index, value    <--rewrite-- its bytes count as garbage
 //! ```
 //!
-//! A flush [separates](separation) them: the value goes to a value file, and a [pointer](pointer) into the table. A
-//! [value file](file) is a table itself, of the large values that a range of entries wrote. A pointer does not name it: key
-//! and index of its own cell find the value in whichever file has that index now. So a [rewrite](rewrite), which leaves
-//! [garbage](garbage) out, changes the manifest and no table.
+//! A flush [separates](separation) each large value: the value goes to a [value file](mod@file),
+//! and a pointer goes to the table. A value file is itself a table that holds the large values of a
+//! range of entries. A pointer does not name a file. Its key and index identify the value in
+//! whichever file covers that index. A [rewrite](crate::compaction::rewrite) that removes
+//! [`garbage`] therefore changes only the manifest and no table.
 //!
-//! Invariant: each pointer in the tables of a version has its value in the value files of the same version. A view holds
-//! a version, so it needs nothing else; a checkpoint has both kinds of files.
+//! Invariant: every pointer in a version's tables has its value in the same version's value files.
+//! Views and checkpoints hold a version, so they need nothing else.
 //!
-//! Keys apart from values are from Lu and others, *WiscKey*, FAST 2016, section 3.2. What this differs in from a
-//! value log, and why: `docs/decisions/0058-value-files.md`.
+//! The idea is from Lu et al., *WiscKey*, FAST 2016, section 3.2. Decision 0058 in
+//! `docs/decisions/` explains how this design differs from a value log.
 
 pub(crate) mod file;
 pub(crate) mod garbage;
-pub(crate) mod pointer;
+
 pub(crate) mod separation;

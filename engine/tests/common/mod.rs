@@ -1,4 +1,4 @@
-//! A workload over the whole store (log and engine) on the simulated disk, and what must hold.
+//! A random workload for the whole store on the simulated disk, and the checks on its result.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
 pub(crate) const DIR: &str = "/store";
 
-/// Small memtables and segments, so that a short workload flushes and compacts.
+/// Returns small memtables and segments, so that a short workload flushes and compacts.
 pub(crate) fn options() -> DbOptions {
     DbOptions {
         wal: strandline_wal::Options {
@@ -31,7 +31,7 @@ pub(crate) fn options() -> DbOptions {
     }
 }
 
-/// Batches only.
+/// A state machine that ignores all commands.
 pub(crate) struct Nothing;
 
 impl StateMachine for Nothing {
@@ -47,12 +47,12 @@ pub(crate) fn open(disk: &Arc<SimulatedDisk>) -> Result<Db> {
 /// The pairs of a state.
 pub(crate) type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// What is known: the state after each write that was taken, by index, and what was acknowledged.
+/// The states that the store may be in after a crash.
 #[derive(Default)]
 pub(crate) struct Model {
-    /// State after each taken write; the last one is the present.
+    /// The state after each accepted write. The last one is current.
     pub states: Vec<Pairs>,
-    /// How many of the states were acknowledged.
+    /// The position of the last acknowledged state.
     pub acknowledged: usize,
     pub writes: u64,
 }
@@ -67,7 +67,7 @@ impl Model {
     }
 }
 
-/// Runs `steps` steps; returns early with the error if the store cannot go on.
+/// Runs `steps` random steps, or returns the error that stopped the store.
 pub(crate) fn work(
     disk: &Arc<SimulatedDisk>,
     random: &mut Random,
@@ -129,7 +129,7 @@ fn write(db: &Db, random: &mut Random, model: &mut Model) -> Result<()> {
     Ok(())
 }
 
-/// A full disk is no reason to stop.
+/// Ignores errors caused by a full disk.
 fn tolerate<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -145,7 +145,7 @@ fn pairs(db: &Db, range: Range) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
     pairs.map(|pair| pair.map(|(key, value)| (key, value.to_vec()))).collect()
 }
 
-/// Whether the store reads as `expected`, by range both ways and key by key.
+/// Compares the store with `expected`, by scans in both directions and key by key.
 fn compare(db: &Db, expected: &Pairs) -> std::result::Result<(), String> {
     let text = |error: Error| format!("reading: {error}");
     let wanted: Vec<_> = expected.iter().map(|(k, v)| (k.clone(), v.clone())).collect();
@@ -167,7 +167,7 @@ fn compare(db: &Db, expected: &Pairs) -> std::result::Result<(), String> {
     Ok(())
 }
 
-/// Opens the store; it must show one of the states from the last acknowledged one on.
+/// Opens the store and checks that it shows the last acknowledged state or a later one.
 pub(crate) fn check(
     disk: &Arc<SimulatedDisk>,
     model: &mut Model,
@@ -180,7 +180,7 @@ pub(crate) fn check(
     let candidates = &model.states[model.acknowledged..];
     if !candidates.contains(&found) {
         return Err(format!(
-            "{} pairs that are no state since the last acknowledged write",
+            "{} pairs that match no state since the last acknowledged write",
             found.len()
         ));
     }
@@ -194,7 +194,7 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// Several lives of one store, each ended by a fault, a crash or an orderly close.
+/// Runs a store several times, ending each run with a fault, a crash or a clean close.
 pub(crate) fn run(seed: u64) -> std::result::Result<u64, String> {
     let mut random = Random::new(seed);
     let disk = SimulatedDisk::new(seed);

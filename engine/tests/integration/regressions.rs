@@ -1,6 +1,4 @@
-//! What random runs and reviews once found, each as one small test that needs no luck.
-//!
-//! Each says what was lost and why.
+//! Small deterministic tests for bugs that were found by random runs and reviews.
 
 use std::path::Path;
 
@@ -9,10 +7,8 @@ use strandline_wal::disk::simulated::{Random, SimulatedDisk, Survival};
 
 use crate::common::{Nothing, options};
 
-/// Lost: a new store with its first acknowledged writes. Its directory was made outside of the disk's
-/// seam, without a sync of the parent; the disk then found it there and did not sync its name either.
-/// So the simulated disk must be all that a new store needs, and a power cut that keeps nothing
-/// unsynced must leave the store.
+/// A new store's directory was created outside the `Disk` trait without syncing its parent, so a
+/// power cut lost the store and its first acknowledged writes.
 #[test]
 fn the_directory_of_a_new_store_outlives_a_power_cut() {
     let dir = Path::new("/not/there/yet");
@@ -30,14 +26,13 @@ fn the_directory_of_a_new_store_outlives_a_power_cut() {
     assert!(!dir.exists(), "nothing was made on the real disk");
 }
 
-/// Never given back: the space of what had been deleted. What deletes it is small, lay above it, and was never due. Found
-/// by reading.
+/// Deleted data was never reclaimed, because its tombstones were too small to trigger a compaction.
 #[test]
-fn what_is_deleted_gives_its_space_back() {
-    // All of it, and three of four.
+fn deleted_data_is_reclaimed() {
+    // Delete all keys, and then three out of four.
     for is_kept in [|_| false, |number: u32| number.is_multiple_of(4)] {
         let mut options = options();
-        // Three levels full of data, and more below than one compaction takes.
+        // Fill three levels, with more overlap than one compaction takes.
         (options.engine.table_size, options.engine.level_1_size) = (4 << 10, 32 << 10);
         let disk = SimulatedDisk::new(1);
         let db = Db::open_with(disk.clone(), Path::new("/db"), options, Box::new(Nothing)).unwrap();

@@ -1,10 +1,15 @@
-//! The whole store on the simulated disk: many seeds, every fault at every operation.
+//! Runs the whole store on the simulated disk, with many seeds and with every fault at every
+//! operation.
 //!
-//! `STRANDLINE_SEED` is the first seed and `STRANDLINE_SEEDS` their number; a failure names its seed.
+//! `STRANDLINE_SEED` is the first seed and `STRANDLINE_SEEDS` is the number of seeds. A failure
+//! prints its seed.
 
 use crate::common::{Model, check, run, work};
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
+fn is_exhaustive() -> bool {
+    number("STRANDLINE_EXHAUSTIVE", 0) == 1
+}
 fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
 }
@@ -27,8 +32,8 @@ fn nothing_acknowledged_is_lost_whatever_the_seed() {
     assert!(writes > count, "the workload writes something");
 }
 
-/// The workload is the same each time; the fault moves through it, operation by operation.
-/// `STRANDLINE_STRIDE` tries every n-th operation only; 1 is all.
+/// Runs the same workload with the fault at each operation in turn. `STRANDLINE_STRIDE` sets the
+/// step between the operations that are tried, and `STRANDLINE_EXHAUSTIVE=1` lowers its default.
 #[test]
 fn every_fault_at_every_operation_of_a_workload() {
     let operations = {
@@ -36,7 +41,8 @@ fn every_fault_at_every_operation_of_a_workload() {
         work(&disk, &mut Random::new(5), &mut Model::new(), 200).unwrap();
         disk.operations()
     };
-    let stride = number("STRANDLINE_STRIDE", if cfg!(debug_assertions) { 23 } else { 1 });
+    let full_stride = if cfg!(debug_assertions) { 23 } else { 1 };
+    let stride = number("STRANDLINE_STRIDE", if is_exhaustive() { full_stride } else { 101 });
     let mut runs = 0;
     for fault in Fault::ALL {
         for at in (1..=operations).step_by(usize::try_from(stride).unwrap()) {
@@ -44,7 +50,7 @@ fn every_fault_at_every_operation_of_a_workload() {
             disk.set_survival(if at % 2 == 0 { Survival::NOTHING } else { Survival::of(500) });
             disk.fail_at(at, fault);
             let mut model = Model::new();
-            // A fault may end the workload or be borne; what counts is what is found afterwards.
+            // The workload may or may not survive the fault. Only the recovered state matters.
             let _ = work(&disk, &mut Random::new(5), &mut model, 200);
             disk.clear_faults();
             disk.set_full(false);

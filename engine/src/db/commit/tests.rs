@@ -1,6 +1,5 @@
-//! Tests of who applies what was written.
+//! Tests of the apply loop.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use strandline_wal::disk::SimulatedDisk;
@@ -20,9 +19,9 @@ fn batch(key: &[u8]) -> Batch {
     batch
 }
 
-/// Nobody else drives the log, so who waits for what is before its write has to.
+/// No other thread drives the WAL, so the writer must sync the earlier entry itself.
 #[test]
-fn a_write_at_level_memory_behind_one_that_waits_for_the_disk_returns() {
+fn memory_write_returns_behind_a_pending_disk_write() {
     let db = open(&SimulatedDisk::new(1));
     db.append(&[batch(b"a").as_entry()], Durability::Disk).unwrap();
     let (appending, writing) = (db.clone(), db.clone());
@@ -38,7 +37,7 @@ fn a_write_at_level_memory_behind_one_that_waits_for_the_disk_returns() {
 }
 
 #[test]
-fn a_write_at_level_memory_hears_that_the_log_has_failed() {
+fn memory_write_reports_a_wal_failure() {
     let disk = SimulatedDisk::new(2);
     let db = open(&disk);
     db.append(&[batch(b"a").as_entry()], Durability::Disk).unwrap();
@@ -46,7 +45,7 @@ fn a_write_at_level_memory_hears_that_the_log_has_failed() {
     returns(move || db.write(&batch(b"b"), Durability::Memory)).unwrap_err();
 }
 
-/// Counts what it has begun.
+/// Counts the entries that it has started.
 #[derive(Default)]
 struct Counter(u8);
 
@@ -68,10 +67,10 @@ impl StateMachine for Counter {
     }
 }
 
-/// What the machine had made of an entry that failed was saved as the state before it: when the entry was applied again, a
-/// request in it was taken for one that had been executed. Found by reading.
+/// Regression: the state machine's state after a failed entry was saved as the state before it. On
+/// replay, a request in that entry was then mistaken for a duplicate.
 #[test]
-fn what_is_left_of_an_entry_that_failed_is_not_flushed() {
+fn partial_state_of_a_failed_entry_is_not_flushed() {
     let disk = SimulatedDisk::new(4);
     let options = DbOptions { background: false, ..DbOptions::default() };
     let machine = Box::new(Counter::default());
@@ -83,7 +82,7 @@ fn what_is_left_of_an_entry_that_failed_is_not_flushed() {
     };
     db.append(&[&command(b"a")], Durability::Disk).unwrap();
     db.flush().unwrap();
-    // Whoever appends it may be told that it is durable before it is applied.
+    // The append may return before the entry is applied.
     let _ = db.append(&[&command(b"fails")], Durability::Disk);
     let refused = db.flush().unwrap_err();
     assert!(matches!(refused, Error::Stopped { .. }), "{refused}");
@@ -92,19 +91,20 @@ fn what_is_left_of_an_entry_that_failed_is_not_flushed() {
     assert_eq!((db.flushed(), db.machine_state()), (Index(1), vec![1]));
 }
 
-/// Sets the command's key, and panics once.
+/// Writes the command as a key, and then panics at `b` while the flag is set.
 struct Panicking(Arc<AtomicBool>);
 
 impl StateMachine for Panicking {
     fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
-        let panics = entry.command == b"b" && self.0.swap(false, Ordering::Relaxed);
-        assert!(!panics, "as the test wants it");
-        changes.put(KeyspaceId::DEFAULT, entry.command, b"value")
+        changes.put(KeyspaceId::DEFAULT, entry.command, b"value")?;
+        let panics = entry.command == b"b" && self.0.load(Ordering::Relaxed);
+        assert!(!panics, "injected panic");
+        Ok(())
     }
 }
 
-/// The entry was left out, and those behind it in its group. Later ones were applied over the gap and flushed, and the log was
-/// trimmed. Found by reading.
+/// Regression: the entry and the rest of its group were skipped. Later entries were applied over
+/// the gap and flushed, and the WAL was trimmed.
 #[test]
 fn a_panic_while_an_entry_is_applied_stops_the_store() {
     for durability in [Durability::Disk, Durability::Memory] {
@@ -119,18 +119,29 @@ fn a_panic_while_an_entry_is_applied_stops_the_store() {
         let header = EntryHeader::of_kind(EntryKind::COMMAND).encode();
         let entries = [b"a", b"b", b"c"].map(|command| [&header[..], command].concat());
         let entries = entries.each_ref().map(Vec::as_slice);
-        let append = || db.append(&entries, durability).and_then(|last| db.wait(last));
-        // At level memory it is the writer's own panic.
-        if let Ok(written) = catch_unwind(AssertUnwindSafe(append)) {
-            assert!(matches!(written, Err(Error::Stopped { .. })), "{written:?}");
-        }
-        for durability in [Durability::Disk, Durability::Memory] {
-            let written = db.write(&batch(b"d"), durability);
-            assert!(matches!(written, Err(Error::Stopped { .. })), "{written:?}");
-        }
-        db.flush().unwrap_err();
-        assert_eq!((db.applied(), db.flushed()), (Index(1), Index(0)));
-        db.close().unwrap();
+        let assert_panicked = |result: Result<()>| match result {
+            Err(Error::ApplyPanicked { index: Index(2), message }) => {
+                assert_eq!(message, "injected panic")
+            }
+            other => panic!("{other:?}"),
+        };
+        let assert_stopped = |db: Db| {
+            assert_panicked(db.check_running());
+            for durability in [Durability::Disk, Durability::Memory] {
+                assert_panicked(db.write(&batch(b"d"), durability).map(drop));
+            }
+            assert_panicked(db.flush());
+            assert_eq!((db.applied(), db.flushed()), (Index(1), Index(0)));
+            assert!(db.get(KeyspaceId::DEFAULT, b"a").unwrap().is_some());
+            assert!(db.get(KeyspaceId::DEFAULT, b"b").unwrap().is_none(), "rolled back");
+            db.close().unwrap();
+        };
+        assert_panicked(db.append(&entries, durability).and_then(|last| db.wait(last)));
+        assert_stopped(db);
+        // Replay panics at the same entry.
+        assert_stopped(open());
+
+        panics.store(false, Ordering::Relaxed);
         let db = open();
         assert_eq!(db.applied(), Index(3));
         for key in [b"a", b"b", b"c"] {
@@ -139,7 +150,7 @@ fn a_panic_while_an_entry_is_applied_stops_the_store() {
     }
 }
 
-/// The error was only told to who wrote the entry; those after it waited for their turn for ever.
+/// Regression: only the entry's writer got the error, and later writers waited forever.
 #[test]
 fn an_entry_that_cannot_be_applied_from_memory_stops_the_store() {
     let db = open(&SimulatedDisk::new(3));
@@ -149,10 +160,10 @@ fn an_entry_that_cannot_be_applied_from_memory_stops_the_store() {
     assert!(matches!(written, Err(Error::Stopped { .. })), "{written:?}");
 }
 
-/// Writes at level memory were flushed and trimmed before whoever applies from the log had come that far. Then it found
-/// nothing there, and the store stopped. Found by reading.
+/// Regression: writes at level `Memory` were flushed and trimmed before the WAL reader reached
+/// them, which stopped the store.
 #[test]
-fn who_applies_is_not_overtaken_by_the_trimming() {
+fn trimming_does_not_break_the_apply_reader() {
     let mut options = DbOptions { background: false, ..DbOptions::default() };
     options.wal.segment_size = 64 << 10;
     let disk = SimulatedDisk::new(5);
@@ -177,7 +188,7 @@ fn who_applies_is_not_overtaken_by_the_trimming() {
     db.write(&batch(b"c"), Durability::Disk).unwrap();
 }
 
-/// A write at level memory was taken while the log was being closed, and was gone. Found by reading.
+/// Regression: a write at level `Memory` was accepted during close and lost.
 #[test]
 fn closing_loses_no_write() {
     for seed in 0..50 {
@@ -196,9 +207,10 @@ fn closing_loses_no_write() {
     }
 }
 
-/// The log was full long before a memtable was, so that nothing was ever flushed, and it stayed full. Found by reading.
+/// Regression: the WAL filled up before the memtable did, so nothing was flushed and it stayed
+/// full.
 #[test]
-fn a_log_that_is_full_has_memory_flushed() {
+fn full_wal_triggers_a_flush() {
     for durability in [Durability::Disk, Durability::Memory] {
         fill_capped(durability);
     }
@@ -212,7 +224,7 @@ fn fill_capped(durability: Durability) {
     let opened = Db::open_with(disk, Path::new("/store"), options, Box::new(BatchesOnly));
     let db = opened.unwrap();
     let mut refused = 0;
-    // At level memory many share a group.
+    // At level `Memory`, many writes share one group commit.
     for _ in 0..if durability == Durability::Disk { 1000 } else { 50_000 } {
         if let Err(error) = db.write(&batch(b"a"), durability) {
             assert!(error.is_full(), "{error}");
@@ -223,8 +235,8 @@ fn fill_capped(durability: Durability) {
     assert!((1..50).contains(&refused), "{refused} were refused");
 }
 
-/// All of the log was in tables, and a crash came before a segment had noted that: it was full for ever, for nothing was left to be
-/// flushed. Found by reading.
+/// Regression: the whole WAL was flushed, but a crash lost the trim. With nothing left to flush,
+/// the WAL stayed full forever.
 #[test]
 fn a_log_that_was_full_takes_writes_after_a_restart() {
     let disk = SimulatedDisk::new(7);
@@ -246,7 +258,7 @@ fn a_log_that_was_full_takes_writes_after_a_restart() {
     db.write(&batch(b"b"), Durability::Disk).unwrap();
 }
 
-/// Each entry of a few bytes writes 64 KiB.
+/// Writes 64 KiB for each short entry.
 struct Growing;
 
 impl StateMachine for Growing {
@@ -255,8 +267,8 @@ impl StateMachine for Growing {
     }
 }
 
-/// Many short entries wrote large values in one group of the log: all were in memory before anything was flushed, also when the
-/// store was opened again. Found by reading.
+/// Regression: a group of short entries with large writes was applied entirely before any flush,
+/// also during replay.
 #[test]
 fn short_entries_that_write_much_are_flushed_in_between() {
     let disk = SimulatedDisk::new(3);
@@ -280,7 +292,7 @@ fn short_entries_that_write_much_are_flushed_in_between() {
     check(&open());
 }
 
-/// Whoever applies held the last segment that was replayed, so that it was not used again. Found by reading.
+/// Regression: the reader pinned the last replayed segment, so it was never recycled.
 #[test]
 fn a_replay_holds_no_segment() {
     let disk = SimulatedDisk::new(9);
@@ -301,7 +313,7 @@ fn a_replay_holds_no_segment() {
     assert_eq!(stats.segments_read, 0);
 }
 
-/// The log of entries that write little or nothing grew until a memtable was full of them. Found by reading.
+/// Regression: the WAL grew without bound when entries wrote little or nothing.
 #[test]
 fn a_log_of_entries_that_write_nothing_is_trimmed() {
     let engine = Options { memtable_size: 8 << 10, ..Options::default() };
@@ -318,4 +330,32 @@ fn a_log_of_entries_that_write_nothing_is_trimmed() {
     assert!(db.flushed() > Index(50), "{}", db.flushed());
     assert!(db.log().first() > Lsn(1));
     assert_eq!(db.stats().0.active_bytes, 0);
+}
+
+#[test]
+fn a_checkpoint_past_the_entry_recovers_a_replica_from_a_panic() {
+    let replica = |disk: &Arc<SimulatedDisk>, panics| {
+        let commit = crate::Commit::External;
+        let options = DbOptions { commit, background: false, ..DbOptions::default() };
+        let machine = Box::new(Panicking(Arc::new(AtomicBool::new(panics))));
+        Db::open_with(disk.clone(), Path::new("/store"), options, machine).unwrap()
+    };
+    let commit = |db: &Db, command: &[u8]| {
+        let header = EntryHeader::of_kind(EntryKind::COMMAND).encode();
+        let lsn = db.log().append(&[&header[..], command].concat()).unwrap();
+        db.log().sync().unwrap();
+        db.commit(Index(lsn.0))
+    };
+    let disk = SimulatedDisk::new(1);
+    let (broken, healthy) = (replica(&disk, true), replica(&SimulatedDisk::new(2), false));
+    assert!(matches!(commit(&broken, b"b"), Err(Error::ApplyPanicked { index: Index(1), .. })));
+    commit(&healthy, b"b").unwrap();
+    healthy.flush().unwrap();
+
+    crate::tree::tests::stage(&disk, Path::new("/staging"), &healthy.checkpoint()).unwrap();
+    let mut install = broken.begin_install(Path::new("/staging")).unwrap();
+    broken.continue_install(&mut install, &mut Default::default()).unwrap();
+    broken.install(&install).unwrap();
+    assert_eq!(commit(&broken, b"c").unwrap(), Index(2));
+    assert!(broken.get(KeyspaceId::DEFAULT, b"b").unwrap().is_some());
 }

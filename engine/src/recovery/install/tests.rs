@@ -1,4 +1,4 @@
-//! Tests of taking over a checkpoint.
+//! Tests of installing a checkpoint.
 
 use strandline_wal::disk::Disk;
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
@@ -27,12 +27,12 @@ fn flush(engine: &Engine) {
 }
 
 #[track_caller]
-fn assert_sound(engine: &Engine) {
+fn assert_intact(engine: &Engine) {
     let report = engine.verify().unwrap();
     assert!(report.is_clean(), "{report:?}");
 }
 
-/// A state with three tables, a keyspace and tombstones, at index 60.
+/// Returns an engine at index 60 with three tables and a second keyspace.
 fn source() -> Engine {
     let engine = open(&SimulatedDisk::new(1)).unwrap();
     engine.create_keyspace(Index(1), "more").unwrap();
@@ -46,7 +46,7 @@ fn source() -> Engine {
     engine
 }
 
-/// An engine with a state of its own, and the checkpoint beside it.
+/// Returns an engine with a state of its own, and stages the checkpoint next to it.
 fn prepare(disk: &Arc<SimulatedDisk>, checkpoint: &Checkpoint) -> Result<Engine> {
     let engine = open(disk)?;
     for index in 1..=5 {
@@ -59,66 +59,66 @@ fn prepare(disk: &Arc<SimulatedDisk>, checkpoint: &Checkpoint) -> Result<Engine>
     Ok(engine)
 }
 
-fn adopt_all(engine: &Engine) -> Result<CheckpointInstall> {
-    let mut adoption = engine.begin_install(Path::new(STAGING))?;
+fn link_all(engine: &Engine) -> Result<CheckpointInstall> {
+    let mut install = engine.begin_install(Path::new(STAGING))?;
     let mut checked = BTreeSet::new();
-    while !matches!(engine.continue_install(&mut adoption, &mut checked)?, InstallProgress::All) {}
-    Ok(adoption)
+    while !matches!(engine.continue_install(&mut install, &mut checked)?, InstallProgress::All) {}
+    Ok(install)
 }
 
-fn take_over(disk: &Arc<SimulatedDisk>, checkpoint: &Checkpoint) -> Result<Engine> {
+fn install_checkpoint(disk: &Arc<SimulatedDisk>, checkpoint: &Checkpoint) -> Result<Engine> {
     let engine = prepare(disk, checkpoint)?;
-    engine.finish_install(&adopt_all(&engine)?)?;
+    engine.finish_install(&link_all(&engine)?)?;
     Ok(engine)
 }
 
-/// The new tables could be read while the old index still counted, at which they lack most keys.
+/// Regression: the new tables became visible at the old index, where they lack most keys.
 #[test]
 fn a_view_taken_during_the_installation_is_of_one_state() {
     let source = source();
     let disk = SimulatedDisk::new(6);
     let engine = prepare(&disk, &source.checkpoint()).unwrap();
-    let adoption = adopt_all(&engine).unwrap();
+    let install = link_all(&engine).unwrap();
     std::thread::scope(|scope| {
-        // The installation comes to this list when the new tables can be read.
+        // The installation blocks on this lock just after the new tables become visible.
         let obsolete = engine.obsolete.lock().unwrap();
-        scope.spawn(|| engine.finish_install(&adoption).unwrap());
-        while engine.flushed() < adoption.index() {
+        scope.spawn(|| engine.finish_install(&install).unwrap());
+        while engine.flushed() < install.index() {
             std::thread::yield_now();
         }
         let view = engine.view();
         drop(obsolete);
-        assert_eq!(view.index(), adoption.index());
+        assert_eq!(view.index(), install.index());
         assert_eq!(view.digest().unwrap(), source.digest().unwrap());
     });
 }
 
-/// The names of its tables stayed, and with them their space, until the store was opened again.
+/// Regression: the linked tables used space until the store was reopened.
 #[test]
 fn a_checkpoint_that_is_given_up_leaves_nothing_behind() {
     let checkpoint = source().checkpoint();
     let disk = SimulatedDisk::new(7);
     let engine = prepare(&disk, &checkpoint).unwrap();
     let before = tables(&disk);
-    let mut adoption = engine.begin_install(Path::new(STAGING)).unwrap();
-    engine.continue_install(&mut adoption, &mut BTreeSet::new()).unwrap();
+    let mut install = engine.begin_install(Path::new(STAGING)).unwrap();
+    engine.continue_install(&mut install, &mut BTreeSet::new()).unwrap();
     assert_eq!(tables(&disk).len(), before.len() + 1);
-    drop(adoption);
+    drop(install);
     assert_eq!(tables(&disk), before);
-    let adoption = adopt_all(&engine).unwrap();
-    engine.finish_install(&adoption).unwrap();
-    drop(adoption);
+    let install = link_all(&engine).unwrap();
+    engine.finish_install(&install).unwrap();
+    drop(install);
     while engine.work(engine.applied()).unwrap() == Worked::Done {}
     assert_eq!(tables(&disk).len(), checkpoint.files().len() - 1);
-    assert_sound(&engine);
+    assert_intact(&engine);
 }
 
 #[test]
-fn a_checkpoint_takes_the_place_of_all_that_was_there() {
+fn checkpoint_replaces_the_whole_state() {
     let source = source();
     let checkpoint = source.checkpoint();
     let disk = SimulatedDisk::new(2);
-    let engine = take_over(&disk, &checkpoint).unwrap();
+    let engine = install_checkpoint(&disk, &checkpoint).unwrap();
     assert_eq!(engine.digest().unwrap(), source.digest().unwrap());
     assert_eq!((engine.applied(), engine.flushed()), (Index(60), Index(60)));
     assert_eq!(engine.machine_state(), b"state at 60");
@@ -131,7 +131,7 @@ fn a_checkpoint_takes_the_place_of_all_that_was_there() {
     drop(engine);
     let engine = open(&disk).unwrap();
     assert_eq!(engine.digest().unwrap(), source.digest().unwrap());
-    assert_sound(&engine);
+    assert_intact(&engine);
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
     let wanted = source.digest().unwrap();
     let operations = {
         let disk = SimulatedDisk::new(2);
-        take_over(&disk, &checkpoint).unwrap();
+        install_checkpoint(&disk, &checkpoint).unwrap();
         disk.operations()
     };
     for fault in [Fault::PowerCut, Fault::Kill, Fault::Eio] {
@@ -149,13 +149,13 @@ fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
             let disk = SimulatedDisk::new(at);
             disk.set_survival(Survival::of(500));
             disk.fail_at(at, fault);
-            let _ = take_over(&disk, &checkpoint);
+            let _ = install_checkpoint(&disk, &checkpoint);
             disk.clear_faults();
             if disk.restart().is_none() {
                 disk.power_cut();
             }
             let engine = open(&disk).unwrap();
-            assert_sound(&engine);
+            assert_intact(&engine);
             match engine.flushed() {
                 Index(60) => assert_eq!(engine.digest().unwrap(), wanted, "{fault:?} at {at}"),
                 flushed => assert!(flushed <= Index(5), "{fault:?} at {at}: {flushed}"),
@@ -172,37 +172,38 @@ fn a_corrupt_table_is_refused() {
     stage(&disk, Path::new(STAGING), &checkpoint).unwrap();
     let name = checkpoint.files()[1].name.clone();
     disk.flip_bit(&Path::new(STAGING).join(&name), 8 * 100);
-    let mut adoption = engine.begin_install(Path::new(STAGING)).unwrap();
+    let mut install = engine.begin_install(Path::new(STAGING)).unwrap();
     let mut checked = BTreeSet::new();
     let (corrupt, error) = loop {
-        match engine.continue_install(&mut adoption, &mut checked).unwrap() {
+        match engine.continue_install(&mut install, &mut checked).unwrap() {
             InstallProgress::Corrupt { name, error } => break (name, error),
             InstallProgress::Part => {}
             InstallProgress::All => panic!("the corruption was not seen"),
         }
     };
     assert_eq!(corrupt, name, "{error}");
-    // It is brought anew, and the rest goes on from there.
+    // Repair the file, and the installation continues from there.
     disk.flip_bit(&Path::new(STAGING).join(name), 8 * 100);
     while !matches!(
-        engine.continue_install(&mut adoption, &mut checked).unwrap(),
+        engine.continue_install(&mut install, &mut checked).unwrap(),
         InstallProgress::All
     ) {}
-    // A large state that came anew was read anew, which could take longer than its leader kept the log behind it.
+    // A restarted installation must not verify the tables again. For a large state that could take
+    // longer than the leader retains its log.
     let mut again = engine.begin_install(Path::new(STAGING)).unwrap();
     assert!(matches!(
         engine.continue_install(&mut again, &mut checked).unwrap(),
         InstallProgress::All
     ));
     drop(again);
-    engine.finish_install(&adoption).unwrap();
-    assert_sound(&engine);
+    engine.finish_install(&install).unwrap();
+    assert_intact(&engine);
 }
 
-/// Tables of one number whose sections are equally long have one CRC-32, whatever is in them. They went by one name, and
-/// a node took its own for the one that it was sent. Found by reading.
+/// Regression: tables with the same number and section lengths have the same CRC-32. They had the
+/// same name, and a node mistook its own table for the one being sent.
 #[test]
-fn a_table_with_other_values_is_not_taken_for_the_one_that_is_meant() {
+fn table_with_the_same_crc_and_other_values_is_rejected() {
     let [ours, theirs] = [b"ours", b"them"].map(|value| {
         let engine = open(&SimulatedDisk::new(1)).unwrap();
         let mut batch = Batch::new();
@@ -214,31 +215,31 @@ fn a_table_with_other_values_is_not_taken_for_the_one_that_is_meant() {
     let [own, meant] = [&ours, &theirs].map(|checkpoint| checkpoint.files().remove(1));
     assert_eq!((own.len, own.checksum), (meant.len, meant.checksum));
     assert_ne!(own.name, meant.name);
-    // Nor under the right name.
+    // The wrong table is also rejected under the right name.
     let (disk, staging) = (SimulatedDisk::new(2), Path::new(STAGING));
     stage(&disk, staging, &ours).unwrap();
     stage(&disk, staging, &theirs).unwrap();
     disk.rename(&staging.join(own.name), &staging.join(meant.name)).unwrap();
     let engine = open(&disk).unwrap();
-    let adopted =
+    let progress =
         engine.continue_install(&mut engine.begin_install(staging).unwrap(), &mut BTreeSet::new());
-    assert!(matches!(adopted, Ok(InstallProgress::Corrupt { .. })), "{adopted:?}");
+    assert!(matches!(progress, Ok(InstallProgress::Corrupt { .. })), "{progress:?}");
 }
 
-/// What was taken over is the same file, and is found by the name of its content.
+/// An installed table is the same file and keeps its content name.
 #[test]
 fn files_that_are_here_already_are_found() {
     let source = source();
     let disk = SimulatedDisk::new(4);
-    let engine = take_over(&disk, &source.checkpoint()).unwrap();
+    let engine = install_checkpoint(&disk, &source.checkpoint()).unwrap();
     for file in source.checkpoint().files().iter().skip(1) {
         let path = engine.files()[&file.name].clone();
         assert_eq!(crc32fast::hash(&disk.visible_content(&path).unwrap()), file.checksum);
     }
     assert_eq!(engine.checkpoint().files()[1..], source.checkpoint().files()[1..]);
-    // And from there to a third.
+    // The state can be passed on to a third engine.
     let disk = SimulatedDisk::new(5);
-    let third = take_over(&disk, &engine.checkpoint()).unwrap();
+    let third = install_checkpoint(&disk, &engine.checkpoint()).unwrap();
     assert_eq!(third.digest().unwrap(), source.digest().unwrap());
-    assert_sound(&third);
+    assert_intact(&third);
 }

@@ -1,4 +1,4 @@
-//! A data block: cells in the engine's order, keys shortened by what they share with the key before.
+//! Data blocks: sorted cells with prefix-compressed keys.
 //!
 //! ```text
 //! cell:   | kind | shared | suffix length | value length | index | suffix | value |
@@ -7,20 +7,18 @@
 //!                                u32     u32               u32    u32
 //! ```
 //!
-//! A varint has seven bits per byte, the lowest first; the top bit says that more follow. The key of
-//! a cell is the first `shared` bytes of the key before it, then `suffix`. A cell at a restart offset
-//! shares nothing, so a reader can start there: it finds the restart by binary search and the cell by
-//! walking. `shared` is all that two neighbours have in common. The walk relies on that: it compares
-//! without putting keys together (see [`Block::seek`]).
+//! A varint stores seven bits per byte, least significant first, and the top bit marks a
+//! continuation. A cell's key is the first `shared` bytes of the previous key followed by `suffix`.
+//! A cell at a restart point shares nothing, so a reader finds the restart point by binary search
+//! and then scans. Elsewhere `shared` is always the longest common prefix, which lets
+//! [`Block::seek`] compare keys without reconstructing them.
 //!
-//! All keys of the block begin with the same `lead` bytes. A restart's head is the four bytes of its
-//! key behind those, as a number. The binary search reads the heads, which lie side by side, and not
-//! the cells, which do not: each cell would be another wait for memory, and that is what a lookup in
-//! a block that is not in the processor's cache consists of.
+//! All keys in a block share their first `lead` bytes. The *head* of a restart point is the next
+//! four bytes of its key, as a number. The binary search reads the contiguous heads instead of the
+//! scattered cells, because cache misses dominate the cost of a lookup.
 //!
-//! Every length is checked against the bytes there are before it is used. The bytes come behind a
-//! checksum, so a refusal here means a writer's bug or memory that decays; it is an error all the
-//! same and never a panic.
+//! Every length is bounds-checked before use. Blocks are checksummed, so a malformed one indicates
+//! a writer bug or faulty memory, but it still causes an error and never a panic.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -28,70 +26,70 @@ use std::ops::Range;
 use crate::Index;
 use crate::types::key::{Cell, CellKind, compare};
 
-/// Cells from one restart to the next. Fewer cells walked per read, for a few more bytes per block:
-/// eight for each restart, and the beginning of its key. Readers do not depend on the number.
+/// The number of cells between restart points. A smaller interval shortens scans, and costs eight
+/// bytes plus an uncompressed key per restart point. Readers do not depend on it.
 const RESTART_INTERVAL: usize = 4;
 
-/// Bytes of a number in the arrays and behind them.
+/// The length of each number in the arrays and the tail.
 const NUMBER_LEN: usize = size_of::<u32>();
 
-/// Bytes that a restart takes besides its cell.
+/// The length of a restart point's head and offset.
 const RESTART_LEN: usize = 2 * NUMBER_LEN;
 
-/// Lead and count.
+/// The length of the lead and count fields.
 const TAIL_LEN: usize = 2 * NUMBER_LEN;
 
-/// The longest encoding of a number of 64 bits.
+/// The maximum length of a 64-bit varint.
 const VARINT_LEN_MAX: usize = 10;
 
-/// The most that a cell has in front of its suffix.
+/// The maximum length of a cell before its suffix.
 const CELL_HEADER_LEN_MAX: usize = 1 + 4 * VARINT_LEN_MAX;
 
-/// Why bytes are not a block.
+/// Describes why a block could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::table) struct Malformed {
-    /// Where, from the block's beginning, after decompression.
+    /// The offset in the uncompressed block.
     pub(in crate::table) offset: usize,
-    /// What should stand there.
+    /// The structure that was expected there.
     pub(in crate::table) expected: &'static str,
 }
 
-/// A block that is being filled.
+/// Builds one block at a time.
 #[derive(Debug, Default)]
 pub(in crate::table) struct BlockBuilder {
     bytes: Vec<u8>,
     restarts: Vec<u32>,
-    /// Cells since the last restart.
+    /// The number of cells since the last restart point.
     since_restart: usize,
-    /// Of the first cell of the block.
+    /// The key of the block's first cell.
     first_key: Vec<u8>,
-    /// Of the last cell added, in this block or the one before.
+    /// The key of the last cell added, which may be in the previous block.
     last_key: Vec<u8>,
     last_index: Index,
 }
 
 impl BlockBuilder {
-    /// Whether no cell was added since the last [`finish`](BlockBuilder::finish).
+    /// Returns whether no cell was added since the last [`finish`](BlockBuilder::finish).
     pub(in crate::table) fn is_empty(&self) -> bool {
         self.restarts.is_empty()
     }
 
-    /// The place of the last cell added, in this block or the one before.
+    /// Returns the position of the last cell added, which may be in the previous block.
     pub(in crate::table) fn last(&self) -> (&[u8], Index) {
         (&self.last_key, self.last_index)
     }
 
-    /// The length of the block as it is.
+    /// Returns the current length of the block.
     pub(in crate::table) fn len(&self) -> usize {
         self.bytes.len() + self.restarts.len() * RESTART_LEN + TAIL_LEN
     }
 
-    /// The most that the block's length would be with `cell`.
+    /// Returns an upper bound on the block's length after adding `cell`.
     pub(in crate::table) fn len_with(&self, cell: &Cell<'_>) -> usize {
         self.len() + RESTART_LEN + CELL_HEADER_LEN_MAX + cell.key.len() + cell.value.len()
     }
 
-    /// Adds a cell, whose place the caller has found to be after the last one's.
+    /// Adds a cell, which must sort after the previous one.
     pub(in crate::table) fn add(&mut self, cell: &Cell<'_>) {
         if self.is_empty() {
             self.first_key.clear();
@@ -123,7 +121,7 @@ impl BlockBuilder {
         self.last_index = cell.index;
     }
 
-    /// Ends the block: swaps its bytes into `into`, whose memory the next block takes.
+    /// Finishes the block and swaps it into `into`, whose buffer is reused for the next block.
     pub(in crate::table) fn finish(&mut self, into: &mut Vec<u8>) {
         let lead = common_prefix_len(&self.first_key, &self.last_key);
         for restart in &self.restarts {
@@ -145,30 +143,30 @@ impl BlockBuilder {
     }
 }
 
-/// A cell as it stands in a block.
+/// A cell as it is stored in a block.
 #[derive(Clone, Debug)]
 pub(in crate::table) struct EncodedCell<'a> {
-    /// How much of the key before it belongs to its key.
+    /// The length of the prefix that it shares with the previous key.
     pub(in crate::table) shared: usize,
     /// The rest of its key.
     pub(in crate::table) suffix: &'a [u8],
     pub(in crate::table) index: Index,
     pub(in crate::table) kind: CellKind,
-    /// Where its value is in the block; the next cell starts at the end.
+    /// The range of its value in the block. The next cell starts at its end.
     pub(in crate::table) value: Range<usize>,
 }
 
 impl EncodedCell<'_> {
-    /// Whether the key of this cell, which [`Block::seek`] found for `key`, is that key.
+    /// Returns whether this cell, which [`Block::seek`] found for `key`, has exactly that key.
     pub(in crate::table) fn is_of(&self, key: &[u8]) -> bool {
         key.get(self.shared..) == Some(self.suffix)
     }
 
-    /// Turns the key before into the key of this cell.
+    /// Turns the previous key into this cell's key.
     pub(in crate::table) fn extend_key(&self, key: &mut Vec<u8>) -> Result<(), Malformed> {
         if self.shared > key.len() {
             let offset = self.value.start;
-            return Err(Malformed { offset, expected: "a key that shares what there is" });
+            return Err(Malformed { offset, expected: "a shared prefix within the previous key" });
         }
         key.truncate(self.shared);
         key.extend_from_slice(self.suffix);
@@ -176,23 +174,23 @@ impl EncodedCell<'_> {
     }
 }
 
-/// A block that is being read.
+/// A block being read.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::table) struct Block<'a> {
     cells: &'a [u8],
     heads: &'a [[u8; NUMBER_LEN]],
-    /// Invariant: as many as heads, and at least one.
+    /// Invariant: there are as many restart points as heads, and at least one.
     restarts: &'a [[u8; NUMBER_LEN]],
-    /// How many bytes all keys share.
+    /// The length of the prefix that all keys share.
     lead: usize,
 }
 
 impl<'a> Block<'a> {
-    /// Takes decoded bytes for a block.
+    /// Parses the tail of an uncompressed block.
     ///
     /// # Errors
     ///
-    /// If their end is not that of a block.
+    /// If the tail is malformed.
     pub(in crate::table) fn new(bytes: &'a [u8]) -> Result<Self, Malformed> {
         Self::split(bytes)
             .ok_or(Malformed { offset: bytes.len(), expected: "an array of restarts" })
@@ -209,18 +207,18 @@ impl<'a> Block<'a> {
         (count > 0 && !cells.is_empty()).then_some(Self { cells, heads, restarts, lead })
     }
 
-    /// Where the cells end.
+    /// Returns the offset at which the cells end.
     pub(in crate::table) fn cells_len(&self) -> usize {
         self.cells.len()
     }
 
-    /// The cell at `offset`.
+    /// Decodes the cell at `offset`.
     pub(in crate::table) fn cell_at(&self, offset: usize) -> Result<EncodedCell<'a>, Malformed> {
         decode_cell(self.cells, offset).ok_or(Malformed { offset, expected: "a cell" })
     }
 
     fn restart_offset(&self, restart: usize) -> usize {
-        // An offset too large for this machine is refused like any other that lies outside.
+        // An offset that does not fit `usize` fails the bounds check like any other.
         usize::try_from(u32::from_le_bytes(self.restarts[restart])).unwrap_or(usize::MAX)
     }
 
@@ -232,8 +230,7 @@ impl<'a> Block<'a> {
         }
     }
 
-    /// The offset from which a walk reaches every cell before `offset`, going back no further than
-    /// needed: the last restart strictly before it.
+    /// Returns the offset of the last restart point strictly before `offset`.
     pub(in crate::table) fn restart_before(&self, offset: usize) -> usize {
         let after = self.restarts.partition_point(|restart| {
             usize::try_from(u32::from_le_bytes(*restart)).is_ok_and(|start| start < offset)
@@ -241,12 +238,14 @@ impl<'a> Block<'a> {
         after.checked_sub(1).map_or(0, |restart| self.restart_offset(restart))
     }
 
-    /// Finds the first cell at or after the place (`key`, `index`): its offset, and the cell. Its key
-    /// is the first `shared` bytes of `key`, then its suffix. None if all cells are before.
+    /// Returns the first cell at or after the position (`key`, `index`) with its offset, or `None`
+    /// if all cells are before it. The cell's key is the first `shared` bytes of `key` plus its
+    /// suffix.
     ///
-    /// The walk knows how many bytes `matched` the key before and the wanted key have in common. As
-    /// the key before is smaller, a cell that shares more with it than that is smaller for the same
-    /// reason; one that shares less is larger; only where both are equal are bytes compared.
+    /// The scan tracks `matched`, the common prefix of the previous key and `key`. The previous key
+    /// is smaller than `key`, so a cell that shares more than `matched` bytes with it is also
+    /// smaller, and one that shares fewer is larger. Bytes are compared only when the two lengths
+    /// are equal.
     pub(in crate::table) fn seek(
         &self,
         key: &[u8],
@@ -282,7 +281,7 @@ impl<'a> Block<'a> {
         Ok(None)
     }
 
-    /// The last restart whose cell is strictly before the place, and that cell.
+    /// Returns the last restart point strictly before the position, and its cell.
     fn last_restart_before(
         &self,
         key: &[u8],
@@ -291,7 +290,7 @@ impl<'a> Block<'a> {
         let wanted = head(key, self.lead);
         let number = |head: &[u8; NUMBER_LEN]| u32::from_le_bytes(*head);
         let mut low = self.heads.partition_point(|head| number(head) < wanted);
-        // Mostly the heads decide. Only restarts whose head is that of the key need a look at keys.
+        // The heads usually decide. Keys are compared only where the heads are equal.
         let equal = self.heads[low..].iter().take_while(|head| number(head) == wanted).count();
         let mut high = low + equal;
         while low < high {
@@ -304,11 +303,11 @@ impl<'a> Block<'a> {
         }
         let restart = low.saturating_sub(1);
         let cell = self.restart_cell(restart)?;
-        // All of that holds only for a key that begins as all keys here. The cell found, which the
-        // walk needs next anyway, tells whether it does.
+        // The search above is valid only if the key has the block's common prefix. Check that with
+        // the cell found, which the scan needs next anyway.
         let lead = cell.suffix.get(..self.lead).ok_or(Malformed {
             offset: cell.value.start,
-            expected: "a key with the beginning of all",
+            expected: "a key with the block's common prefix",
         })?;
         match key[..key.len().min(lead.len())].cmp(lead) {
             Ordering::Less => Ok(None),
@@ -321,7 +320,7 @@ impl<'a> Block<'a> {
     }
 }
 
-/// Decodes the cell at `offset`; none if the bytes are not a cell, or not all of one.
+/// Decodes the cell at `offset`, or returns `None` if it is malformed or truncated.
 fn decode_cell(bytes: &[u8], offset: usize) -> Option<EncodedCell<'_>> {
     let kind = match bytes.get(offset)? {
         1 => CellKind::Put,
@@ -343,7 +342,7 @@ fn decode_cell(bytes: &[u8], offset: usize) -> Option<EncodedCell<'_>> {
     Some(EncodedCell { shared, suffix, index, kind, value: value_start..value_end })
 }
 
-/// Four bytes of a key from `lead` on, as a number: it orders as the bytes do.
+/// Returns four bytes of `key` after `lead`, as a number with the same order.
 fn head(key: &[u8], lead: usize) -> u32 {
     let rest = key.get(lead..).unwrap_or(&[]);
     let mut bytes = [0; NUMBER_LEN];
@@ -352,7 +351,7 @@ fn head(key: &[u8], lead: usize) -> u32 {
     u32::from_le_bytes(bytes).swap_bytes()
 }
 
-/// How many bytes two keys have in common at their beginning.
+/// Returns the length of the common prefix of two keys.
 pub(in crate::table) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     let (a_words, _) = a.as_chunks::<8>();
     let (b_words, _) = b.as_chunks::<8>();
@@ -386,7 +385,7 @@ fn read_varint(bytes: &[u8], at: &mut usize) -> Option<u64> {
         let low = u64::from(byte & 0x7f);
         number |= low << shift;
         if byte < 0x80 {
-            // The tenth byte has room for one bit only; the others would be lost.
+            // The tenth byte may hold only one bit.
             return (number >> shift == low).then_some(number);
         }
     }
@@ -398,7 +397,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_come_back() {
+    fn varints_round_trip() {
         for number in [0, 1, 127, 128, 16_383, 16_384, u64::from(u32::MAX), u64::MAX] {
             let mut bytes = Vec::new();
             push_varint(&mut bytes, number);

@@ -1,24 +1,24 @@
-//! Bytes that are not what was written, before a file's name is put to them.
+//! Decoding errors that do not have a file name yet.
 //!
-//! Decoders work on slices and know no path. They say what is wrong as [`Corruption`]; whoever has the
-//! path turns it into [`Error::Corruption`](strandline_wal::Error::Corruption).
+//! Decoders work on slices and report a [`Corruption`]. The caller, which knows the path, converts
+//! it to [`Error::Corruption`](strandline_wal::Error::Corruption).
 
 use std::borrow::Cow;
 use std::path::Path;
 
-/// What is wrong, and where in the file.
+/// Describes corrupt bytes in a table file.
 #[derive(Debug)]
 pub(in crate::table) struct Corruption {
-    /// Of the corrupt structure, in the file, in bytes.
+    /// The file offset of the corrupt structure.
     pub(in crate::table) offset: u64,
-    /// What should stand there.
+    /// A description of the expected contents.
     pub(in crate::table) expected: Cow<'static, str>,
-    /// What stands there.
+    /// A description of the actual contents.
     pub(in crate::table) found: Cow<'static, str>,
 }
 
 impl Corruption {
-    /// `found` where `expected` belongs.
+    /// Describes finding `found` instead of `expected` at `offset`.
     pub(in crate::table) fn new(
         offset: u64,
         expected: impl Into<Cow<'static, str>>,
@@ -27,12 +27,12 @@ impl Corruption {
         Self { offset, expected: expected.into(), found: found.into() }
     }
 
-    /// A checksum that does not match.
+    /// Describes a checksum mismatch.
     pub(in crate::table) fn checksum(offset: u64, expected: u32, found: u32) -> Self {
         Self::new(offset, format!("checksum {expected:#010x}"), format!("{found:#010x}"))
     }
 
-    /// The error to be returned for the file `path`.
+    /// Converts this to an error for the file at `path`.
     pub(in crate::table) fn of(self, path: &Path) -> crate::Error {
         crate::Error::Wal(strandline_wal::Error::Corruption {
             path: path.to_path_buf(),
@@ -49,26 +49,26 @@ impl std::fmt::Display for Corruption {
     }
 }
 
-/// Fixed-width numbers out of a slice whose length is known.
+/// Reads little-endian numbers from a slice whose length was already checked.
 #[derive(Clone, Copy)]
 pub(in crate::table) struct Bytes<'a>(pub(in crate::table) &'a [u8]);
 
 impl Bytes<'_> {
-    /// The number at `at`.
+    /// Reads the two-byte number at `at`.
     ///
     /// # Panics
     ///
-    /// If the slice ends before it; callers have checked its length.
+    /// If the slice is too short.
     pub(in crate::table) fn u16(self, at: usize) -> u16 {
         u16::from_le_bytes(self.array(at))
     }
 
-    /// As [`u16`](Bytes::u16), with four bytes.
+    /// Reads the four-byte number at `at`.
     pub(in crate::table) fn u32(self, at: usize) -> u32 {
         u32::from_le_bytes(self.array(at))
     }
 
-    /// As [`u16`](Bytes::u16), with eight bytes.
+    /// Reads the eight-byte number at `at`.
     pub(in crate::table) fn u64(self, at: usize) -> u64 {
         u64::from_le_bytes(self.array(at))
     }

@@ -1,48 +1,48 @@
-//! The filter: tells most keys that are not in a table, without reading a block.
+//! The Bloom filter, which rules out most absent keys without reading a block.
 //!
-//! A blocked Bloom filter over full keys. A key's hash picks one line of 64 bytes and up to seven
-//! bits in it, so that a probe costs one cache miss. At 10 bits per key about 1 % of the keys that
-//! are not there pass.
+//! It is a blocked Bloom filter over full keys. A key's hash selects one 64-byte line and up to
+//! seven bits in it, so a probe costs one cache miss. At 10 bits per key, about 1% of absent keys
+//! pass.
 //!
 //! ```text
 //! section: | 0 (pad to a multiple of 64 in the file) | lines, 64 bytes each | probes | 0 (7 bytes) |
 //! ```
 //!
-//! The hash is part of the format. It is not secret: who chooses keys can make them all pass, which
-//! costs time and never an answer.
+//! The hash function is part of the format and has no secret. An attacker who chooses keys can make
+//! them all pass, which costs time but never gives a wrong result.
 
 use super::corruption::Corruption;
 use super::trailer::Extent;
 
-/// Bytes of a line: one cache line, and aligned to one when the file is mapped.
+/// The length of a line. Lines are aligned to CPU cache lines in the mapped file.
 const LINE_LEN: usize = 64;
 const LINE_BITS: usize = LINE_LEN * 8;
 
-/// Bytes behind the lines: how many probes, and seven reserved.
+/// The length of the tail: the probe count and seven reserved bytes.
 const TAIL_LEN: usize = 8;
 
-/// Bits of the probe hash that one probe takes; seven probes fit a word.
+/// The bits of the hash that one probe uses. Seven probes fit in 64 bits.
 const PROBE_BITS: u32 = 9;
 const PROBES_MAX: u32 = 7;
 
 const _: () = assert!(1 << PROBE_BITS == LINE_BITS, "a probe addresses every bit of a line");
 const _: () = assert!(PROBES_MAX * PROBE_BITS <= u64::BITS, "all probes fit one hash");
 
-/// The largest filter, in lines: 512 MiB. Beyond 400 million keys it gets less sharp, not larger.
+/// The maximum number of lines (512 MiB). Beyond 400 million keys the false positive rate rises.
 const LINES_MAX: usize = 8 << 20;
 
 const KEY_MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 const BLOCK_MULTIPLIER: u64 = 0xD1B5_4A32_D192_ED03;
 const PROBE_MULTIPLIER: u64 = 0xA24B_AED4_963E_E407;
 
-/// Both halves of the 128-bit product, folded into one word.
+/// Returns the XOR of the two halves of the 128-bit product.
 fn fold(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);
     let high = u64::try_from(product >> 64).expect("the upper half of a product is one word");
     high ^ a.wrapping_mul(b)
 }
 
-/// The hash of a full key; made once per lookup, and good for the filters of all tables.
+/// Hashes a full key. One hash serves the filters of all tables.
 pub(crate) fn hash(key: &[u8]) -> u64 {
     let (words, tail) = key.as_chunks::<8>();
     let mut state = KEY_MULTIPLIER ^ u64::try_from(key.len()).expect("a length is a word");
@@ -54,15 +54,15 @@ pub(crate) fn hash(key: &[u8]) -> u64 {
     fold(fold(state ^ u64::from_le_bytes(last), BLOCK_MULTIPLIER), KEY_MULTIPLIER)
 }
 
-/// The line of a hash among `lines`: the high part of the product, which is evenly spread.
+/// Maps a hash uniformly to one of `lines` lines.
 fn line_of(hash: u64, lines: usize) -> usize {
     let lines = u128::try_from(lines).expect("a length fits 128 bits");
     usize::try_from((u128::from(hash) * lines) >> 64).expect("less than the count of lines")
 }
 
-/// The bytes and bit masks of a line that a hash probes.
+/// Returns the byte offset and bit mask of each probe within a line.
 fn probes_of(hash: u64, probes: u32) -> impl Iterator<Item = (usize, u8)> {
-    // The line was picked by the upper bits; mixing again makes the probes independent of it.
+    // The upper bits chose the line. Mixing again makes the probes independent of that choice.
     let mixed = fold(hash ^ PROBE_MULTIPLIER, PROBE_MULTIPLIER);
     (0..probes).map(move |probe| {
         let bit = (mixed >> (probe * PROBE_BITS)) & ((1 << PROBE_BITS) - 1);
@@ -71,7 +71,7 @@ fn probes_of(hash: u64, probes: u32) -> impl Iterator<Item = (usize, u8)> {
     })
 }
 
-/// Collects the keys of a table that is being written.
+/// Collects the key hashes of a table being written.
 #[derive(Debug)]
 pub(in crate::table) struct FilterBuilder {
     hashes: Vec<u64>,
@@ -79,17 +79,17 @@ pub(in crate::table) struct FilterBuilder {
 }
 
 impl FilterBuilder {
-    /// An empty one.
+    /// Creates an empty builder.
     pub(in crate::table) fn new(bits_per_key: usize) -> Self {
         Self { hashes: Vec::new(), bits_per_key: bits_per_key.max(1) }
     }
 
-    /// Takes the hash of one more key; every key once.
+    /// Adds the hash of a key. Each key should be added once.
     pub(in crate::table) fn add(&mut self, hash: u64) {
         self.hashes.push(hash);
     }
 
-    /// About how many bytes the section will have.
+    /// Estimates the length of the section.
     pub(in crate::table) fn size_estimate(&self) -> usize {
         self.lines() * LINE_LEN + LINE_LEN + TAIL_LEN
     }
@@ -99,10 +99,10 @@ impl FilterBuilder {
         bits.div_ceil(LINE_BITS).clamp(1, LINES_MAX)
     }
 
-    /// The section, to be written at `offset`.
+    /// Encodes the section for writing at `offset`.
     pub(in crate::table) fn encode(&self, offset: u64) -> Vec<u8> {
         let lines = self.lines();
-        // ln 2 bits per key and probe leave half of all bits set, where a filter is sharpest.
+        // The optimal number of probes is ln 2 times the bits per key.
         let probes = u32::try_from(self.bits_per_key.saturating_mul(69) / 100);
         let probes = probes.unwrap_or(PROBES_MAX).clamp(1, PROBES_MAX);
         let pad = pad_at(offset);
@@ -119,29 +119,29 @@ impl FilterBuilder {
     }
 }
 
-/// Zero bytes in front of the lines of a section at `offset`.
+/// Returns the padding before the lines of a section at `offset`.
 fn pad_at(offset: u64) -> usize {
     let line = u64::try_from(LINE_LEN).expect("a small constant");
     usize::try_from((line - offset % line) % line).expect("less than a line")
 }
 
-/// Where the filter of a table is, and how it is probed.
+/// The location and parameters of a table's filter.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::table) struct Filter {
-    /// Of the first line, in the file.
+    /// The file offset of the first line.
     start: usize,
-    /// How many there are.
+    /// The number of lines.
     lines: usize,
-    /// How many bits of a line a key has.
+    /// The number of bits set per key.
     probes: u32,
 }
 
 impl Filter {
-    /// Reads the shape of the filter out of its section, whose checksum was checked.
+    /// Decodes the parameters from a section whose checksum has been verified.
     ///
     /// # Errors
     ///
-    /// If the section is not a filter.
+    /// If the section is malformed.
     pub(in crate::table) fn decode(section: &[u8], extent: Extent) -> Result<Self, Corruption> {
         let corruption = |what: &'static str| Corruption::new(extent.offset, "a filter", what);
         let pad = pad_at(extent.offset);
@@ -165,17 +165,17 @@ impl Filter {
         Ok(Self { start, lines: lines.len() / LINE_LEN, probes })
     }
 
-    /// Whether the key of this hash may be in the table whose whole file is `file`.
+    /// Returns whether the key with this hash may be in the table. `file` is the whole table file.
     pub(in crate::table) fn may_contain(&self, file: &[u8], hash: u64) -> bool {
         let start = self.start + line_of(hash, self.lines) * LINE_LEN;
-        // A line beyond the file cannot be: the extent was checked. If it were, "maybe" is no lie.
+        // The extent was checked, so this cannot fail. If it did, true would be the safe answer.
         let Some(line) = file.get(start..).and_then(|rest| rest.first_chunk::<LINE_LEN>()) else {
             return true;
         };
         probes_of(hash, self.probes).all(|(byte, mask)| line[byte] & mask != 0)
     }
 
-    /// Shape in words, for a dump.
+    /// Describes the filter for a dump.
     pub(in crate::table) fn describe(&self) -> String {
         format!("{} lines of {LINE_LEN} bytes, {} probes per key", self.lines, self.probes)
     }
@@ -202,7 +202,7 @@ mod tests {
             let passed = (count..count + 100_000)
                 .filter(|key| filter.may_contain(&file, hash(format!("key{key:08}").as_bytes())))
                 .count();
-            // 1 % in theory; twice that would be a bad hash.
+            // The theoretical rate is 1%. Twice that would indicate a bad hash.
             assert!(passed < 2_000, "{passed} of 100000 keys that are not there passed");
         }
     }

@@ -1,5 +1,4 @@
-//! The two ends of a table: the header, by which a file is known, and the footer, by which its
-//! sections are found.
+//! The header, which identifies a table file, and the footer, which locates its sections.
 //!
 //! ```text
 //! header  0        8                10   16            24   28      32
@@ -12,12 +11,12 @@
 //!         +--------------+-------+------------+------------+--------+----------------+---+-------+-------+
 //! ```
 //!
-//! Sections are given as offset and length (u64 each, the length without the trailer). The sections
-//! lie one after the other, blocks first, then filter, block index, properties and footer, without a
-//! gap: every byte of the file is under some checksum. A filter of length 0 is no filter.
+//! Each section is given as a 64-bit offset and a 64-bit length that excludes its trailer. The data
+//! blocks, filter, block index, properties and footer follow each other without gaps, so a checksum
+//! covers every byte of the file. A filter length of 0 means that there is no filter.
 //!
-//! The header is the same in all format versions to come, so that an older program can say "too new"
-//! instead of "corrupt".
+//! The header has the same layout in all format versions, so an older program reports a newer file
+//! as too new and not as corrupt.
 
 use std::path::Path;
 
@@ -26,13 +25,13 @@ use super::trailer::Extent;
 use crate::table::TableId;
 use strandline_wal::Error;
 
-/// The newest format version of tables known here.
+/// The newest table format version that this program understands.
 pub(in crate::table) const FORMAT_VERSION: u16 = 1;
 
-/// Bytes of the header; the first block starts here.
+/// The length of the header, which is also the offset of the first block.
 pub(in crate::table) const HEADER_LEN: usize = 32;
 
-/// Bytes of the footer.
+/// The length of the footer.
 pub(in crate::table) const FOOTER_LEN: usize = 80;
 
 const MAGIC: [u8; 8] = *b"StrTable";
@@ -59,7 +58,7 @@ const EXTENT_LEN: usize = 16;
 
 const _: () = assert!(FOOTER_MAGIC_AT + FOOTER_MAGIC.len() == FOOTER_LEN, "the footer is full");
 
-/// The header of table `id`.
+/// Encodes the header of table `id`.
 pub(in crate::table) fn encode_header(id: TableId) -> [u8; HEADER_LEN] {
     let mut header = [0; HEADER_LEN];
     header[..VERSION_AT].copy_from_slice(&MAGIC);
@@ -70,11 +69,12 @@ pub(in crate::table) fn encode_header(id: TableId) -> [u8; HEADER_LEN] {
     header
 }
 
-/// Whose table the file is that starts with these bytes.
+/// Decodes the header and returns the table's number.
 ///
 /// # Errors
 ///
-/// `Foreign` for another magic, `FormatVersion` for a newer one, else `Corruption`.
+/// `Foreign` for a wrong magic number, `FormatVersion` for a newer format, and otherwise
+/// `Corruption`.
 pub(in crate::table) fn decode_header(file: &[u8], path: &Path) -> Result<TableId, crate::Error> {
     let Some(header) = file.first_chunk::<HEADER_LEN>() else {
         let found = format!("{} bytes", file.len());
@@ -110,23 +110,23 @@ pub(in crate::table) fn decode_header(file: &[u8], path: &Path) -> Result<TableI
     Ok(TableId(Bytes(header).u64(HEADER_ID_AT)))
 }
 
-/// What the end of a table says.
+/// The footer of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::table) struct Footer {
-    /// Where the block index is.
+    /// The location of the block index.
     pub(in crate::table) index: Extent,
-    /// Where the filter is, if there is one.
+    /// The location of the filter, if there is one.
     pub(in crate::table) filter: Option<Extent>,
-    /// Where the properties are.
+    /// The location of the properties.
     pub(in crate::table) properties: Extent,
-    /// Which table this is.
+    /// The number under which the table was written.
     pub(in crate::table) id: TableId,
-    /// How many data blocks it has.
+    /// The number of data blocks.
     pub(in crate::table) block_count: u64,
 }
 
 impl Footer {
-    /// The last bytes of the file.
+    /// Encodes the footer.
     pub(in crate::table) fn encode(&self) -> [u8; FOOTER_LEN] {
         let mut footer = [0; FOOTER_LEN];
         let filter = self.filter.unwrap_or(Extent { offset: self.index.offset, len: 0 });
@@ -146,11 +146,11 @@ impl Footer {
         footer
     }
 
-    /// Decodes the end of `file`, the table `id`.
+    /// Decodes the footer at the end of `file`, which must be table `id`.
     ///
     /// # Errors
     ///
-    /// If it is corrupt, or if the sections do not fill the file.
+    /// If the footer is corrupt or the sections do not fill the file.
     pub(in crate::table) fn decode(file: &[u8], id: TableId) -> Result<Self, Corruption> {
         let Some((body, footer)) = file.split_last_chunk::<FOOTER_LEN>() else {
             return Err(Corruption::new(0, "a footer", format!("{} bytes", file.len())));
@@ -176,7 +176,7 @@ impl Footer {
             id: TableId(Bytes(footer).u64(FOOTER_ID_AT)),
             block_count: Bytes(footer).u64(BLOCKS_AT),
         };
-        // Encoding it again checks format version, reserved bytes and a filter's offset at once.
+        // Re-encoding checks the format version, the reserved bytes and an absent filter's offset.
         if decoded.encode() != *footer {
             return Err(Corruption::new(offset, "a footer of format version 1", "something else"));
         }
@@ -190,12 +190,12 @@ impl Footer {
             && decoded.properties.end() == Some(offset)
             && usize::try_from(decoded.blocks_end()).is_ok_and(|end| end >= HEADER_LEN);
         if !contiguous {
-            return Err(Corruption::new(offset, "sections one after the other", "others"));
+            return Err(Corruption::new(offset, "contiguous sections", "others"));
         }
         Ok(decoded)
     }
 
-    /// Where the data blocks end.
+    /// Returns the offset at which the data blocks end.
     pub(in crate::table) fn blocks_end(&self) -> u64 {
         self.filter.unwrap_or(self.index).offset
     }
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_tell_foreign_from_new_from_corrupt() {
+    fn foreign_newer_and_corrupt_headers_are_distinguished() {
         let path = Path::new("t");
         let header = encode_header(TableId(12));
         assert_eq!(decode_header(&header, path).unwrap(), TableId(12));

@@ -1,4 +1,4 @@
-//! The block index: which block of a table holds a place.
+//! The block index, which maps a position to the block that may hold it.
 //!
 //! ```text
 //! section: | entry | entry | ... | separator keys, one after the other |
@@ -8,12 +8,12 @@
 //!          +--------------+-----------------+---------+------------+-------------+----+
 //! ```
 //!
-//! The separator of a block is a place at or after its last cell and before the first cell of the
-//! next block. Its key is kept as short as that allows. It has an index too because the versions of
-//! one key may fill several blocks. `key end` counts from the first separator key.
+//! A block's *separator* is a position at or after its last cell and before the first cell of the
+//! next block, with the shortest possible key. It includes an index because the versions of one key
+//! can span several blocks. `key end` is relative to the first separator key.
 //!
-//! The section stays in the mapped file. In memory there are eight bytes per block: what follows the
-//! beginning that all keys of the table share, as a number. Most searches end in that array.
+//! The section stays in the mapped file. Memory holds only a *head* per block: the eight bytes of
+//! its separator that follow the prefix common to all keys. Most searches need only the heads.
 
 use std::cmp::Ordering;
 
@@ -23,7 +23,7 @@ use super::trailer::{Compression, Extent};
 use crate::Index;
 use crate::types::key::compare;
 
-/// Bytes of an entry.
+/// The length of an entry.
 pub(in crate::table) const ENTRY_LEN: usize = 32;
 
 const OFFSET_AT: usize = 0;
@@ -33,18 +33,18 @@ const STORED_LEN_AT: usize = 24;
 const COMPRESSION_AT: usize = 28;
 const RESERVED_AT: usize = 29;
 
-/// What the index says of one block.
+/// The index entry of one block.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::table) struct BlockEntry<'a> {
-    /// Where the block is.
+    /// The location of the block.
     pub(in crate::table) extent: Extent,
-    /// How it is stored.
+    /// The compression of the block.
     pub(in crate::table) compression: Compression,
-    /// At or after its last cell, before the next block's first.
+    /// A position at or after its last cell and before the next block's first.
     pub(in crate::table) separator: (&'a [u8], Index),
 }
 
-/// The index of a table that is being written.
+/// Builds the block index of a table being written.
 #[derive(Debug, Default)]
 pub(in crate::table) struct IndexBuilder {
     entries: Vec<u8>,
@@ -52,7 +52,7 @@ pub(in crate::table) struct IndexBuilder {
 }
 
 impl IndexBuilder {
-    /// Adds the next block, whose last cell is at `last` and which `next` follows.
+    /// Adds a block whose last cell is at `last`. `next` is the first key of the next block.
     pub(in crate::table) fn add(
         &mut self,
         extent: Extent,
@@ -75,55 +75,55 @@ impl IndexBuilder {
         self.entries.extend_from_slice(&[0; ENTRY_LEN - RESERVED_AT]);
     }
 
-    /// How many blocks.
+    /// Returns the number of blocks.
     pub(in crate::table) fn count(&self) -> usize {
         self.entries.len() / ENTRY_LEN
     }
 
-    /// How many bytes the section has.
+    /// Returns the length of the section.
     pub(in crate::table) fn len(&self) -> usize {
         self.entries.len() + self.keys.len()
     }
 
-    /// The section.
+    /// Encodes the section.
     pub(in crate::table) fn encode(mut self) -> Vec<u8> {
         self.entries.append(&mut self.keys);
         self.entries
     }
 }
 
-/// The shortest place at or after `last` and before every version of `next`.
+/// Returns the shortest position at or after `last` and before every version of `next`.
 fn separator<'a>(last: (&'a [u8], Index), next: &'a [u8]) -> (&'a [u8], Index) {
     if last.0 == next {
         return last;
     }
     let shared = common_prefix_len(last.0, next);
-    // One byte more than they share is a key after the last and, unless it is all of the next,
-    // before it. Index 0 is behind all versions.
+    // The common prefix plus one byte of `next` sorts after `last`, and before `next` unless it is
+    // all of `next`. Index 0 sorts after all versions of a key.
     match next.get(..=shared) {
         Some(short) if short.len() < next.len() && short.len() < last.0.len() => (short, Index(0)),
         _ => (last.0, Index(0)),
     }
 }
 
-/// The index of a table that is being read.
+/// The block index of an open table.
 #[derive(Debug)]
 pub(in crate::table) struct BlockIndex {
-    /// Where the section is.
+    /// The location of the section.
     extent: Extent,
-    /// How many bytes all keys of the table share at their beginning.
+    /// The length of the prefix that all keys of the table share.
     lead: usize,
-    /// For each block, the eight bytes of its separator behind those, as an ordered number.
+    /// For each block, the next eight bytes of its separator, as a number with the same order.
     heads: Box<[u64]>,
 }
 
 impl BlockIndex {
-    /// Checks a section of `count` entries whose checksum was checked, and takes what stays in
-    /// memory. All keys of the table begin with `lead`; the blocks lie one after the other in `blocks`.
+    /// Validates a section of `count` entries whose checksum has been verified, and extracts the
+    /// heads. All keys must start with `lead`, and the blocks must exactly fill the range `blocks`.
     ///
     /// # Errors
     ///
-    /// If the section is not such an index.
+    /// If the section is malformed.
     pub(in crate::table) fn decode(
         section: &[u8],
         extent: Extent,
@@ -148,10 +148,11 @@ impl BlockIndex {
                 .filter(|_| section[at + RESERVED_AT..at + ENTRY_LEN] == [0; 3])
                 .ok_or_else(|| corruption(at, "an entry of the block index"))?;
             let end = entry.extent.end().filter(|_| entry.extent.offset == block_offset);
-            block_offset = end.ok_or_else(|| corruption(at, "a block behind the one before"))?;
-            // Only what follows is compared later.
+            block_offset =
+                end.ok_or_else(|| corruption(at, "a block adjacent to the previous one"))?;
+            // Searches skip the common prefix, so it must be checked here.
             if !entry.separator.0.starts_with(lead) {
-                return Err(corruption(at, "a separator that begins as all keys do"));
+                return Err(corruption(at, "a separator with the table's common prefix"));
             }
             heads.push(head(entry.separator.0, lead.len()));
         }
@@ -168,18 +169,18 @@ impl BlockIndex {
         Ok(Self { extent, lead: lead.len(), heads: heads.into() })
     }
 
-    /// How many blocks the table has.
+    /// Returns the number of blocks.
     pub(in crate::table) fn count(&self) -> usize {
         self.heads.len()
     }
 
-    /// Where the section is.
+    /// Returns the location of the section.
     pub(in crate::table) fn extent(&self) -> Extent {
         self.extent
     }
 
-    /// What the index in `file` says of block `number`; none if there is none, or if the mapped
-    /// bytes have changed since they were checked.
+    /// Returns the entry of block `number`, or `None` if there is no such block or the mapped bytes
+    /// have changed since they were validated.
     pub(in crate::table) fn entry<'a>(
         &self,
         file: &'a [u8],
@@ -188,8 +189,8 @@ impl BlockIndex {
         entry(file.get(self.extent.range()?)?, self.heads.len() * ENTRY_LEN, number)
     }
 
-    /// The first block whose separator is at or after the place: the only one that can hold it. None
-    /// if the place is behind all blocks. `key` must begin with the bytes that all keys share.
+    /// Returns the first block whose separator is at or after the position, or `None` if the
+    /// position is after all blocks. `key` must start with the prefix that all keys share.
     pub(in crate::table) fn find(
         &self,
         file: &[u8],
@@ -198,7 +199,7 @@ impl BlockIndex {
     ) -> Result<Option<usize>, Corruption> {
         let wanted = head(key, self.lead);
         let mut low = self.heads.partition_point(|&head| head < wanted);
-        // Mostly the heads decide. Only blocks whose head is that of the key need a look at keys.
+        // The heads usually decide. Keys are compared only where the heads are equal.
         let mut high = match self.heads.get(low) {
             Some(&head) if head == wanted => {
                 low + self.heads[low..].partition_point(|&head| head == wanted)
@@ -223,7 +224,7 @@ impl BlockIndex {
     }
 }
 
-/// Eight bytes of a key from `lead` on, as a number: it orders as the bytes do.
+/// Returns eight bytes of `key` after `lead`, as a number with the same order.
 fn head(key: &[u8], lead: usize) -> u64 {
     let rest = key.get(lead..).unwrap_or(&[]);
     let mut bytes = [0; 8];
@@ -253,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_separator_stands_between() {
+    fn separator_sorts_between_its_blocks() {
         let keys: [&[u8]; 8] = [b"", b"a", b"ab", b"abc", b"abcdef", b"abd", b"abdx", b"c"];
         for (at, &last) in keys.iter().enumerate() {
             for &next in &keys[at..] {
@@ -270,18 +271,18 @@ mod tests {
         assert_eq!(separator((b"abcdef", Index(4)), b"abdx"), (&b"abd"[..], Index(0)));
     }
 
-    /// Lookups found nothing in such a table, and whoever verified it was told that it was sound. Found by the fuzz target
-    /// `table`.
+    /// Regression, found by fuzzing: lookups missed keys in such a table, yet it passed
+    /// verification.
     #[test]
-    fn a_separator_begins_as_all_keys_do() {
-        for (separator, is_sound) in [(b"abz", true), (b"b\0\0", false)] {
+    fn separator_must_have_the_common_prefix() {
+        for (separator, is_valid) in [(b"abz", true), (b"b\0\0", false)] {
             let mut index = IndexBuilder::default();
             let block = Extent { offset: 32, len: 100 };
             index.add(block, Compression::None, (separator, Index(1)), None);
             let section = index.encode();
             let extent = Extent { offset: 132, len: section.len().try_into().unwrap() };
             let decoded = BlockIndex::decode(&section, extent, 1, b"ab", 32..block.end().unwrap());
-            assert_eq!(decoded.is_ok(), is_sound);
+            assert_eq!(decoded.is_ok(), is_valid);
         }
     }
 

@@ -6,5 +6,6 @@ pub(crate) mod corruption;
 pub(crate) mod filter;
 pub(crate) mod footer;
 pub(crate) mod index;
+pub(crate) mod pointer;
 pub(crate) mod properties;
 pub(crate) mod trailer;

@@ -1,4 +1,5 @@
-//! What a table says of its own content; the manifest says the same, and both are compared.
+//! The properties section, which summarizes a table. It is compared with the manifest when the
+//! table is opened.
 //!
 //! ```text
 //! 0           8           16      24           32             36            40
@@ -19,7 +20,7 @@ const SMALLEST_LEN_AT: usize = 32;
 const LARGEST_LEN_AT: usize = 36;
 const KEYS_AT: usize = 40;
 
-/// The section that says `meta`.
+/// Encodes the properties section.
 pub(in crate::table) fn encode(meta: &TableMeta) -> Vec<u8> {
     let mut section = Vec::with_capacity(KEYS_AT + meta.smallest.len() + meta.largest.len());
     for number in [meta.index_min.0, meta.index_max.0, meta.cells, meta.tombstones] {
@@ -34,12 +35,12 @@ pub(in crate::table) fn encode(meta: &TableMeta) -> Vec<u8> {
     section
 }
 
-/// What the section at `offset` says of a table written as `id`, a file of `size` bytes. It does not
-/// say the checksum or the digest of the file that it stands in, nor what that points at.
+/// Decodes the section at `offset` of a table written as `id`, whose file has `size` bytes. The
+/// section does not store `checksum`, `digest` or `pointed`, which are returned as 0.
 ///
 /// # Errors
 ///
-/// If it is not such a section.
+/// If the section is malformed.
 pub(in crate::table) fn decode(
     section: &[u8],
     offset: u64,

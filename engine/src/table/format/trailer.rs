@@ -1,4 +1,4 @@
-//! The trailer behind every section of a table: what was done to its bytes, and their checksum.
+//! The trailer after each section of a table, which holds its compression and checksum.
 //!
 //! ```text
 //! 0             1     4                8        12
@@ -7,19 +7,19 @@
 //! +-------------+-----+----------------+--------+
 //! ```
 //!
-//! The checksum covers the table's number, the section's offset in the file, the stored bytes and the
-//! first eight bytes of the trailer, in that order. Number and offset are not stored here: a reader
-//! brings those it expects, so a section that was written to a wrong place, or that belongs to
-//! another table, is refused even though all of its own bytes are intact.
+//! The checksum covers the table number, the section's file offset, the stored bytes and the first
+//! eight bytes of the trailer, in that order. The number and offset are not stored; the reader
+//! supplies the values that it expects. A misdirected section, or one from another table, therefore
+//! fails the check even if its own bytes are intact.
 //!
-//! `decoded length` is the length after decompression and at most [`DECODED_LEN_MAX`]; for sections
-//! stored as they are it equals the stored length. It is believed only after the checksum matched.
+//! `decoded length` is the uncompressed length, at most [`DECODED_LEN_MAX`]. It is used only after
+//! the checksum has matched.
 
 use super::corruption::{Bytes, Corruption};
 use crate::table::TableId;
 use crate::{KEY_LEN_MAX, VALUE_LEN_MAX};
 
-/// Bytes of a trailer.
+/// The length of a trailer.
 pub(in crate::table) const TRAILER_LEN: usize = 12;
 
 const COMPRESSION_AT: usize = 0;
@@ -29,26 +29,27 @@ const CRC_AT: usize = 8;
 
 const _: () = assert!(CRC_AT + size_of::<u32>() == TRAILER_LEN, "the checksum ends the trailer");
 
-/// The longest compressed section after decoding: a block is over its target size only if it holds a
-/// single cell, and no cell is this large. A corrupt length can so not make a reader allocate more.
+/// The maximum uncompressed length of a compressed section, which bounds the allocation that a
+/// corrupt length can cause. A block exceeds its target size only if it holds a single cell, and no
+/// cell is this large.
 pub(in crate::table) const DECODED_LEN_MAX: usize = 64 << 20;
 
 const _: () = assert!(VALUE_LEN_MAX + KEY_LEN_MAX + 4096 < DECODED_LEN_MAX, "every cell fits");
 
-/// LZ4 never makes more than this many bytes out of one.
+/// The maximum expansion ratio of LZ4.
 const LZ4_RATIO_MAX: usize = 255;
 
-/// How the bytes of a data block are stored; the numbers are part of the format.
+/// The compression of a data block. The numbers are part of the table format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
-    /// As they are.
+    /// No compression.
     None = 0,
-    /// As an LZ4 block, where that helps.
+    /// LZ4 block compression, for blocks where it saves space.
     Lz4 = 1,
 }
 
 impl Compression {
-    /// The number in the file.
+    /// Returns the code stored in the file.
     pub(in crate::table) fn code(self) -> u8 {
         match self {
             Compression::None => 0,
@@ -56,7 +57,7 @@ impl Compression {
         }
     }
 
-    /// What a number in the file means.
+    /// Decodes a code from the file.
     pub(in crate::table) fn of_code(code: u8) -> Option<Self> {
         match code {
             0 => Some(Compression::None),
@@ -66,46 +67,46 @@ impl Compression {
     }
 }
 
-/// Where the stored bytes of a section are; its trailer follows them.
+/// The location of a section's stored bytes. Its trailer follows them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::table) struct Extent {
-    /// Of the first byte, in the file.
+    /// The file offset of the first byte.
     pub(in crate::table) offset: u64,
-    /// Count of stored bytes, without the trailer.
+    /// The stored length, excluding the trailer.
     pub(in crate::table) len: u64,
 }
 
 impl Extent {
-    /// Where the section ends, trailer included; none if no file is that long.
+    /// Returns the offset after the trailer, or `None` on overflow.
     pub(in crate::table) fn end(self) -> Option<u64> {
         self.offset.checked_add(self.len)?.checked_add(u64::try_from(TRAILER_LEN).ok()?)
     }
 
-    /// The stored bytes as a range of the file in memory.
+    /// Returns the range of the stored bytes in the mapped file.
     pub(in crate::table) fn range(self) -> Option<std::ops::Range<usize>> {
         let start = usize::try_from(self.offset).ok()?;
         Some(start..start.checked_add(usize::try_from(self.len).ok()?)?)
     }
 }
 
-/// A section whose checksum was found right.
+/// A section whose checksum has been verified.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::table) struct Section<'a> {
     /// The bytes as stored.
     pub(in crate::table) stored: &'a [u8],
-    /// What was done to them.
+    /// Their compression.
     pub(in crate::table) compression: Compression,
-    /// Their length after decoding.
+    /// Their uncompressed length.
     decoded_len: usize,
-    /// Where they are in the file.
+    /// Their file offset.
     offset: u64,
 }
 
-/// The trailer for `stored`, which is going to stand at `offset` in the file of `table`.
+/// Encodes the trailer for `stored`, which will be written at `offset` in `table`.
 ///
 /// # Panics
 ///
-/// If the section has 4 GiB or more, which the writer's own bounds exclude.
+/// If the section is 4 GiB or longer, which the writer's limits rule out.
 pub(in crate::table) fn encode(
     table: TableId,
     offset: u64,
@@ -122,11 +123,11 @@ pub(in crate::table) fn encode(
     trailer
 }
 
-/// Checks the section at `extent` of `file` against its trailer.
+/// Verifies the section at `extent` of `file` against its trailer.
 ///
 /// # Errors
 ///
-/// The first reason why these are not the bytes that were written there.
+/// The first mismatch found.
 pub(in crate::table) fn check(
     file: &[u8],
     table: TableId,
@@ -167,23 +168,23 @@ pub(in crate::table) fn check(
 }
 
 impl<'a> Section<'a> {
-    /// The bytes of a section that is never compressed.
+    /// Returns the bytes of a section that must not be compressed.
     ///
     /// # Errors
     ///
-    /// If it is.
+    /// If it is compressed.
     pub(in crate::table) fn raw(self) -> Result<&'a [u8], Corruption> {
         match self.compression {
             Compression::None => Ok(self.stored),
-            Compression::Lz4 => Err(Corruption::new(self.offset, "a section as it is", "LZ4")),
+            Compression::Lz4 => Err(Corruption::new(self.offset, "an uncompressed section", "LZ4")),
         }
     }
 
-    /// The bytes before compression.
+    /// Returns the uncompressed bytes.
     ///
     /// # Errors
     ///
-    /// If they cannot be had back.
+    /// If decompression fails.
     pub(in crate::table) fn decode(self) -> Result<Box<[u8]>, Corruption> {
         match self.compression {
             Compression::None => Ok(self.stored.into()),
@@ -203,24 +204,24 @@ impl<'a> Section<'a> {
     }
 }
 
-/// The checksum that stands in a trailer.
+/// Returns the checksum stored in a trailer.
 pub(in crate::table) fn checksum_in(trailer: &[u8; TRAILER_LEN]) -> u32 {
     Bytes(trailer).u32(CRC_AT)
 }
 
 fn checksum(table: TableId, offset: u64, stored: &[u8], trailer: &[u8]) -> u32 {
-    let mut place = [0; 16];
-    place[..8].copy_from_slice(&table.0.to_le_bytes());
-    place[8..].copy_from_slice(&offset.to_le_bytes());
+    let mut position = [0; 16];
+    position[..8].copy_from_slice(&table.0.to_le_bytes());
+    position[8..].copy_from_slice(&offset.to_le_bytes());
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&place);
+    hasher.update(&position);
     hasher.update(stored);
     hasher.update(trailer);
     hasher.finalize()
 }
 
-/// Looks for the end of a section that starts at `offset`, without knowing its length: the shortest
-/// one whose checksum is right. For reading what is left of a table that has lost its footer.
+/// Finds the shortest section at `offset` with a valid checksum. This recovers blocks from a table
+/// that has lost its footer.
 pub(in crate::table) fn find(file: &[u8], table: TableId, offset: u64) -> Option<Extent> {
     let body = file.get(usize::try_from(offset).ok()?..)?;
     let windows = body.windows(TRAILER_LEN).take(DECODED_LEN_MAX).enumerate();
@@ -242,7 +243,7 @@ pub(in crate::table) fn find(file: &[u8], table: TableId, offset: u64) -> Option
     None
 }
 
-/// Makes the checksum of a section right again, for tests of what comes behind it.
+/// Recomputes a section's checksum, so that tests can reach the decoders with corrupt data.
 #[cfg(test)]
 pub(in crate::table) fn reseal(file: &mut [u8], table: TableId, extent: Extent) {
     let range = extent.range().unwrap();

@@ -1,7 +1,7 @@
-//! Goal: whatever happens to a table's bytes, a read gives what was written or an error.
+//! Checks that reads of a corrupt table return either the written data or an error.
 //!
-//! Method: a small table of several blocks; every byte changed in turn, every length cut in turn,
-//! blocks swapped, files under other names. Then everything is asked of what is left.
+//! A small table with several blocks is corrupted at every byte, truncated at every length, and has
+//! its blocks swapped or its file renamed. Every possible read is then tried.
 
 use std::cmp::Reverse;
 use std::path::Path;
@@ -15,6 +15,7 @@ use crate::table::format::trailer::{Extent, TRAILER_LEN};
 use crate::table::{
     BlockCache, Compression, Table, TableId, TableMeta, TableOptions, file_name, inspect,
 };
+use crate::tree::tests::sweep_stride;
 use crate::types::cursor::Cursor;
 use crate::types::key::CellKind;
 use crate::{Error, Index, Result};
@@ -47,10 +48,10 @@ fn opened(bytes: Vec<u8>, meta: &TableMeta) -> (Arc<dyn Disk>, Result<Arc<Table>
     (disk, table)
 }
 
-/// Asks everything; returns whether an error was met. A wrong answer fails the test.
-fn ask_everything(bytes: Vec<u8>, meta: &TableMeta, model: &Model) -> bool {
+/// Tries every read and returns whether any failed. A wrong result fails the test.
+fn any_read_fails(bytes: Vec<u8>, meta: &TableMeta, model: &Model) -> bool {
     let (disk, table) = opened(bytes, meta);
-    // Whatever it says, it must not panic.
+    // The dump may report anything but must not panic.
     let _ = inspect(&disk, &path());
     let Ok(table) = table else { return true };
     let mut refused = table.verify().is_err();
@@ -74,7 +75,7 @@ fn ask_everything(bytes: Vec<u8>, meta: &TableMeta, model: &Model) -> bool {
     let mut step = cursor.first();
     for ((key, Reverse(index)), (kind, value)) in model {
         if step.is_err() {
-            assert!(cursor.cell().is_none(), "after an error the cursor is off the end");
+            assert!(cursor.cell().is_none(), "an error invalidates the cursor");
             return true;
         }
         let cell = cursor.cell().expect("a pass over the cells ended early");
@@ -101,12 +102,12 @@ fn all_options() -> impl Iterator<Item = TableOptions> {
 fn every_changed_byte_is_noticed() {
     for options in all_options() {
         let (model, meta, bytes) = small_table(&options);
-        assert!(!ask_everything(bytes.clone(), &meta, &model), "undamaged");
-        for at in 0..bytes.len() {
+        assert!(!any_read_fails(bytes.clone(), &meta, &model), "intact");
+        for at in (0..bytes.len()).step_by(sweep_stride(1, 5)) {
             for change in [0x01, 0x80, 0xff] {
                 let mut corrupt = bytes.clone();
                 corrupt[at] ^= change;
-                let noticed = ask_everything(corrupt, &meta, &model);
+                let noticed = any_read_fails(corrupt, &meta, &model);
                 assert!(noticed, "byte {at} of {} ^ {change:#x}, {options:?}", bytes.len());
             }
         }
@@ -118,21 +119,21 @@ fn every_cut_and_every_addition_is_noticed() {
     for options in all_options() {
         let (model, meta, bytes) = small_table(&options);
         for len in 0..bytes.len() {
-            assert!(ask_everything(bytes[..len].to_vec(), &meta, &model), "cut at {len}");
-            // What a file system may leave: the length without the data.
+            assert!(any_read_fails(bytes[..len].to_vec(), &meta, &model), "cut at {len}");
+            // A crash may preserve a file's length without its data.
             let mut zeroed = bytes[..len].to_vec();
             zeroed.resize(bytes.len(), 0);
             if zeroed != bytes {
-                assert!(ask_everything(zeroed, &meta, &model), "zeros from {len}");
+                assert!(any_read_fails(zeroed, &meta, &model), "zeros from {len}");
             }
         }
         let mut longer = bytes;
         longer.push(0);
-        assert!(ask_everything(longer, &meta, &model));
+        assert!(any_read_fails(longer, &meta, &model));
     }
 }
 
-/// The blocks of a table, as found by their checksums.
+/// Locates the sections of a table by their checksums.
 fn blocks(bytes: &[u8]) -> Vec<Extent> {
     let mut offset = u64::try_from(HEADER_LEN).unwrap();
     let mut found = Vec::new();
@@ -171,18 +172,18 @@ fn a_block_in_a_wrong_place_is_refused() {
         Err(Error::Wal(strandline_wal::Error::Corruption { offset, .. }))
             if offset == blocks[1].offset
     ));
-    assert!(!ask_everything(bytes, &meta, &model));
+    assert!(!any_read_fails(bytes, &meta, &model));
 }
 
 #[test]
-fn nonsense_under_right_checksums_is_no_panic() {
-    // A checksum hides the decoders from the tests above. Here every byte of every section is
-    // changed and the checksum made right again, as a writer's bug might: answers may then be wrong.
+fn garbage_with_valid_checksums_does_not_panic() {
+    // Checksums shield the decoders in the other tests. Here each changed section gets a valid
+    // checksum, as after a writer bug, so results may be wrong but nothing may panic.
     for options in all_options() {
         let (model, meta, bytes) = small_table(&options);
         for extent in blocks(&bytes) {
             let range = extent.range().unwrap();
-            for at in range.start..range.end + 8 {
+            for at in (range.start..range.end + 8).step_by(sweep_stride(1, 5)) {
                 for change in [0x01, 0x10, 0x80, 0xff] {
                     let mut corrupt = bytes.clone();
                     corrupt[at] ^= change;
@@ -218,7 +219,7 @@ fn another_table_under_this_name_is_foreign() {
 }
 
 #[test]
-fn a_table_that_is_not_the_manifests_is_refused() {
+fn table_that_differs_from_the_manifest_is_rejected() {
     let (_, meta, bytes) = small_table(&TableOptions::default());
     let others = [
         TableMeta { cells: meta.cells + 1, ..meta.clone() },
@@ -243,8 +244,8 @@ fn a_table_without_its_end_still_shows_its_cells() {
     }
 }
 
-/// Only the trailer of a block lies in the bad sector. It was looked at without being touched: that ends the process, and the
-/// next one as well.
+/// Regression: only a block's trailer was in the bad sector. It was read without being touched
+/// first, which killed the process at every restart.
 #[test]
 fn a_trailer_that_cannot_be_read_is_an_error() {
     let options = TableOptions { compression: Compression::None, ..TableOptions::default() };

@@ -1,8 +1,8 @@
-//! Goal: a table whose writing was said to have succeeded survives a power cut; one whose writing
-//! failed leaves nothing that could be taken for it. The disk never has much of it to sync at once.
+//! Checks that a finished table survives a power cut, that a failed one leaves no file, and that
+//! little data is unsynced at any time.
 //!
-//! Method: every operation of the simulated disk fails in turn, in every way it knows. Then the power
-//! is cut, with nothing unsynced surviving.
+//! Each disk operation fails in turn with each kind of fault. The power is then cut, and all
+//! unsynced data is lost.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ fn write_durably(disk: &Arc<dyn Disk>, model: &Model) -> Result<TableMeta> {
 }
 
 #[test]
-fn what_was_finished_survives_and_what_failed_is_gone() {
+fn finished_tables_survive_and_failed_ones_are_removed() {
     let model = Random::new(4).model(2_500);
     let path = Path::new("/t").join(file_name(TableId(5)));
     let machine = empty_disk();
@@ -48,8 +48,8 @@ fn what_was_finished_survives_and_what_failed_is_gone() {
         let process: Arc<dyn Disk> = machine.mount();
         let written = write_durably(&process, &model);
         println!("{fault:?} at {operation}: {:?}", written.as_ref().map(|meta| meta.size));
-        assert_eq!(written.is_err(), machine.counters().faults > 0, "a fault is not passed over");
-        // The directory's sync comes last and is the caller's: the table itself was complete then.
+        assert_eq!(written.is_err(), machine.counters().faults > 0, "every fault is reported");
+        // The last operation is the caller's directory sync, when the table is already complete.
         if written.is_err() && !machine.is_down() && operation < *operations.end() {
             assert!(!machine.exists(&path).unwrap(), "an unfinished file was left");
         }

@@ -1,11 +1,11 @@
-//! Goal: tables written by earlier programs stay readable, and this program still writes the same.
+//! Checks that the table format does not change.
 //!
-//! Method: the committed files of each format version are opened, read, and dumped; the dump is
-//! compared with the committed one. Raw tables are also written anew and compared byte for byte.
-//! Compressed ones are not: another version of the compressor may well make other bytes.
+//! The committed files are opened, read and dumped, and the dump is compared with the committed
+//! one. Uncompressed tables are also written again and compared byte for byte. Compressed ones are
+//! not, because the compressor's output may change between its versions.
 //!
-//! `cargo test -p strandline-engine table::golden_tests::write_missing -- --ignored` writes files
-//! that are not there yet. It never writes over one: a changed dump needs a new format version.
+//! `cargo test -p strandline-engine table::tests::golden::write_missing -- --ignored` creates
+//! missing files. It never overwrites one, because changed bytes need a new format version.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -69,13 +69,13 @@ fn dumped(id: TableId, bytes: Vec<u8>) -> (Arc<dyn Disk>, String) {
 }
 
 #[test]
-fn committed_tables_are_read_and_raw_ones_written_alike() {
+fn golden_tables_are_read_and_reproduced() {
     for (id, compression, filters) in GOLDEN {
         let path = Path::new(DIR).join(file_name(id));
         let bytes = std::fs::read(&path).unwrap();
         let (mut meta, own) = written(id, compression, filters);
         if compression == Compression::None {
-            assert!(own == bytes, "{} is written otherwise now", path.display());
+            assert!(own == bytes, "{} is now written differently", path.display());
         }
         let (disk, text) = dumped(id, bytes.clone());
         assert_eq!(text, std::fs::read_to_string(path.with_extension("txt")).unwrap());

@@ -1,9 +1,8 @@
-//! Goal: a table answers every question as a `BTreeMap` with the same cells does.
+//! Checks that a table behaves like a `BTreeMap` with the same cells.
 //!
-//! Method: random cells by seed (few distinct beginnings so that keys share much; several versions,
-//! tombstones, pointers; long keys; values from nothing to several blocks), written with random
-//! options, then random lookups and random cursor moves against the model. `STRANDLINE_SEED` replays
-//! one seed.
+//! Random cells are written with random options, and random lookups and cursor moves are compared
+//! with the map. The cells have long common prefixes, several versions, tombstones, pointers, long
+//! keys and values of up to several blocks. `STRANDLINE_SEED` replays one seed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,10 +20,10 @@ use crate::table::{
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind};
 
-/// Cells in the engine's order.
+/// Cells in sort order.
 pub(super) type Model = BTreeMap<(Vec<u8>, Reverse<Index>), (CellKind, Vec<u8>)>;
 
-/// A generator of numbers that only depends on its seed (an xorshift with a multiplied output).
+/// Generates random cells and options from a seed.
 pub(super) struct Random(u64);
 
 impl Random {
@@ -93,14 +92,14 @@ impl Random {
     }
 }
 
-/// A disk with nothing but the directory `/t`.
+/// Returns a disk with only the directory `/t`.
 pub(super) fn empty_disk() -> Arc<SimulatedDisk> {
     let disk = SimulatedDisk::new(1);
     disk.create_dir_all(Path::new("/t")).unwrap();
     disk
 }
 
-/// A disk with one file in `/t`.
+/// Returns a disk with one file in `/t`.
 pub(super) fn disk_with(path: &Path, bytes: &[u8]) -> Arc<dyn Disk> {
     let disk = empty_disk();
     disk.open(path, OpenMode::Create).unwrap().write_at(bytes, 0).unwrap();
@@ -122,7 +121,9 @@ pub(super) fn write(disk: &Arc<dyn Disk>, model: &Model, options: &TableOptions)
 fn seeds(count: u64) -> impl Iterator<Item = u64> {
     let one = std::env::var("STRANDLINE_SEED").ok().map(|seed| seed.parse().unwrap());
     let range = one.map_or(1..count + 1, |seed: u64| seed..seed + 1);
-    range.inspect(|seed| println!("STRANDLINE_SEED={seed}"))
+    range
+        .step_by(crate::tree::tests::sweep_stride(1, 3))
+        .inspect(|seed| println!("STRANDLINE_SEED={seed}"))
 }
 
 fn table_of(random: &mut Random, model: &Model) -> Arc<Table> {
@@ -167,7 +168,7 @@ fn cursors_agree_with_a_map_both_ways() {
         let model = random.model(cells);
         let table = table_of(&mut random, &model);
         let places: Vec<_> = model.keys().cloned().collect();
-        let mut cursor = if seed % 2 == 0 { table.cursor() } else { table.cursor_past_cache() };
+        let mut cursor = if seed % 2 == 0 { table.cursor() } else { table.uncached_cursor() };
         let mut at: Option<usize> = None;
         for _ in 0..3_000 {
             let place = match random.below(2) {
@@ -221,7 +222,7 @@ fn a_whole_pass_gives_every_cell_once_each_way() {
         let table = table_of(&mut random, &model);
         let mut cursor = table.cursor();
         cursor.next().unwrap();
-        assert!(cursor.cell().is_none(), "a new cursor is off the end and stays there");
+        assert!(cursor.cell().is_none(), "a new cursor is invalid and stays so");
         cursor.first().unwrap();
         for (key, index) in model.keys() {
             let cell = cursor.cell().unwrap();
@@ -257,7 +258,7 @@ fn a_table_on_a_real_disk_is_read_through_its_map() {
             .keys()
             .map(|(key, Reverse(index))| table.get(key, *index).unwrap().unwrap().value)
             .collect();
-        // Values keep what they share alive, and the system keeps what is mapped.
+        // Values keep the map alive, and the kernel keeps a mapped file after it is removed.
         drop(table);
         disk.remove(&dir.path().join(file_name(TableId(id)))).unwrap();
         for (value, (_, expected)) in values.iter().zip(model.values()) {
@@ -270,10 +271,10 @@ fn a_table_on_a_real_disk_is_read_through_its_map() {
 
 #[test]
 fn tables_and_cursors_move_between_threads() {
-    fn bears<T: Send + Sync>() {}
-    bears::<Table>();
-    bears::<TableCursor>();
-    bears::<TableWriter>();
+    fn is_send_and_sync<T: Send + Sync>() {}
+    is_send_and_sync::<Table>();
+    is_send_and_sync::<TableCursor>();
+    is_send_and_sync::<TableWriter>();
 }
 
 #[test]

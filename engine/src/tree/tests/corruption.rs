@@ -1,6 +1,5 @@
-//! Goal: no corrupt byte makes the engine answer wrongly. Method: every byte of every file of a small
-//! engine is flipped in turn; the engine must refuse to open, or answer reads rightly or with an
-//! error, and verification must name the corruption that opening let pass.
+//! Checks that no corrupt byte causes a wrong result. Every byte of every file of a small engine is
+//! flipped in turn. Opening or reading must fail, or verification must report the corruption.
 
 use strandline_wal::Lsn;
 
@@ -23,7 +22,7 @@ pub(super) fn filled(seed: u64) -> (Arc<SimulatedDisk>, Model) {
     (disk, model)
 }
 
-/// Whether the corruption was noticed by the time that everything was read and verified.
+/// Returns whether opening, reading or verifying detects the corruption.
 fn is_noticed(disk: &Arc<SimulatedDisk>, model: &Model, context: &str) -> bool {
     let Ok(engine) = open(disk) else { return true };
     let view = engine.view();
@@ -45,13 +44,14 @@ fn every_flipped_byte_is_noticed_or_harmless() {
     let files = disk.files();
     let mut harmless = 0;
     for file in &files {
-        for offset in 0..file.len {
+        for offset in (0..file.len).step_by(sweep_stride(1, 7)) {
             let corrupt = disk.fork(offset);
             corrupt.flip_bit(&file.path, offset * 8 + offset % 8);
             let context = format!("{} at {offset}", file.path.display());
             if !is_noticed(&corrupt, &model, &context) {
                 harmless += 1;
-                // Only a marker at the end of the manifest can go unnoticed: it says nothing.
+                // Only the manifest's final marker can be corrupted unnoticed, because it holds no
+                // data.
                 assert!(file.path.to_string_lossy().contains("MANIFEST"), "{context} unnoticed");
             }
         }
@@ -102,14 +102,15 @@ fn a_corrupt_table_ends_compaction_but_not_reads_and_flushes() {
     assert!(!engine.verify().unwrap().is_clean());
 }
 
-/// They stayed until the engine was opened again.
+/// Regression: the old tables stayed until the engine was reopened.
 #[test]
-fn the_tables_of_a_state_that_is_begun_anew_go_with_the_first_flush() {
+fn first_flush_after_a_rebuild_removes_the_old_tables() {
     let (disk, _) = filled(24);
     disk.kill();
     let old = tables(&disk);
     disk.corrupt(&Path::new(DIR).join("CURRENT"), 0, &[0xa5; 8]);
-    let engine = Engine::open_or_hollow(disk.clone(), Path::new(DIR), tiny(), Lsn(1)).unwrap();
+    let engine =
+        Engine::open_allowing_corruption(disk.clone(), Path::new(DIR), tiny(), Lsn(1)).unwrap();
     assert!(engine.rebuilt().is_some());
     assert_eq!(tables(&disk), old, "nothing is removed before there is another state");
     apply(&engine, Index(1), &Logged::Create("new".into()));

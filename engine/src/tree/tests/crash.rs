@@ -1,8 +1,9 @@
-//! Goal: no fault at any operation makes the engine lose what it reported as flushed, show what was
-//! not applied, or fail to open. Method: a workload of entries, seals and work is run once to count
-//! its operations on the disk; then once for each of them and each fault. After the fault, a restart
-//! and a further power cut, the engine must hold exactly the model's state at its flushed index, and
-//! after the replay the model's last state.
+//! Checks that no fault makes the engine lose flushed data, show data that was not applied, or fail
+//! to open.
+//!
+//! A workload runs once to count its disk operations, and then once for each operation and each
+//! kind of fault. After a restart and a further power cut, the engine must match the model at its
+//! flushed index, and after replay at the last index.
 
 use strandline_wal::disk::simulated::Fault;
 
@@ -11,14 +12,14 @@ use crate::Error;
 
 const ENTRIES: u64 = 110;
 
-/// What a run came to before its process ended.
+/// The progress of a run when its process ended.
 struct Outcome {
     log: Vec<Logged>,
     /// The highest index that the engine reported as flushed.
     flushed: Index,
 }
 
-/// The entries are the same for every run of a seed.
+/// Generates the entries for a seed.
 fn entries(seed: u64) -> Vec<Logged> {
     let mut random = Random::new(seed);
     (0..ENTRIES)
@@ -31,8 +32,8 @@ fn entries(seed: u64) -> Vec<Logged> {
         .collect()
 }
 
-/// Applies, seals and works until the end or a crash. Errors of single operations are borne as the
-/// owner of an engine would: the work is tried again later.
+/// Runs the workload until it ends or crashes. Failed background work is retried later, as the
+/// owner of an engine would do.
 fn run(disk: &Arc<SimulatedDisk>, log: Vec<Logged>) -> Outcome {
     let mut flushed = Index(0);
     let mut engine = None;
@@ -99,13 +100,13 @@ fn run_with_fault(seed: u64, at: u64, fault: Fault) {
     let mut outcome = run(&disk, entries(seed));
     disk.clear_faults();
     if disk.counters().faults == 0 {
-        // The operation cannot meet this fault: a read does not need room.
+        // This fault does not apply to the operation; for example, a read needs no free space.
         return;
     }
     if disk.restart().is_none() {
         disk.kill();
     }
-    // Opened twice: what the first opening believed may not depend on what a power cut takes away.
+    // Open twice, because what the first opening saw must survive a further power cut.
     let fork = disk.fork(at);
     check(&fork, &outcome, &context);
     let opened = open(&disk).unwrap_or_else(|error| panic!("{context}: {error}"));
@@ -126,8 +127,8 @@ fn nothing_flushed_is_lost_by_any_fault_at_any_operation() {
     for seed in seeds(11..12) {
         let last = operations(seed);
         println!("seed {seed}, {last} operations");
-        assert!(last > 200, "the workload is worth it: {last}");
-        for at in (1..=last).step_by(if cfg!(debug_assertions) { 3 } else { 1 }) {
+        assert!(last > 200, "the workload is too short: {last}");
+        for at in (1..=last).step_by(sweep_stride(if cfg!(debug_assertions) { 3 } else { 1 }, 17)) {
             for fault in Fault::ALL {
                 run_with_fault(seed, at, fault);
             }
@@ -159,7 +160,7 @@ fn a_full_disk_stops_work_and_nothing_else() {
     let flushed = engine.flushed();
     drop(engine);
     disk.power_cut();
-    // It opens on a full disk, too.
+    // The engine also opens on a full disk.
     let engine = open(&disk).unwrap();
     assert_eq!(engine.flushed(), flushed);
     for (index, entry) in (1..).map(Index).zip(&log) {

@@ -1,5 +1,5 @@
-//! Rough numbers on the real disk; asserts nothing. Run alone, optimised:
-//! `cargo test --release -p strandline-engine tests::measure -- --ignored --nocapture`.
+//! Prints rough timings on a real disk and asserts nothing. Run it alone: `cargo test --release -p
+//! strandline-engine tests::measure -- --ignored --nocapture`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;

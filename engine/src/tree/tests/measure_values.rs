@@ -1,6 +1,6 @@
-//! What large values cost on the real disk, inline and in value files; asserts nothing. For Linux, which tells what a
-//! process has written. Run alone, optimised:
-//! `cargo test --release -p strandline-engine tests::measure_values -- --ignored --nocapture --test-threads 1`.
+//! Compares large values stored inline and in value files on a real disk, and asserts nothing. It
+//! needs Linux's `/proc/self/io`. Run it alone: `cargo test --release -p strandline-engine
+//! tests::measure_values -- --ignored --nocapture --test-threads 1`.
 
 use std::time::Instant;
 
@@ -10,24 +10,24 @@ use strandline_wal::disk::RealDisk;
 use super::*;
 use crate::{Db, DbOptions, Durability, Worked};
 
-/// Bytes of values in a store, and in one write.
+/// The total bytes of values in the store, and the bytes per write.
 const DATA_LEN: usize = 1 << 30;
 const WRITE_LEN: usize = 1 << 20;
 const ROUNDS: usize = 3;
 
-/// Bytes that this process has given to the disk.
+/// Returns the bytes that this process has written to disk.
 fn written() -> f64 {
     let text = std::fs::read_to_string("/proc/self/io").unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix("write_bytes: "));
     line.unwrap().parse().unwrap()
 }
 
-/// Keys in no order.
+/// Maps numbers to scattered keys.
 fn key(number: usize) -> [u8; 8] {
     u64::try_from(number).unwrap().wrapping_mul(0x9e37_79b9_7f4a_7c15).swap_bytes().to_le_bytes()
 }
 
-/// Writes `DATA_LEN` bytes to these keys and lets the store come to rest; says what that took.
+/// Writes `DATA_LEN` bytes, waits for background work, and describes the cost.
 fn put_all(db: &Db, len: usize, mut number: impl FnMut(usize) -> usize) -> String {
     let (start, before) = (Instant::now(), written());
     let (mut random, mut value, mut batch) = (Random::new(1), vec![0; len], Batch::new());
@@ -40,7 +40,7 @@ fn put_all(db: &Db, len: usize, mut number: impl FnMut(usize) -> usize) -> Strin
         }
     }
     db.flush().unwrap();
-    // Another thread may be at it.
+    // A background thread may still be working.
     for _ in 0..3 {
         while db.work().unwrap() == Worked::Done {}
         std::thread::sleep(std::time::Duration::from_millis(20));
@@ -53,7 +53,7 @@ fn put_all(db: &Db, len: usize, mut number: impl FnMut(usize) -> usize) -> Strin
 fn read_all(db: &Db, len: usize) -> String {
     let (count, mut random) = (DATA_LEN / len, Random::new(2));
     let scan = || db.view().range(KeyspaceId::DEFAULT, Range::all()).count();
-    // Each block is checked when it is read the first time.
+    // Warm up, because each block is verified on its first read.
     assert_eq!(scan(), count);
     let start = Instant::now();
     for _ in 0..200_000 {
@@ -77,7 +77,7 @@ fn inline_and_in_value_files() {
                 let inserts = put_all(&db, len, |at| at);
                 let reads = read_all(&db, len);
                 println!("{len:5} {name} inserts {inserts}; {reads}");
-                // Until the garbage is what it stays.
+                // Overwrite until the amount of garbage is stable.
                 let mut random = Random::new(3);
                 for _ in 0..if round == 0 && len == 16 << 10 { 4 } else { 0 } {
                     let overwrites = put_all(&db, len, |_| random.index(DATA_LEN / len));
@@ -88,7 +88,7 @@ fn inline_and_in_value_files() {
     }
 }
 
-/// The log alone: what a value would cost that stayed in it, and what it costs one that leaves.
+/// Measures the WAL alone, to compare keeping values in it with trimming it.
 #[test]
 #[ignore = "measures; asserts nothing"]
 fn a_log_that_is_kept_and_one_that_is_trimmed() {

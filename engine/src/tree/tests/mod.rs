@@ -1,7 +1,8 @@
-//! Tests of the engine as a whole: against a model, through crashes, over corruption, and with readers.
+//! Tests of the whole engine: against a model, with crashes, with corruption and with concurrent
+//! readers.
 //!
-//! The log that a real engine stands on is a list of entries here: what was "written" to it is never
-//! lost, so after a crash the entries after `flushed` are replayed from it.
+//! A list of entries stands in for the WAL. It never loses anything, so after a crash the entries
+//! after `flushed` are replayed from it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,10 +27,10 @@ mod values;
 
 const DIR: &str = "/engine";
 
-/// What the engine should hold: keyspaces by number, with their pairs; none if dropped.
+/// The contents of one keyspace.
 type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The state that entries add up to.
+/// The expected state: each keyspace by number, with its pairs or `None` if it was dropped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Model {
     keyspaces: Vec<(String, Option<Pairs>)>,
@@ -79,7 +80,7 @@ impl Model {
         }
     }
 
-    /// That `read` shows exactly this, walked in both directions.
+    /// Asserts that `read` shows exactly this state, in both directions.
     fn check(&self, read: &dyn Read, context: &str) {
         for (number, (_, pairs)) in (0..).zip(&self.keyspaces) {
             let empty = Pairs::new();
@@ -100,7 +101,7 @@ fn collect(read: &dyn Read, keyspace: KeyspaceId, range: Range) -> Vec<(Vec<u8>,
     pairs.map(|pair| pair.map(|(key, value)| (key, value.to_vec())).unwrap()).collect()
 }
 
-/// Brings an entry to the engine, as whoever owns the log does.
+/// Applies an entry to the engine, as a store does.
 fn apply(engine: &Engine, index: Index, entry: &Logged) {
     match entry {
         Logged::Batch(batch) => engine.apply(index, batch).unwrap(),
@@ -115,7 +116,7 @@ fn apply(engine: &Engine, index: Index, entry: &Logged) {
     }
 }
 
-/// A store's machine that refuses commands: batches are the engine's own.
+/// A state machine that rejects all commands.
 pub(crate) struct BatchesOnly;
 
 impl StateMachine for BatchesOnly {
@@ -124,7 +125,7 @@ impl StateMachine for BatchesOnly {
     }
 }
 
-/// What `call` returns, which it does: one that hangs would hang the tests.
+/// Runs `call` on another thread and fails the test if it hangs.
 pub(crate) fn returns<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(call()));
@@ -152,7 +153,7 @@ pub(crate) fn stage(
     Ok(disk.sync_dir(staging)?)
 }
 
-/// The tables in the engine's directory, whoever needs them.
+/// Lists all table files in the engine's directory, including obsolete ones.
 pub(crate) fn tables(disk: &SimulatedDisk) -> Vec<PathBuf> {
     let paths = disk.files().into_iter().map(|file| file.path);
     paths
@@ -160,12 +161,13 @@ pub(crate) fn tables(disk: &SimulatedDisk) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The machine's state that these tests give, derived from the index.
+/// Returns a state machine state that identifies `index`.
 fn machine_state(index: Index) -> Vec<u8> {
     format!("state at {index}").into_bytes()
 }
 
-/// Settings under which a few hundred small writes fill several levels, and a third of them value files.
+/// Returns settings with which a few hundred small writes fill several levels, and a third of the
+/// values go to value files.
 fn tiny() -> Options {
     Options {
         memtable_size: 2 << 10,
@@ -187,7 +189,7 @@ fn open(disk: &Arc<SimulatedDisk>) -> Result<Engine> {
     Engine::open(disk, Path::new(DIR), tiny())
 }
 
-/// The number in this variable switches a canary on for the whole run, which must then fail:
+/// Enables the canary (injected bug) named by an environment variable. The tests must then fail:
 /// `STRANDLINE_CANARY=30 cargo test -p strandline-engine`.
 #[cfg(any(feature = "canary", debug_assertions))]
 pub(crate) fn switch_on_canary() {
@@ -199,7 +201,7 @@ pub(crate) fn switch_on_canary() {
 #[cfg(not(any(feature = "canary", debug_assertions)))]
 pub(crate) fn switch_on_canary() {}
 
-/// The seeds of a random test: these, or the one in the variable `STRANDLINE_SEED`.
+/// Returns the seeds for a random test: `usual`, or the one in `STRANDLINE_SEED`.
 fn seeds(usual: std::ops::Range<u64>) -> std::ops::Range<u64> {
     match std::env::var("STRANDLINE_SEED") {
         Ok(seed) => {
@@ -210,13 +212,23 @@ fn seeds(usual: std::ops::Range<u64>) -> std::ops::Range<u64> {
     }
 }
 
-/// Works until there is nothing to do.
+/// Returns the step between the cases that a sweep tries: `full` with `STRANDLINE_EXHAUSTIVE=1`,
+/// and otherwise `thinned`.
+pub(crate) fn sweep_stride(full: usize, thinned: usize) -> usize {
+    if std::env::var("STRANDLINE_EXHAUSTIVE").is_ok_and(|value| value == "1") {
+        full
+    } else {
+        thinned
+    }
+}
+
+/// Runs background work until there is none left.
 fn work_all(engine: &Engine) {
     let synced = engine.applied();
     while engine.work(synced).unwrap() == crate::Worked::Done {}
 }
 
-/// A batch of one to `ops_max` puts and deletes; often several of one key.
+/// Returns a batch of 1 to `ops_max` puts and deletes, often with repeated keys.
 fn random_batch(random: &mut Random, keyspaces: u64, ops_max: u64) -> Batch {
     let mut batch = Batch::new();
     for _ in 0..=random.below(ops_max) {
@@ -234,7 +246,7 @@ fn random_batch(random: &mut Random, keyspaces: u64, ops_max: u64) -> Batch {
 }
 
 fn random_key(random: &mut Random) -> Vec<u8> {
-    // Keys that are prefixes of one another, and bytes at both ends, belong in here.
+    // Include keys that are prefixes of each other, and the extreme byte values.
     let number = random.below(80);
     match number {
         0 => vec![0],

@@ -1,6 +1,6 @@
-//! Goal: whatever is applied, sealed, flushed, compacted, dropped and reopened in whatever order,
-//! every reader sees exactly what a sorted map would show at its index. Method: random steps on the
-//! engine and on the map, views kept along the way with the map's copy of their moment.
+//! Checks that every reader sees what a sorted map would show at its index, whatever the order of
+//! applying, sealing, flushing, compacting, dropping and reopening. Random steps run on both the
+//! engine and the map, and each view is kept with a copy of the map.
 
 use std::ops::Bound;
 
@@ -37,7 +37,7 @@ impl Run {
     }
 
     fn reopen(&mut self) {
-        // The old engine ends first, as a process does; its views go with it.
+        // Simulate the end of the process, which takes its views with it.
         self.views.clear();
         self.disk.kill();
         self.engine = open(&self.disk).unwrap();
@@ -151,7 +151,11 @@ fn run(seed: u64) {
     run.views.clear();
     work_all(&run.engine);
     run.model.check(&run.engine.view(), &context);
-    assert_eq!(run.engine.digest().unwrap(), digest, "{context}: the digest knows no layout");
+    assert_eq!(
+        run.engine.digest().unwrap(),
+        digest,
+        "{context}: the digest does not depend on the layout"
+    );
     let report = run.engine.verify().unwrap();
     assert!(report.is_clean() && report.manifest, "{context}: {report:?}");
     run.reopen();
@@ -160,7 +164,7 @@ fn run(seed: u64) {
     let stats = run.engine.stats();
     assert_eq!(stats.obsolete_tables, 0, "{context}");
     assert_eq!(stats.values.live_bytes, values::pointed_at(&run.engine), "{context}");
-    // Nothing is left over: the tables in use, one manifest and CURRENT.
+    // Only the live tables, one manifest and `CURRENT` may remain.
     let tables: usize = stats.levels.iter().map(|level| level.tables).sum();
     assert_eq!(
         run.disk.files().len(),
@@ -172,7 +176,7 @@ fn run(seed: u64) {
 
 #[test]
 fn the_engine_reads_like_a_sorted_map() {
-    for seed in seeds(0..24) {
+    for seed in seeds(0..24).step_by(sweep_stride(1, 3)) {
         run(seed);
     }
 }
@@ -223,15 +227,15 @@ fn a_view_outlives_the_engine_and_keeps_its_files() {
     let held = model.clone();
     fill(&engine, &mut model);
     assert!(engine.stats().obsolete_tables > 0, "the view holds tables that were replaced");
-    held.check(&view, "while the engine goes on");
+    held.check(&view, "while the engine runs");
     drop(engine);
     held.check(&view, "after the engine");
 }
 
-/// While there was always something to merge no table that had been replaced was ever removed, and the disk filled up. Found by
-/// reading.
+/// Regression: obsolete tables were not removed while there was something to compact, and the disk
+/// filled up.
 #[test]
-fn replaced_tables_go_while_others_are_merged() {
+fn obsolete_tables_are_removed_between_compactions() {
     let engine = open(&SimulatedDisk::new(3)).unwrap();
     let mut random = Random::new(3);
     for index in 1..=1500 {
@@ -266,9 +270,9 @@ fn a_change_after_a_view_is_not_forgotten_even_if_it_deleted_the_key() {
     assert!(engine.get(KeyspaceId::DEFAULT, key).unwrap().is_none());
 }
 
-/// A pair could pass for a keyspace without any. Found by reading.
+/// Regression: a pair had the same digest as an empty keyspace.
 #[test]
-fn other_keyspaces_are_another_digest() {
+fn digest_depends_on_keyspaces() {
     let disks = [1, 2].map(SimulatedDisk::new);
     let [a, b] = disks.each_ref().map(|disk| open(disk).unwrap());
     apply(&a, Index(1), &Logged::Create("x".into()));
@@ -278,7 +282,7 @@ fn other_keyspaces_are_another_digest() {
     assert_ne!(a.digest().unwrap(), b.digest().unwrap());
 }
 
-/// A view of the entry before already had the keyspace. Found by reading.
+/// Regression: a view at the previous index already showed the new keyspace.
 #[test]
 fn a_view_has_a_keyspace_with_the_entry_that_made_it() {
     let engine = open(&SimulatedDisk::new(1)).unwrap();

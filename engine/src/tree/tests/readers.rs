@@ -1,6 +1,5 @@
-//! Goal: readers in other threads never see half a batch, an older state after a newer one, or a
-//! missing key, while the engine writes, seals, flushes and compacts. Method: every batch writes one
-//! number under all keys; readers compare.
+//! Checks that concurrent readers never see a partial batch, a missing key or an older state after
+//! a newer one. Every batch writes the same number under all keys, and the readers compare them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -84,10 +83,8 @@ fn the_engine_and_its_views_go_to_other_threads() {
     check::<crate::View>();
 }
 
-/// Lost: all writes, for good. Within one expression the statistics took the lock of the list of
-/// obsolete tables, the manifest's and compaction's, and kept each: against the order of locks, so
-/// that a compaction that installed its tables at that moment waited for the statistics, and they for
-/// it. Whoever asks for statistics must get them while every job and the manifest are held.
+/// Regression: `stats` held several locks at once, against the lock order, and deadlocked with a
+/// compaction. It must return even while both jobs and the manifest are locked.
 #[test]
 fn statistics_wait_for_no_background_work() {
     let engine = open(&SimulatedDisk::new(1)).unwrap();

@@ -1,6 +1,6 @@
-//! Goal: what the disk cannot read is never answered wrongly, is corruption if it is not a matter of a
-//! moment, and nothing else is. Method: every sector of every file of a small engine fails in turn, once and
-//! for good, before the engine is opened and after.
+//! Checks that unreadable sectors never cause wrong results, and count as corruption only if the
+//! failure persists. Every sector of a small engine fails in turn, once or permanently, before or
+//! after the engine is opened.
 
 use strandline_wal::disk::simulated::Fault;
 use strandline_wal::{Error as Corruption, Lsn};
@@ -11,7 +11,7 @@ use crate::Error;
 
 const SECTOR: u64 = 512;
 
-/// Every sector of every file, with the path.
+/// Lists every sector of every file.
 fn sectors(disk: &SimulatedDisk) -> Vec<(std::path::PathBuf, u64)> {
     let sectors = |len: u64| (0..len).step_by(usize::try_from(SECTOR).unwrap());
     let files = disk.files().into_iter();
@@ -22,7 +22,7 @@ fn is_table(path: &Path) -> bool {
     path.extension().is_some_and(|end| end == "table")
 }
 
-/// That this names the sector, as something that could not be read.
+/// Asserts that `error` reports this sector as unreadable.
 fn check_named(error: &Error, path: &Path, sector: u64) {
     let Error::Wal(error @ Corruption::Io { path: named, offset, .. }) = error else {
         panic!("{error} is of another kind")
@@ -31,7 +31,7 @@ fn check_named(error: &Error, path: &Path, sector: u64) {
     assert_eq!((named.as_path(), *offset), (path, sector), "{error}");
 }
 
-/// Reads everything: all of it is right, or this is why not.
+/// Reads everything and compares it with the model, unless a read fails.
 fn read_all(engine: &Engine, model: &Model) -> Result<()> {
     let mut read = Vec::new();
     for pair in engine.view().range(KeyspaceId::DEFAULT, Range::all()) {
@@ -49,14 +49,14 @@ fn scrub_round(engine: &Engine) {
 }
 
 #[test]
-fn a_sector_that_is_bad_before_opening_is_named_or_opens_hollow() {
+fn a_sector_that_is_bad_before_opening_is_named_or_opens_without_tables() {
     let (disk, model) = filled(31);
     disk.kill();
-    let mut hollow = 0;
+    let mut without_tables = 0;
     for (path, sector) in sectors(&disk) {
         let fork = disk.fork(sector);
         fork.make_unreadable(&path, sector);
-        // Alone it refuses, or meets it later.
+        // A standalone engine fails to open, or finds the sector later.
         let met = match open(&fork) {
             Ok(engine) => read_all(&engine, &model).and_then(|()| {
                 scrub_round(&engine);
@@ -64,21 +64,21 @@ fn a_sector_that_is_bad_before_opening_is_named_or_opens_hollow() {
             }),
             Err(error) => Err(error),
         };
-        check_named(&met.expect_err("it is met"), &path, sector);
-        // With peers it opens all the same.
+        check_named(&met.expect_err("the sector is detected"), &path, sector);
+        // A replica's engine opens anyway.
         fork.kill();
         let dir = Path::new(DIR);
         let options = tiny();
-        let engine = Engine::open_or_hollow(fork.clone(), dir, options, Lsn(61)).unwrap();
+        let engine = Engine::open_allowing_corruption(fork.clone(), dir, options, Lsn(61)).unwrap();
         if engine.is_without_tables() {
-            hollow += 1;
+            without_tables += 1;
             assert!(read_all(&engine, &model).is_err());
         } else {
             scrub_round(&engine);
         }
         check_named(&Error::Wal(engine.corruption().unwrap()), &path, sector);
     }
-    assert!(hollow > 3, "{hollow}");
+    assert!(without_tables > 3, "{without_tables}");
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_sector_that_becomes_bad_while_it_is_open_is_found() {
     let (disk, model) = filled(32);
     let (mut by_reading, mut by_compacting) = (0, 0);
     for (path, sector) in sectors(&disk).into_iter().filter(|(path, _)| is_table(path)) {
-        // Whoever comes first: a reader, a compaction, or nobody but the scrub.
+        // The sector is found first by a reader, by a compaction or by the scrubber.
         for first in 0..3 {
             let fork = disk.fork(sector);
             let engine = open(&fork).unwrap();
@@ -149,16 +149,16 @@ fn a_read_that_fails_once_is_no_corruption() {
     }
 }
 
-/// An opening in which any one operation fails is refused or goes well: what fails once is no corruption, whether it
-/// reads, or opens a file that it is going to write to. Found by the cluster simulator, profile `state`, seed 31028442.
+/// A single failed operation during opening must not be mistaken for corruption, even if it opens a
+/// file for writing. Found by the cluster simulator (profile `state`, seed 31028442).
 #[test]
-fn no_operation_that_fails_once_opens_hollow() {
+fn no_operation_that_fails_once_opens_without_tables() {
     let (disk, model) = filled(36);
     disk.kill();
     let open = |disk: &Arc<SimulatedDisk>| {
-        Engine::open_or_hollow(disk.clone(), Path::new(DIR), tiny(), Lsn(61))
+        Engine::open_allowing_corruption(disk.clone(), Path::new(DIR), tiny(), Lsn(61))
     };
-    // The first opening begins another manifest, the second goes on with that.
+    // The first opening starts a new manifest, and the second reuses it.
     for _ in 0..2 {
         let whole = disk.fork(0);
         open(&whole).unwrap();
@@ -185,8 +185,8 @@ fn no_operation_that_fails_once_opens_hollow() {
     }
 }
 
-/// What fails is an operation of any kind, once: reading is tried again, and a write that fails says
-/// nothing of what is stored.
+/// Any one operation fails once. Reads are retried, and a failed write says nothing about stored
+/// data.
 #[test]
 fn no_write_that_fails_is_corruption() {
     let run = |disk: &Arc<SimulatedDisk>| -> Result<()> {
@@ -215,12 +215,12 @@ fn no_write_that_fails_is_corruption() {
     }
 }
 
-/// It is read, and not looked at in memory, where it is as it was.
+/// The scrubber must read the file, because the memory map may still show the old bytes.
 #[test]
 fn a_byte_that_flips_while_the_table_is_open_is_found() {
     let (disk, model) = filled(35);
     for file in disk.files().into_iter().filter(|file| is_table(&file.path)) {
-        for offset in (0..file.len).step_by(7) {
+        for offset in (0..file.len).step_by(sweep_stride(7, 43)) {
             let fork = disk.fork(offset);
             let engine = open(&fork).unwrap();
             fork.flip_bit(&file.path, 8 * offset);

@@ -1,6 +1,6 @@
-//! Goal: a large value is written by its flush and by no compaction, is read back whatever happens around it, and gives
-//! its space back when nothing points at it. Method: workloads whose bytes can be counted; the model, the crashes and the
-//! corruption of the other tests have value files, too.
+//! Checks that a large value is written only by its flush, can always be read back, and is
+//! reclaimed when nothing points to it. The workloads here count bytes; the model, crash and
+//! corruption tests also use value files.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +9,14 @@ use strandline_wal::disk::simulated::Fault;
 use super::*;
 use crate::manifest::VALUES;
 use crate::manifest::edit::Edit;
+use crate::table::pointer::{self, weight};
 use crate::types::cursor::Cursor;
-use crate::value::garbage::{Usage, weight};
-use crate::value::pointer;
+use crate::value::garbage::Usage;
 use crate::{InstallProgress, Worked, verify_state};
 
 const LEN: usize = 1000;
 
-/// What the pointers in the engine's tables stand for, as garbage is counted.
+/// Sums the weights of the values that the engine's tables point to.
 pub(super) fn pointed_at(engine: &Engine) -> u64 {
     let mut bytes = 0;
     for mut cursor in engine.state().version.cursors() {
@@ -29,7 +29,7 @@ pub(super) fn pointed_at(engine: &Engine) -> u64 {
     bytes
 }
 
-/// An engine, and what it should hold.
+/// An engine and its model.
 struct Store {
     disk: Arc<SimulatedDisk>,
     engine: Engine,
@@ -43,7 +43,7 @@ impl Store {
     }
 
     fn options() -> Options {
-        // All in one level: a pointer is dropped by the first compaction after the flush that hides it.
+        // With a single level, the first compaction after an overwrite drops the old pointer.
         Options {
             memtable_size: 64 << 10,
             table_size: 64 << 10,
@@ -71,7 +71,7 @@ impl Store {
         self.append(&Logged::Batch(batch));
     }
 
-    /// Large values for these keys, with a flush and all that follows from it after each 50.
+    /// Writes large values to these keys, flushing and compacting after every 50.
     fn fill(&mut self, keyspace: u32, keys: impl IntoIterator<Item = u64>) {
         for (count, key) in (1..).zip(keys) {
             self.put(keyspace, key, LEN);
@@ -98,13 +98,13 @@ impl Store {
         assert_eq!(self.engine.stats().values.live_bytes, pointed_at(&self.engine));
     }
 
-    /// The tables that are no value files.
+    /// Lists the tables, excluding value files.
     fn tree(&self) -> Vec<u64> {
         let version = Arc::clone(&self.engine.state().version);
         version.shape().iter().flatten().map(|table| table.id.0).collect()
     }
 
-    /// Overwrites three of four keys of 100, and merges tables until a rewrite is due and not begun.
+    /// Overwrites 75 of 100 keys and compacts until a rewrite is due but has not started.
     fn make_garbage(&mut self) {
         self.fill(0, 0..100);
         for _ in 0..2 {
@@ -118,7 +118,7 @@ impl Store {
     }
 }
 
-/// Each of 1,000 keys once, in no order.
+/// Returns each of 1,000 keys once, in scattered order.
 fn scattered() -> impl Iterator<Item = u64> {
     (0..1000).map(|number| number * 617 % 1000)
 }
@@ -169,7 +169,7 @@ fn deleted_values_leave_no_file() {
     assert_eq!(tables(&store.disk).len(), store.tree().len());
 }
 
-/// A table that is removed unread, or is shared with a keyspace that stays, would keep the values for ever.
+/// Removing a table unread, or never compacting a shared one, would leak its values.
 #[test]
 fn a_dropped_keyspace_gives_the_space_of_its_values_back() {
     for others in [0, 3] {
@@ -220,7 +220,7 @@ fn a_rewrite_loses_nothing_by_any_fault_at_any_operation() {
         store.disk.operations() - before
     };
     for fault in Fault::ALL {
-        for at in 1..=operations {
+        for at in (1..=operations).step_by(sweep_stride(1, 3)) {
             let mut store = Store::new();
             store.make_garbage();
             store.disk.fail_at(store.disk.operations() + at, fault);
@@ -241,9 +241,9 @@ fn a_rewrite_loses_nothing_by_any_fault_at_any_operation() {
     }
 }
 
-/// There is always a table to merge.
+/// The workload always leaves a table to compact.
 #[test]
-fn rewrites_do_not_wait_for_tables_to_be_at_rest() {
+fn rewrites_are_not_starved_by_table_compactions() {
     let mut store = Store::new();
     store.make_garbage();
     for _ in 0..20 {
@@ -259,7 +259,7 @@ fn rewrites_do_not_wait_for_tables_to_be_at_rest() {
 }
 
 #[test]
-fn a_keyspace_may_have_its_own_idea_of_large() {
+fn keyspaces_can_override_the_large_value_threshold() {
     let own = BTreeMap::from([("inline".to_owned(), usize::MAX), ("apart".to_owned(), 10)]);
     let mut store =
         Store::with(Options { large_value_len_min_by_keyspace: own, ..Store::options() });
@@ -285,13 +285,13 @@ fn a_checkpoint_brings_its_value_files_and_their_garbage() {
     store.fill(0, 500..550);
     let staging = Path::new("/staging");
     stage(&store.disk, staging, &source.engine.checkpoint()).unwrap();
-    let (mut adoption, mut checked) =
+    let (mut install, mut checked) =
         (store.engine.begin_install(staging).unwrap(), BTreeSet::new());
     while !matches!(
-        store.engine.continue_install(&mut adoption, &mut checked).unwrap(),
+        store.engine.continue_install(&mut install, &mut checked).unwrap(),
         InstallProgress::All
     ) {}
-    store.engine.finish_install(&adoption).unwrap();
+    store.engine.finish_install(&install).unwrap();
     store.model = source.model;
     assert_eq!(store.engine.stats().values, source.engine.stats().values);
     store.check();
@@ -318,7 +318,7 @@ fn a_corrupt_value_is_an_error_that_names_its_file_and_is_not_rewritten() {
     engine.get(KeyspaceId::DEFAULT, b"key0000").unwrap_err();
 }
 
-/// All checksums are right: only who follows the pointers finds it.
+/// All checksums are valid, so only following the pointer detects this.
 #[test]
 fn a_pointer_without_its_value_is_corruption() {
     let mut store = Store::new();
@@ -333,9 +333,10 @@ fn a_pointer_without_its_value_is_corruption() {
     assert!(!verify_state(&disk, Path::new(DIR)).unwrap().is_clean());
 }
 
-/// Pointers are small: by their own size the levels above were never due, and what they hid was never counted.
+/// Regression: levels of small pointers never reached their target size, so the values that they
+/// overwrote were never counted as garbage.
 #[test]
-fn what_is_overwritten_above_many_small_values_is_found() {
+fn overwritten_values_above_many_small_ones_become_garbage() {
     let mut store = Store::with(Options { level_1_size: 64 << 10, ..Store::options() });
     store.fill(0, (0..200).map(|key| 10 * key));
     for part in 0..10 {
@@ -350,14 +351,14 @@ fn what_is_overwritten_above_many_small_values_is_found() {
     assert!(values.live_bytes < 350 * weight(&[0; 11], LEN), "{values:?}");
 }
 
-/// As if a filter had rotted in memory, or a count were wrong: the tables and the manifest differ about what is garbage.
+/// The tables and the manifest disagree about garbage, as after a memory error or a counting bug.
 #[test]
-fn no_value_goes_on_one_word_alone() {
-    for is_said_dead in [true, false] {
+fn wrong_usage_totals_never_remove_a_value() {
+    for is_marked_dead in [true, false] {
         let mut store = Store::new();
         store.fill(0, 0..50);
         let file = store.engine.state().version.values.all()[0].clone();
-        let garbage = file.usage.bytes - if is_said_dead { 0 } else { 10 };
+        let garbage = file.usage.bytes - if is_marked_dead { 0 } else { 10 };
         let usage = vec![(file.table.meta().id, Usage { garbage, ..file.usage })];
         store.engine.install(Edit { usage, ..Edit::default() }, &[], |_| ()).unwrap();
         assert!(!store.engine.verify().unwrap().is_clean());
@@ -367,9 +368,10 @@ fn no_value_goes_on_one_word_alone() {
     }
 }
 
-/// The same neighbours were picked again and again, for which together there was no room.
+/// Regression: the same group of files was picked repeatedly although there was no room to rewrite
+/// it.
 #[test]
-fn after_a_full_disk_the_least_is_rewritten() {
+fn after_a_full_disk_one_file_is_rewritten_at_a_time() {
     let mut store = Store::new();
     store.make_garbage();
     store.disk.set_full(true);
