@@ -1,5 +1,8 @@
-//! Durable appends from many threads: `cargo run --release -p strandline-wal --example appends -- DIR
-//! THREADS SECONDS [SYNC_METHOD]`.
+//! Makes durable appends from many threads and prints the rate.
+//!
+//! ```text
+//! cargo run --release -p strandline-wal --example appends -- [DIR] [THREADS] [SECONDS] [SYNC_METHOD]
+//! ```
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,7 +1,10 @@
-//! Many writers on one thread: each is a future, and none holds a thread while it waits for the disk.
+//! Runs a thousand writers as futures on one thread. No writer blocks while it waits for the disk.
 //!
-//! `cargo run --release -p strandline-wal --example futures -- [DIR]`. The executor is thirty lines
-//! to show that any will do.
+//! The example includes a minimal executor to show that the log works with any runtime.
+//!
+//! ```text
+//! cargo run --release -p strandline-wal --example futures -- [DIR]
+//! ```
 
 use std::error::Error;
 use std::future::Future;
@@ -14,16 +17,16 @@ use std::task::{Context, Poll, Wake, Waker};
 use strandline_wal::disk::RealDisk;
 use strandline_wal::{Options, Wal};
 
-/// How many writers, and how many records each writes one after the other.
+/// The number of writers, and the number of records that each writes in sequence.
 const WRITERS: usize = 1000;
 const RECORDS: u32 = 20;
 
-/// Waking puts the number of the future into the queue of those to be polled.
-struct Number(usize, Sender<usize>);
+/// A waker that queues the index of its future for polling.
+struct QueueWaker(usize, Sender<usize>);
 
-impl Wake for Number {
+impl Wake for QueueWaker {
     fn wake(self: Arc<Self>) {
-        // The executor has gone when all are done.
+        // The receiver is dropped once all futures have finished.
         let _ = self.1.send(self.0);
     }
 }
@@ -31,7 +34,7 @@ impl Wake for Number {
 async fn write(wal: Wal, writer: usize) -> strandline_wal::Result<()> {
     for round in 0..RECORDS {
         let record = format!("writer {writer}, record {round}");
-        // It is on disk, in this order, before the next one is made.
+        // The record is durable before the next one is submitted.
         wal.submit(&[record.as_bytes()])?.await?;
     }
     Ok(())
@@ -47,7 +50,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     type Writer = Pin<Box<dyn Future<Output = strandline_wal::Result<()>>>>;
     let mut writers: Vec<(Option<Writer>, Waker)> = (0..WRITERS)
         .map(|number| {
-            let waker = Waker::from(Arc::new(Number(number, ready.clone())));
+            let waker = Waker::from(Arc::new(QueueWaker(number, ready.clone())));
             let future: Writer = Box::pin(write(wal.clone(), number));
             (Some(future), waker)
         })

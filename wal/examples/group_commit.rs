@@ -1,7 +1,13 @@
-//! What one acknowledged write costs when many threads commit: writes and context switches per
-//! acknowledgement, and processor time, which a busy machine disturbs less than it does the rate.
+//! Measures the cost of one acknowledged write when many threads commit concurrently.
 //!
-//! `cargo run --release -p strandline-wal --example group_commit -- [DIR] [THREADS] [SECONDS] [SYNC_METHOD|-] [DEPTH]`
+//! It prints the disk writes, context switches and CPU time per acknowledgement, which vary less on
+//! a busy machine than the rate does. The last two are read from `/proc`, and are zero on other
+//! systems than Linux.
+//!
+//! ```text
+//! cargo run --release -p strandline-wal --example group_commit -- \
+//!     [DIR] [THREADS] [SECONDS] [SYNC_METHOD|-] [DEPTH]
+//! ```
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -56,7 +62,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let stats = wal.stats();
     let per = |count: u64| count as f64 / acknowledged.load(Ordering::Relaxed).max(1) as f64;
     println!(
-        "{sync_method} {threads} threads: {:.0}/s, {:.2} us of processor, {:.4} writes, {:.3} switches each; \
+        "{sync_method} {threads} threads: {:.0}/s, {:.2} us of CPU, {:.4} writes, {:.3} switches each; \
          {:?}",
         acknowledged.load(Ordering::Relaxed) as f64 / elapsed,
         per((processor_ticks() - cpu) * 10_000),
@@ -75,14 +81,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Hundredths of a second that all threads of this process have run.
+/// Returns the CPU time of this process in hundredths of a second.
 fn processor_ticks() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum()
 }
 
-/// How often this thread gave the processor away to wait.
+/// Returns the number of voluntary context switches of this thread.
 fn voluntary_switches() -> u64 {
     let status = std::fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));

@@ -1,4 +1,4 @@
-//! The log is compiled for models.
+//! Sets `cfg(models)`, which makes the log use loom's synchronization types.
 
 fn main() {
     println!("cargo::rustc-check-cfg=cfg(models, strandline_portable)");

@@ -1,7 +1,8 @@
-//! The log of `strandline-wal` as the log store of a program that uses openraft.
+//! An example of using `strandline-wal` as the log store of an openraft application.
 //!
-//! [`LogStore`] implements openraft's `RaftLogStorage`: entries stand in the log, at position `index + 1`;
-//! vote, committed and purged log id stand in a small file beside it that is replaced as a whole.
+//! [`LogStore`] implements openraft's `RaftLogStorage`. Each entry is stored in the log at LSN
+//! `index + 1`. The vote and the committed and purged log IDs are stored in a small file that is
+//! replaced atomically.
 //!
 //! ```text
 //! append(entries, flushed) -> Wal::append_then -> readable from memory at once
@@ -10,21 +11,21 @@
 //!                                   +-> hook -> flushed.log_io_completed(Ok)
 //! ```
 //!
-//! What a user of the log can take from it:
+//! The example shows these techniques:
 //!
-//! - **Nothing waits for the disk.** `append` returns when the entries have a place; openraft is told by
-//!   its callback when they are durable, in order, and of all of them if the log stops. One thread leads the
-//!   log; without it whoever waits would write.
-//! - **What is not durable yet is read from memory.** The log's own readers show what is durable only, as a
-//!   state machine must; openraft also wants to send what is still being written.
-//! - **A truncation is durable with the next append that is.** A crash between them brings the
-//!   dropped entries back, as if the leader's message had not arrived yet.
-//! - **A purge is durable before it drops.** It is written down first; whole segments go when all their
-//!   entries have been purged. A purge beyond the end (after a snapshot) begins the log anew there.
-//! - **The state file is believed only with its checksum**: it has the framing of a record.
+//! - **Appending does not wait for durability.** `append` returns once the entries have LSNs.
+//!   Callbacks report durability in order, and all of them fail if the log stops. A dedicated
+//!   thread performs the writes.
+//! - **Entries that are not yet durable are read from memory.** The log's readers return only
+//!   durable records, but openraft also sends entries that are still being written.
+//! - **A truncation becomes durable with the next durable append.** A crash in between restores the
+//!   truncated entries, as if the leader's message had not arrived.
+//! - **A purge is recorded before anything is dropped.** A segment is freed once all its entries
+//!   are purged. A purge beyond the end, after a snapshot, resets the log.
+//! - **The state file has a checksum**, because it uses the framing of a log record.
 //!
 //! ```
-//! use std::io::Cursor; // the macro names it
+//! use std::io::Cursor; // required by the macro
 //! use strandline_openraft::LogStore;
 //! use strandline_wal::{Options, disk::RealDisk};
 //! use std::sync::Arc;
@@ -35,7 +36,7 @@
 //! std::fs::create_dir_all(&dir)?;
 //! let disk = Arc::new(RealDisk::open(&dir, None)?);
 //! let options = Options { segment_size: 1 << 20, ..Options::default() };
-//! let store = LogStore::<Types>::open(disk, &dir, options)?; // give it to openraft::Raft::new
+//! let store = LogStore::<Types>::open(disk, &dir, options)?; // pass it to openraft::Raft::new
 //! drop(store);
 //! # std::fs::remove_dir_all(&dir)?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())

@@ -1,4 +1,4 @@
-//! The log store: openraft's calls on one side, the log on the other.
+//! Implements openraft's storage traits on top of the log.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -19,12 +19,13 @@ use strandline_wal::{Error, Lsn, Options, Wal};
 
 use crate::state::State;
 
-/// Entries that are read for one message at the most, in bytes; the first one is always read.
+/// The maximum number of bytes read for one message. The first entry is read regardless of its
+/// size.
 const READ_LEN_MAX: usize = 1 << 20;
 
 type Result<T, C> = std::result::Result<T, StorageError<<C as RaftTypeConfig>::NodeId>>;
 
-/// A log store. A cheap handle: clones share the log, which is closed with the last one.
+/// An openraft log store. Clones share the log, which is closed when the last one is dropped.
 pub struct LogStore<C: RaftTypeConfig> {
     shared: Arc<Shared<C>>,
 }
@@ -39,21 +40,21 @@ struct Shared<C: RaftTypeConfig> {
     wal: Wal,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// Taken after the log's own lock, never before it. The log's hook has a share of it, and none of the log: it would be closed
-    /// by its own hook, which it waits for.
+    /// Lock this after the log's own lock, never before it. The durability hook holds this `Arc`
+    /// but no handle to the log, because closing the log from its own hook would deadlock.
     inner: Arc<Mutex<Inner<C>>>,
 }
 
-/// What is not in the log's files, or not yet.
+/// The in-memory state of the store.
 struct Inner<C: RaftTypeConfig> {
     state: State<C::NodeId>,
-    /// The last entry.
+    /// The ID of the last entry.
     last: Option<LogId<C::NodeId>>,
-    /// Encoded entries that are not known to be durable.
+    /// Encoded entries that are not yet known to be durable.
     pending: VecDeque<(Lsn, Arc<[u8]>)>,
-    /// Who waits for a position to be durable, in order.
+    /// The callbacks that wait for durability, ordered by LSN.
     waiting: VecDeque<(Lsn, LogFlushed<C>)>,
-    /// Why the log has stopped, if it has.
+    /// The error that stopped the log, if any.
     stopped: Option<String>,
 }
 
@@ -62,11 +63,11 @@ where
     C: RaftTypeConfig<Entry = Entry<C>>,
     C::D: Serialize + DeserializeOwned,
 {
-    /// Opens the log in `dir` of `disk`, and starts the thread that writes it.
+    /// Opens the log in `dir`, and starts the thread that writes it.
     ///
     /// # Errors
     ///
-    /// If the directory is in use, corrupt or foreign, or cannot be read.
+    /// Fails if the directory is locked, corrupt, unreadable or not a log.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -78,23 +79,24 @@ where
         if let Some(purged) = &state.purged
             && (wal.last() < position(purged.index) || last.as_ref() < Some(purged))
         {
-            // A crash between the note of a purge and the log's new beginning. What stands there may go further, and be of an
-            // earlier term: a truncated end that has come back.
+            // The process crashed after recording a purge but before resetting the log. The log may
+            // even extend past the purge, with truncated entries of an earlier term that have
+            // reappeared.
             wal.reset(position(purged.index).next())?;
             last = Some(purged.clone());
         }
         let (pending, waiting) = (VecDeque::new(), VecDeque::new());
         let inner = Inner { state, last, pending, waiting, stopped: None };
         let inner = Arc::new(Mutex::new(inner));
-        let told = inner.clone();
-        wal.set_hook(Box::new(move |up_to| durable(&told, up_to)));
-        let (log, told) = (wal.clone(), inner.clone());
+        let state = inner.clone();
+        wal.set_hook(Box::new(move |up_to| durable(&state, up_to)));
+        let (log, state) = (wal.clone(), inner.clone());
         let leader = std::thread::Builder::new().name("log".into()).spawn(move || {
             let Err(error) = log.lead() else { return };
-            stopped(&told, &error);
+            stopped(&state, &error);
         });
         leader.map_err(|source| Error::Io {
-            operation: "start of a thread",
+            operation: "start thread",
             path: dir.to_path_buf(),
             offset: 0,
             source,
@@ -102,7 +104,7 @@ where
         Ok(Self { shared: Arc::new(Shared { wal, disk, dir: dir.to_path_buf(), inner }) })
     }
 
-    /// Entries of `[from, to)`, of about `len_max` bytes at the most.
+    /// Reads the entries in `from..to`, up to about `len_max` bytes.
     fn read(
         &self,
         from: u64,
@@ -124,7 +126,7 @@ where
             let inner = self.shared.lock();
             let first = inner.state.purged.as_ref().map_or(0, |purged| purged.index + 1);
             let end = inner.last.as_ref().map_or(0, |last| last.index + 1);
-            // The log of a replica that joined late begins where it joined.
+            // The log of a replica that joined late starts at the index where it joined.
             let first = first.max(held);
             let (from, to) = (from.max(first), to.min(end));
             let wanted = |lsn: &Lsn| *lsn >= position(from) && *lsn < position(to);
@@ -134,7 +136,7 @@ where
         if from >= to {
             return Ok(entries);
         }
-        // What is not pending is durable, and stays so.
+        // Entries that are not pending are durable, so the log's reader returns them.
         let end = pending.first().map_or(position(to), |(lsn, _)| *lsn);
         let mut reader = self.shared.wal.reader(position(from));
         while reader.next_lsn() < end {
@@ -158,7 +160,7 @@ where
         Ok(entries)
     }
 
-    /// Changes the state file, and what is known of it.
+    /// Updates the state file, and then the copy in memory.
     fn change(&self, change: impl FnOnce(&mut State<C::NodeId>)) -> std::result::Result<(), Error> {
         let mut state = self.shared.lock().state.clone();
         change(&mut state);
@@ -167,7 +169,7 @@ where
         Ok(())
     }
 
-    /// Takes encoded entries; `flushed` is told when they are durable.
+    /// Appends encoded entries, and calls `flushed` when they are durable.
     fn append_at(
         &self,
         first: u64,
@@ -177,7 +179,7 @@ where
     ) -> std::result::Result<(), Error> {
         let wal = &self.shared.wal;
         if wal.last() < wal.first() && position(first) != wal.last().next() {
-            // A log without entries begins where the first one says.
+            // An empty log starts at the index of the first entry.
             wal.reset(position(first))?;
         }
         assert_eq!(position(first), wal.last().next(), "openraft leaves no hole in its log");
@@ -193,7 +195,7 @@ where
         wal.request(lsn);
         let reason = self.shared.lock().stopped.clone();
         if let Some(reason) = reason {
-            // It stopped between the two: whoever came last is told here.
+            // The log stopped during the append, so this callback may have been missed.
             let error = Error::Io {
                 operation: "append",
                 path: self.shared.dir.clone(),
@@ -214,10 +216,10 @@ where
     }
 
     fn purge_to(&self, to: LogId<C::NodeId>) -> std::result::Result<(), Error> {
-        // Written down first: what has been dropped must not be looked for.
+        // Record the purge first, so that recovery never looks for dropped entries.
         let lsn = position(to.index);
         self.change(|state| state.purged = state.purged.take().max(Some(to.clone())))?;
-        // By its id: what stands behind it may be of an earlier term, and is none of this log.
+        // Compare log IDs, not indexes, because later entries may be stale ones of an earlier term.
         let is_beyond = self.shared.lock().last.as_ref() < Some(&to);
         if is_beyond || self.shared.wal.last() < lsn {
             self.shared.wal.reset(lsn.next())?;
@@ -229,15 +231,15 @@ where
         Ok(())
     }
 
-    /// As [`read`](Self::read), on a thread that may wait for the disk.
-    async fn read_apart(&self, from: u64, to: u64, len_max: usize) -> Result<Vec<Entry<C>>, C> {
+    /// Runs [`read`](Self::read) on a thread that may block.
+    async fn read_async(&self, from: u64, to: u64, len_max: usize) -> Result<Vec<Entry<C>>, C> {
         let store = self.clone();
         let read = tokio::task::spawn_blocking(move || store.read(from, to, len_max)).await;
         let read = read.map_err(|error| AnyError::new(&error)).flatten();
         Ok(read.map_err(StorageIOError::read_logs)?)
     }
 
-    /// Does what waits for the disk, on a thread where that is allowed.
+    /// Runs `work` on a thread that may block.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> std::result::Result<T, Error> + Send + 'static,
@@ -255,47 +257,48 @@ impl<C: RaftTypeConfig> Shared<C> {
 }
 
 fn lock<C: RaftTypeConfig>(inner: &Mutex<Inner<C>>) -> MutexGuard<'_, Inner<C>> {
-    // Nothing under this lock can panic half-way.
+    // No code panics while the state is inconsistent.
     inner.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Everything up to here is durable.
+/// Completes the callbacks of all entries up to `durable`.
 fn durable<C: RaftTypeConfig>(inner: &Mutex<Inner<C>>, durable: Lsn) {
     let mut inner = lock(inner);
     let pending = inner.pending.partition_point(|(lsn, _)| *lsn <= durable);
     inner.pending.drain(..pending);
     let count = inner.waiting.partition_point(|(lsn, _)| *lsn <= durable);
-    let told: Vec<_> = inner.waiting.drain(..count).collect();
+    let callbacks: Vec<_> = inner.waiting.drain(..count).collect();
     drop(inner);
-    for (_, flushed) in told {
+    for (_, flushed) in callbacks {
         flushed.log_io_completed(Ok(()));
     }
 }
 
-/// The log has stopped: nobody waits in vain.
+/// Fails all waiting callbacks, because the log has stopped.
 fn stopped<C: RaftTypeConfig>(inner: &Mutex<Inner<C>>, error: &Error) {
     let mut inner = lock(inner);
     inner.stopped = Some(error.to_string());
-    let told: Vec<_> = inner.waiting.drain(..).collect();
+    let callbacks: Vec<_> = inner.waiting.drain(..).collect();
     drop(inner);
-    for (_, flushed) in told {
+    for (_, flushed) in callbacks {
         flushed.log_io_completed(Err(io::Error::other(error.to_string())));
     }
 }
 
 impl<C: RaftTypeConfig> Drop for Shared<C> {
     fn drop(&mut self) {
-        // Ends the thread that leads, too. Whoever wanted to know of errors was told by its callback.
+        // Closing also ends the writer thread. Errors have already been reported through the
+        // callbacks.
         let _ = self.wal.close();
     }
 }
 
-/// Where an entry stands in the log, whose positions begin at 1.
+/// Converts a Raft index, which starts at 0, to an LSN, which starts at 1.
 fn position(index: u64) -> Lsn {
     Lsn(index.saturating_add(1))
 }
 
-/// The id of the last entry, or of the last one that was purged.
+/// Returns the ID of the last entry or, if the log is empty, of the last purged one.
 fn last_of<C>(
     wal: &Wal,
     state: &State<C::NodeId>,
@@ -314,7 +317,7 @@ where
     let record = records.as_ref().and_then(|records| records.iter().next());
     let Some(Ok((_, record))) = record else { return Ok(state.purged.clone()) };
     let entry: Entry<C> = postcard::from_bytes(record.payload).map_err(|error| {
-        let expected = "an entry of openraft, as this program encodes it".into();
+        let expected = "an encoded openraft entry".into();
         Error::Corruption { path: "log".into(), offset: 0, expected, found: error.to_string() }
     })?;
     Ok(Some(entry.log_id))
@@ -339,11 +342,11 @@ where
             Bound::Excluded(to) => *to,
             Bound::Unbounded => u64::MAX,
         };
-        self.read_apart(from, to, usize::MAX).await
+        self.read_async(from, to, usize::MAX).await
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry<C>>, C> {
-        self.read_apart(start, end, READ_LEN_MAX).await
+        self.read_async(start, end, READ_LEN_MAX).await
     }
 }
 
@@ -375,7 +378,7 @@ where
     }
 
     async fn save_committed(&mut self, committed: Option<LogId<C::NodeId>>) -> Result<(), C> {
-        // A hint: it goes to the disk with the next vote or purge.
+        // This is only a hint, so it is written with the next vote or purge.
         self.shared.lock().state.committed = committed;
         Ok(())
     }

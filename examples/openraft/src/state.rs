@@ -1,4 +1,5 @@
-//! Vote, committed and purged log id: a small file that is replaced as a whole.
+//! The state file, which holds the vote and the committed and purged log IDs. It is replaced
+//! atomically.
 
 use std::path::{Path, PathBuf};
 
@@ -8,31 +9,31 @@ use strandline_wal::disk::{Disk, OpenMode, replace_file};
 use strandline_wal::record::{self, Kind};
 use strandline_wal::{Error, Result};
 
-/// Its name in the log's directory.
+/// The name of the file in the log's directory.
 const FILE: &str = "raft-state";
-/// What the record in it is.
+/// The kind of the one record in the file.
 const KIND: Kind = Kind(0x80);
-/// More bytes than it ever has.
+/// An upper bound on the length of the file, in bytes.
 const LEN_MAX: u64 = 4096;
 
-/// What openraft wants to find again beside its entries.
+/// The state that openraft persists besides its log entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(bound = "")]
 pub(crate) struct State<N: NodeId> {
-    /// For whom it voted last, and in which term.
+    /// The most recent vote.
     pub(crate) vote: Option<Vote<N>>,
-    /// What it knew to be committed.
+    /// The last entry known to be committed.
     pub(crate) committed: Option<LogId<N>>,
-    /// The last entry that was dropped from the log's beginning.
+    /// The last entry that was purged from the front of the log.
     pub(crate) purged: Option<LogId<N>>,
 }
 
 impl<N: NodeId> State<N> {
-    /// Reads it; a log that has none is new.
+    /// Reads the state file, or returns an empty state if there is none.
     ///
     /// # Errors
     ///
-    /// [`Error::Corruption`] if the file is not what was written, and what the disk says.
+    /// Returns [`Error::Corruption`] if the file is invalid, or any error of the disk.
     pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Self> {
         let path = path(dir);
         let file = match disk.open(&path, OpenMode::Read) {
@@ -42,7 +43,8 @@ impl<N: NodeId> State<N> {
             }
             Err(error) => return Err(error),
         };
-        // A vote that is answered again must not be forgotten: after a kill its name may be in the cache only.
+        // After a kill, the file's last rename may not be durable yet. A vote must be durable
+        // before it is acted on.
         disk.sync_dir(dir)?;
         let len = usize::try_from(file.len()?.min(LEN_MAX)).unwrap_or_default();
         let mut bytes = vec![0; len];
@@ -54,18 +56,14 @@ impl<N: NodeId> State<N> {
             expected: "one record with vote, committed and purged log id".into(),
             found,
         };
-        let (record, _) = record::decode(&bytes).map_err(|refusal| corrupt(refusal.to_string()))?;
+        let (record, _) = record::decode(&bytes).map_err(|error| corrupt(error.to_string()))?;
         if record.kind != KIND {
             return Err(corrupt(format!("a record of kind {}", record.kind.0)));
         }
         postcard::from_bytes(record.payload).map_err(|error| corrupt(error.to_string()))
     }
 
-    /// Writes it; durable when this returns.
-    ///
-    /// # Errors
-    ///
-    /// What the disk says. The file then has its old content or this one.
+    /// Writes the state file durably. After an error, the file has its old or its new contents.
     pub(crate) fn write(&self, disk: &dyn Disk, dir: &Path) -> Result<()> {
         let payload = postcard::to_stdvec(self).expect("plain values can be encoded");
         let mut bytes = record::encode_header(KIND, &payload).to_vec();

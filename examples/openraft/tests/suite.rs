@@ -1,4 +1,4 @@
-//! openraft's own suite for storage, over the log on a real disk; and what the suite does not try: crashes.
+//! Runs openraft's storage test suite on a real disk, and adds crash tests on the simulated one.
 #![allow(clippy::unwrap_used)]
 
 mod memory;
@@ -37,8 +37,8 @@ fn the_suite_of_openraft_passes() {
     Suite::test_all(Builder).unwrap();
 }
 
-/// Without a thread that makes spares: a power cut ends all threads, and one of an earlier life must not
-/// remove files of the next.
+/// Opens a store without a background worker. A worker would survive the simulated power cut and
+/// could remove files of the next instance.
 fn open(disk: &Arc<SimulatedDisk>) -> LogStore<Types> {
     let disk = Arc::clone(disk) as Arc<dyn Disk>;
     let options = Options { background: false, ..options() };
@@ -50,9 +50,9 @@ async fn indexes(store: &mut LogStore<Types>) -> Vec<u64> {
     entries.iter().map(|entry| entry.log_id.index).collect()
 }
 
-/// What openraft was told is durable is there after a power cut, which takes all that was not.
+/// Everything that was reported as durable survives a power cut that loses all unsynced data.
 #[tokio::test]
-async fn what_was_told_to_be_durable_survives_a_power_cut() {
+async fn durable_entries_survive_a_power_cut() {
     let disk = Arc::new(SimulatedDisk::new(7));
     let disk = &*Box::leak(Box::new(disk));
     disk.set_survival(Survival::of(0));
@@ -72,7 +72,7 @@ async fn what_was_told_to_be_durable_survives_a_power_cut() {
     let state = store.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(log_id(3, 1, 2)));
     assert_eq!(state.last_log_id, Some(log_id(4, 1, 8)));
-    // A snapshot has overtaken the log.
+    // A snapshot is ahead of the log.
     store.purge(log_id(5, 1, 100)).await.unwrap();
     store.blocking_append([blank_ent(5, 1, 101)]).await.unwrap();
     disk.power_cut();
@@ -83,7 +83,6 @@ async fn what_was_told_to_be_durable_survives_a_power_cut() {
     assert_eq!(store.get_log_state().await.unwrap().last_purged_log_id, Some(log_id(5, 1, 100)));
 }
 
-/// Entries are sent while they are written: before anybody was told that they are durable.
 #[tokio::test]
 async fn entries_can_be_read_before_they_are_durable() {
     let disk = Arc::new(SimulatedDisk::new(8));
@@ -106,7 +105,6 @@ async fn entries_can_be_read_before_they_are_durable() {
     assert_eq!(indexes(&mut store).await, [0, 1, 2]);
 }
 
-/// A state file that was changed from outside is not believed.
 #[tokio::test]
 async fn a_corrupt_state_file_is_refused() {
     let dir = tempfile::tempdir().unwrap();
@@ -125,10 +123,10 @@ async fn a_corrupt_state_file_is_refused() {
     assert!(text.contains("raft-state") && text.contains("checksum"), "{text}");
 }
 
-/// A snapshot had taken the place of a truncated end, and a crash brought that end back: it was longer than the snapshot, and kept, and
-/// the next entry did not fit behind it. Found by reading.
+/// Regression test: entries of an earlier term that extended past a snapshot were kept, so the next
+/// append did not fit.
 #[tokio::test]
-async fn an_end_of_an_earlier_term_does_not_outlive_a_snapshot() {
+async fn entries_of_an_earlier_term_do_not_outlive_a_snapshot() {
     let disk = Arc::new(SimulatedDisk::new(9));
     let disk = &*Box::leak(Box::new(disk));
     let mut store = open(disk);

@@ -1,11 +1,13 @@
-//! A disk that keeps nothing but knows what a log may do to it, and stops at the first thing that it may not:
+//! A disk that stores no data but checks the log's writes. It panics unless these rules hold:
 //!
-//! - one thread at a time waits for completions;
-//! - a segment begins when nothing is in flight, and takes groups when its header is durable;
-//! - no byte of a segment is written twice in one use;
-//! - what was acknowledged is not voided.
+//! - Only one thread at a time waits for completions.
+//! - A segment is activated only when no write is in flight, and receives groups only after its
+//!   header is durable.
+//! - No byte of a segment is written twice before the segment is recycled.
+//! - Acknowledged records are never invalidated.
 //!
-//! What is durable is what recovery would find: a durable header voids all from its first position on.
+//! It tracks the records that recovery would find. A durable segment header invalidates all records
+//! from its first LSN onwards.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -22,19 +24,18 @@ use strandline_wal::disk::{
 use strandline_wal::frame::{GROUP_HEADER_LEN, GroupHeader};
 use strandline_wal::{Error, Lsn, Result, SegmentHeader, record};
 
-
-/// Who ends the writes, and in which order.
+/// How writes complete.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Order {
-    /// Each in the thread that submits it.
+    /// Each write completes in the thread that submits it.
     Caller,
-    /// They are reaped, one at a time, the oldest first.
+    /// Writes are queued and complete one at a time, oldest first.
     Oldest,
-    /// The newest first.
+    /// Writes are queued and complete one at a time, newest first.
     Newest,
 }
 
-/// See the module's documentation.
+/// A disk and write queue that check the rules above. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct ModelDisk {
     state: Arc<Mutex<State>>,
@@ -44,18 +45,18 @@ pub struct ModelDisk {
 
 #[derive(Debug, Default)]
 struct State {
-    /// What each file is used for.
+    /// The current use of each file.
     files: Vec<Use>,
     in_flight: Vec<DurableWrite>,
-    /// Durable writes that were submitted.
+    /// The number of writes that have completed.
     writes: usize,
-    /// Which of them fail.
+    /// The numbers of the writes that fail.
     fails: Range<usize>,
-    /// Whether a thread waits for completions.
+    /// Whether a thread is waiting for completions.
     is_reaped: bool,
-    /// The records that recovery would find, by position.
+    /// The records that recovery would find, by LSN.
     durable: BTreeMap<u64, Vec<u8>>,
-    /// All up to here was acknowledged.
+    /// The highest acknowledged LSN.
     acknowledged: u64,
 }
 
@@ -80,25 +81,26 @@ impl ModelDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Never held while another thread of the model runs. Who comes after a panic has nothing to add.
+        // This lock is never held across a loom scheduling point. Poisoning is ignored so that only
+        // the first panic is reported.
         self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// From now on the writes of these numbers fail, counted from 1.
+    /// Makes the writes with these numbers fail. The next write is number 1.
     pub fn fail(&self, fails: Range<usize>) {
         let mut state = self.state();
         (state.writes, state.fails) = (0, fails);
     }
 
-    /// All up to `lsn` was acknowledged, and `payload` stands there.
+    /// Records that everything up to `lsn` was acknowledged, and checks that `lsn` holds `payload`.
     pub fn acknowledged(&self, lsn: Lsn, payload: &[u8]) {
         self.settled(lsn);
         let state = self.state();
         let found = state.durable.get(&lsn.0).map(Vec::as_slice);
-        assert!(found == Some(payload), "position {lsn} holds another record");
+        assert!(found == Some(payload), "LSN {lsn} holds another record");
     }
 
-    /// All up to `lsn` was acknowledged.
+    /// Records that everything up to `lsn` was acknowledged, and checks that it is durable.
     pub fn settled(&self, lsn: Lsn) {
         let mut state = self.state();
         let missing = (1..=lsn.0).find(|at| !state.durable.contains_key(at));
@@ -114,11 +116,11 @@ impl ModelDisk {
         let file = &mut state.files[number(&write)];
         if write.offset == 0 {
             let header = SegmentHeader::decode(&write.bytes, Path::new("model"));
-            let header = header.expect("it is sound").expect("it is a header");
+            let header = header.expect("the header is valid").expect("it is a header");
             assert!(is_alone, "a segment begins while writes are in flight");
             *file = Use { header: Some(header), has_begun: false, written: vec![range] };
         } else {
-            assert!(file.has_begun, "a group goes out before its segment has begun");
+            assert!(file.has_begun, "a group is written before its segment header");
             let is_free = file
                 .written
                 .iter()
@@ -129,14 +131,14 @@ impl ModelDisk {
         state.in_flight.push(write);
     }
 
-    /// One write ends.
+    /// Completes one write.
     fn finish(&self, id: u64) -> Completion {
         let mut state = self.state();
         let at = state.in_flight.iter().position(|write| write.id == id);
         let write = state.in_flight.remove(at.expect("it is in flight"));
         state.writes += 1;
         if state.fails.contains(&state.writes) {
-            let source = std::io::Error::other("this one fails");
+            let source = std::io::Error::other("injected failure");
             let (path, offset) = (Path::new("model").to_path_buf(), write.offset);
             return Completion {
                 id,
@@ -144,10 +146,10 @@ impl ModelDisk {
             };
         }
         let number = number(&write);
-        let header = state.files[number].header.expect("it was put to use");
+        let header = state.files[number].header.expect("the segment was activated");
         if write.offset == 0 {
             state.files[number].has_begun = true;
-            assert!(header.first.0 > state.acknowledged, "acknowledged records are void");
+            assert!(header.first.0 > state.acknowledged, "acknowledged records are invalidated");
             state.durable.retain(|lsn, _| *lsn < header.first.0);
         } else {
             state.durable.extend(records(&write.bytes, &header, write.offset));
@@ -155,7 +157,7 @@ impl ModelDisk {
         Completion { id, result: Ok(()) }
     }
 
-    /// The write that ends next.
+    /// Returns the ID of the write that completes next.
     fn next(&self) -> Option<u64> {
         let state = self.state();
         let next = match self.order {
@@ -192,7 +194,7 @@ impl WriteQueue for ModelDisk {
         self.start(write);
         match self.order {
             Order::Caller => {
-                loom::thread::yield_now(); // the disk
+                loom::thread::yield_now(); // Other threads run while the disk works.
                 Submitted::Done(self.finish(id).result)
             }
             _ => Submitted::Queued,
@@ -202,7 +204,7 @@ impl WriteQueue for ModelDisk {
     fn complete(&self) -> Vec<Completion> {
         let is_reaped = std::mem::replace(&mut self.state().is_reaped, true);
         assert!(!is_reaped, "two threads wait for completions");
-        loom::thread::yield_now(); // the disk
+        loom::thread::yield_now(); // Other threads run while the disk works.
         let ended = self.poll();
         self.state().is_reaped = false;
         ended
@@ -244,7 +246,7 @@ impl Disk for ModelDisk {
         Ok(Vec::new())
     }
 
-    /// Nothing was there before, so there is nothing to be read.
+    /// The disk starts empty, so there is never a file to read.
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
         if mode == OpenMode::Read {
             let source = ErrorKind::NotFound.into();

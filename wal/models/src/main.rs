@@ -1,18 +1,18 @@
-//! Models of the log's threads, checked in every order of steps (up to a bound on preemptions).
+//! Model checking of the log's concurrency with loom, up to a bound on preemptions.
 //!
-//! What runs here is the log itself, with the types of loom where it has those of the system, on a disk that
-//! checks what is done to it. A model fails if a thread is left asleep (loom reports a deadlock), if somebody
-//! is told that a record is durable before it is, if a record stands where another one was promised, if the disk sees
-//! what it must not, or if anything panics. Each model names a bug that is planted and that it must find.
+//! The models run the real log, compiled with loom's types, on a disk that checks its writes. A
+//! model fails on a deadlock, on a premature acknowledgement, on a record at the wrong LSN, on an
+//! illegal write and on any panic. Most models also list canaries, which are deliberate bugs that
+//! they must detect.
 //!
-//! | model | what meets in it | planted |
+//! | Model | Scenario | Canaries |
 //! |---|---|---|
-//! | waking | threads that append, wait, write for each other and wake each other | 34 |
-//! | reservation | batches that take their places while groups are sealed and memory is bounded | 37 |
-//! | sealing | segments that end while others append, make spares, mark and trim | 38 |
-//! | reaping | writes that end behind the backs of those who submitted them, in any order; threads that only lead, and who was told to and comes too late | 35, 36 |
-//! | prefix | writes that end the newest first, and fail | 39, 19 |
-//! | closing | a thread that closes the log while others commit: nothing is in flight when the directory is free | |
+//! | waking | Threads append, wait, write for each other and wake each other. | 34 |
+//! | reservation | Batches get their LSNs while groups are sealed and memory is limited. | 37 |
+//! | sealing | Segments end while other threads append, preallocate, write markers and trim. | 38 |
+//! | reaping | Queued writes complete in any order, and leadership passes between threads. | 35, 36 |
+//! | prefix | Writes complete newest first, and some fail. | 39, 19 |
+//! | closing | One thread closes the log while another commits. | |
 
 mod disk;
 
@@ -25,38 +25,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use disk::{ModelDisk, Order};
 use strandline_wal::{Error, Lsn, Options, Result, Wal, canary};
 
-/// What a thread of a model does: the log, its disk, and which of the threads it is.
+/// The body of one thread. Its arguments are the log, the disk and the thread's number.
 type Work = fn(&Wal, &ModelDisk, u8);
 
 struct Model {
     name: &'static str,
     threads: u8,
-    /// How often a thread may be interrupted where it need not be.
+    /// Loom's bound on preemptions.
     preemptions: usize,
     order: Order,
     depth: usize,
-    /// Which durable writes fail, counted from 1; each range is a run of its own.
+    /// The numbers of the durable writes that fail, starting at 1. Each range is a separate run.
     fails: &'static [Range<usize>],
-    /// What may be pending, in bytes.
+    /// See [`Options::pending_size_max`].
     pending_size_max: usize,
     work: Work,
-    /// Bugs that it must find, and a word of what is said then.
-    planted: &'static [(u8, &'static str)],
-}
-
-/// A model with the bugs that it must find.
-trait Checked {
-    fn name(&self) -> &'static str;
-
-    /// The numbers of the bugs, and a word of what is said then.
-    fn planted(&self) -> &'static [(u8, &'static str)];
-
-    /// Takes its threads through every order, and panics at the first thing that is wrong.
-    fn run(&self);
-}
-
-fn models() -> Vec<&'static dyn Checked> {
-    MODELS.iter().map(|model| model as &dyn Checked).collect()
+    /// The canaries that the model must detect, each with a fragment of the expected message.
+    canaries: &'static [(u8, &'static str)],
 }
 
 const NONE: &[Range<usize>] = &[0..0];
@@ -71,7 +56,7 @@ const MODELS: &[Model] = &[
         fails: &[0..0, 1..2, 2..3, 2..9],
         pending_size_max: 1 << 20,
         work: commit_twice,
-        planted: &[(canary::WATERMARK_STANDS_STILL, "deadlock")],
+        canaries: &[(canary::WATERMARK_STANDS_STILL, "deadlock")],
     },
     Model {
         name: "waking: a group of three",
@@ -82,7 +67,7 @@ const MODELS: &[Model] = &[
         fails: NONE,
         pending_size_max: 1 << 20,
         work: commit_once,
-        planted: &[],
+        canaries: &[],
     },
     Model {
         name: "waking: a group of three, two in flight",
@@ -93,10 +78,10 @@ const MODELS: &[Model] = &[
         fails: NONE,
         pending_size_max: 1 << 20,
         work: commit_once,
-        planted: &[],
+        canaries: &[],
     },
     Model {
-        name: "reaping: told too late",
+        name: "reaping: late wakeup of the next leader",
         threads: 3,
         preemptions: 2,
         order: Order::Oldest,
@@ -104,8 +89,8 @@ const MODELS: &[Model] = &[
         fails: NONE,
         pending_size_max: 1 << 20,
         work: commit_or_ask,
-        // Who sleeps among others looks up now and then in a model: there for ever.
-        planted: &[(canary::HEIR_LIES_IN_BUNK, "maximum number of branches")],
+        // The futex of the models spins, so a lost wakeup exceeds loom's branch limit.
+        canaries: &[(canary::HEIR_LIES_IN_BUNK, "maximum number of branches")],
     },
     Model {
         name: "reservation: batches",
@@ -116,10 +101,10 @@ const MODELS: &[Model] = &[
         fails: NONE,
         pending_size_max: 1 << 20,
         work: reserve,
-        planted: &[(canary::PLACE_READ_LATE, "another record")],
+        canaries: &[(canary::PLACE_READ_LATE, "another record")],
     },
     Model {
-        name: "reservation: no room for a second one",
+        name: "reservation: no room for a second batch",
         threads: 2,
         preemptions: 2,
         order: Order::Caller,
@@ -127,7 +112,7 @@ const MODELS: &[Model] = &[
         fails: NONE,
         pending_size_max: 4096,
         work: reserve,
-        planted: &[],
+        canaries: &[],
     },
     Model {
         name: "sealing: a segment each",
@@ -138,7 +123,7 @@ const MODELS: &[Model] = &[
         fails: NONE,
         pending_size_max: 1 << 20,
         work: seal,
-        planted: &[(canary::SEGMENT_BEGINS_EARLY, "segment begins")],
+        canaries: &[(canary::SEGMENT_BEGINS_EARLY, "segment begins")],
     },
     Model {
         name: "reaping: groups of one",
@@ -149,10 +134,10 @@ const MODELS: &[Model] = &[
         fails: NONE,
         pending_size_max: 1 << 20,
         work: commit_large,
-        planted: &[(canary::REAPER_NOT_REPLACED, "deadlock")],
+        canaries: &[(canary::REAPER_NOT_REPLACED, "deadlock")],
     },
     Model {
-        name: "reaping: by whoever leads",
+        name: "reaping: by a dedicated leader",
         threads: 3,
         preemptions: 2,
         order: Order::Newest,
@@ -160,10 +145,10 @@ const MODELS: &[Model] = &[
         fails: NONE,
         pending_size_max: 1 << 20,
         work: lead_for_others,
-        planted: &[],
+        canaries: &[],
     },
     Model {
-        name: "prefix: the newest ends first",
+        name: "prefix: the newest completes first",
         threads: 2,
         preemptions: 2,
         order: Order::Newest,
@@ -171,13 +156,13 @@ const MODELS: &[Model] = &[
         fails: &[0..0, 1..2, 2..3, 3..4, 1..9, 2..9],
         pending_size_max: 1 << 20,
         work: commit_two_groups,
-        planted: &[
+        canaries: &[
             (canary::GAP_ACKNOWLEDGED, "not durable"),
             (canary::SYNC_ERROR_IGNORED, "not durable"),
         ],
     },
     Model {
-        name: "closing: beside one who commits",
+        name: "closing: during a commit",
         threads: 2,
         preemptions: 3,
         order: Order::Caller,
@@ -185,11 +170,11 @@ const MODELS: &[Model] = &[
         fails: NONE,
         pending_size_max: 1 << 20,
         work: close_or_commit,
-        planted: &[],
+        canaries: &[],
     },
 ];
 
-/// One asks for what is there, so that somebody is told to see to it.
+/// One thread requests durability without waiting, which makes another thread the leader.
 fn commit_or_ask(wal: &Wal, disk: &ModelDisk, thread: u8) {
     match thread {
         0 => wal.request(wal.last()),
@@ -197,7 +182,7 @@ fn commit_or_ask(wal: &Wal, disk: &ModelDisk, thread: u8) {
     }
 }
 
-/// One closes the log; the other is told that, or that its record is durable.
+/// One thread closes the log. The other must get either `Closed` or a durable record.
 fn close_or_commit(wal: &Wal, disk: &ModelDisk, thread: u8) {
     if thread == 0 {
         return wal.close().expect("nothing fails");
@@ -208,7 +193,7 @@ fn close_or_commit(wal: &Wal, disk: &ModelDisk, thread: u8) {
     }
 }
 
-/// Fills a group: 4096 bytes with the headers of group and record.
+/// The payload length that exactly fills a 4096-byte group, after the group and record headers.
 const GROUP: usize = 4096 - 64 - 12;
 
 fn commit_once(wal: &Wal, disk: &ModelDisk, thread: u8) {
@@ -219,7 +204,7 @@ fn commit_large(wal: &Wal, disk: &ModelDisk, thread: u8) {
     commit(wal, disk, &vec![thread; GROUP]);
 }
 
-/// Batches that fill a group and a half each, while no more than a group may be pending.
+/// Appends a batch of one and a half groups.
 fn reserve(wal: &Wal, disk: &ModelDisk, thread: u8) {
     let payloads: Vec<_> = (0..3).map(|number| vec![16 * thread + number; 2000]).collect();
     let batch: Vec<_> = payloads.iter().map(Vec::as_slice).collect();
@@ -230,7 +215,7 @@ fn reserve(wal: &Wal, disk: &ModelDisk, thread: u8) {
     }
 }
 
-/// One keeps house, the others append what fills more than half of a segment.
+/// One thread does the background work, while the others append more than half a segment each.
 fn seal(wal: &Wal, disk: &ModelDisk, thread: u8) {
     if thread > 0 {
         return commit(wal, disk, &vec![thread; 40 << 10]);
@@ -240,11 +225,11 @@ fn seal(wal: &Wal, disk: &ModelDisk, thread: u8) {
     wal.prepare(true).expect("nothing fails");
 }
 
-/// One only leads, one only asks, one waits.
+/// One thread only leads, one only requests durability, and one waits.
 fn lead_for_others(wal: &Wal, disk: &ModelDisk, thread: u8) {
     match thread {
         0 => wal.lead().expect("nothing fails"),
-        // It may come after the end.
+        // The log may already be closed.
         1 => drop(wal.append(&[thread]).map(|lsn| wal.request(lsn))),
         _ => {
             commit_large(wal, disk, thread);
@@ -253,7 +238,7 @@ fn lead_for_others(wal: &Wal, disk: &ModelDisk, thread: u8) {
     }
 }
 
-/// Two groups at once.
+/// Appends two full groups before waiting.
 fn commit_two_groups(wal: &Wal, disk: &ModelDisk, thread: u8) {
     let payloads = [0, 1].map(|number| vec![16 * thread + number; GROUP]);
     let Ok(first) = wal.append(&payloads[0]).map_err(refused) else { return };
@@ -271,7 +256,7 @@ fn commit_twice(wal: &Wal, disk: &ModelDisk, thread: u8) {
     }
 }
 
-/// Appends and waits.
+/// Appends a record, waits for it and checks the acknowledgement.
 fn commit(wal: &Wal, disk: &ModelDisk, payload: &[u8]) {
     let Ok(lsn) = wal.append(payload).map_err(refused) else { return };
     if wal.wait(lsn).map_err(refused).is_ok() {
@@ -279,20 +264,13 @@ fn commit(wal: &Wal, disk: &ModelDisk, payload: &[u8]) {
     }
 }
 
-/// The only thing that a thread may be told beside success.
+/// Asserts that the error is the only one that a failed write may cause.
 fn refused(error: Error) {
     assert!(matches!(error, Error::Poisoned { .. }), "{error}");
 }
 
-impl Checked for Model {
-    fn name(&self) -> &'static str {
-        self.name
-    }
-
-    fn planted(&self) -> &'static [(u8, &'static str)] {
-        self.planted
-    }
-
+impl Model {
+    /// Explores every interleaving, and panics at the first violation.
     fn run(&self) {
         for fails in self.fails {
             let mut builder = loom::model::Builder::new();
@@ -324,12 +302,17 @@ impl Checked for Model {
                         loom::thread::spawn(move || work(&wal, &disk, thread))
                     })
                     .collect();
-                // Not in here: loom takes a wake-up that comes late, and is harmless, for the end of a join.
+                // The main thread does no work itself, because loom would mistake a harmless late
+                // wakeup for the end of a join.
                 others.into_iter().for_each(|other| other.join().expect("no thread panics"));
-                // What failed before may fail the closing, too.
+                // An earlier failure may also make closing fail.
                 let _ = wal.close().map_err(refused);
             });
-            println!("{}, {fails:?} fail: {} orders", self.name, runs.load(Ordering::Relaxed));
+            println!(
+                "{}, {fails:?} fail: {} interleavings",
+                self.name,
+                runs.load(Ordering::Relaxed)
+            );
         }
     }
 }
@@ -341,29 +324,29 @@ fn open(disk: &ModelDisk, options: Options) -> Result<Wal> {
     Ok(wal)
 }
 
-/// Runs a model with a bug planted, in a process of its own, and sees to it that the bug is found.
-fn plant(at: usize, model: &dyn Checked, (bug, word): (u8, &str)) {
-    let program = std::env::current_exe().expect("it runs");
+/// Runs a model with a canary switched on, in a child process, and checks that it is detected.
+fn check_canary(at: usize, model: &Model, (bug, word): (u8, &str)) {
+    let program = std::env::current_exe().expect("the executable exists");
     let mut command = Command::new(program);
-    command.args(["planted", &at.to_string(), &bug.to_string()]).env("RUST_BACKTRACE", "0");
-    let found = command.output().expect("it runs once more");
-    let said = String::from_utf8_lossy(&found.stderr);
+    command.args(["canary", &at.to_string(), &bug.to_string()]).env("RUST_BACKTRACE", "0");
+    let found = command.output().expect("the child process starts");
+    let stderr = String::from_utf8_lossy(&found.stderr);
     assert!(
-        !found.status.success() && said.contains(word),
-        "{}: canary {bug} is not found: {said}",
-        model.name()
+        !found.status.success() && stderr.contains(word),
+        "{}: canary {bug} was not detected: {stderr}",
+        model.name
     );
-    println!("{}: canary {bug} is found ({word})", model.name());
+    println!("{}: canary {bug} was detected ({word})", model.name);
 }
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if let [_, at, bug] = &arguments[..] {
         canary::switch_on(bug.parse().expect("the number of a canary"));
-        return models()[at.parse::<usize>().expect("the number of a model")].run();
+        return MODELS[at.parse::<usize>().expect("the number of a model")].run();
     }
-    for (at, model) in models().into_iter().enumerate() {
+    for (at, model) in MODELS.iter().enumerate() {
         model.run();
-        model.planted().iter().for_each(|planted| plant(at, model, *planted));
+        model.canaries.iter().for_each(|canary| check_canary(at, model, *canary));
     }
 }

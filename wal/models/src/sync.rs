@@ -1,4 +1,5 @@
-//! Loom's types, where the log has those of the system. A part of the log as the models compile it.
+//! Loom's replacements for the types in the log's `sync` module. This file is compiled as part of
+//! the log.
 
 use std::sync::Arc;
 
@@ -8,8 +9,8 @@ pub(crate) use loom::sync::{Mutex, MutexGuard};
 pub(crate) use loom::thread::yield_now;
 pub(crate) use loom::thread_local;
 
-/// Parking as the standard library documents it: a token that is given before is not lost. Loom's own is,
-/// if the thread is just blocked on a lock.
+/// Thread parking with the semantics of the standard library, where an early `unpark` is never
+/// lost. Loom's own version loses it if the thread is blocked on a lock.
 #[derive(Clone)]
 pub(crate) struct Thread(Arc<(Mutex<bool>, Condvar)>);
 
@@ -37,7 +38,8 @@ impl Thread {
     }
 }
 
-/// The kernel compares the word and goes to sleep in one step, and whoever changes the word wakes.
+/// A futex that spins until the word changes. That is equivalent, because the kernel compares and
+/// sleeps atomically and the log always wakes after changing the word.
 pub(crate) mod futex {
     use super::{AtomicU32, Ordering};
 

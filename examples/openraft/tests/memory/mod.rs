@@ -1,4 +1,4 @@
-//! A state machine in memory, for the suite: it keeps what was applied last, and the members.
+//! An in-memory state machine for openraft's test suite.
 
 use std::io::Cursor;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -11,13 +11,13 @@ use openraft::{
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
-    /// Commands are texts, answers say nothing.
+    /// Commands are strings, and responses are empty.
     pub(crate) Types: D = String, R = ()
 );
 
 type Result<T> = std::result::Result<T, StorageError<u64>>;
 
-/// See the module's documentation. Clones share the state.
+/// Records the applied commands and the membership. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StateMachine(Arc<Mutex<State>>);
 

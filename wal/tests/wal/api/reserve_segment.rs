@@ -12,6 +12,7 @@ use strandline_wal::{Error, Lsn, Options, Wal};
 
 use crate::common::DIR;
 use crate::common::read_back::read;
+use crate::common::sweep::extent;
 
 const SEGMENT: u64 = 68 << 10;
 /// The space available to the log, in bytes.
@@ -163,7 +164,7 @@ fn a_fault_while_using_the_reserve_loses_nothing() {
     for is_capped in [true, false] {
         for fault in [Fault::PowerCut, Fault::Kill, Fault::Eio] {
             // This covers the header, the first groups, file removal and preallocation.
-            for at in 1..=40 {
+            for at in (1..=40).step_by(extent(3, 1)) {
                 let what = format!("capped: {is_capped}, {fault:?} at {at}");
                 let (log, wal) = FullLog::new(at, is_capped);
                 let trimmed = wal.last();

@@ -9,6 +9,8 @@ use strandline_wal::disk::SharedDisk;
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk};
 use strandline_wal::{Error, Lsn, Options, Wal};
 
+use crate::common::sweep::extent;
+
 fn options() -> Options {
     Options {
         segment_size: 64 << 10,
@@ -69,10 +71,10 @@ fn check(wal: &Wal, log: usize) -> u64 {
     count
 }
 
-/// Crashes while 120 threads are each writing to their own log.
+/// Crashes while many threads are each writing to their own log.
 #[test]
 fn many_logs_keep_their_acknowledged_records_in_a_crash() {
-    const LOGS: usize = 120;
+    let count = extent(30, 120);
     for (seed, crash, stepped) in [
         (1, Fault::PowerCut, true),
         (2, Fault::PowerCut, false),
@@ -82,10 +84,10 @@ fn many_logs_keep_their_acknowledged_records_in_a_crash() {
         let disk = SimulatedDisk::new(seed);
         disk.set_stepped(stepped);
         let process = shared(&disk);
-        let logs: Vec<Wal> = (0..LOGS)
+        let logs: Vec<Wal> = (0..count)
             .map(|log| Wal::open(process.clone(), &dir(log), options()).unwrap().0)
             .collect();
-        let rounds = Arc::new(Barrier::new(LOGS));
+        let rounds = Arc::new(Barrier::new(count));
         let threads: Vec<_> = logs
             .into_iter()
             .enumerate()

@@ -362,7 +362,7 @@ fn every_block() {
         let files = log.disk.files().into_iter().filter(|file| file.path.extension().is_some());
         for file in files {
             let content = log.disk.visible_content(&file.path).unwrap();
-            for at in (0..content.len()).step_by(BLOCK * stride(9, 9)) {
+            for at in (0..content.len()).step_by(BLOCK * stride(11, 9)) {
                 let what = format!("{end:?}: block {at} of {}", file.path.display());
                 let offset = u64::try_from(at).unwrap();
                 let behind = (at + BLOCK) % content.len();

@@ -8,6 +8,8 @@ use std::path::Path;
 use strandline_wal::disk::simulated::SimulatedDisk;
 use strandline_wal::{Error, Lsn, Options, Salvage, Tail, Wal, verify};
 
+use crate::common::sweep::extent;
+
 const DIR: &str = "/log";
 
 fn options() -> Options {
@@ -64,7 +66,7 @@ fn every_misdirected_write_is_detected() {
 #[test]
 fn a_misdirected_last_write_is_detected() {
     let cases = (0..32).flat_map(|before| (0..32).map(move |case| (before, case)));
-    for (before, case) in cases {
+    for (before, case) in cases.step_by(extent(5, 1)) {
         let (to, len) = (case / 2, [3000, 7000][usize::try_from(case % 2).unwrap()]);
         let disk = SimulatedDisk::new(u64::from(before));
         let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options()).unwrap();

@@ -12,7 +12,7 @@ use strandline_wal::disk::{Disk, OpenMode};
 use strandline_wal::{Lsn, Positions, Salvage, Wal, verify};
 
 use crate::common::small_log::{End, Log, payload as small_payload, written};
-use crate::common::sweep::stride;
+use crate::common::sweep::{extent, stride};
 use crate::common::{DIR, options};
 
 const BLOCK: usize = 4096;
@@ -152,7 +152,7 @@ fn a_flipped_bit_is_salvaged() {
             let places = (0..len)
                 .step_by(BLOCK)
                 .flat_map(|block| [block, block + 9, block + 50, block + 70]);
-            for at in places.step_by(stride(17, 17)) {
+            for at in places.step_by(stride(37, 17)) {
                 let disk = log.disk.fork(1);
                 disk.flip_bit(&path, u64::try_from(at * 8 + at % 8).unwrap());
                 let what = format!("{end:?}, {needed} on: byte {at} of {}", path.display());
@@ -171,7 +171,7 @@ fn a_lost_block_or_file_is_salvaged() {
         let log = written(end);
         for path in segments(&log) {
             let content = log.disk.visible_content(&path).unwrap();
-            for at in (0..content.len()).step_by(BLOCK * stride(11, 11)) {
+            for at in (0..content.len()).step_by(BLOCK * stride(13, 11)) {
                 let offset = u64::try_from(at).unwrap();
                 let behind = (at + BLOCK) % content.len();
                 let what = format!("{end:?}: block {at} of {}", path.display());
@@ -238,7 +238,7 @@ fn corruption_in_two_places_is_salvaged() {
     let log = written(End::Closed);
     let paths = segments(&log);
     for (number, (one, other)) in
-        paths.iter().flat_map(|one| paths.iter().map(move |other| (one, other))).enumerate()
+        paths.iter().flat_map(|one| paths.iter().map(move |other| (one, other))).enumerate().step_by(extent(4, 1))
     {
         for (at, to) in [(4_u64, 40), (4, 4100), (4160, 12_300), (4100, 4100), (20_500, 4)] {
             let disk = log.disk.fork(1);
@@ -284,7 +284,7 @@ fn a_salvage_survives_a_fault_at_every_operation() {
             let consent = plan.cut.map(|cut| cut.first);
             for fault in Fault::ALL {
                 for (ahead, survival) in
-                    (1..).zip([Survival::NOTHING, Survival::of(500)].iter().cycle())
+                    (1..).step_by(extent(5, 1)).zip([Survival::NOTHING, Survival::of(500)].iter().cycle())
                 {
                     let disk = corrupt.fork(ahead);
                     disk.set_survival(*survival);

@@ -12,6 +12,7 @@ use strandline_wal::disk::simulated::{SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Wal};
 
 use crate::common::{DIR, Family, options};
+use crate::common::sweep::extent;
 
 /// A run that takes longer than this is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -107,7 +108,7 @@ fn a_failure_of_any_durable_write_loses_nothing() {
         let (mut runs, mut stops) = (0, 0);
         for count in [1, 2, u64::MAX] {
             for survival in [Survival::NOTHING, Survival::of(500), Survival::EVERYTHING] {
-                for k in 1.. {
+                for k in (1..).step_by(extent(5, 1)) {
                     let (sender, receiver) = mpsc::channel();
                     let thread = std::thread::spawn(move || {
                         // The receiver is gone after a timeout.

@@ -222,7 +222,7 @@ fn a_group_torn_at_any_byte_is_reported() {
     disk.kill();
     let (path, offset, group) = group_of(&disk, 4);
     let end = offset + group.len_on_disk();
-    for at in (offset..end).step_by(stride(13, 13)) {
+    for at in (offset..end).step_by(stride(37, 13)) {
         let cut = disk.fork(1);
         let zeros = vec![0; usize::try_from(end - at).unwrap()];
         cut.corrupt(&path, at, &zeros);

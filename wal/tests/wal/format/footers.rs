@@ -12,6 +12,7 @@ use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Error, Lsn, Options, Salvage, Wal, inspect_segment, verify};
 
 use crate::common::DIR;
+use crate::common::sweep::extent;
 
 const SEGMENT: u64 = 1 << 20;
 const BLOCK: u64 = 4096;
@@ -152,7 +153,7 @@ fn corrupt_footers_are_ignored() {
     let old = footer(&disk, &paths[0]);
     let entries = 64..64 + 8 * usize::from(u16::from_le_bytes([old[6], old[7]]));
     assert!(entries.len() > 8);
-    for byte in (0..entries.end).step_by(7).chain([4095]) {
+    for byte in (0..entries.end).step_by(extent(47, 7)).chain([4095]) {
         let corrupt = disk.fork(1);
         corrupt.corrupt(
             &paths[1],
@@ -209,7 +210,7 @@ fn a_forged_footer_is_detected() {
         let found = verify(&*forged, Path::new(DIR)).unwrap();
         assert_eq!((found.footers, found.damages.len()), (0, 0));
         let wal = open(&forged).unwrap();
-        let missed = (1..=RECORDS).find(|lsn| !read_one(&wal, *lsn));
+        let missed = (1..=RECORDS).step_by(extent(7, 1)).find(|lsn| !read_one(&wal, *lsn));
         assert_eq!(missed, None, "{shift_of_position} positions, {shift_of_block} blocks");
     }
 }
@@ -239,7 +240,7 @@ fn the_stale_footer_of_a_recycled_segment_is_ignored() {
     let found = verify(&*disk, Path::new(DIR)).unwrap();
     assert!(found.footers <= sealed - (count - 1), "{} of {sealed}, {count}", found.footers);
     let wal = open(&disk).unwrap();
-    let missed = (wal.first().0..=3 * RECORDS).find(|lsn| !read_one(&wal, *lsn));
+    let missed = (wal.first().0..=3 * RECORDS).step_by(extent(7, 1)).find(|lsn| !read_one(&wal, *lsn));
     assert_eq!(missed, None);
 }
 

@@ -10,6 +10,8 @@ use strandline_wal::{Lsn, Options, Wal};
 
 use super::on_every_sync_method;
 
+use crate::common::sweep::extent;
+
 /// Returns whether the descriptor is readable now or, without `at_once`, within 30 seconds.
 fn is_readable(descriptor: BorrowedFd<'_>, at_once: bool) -> bool {
     let time = Timespec { tv_sec: if at_once { 0 } else { 30 }, tv_nsec: 0 };
@@ -178,7 +180,7 @@ fn a_departing_waiter_wakes_the_event_loop() {
         let options = Options { segment_size: 256 << 10, events: true, ..Options::default() };
         let (wal, _) = Wal::open(Arc::new(disk.clone()), &dir.join("log"), options).unwrap();
         let descriptor = wal.completion_fd().unwrap();
-        for _ in 0..200 {
+        for _ in 0..extent(50, 200) {
             let first = wal.append(b"first").unwrap();
             wal.pump().unwrap();
             let next = std::thread::scope(|scope| {
@@ -204,7 +206,7 @@ fn the_event_loop_is_woken_when_a_segment_is_ready() {
         let options = Options { segment_size: 256 << 10, events: true, ..Options::default() };
         let (wal, _) = Wal::open(Arc::new(disk.clone()), &dir.join("log"), options).unwrap();
         let descriptor = wal.completion_fd().unwrap();
-        for _ in 0..200 {
+        for _ in 0..extent(50, 200) {
             while wal.try_append_all(&[&[7; 100 << 10]]).unwrap().is_none() {
                 assert!(is_readable(descriptor, false), "the descriptor was not signalled");
                 wal.pump().unwrap();

@@ -11,6 +11,8 @@ use strandline_wal::disk::{
 
 use super::{on_every_sync_method, pattern, read};
 
+use crate::common::sweep::extent;
+
 fn is_direct(disk: &RealDisk) -> bool {
     matches!(
         disk.profile().sync_method,
@@ -144,7 +146,7 @@ fn a_waiting_thread_does_not_block_submission() {
 fn dropping_a_queue_waits_for_writes_in_flight() {
     on_every_sync_method(|disk, dir| {
         let path = dir.join("log");
-        for round in 0..10 {
+        for round in 0..extent(2, 10) {
             let queue = disk.write_queue().unwrap();
             let file = disk.open(&path, OpenMode::CreateLog).unwrap();
             file.allocate(16 * 65536).unwrap();
