@@ -221,11 +221,13 @@ impl Error {
         let Error::Io { operation, source, .. } = self else { return false };
         matches!(*operation, "open" | "stat" | "map" | "read")
             && source.raw_os_error().map(Errno::from_raw_os_error).is_some_and(|errno| {
-                // What the block layer says of a medium, and file systems of their checksums.
-                matches!(
-                    errno,
-                    Errno::IO | Errno::NODATA | Errno::ILSEQ | Errno::BADMSG | Errno::UCLEAN
-                )
+                // Linux file systems report corrupt metadata as `EUCLEAN`.
+                #[cfg(target_os = "linux")]
+                if errno == Errno::UCLEAN {
+                    return true;
+                }
+                // Media errors of the block layer, and checksum failures of file systems.
+                matches!(errno, Errno::IO | Errno::NODATA | Errno::ILSEQ | Errno::BADMSG)
             })
     }
 
