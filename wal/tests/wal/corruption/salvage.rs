@@ -237,8 +237,11 @@ fn is_detectable(log: &Log, disk: &Arc<SimulatedDisk>) -> bool {
 fn corruption_in_two_places_is_salvaged() {
     let log = written(End::Closed);
     let paths = segments(&log);
-    for (number, (one, other)) in
-        paths.iter().flat_map(|one| paths.iter().map(move |other| (one, other))).enumerate().step_by(extent(4, 1))
+    for (number, (one, other)) in paths
+        .iter()
+        .flat_map(|one| paths.iter().map(move |other| (one, other)))
+        .enumerate()
+        .step_by(extent(4, 1))
     {
         for (at, to) in [(4_u64, 40), (4, 4100), (4160, 12_300), (4100, 4100), (20_500, 4)] {
             let disk = log.disk.fork(1);
@@ -283,8 +286,9 @@ fn a_salvage_survives_a_fault_at_every_operation() {
             assert!(plan.is_needed(), "{name}: {plan:?}");
             let consent = plan.cut.map(|cut| cut.first);
             for fault in Fault::ALL {
-                for (ahead, survival) in
-                    (1..).step_by(extent(5, 1)).zip([Survival::NOTHING, Survival::of(500)].iter().cycle())
+                for (ahead, survival) in (1..)
+                    .step_by(extent(5, 1))
+                    .zip([Survival::NOTHING, Survival::of(500)].iter().cycle())
                 {
                     let disk = corrupt.fork(ahead);
                     disk.set_survival(*survival);

@@ -11,8 +11,8 @@ use std::time::Duration;
 use strandline_wal::disk::simulated::{SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Wal};
 
-use crate::common::{DIR, Family, options};
 use crate::common::sweep::extent;
+use crate::common::{DIR, Family, options};
 
 /// A run that takes longer than this is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(60);

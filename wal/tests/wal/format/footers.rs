@@ -240,7 +240,8 @@ fn the_stale_footer_of_a_recycled_segment_is_ignored() {
     let found = verify(&*disk, Path::new(DIR)).unwrap();
     assert!(found.footers <= sealed - (count - 1), "{} of {sealed}, {count}", found.footers);
     let wal = open(&disk).unwrap();
-    let missed = (wal.first().0..=3 * RECORDS).step_by(extent(7, 1)).find(|lsn| !read_one(&wal, *lsn));
+    let missed =
+        (wal.first().0..=3 * RECORDS).step_by(extent(7, 1)).find(|lsn| !read_one(&wal, *lsn));
     assert_eq!(missed, None);
 }
 
