@@ -1,64 +1,75 @@
-//! What can go wrong in a replica.
+//! Errors of a replica.
 
-use std::fmt;
 use std::path::PathBuf;
 
 use crate::ReplicaId;
 
-/// The result of an operation of a replica.
+/// The result of an operation on a replica.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// What went wrong.
-#[derive(Debug)]
+/// An error of a replica. Only [`Error::Message`] leaves an open replica running.
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The state refused; see [`strandline_engine::Error`].
-    Engine(strandline_engine::Error),
-    /// The log or the disk refused; see [`strandline_wal::Error`].
-    Wal(strandline_wal::Error),
-    /// A setting that cannot work.
+    /// The storage engine failed.
+    #[error("{0}")]
+    Engine(#[from] strandline_engine::Error),
+    /// The log or the disk failed.
+    #[error("{0}")]
+    Wal(#[from] strandline_wal::Error),
+    /// An option has an invalid value.
+    #[error("invalid replica option: {reason}")]
     InvalidOption {
-        /// Which, and why.
+        /// The option and the rule that it breaks.
         reason: String,
     },
-    /// A message that is not well formed, or that no sound peer sends. Nothing has changed.
+    /// A message is malformed or breaks the protocol. It had no effect.
+    #[error("invalid message at offset {offset}: {reason}")]
     Message {
-        /// Offset in bytes, where it was being decoded.
+        /// The byte offset at which decoding failed, or 0 if the fault is not in the encoding.
         offset: usize,
-        /// What was expected and what was found.
+        /// A description of the fault.
         reason: String,
     },
     /// A file of the replica is corrupt.
+    #[error("{} is corrupt: {reason}", path.display())]
     Corruption {
-        /// Which file.
+        /// The corrupt file.
         path: PathBuf,
-        /// What was expected and what was found.
+        /// A description of the corruption.
         reason: String,
     },
-    /// The directory belongs to another replica, or to another group, or to none while this identity
-    /// is known to exist elsewhere.
+    /// The directory belongs to another replica or group, has lost its identity, or is empty
+    /// although [`may_create`](crate::Options::may_create) is off.
+    #[error("not this replica's directory: {reason}")]
     Identity {
-        /// Who was expected and who was found.
+        /// The expected identity and what was found instead.
         reason: String,
     },
-    /// The directory was made a replica's before, and is not made another's.
+    /// [`prepare`](crate::prepare) was called on a directory that already belongs to a replica.
+    #[error(
+        "the directory already belongs to node {id} of cluster {group} (see {}) and was not \
+         overwritten; choose another directory",
+        path.display()
+    )]
     AlreadyInitialized {
-        /// The file that says so.
+        /// The file that records the identity.
         path: PathBuf,
-        /// The replication group that it names.
+        /// The group to which the directory belongs.
         group: u64,
-        /// The replica.
+        /// The replica to which the directory belongs.
         id: ReplicaId,
     },
-    /// The replica has stopped; reads of what is applied go on.
+    /// An earlier error has stopped the replica. Its applied state can still be read.
+    #[error("the replica has stopped and must be reopened: {reason}")]
     Stopped {
-        /// The first error.
+        /// The error that stopped it.
         reason: String,
     },
 }
 
 impl Error {
-    /// Whether there was no room: what was tried may succeed later.
+    /// Whether the disk was full, so that the operation may succeed later.
     pub fn is_full(&self) -> bool {
         match self {
             Error::Engine(error) => error.is_full(),
@@ -66,52 +77,9 @@ impl Error {
             _ => false,
         }
     }
-}
 
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Engine(error) => error.fmt(out),
-            Error::Wal(error) => error.fmt(out),
-            Error::InvalidOption { reason } => write!(out, "this setting cannot work: {reason}"),
-            Error::Message { offset, reason } => {
-                write!(out, "a message was refused at offset {offset}: {reason}")
-            }
-            Error::Corruption { path, reason } => {
-                write!(out, "{} is corrupt: {reason}", path.display())
-            }
-            Error::Identity { reason } => write!(out, "not this replica's directory: {reason}"),
-            Error::AlreadyInitialized { path, group, id } => write!(
-                out,
-                "{} says that this is the directory of node {id} of cluster {group}: it is not overwritten; \
-                 take another directory",
-                path.display()
-            ),
-            Error::Stopped { reason } => {
-                write!(out, "the replica has stopped, only reads go on: {reason}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Error::Engine(error) => Some(error),
-            Error::Wal(error) => Some(error),
-            _ => None,
-        }
-    }
-}
-
-impl From<strandline_engine::Error> for Error {
-    fn from(error: strandline_engine::Error) -> Self {
-        Error::Engine(error)
-    }
-}
-
-impl From<strandline_wal::Error> for Error {
-    fn from(error: strandline_wal::Error) -> Self {
-        Error::Wal(error)
+    /// An [`Error::Message`] that has no meaningful offset.
+    pub(crate) fn invalid_message(reason: impl Into<String>) -> Self {
+        Error::Message { offset: 0, reason: reason.into() }
     }
 }

@@ -35,6 +35,7 @@
 //! by all founders together: see the module `rejoin`.
 
 mod consensus;
+mod core;
 mod error;
 pub mod group;
 mod message;

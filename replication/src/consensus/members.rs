@@ -5,7 +5,7 @@ use raft::eraftpb::{
 };
 use strandline_wal::canary;
 
-use super::{Consensus, broken};
+use super::{Consensus, raft_error};
 use crate::{Member, MemberRole, Membership, MembershipChange, ReplicaId, Result};
 
 /// A membership as the crate keeps it.
@@ -66,25 +66,25 @@ impl Consensus {
     }
 
     /// An entry that changes the membership was applied.
-    pub(crate) fn change(&mut self, changes: &[MembershipChange]) -> Result<()> {
+    pub(crate) fn change_membership(&mut self, changes: &[MembershipChange]) -> Result<()> {
         if canary::is_on(canary::JOINT_QUORUM_AS_ONE_MAJORITY) && changes.len() > 1 {
-            let _ = self.correct(changes);
+            let _ = self.force_membership(changes);
             return Ok(());
         }
         // Whoever proposes a change makes sure that it can be made: it is alike on all replicas.
-        self.node.apply_conf_change(&conf_change(changes)).map_err(|error| broken(&error))?;
-        self.settle();
+        self.node.apply_conf_change(&conf_change(changes)).map_err(|error| raft_error(&error))?;
+        self.reset_election_timeout();
         Ok(())
     }
 
     /// The members were others than was known: that is no change of theirs, and takes effect at once.
-    pub(crate) fn correct(&mut self, changes: &[MembershipChange]) -> Result<()> {
+    pub(crate) fn force_membership(&mut self, changes: &[MembershipChange]) -> Result<()> {
         for change in changes {
             let mut correction = conf_change(std::slice::from_ref(change));
             correction.clear_transition();
-            self.node.apply_conf_change(&correction).map_err(|error| broken(&error))?;
+            self.node.apply_conf_change(&correction).map_err(|error| raft_error(&error))?;
         }
-        self.settle();
+        self.reset_election_timeout();
         Ok(())
     }
 }

@@ -14,6 +14,7 @@
 
 mod members;
 mod peers;
+mod pipeline;
 mod recovery;
 mod store;
 mod wire;
@@ -29,10 +30,11 @@ use strandline_wal::canary;
 use self::members::{conf_change, conf_state};
 use self::peers::CATCHING_UP_MAX;
 pub(crate) use self::peers::Progress;
+pub(crate) use self::pipeline::Pipeline;
 use self::store::{Store, snapshot};
-use self::wire::made_entry;
+use self::wire::generated_entry;
 use crate::message::Message;
-use crate::snapshot::Point;
+use crate::state::machine::SnapshotMeta;
 use crate::storage::log::Log;
 use crate::{Error, Membership, MembershipChange, Options, ReplicaId, Result, Role, Term};
 
@@ -43,7 +45,7 @@ pub(crate) struct Ready {
     inner: raft::Ready,
     pub(crate) number: u64,
     /// Term and vote to be saved.
-    pub(crate) hard: Option<(Term, ReplicaId)>,
+    pub(crate) term_and_vote: Option<(Term, ReplicaId)>,
     /// Entries of the log, the first one's index first; those already in the log are left out.
     pub(crate) first: u64,
     pub(crate) entries: Vec<Bytes>,
@@ -67,29 +69,29 @@ pub(crate) struct Consensus {
     is_witness: bool,
     /// The leader of this term is believed to be gone: after so many ticks more than the least a
     /// replica stands for election.
-    hurry: Option<(u64, u64)>,
+    suspicion: Option<(u64, u64)>,
     /// For how long no message was taken.
-    deaf_ticks: u64,
+    stalled_ticks: u64,
     /// The latest term that had a leader, as far as is known here.
-    led: u64,
+    last_led_term: u64,
     /// Who had answered this leader when it counted last whether a quorum does.
-    answered: Vec<u64>,
+    recently_active: Vec<u64>,
     /// How many messages may be on their way to a peer that keeps up.
     in_flight_max: usize,
 }
 
 /// How many ticks lie between replicas that stand for election because the leader is gone: the first one
 /// has asked for votes, and saved its own, before the second one stands.
-const HURRY_TICKS: u64 = 2;
+const STAGGER_TICKS: u64 = 2;
 /// Who has taken no message for so many election times takes it that another one leads.
-const DEAF_ELECTIONS: u64 = 5;
+const STALL_TIMEOUTS: u64 = 5;
 /// With each term that passes without a leader all wait twice as long before they stand again, at most two to this power times as
 /// long. Votes are saved before they are given: nobody would be elected where that takes longer than an election.
 const DOUBLINGS_MAX: u64 = 4;
 
 /// Where election time-outs come from: the same for the same seed, term and role, and different for
 /// candidates whose votes were split.
-fn draw(seed: u64, term: u64, role: StateRole) -> u64 {
+fn timeout_jitter(seed: u64, term: u64, role: StateRole) -> u64 {
     let role = match role {
         StateRole::Follower => 0,
         StateRole::PreCandidate => 1,
@@ -107,7 +109,7 @@ fn to_usize(ticks: u32) -> usize {
     usize::try_from(ticks).expect("a count of ticks fits memory sizes")
 }
 
-fn broken(error: &raft::Error) -> Error {
+fn raft_error(error: &raft::Error) -> Error {
     Error::Stopped { reason: format!("the consensus refused what it must take: {error}") }
 }
 
@@ -143,7 +145,7 @@ impl Consensus {
         let last = log.last();
         let node = RawNode::new(
             &config,
-            Store { log, last, start, point: None, wanted: Cell::default() },
+            Store { log, last, start, snapshot_meta: None, wanted: Cell::default() },
             &logger,
         )
         .map_err(|error| Error::InvalidOption { reason: error.to_string() })?;
@@ -155,34 +157,34 @@ impl Consensus {
             seed,
             election_ticks,
             is_witness,
-            hurry: None,
-            deaf_ticks: 0,
-            led: hard.term.0,
-            answered: Vec::new(),
+            suspicion: None,
+            stalled_ticks: 0,
+            last_led_term: hard.term.0,
+            recently_active: Vec::new(),
             in_flight_max,
         };
-        consensus.settle();
+        consensus.reset_election_timeout();
         Ok(consensus)
     }
 
     /// After every call into the crate: replaces the election time-out it has drawn.
-    fn settle(&mut self) {
-        self.sing();
+    fn reset_election_timeout(&mut self) {
+        self.run_canaries();
         let raft = &mut self.node.raft;
-        let hurry = self.hurry.filter(|(term, _)| {
+        let suspicion = self.suspicion.filter(|(term, _)| {
             *term == raft.term && raft.state == StateRole::Follower && !self.is_witness
         });
-        let more = match (self.is_witness, hurry) {
+        let more = match (self.is_witness, suspicion) {
             (true, _) => self.election_ticks - 1,
             (false, Some((_, more))) => more,
-            (false, None) => draw(self.seed, raft.term, raft.state) % self.election_ticks,
+            (false, None) => timeout_jitter(self.seed, raft.term, raft.state) % self.election_ticks,
         };
         if raft.leader_id != 0 {
-            self.led = raft.term;
+            self.last_led_term = raft.term;
         }
         let doublings = match raft.state {
             StateRole::PreCandidate => 0,
-            _ => raft.term.saturating_sub(self.led + 1).min(DOUBLINGS_MAX),
+            _ => raft.term.saturating_sub(self.last_led_term + 1).min(DOUBLINGS_MAX),
         };
         let ticks = (self.election_ticks + more) << doublings;
         let ticks = usize::try_from(ticks).expect("ticks are bounded");
@@ -190,7 +192,7 @@ impl Consensus {
     }
 
     /// The canaries that the crate itself has no place for.
-    fn sing(&mut self) {
+    fn run_canaries(&mut self) {
         let raft = &mut self.node.raft;
         if canary::is_on(canary::OLD_TERM_COMMITTED_BY_COUNTING) && raft.state == StateRole::Leader
         {
@@ -262,30 +264,30 @@ impl Consensus {
     }
 
     /// Whether this replica alone decides.
-    pub(crate) fn is_alone(&self) -> bool {
+    pub(crate) fn is_sole_voter(&self) -> bool {
         let voters = self.node.raft.prs().conf().voters();
         voters.ids().iter().eq([self.id])
     }
 
-    pub(crate) fn tick(&mut self, may_stand: bool) {
-        self.deaf_ticks = 0;
+    pub(crate) fn tick(&mut self, may_campaign: bool) {
+        self.stalled_ticks = 0;
         // Who does not stand comes to the end of its patience, so that it votes for another, and stays there
         // without a leader.
         let raft = &mut self.node.raft;
-        if !may_stand && raft.election_elapsed + 1 >= raft.randomized_election_timeout() {
+        if !may_campaign && raft.election_elapsed + 1 >= raft.randomized_election_timeout() {
             raft.leader_id = 0;
             return;
         }
-        self.look_at_peers();
+        self.update_peers();
         self.node.tick();
-        self.settle();
+        self.reset_election_timeout();
     }
 
     /// A tick has passed in which the log took nothing, and so no message was taken. In time there may be a leader of whom this
     /// replica cannot hear: then it neither leads nor follows, and whoever waits for its leader is told.
-    pub(crate) fn tick_deaf(&mut self) {
-        self.deaf_ticks += 1;
-        if self.deaf_ticks == DEAF_ELECTIONS * self.election_ticks && !self.is_alone() {
+    pub(crate) fn tick_stalled(&mut self) {
+        self.stalled_ticks += 1;
+        if self.stalled_ticks == STALL_TIMEOUTS * self.election_ticks && !self.is_sole_voter() {
             self.step_down();
         }
     }
@@ -293,48 +295,48 @@ impl Consensus {
     pub(crate) fn campaign(&mut self) {
         // Refused only where it is not allowed, and then nothing has changed.
         let _ = self.node.campaign();
-        self.settle();
+        self.reset_election_timeout();
     }
 
     pub(crate) fn transfer(&mut self, to: ReplicaId) {
         self.node.transfer_leader(to.0);
-        self.settle();
+        self.reset_election_timeout();
     }
 
-    pub(crate) fn unreachable(&mut self, id: ReplicaId) {
+    pub(crate) fn report_unreachable(&mut self, id: ReplicaId) {
         self.node.report_unreachable(id.0);
-        self.settle();
+        self.reset_election_timeout();
     }
 
     /// The leader is believed to be gone: others may be voted for, and soon this replica stands itself. One
     /// after the other, in the order of their names, so that they do not take each other's votes. If
     /// most replicas hear the leader they give no votes, and nothing has happened.
-    pub(crate) fn suspect(&mut self) {
+    pub(crate) fn suspect_leader(&mut self) {
         let leader = self.node.raft.leader_id;
         let voters = self.progress().into_iter().filter(|peer| peer.votes);
         let before = voters.filter(|peer| peer.id.0 != leader && peer.id.0 < self.id).count();
-        let more = HURRY_TICKS * (1 + u64::try_from(before).expect("members are few"));
-        self.hurry = Some((self.node.raft.term, more.min(self.election_ticks - 1)));
+        let more = STAGGER_TICKS * (1 + u64::try_from(before).expect("members are few"));
+        self.suspicion = Some((self.node.raft.term, more.min(self.election_ticks - 1)));
         self.node.raft.election_elapsed =
             usize::try_from(self.election_ticks).expect("ticks are bounded");
-        self.settle();
+        self.reset_election_timeout();
     }
 
     /// Gives the leadership up, or the leader.
     pub(crate) fn step_down(&mut self) {
         let term = self.node.raft.term;
         self.node.raft.become_follower(term, 0);
-        self.settle();
+        self.reset_election_timeout();
     }
 
     /// Asks up to where a read has to wait.
-    pub(crate) fn read(&mut self, context: Vec<u8>) {
+    pub(crate) fn request_read_index(&mut self, context: Vec<u8>) {
         self.node.read_index(context);
-        self.settle();
+        self.reset_election_timeout();
     }
 
     /// How many reads wait for a quorum.
-    pub(crate) fn reads(&self) -> usize {
+    pub(crate) fn pending_reads(&self) -> usize {
         self.node.raft.pending_read_count()
     }
 
@@ -342,7 +344,7 @@ impl Consensus {
     pub(crate) fn receive(&mut self, from: ReplicaId, message: Message) -> Result<()> {
         if self.leader() == Some(from) {
             // It is not gone.
-            self.hurry = None;
+            self.suspicion = None;
         }
         let Some(mut raw) = self.decode(from, message) else { return Ok(()) };
         if canary::is_on(canary::PREVIOUS_TERM_NOT_CHECKED)
@@ -351,11 +353,11 @@ impl Consensus {
             raw.log_term = self.log().term(raw.index).unwrap_or(raw.log_term);
         }
         let result = self.node.step(raw);
-        self.settle();
+        self.reset_election_timeout();
         match result {
             // Answers of peers that are members no more, and what came too late.
             Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => Ok(()),
-            Err(error) => Err(broken(&error)),
+            Err(error) => Err(raft_error(&error)),
         }
     }
 
@@ -376,15 +378,15 @@ impl Consensus {
                 self.node.step(proposal)
             }
         };
-        self.settle();
-        result.map_err(|error| broken(&error))?;
+        self.reset_election_timeout();
+        result.map_err(|error| raft_error(&error))?;
         let (ours, theirs) = (self.log().last(), self.node.raft.raft_log.last_index());
         assert_eq!(ours, theirs, "what is proposed stands in the log at the same index");
         Ok(())
     }
 
     /// What is to be done, if anything is.
-    pub(crate) fn next(&mut self) -> Option<Ready> {
+    pub(crate) fn next_ready(&mut self) -> Option<Ready> {
         if !self.node.has_ready() {
             return None;
         }
@@ -396,11 +398,11 @@ impl Consensus {
         let fresh = known.map_or(&[][..], |at| &inner.entries()[at..]);
         let first = fresh.first().map_or(0, |entry| entry.index);
         let payload = |entry: &Entry| match entry.data.is_empty() {
-            true => made_entry(entry),
+            true => generated_entry(entry),
             false => entry.data.clone(),
         };
         let entries = fresh.iter().map(payload).collect();
-        let hard = inner.hs().map(|hard| (Term(hard.term), ReplicaId(hard.vote)));
+        let term_and_vote = inner.hs().map(|hard| (Term(hard.term), ReplicaId(hard.vote)));
         let committed = inner.committed_entries().last().map(|entry| Index(entry.index));
         let read = |state: raft::ReadState| (Index(state.index), state.request_ctx);
         let reads = inner.take_read_states().into_iter().map(read).collect();
@@ -408,61 +410,75 @@ impl Consensus {
         let number = inner.number();
         let snapshot = inner.snapshot().get_metadata().index;
         let snapshot = (snapshot > 0).then_some(Index(snapshot));
-        Some(Ready { inner, number, hard, first, entries, sends_now, snapshot, committed, reads })
+        Some(Ready {
+            inner,
+            number,
+            term_and_vote,
+            first,
+            entries,
+            sends_now,
+            snapshot,
+            committed,
+            reads,
+        })
     }
 
     /// The hard state is saved and the entries stand in the log, durable or not: the rest of the
     /// `Ready` is the replica's. Returns its messages.
-    pub(crate) fn taken(&mut self, mut ready: Ready) -> Vec<(ReplicaId, Message)> {
+    pub(crate) fn finish_ready(&mut self, mut ready: Ready) -> Vec<(ReplicaId, Message)> {
         let mut raw = ready.inner.take_messages();
         raw.extend(ready.inner.take_persisted_messages());
         let messages = raw.into_iter().filter_map(|message| self.encode(message)).collect();
         let store = self.node.mut_store();
         store.last = store.log.last();
         self.node.advance_append_async(ready.inner);
-        self.settle();
+        self.reset_election_timeout();
         messages
     }
 
     /// Everything up to the `Ready` of this number is durable.
-    pub(crate) fn persisted(&mut self, number: u64) {
+    pub(crate) fn report_persisted(&mut self, number: u64) {
         self.node.on_persist_ready(number);
-        self.settle();
+        self.reset_election_timeout();
     }
 
     /// A snapshot is complete here. The consensus takes it, or has no use for it any more.
-    pub(crate) fn snapshot(&mut self, from: ReplicaId, point: &Point) -> Result<()> {
+    pub(crate) fn receive_snapshot(
+        &mut self,
+        from: ReplicaId,
+        snapshot_meta: &SnapshotMeta,
+    ) -> Result<()> {
         let mut raw = Raw { from: from.0, to: self.id, term: self.term().0, ..Raw::default() };
         raw.set_msg_type(MessageType::MsgSnapshot);
-        raw.set_snapshot(snapshot(point));
+        raw.set_snapshot(snapshot(snapshot_meta));
         let result = self.node.step(raw);
-        self.settle();
-        result.map_err(|error| broken(&error))
+        self.reset_election_timeout();
+        result.map_err(|error| raft_error(&error))
     }
 
     /// A peer has installed a snapshot, or has not.
     pub(crate) fn report_snapshot(&mut self, id: ReplicaId, installed: bool) {
         let status = if installed { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.node.report_snapshot(id.0, status);
-        self.settle();
+        self.reset_election_timeout();
     }
 
     /// The peer that wants a snapshot newer than the one that is known.
-    pub(crate) fn take_wanted(&self) -> Option<ReplicaId> {
+    pub(crate) fn take_snapshot_wanted(&self) -> Option<ReplicaId> {
         self.node.store().wanted.take()
     }
 
-    pub(crate) fn set_point(&mut self, point: Point) {
-        self.node.mut_store().point = Some(point);
+    pub(crate) fn set_snapshot_meta(&mut self, snapshot_meta: SnapshotMeta) {
+        self.node.mut_store().snapshot_meta = Some(snapshot_meta);
     }
 
     /// Up to where the consensus knows that entries are applied.
-    pub(crate) fn applied_index(&self) -> Index {
+    pub(crate) fn applied(&self) -> Index {
         Index(self.node.raft.raft_log.applied())
     }
 
     /// Everything up to this index is applied.
-    pub(crate) fn applied(&mut self, index: Index) {
+    pub(crate) fn report_applied(&mut self, index: Index) {
         self.node.mut_store().log.applied(index.0);
         let last = self.node.raft.raft_log.last_index();
         self.node.advance_apply_to(index.0);
@@ -470,6 +486,6 @@ impl Consensus {
             // The entry that leaves a joint membership: the crate sends it with the next heartbeat only.
             self.node.raft.bcast_append();
         }
-        self.settle();
+        self.reset_election_timeout();
     }
 }

@@ -35,7 +35,7 @@ impl Consensus {
                     ProgressState::Replicate => PeerState::Replicating,
                     ProgressState::Snapshot => PeerState::Snapshotting,
                 },
-                is_active: progress.recent_active || self.answered.contains(id),
+                is_active: progress.recent_active || self.recently_active.contains(id),
             })
             .collect();
         all.sort_by_key(|progress| progress.id);
@@ -43,16 +43,16 @@ impl Consensus {
     }
 
     /// Before time passes.
-    pub(super) fn look_at_peers(&mut self) {
+    pub(super) fn update_peers(&mut self) {
         let in_memory = self.log().first_in_memory();
         let raft = &mut self.node.raft;
         let is_leader = raft.state == StateRole::Leader;
         if !is_leader {
-            self.answered.clear();
+            self.recently_active.clear();
         } else if raft.election_elapsed + 1 >= raft.election_timeout() {
             // The crate is about to count who has answered, and forgets it.
             let active = raft.prs().iter().filter(|(_, progress)| progress.recent_active);
-            self.answered = active.map(|(id, _)| *id).collect();
+            self.recently_active = active.map(|(id, _)| *id).collect();
         }
         for (_, progress) in raft.mut_prs().iter_mut() {
             let keeps_up = is_leader && progress.matched + 1 >= in_memory;

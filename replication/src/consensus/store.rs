@@ -8,7 +8,7 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::members::conf_state;
 use crate::ReplicaId;
-use crate::snapshot::Point;
+use crate::state::machine::SnapshotMeta;
 use crate::storage::log::Log;
 
 /// The log as the crate sees it.
@@ -19,17 +19,17 @@ pub(super) struct Store {
     pub(super) last: u64,
     pub(super) start: RaftState,
     /// What a peer that is too far behind can be given.
-    pub(super) point: Option<Point>,
+    pub(super) snapshot_meta: Option<SnapshotMeta>,
     /// The last peer for which there was none, or none that is new enough.
     pub(super) wanted: Cell<Option<ReplicaId>>,
 }
 
 /// A checkpoint as the crate knows it: where it is, not what is in it.
-pub(super) fn snapshot(point: &Point) -> Snapshot {
+pub(super) fn snapshot(snapshot_meta: &SnapshotMeta) -> Snapshot {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();
-    metadata.set_conf_state(conf_state(&point.membership));
-    (metadata.index, metadata.term) = (point.index.0, point.term.0);
+    metadata.set_conf_state(conf_state(&snapshot_meta.membership));
+    (metadata.index, metadata.term) = (snapshot_meta.index.0, snapshot_meta.term.0);
     snapshot
 }
 
@@ -50,7 +50,7 @@ impl Storage for Store {
         }
         if !context.can_async() {
             // Asked only for what the entries are: their bytes are applied from the log.
-            return Ok((low..high).map(|index| self.outline(index)).collect());
+            return Ok((low..high).map(|index| self.entry_without_data(index)).collect());
         }
         let len_max = max_size.into().unwrap_or(u64::MAX);
         match self.log.entries(low, high, len_max) {
@@ -77,12 +77,14 @@ impl Storage for Store {
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let to = ReplicaId(to);
-        let is_enough = |point: &&Point| {
-            let leads_on = point.index.0 + 1 >= self.log.first();
-            leads_on && point.index.0 >= request_index && point.membership.contains(to)
+        let is_enough = |snapshot_meta: &&SnapshotMeta| {
+            let leads_on = snapshot_meta.index.0 + 1 >= self.log.first();
+            leads_on
+                && snapshot_meta.index.0 >= request_index
+                && snapshot_meta.membership.contains(to)
         };
-        match self.point.as_ref().filter(is_enough) {
-            Some(point) => Ok(snapshot(point)),
+        match self.snapshot_meta.as_ref().filter(is_enough) {
+            Some(snapshot_meta) => Ok(snapshot(snapshot_meta)),
             None => {
                 self.wanted.set(Some(to));
                 Err(StorageError::SnapshotTemporarilyUnavailable.into())
@@ -93,7 +95,7 @@ impl Storage for Store {
 
 impl Store {
     /// An entry without its bytes.
-    fn outline(&self, index: u64) -> Entry {
+    fn entry_without_data(&self, index: u64) -> Entry {
         self.entry(index, Bytes::new())
     }
 

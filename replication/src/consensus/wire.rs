@@ -10,7 +10,7 @@ use crate::message::{Body, Message, SnapshotBody, VoteKind};
 use crate::{Membership, ReplicaId, Term};
 
 /// The header and empty command of an entry that the crate makes by itself.
-pub(super) fn made_entry(entry: &Entry) -> Bytes {
+pub(super) fn generated_entry(entry: &Entry) -> Bytes {
     let kind = match entry.get_entry_type() {
         EntryType::EntryNormal => EntryKind::NOOP,
         EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => EntryKind::MEMBERSHIP,
@@ -100,7 +100,7 @@ impl Consensus {
     /// An entry's payload as it stands in the log.
     fn payload(&self, entry: Entry) -> Option<Bytes> {
         match (entry.get_entry_type(), entry.data.is_empty()) {
-            (_, true) => Some(made_entry(&entry)),
+            (_, true) => Some(generated_entry(&entry)),
             (EntryType::EntryNormal, false) => Some(entry.data),
             _ => self.log().entries(entry.index, entry.index + 1, 0).ok()?.into_iter().next(),
         }

@@ -10,13 +10,13 @@ use crate::{Index, ReplicaId};
 
 /// Joins appends that continue one another, up to `len_max` bytes of entries, and answers that a later
 /// one contains. The order of what is left is that in which it came, peer by peer.
-pub(crate) fn join(messages: &mut Vec<(ReplicaId, Message)>, len_max: usize) {
+pub(crate) fn merge(messages: &mut Vec<(ReplicaId, Message)>, len_max: usize) {
     if messages.len() < 2 {
         return;
     }
-    let mut joined: Vec<(ReplicaId, Message)> = Vec::with_capacity(messages.len());
+    let mut merged: Vec<(ReplicaId, Message)> = Vec::with_capacity(messages.len());
     for (to, message) in messages.drain(..) {
-        let before = joined.iter_mut().rfind(|(peer, _)| *peer == to);
+        let before = merged.iter_mut().rfind(|(peer, _)| *peer == to);
         let rest = match before {
             Some((_, before)) if before.term == message.term => {
                 absorb(&mut before.body, message.body, len_max)
@@ -24,9 +24,9 @@ pub(crate) fn join(messages: &mut Vec<(ReplicaId, Message)>, len_max: usize) {
             }
             _ => Some(message),
         };
-        joined.extend(rest.map(|message| (to, message)));
+        merged.extend(rest.map(|message| (to, message)));
     }
-    *messages = joined;
+    *messages = merged;
 }
 
 /// Adds what `next` says to `body`; gives it back if that cannot say it.
@@ -81,9 +81,9 @@ mod tests {
         }
     }
 
-    fn joined(messages: &[(u64, Message)], len_max: usize) -> Vec<(u64, Message)> {
+    fn merged(messages: &[(u64, Message)], len_max: usize) -> Vec<(u64, Message)> {
         let mut all: Vec<_> = messages.iter().map(|(to, m)| (ReplicaId(*to), m.clone())).collect();
-        join(&mut all, len_max);
+        merge(&mut all, len_max);
         all.into_iter().map(|(to, message)| (to.0, message)).collect()
     }
 
@@ -96,17 +96,17 @@ mod tests {
             (3, append(5, 2, 3)),
             (2, append(7, 0, 6)),
         ];
-        assert_eq!(joined(&all, 1000), [(2, append(4, 3, 6)), (3, append(4, 3, 3))]);
+        assert_eq!(merged(&all, 1000), [(2, append(4, 3, 6)), (3, append(4, 3, 3))]);
     }
 
     #[test]
     fn messages_stay_as_long_as_they_may_be() {
         let all = [(2, append(4, 2, 3)), (2, append(6, 2, 3)), (2, append(8, 1, 3))];
         assert_eq!(
-            joined(&all, 20),
+            merged(&all, 20),
             [(2, append(4, 2, 3)), (2, append(6, 2, 3)), (2, append(8, 1, 3))]
         );
-        assert_eq!(joined(&all, 30), [(2, append(4, 2, 3)), (2, append(6, 3, 3))]);
+        assert_eq!(merged(&all, 30), [(2, append(4, 2, 3)), (2, append(6, 3, 3))]);
     }
 
     #[test]
@@ -114,16 +114,16 @@ mod tests {
         // A gap, a step back, another term, and something else in between.
         for next in [append(6, 1, 3), append(4, 1, 3)] {
             let all = [(2, append(4, 1, 3)), (2, next)];
-            assert_eq!(joined(&all, 1000), all);
+            assert_eq!(merged(&all, 1000), all);
         }
         let all =
             [(2, appended(1, 5)), (2, appended(2, 6)), (2, append(4, 1, 3)), (2, appended(2, 7))];
-        assert_eq!(joined(&all, 1000), all);
+        assert_eq!(merged(&all, 1000), all);
     }
 
     #[test]
     fn the_last_answer_says_it_all() {
         let all = [(1, appended(2, 5)), (1, appended(2, 9)), (1, appended(2, 7))];
-        assert_eq!(joined(&all, 1000), [(1, appended(2, 9))]);
+        assert_eq!(merged(&all, 1000), [(1, appended(2, 9))]);
     }
 }

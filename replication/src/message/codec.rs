@@ -90,39 +90,39 @@ pub fn decode(bytes: &[u8]) -> Result<Envelope> {
 /// As for [`decode`].
 pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
     if bytes.len() < ENVELOPE_HEADER_LEN {
-        return Err(refused(0, format!("{} bytes are no message", bytes.len())));
+        return Err(invalid(0, format!("{} bytes are no message", bytes.len())));
     }
     if bytes[0..4] != MAGIC {
-        return Err(refused(0, format!("the magic bytes are {:02x?}", &bytes[0..4])));
+        return Err(invalid(0, format!("the magic bytes are {:02x?}", &bytes[0..4])));
     }
     let mut header = Fields { bytes, at: 4 };
     let version = header.u16()?;
     if version != VERSION {
-        return Err(refused(4, format!("version {version}, and {VERSION} is known here")));
+        return Err(invalid(4, format!("version {version}, and {VERSION} is known here")));
     }
     let kind = header.u8()?;
     if header.u8()? != 0 {
-        return Err(refused(7, "a reserved byte is not zero".into()));
+        return Err(invalid(7, "a reserved byte is not zero".into()));
     }
     let body_len = usize::try_from(header.u32()?).unwrap_or(usize::MAX);
     let found_len = bytes.len() - ENVELOPE_HEADER_LEN;
     if body_len > BODY_LEN_MAX || body_len != found_len {
         let reason = format!("a body of {body_len} bytes is announced, {found_len} follow");
-        return Err(refused(8, reason));
+        return Err(invalid(8, reason));
     }
-    let (told, found) = (header.u32()?, checksum(bytes));
-    if told != found {
-        return Err(refused(12, format!("the checksum is {told:#010x}, not {found:#010x}")));
+    let (stored, found) = (header.u32()?, checksum(bytes));
+    if stored != found {
+        return Err(invalid(12, format!("the checksum is {stored:#010x}, not {found:#010x}")));
     }
     let (from, to) = (ReplicaId(header.u64()?), ReplicaId(header.u64()?));
     let (group, term) = (header.u64()?, Term(header.u64()?));
     if from.0 == 0 || to.0 == 0 {
-        return Err(refused(16, "no replica has the id 0".into()));
+        return Err(invalid(16, "no replica has the id 0".into()));
     }
     let mut fields = Fields { bytes, at: ENVELOPE_HEADER_LEN };
     let body = decode_body(kind, &mut fields)?;
     if fields.at != bytes.len() {
-        return Err(refused(fields.at, "bytes follow the last field".into()));
+        return Err(invalid(fields.at, "bytes follow the last field".into()));
     }
     Ok(Envelope { from, to, group, message: Message { term, body } })
 }
@@ -134,17 +134,17 @@ pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
 /// [`Error::Message`] if it is no header, or announces more than the format allows: read no further.
 pub fn frame_len(header: &[u8; ENVELOPE_HEADER_LEN]) -> Result<usize> {
     if header[0..4] != MAGIC {
-        return Err(refused(0, format!("the magic bytes are {:02x?}", &header[0..4])));
+        return Err(invalid(0, format!("the magic bytes are {:02x?}", &header[0..4])));
     }
     let body_len = u32::from_le_bytes([header[8], header[9], header[10], header[11]]);
     let body_len = usize::try_from(body_len).unwrap_or(usize::MAX);
     if body_len > BODY_LEN_MAX {
-        return Err(refused(8, format!("a body of {body_len} bytes is too long")));
+        return Err(invalid(8, format!("a body of {body_len} bytes is too long")));
     }
     Ok(ENVELOPE_HEADER_LEN + body_len)
 }
 
-fn refused(offset: usize, reason: String) -> Error {
+fn invalid(offset: usize, reason: String) -> Error {
     Error::Message { offset, reason }
 }
 
@@ -360,7 +360,7 @@ fn decode_body(kind: u8, fields: &mut Fields<'_>) -> Result<Body> {
             is_tail: fields.bool()?,
             entries: fields.entries()?,
         },
-        _ => return Err(refused(6, format!("no message has kind {kind}"))),
+        _ => return Err(invalid(6, format!("no message has kind {kind}"))),
     })
 }
 
@@ -372,14 +372,14 @@ fn decode_snapshot(kind: u8, fields: &mut Fields<'_>) -> Result<SnapshotBody> {
             let membership = fields.membership()?;
             let count = fields.u32()?;
             if count > FILES_MAX {
-                return Err(refused(fields.at, format!("{count} files are too many")));
+                return Err(invalid(fields.at, format!("{count} files are too many")));
             }
             let mut files = Vec::new();
             for _ in 0..count {
                 let (len, checksum) = (fields.u64()?, fields.u32()?);
                 let at = fields.at;
                 let name = String::from_utf8(fields.bytes()?.to_vec())
-                    .map_err(|_| refused(at, "a file's name is not UTF-8".into()))?;
+                    .map_err(|_| invalid(at, "a file's name is not UTF-8".into()))?;
                 files.push(FileOffer { name, len, checksum });
             }
             SnapshotBody::Offer { id, index, term, membership, files }
@@ -427,7 +427,7 @@ impl Fields<'_> {
     fn take<const LEN: usize>(&mut self) -> Result<[u8; LEN]> {
         let rest = self.bytes.get(self.at..).unwrap_or(&[]);
         let Some(field) = rest.first_chunk::<LEN>() else {
-            return Err(refused(self.at, "the message ends within a field".into()));
+            return Err(invalid(self.at, "the message ends within a field".into()));
         };
         self.at += LEN;
         Ok(*field)
@@ -462,7 +462,7 @@ impl Fields<'_> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            other => Err(refused(at, format!("{other} is neither yes nor no"))),
+            other => Err(invalid(at, format!("{other} is neither yes nor no"))),
         }
     }
 
@@ -474,7 +474,7 @@ impl Fields<'_> {
         let len = usize::try_from(self.u32()?).unwrap_or(usize::MAX);
         let rest = self.bytes.get(self.at..).unwrap_or(&[]);
         let Some(bytes) = rest.get(..len) else {
-            return Err(refused(self.at, format!("{len} bytes are announced, fewer follow")));
+            return Err(invalid(self.at, format!("{len} bytes are announced, fewer follow")));
         };
         self.at += len;
         Ok(self.bytes.slice_ref(bytes))

@@ -8,6 +8,9 @@ use bytes::Bytes;
 
 use crate::{Index, Membership, ReplicaId, Term};
 
+/// The length of the context that identifies a round of reads.
+pub(crate) const READ_CONTEXT_LEN: usize = 24;
+
 /// A message with its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
@@ -180,6 +183,12 @@ pub enum Body {
         /// As in the request: then the entries need not be committed, and are no answer to another one.
         is_tail: bool,
     },
+}
+
+impl From<SnapshotBody> for Body {
+    fn from(body: SnapshotBody) -> Self {
+        Body::Snapshot(body)
+    }
 }
 
 /// Whether a vote counts.

@@ -5,22 +5,21 @@
 //! with a reason, and nothing has changed. Messages that are merely late or lost and found again are
 //! not refused: they are a network's business, and the consensus ignores them.
 
-use std::collections::BTreeMap;
-
 use strandline_engine::{ENTRY_HEADER_LEN, Entry, Index};
 
-use crate::message::{Body, Envelope};
-use crate::read::CONTEXT_LEN;
-use crate::read::lease::QUIET_TICKS_MAX;
+use crate::message::{Body, Envelope, READ_CONTEXT_LEN};
+
 use crate::{Error, ReplicaId, Result, Term};
 
 /// The largest term and index that are believed: what follows them can still be counted.
 const NUMBER_MAX: u64 = 1 << 62;
 /// The longest context of a read: ours are shorter.
 const CONTEXT_LEN_MAX: usize = 64;
+/// The longest quiet period that a heartbeat may request.
+const QUIET_TICKS_MAX: u32 = 1 << 20;
 
 /// What a message is held against.
-pub(crate) struct Facts {
+pub(crate) struct Recipient {
     pub(crate) id: ReplicaId,
     pub(crate) group: u64,
     pub(crate) term: Term,
@@ -29,8 +28,8 @@ pub(crate) struct Facts {
     pub(crate) last: Index,
 }
 
-fn refused<T>(reason: String) -> Result<T> {
-    Err(Error::Message { offset: 0, reason })
+fn invalid<T>(reason: String) -> Result<T> {
+    Err(Error::invalid_message(reason))
 }
 
 /// Whether a message may be taken.
@@ -38,69 +37,71 @@ fn refused<T>(reason: String) -> Result<T> {
 /// # Errors
 ///
 /// [`Error::Message`] says what is wrong with it.
-pub(crate) fn validate(envelope: &Envelope, facts: &Facts) -> Result<()> {
+pub(crate) fn validate(envelope: &Envelope, recipient: &Recipient) -> Result<()> {
     let Envelope { from, to, group, message } = envelope;
-    if *group != facts.group || *to != facts.id {
-        return refused(format!(
+    if *group != recipient.group || *to != recipient.id {
+        return invalid(format!(
             "it is for replica {to} of group {group}, this is replica {} of group {}",
-            facts.id, facts.group
+            recipient.id, recipient.group
         ));
     }
-    if *from == facts.id || from.0 == 0 {
-        return refused(format!("it says that it is from {from}"));
+    if *from == recipient.id || from.0 == 0 {
+        return invalid(format!("it says that it is from {from}"));
     }
     let term = message.term;
     if term.0 > NUMBER_MAX {
-        return refused(format!("no group has reached term {term}"));
+        return invalid(format!("no group has reached term {term}"));
     }
     // Only who has not heard of any leader yet has no term, and such a one only asks.
     let may_have_none = matches!(message.body, Body::Probe { .. } | Body::ProbeAnswer { .. });
     if term.0 == 0 && !may_have_none {
-        return refused("it has no term".into());
+        return invalid("it has no term".into());
     }
     if numbers(&message.body).into_iter().any(|number| number > NUMBER_MAX) {
-        return refused("no log has reached such an index or term".into());
+        return invalid("no log has reached such an index or term".into());
     }
-    let is_current = term == facts.term;
+    let is_current = term == recipient.term;
     match &message.body {
         Body::Append { previous, previous_term, entries, .. } => {
-            check_leader(envelope, facts)?;
+            check_leader(envelope, recipient)?;
             check_entries(*previous, *previous_term, term, entries)
         }
         Body::Heartbeat { lease_ticks, .. } if *lease_ticks > QUIET_TICKS_MAX => {
-            refused(format!("it wants others quiet for {lease_ticks} ticks"))
+            invalid(format!("it wants others quiet for {lease_ticks} ticks"))
         }
         Body::Heartbeat { committed, context, .. } => {
-            check_leader(envelope, facts)?;
+            check_leader(envelope, recipient)?;
             check_context(context)?;
-            match *committed > facts.last && term >= facts.term {
-                true => refused(format!(
+            match *committed > recipient.last && term >= recipient.term {
+                true => invalid(format!(
                     "replica {from} believes that entry {committed} is here, and the log ends at {}",
-                    facts.last
+                    recipient.last
                 )),
                 false => Ok(()),
             }
         }
-        Body::Appended { last, .. } if is_current && facts.is_leader && *last > facts.last => {
-            refused(format!("entry {last} was never sent: the log ends at {}", facts.last))
+        Body::Appended { last, .. }
+            if is_current && recipient.is_leader && *last > recipient.last =>
+        {
+            invalid(format!("entry {last} was never sent: the log ends at {}", recipient.last))
         }
         Body::AppendRefused { previous, .. }
-            if is_current && facts.is_leader && *previous > facts.last =>
+            if is_current && recipient.is_leader && *previous > recipient.last =>
         {
-            refused(format!("entry {previous} was never sent: the log ends at {}", facts.last))
+            invalid(format!("entry {previous} was never sent: the log ends at {}", recipient.last))
         }
-        Body::TimeoutNow => match is_current && facts.leader != Some(*from) {
-            true => refused(format!("replica {from} hands over what it does not lead")),
+        Body::TimeoutNow => match is_current && recipient.leader != Some(*from) {
+            true => invalid(format!("replica {from} hands over what it does not lead")),
             false => Ok(()),
         },
         Body::HeartbeatAnswer { context, .. } => check_context(context),
-        Body::ReadRequest { context } if context.len() > CONTEXT_LEN => {
-            refused(format!("a read's context of {} bytes", context.len()))
+        Body::ReadRequest { context } if context.len() > READ_CONTEXT_LEN => {
+            invalid(format!("a read's context of {} bytes", context.len()))
         }
         Body::ReadAnswer { context, index } => {
             check_context(context)?;
-            match is_current && *index > facts.last && facts.is_leader {
-                true => refused("a leader answers reads, it is not answered".into()),
+            match is_current && *index > recipient.last && recipient.is_leader {
+                true => invalid("a leader answers reads, it is not answered".into()),
                 false => Ok(()),
             }
         }
@@ -137,14 +138,14 @@ fn numbers(body: &Body) -> Vec<u64> {
 }
 
 /// A term has one leader.
-fn check_leader(envelope: &Envelope, facts: &Facts) -> Result<()> {
-    if envelope.message.term != facts.term {
+fn check_leader(envelope: &Envelope, recipient: &Recipient) -> Result<()> {
+    if envelope.message.term != recipient.term {
         return Ok(());
     }
-    match facts.leader {
-        Some(leader) if leader != envelope.from => refused(format!(
+    match recipient.leader {
+        Some(leader) if leader != envelope.from => invalid(format!(
             "replica {} leads term {}, and so does replica {leader}",
-            envelope.from, facts.term
+            envelope.from, recipient.term
         )),
         _ => Ok(()),
     }
@@ -152,7 +153,7 @@ fn check_leader(envelope: &Envelope, facts: &Facts) -> Result<()> {
 
 fn check_context(context: &[u8]) -> Result<()> {
     match context.len() > CONTEXT_LEN_MAX {
-        true => refused(format!("a context of {} bytes", context.len())),
+        true => invalid(format!("a context of {} bytes", context.len())),
         false => Ok(()),
     }
 }
@@ -165,17 +166,17 @@ fn check_entries(
     entries: &[bytes::Bytes],
 ) -> Result<()> {
     if (previous.0 == 0) != (previous_term.0 == 0) {
-        return refused(format!("entry {previous} with term {previous_term}"));
+        return invalid(format!("entry {previous} with term {previous_term}"));
     }
     let mut term = previous_term.0;
     for (index, payload) in (previous.0 + 1..).zip(entries) {
         let entry = match Entry::decode(Index(index), payload) {
             Ok(entry) => entry,
-            Err(error) => return refused(format!("entry {index}: {error}")),
+            Err(error) => return invalid(format!("entry {index}: {error}")),
         };
         debug_assert!(payload.len() >= ENTRY_HEADER_LEN, "it was decoded");
         if entry.header.term < term || entry.header.term > leader_term.0 || entry.header.term == 0 {
-            return refused(format!(
+            return invalid(format!(
                 "entry {index} has term {} between {term} and {leader_term}",
                 entry.header.term
             ));
@@ -183,22 +184,4 @@ fn check_entries(
         term = entry.header.term;
     }
     Ok(())
-}
-
-/// Counts refusals by peer, for the status page.
-#[derive(Debug, Default)]
-pub(crate) struct Refusals(BTreeMap<ReplicaId, u64>);
-
-impl Refusals {
-    pub(crate) fn count(&mut self, from: ReplicaId) {
-        *self.0.entry(from).or_default() += 1;
-        // Ids of strangers must not grow without bound.
-        if self.0.len() > 64 {
-            self.0.pop_first();
-        }
-    }
-
-    pub(crate) fn total(&self) -> u64 {
-        self.0.values().sum()
-    }
 }

@@ -1,60 +1,57 @@
-//! Leases: a leader that answers reads without asking anybody, because nobody can have taken its place.
+//! Leader leases, which let a leader confirm reads without a round of heartbeats.
 //!
-//! A leader with leases says in each heartbeat for how many ticks of its own who takes it must stay
-//! *quiet*: neither vote for another nor stand itself, whatever it believes of the leader. When a
-//! quorum has answered heartbeats that were sent after some moment, there is no other leader until one
-//! of that quorum has counted to its end. So the leader's *lease* runs from that moment.
+//! Each heartbeat asks the follower to stay *quiet* for a number of its own ticks: it must neither
+//! vote for another replica nor campaign, even if it believes that the leader is gone. Once a
+//! quorum has answered heartbeats sent after some instant, no other leader can be elected until a
+//! member of that quorum has counted down. The lease therefore runs from that instant.
 //!
 //! ```text
-//! leader    |-- asks ---------------- lease ----------------|         (its clock, from the question)
-//! follower       |-- takes it ------------- quiet ----------------|   (its ticks, from the message)
+//! leader    |-- starts a round ------ lease ----------------|         (by its clock)
+//! follower       |-- heartbeat arrives --- quiet ----------------|    (by its ticks)
 //! ```
 //!
-//! The lease is shorter than the silence by one tick, because a follower's first tick may come at
-//! once, and by the bound on drift: clocks may go at different rates, and by no more than that. Nothing
-//! else is asked of clocks; they are not compared, and what shows the time of day has no part in it.
+//! The lease is shorter than the quiet period by one tick, because the follower's first tick may
+//! come at once, and by the configured bound on clock drift. Only the rates of clocks matter. Their
+//! values are never compared, and the wall clock is not used.
 //!
-//! | what could bring a second leader | why it does not |
+//! | threat | defence |
 //! |---|---|
-//! | a follower believes that the leader is gone, or is told to stand | it is quiet, and does neither |
-//! | it has crashed, and forgotten that it is quiet | whoever is opened is quiet at first, for as long |
-//! | the leader hands over: others may vote at once | it has no lease any more in that term, from before it says so |
-//! | members change, and another quorum elects | no lease while a change is under way; afterwards from new rounds |
-//! | the leader's process stands still | the clock goes on, and is read after the question has come |
+//! | a follower suspects the leader, or is asked to campaign | it is quiet and does not campaign |
+//! | a follower restarts and forgets that it is quiet | every replica starts with a quiet period |
+//! | a leadership transfer allows an immediate election | the leader first gives up leases for the term |
+//! | a new membership has a different quorum | no lease during a change; only later rounds renew it |
+//! | the leader's process is paused | the clock keeps running and is read after the read arrives |
 //!
-//! A leader asks anew when half of its lease is over and somebody reads: under load no read waits.
+//! A read in the second half of a lease starts a renewal, so under load no read waits for a round.
 
+use super::rounds::RoundStart;
+use crate::core::Core;
 use crate::message::{Body, Message};
-use crate::read::Began;
-use crate::{Options, Output, Replica, ReplicaId, Term};
+use crate::{Options, Term};
 
-/// The largest number of ticks for which a peer is believed that it wants others quiet.
-pub(crate) const QUIET_TICKS_MAX: u32 = 1 << 20;
-
-/// Both sides of leases.
+/// The leader's lease and the follower's quiet period.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    /// How long a lease is, in microseconds; 0: there are none.
+    /// The duration of a lease in microseconds, or 0 if leases are disabled.
     len_us: u64,
-    /// For how many ticks who takes a heartbeat has to be quiet.
-    asks_ticks: u32,
-    /// For so many ticks more this replica neither votes nor stands.
+    /// The quiet period that this replica's heartbeats request.
+    requested_ticks: u32,
+    /// The remainder of this replica's own quiet period.
     quiet_ticks: u32,
-    /// In which term the lease is, and until when.
+    /// The term of the lease and its expiry.
     until: Option<(Term, u64)>,
-    /// Rounds that began before this do not count.
+    /// Rounds that started before this instant do not renew the lease.
     not_before_us: u64,
-    /// The term in which this leader has begun to hand over: there is no lease in it any more.
+    /// The term in which this leader started a transfer or stepped down.
     given_up_in: Term,
-    /// Reads that were answered without asking.
     reads: u64,
 }
 
 impl Lease {
-    pub(crate) fn new(options: &Options) -> Self {
+    pub(super) fn new(options: &Options) -> Self {
         Self {
             len_us: options.lease_len_us(),
-            asks_ticks: options.lease.map_or(0, |_| options.election_ticks),
+            requested_ticks: options.lease.map_or(0, |_| options.election_ticks),
             quiet_ticks: options.quiet_ticks,
             until: None,
             not_before_us: 0,
@@ -63,106 +60,78 @@ impl Lease {
         }
     }
 
-    /// What a heartbeat asks for.
-    pub(crate) fn asks_ticks(&self) -> u32 {
-        self.asks_ticks
+    /// The quiet period to request in heartbeats.
+    pub(crate) fn requested_ticks(&self) -> u32 {
+        self.requested_ticks
     }
 
-    /// Whether this replica neither votes nor stands for election.
+    /// Whether this replica must neither vote nor campaign.
     pub(crate) fn is_quiet(&self) -> bool {
         self.quiet_ticks > 0
     }
 
-    /// A tick has passed.
-    pub(crate) fn tick(&mut self) {
+    pub(super) fn tick(&mut self) {
         self.quiet_ticks = self.quiet_ticks.saturating_sub(1);
     }
 
-    /// The leader hands over in this term.
+    /// Inspects a message on its way to Raft. Returns `false` if it must be dropped.
+    pub(crate) fn admit(&mut self, message: &Message, current_term: Term) -> bool {
+        match message.body {
+            // The quiet period starts before the heartbeat is answered.
+            Body::Heartbeat { lease_ticks, .. } if message.term >= current_term => {
+                self.quiet_ticks = self.quiet_ticks.max(lease_ticks);
+                true
+            }
+            // The target of a transfer may get a vote, because the leader has given up its lease.
+            Body::VoteRequest { is_transfer: false, .. } => !self.is_quiet(),
+            _ => true,
+        }
+    }
+
+    /// Ends the lease for the rest of `term`.
     pub(crate) fn give_up(&mut self, term: Term) {
         (self.until, self.given_up_in) = (None, term);
     }
 
-    /// Other members decide from now on.
-    pub(crate) fn members_changed(&mut self, now_us: u64) {
+    /// Ends the lease until a round that starts from now on renews it.
+    pub(crate) fn invalidate(&mut self, now_us: u64) {
         (self.until, self.not_before_us) = (None, now_us);
     }
 
-    /// How many reads were answered without asking anybody.
+    /// Extends the lease after a quorum has confirmed a round.
+    pub(super) fn renew(&mut self, core: &Core, start: RoundStart) {
+        let term = core.consensus.term();
+        let is_same_leadership = core.consensus.is_leader() && start.led_in == Some(term);
+        let is_allowed = self.len_us > 0 && self.given_up_in != term;
+        if is_same_leadership && is_allowed && start.at_us >= self.not_before_us {
+            self.until = self.until.max(Some((term, start.at_us.saturating_add(self.len_us))));
+        }
+    }
+
+    fn remaining_us(&self, core: &Core) -> u64 {
+        let Some((term, until_us)) = self.until else { return 0 };
+        let consensus = &core.consensus;
+        let is_valid = consensus.is_leader()
+            && consensus.term() == term
+            && consensus.has_committed_in_term()
+            && !consensus.has_pending_change();
+        if is_valid { until_us.saturating_sub(core.now_us()) } else { 0 }
+    }
+
+    pub(crate) fn is_held(&self, core: &Core) -> bool {
+        self.remaining_us(core) > 0
+    }
+
+    pub(super) fn needs_renewal(&self, core: &Core) -> bool {
+        self.remaining_us(core) < self.len_us / 2
+    }
+
+    /// The number of reads that were confirmed by a lease.
     pub(crate) fn reads(&self) -> u64 {
         self.reads
     }
-}
 
-impl Replica {
-    /// A quorum has answered a round.
-    pub(crate) fn take_lease(&mut self, began: Option<Began>) {
-        let Some(Began { at_us, led_in: Some(term) }) = began else { return };
-        let is_of_now = self.consensus.is_leader() && self.consensus.term() == term;
-        let lease = &mut self.lease;
-        if !is_of_now || lease.len_us == 0 || lease.given_up_in == term {
-            return;
-        }
-        if at_us >= lease.not_before_us {
-            let until_us = at_us.saturating_add(lease.len_us);
-            lease.until = lease.until.max(Some((term, until_us)));
-        }
-    }
-
-    /// How much of its lease this leader has left, in microseconds, if it has one.
-    fn lease_left_us(&self) -> Option<u64> {
-        let (term, until_us) = self.lease.until?;
-        let is_of_now = self.consensus.is_leader() && self.consensus.term() == term;
-        let knows_all = self.consensus.has_committed_in_term();
-        if !is_of_now || !knows_all || self.consensus.has_pending_change() {
-            return None;
-        }
-        until_us.checked_sub(self.now_us).filter(|left_us| *left_us > 0)
-    }
-
-    /// Whether this replica leads, and nobody can have taken its place.
-    pub fn has_lease(&self) -> bool {
-        self.lease_left_us().is_some()
-    }
-
-    /// How many reads this replica has answered by a lease, its followers' included.
-    pub fn lease_reads(&self) -> u64 {
-        self.lease.reads()
-    }
-
-    /// Answers all reads that wait, if this replica has a lease. Whether a round is to begin all the
-    /// same: because there is no lease, or little of it.
-    pub(crate) fn read_by_lease(&mut self) -> bool {
-        let Some(left_us) = self.lease_left_us() else { return true };
-        let count = self.reads.answer(self.consensus.committed(), self.now_us);
-        self.lease.reads += u64::try_from(count).expect("a length fits 64 bits");
-        left_us < self.lease.len_us / 2
-    }
-
-    /// What leases have to do with a message: whether it is dealt with.
-    pub(crate) fn lease_takes(
-        &mut self,
-        from: ReplicaId,
-        message: &Message,
-        output: &mut Output,
-    ) -> bool {
-        let term = self.consensus.term();
-        match &message.body {
-            // An answer may follow: what it promises is kept from before it is given.
-            Body::Heartbeat { lease_ticks, .. } if message.term >= term => {
-                self.lease.quiet_ticks = self.lease.quiet_ticks.max(*lease_ticks);
-                false
-            }
-            // Who stands because the leader has handed over may be voted for: there is no lease then.
-            Body::VoteRequest { is_transfer: false, .. } => self.lease.is_quiet(),
-            Body::ReadRequest { context } if self.has_lease() => {
-                self.lease.reads += 1;
-                let (index, context) = (self.consensus.committed(), context.clone());
-                let body = Body::ReadAnswer { index, context };
-                self.post(from, Message { term, body }, output);
-                true
-            }
-            _ => false,
-        }
+    pub(super) fn count_reads(&mut self, count: usize) {
+        self.reads += u64::try_from(count).expect("a length fits 64 bits");
     }
 }

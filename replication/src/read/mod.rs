@@ -1,275 +1,185 @@
-//! Linearizable reads, without a write: by read index (section 6.4 of the dissertation).
+//! Linearizable and bounded-stale reads, without writing to the log.
 //!
-//! All reads that wait share one round. A round asks the leader up to where its log was committed when
-//! it was asked, and the leader answers when a quorum has confirmed, *after* that, that it still
-//! leads. A leader that has not yet committed an entry of its own term does not know what is committed:
-//! its rounds begin after that. A read is done when the state is applied up to the index of its
-//! round.
-//!
-//! **How old the state may be.** A round is also a proof: when the state is applied up to its index, everything
-//! is in it that was committed when the round began, by the clock of who asked. So a replica knows of what
-//! moment its state is at least, without comparing clocks; a driver that wants to read here within a bound
-//! has rounds begun for that alone ([`Event::KeepFresh`](crate::Event::KeepFresh)).
-//!
-//! Each round has a context that no other round of any replica has, in this life or an earlier one: an
-//! answer that was under way before a restart must not answer a later round. A leader also names each
-//! request of a follower anew, by what it adds to the context: a request may come twice, and what
-//! followers said when it came first must not confirm a round that has begun since.
+//! A read needs a *read index*: a commit index that the leader held after the read arrived. The
+//! leader proves that it still leads either with a round of heartbeats ([`rounds`], section 6.4 of
+//! Ongaro's dissertation) or with a [`lease`]. The read may proceed once the local state is applied
+//! up to that index. A new leader does not know the commit index until it has committed an entry of
+//! its own term, so it starts no round before then.
 
 pub(crate) mod lease;
-
-use std::collections::VecDeque;
+pub(crate) mod rounds;
 
 use bytes::Bytes;
 use strandline_engine::Index;
+use strandline_wal::canary;
 
-use crate::{ReplicaId, Term};
+use self::lease::Lease;
+use self::rounds::{RoundStart, Rounds};
+use crate::core::Core;
+use crate::message::{Body, Message};
+use crate::{Options, Outcome, Output, RejectReason, ReplicaId, Result, Term};
 
-/// How many reads wait at the most; more are refused.
-pub(crate) const READS_MAX: usize = 1 << 16;
+/// Further reads are rejected while this many are waiting.
+const READS_MAX: usize = 1 << 16;
+/// A leader drops followers' read requests while this many wait for a quorum. Followers retry.
+const PEER_REQUESTS_MAX: usize = 1 << 10;
+/// The longest interval between retries of a round. Retries are routine, because a new leader drops
+/// requests until it has committed an entry.
+const RETRY_TICKS_MAX: u64 = 20;
+/// All reads are rejected after this many election timeouts without a leader.
+const LEADERLESS_TIMEOUTS: u64 = 10;
 
-/// How long the context of a round is.
-pub(crate) const CONTEXT_LEN: usize = 24;
-
-/// For so many ticks a state is kept fresh that nobody asks for any more.
-const KEEP_TICKS: u32 = 100;
-
-/// No round is begun for freshness alone while so many wait for the state.
-const ROUNDS_AHEAD_MAX: usize = 8;
-
-/// A question that is under way.
-#[derive(Debug)]
-struct Round {
-    tokens: Vec<u64>,
-    /// For how long.
-    ticks: u64,
-    /// When it began.
-    began: Began,
-}
-
-/// When a round began.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Began {
-    /// By this replica's own clock, in microseconds.
-    pub(crate) at_us: u64,
-    /// The term, if it was this replica that led then.
-    pub(crate) led_in: Option<Term>,
-}
-
-/// See the module's documentation.
+/// The reads that are in progress on a replica.
 #[derive(Debug)]
 pub(crate) struct Reads {
-    /// Who asks, and in which of its lives.
-    identity: [u8; 16],
-    /// The number of the last round.
-    rounds: u64,
-    /// Came after the round under way had begun.
-    waiting: Vec<u64>,
-    /// How many requests of others this replica has named.
-    requests: u64,
-    /// The round under way.
-    round: Option<Round>,
-    /// Answered, and waiting until the state is applied that far; and when each began.
-    confirmed: VecDeque<(Index, Vec<u64>, u64)>,
-    /// The state has everything that was committed then.
-    fresh_us: Option<u64>,
-    /// How old it may become, and for how many ticks more that is wanted.
-    keep: Option<(u64, u32)>,
+    rounds: Rounds,
+    lease: Lease,
+    /// The leader to which the current round was sent.
+    asked_leader: Option<ReplicaId>,
+}
+
+fn reject(tokens: Vec<u64>, reason: &RejectReason, output: &mut Output) {
+    let rejected = |token| Outcome::Refused { token, reason: reason.clone() };
+    output.outcomes.extend(tokens.into_iter().map(rejected));
 }
 
 impl Reads {
-    pub(crate) fn new(id: ReplicaId, run_id: u64) -> Self {
-        let mut identity = [0; 16];
-        identity[..8].copy_from_slice(&id.0.to_le_bytes());
-        identity[8..].copy_from_slice(&run_id.to_le_bytes());
-        let (waiting, round, confirmed) = (Vec::new(), None, VecDeque::new());
-        let (fresh_us, keep) = (None, None);
-        Self { identity, rounds: 0, requests: 0, waiting, round, confirmed, fresh_us, keep }
+    pub(crate) fn new(options: &Options, run_id: u64) -> Self {
+        let (rounds, lease) = (Rounds::new(options.id, run_id), Lease::new(options));
+        Self { rounds, lease, asked_leader: None }
     }
 
-    pub(crate) fn count(&self) -> usize {
-        let confirmed: usize = self.confirmed.iter().map(|(_, tokens, _)| tokens.len()).sum();
-        self.waiting.len() + confirmed + self.round.as_ref().map_or(0, |round| round.tokens.len())
+    pub(crate) fn lease(&self) -> &Lease {
+        &self.lease
     }
 
-    pub(crate) fn push(&mut self, token: u64) {
-        self.waiting.push(token);
+    pub(crate) fn lease_mut(&mut self) -> &mut Lease {
+        &mut self.lease
     }
 
-    fn context(&self) -> Vec<u8> {
-        let mut context = self.identity.to_vec();
-        context.extend_from_slice(&self.rounds.to_le_bytes());
-        context
-    }
-
-    /// The state is to be no older than this, for a while.
-    pub(crate) fn keep_fresh(&mut self, age_us_max: u64) {
-        self.keep = Some((age_us_max, KEEP_TICKS));
-    }
-
-    /// The state has everything that was committed at this moment; none if nothing is known.
+    /// See [`Replica::fresh_us`](crate::Replica::fresh_us).
     pub(crate) fn fresh_us(&self) -> Option<u64> {
-        self.fresh_us
+        self.rounds.fresh_us()
     }
 
-    /// Whether a round is due to keep the state fresh: early enough for several to be lost. While the state stands still, more of them
-    /// would be of no use.
-    pub(crate) fn is_ageing(&self, now_us: u64) -> bool {
-        let asked_us = self.confirmed.back().map(|(_, _, began_us)| *began_us);
-        let is_old = |(age_us_max, _)| {
-            let last_us = self.fresh_us.max(asked_us);
-            last_us.is_none_or(|last_us| now_us.saturating_sub(last_us) >= age_us_max / 4)
+    /// See [`Event::KeepFresh`](crate::Event::KeepFresh).
+    pub(crate) fn keep_fresh(&mut self, age_us_max: u64) {
+        self.rounds.keep_fresh(age_us_max);
+    }
+
+    /// Queues a linearizable read for the next round, or rejects it.
+    pub(crate) fn submit(&mut self, core: &Core, token: u64, output: &mut Output) {
+        let reason = if core.options.is_witness {
+            RejectReason::Invalid { reason: "a witness has no state to read".into() }
+        } else if core.applier.is_corrupt() {
+            RejectReason::Corrupt
+        } else if core.consensus.leader().is_none() {
+            RejectReason::NotLeader { leader: None }
+        } else if self.rounds.count() >= READS_MAX {
+            RejectReason::Overloaded
+        } else {
+            return self.rounds.push(token);
         };
-        self.confirmed.len() < ROUNDS_AHEAD_MAX && self.keep.is_some_and(is_old)
+        output.outcomes.push(Outcome::Refused { token, reason });
     }
 
-    /// Whether reads wait for a round to begin.
-    pub(crate) fn is_wanted(&self) -> bool {
-        !self.waiting.is_empty()
-    }
-
-    /// The context of another replica's request, with a name for this time that it has come.
-    pub(crate) fn name(&mut self, context: &[u8]) -> Bytes {
-        self.requests += 1;
-        let name = [context, &self.identity, &self.requests.to_le_bytes()].concat();
-        Bytes::from(name)
-    }
-
-    /// Begins a round for all that wait, if none is under way. Returns its context.
-    pub(crate) fn begin(&mut self, began: Began) -> Option<Vec<u8>> {
-        if self.round.is_some() {
-            return None;
+    /// Confirms the waiting reads by the lease, or starts a round for them.
+    pub(crate) fn start_round(&mut self, core: &mut Core) {
+        let (consensus, now_us) = (&core.consensus, core.now_us());
+        let is_leader = consensus.is_leader();
+        let is_new_leader = is_leader && !consensus.has_committed_in_term();
+        if !self.rounds.has_waiting() && (is_leader || !self.rounds.needs_refresh(now_us)) {
+            return;
         }
-        self.rounds += 1;
-        self.round = Some(Round { tokens: std::mem::take(&mut self.waiting), ticks: 0, began });
-        Some(self.context())
-    }
-
-    /// The reads that wait need no round: everything that is committed now is at or before `index`.
-    /// Returns how many there are.
-    pub(crate) fn answer(&mut self, index: Index, now_us: u64) -> usize {
-        let tokens = std::mem::take(&mut self.waiting);
-        let count = tokens.len();
-        self.confirmed.push_back((index, tokens, now_us));
-        count
-    }
-
-    /// A tick has passed. Returns the context of a round that has had no answer for a multiple of
-    /// `patience`: it may have been lost.
-    pub(crate) fn tick(&mut self, patience: u64) -> Option<Vec<u8>> {
-        self.keep = match self.keep {
-            Some((age_us_max, ticks)) if ticks > 1 => Some((age_us_max, ticks - 1)),
-            _ => None,
-        };
-        let round = self.round.as_mut()?;
-        round.ticks += 1;
-        let is_due = round.ticks.is_multiple_of(patience);
-        is_due.then(|| self.context())
-    }
-
-    /// A quorum has confirmed that everything committed at the beginning of this round is at or before
-    /// `index`. Returns when that was, if it is the round under way.
-    pub(crate) fn confirm(&mut self, index: Index, context: &[u8]) -> Option<Began> {
-        if context != self.context() {
-            return None;
-        }
-        let Round { tokens, began, .. } = self.round.take()?;
-        self.confirmed.push_back((index, tokens, began.at_us));
-        Some(began)
-    }
-
-    /// The reads that need no more than what is applied.
-    pub(crate) fn take_readable(&mut self, applied: Index) -> Vec<u64> {
-        let mut readable = Vec::new();
-        let fresh_us = &mut self.fresh_us;
-        self.confirmed.retain_mut(|(index, tokens, began_us)| {
-            let is_readable = *index <= applied;
-            if is_readable {
-                readable.append(tokens);
-                *fresh_us = (*fresh_us).max(Some(*began_us));
+        let start = RoundStart { at_us: now_us, led_in: is_leader.then(|| consensus.term()) };
+        if is_leader && canary::is_on(canary::STALE_READ_ON_DEPOSED_LEADER)
+            || is_new_leader && canary::is_on(canary::READ_BEFORE_FIRST_COMMIT)
+        {
+            if let Some(context) = self.rounds.start(start) {
+                self.rounds.confirm(consensus.committed(), &context);
             }
-            !is_readable
-        });
-        readable
-    }
-
-    /// All reads, confirmed or not: there is nothing to be read in.
-    pub(crate) fn take_all(&mut self) -> Vec<u64> {
-        let confirmed = std::mem::take(&mut self.confirmed);
-        let mut all: Vec<u64> = confirmed.into_iter().flat_map(|(_, tokens, _)| tokens).collect();
-        all.append(&mut self.take_unconfirmed());
-        all
-    }
-
-    /// The reads that no quorum has confirmed, because there is another leader, or none. Those that are
-    /// confirmed stay: what they wait for is committed.
-    pub(crate) fn take_unconfirmed(&mut self) -> Vec<u64> {
-        let mut tokens = self.round.take().map_or_else(Vec::new, |round| round.tokens);
-        tokens.append(&mut self.waiting);
-        tokens
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn at(at_us: u64) -> Began {
-        Began { at_us, led_in: None }
-    }
-
-    #[test]
-    fn a_round_takes_those_who_came_before_it_and_waits_for_the_state() {
-        let mut reads = Reads::new(ReplicaId(1), 5);
-        reads.push(10);
-        let first = reads.begin(at(100)).unwrap();
-        reads.push(11);
-        assert!(reads.begin(at(110)).is_none(), "one round at a time");
-        assert_eq!(reads.tick(2), None);
-        assert_eq!(reads.tick(2), Some(first.clone()));
-        assert_eq!(reads.confirm(Index(7), b"of another life"), None);
-        assert_eq!(reads.confirm(Index(7), &first), Some(at(100)));
-        assert_eq!(reads.take_readable(Index(6)), []);
-        assert_eq!(reads.fresh_us(), None, "what was confirmed is not applied");
-        assert_eq!(reads.take_readable(Index(7)), [10]);
-        assert_eq!(reads.fresh_us(), Some(100), "from the question, not from the answer");
-        let second = reads.begin(at(200)).unwrap();
-        assert_ne!(first, second);
-        assert_eq!(reads.confirm(Index(8), &first), None);
-        assert_eq!((reads.take_unconfirmed(), reads.count()), (vec![11], 0));
-    }
-
-    #[test]
-    fn a_state_is_kept_fresh_for_as_long_as_somebody_asks() {
-        let mut reads = Reads::new(ReplicaId(1), 5);
-        assert!(!reads.is_ageing(1_000_000), "nobody has asked");
-        reads.keep_fresh(400);
-        assert!(reads.is_ageing(1_000_000), "nothing is known");
-        let context = reads.begin(at(1_000_000)).unwrap();
-        reads.confirm(Index(1), &context);
-        assert!(!reads.is_ageing(1_000_099), "it has just been asked");
-        reads.take_readable(Index(1));
-        assert!(!reads.is_ageing(1_000_099));
-        assert!(reads.is_ageing(1_000_100), "a quarter of the bound");
-        for _ in 0..KEEP_TICKS {
-            reads.tick(2);
+            return;
         }
-        assert!(!reads.is_ageing(2_000_000));
+        if consensus.leader().is_none() || is_new_leader {
+            return;
+        }
+        if self.lease.is_held(core) {
+            let count = self.rounds.confirm_waiting(consensus.committed(), now_us);
+            self.lease.count_reads(count);
+            if !self.lease.needs_renewal(core) {
+                return;
+            }
+        }
+        if let Some(context) = self.rounds.start(start) {
+            core.consensus.request_read_index(context);
+        }
     }
 
-    /// The leader was asked again and again, and every answer kept, for as long as that lasted. Found by reading.
-    #[test]
-    fn a_state_that_stands_still_is_not_asked_after_for_ever() {
-        let mut reads = Reads::new(ReplicaId(1), 5);
-        reads.keep_fresh(400);
-        let mut now_us = 1_000_000;
-        while reads.is_ageing(now_us) {
-            let context = reads.begin(at(now_us)).unwrap();
-            reads.confirm(Index(now_us), &context);
-            now_us += 100;
+    /// Receives the read index of the round with this context.
+    pub(crate) fn confirm(&mut self, core: &Core, index: Index, context: &[u8]) {
+        if let Some(start) = self.rounds.confirm(index, context) {
+            self.lease.renew(core, start);
         }
-        assert_eq!(reads.confirmed.len(), ROUNDS_AHEAD_MAX);
-        reads.take_readable(Index(now_us));
-        assert!(reads.is_ageing(now_us));
+    }
+
+    /// Handles a follower's request for a read index.
+    pub(crate) fn receive_request(
+        &mut self,
+        core: &mut Core,
+        from: ReplicaId,
+        (term, context): (Term, Bytes),
+        output: &mut Output,
+    ) -> Result<()> {
+        if self.lease.is_held(core) {
+            self.lease.count_reads(1);
+            core.send(
+                from,
+                Body::ReadAnswer { index: core.consensus.committed(), context },
+                output,
+            );
+            return Ok(());
+        }
+        if core.consensus.pending_reads() >= PEER_REQUESTS_MAX {
+            return Ok(());
+        }
+        let is_leader = core.consensus.is_leader();
+        let context = if is_leader { self.rounds.make_unique(&context) } else { context };
+        core.consensus.receive(from, Message { term, body: Body::ReadRequest { context } })
+    }
+
+    /// Advances the timers. Returns the context of a round whose request should be sent again.
+    pub(crate) fn tick(&mut self, core: &Core) -> Option<Vec<u8>> {
+        self.lease.tick();
+        self.rounds.tick(core.retry_ticks().min(RETRY_TICKS_MAX))
+    }
+
+    /// Rejects all reads after a long time without a leader. Even a confirmed read may wait for
+    /// entries that never arrive, for example on a removed replica.
+    pub(crate) fn expire(&mut self, core: &Core, output: &mut Output) {
+        if core.consensus.leader().is_none() && core.is_leaderless_for(LEADERLESS_TIMEOUTS) {
+            self.reject_all(&RejectReason::NoQuorum, output);
+        }
+    }
+
+    pub(crate) fn reject_all(&mut self, reason: &RejectReason, output: &mut Output) {
+        reject(self.rounds.take_all(), reason, output);
+    }
+
+    /// Reports the reads that may proceed, and rejects the unconfirmed ones if the leader changed.
+    pub(crate) fn report(&mut self, core: &Core, output: &mut Output) {
+        let leader = core.consensus.leader();
+        if std::mem::replace(&mut self.asked_leader, leader) != leader {
+            let reason = match leader {
+                Some(_) => RejectReason::NotLeader { leader },
+                None => RejectReason::NoQuorum,
+            };
+            reject(self.rounds.take_unconfirmed(), &reason, output);
+        }
+        let applied = core.applier.applied();
+        let up_to =
+            if canary::is_on(canary::READ_BEFORE_APPLY) { Index(u64::MAX) } else { applied };
+        for token in self.rounds.take_readable(up_to) {
+            output.outcomes.push(Outcome::Readable { token, index: applied });
+        }
     }
 }

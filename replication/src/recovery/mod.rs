@@ -1,6 +1,25 @@
 //! Recovery from lost or corrupt data, using the copies that peers hold.
+//!
+//! Raft assumes that a disk never loses what was synced. These modules keep its guarantees when a
+//! disk does:
+//!
+//! | fault | module | remedy |
+//! |---|---|---|
+//! | lost log tail, corrupt hard state, replaced disk | [`rejoin`] | restrict votes and acknowledgements until caught up |
+//! | only a replica that cannot lead has the log tail | [`tail`] | fetch the tail without a leader |
+//! | corrupt entries inside the log | [`log`] | fetch the same entries from any peer |
+//! | corrupt tables or manifest | [`state`] | install a snapshot from the leader |
 
+pub(crate) mod log;
 pub(crate) mod rejoin;
-pub(crate) mod repair;
-pub(crate) mod replace;
+pub(crate) mod state;
 pub(crate) mod tail;
+
+/// What the replica must do after a repair step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub(crate) enum Next {
+    Continue,
+    /// The log was changed without Raft's knowledge, so Raft must be restarted from the disk.
+    RestartRaft,
+}

@@ -1,100 +1,94 @@
-//! The end of the log, taken from a replica that has it and may not lead.
+//! Fetches the end of the log from a peer when no leader can be elected without it.
 //!
-//! A replica in doubt of its tail is elected only if all voters vote for it, and nobody votes for one whose log ends
-//! before its own. Who has the longest log stands itself, as a rule; a replica does not that is no
-//! voter any more and is still taken for one. Where only such a one has the end of the log, nobody can be elected. So
-//! after a long time without a leader whoever is in doubt of its tail, or has lost the newest members, asks for what follows it,
-//! as it asks for what is corrupt (module `repair`).
+//! A recovering replica needs the vote of every voter, and no voter grants its vote to a shorter
+//! log. Normally the replica with the longest log campaigns. It does not if it knows that it was
+//! removed while the others still count it as a voter, and then nobody can win. So after a long
+//! time without a leader, a replica that is `RecoveringTail` or has lost a committed membership
+//! change asks its peers for the entries after its own. The requests go through
+//! [`log`](super::log) repair.
 //!
-//! What comes is what leaders have sent to the peer. It begins with the last entry of this log, so with it this log is
-//! the peer's, as if those messages had come here, too (log matching, Raft §5.3). Nothing is acknowledged by
-//! that, and the doubt remains. The consensus knows nothing of it: it is taken up anew, as when the replica is
-//! opened, and what comes for it meanwhile is as good as lost. Corruption that is found then wounds the replica, as when
-//! it is opened.
+//! The answer starts with the last entry of the local log. If that entry has the same term, the log
+//! matching property (Raft paper, section 5.3) makes the result a log that leaders could have sent.
+//! Nothing is acknowledged and the recovery status does not change. Raft does not know the new
+//! entries, so incoming messages are dropped until they are durable and Raft has been restarted.
 
 use bytes::Bytes;
 use strandline_engine::{Entry, Index};
 
-use crate::replica::first_piece;
-use crate::storage::hard_state::HardState;
-use crate::storage::log::Appended;
-use crate::{RecoveryStatus, Replica, ReplicaId, Result, Term};
+use super::Next;
+use crate::core::Core;
+use crate::{HardState, RecoveryStatus, ReplicaId, Result, Term};
 
-/// For so many election times a replica waits for a leader.
-const PATIENCE_ELECTIONS: u64 = 20;
+/// The tail is fetched after this many election timeouts without a leader.
+const LEADERLESS_TIMEOUTS: u64 = 20;
 
-/// What is known of an end that others have.
+/// Decides when the log tail is fetched, and appends it.
 #[derive(Debug, Default)]
-pub(crate) struct Refill {
-    /// Since a leader was known.
-    leaderless: u64,
-    /// Where the longest log ends that was heard of since.
+pub(crate) struct TailRepair {
+    /// The highest last index that a peer has reported since a leader was known.
     longest: Index,
-    /// Whether the log holds entries that the consensus does not know.
-    was_rebuilt: bool,
+    has_new_entries: bool,
 }
 
-impl Refill {
-    /// The log of a peer ends there.
-    pub(crate) fn heard(&mut self, last: Index) {
+impl TailRepair {
+    /// Records where a peer's log ends.
+    pub(crate) fn note_peer_log(&mut self, last: Index) {
         self.longest = self.longest.max(last);
     }
 
-    pub(crate) fn was_rebuilt(&self) -> bool {
-        self.was_rebuilt
-    }
-}
-
-impl Replica {
-    /// A tick has passed. What was taken is made known, once it is durable.
-    pub(crate) fn refill_tick(&mut self) -> Result<()> {
-        if self.consensus.leader().is_some() {
-            (self.refill.leaderless, self.refill.longest) = (0, Index(0));
-        }
-        self.refill.leaderless += 1;
-        let log = self.consensus.log();
-        if !self.refill.was_rebuilt || !log.is_idle() || !self.applier.is_idle() {
-            return Ok(());
-        }
-        let last = log.term(log.last()).map_or(Term(0), Term);
-        let state = self.hard.get();
-        if state.term < last {
-            self.hard.save(HardState { term: last, vote: ReplicaId(0), ..state })?;
-        }
-        self.refill = Refill::default();
-        // What was read when the replica was opened may have been corrupt since.
-        self.take_up()
+    /// Whether the log holds fetched entries that Raft does not know yet.
+    pub(crate) fn has_new_entries(&self) -> bool {
+        self.has_new_entries
     }
 
-    /// Whether nobody has led for so many election times.
-    pub(crate) fn is_leaderless(&self, elections: u64) -> bool {
-        self.refill.leaderless > elections * u64::from(self.options.election_ticks)
+    /// Asks for a restart of Raft once the fetched entries are durable.
+    pub(crate) fn tick(&mut self, core: &mut Core) -> Result<Next> {
+        if core.consensus.leader().is_some() {
+            self.longest = Index(0);
+        }
+        let log = core.log();
+        if !self.has_new_entries || !log.is_idle() || !core.applier.is_idle() {
+            return Ok(Next::Continue);
+        }
+        let term = log.term(log.last()).map_or(Term(0), Term);
+        let state = core.hard_state.get();
+        if state.term < term {
+            core.hard_state.save(HardState { term, vote: ReplicaId(0), ..state })?;
+        }
+        *self = Self::default();
+        core.reset_leaderless_ticks();
+        Ok(Next::RestartRaft)
     }
 
-    /// The entries to ask for, from the last one here to before the end; none unless nobody has led for long.
-    pub(crate) fn missing_tail(&self) -> Option<(u64, u64)> {
-        let log = self.consensus.log();
-        let may = (self.recovery_status() == RecoveryStatus::RecoveringTail
-            || self.has_lost_members())
-            && self.is_leaderless(PATIENCE_ELECTIONS)
-            && !self.refill.was_rebuilt
-            && !self.is_corrupt()
-            && self.stalled.is_none()
+    /// The half-open range to fetch now, if any. It starts at the last local entry.
+    pub(crate) fn missing(&self, core: &Core) -> Option<(u64, u64)> {
+        let log = core.log();
+        let has_lost_entries = core.recovery_status() == RecoveryStatus::RecoveringTail
+            || core.has_lost_membership_change();
+        let is_due = has_lost_entries
+            && core.is_leaderless_for(LEADERLESS_TIMEOUTS)
+            && !self.has_new_entries
+            && !core.applier.is_corrupt()
+            && !core.pipeline.is_stalled()
             && log.is_idle();
-        let longest = self.refill.longest.0;
-        (may && log.last() < longest).then_some((log.last().max(1), longest + 1))
+        (is_due && log.last() < self.longest.0).then_some((log.last().max(1), self.longest.0 + 1))
     }
 
-    /// Takes entries that a peer has from `first` on, if they still belong there. The first one is here already: nothing
-    /// else proves that an answer which comes late, or from a log with holes, follows what stands here now.
-    pub(crate) fn refill(&mut self, first: u64, mut entries: Vec<Bytes>) -> Result<()> {
-        let log = self.consensus.log();
-        let last = log.last();
-        let mut term = log.term(last).unwrap_or(0);
-        let is_next = self.missing_tail().is_some_and(|(next, _)| next == first);
+    /// Appends fetched entries that start at `first`, if they still continue the log. The overlap
+    /// of one entry is the only proof of that, because the answer may be late or come from a peer
+    /// whose own log has holes.
+    pub(crate) fn append(
+        &mut self,
+        core: &mut Core,
+        first: u64,
+        mut entries: Vec<Bytes>,
+    ) -> Result<()> {
+        let last = core.log().last();
+        let mut term = core.log().term(last).unwrap_or(0);
+        let is_wanted = self.missing(core).is_some_and(|(wanted, _)| wanted == first);
         for (index, entry) in (first..).zip(&entries) {
             let header = Entry::decode(Index(index), entry)?.header;
-            if !is_next || header.term < term || index == last && header.term != term {
+            if !is_wanted || header.term < term || index == last && header.term != term {
                 return Ok(());
             }
             term = header.term;
@@ -102,15 +96,8 @@ impl Replica {
         if first == last {
             entries.drain(..1);
         }
-        while !entries.is_empty() {
-            let count = first_piece(&entries, self.options.db.wal.segment_size / 4);
-            match self.consensus.log_mut().append(&entries[..count])? {
-                Appended::Done => drop(entries.drain(..count)),
-                // The rest is asked for again.
-                Appended::Wait | Appended::Full => break,
-            }
-            self.refill.was_rebuilt = true;
-        }
+        // Entries that the log cannot take now are fetched again later.
+        self.has_new_entries |= core.consensus.log_mut().append_some(&mut entries)?;
         Ok(())
     }
 }

@@ -22,46 +22,46 @@ use crate::consensus::{Consensus, Progress};
 use crate::{Options, PeerState, ReplicaId};
 
 /// For so many election times a voter may take nothing and is still waited for.
-const PATIENCE_ELECTIONS: u64 = 2;
+const STALL_TIMEOUTS: u64 = 2;
 
 /// Which voters count. See the module's documentation.
 #[derive(Debug, Default)]
-pub(crate) struct Lag {
+pub(super) struct LagLimit {
     /// Up to where the log of each voter in step goes, and for how many ticks it has lagged and taken nothing.
-    in_step: BTreeMap<ReplicaId, (u64, u64)>,
+    in_sync: BTreeMap<ReplicaId, (u64, u64)>,
 }
 
-impl Lag {
+impl LagLimit {
     /// A tick has passed in a leader with a bound, or in somebody else.
-    pub(crate) fn tick(&mut self, consensus: &Consensus, options: &Options) {
+    pub(super) fn tick(&mut self, consensus: &Consensus, options: &Options) {
         let Some(bound) = options.lag_bytes_max.filter(|_| consensus.is_leader()) else {
-            self.in_step.clear();
+            self.in_sync.clear();
             return;
         };
-        let patience = PATIENCE_ELECTIONS * u64::from(options.election_ticks);
+        let stall_ticks_max = STALL_TIMEOUTS * u64::from(options.election_ticks);
         let voters: Vec<Progress> = consensus.progress().into_iter().filter(|p| p.votes).collect();
-        self.in_step.retain(|id, _| voters.iter().any(|peer| peer.id == *id));
+        self.in_sync.retain(|id, _| voters.iter().any(|peer| peer.id == *id));
         for Progress { id, matched, state, .. } in voters {
             let is_near = consensus.log().bytes_after(matched) <= bound / 2;
-            let ticks = match self.in_step.get(&id) {
+            let ticks = match self.in_sync.get(&id) {
                 _ if is_near => 0,
                 Some((before, ticks)) if *before == matched => ticks + 1,
                 Some(_) => 0,
                 None => continue,
             };
-            if state == PeerState::Snapshotting || ticks > patience {
-                self.in_step.remove(&id);
+            if state == PeerState::Snapshotting || ticks > stall_ticks_max {
+                self.in_sync.remove(&id);
             } else {
-                self.in_step.insert(id, (matched, ticks));
+                self.in_sync.insert(id, (matched, ticks));
             }
         }
     }
 
     /// Whether the leader must wait for a voter.
-    pub(crate) fn is_over(&self, consensus: &Consensus, bound: Option<u64>) -> bool {
+    pub(super) fn is_exceeded(&self, consensus: &Consensus, bound: Option<u64>) -> bool {
         let Some(bound) = bound else { return false };
         let lags = |peer: &Progress| {
-            self.in_step.contains_key(&peer.id) && consensus.log().bytes_after(peer.matched) > bound
+            self.in_sync.contains_key(&peer.id) && consensus.log().bytes_after(peer.matched) > bound
         };
         consensus.progress().iter().any(lags)
     }

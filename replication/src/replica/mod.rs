@@ -1,118 +1,138 @@
-//! One replica: events in, effects out, in the one legal order.
+//! The replica: it routes each event to the part that handles it, then carries out the effects.
 //!
 //! ```text
-//! event -> consensus -> Ready: save term and vote (synced), append entries (not waited for),
-//!                              send what may go before they are durable
-//!          the log has moved:  report what is durable, send what waited for it
-//!          committed:          apply, then answer
+//! event -> Raft -> Ready:      sync the term and vote, append entries without waiting,
+//!                              send the messages that need not wait for the disk
+//!          entries durable:    tell Raft, send the messages that waited
+//!          entries committed:  hand the driver an apply task
+//!          entries applied:    change the membership, report outcomes, release reads
 //! ```
-//!
-//! A `Ready` whose entries the log cannot take at once (a conflicting end must be dropped and writes
-//! are in flight, too much waits, the disk is full) stalls: it is tried again after each event, and
-//! until then the consensus is told of nothing but time that passes without it.
 
-pub(crate) mod apply;
-pub(crate) mod candidacy;
+mod election;
 pub(crate) mod event;
-pub(crate) mod lag;
+mod lag;
+mod monitor;
 pub(crate) mod open;
-pub(crate) mod proposal;
+mod proposal;
+mod reconfigure;
 pub(crate) mod status;
-pub(crate) mod watermark;
-pub(crate) mod witness;
 
-use std::collections::VecDeque;
+use std::path::Path;
+use std::sync::Arc;
 
-use bytes::Bytes;
-use strandline_engine::{Db, Index};
+use strandline_engine::{Db, Index, StateMachine, group_dir};
 use strandline_wal::canary;
+use strandline_wal::disk::Disk;
 
-use crate::consensus::{Consensus, Ready};
-use crate::message::validate::{Facts, Refusals, validate};
-use crate::message::{Body, Message};
+use self::monitor::Monitor;
+use self::proposal::Proposals;
+use crate::consensus::{Progress, Ready};
+use crate::core::Core;
+use crate::message::validate::{Recipient, validate};
+use crate::message::{Body, Message, READ_CONTEXT_LEN, SnapshotBody, batching};
 use crate::read::Reads;
-use crate::read::lease::Lease;
-use crate::recovery::rejoin::{ProbeAnswer, Rejoin};
-use crate::recovery::repair::Repair;
-use crate::recovery::replace::Replacement;
-use crate::recovery::tail::Refill;
-use crate::replica::lag::Lag;
-use crate::replica::watermark::Watermarks;
-use crate::snapshot::receive::Receiver;
-use crate::snapshot::send::Sender;
-use crate::state::applier::Applier;
-use crate::storage::hard_state::{HardState, HardStateFile};
-use crate::storage::log::Appended;
+use crate::recovery::log::LogRepair;
+use crate::recovery::rejoin::Rejoin;
+use crate::recovery::rejoin::probes::ProbeAnswer;
+use crate::recovery::state::{Resign, StateRepair};
+use crate::recovery::tail::TailRepair;
+use crate::recovery::{self, Next};
+use crate::snapshot::receive::{Installed, Receiver};
+use crate::snapshot::retention;
+use crate::snapshot::send::{ChunkRequest, Sender};
 use crate::{
-    Envelope, Error, Event, Options, Outcome, Output, RecoveryStatus, ReplicaId, Result, Term,
+    Envelope, Error, Event, HardState, MemberRole, Options, Outcome, Output, PeerStatus,
+    RecoveryStatus, RejectReason, ReplicaId, Request, Result, Status, Term,
 };
 
-/// So many reads of others wait for a quorum at the most.
-const REQUESTS_MAX: usize = 1 << 10;
-
-/// A replica of a store, stepped by its driver.
+/// One replica of a store. See the [crate documentation](crate) for how to drive it.
 pub struct Replica {
-    pub(crate) consensus: Consensus,
-    pub(crate) hard: HardStateFile,
-    pub(crate) applier: Applier,
-    pub(crate) options: Options,
-    pub(crate) reads: Reads,
-    pub(crate) watermarks: Watermarks,
-    pub(crate) lag: Lag,
-    pub(crate) lease: Lease,
-    pub(crate) repair: Repair,
-    pub(crate) refusals: Refusals,
-    pub(crate) rejoin: Rejoin,
-    pub(crate) refill: Refill,
-    pub(crate) replacement: Replacement,
-    pub(crate) sender: Sender,
-    pub(crate) receiver: Receiver,
-    /// A `Ready` that the log could not take yet.
-    pub(crate) stalled: Option<Ready>,
-    /// Those that were taken and are not durable, oldest first.
-    pub(crate) unpersisted: VecDeque<Unpersisted>,
-
-    /// What a canary saves too late.
-    pub(crate) unsaved: Option<HardState>,
-    /// The driver's clock, as it was told last.
-    pub(crate) now_us: u64,
-    /// The first error; the replica takes no more events then.
-    pub(crate) failure: Option<String>,
-}
-
-/// What waits for the log.
-pub(crate) struct Unpersisted {
-    number: u64,
-    /// The last entry that has to be durable.
-    last: u64,
-    pub(crate) messages: Vec<(ReplicaId, Message)>,
+    core: Core,
+    proposals: Proposals,
+    reads: Reads,
+    monitor: Monitor,
+    sender: Sender,
+    receiver: Receiver,
+    rejoin: Rejoin,
+    tail_repair: TailRepair,
+    log_repair: LogRepair,
+    state_repair: StateRepair,
+    invalid_messages: u64,
+    /// The hard state that the canary `VOTE_ANSWERED_BEFORE_SYNC` saves one step too late.
+    unsaved: Option<HardState>,
+    /// The error that stopped the replica.
+    failure: Option<String>,
 }
 
 impl Replica {
-    /// Takes one event, and adds to `output` what follows from it.
+    /// Opens the replica in `dir`, creating it if the directory is empty.
     ///
     /// # Errors
     ///
-    /// [`Error::Message`] if a peer's message was refused: nothing has changed. All other errors stop
-    /// the replica.
+    /// Returns [`Error::InvalidOption`] for invalid options and [`Error::Identity`] if the directory
+    /// belongs to another replica. Also fails if the directory is in use, or has corruption that
+    /// peers cannot repair.
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: Options,
+        machine: Box<dyn StateMachine>,
+    ) -> Result<Replica> {
+        let core = open::open_core(&disk, dir, options, machine)?;
+        let state = core.hard_state.get();
+        let run_id = open::run_id(core.options.seed, state.open_count);
+        let mut log_repair = LogRepair::default();
+        log_repair.raft_started(&core);
+        Ok(Self {
+            proposals: Proposals::default(),
+            reads: Reads::new(&core.options, run_id),
+            monitor: Monitor::default(),
+            sender: Sender::default(),
+            receiver: Receiver::new(disk, &group_dir(dir)),
+            rejoin: Rejoin::new(run_id, state.term),
+            tail_repair: TailRepair::default(),
+            log_repair,
+            state_repair: StateRepair::default(),
+            invalid_messages: 0,
+            unsaved: None,
+            failure: None,
+            core,
+        })
+    }
+
+    /// Handles one event and adds its effects to `output`.
+    ///
+    /// A step may wait for a sync of the term and vote, or of a snapshot file. It never executes a
+    /// command and never waits for one.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Message`] means that a peer's message was invalid and had no effect; `output` must
+    /// still be processed. Any other error stops the replica, and later steps return
+    /// [`Error::Stopped`].
     pub fn step(&mut self, event: Event, output: &mut Output) -> Result<()> {
         if let Some(reason) = &self.failure {
-            self.refuse_stopped(&event, output);
+            if let Event::Propose { token, .. }
+            | Event::Read { token }
+            | Event::ChangeMembership { token, .. } = event
+            {
+                output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Stopped });
+            }
             return Err(Error::Stopped { reason: reason.clone() });
         }
         if let Some(state) = self.unsaved.take() {
-            self.hard.save(state)?;
+            self.core.hard_state.save(state)?;
         }
-        let taken = self.take(event, output).and_then(|refused| {
-            self.advance(output)?;
-            refused.map_or(Ok(()), Err)
-        });
-        if let Err(error) = &taken
+        let result = match self.handle_event(event, output) {
+            handled @ (Ok(()) | Err(Error::Message { .. })) => self.advance(output).and(handled),
+            failed => failed,
+        };
+        if let Err(error) = &result
             && !matches!(error, Error::Message { .. })
         {
             self.failure = Some(error.to_string());
         }
-        taken
+        result
     }
 
     /// Like [`step`](Replica::step), but applies committed entries on the calling thread. A slow
@@ -129,120 +149,364 @@ impl Replica {
         result
     }
 
-    /// Takes an event; an error in the answer is a peer's fault, and does not stop the replica.
-    fn take(&mut self, event: Event, output: &mut Output) -> Result<Option<Error>> {
-        match event {
-            // Who is wounded asks for what it lacks, and does nothing else.
-            Event::Tick if self.repair.is_log_corrupt() => self.repair_tick(output)?,
-            Event::Tick => {
-                self.tick();
-                self.read_tick(output);
-                self.applier.tick();
-                self.rejoin_tick(output);
-                self.refill_tick()?;
-                self.witness_tick();
-                self.snapshot_tick(output)?;
-                self.replacement_tick(output)?;
-                self.repair_tick(output)?;
-            }
-            Event::Received(envelope) => return self.receive(envelope, output),
-            Event::Propose { token, entries, session } => {
-                self.propose(token, entries, session, output)?;
-            }
-            Event::Read { token } => self.read(token, output),
-            Event::KeepFresh { age_us_max } => self.reads.keep_fresh(age_us_max),
-            Event::LogMoved => {}
-            Event::Applied(result) => self.applier.finish(result),
-            Event::Unreachable(id) => {
-                if self.stalled.is_none() {
-                    self.consensus.unreachable(id);
-                }
-            }
-            Event::Lost(id) => {
-                if self.stalled.is_none() && self.consensus.leader() == Some(id) {
-                    self.consensus.suspect();
-                }
-            }
-            Event::Transfer { to } => self.transfer(to),
-            Event::ChangeMembership { token, changes } => {
-                self.change_membership(token, &changes, output)?;
-            }
-            Event::Campaign => {
-                if self.may_campaign() {
-                    self.consensus.campaign();
-                }
-            }
+    /// Accepts or rejects a proposal like [`Event::Propose`], but does not start replicating it.
+    /// A driver uses this to batch several proposals, and steps the replica after the last one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log cannot be written. The driver must then stop using the replica.
+    pub fn offer(
+        &mut self,
+        token: u64,
+        entries: Vec<Vec<u8>>,
+        session: Option<Request>,
+        output: &mut Output,
+    ) -> Result<()> {
+        if self.failure.is_some() {
+            output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Stopped });
+            return Ok(());
         }
-        Ok(None)
+        self.proposals.propose(&mut self.core, token, entries, session, output)
     }
 
-    fn receive(&mut self, envelope: Envelope, output: &mut Output) -> Result<Option<Error>> {
-        let facts = Facts {
-            id: self.options.id,
-            group: self.options.group,
-            term: self.consensus.term(),
-            leader: self.consensus.leader(),
-            is_leader: self.consensus.is_leader(),
-            last: Index(self.consensus.log().last()),
+    /// Sets the current time in microseconds, for leases and [`fresh_us`](Replica::fresh_us).
+    ///
+    /// Read the clock after an event has arrived and call this before stepping it. The clock must be
+    /// monotonic and keep running while the system is suspended, like Linux's `CLOCK_BOOTTIME`.
+    pub fn set_time(&mut self, now_us: u64) {
+        self.core.set_time(now_us);
+    }
+
+    /// Registers a function that is called, on the thread that writes the log, whenever the durable
+    /// index advances. The driver should then step the replica with [`Event::LogMoved`]. It should
+    /// do the same when [`Wal::lead`](strandline_wal::Wal::lead) returns.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a hook is already registered.
+    pub fn set_log_hook(&self, hook: Box<dyn Fn() + Send + Sync>) {
+        self.db().log().set_hook(Box::new(move |_| hook()));
+    }
+
+    /// The store, for reading. While an apply task runs it may be ahead of [`Status::applied`].
+    pub fn db(&self) -> &Db {
+        self.core.db()
+    }
+
+    /// The replica's identity, term and vote, as saved on disk.
+    pub fn hard_state(&self) -> HardState {
+        self.core.hard_state.get()
+    }
+
+    /// The latest time at which the state is known to have been current: it contains every entry
+    /// that was committed by then. The time is on the clock of [`set_time`](Replica::set_time).
+    ///
+    /// Returns `None` if the state is corrupt, or if no read or [`Event::KeepFresh`] has completed.
+    pub fn fresh_us(&self) -> Option<u64> {
+        self.reads.fresh_us().filter(|_| !self.core.applier.is_corrupt())
+    }
+
+    /// Whether this replica is the leader and holds a lease.
+    pub fn has_lease(&self) -> bool {
+        self.reads.lease().is_held(&self.core)
+    }
+
+    /// The number of reads that this replica has confirmed by a lease, including followers' reads.
+    pub fn lease_reads(&self) -> u64 {
+        self.reads.lease().reads()
+    }
+
+    /// Whether the log holds a membership change that is not yet applied. Until it is, proposals
+    /// are rejected as [`Overloaded`](RejectReason::Overloaded).
+    pub fn is_changing(&self) -> bool {
+        self.core.log().has_unapplied_change()
+    }
+
+    /// The number of messages from peers that were rejected as invalid.
+    pub fn refused_messages(&self) -> u64 {
+        self.invalid_messages
+    }
+
+    /// The replica's current role, indexes, membership and health.
+    pub fn status(&self) -> Status {
+        let Core { consensus, applier, .. } = &self.core;
+        let (log, membership) = (consensus.log(), applier.membership());
+        let is_leader = consensus.is_leader();
+        let peer_status = |peer: Progress| PeerStatus {
+            id: peer.id,
+            role: membership.get(peer.id).map_or(MemberRole::Voter, |member| member.role),
+            state: peer.state,
+            matched: Index(peer.matched),
+            lag_entries: log.last().saturating_sub(peer.matched),
+            lag_bytes: log.bytes_after(peer.matched),
+            lag_ticks: self.monitor.lag_ticks(peer.id),
+            is_active: peer.is_active,
+            is_corrupt: self.sender.is_corrupt(peer.id),
+            sending: self.sender.progress(peer.id),
         };
-        // Who is in doubt might be given what it had asked for before it lost its log.
-        let is_unfit = self.lacks_state() || self.recovery_status() != RecoveryStatus::Normal;
-        if is_unfit && matches!(envelope.message.body, Body::TimeoutNow) {
-            return Ok(None);
+        let peers =
+            consensus.progress().into_iter().filter(|peer| is_leader && peer.id != self.core.id());
+        Status {
+            id: self.core.id(),
+            role: consensus.role(),
+            term: consensus.term(),
+            leader: consensus.leader(),
+            committed: consensus.committed(),
+            min_match_index: if is_leader { self.monitor.min_match_index() } else { Index(0) },
+            applied: applier.applied(),
+            last: Index(log.last()),
+            durable: Index(log.durable()),
+            first: Index(log.first()),
+            recovery_status: self.core.recovery_status(),
+            peers: peers.map(peer_status).collect(),
+            is_log_corrupt: self.log_repair.is_log_corrupt(),
+            corrupt: self.db().log().damages().len(),
+            repaired: self.log_repair.repaired(),
+            state_corruption: applier.corruption().map(str::to_owned),
+            states_replaced: self.state_repair.replaced(),
+            is_changing: self.is_changing()
+                || membership.is_joint()
+                || !applier.former().members.is_empty(),
+            has_lease: self.has_lease(),
+            lease_reads: self.lease_reads(),
+            receiving: self.receiver.progress(),
+            lacks_room: self.receiver.lacks_room(),
+            unusable_snapshot: self.receiver.unusable(applier.applied()),
+            membership: membership.clone(),
         }
-        if let Err(error) = validate(&envelope, &facts) {
-            self.refusals.count(envelope.from);
-            if matches!(envelope.message.body, Body::Heartbeat { .. }) {
-                // A leader that believes too much of this log is told where it ends.
-                self.probe(envelope.from, output);
+    }
+
+    /// Syncs the log and unlocks the directory. Let a running [`ApplyTask`](crate::ApplyTask) finish
+    /// first; one that has not started can be dropped.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log could not be synced.
+    pub fn close(self) -> Result<()> {
+        Ok(self.db().close()?)
+    }
+
+    fn handle_event(&mut self, event: Event, output: &mut Output) -> Result<()> {
+        let core = &mut self.core;
+        match event {
+            Event::Tick => self.tick(output)?,
+            Event::Received(envelope) => {
+                let received = self.receive(envelope, output);
+                self.invalid_messages += u64::from(matches!(received, Err(Error::Message { .. })));
+                received?;
             }
-            return Ok(Some(error));
-        }
-        match envelope.message.body {
-            body @ Body::RepairRequest { .. } => {
-                // Who is wounded cannot follow a leader of an earlier term than its own, nor make it known in another way.
-                if self.consensus.is_leader() {
-                    self.consensus.reach(envelope.message.term);
+            Event::Propose { token, entries, session } => {
+                self.proposals.propose(core, token, entries, session, output)?;
+            }
+            Event::ChangeMembership { token, changes } => {
+                self.proposals.change_membership(core, token, &changes, output)?;
+            }
+            Event::Read { token } => self.reads.submit(core, token, output),
+            Event::KeepFresh { age_us_max } => self.reads.keep_fresh(age_us_max),
+            Event::Applied(result) => core.applier.finish(result),
+            Event::Transfer { to } => election::transfer(core, self.reads.lease_mut(), to),
+            Event::Campaign => {
+                if !self.log_repair.is_log_corrupt()
+                    && election::may_campaign_on_request(core, &self.rejoin, self.reads.lease())
+                {
+                    core.consensus.campaign();
                 }
-                self.repair_asked(envelope.from, &body, output);
-                return Ok(None);
             }
-            Body::Repair { is_leader: true, is_trimmed: true, .. }
-                if self.repair.is_log_corrupt() =>
+            Event::Unreachable(id) if !core.pipeline.is_stalled() => {
+                core.consensus.report_unreachable(id)
+            }
+            Event::Lost(id)
+                if !core.pipeline.is_stalled() && core.consensus.leader() == Some(id) =>
             {
-                self.give_up_log(envelope.from, envelope.message.term)?;
-                return Ok(None);
+                core.consensus.suspect_leader();
             }
-            body @ Body::Repair { .. } => {
-                self.repair_answered(envelope.from, envelope.message.term, body, output)?;
-                return Ok(None);
+            // Every step checks the durable index.
+            Event::LogMoved | Event::Unreachable(_) | Event::Lost(_) => {}
+        }
+        Ok(())
+    }
+
+    fn tick(&mut self, output: &mut Output) -> Result<()> {
+        // A log-corrupt replica does nothing except repair its log.
+        if !self.log_repair.is_log_corrupt() {
+            self.tick_raft();
+            self.reads.expire(&self.core, output);
+            self.core.applier.tick();
+            self.tick_rejoin(output)?;
+            if self.core.options.is_witness && self.core.consensus.is_leader() {
+                self.transfer_to_successor();
             }
-            body if self.repair.is_log_corrupt() => {
-                self.repair.hear(envelope.from, &body);
-                return Ok(None);
+            self.tick_snapshots(output)?;
+            self.tick_state_repair(output);
+        }
+        let next = self.log_repair.tick(&mut self.core, &self.tail_repair, output)?;
+        self.continue_with(next)
+    }
+
+    fn tick_raft(&mut self) {
+        let core = &mut self.core;
+        let read_retry = self.reads.tick(core);
+        self.monitor.tick(&core.consensus);
+        self.proposals.tick(core);
+        // A replica whose disk does not keep up sends no heartbeats and starts no election, which
+        // lets another replica lead.
+        if core.pipeline.is_stalled() {
+            return core.consensus.tick_stalled();
+        }
+        let is_leader = core.consensus.is_leader();
+        if self.tail_repair.has_new_entries()
+            || !is_leader && election::is_unsynced_sole_voter(core)
+        {
+            return;
+        }
+        let (rejoin, lease) = (&self.rejoin, self.reads.lease());
+        let may_campaign =
+            is_leader || election::may_campaign_on_timeout(core, rejoin, lease, &self.state_repair);
+        core.consensus.tick(may_campaign);
+        if let Some(context) = read_retry.filter(|_| core.consensus.leader().is_some()) {
+            core.consensus.request_read_index(context);
+        }
+    }
+
+    fn tick_rejoin(&mut self, output: &mut Output) -> Result<()> {
+        if self.rejoin.tick_leader(&self.core) {
+            election::step_down(&mut self.core, self.reads.lease_mut());
+        }
+        self.rejoin.tick_probes(&mut self.core, output);
+        self.core.count_leaderless_tick();
+        let next = self.tail_repair.tick(&mut self.core)?;
+        self.continue_with(next)
+    }
+
+    fn tick_snapshots(&mut self, output: &mut Output) -> Result<()> {
+        self.sender.tick(&mut self.core, output)?;
+        if let Some(installed) = self.receiver.tick(&mut self.core, output)? {
+            self.restart_raft()?;
+            self.snapshot_installed(&installed, output)?;
+        }
+        retention::trim_log(&mut self.core, &mut self.sender);
+        Ok(())
+    }
+
+    fn tick_state_repair(&mut self, output: &mut Output) {
+        self.detect_state_corruption(output);
+        match self.state_repair.tick(&self.core, self.receiver.sender(), output) {
+            Some(Resign::Transfer) => self.transfer_to_successor(),
+            Some(Resign::StepDown) => election::step_down(&mut self.core, self.reads.lease_mut()),
+            None => {}
+        }
+    }
+
+    fn detect_state_corruption(&mut self, output: &mut Output) {
+        if self.state_repair.detect(&mut self.core) {
+            self.sender.clear();
+            self.reads.reject_all(&RejectReason::Corrupt, output);
+        }
+    }
+
+    fn transfer_to_successor(&mut self) {
+        if !self.core.consensus.is_transferring()
+            && let Some(successor) = self.status().successor()
+        {
+            election::transfer(&mut self.core, self.reads.lease_mut(), successor.id);
+        }
+    }
+
+    fn continue_with(&mut self, next: Next) -> Result<()> {
+        match next {
+            Next::Continue => Ok(()),
+            Next::RestartRaft => self.restart_raft(),
+        }
+    }
+
+    /// Restarts Raft from the disk. The log is read again, so it may now prove to be corrupt.
+    fn restart_raft(&mut self) -> Result<()> {
+        self.core.restart_raft()?;
+        self.log_repair.raft_started(&self.core);
+        self.rejoin.start_new_run();
+        self.reads.lease_mut().invalidate(self.core.now_us());
+        Ok(())
+    }
+
+    fn snapshot_installed(&mut self, installed: &Installed, output: &mut Output) -> Result<()> {
+        self.proposals.snapshot_installed(installed.index, self.core.log(), output);
+        self.state_repair.snapshot_installed(&mut self.core);
+        self.receiver.finish(&self.core, installed, output)
+    }
+
+    /// Validates a message, and handles it if it concerns log repair.
+    fn receive(&mut self, envelope: Envelope, output: &mut Output) -> Result<()> {
+        let core = &mut self.core;
+        // A recovering replica may have been chosen as the successor before it lost its log.
+        let can_lead = !core.lacks_state() && core.recovery_status() == RecoveryStatus::Normal;
+        if !can_lead && matches!(envelope.message.body, Body::TimeoutNow) {
+            return Ok(());
+        }
+        let recipient = Recipient {
+            id: core.id(),
+            group: core.options.group,
+            term: core.consensus.term(),
+            leader: core.consensus.leader(),
+            is_leader: core.consensus.is_leader(),
+            last: Index(core.log().last()),
+        };
+        if let Err(error) = validate(&envelope, &recipient) {
+            if matches!(envelope.message.body, Body::Heartbeat { .. }) {
+                // The leader overestimates this log. A probe tells it where the log ends.
+                self.rejoin.probe(core, envelope.from, output);
             }
-            _ => {}
+            return Err(error);
         }
-        // While the log takes nothing, a message is as good as lost.
-        if self.stalled.is_some() || self.receiver.waits_for_log() || self.refill.was_rebuilt() {
-            return Ok(None);
+        let Envelope { from, message, .. } = envelope;
+        match message.body {
+            Body::RepairRequest { .. } => {
+                // A log-corrupt peer has no other way to depose a leader with an older term.
+                if core.consensus.is_leader() {
+                    core.consensus.raise_term(message.term);
+                }
+                recovery::log::answer_request(core, from, &message.body, output);
+            }
+            Body::Repair { .. } => {
+                let (tail, sender) = (&mut self.tail_repair, (from, message.term));
+                let next =
+                    self.log_repair.receive_answer(core, tail, sender, message.body, output)?;
+                self.continue_with(next)?;
+            }
+            _ if self.log_repair.is_log_corrupt() => {
+                self.log_repair.note_leader(from, &message.body)
+            }
+            // While the log accepts nothing the message is dropped, as a network might drop it.
+            _ if core.pipeline.is_stalled()
+                || self.receiver.waits_for_log()
+                || self.tail_repair.has_new_entries() => {}
+            _ => self.dispatch(from, message, output)?,
         }
-        if self.lease_takes(envelope.from, &envelope.message, output) {
-            return Ok(None);
+        Ok(())
+    }
+
+    /// Routes a valid message to Raft or to the part that handles it.
+    fn dispatch(
+        &mut self,
+        from: ReplicaId,
+        mut message: Message,
+        output: &mut Output,
+    ) -> Result<()> {
+        let core = &mut self.core;
+        if !self.reads.lease_mut().admit(&message, core.consensus.term()) {
+            return Ok(());
         }
-        self.rejoin.note_candidate(&envelope);
-        let Message { term, body } = self.doubted(envelope.message);
-        let taken = match body {
-            Body::Snapshot(body) => self.snapshot_message(envelope.from, term, body, output),
-            // As long as no quorum confirms anything they would pile up: who asks asks again.
-            Body::ReadRequest { .. } if self.consensus.reads() >= REQUESTS_MAX => Ok(()),
-            Body::ReadRequest { context } if self.consensus.is_leader() => {
-                let body = Body::ReadRequest { context: self.reads.name(&context) };
-                self.consensus.receive(envelope.from, Message { term, body })
+        self.rejoin.inspect(core, from, &mut message);
+        let term = message.term;
+        match message.body {
+            Body::Snapshot(body) if term == core.consensus.term() => {
+                self.dispatch_snapshot(from, body, output)?
+            }
+            Body::Snapshot(_) => {}
+            Body::ReadRequest { context } => {
+                self.reads.receive_request(core, from, (term, context), output)?
             }
             Body::Probe { nonce, last } => {
-                self.probed(envelope.from, nonce, last, output);
-                Ok(())
+                self.rejoin.answer_probe(core, from, nonce, last, output)
             }
             Body::ProbeAnswer {
                 nonce,
@@ -253,151 +517,161 @@ impl Replica {
                 is_unanimous,
                 knows_votes,
             } => {
-                let answer = ProbeAnswer {
-                    term,
-                    last,
-                    groups,
-                    is_leader,
-                    has_led,
-                    is_unanimous,
-                    knows_votes,
-                };
-                self.probe_answered(envelope.from, nonce, answer)
-            }
-            Body::VoteAnswer { kind, granted: true, .. } => {
-                let message = Message { term, body };
-                let votes = self.count_vote(envelope.from, kind, message);
-                votes.into_iter().try_for_each(|(from, vote)| self.consensus.receive(from, vote))
-            }
-            body => self.consensus.receive(envelope.from, Message { term, body }),
-        };
-        match taken {
-            Err(error @ Error::Message { .. }) => {
-                self.refusals.count(envelope.from);
-                Ok(Some(error))
-            }
-            other => other.map(|()| None),
-        }
-    }
-
-    /// Does what follows, until nothing does.
-    fn advance(&mut self, output: &mut Output) -> Result<()> {
-        if self.repair.is_log_corrupt() {
-            self.announce(output);
-            return Ok(());
-        }
-        self.applier.check()?;
-        loop {
-            self.consensus.log().drive()?;
-            self.settle(output)?;
-            let ready = self.stalled.take().or_else(|| self.consensus.next());
-            if let Some(ready) = ready {
-                self.stalled = self.handle(ready, output)?;
-                if self.stalled.is_none() {
-                    continue;
+                if self.rejoin.expects_answer(core, nonce) {
+                    self.tail_repair.note_peer_log(last);
+                    let answer = ProbeAnswer {
+                        term,
+                        last,
+                        groups,
+                        is_leader,
+                        has_led,
+                        is_unanimous,
+                        knows_votes,
+                    };
+                    self.rejoin.receive_answer(core, from, answer)?;
                 }
             }
-            if self.take_apply_result(output)? || self.follow_up()? {
-                continue;
+            Body::VoteAnswer { granted: true, .. } => {
+                for (from, vote) in self.rejoin.receive_vote(core, from, message) {
+                    core.consensus.receive(from, vote)?;
+                }
             }
-            break;
+            _ => core.consensus.receive(from, message)?,
         }
-        if self.consensus.log_mut().take_full() {
-            self.applier.request_room();
-        }
-        let is_stalled_leader = self.stalled.is_some() && self.consensus.is_leader();
-        if !self.is_corrupt()
-            && !is_stalled_leader
-            && !self.refill.was_rebuilt()
-            && let Some(task) = self.applier.start(self.consensus.log())
-        {
-            output.apply = Some(task);
-        }
-        self.announce(output);
         Ok(())
     }
 
-    /// Reports what has become durable, and sends what waited for it.
-    fn settle(&mut self, output: &mut Output) -> Result<()> {
-        let durable = self.consensus.log().durable();
-        let mut number = None;
-        let mut messages = Vec::new();
-        while let Some(oldest) = self.unpersisted.front()
-            && oldest.last <= durable
-        {
-            let settled = self.unpersisted.pop_front().expect("it was there just above");
-            number = Some(settled.number);
-            messages.extend(settled.messages);
+    fn dispatch_snapshot(
+        &mut self,
+        from: ReplicaId,
+        body: SnapshotBody,
+        output: &mut Output,
+    ) -> Result<()> {
+        let Self { core, sender, receiver, .. } = self;
+        match body {
+            SnapshotBody::Offer { id, index, files, .. } => {
+                receiver.receive_offer(core, (from, id), index, files, output)?;
+            }
+            SnapshotBody::Chunk { id, file, offset, bytes } => {
+                receiver.receive_chunk(core, (from, id), (file, offset), bytes, output)?;
+            }
+            SnapshotBody::Gone { id } => receiver.receive_gone(from, id),
+            SnapshotBody::Wanted { index } => {
+                sender.receive_wanted(core, &self.rejoin, from, index, output)
+            }
+            SnapshotBody::Fetch { id, file, offset, len } => {
+                sender.receive_fetch(core, from, id, ChunkRequest { file, offset, len }, output);
+            }
+            SnapshotBody::Done { id, installed } => {
+                // A snapshot that the peer could not use may be corrupt at its source.
+                if sender.finish(core, from, id, installed) && !installed {
+                    self.state_repair.scrub_urgently();
+                }
+            }
         }
+        Ok(())
+    }
+
+    /// Carries out the effects of an event until none remain, then reports what has changed.
+    fn advance(&mut self, output: &mut Output) -> Result<()> {
+        if !self.log_repair.is_log_corrupt() {
+            self.core.applier.check()?;
+            while self.advance_once(output)? {}
+            if self.core.consensus.log_mut().take_full() {
+                self.core.applier.request_room();
+            }
+            // Tail repair and log repair need an idle applier.
+            let is_repairing =
+                self.tail_repair.has_new_entries() || self.log_repair.is_log_corrupt();
+            if !is_repairing
+                && !self.is_stalled_leader()
+                && let Some(task) = self.core.applier.start(self.core.consensus.log())
+            {
+                output.apply = Some(task);
+            }
+        }
+        self.monitor.report(&self.core.consensus, self.core.applier.applied(), output);
+        self.reads.report(&self.core, output);
+        Ok(())
+    }
+
+    /// Does the most urgent piece of work. Returns `false` if there was none.
+    fn advance_once(&mut self, output: &mut Output) -> Result<bool> {
+        self.core.log().start_sync()?;
+        self.report_durable(output)?;
+        if let Some(ready) =
+            self.core.pipeline.take_stalled().or_else(|| self.core.consensus.next_ready())
+        {
+            self.handle_ready(ready, output)?;
+            if !self.core.pipeline.is_stalled() {
+                return Ok(true);
+            }
+        }
+        if self.handle_apply_result(output)? {
+            return Ok(true);
+        }
+        if self.core.pipeline.is_stalled() {
+            return Ok(false);
+        }
+        self.reads.start_round(&mut self.core);
+        proposal::propose_internal(&mut self.core)
+    }
+
+    /// A stalled leader must not learn of applied entries. When it applies a joint change, Raft
+    /// appends the entry that ends the change, which must not overtake the stalled entries.
+    fn is_stalled_leader(&self) -> bool {
+        self.core.pipeline.is_stalled() && self.core.consensus.is_leader()
+    }
+
+    /// Tells Raft which entries have become durable, and sends the messages that waited for them.
+    fn report_durable(&mut self, output: &mut Output) -> Result<()> {
+        let durable = self.core.log().durable();
+        let Some((number, messages)) = self.core.pipeline.take_durable(durable) else {
+            return Ok(());
+        };
         self.send(messages, output)?;
-        if let Some(number) = number {
-            self.consensus.persisted(number);
-            // A snapshot was applied before it was reported.
-            let applied = self.applier.applied();
-            if self.consensus.applied_index() < applied {
-                self.consensus.applied(applied);
-            }
+        let Core { consensus, applier, .. } = &mut self.core;
+        consensus.report_persisted(number);
+        // A snapshot is installed before its `Ready` is reported, so Raft learns of it only now.
+        if consensus.applied() < applier.applied() {
+            consensus.report_applied(applier.applied());
         }
         Ok(())
     }
 
-    /// Handles one `Ready`; gives it back if the log cannot take it yet.
-    fn handle(&mut self, mut ready: Ready, output: &mut Output) -> Result<Option<Ready>> {
-        if let Some((term, vote)) = ready.hard {
-            self.save(term, vote)?;
+    /// Persists and sends what Raft asks for, or stalls if the log cannot take the entries yet.
+    fn handle_ready(&mut self, mut ready: Ready, output: &mut Output) -> Result<()> {
+        if let Some((term, vote)) = ready.term_and_vote {
+            self.save_term_and_vote(term, vote)?;
         }
-        self.dispel_as_leader()?;
-        if !self.append(&mut ready)? {
-            return Ok(Some(ready));
+        let core = &mut self.core;
+        self.rejoin.finish_if_leader(core)?;
+        if !core.pipeline.append(&mut ready, core.consensus.log_mut(), core.applier.is_idle())? {
+            core.pipeline.stall(ready);
+            return Ok(());
         }
         if let Some(index) = ready.snapshot {
-            if !self.install_snapshot(index, output)? {
-                return Ok(None);
+            match self.receiver.install(core, index)? {
+                Some(installed) => self.snapshot_installed(&installed, output)?,
+                None => return self.restart_raft(),
             }
-            // The log ends there now: nothing of what was in flight is waited for, or said to be here.
-            for waiting in &mut self.unpersisted {
-                waiting.last = index.0;
-                waiting.messages.clear();
-            }
-            self.applier.commit(index);
-            self.watermarks.restored(index, self.consensus.log(), output);
         }
-        // Not before the log is the one of which so much is committed, a snapshot's included.
-        self.note_committed_change()?;
-        self.applier.commit(ready.committed.unwrap_or_default());
+        // The commit index describes the log only after the append and the snapshot above.
+        let core = &mut self.core;
+        reconfigure::save_committed_change(core)?;
+        core.applier.commit(ready.committed.unwrap_or_default());
         if canary::is_on(canary::APPLIED_BEFORE_COMMITTED) {
-            self.applier.commit(Index(self.consensus.log().last()));
+            core.applier.commit(Index(core.log().last()));
         }
         for (index, context) in std::mem::take(&mut ready.reads) {
-            let began = self.reads.confirm(index, &context);
-            self.take_lease(began);
+            self.reads.confirm(core, index, &context);
         }
-        let (number, sends_now) = (ready.number, ready.sends_now);
-        let mut messages = self.consensus.taken(ready);
-        self.rejoin.name_lives(&mut messages);
-        let mut last = self.consensus.log().last();
-        if canary::is_on(canary::LEADER_COUNTS_UNSYNCED) && self.consensus.is_leader()
-            || canary::is_on(canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED) && !self.consensus.is_leader()
-        {
-            last = 0;
-        }
-        if sends_now {
-            self.send(std::mem::take(&mut messages), output)?;
-        } else {
-            // That a leader was heard is true before its entries are durable.
-            let is_answer =
-                |(_, message): &(_, Message)| matches!(message.body, Body::HeartbeatAnswer { .. });
-            let (now, later) = messages.into_iter().partition(is_answer);
-            self.send(now, output)?;
-            messages = later;
-        }
-        self.unpersisted.push_back(Unpersisted { number, last, messages });
-        Ok(None)
+        self.send_or_hold_messages(ready, output)
     }
 
-    /// Makes term and vote durable, before anything that rests on them is said.
-    fn save(&mut self, term: Term, vote: ReplicaId) -> Result<()> {
-        let saved = self.hard.get();
+    /// Syncs the term and vote. No message that depends on them may be sent earlier.
+    fn save_term_and_vote(&mut self, term: Term, vote: ReplicaId) -> Result<()> {
+        let saved = self.core.hard_state.get();
         let mut state = HardState { term, vote, ..saved };
         if canary::is_on(canary::VOTE_NOT_PERSISTED) {
             state.vote = ReplicaId(0);
@@ -409,116 +683,107 @@ impl Replica {
             self.unsaved = Some(state);
             return Ok(());
         }
-        if state == saved { Ok(()) } else { self.hard.save(state) }
+        if state == saved { Ok(()) } else { self.core.hard_state.save(state) }
     }
 
-    /// Appends the entries of a `Ready`; `false` if the log cannot take them all now.
-    fn append(&mut self, ready: &mut Ready) -> Result<bool> {
-        if ready.entries.is_empty() {
+    /// Sends the messages of `ready` that need not wait for the disk, and holds back the rest.
+    fn send_or_hold_messages(&mut self, ready: Ready, output: &mut Output) -> Result<()> {
+        let (number, sends_now) = (ready.number, ready.sends_now);
+        let mut messages = self.core.consensus.finish_ready(ready);
+        self.rejoin.stamp_run_ids(&mut messages);
+        let skips_sync = canary::is_on(match self.core.consensus.is_leader() {
+            true => canary::LEADER_COUNTS_UNSYNCED,
+            false => canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED,
+        });
+        let last = if skips_sync { 0 } else { self.core.log().last() };
+        let mut held = Vec::new();
+        if !sends_now {
+            // The answer to a heartbeat promises nothing about entries.
+            let is_answer =
+                |(_, message): &(_, Message)| matches!(message.body, Body::HeartbeatAnswer { .. });
+            (messages, held) = messages.into_iter().partition(is_answer);
+        }
+        self.send(messages, output)?;
+        self.core.pipeline.push(number, last, held);
+        Ok(())
+    }
+
+    /// Batches Raft's messages, fills in the fields that Raft does not know, and queues them.
+    fn send(&mut self, mut messages: Vec<(ReplicaId, Message)>, output: &mut Output) -> Result<()> {
+        let core = &mut self.core;
+        let len_max = usize::try_from(core.options.message_len_max).unwrap_or(usize::MAX);
+        batching::merge(&mut messages, len_max);
+        Rejoin::extend_vote_requests(core, &mut messages);
+        for (to, mut message) in messages {
+            let may_acknowledge = core.recovery_status() != RecoveryStatus::RecoveringAll;
+            match &mut message.body {
+                Body::Snapshot(SnapshotBody::Offer { .. }) => {
+                    self.sender.offer(core, &self.rejoin, to, output);
+                    continue;
+                }
+                Body::Appended { .. } if !may_acknowledge => continue,
+                Body::Appended { last, .. } => {
+                    self.rejoin.acknowledge(core, message.term, *last)?
+                }
+                // A replica that may have forgotten a later term must not confirm a read.
+                Body::HeartbeatAnswer { context, .. } if !may_acknowledge => context.clear(),
+                Body::Heartbeat { lease_ticks, .. } => {
+                    *lease_ticks = self.reads.lease().requested_ticks()
+                }
+                // Remove the suffix that made the follower's request unique.
+                Body::ReadAnswer { context, .. } => context.truncate(READ_CONTEXT_LEN),
+                Body::VoteAnswer { lost_in, .. } => *lost_in = self.rejoin.lost_in(core),
+                _ => {}
+            }
+            core.send_message(to, message, output);
+        }
+        Ok(())
+    }
+
+    /// Acts on the result of an apply task. Returns `false` if there is none to act on.
+    fn handle_apply_result(&mut self, output: &mut Output) -> Result<bool> {
+        if self.is_stalled_leader() {
+            return Ok(false);
+        }
+        let Some(mut result) = self.core.applier.take_result() else { return Ok(false) };
+        if let Some(error) = result.error.take() {
+            self.handle_apply_error(error, output)?;
+        }
+        if !result.has_advanced {
             return Ok(true);
         }
-        let log = self.consensus.log_mut();
-        if ready.first <= log.last() && canary::is_on(canary::CONFLICT_NOT_TRUNCATED) {
-            let kept = usize::try_from(log.last() + 1 - ready.first).expect("it is in memory");
-            ready.entries.drain(..kept.min(ready.entries.len()));
-        } else if ready.first <= log.last() {
-            // What has just become durable is reported first: it would wait for entries that are gone.
-            if !log.is_idle() || !self.unpersisted.is_empty() || !self.applier.is_idle() {
-                return Ok(false);
-            }
-            log.truncate(ready.first - 1)?;
+        let core = &mut self.core;
+        if !result.changes.is_empty() {
+            self.reads.lease_mut().invalidate(core.now_us());
         }
-        while !ready.entries.is_empty() {
-            let count = first_piece(&ready.entries, self.options.db.wal.segment_size / 4);
-            match log.append(&ready.entries[..count])? {
-                Appended::Done => {
-                    ready.entries.drain(..count);
-                    ready.first = log.last() + 1;
-                }
-                Appended::Wait | Appended::Full => return Ok(false),
-            }
+        reconfigure::apply(core, &result)?;
+        // raft-rs would let a removed leader continue, and treat it as a quorum if one voter is left.
+        if core.consensus.is_leader() && !core.consensus.is_voter() {
+            self.rejoin.removed_as_leader(core.consensus.term());
+            core.consensus.step_down();
         }
+        core.consensus.report_applied(core.applier.applied());
+        self.proposals.applied(core.applier.applied(), core.log(), output);
         Ok(true)
     }
 
-    /// Says what has changed, after everything has been done.
-    fn announce(&mut self, output: &mut Output) {
-        self.watermarks.announce(&self.consensus, output);
-        if self.consensus.leader() != self.watermarks.read_from() {
-            let leader = self.consensus.leader();
-            self.watermarks.set_read_from(leader);
-            self.refuse_reads(leader, output);
+    /// Stops the replica, unless the error is a corrupt state that a peer can replace.
+    fn handle_apply_error(
+        &mut self,
+        error: strandline_engine::Error,
+        output: &mut Output,
+    ) -> Result<()> {
+        if self.db().corruption().is_none() {
+            return Err(error.into());
         }
-        let applied = self.applier.applied();
-        let enough = match canary::is_on(canary::READ_BEFORE_APPLY) {
-            true => Index(u64::MAX),
-            false => applied,
-        };
-        for token in self.reads.take_readable(enough) {
-            output.outcomes.push(Outcome::Readable { token, index: applied });
+        self.detect_state_corruption(output);
+        if self.core.applier.is_corrupt() {
+            return Ok(());
         }
+        let reason = error.to_string();
+        self.db().stop(error);
+        Err(Error::Stopped { reason })
     }
-
-    /// What a leader does by itself; `true` if that was something.
-    fn follow_up(&mut self) -> Result<bool> {
-        if self.stalled.is_some() {
-            return Ok(false);
-        }
-        self.begin_reads();
-        let may_propose = self.consensus.is_leader() && !self.consensus.is_transferring();
-        Ok(may_propose && !self.lacks_state() && self.propose_own()?)
-    }
-
-    /// Whether an error has stopped the replica.
-    pub(crate) fn has_failed(&self) -> bool {
-        self.failure.is_some()
-    }
-
-    /// The store, for reading.
-    pub fn db(&self) -> &Db {
-        self.consensus.log().db()
-    }
-
-    /// Has `hook` called, on whatever thread writes the log, when its durable position has moved: the
-    /// driver then steps the replica with [`Event::LogMoved`]. For drivers whose threads lead the log,
-    /// which also step it when [`Wal::lead`](strandline_wal::Wal::lead) returns. At most once.
-    ///
-    /// # Panics
-    ///
-    /// If there is a hook already.
-    pub fn set_log_hook(&self, hook: Box<dyn Fn() + Send + Sync>) {
-        self.db().log().set_hook(Box::new(move |_| hook()));
-    }
-
-    /// Who the replica is, and what it has promised.
-    pub fn hard_state(&self) -> HardState {
-        self.hard.get()
-    }
-
-    /// How many messages of peers were refused.
-    pub fn refused_messages(&self) -> u64 {
-        self.refusals.total()
-    }
-
-    /// Makes everything durable and gives the directory free.
-    ///
-    /// # Errors
-    ///
-    /// If not everything could be made durable.
-    pub fn close(self) -> Result<()> {
-        Ok(self.db().close()?)
-    }
-}
-
-/// How many entries from the front go together: about `len_max` bytes, at least one.
-pub(crate) fn first_piece(entries: &[Bytes], len_max: u64) -> usize {
-    let len_max = usize::try_from(len_max).unwrap_or(usize::MAX);
-    let mut len = 0;
-    let fits = |entry: &&Bytes| {
-        len += entry.len();
-        len <= len_max
-    };
-    entries.iter().take_while(fits).count().max(1)
 }
 
 impl std::fmt::Debug for Replica {

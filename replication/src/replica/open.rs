@@ -1,6 +1,5 @@
 //! Opening a replica: whose directory it is, what it promised, and where its log and state are.
 
-use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -8,102 +7,62 @@ use strandline_engine::{Commit, Db, Index, StateMachine, group_dir};
 use strandline_wal::disk::Disk;
 use strandline_wal::{Recovery, Tail, Wal, canary};
 
-use crate::consensus::Consensus;
-use crate::message::validate::Refusals;
-use crate::read::Reads;
-use crate::read::lease::Lease;
-use crate::recovery::rejoin::Rejoin;
-use crate::recovery::repair::Repair;
-use crate::recovery::replace::Replacement;
-use crate::recovery::tail::Refill;
-use crate::replica::lag::Lag;
-use crate::replica::watermark::Watermarks;
-use crate::snapshot::receive::Receiver;
-use crate::snapshot::send::Sender;
+use crate::core::Core;
+use crate::recovery::state::check_opened;
 use crate::state::applier::Applier;
 use crate::state::machine::{ReplicatedMachine, Shared};
 use crate::storage::hard_state::{HARD_STATE_FILE, HardState, HardStateFile};
 use crate::storage::log::Log;
-use crate::{Error, Membership, Options, RecoveryStatus, Replica, ReplicaId, Result};
+use crate::{Error, Membership, Options, RecoveryStatus, ReplicaId, Result};
 
-impl Replica {
-    /// Opens the replica in `dir`, or creates it.
-    ///
-    /// # Errors
-    ///
-    /// If the directory is in use, corrupt, or another replica's; [`Error::InvalidOption`].
-    pub fn open(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        mut options: Options,
-        machine: Box<dyn StateMachine>,
-    ) -> Result<Replica> {
-        options.validate()?;
-        options.db.commit = match options.is_witness {
-            true => Commit::WithoutState,
-            false => Commit::External,
-        };
-        let group_dir = group_dir(dir);
-        disk.create_dir_all(&group_dir)?;
-        let shared = Shared::default();
-        shared.lock().membership = Membership::new(&options.members);
-        let machine = ReplicatedMachine::new(machine, shared.clone(), options.is_witness);
-        let has_threads = options.db.background;
-        options.db.allow_corrupt_tail = true;
-        // A replica has to know what it lacks before it votes, and notes it before anything follows.
-        options.db.wal.tail_hint_interval = 0;
-        options.db.wal.keep_suspect_tail = true;
-        // Nobody else has the directory while it is open.
-        let log = Db::open_log(disk.clone(), dir, &options.db)?;
-        let hard = open_hard_state(&*disk, &group_dir, &log, &options)?;
-        let db = Db::open_on(log, disk.clone(), dir, options.db.clone(), Box::new(machine))?;
-        let hard = match hard {
-            Some(hard) => hard,
-            None => create_hard_state(&*disk, &group_dir, &db, &options)?,
-        };
-        let replacement = Replacement::begin(&db, &hard, &shared, &options)?;
-        let terms = shared.lock().terms.clone();
-        let log = Log::open(db, terms, has_threads)?;
-        let state = hard.get();
-        // What the options say is for a new log.
-        if !shared.lock().is_founded
-            && let Some(founders) = log.founders()
-        {
-            shared.lock().membership = founders;
-        }
-        let membership = shared.lock().membership.clone();
-        let committed = log.db().applied();
-        let repair = Repair::new(log.has_holes());
-        let run_id = name_life(options.seed, state.open_count);
-        let applier = Applier::new(log.db().clone(), shared);
-        let consensus = Consensus::open(&options, log, &state, &membership)?;
-        Ok(Self {
-            reads: Reads::new(options.id, run_id),
-            watermarks: Watermarks::new(committed),
-            lag: Lag::default(),
-            lease: Lease::new(&options),
-            repair,
-            refusals: Refusals::default(),
-            rejoin: Rejoin::new(run_id, state.term),
-            refill: Refill::default(),
-            replacement,
-            sender: Sender::default(),
-            receiver: Receiver::new(disk, &group_dir),
-            consensus,
-            hard,
-            applier,
-            options,
-            stalled: None,
-            unpersisted: VecDeque::new(),
-            unsaved: None,
-            now_us: 0,
-            failure: None,
-        })
+/// Opens or creates the store and the hard state in `dir`, and starts Raft from them.
+pub(super) fn open_core(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    mut options: Options,
+    machine: Box<dyn StateMachine>,
+) -> Result<Core> {
+    options.validate()?;
+    options.db.commit = match options.is_witness {
+        true => Commit::WithoutState,
+        false => Commit::External,
+    };
+    let group_dir = group_dir(dir);
+    disk.create_dir_all(&group_dir)?;
+    let shared = Shared::default();
+    shared.lock().membership = Membership::new(&options.members);
+    let machine = ReplicatedMachine::new(machine, shared.clone(), options.is_witness);
+
+    options.db.allow_corrupt_tail = true;
+    // A replica has to know what it lacks before it votes, and notes it before anything follows.
+    options.db.wal.tail_hint_interval = 0;
+    options.db.wal.keep_suspect_tail = true;
+    // Nobody else has the directory while it is open.
+    let log = Db::open_log(disk.clone(), dir, &options.db)?;
+    let hard = open_hard_state(&**disk, &group_dir, &log, &options)?;
+    let db = Db::open_on(log, disk.clone(), dir, options.db.clone(), Box::new(machine))?;
+    let hard = match hard {
+        Some(hard) => hard,
+        None => create_hard_state(&**disk, &group_dir, &db, &options)?,
+    };
+    let corruption = check_opened(&db, &shared, options.id, hard.get().term)?;
+    let terms = shared.lock().terms.clone();
+    let log = Log::open(db, terms, &options.db)?;
+    // The members in the options apply only until the log records the initial members.
+    if !shared.lock().has_initial_members
+        && let Some(initial) = log.initial_members()
+    {
+        shared.lock().membership = initial;
     }
+    let mut applier = Applier::new(log.db().clone(), shared);
+    if let Some((description, lacks_membership)) = corruption {
+        applier.mark_corrupt(description, lacks_membership);
+    }
+    Core::open(options, hard, applier, log)
 }
 
 /// Names a life of a replica, unlike any other of its lives. The openings alone do not: an empty disk counts them anew.
-fn name_life(seed: u64, open_count: u64) -> u64 {
+pub(super) fn run_id(seed: u64, open_count: u64) -> u64 {
     seed.rotate_left(17) ^ open_count.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
@@ -214,7 +173,7 @@ mod tests {
     use strandline_wal::disk::simulated::{Fault, Survival};
 
     use super::*;
-    use crate::{Member, MemberRole};
+    use crate::{Member, MemberRole, Replica};
 
     struct Nothing;
 

@@ -1,7 +1,6 @@
 //! What a replica shows of itself.
 
-use crate::consensus::Progress;
-use crate::{Index, MemberRole, Membership, RecoveryStatus, Replica, ReplicaId, Term};
+use crate::{Index, MemberRole, Membership, RecoveryStatus, ReplicaId, Term};
 
 /// What a replica does in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -133,70 +132,4 @@ pub enum PeerState {
     Replicating,
     /// A snapshot, because the log does not go back so far any more.
     Snapshotting,
-}
-
-impl Replica {
-    /// Tells the time, in microseconds: before an event is handed over, and read after the event has
-    /// come. By a clock that is never set, and that goes on while the system sleeps: on Linux
-    /// `CLOCK_BOOTTIME`. [`Replica::fresh_us`] and
-    /// leases need it.
-    pub fn set_time(&mut self, now_us: u64) {
-        self.now_us = self.now_us.max(now_us);
-    }
-
-    /// Everything that was committed at this moment, by the clock of [`Replica::set_time`], is in the
-    /// state. None if that was never asked for: see [`Event::KeepFresh`](crate::Event::KeepFresh).
-    pub fn fresh_us(&self) -> Option<u64> {
-        self.reads.fresh_us().filter(|_| !self.is_corrupt())
-    }
-
-    /// What the replica is, knows and lacks.
-    pub fn status(&self) -> Status {
-        let consensus = &self.consensus;
-        let log = consensus.log();
-        let membership = self.applier.membership().clone();
-        let has_former = !self.applier.former().members.is_empty();
-        let last = log.last();
-        let is_leader = consensus.is_leader();
-        let peer = |peer: Progress| PeerStatus {
-            id: peer.id,
-            role: membership.get(peer.id).map_or(MemberRole::Voter, |member| member.role),
-            state: peer.state,
-            matched: Index(peer.matched),
-            lag_entries: last.saturating_sub(peer.matched),
-            lag_bytes: log.bytes_after(peer.matched),
-            lag_ticks: self.watermarks.lag_ticks(peer.id),
-            is_active: peer.is_active,
-            is_corrupt: self.sender.is_corrupt(peer.id),
-            sending: self.sender.progress(peer.id),
-        };
-        let others = consensus.progress().into_iter();
-        let others = others.filter(|peer| is_leader && peer.id != self.options.id);
-        Status {
-            id: self.options.id,
-            role: consensus.role(),
-            term: consensus.term(),
-            leader: consensus.leader(),
-            committed: consensus.committed(),
-            min_match_index: if is_leader { self.watermarks.min_match_index() } else { Index(0) },
-            applied: self.applier.applied(),
-            last: Index(last),
-            durable: Index(log.durable()),
-            first: Index(log.first()),
-            recovery_status: self.hard.get().recovery_status,
-            peers: others.map(peer).collect(),
-            is_log_corrupt: self.repair.is_log_corrupt(),
-            corrupt: self.db().log().damages().len(),
-            repaired: self.repair.repaired(),
-            state_corruption: self.replacement.corruption().map(str::to_owned),
-            states_replaced: self.replacement.count(),
-            is_changing: log.is_changing() || membership.is_joint() || has_former,
-            has_lease: self.has_lease(),
-            lease_reads: self.lease_reads(),
-            receiving: self.receiver.progress(),
-            lacks_room: self.receiver.lacks_room(),
-            unusable_snapshot: self.receiver.unusable(self.applier.applied()),
-            membership,
-        }
-    }
 }

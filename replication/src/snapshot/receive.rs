@@ -1,166 +1,271 @@
-//! The follower's side: files in `state.incoming/`, then the new state.
+//! The follower's side of a snapshot transfer: it fetches, verifies and installs the files.
 //!
-//! Parts are fetched in the order of the files, several at a time; those that come early wait in memory. When nothing comes
-//! the first that lacks is asked for again, alone: a link that is slow must not be filled with what is under way already.
-//! What is here, and stays here when the process dies, is the business of [`staging`](super::staging).
-//! When all files are here they are taken over, a table at each tick; one that is found corrupt then is
-//! fetched again, alone.
+//! Chunks are requested in file order, several at a time, and those that arrive early wait in
+//! memory. After a timeout only the first missing chunk is requested again, so that a slow link is
+//! not flooded with duplicates. [`staging`] keeps the received data on disk across restarts. When
+//! all files are present, one table is verified per tick. A corrupt table is fetched again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use strandline_engine::{CheckpointInstall, Index, InstallProgress};
 use strandline_wal::disk::Disk;
 
+use super::CHUNK_LEN_MAX;
 use super::staging::{self, Staging, Wrote};
-use super::{CHUNK_LEN_MAX, Point};
+use crate::core::Core;
 use crate::message::{FileOffer, SnapshotBody};
-use crate::{Error, Output, Replica, ReplicaId, Result, Transfer};
+use crate::recovery::state::keeps_log;
+use crate::state::machine::SnapshotMeta;
+use crate::{Error, Output, ReplicaId, Result, Transfer};
 
-/// The directory, beside the state's.
+/// The staging directory, next to the directory of the state.
 pub(crate) const INCOMING_DIR: &str = "state.incoming";
-/// No table is larger; the sum of all that an offer may have can be counted.
+/// The largest file in an offer. It keeps the sum of all lengths from overflowing.
 const FILE_LEN_MAX: u64 = 1 << 40;
-/// How many parts are fetched at a time, those included that wait for one before them.
+/// The number of chunks that are requested or buffered at a time.
 const WINDOW: usize = 16;
-/// How often the time is doubled after which a part is asked for again.
-const RETRY_DOUBLINGS_MAX: u32 = 8;
-/// After so many election times without a part the leader is taken to be gone.
-const PATIENCE_ELECTIONS: u64 = 20;
+/// The retry interval doubles at most this many times.
+const BACKOFF_MAX: u32 = 8;
+/// A transfer is abandoned after this many election timeouts without a chunk.
+const STALL_TIMEOUTS: u64 = 20;
 
-/// What is being received.
+/// A position in a snapshot: the number of a file in the offer, and an offset in it.
+type Position = (u32, u64);
+
+/// Receives one snapshot at a time.
 pub(crate) struct Receiver {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    current: Option<Receiving>,
-    /// Whether there may be files of a transfer that has ended, and where the log ended then.
-    leftovers: Option<u64>,
-    /// Tables that were offered, and sound when this process read them.
-    checked: BTreeSet<String>,
-    /// The disk has no room for the leader's state, and it is tried again.
+    current: Option<Incoming>,
+    /// Set while an abandoned transfer may have left files. They are removed once the log grows
+    /// past this index, which shows that no snapshot is needed.
+    leftovers_until: Option<u64>,
+    /// The offered tables that this process has already verified.
+    verified: BTreeSet<String>,
     lacks_room: bool,
-    /// Why the last state that came was of no use, and what was applied then.
+    /// Why the last snapshot could not be used, and the applied index at that time.
     unusable: Option<(String, Index)>,
 }
 
-struct Receiving {
+/// The transfer in progress.
+struct Incoming {
     from: ReplicaId,
     id: u64,
     index: Index,
     staging: Staging,
-    /// What is fetched next: file and offset.
+    /// The file and offset to request next.
     next: (usize, u64),
-    /// What was fetched and has not come.
-    outstanding: BTreeSet<(u32, u64)>,
-    /// What has come and follows what has not.
-    early: BTreeMap<(u32, u64), Bytes>,
-    /// Since the last part.
-    ticks: u64,
-    /// How many parts have come twice: they were slow, and not lost.
-    repeated: u32,
-    /// All files were here, and are being taken over.
-    adoption: Option<CheckpointInstall>,
-    /// All is taken over; the consensus has been told.
-    is_complete: bool,
-    /// All is taken over, and the log agrees with it: it is to stand still for a moment.
+    /// Chunks that were requested and have not arrived.
+    outstanding: BTreeSet<Position>,
+    /// Chunks that arrived before an earlier one.
+    early: BTreeMap<Position, Bytes>,
+    /// Ticks since the last progress.
+    idle_ticks: u64,
+    /// The number of chunks that arrived twice, which shows that retries come too soon.
+    duplicates: u32,
+    /// Set once all files are present and verification has started.
+    install: Option<CheckpointInstall>,
+    /// Whether the verified snapshot has been passed to Raft.
+    is_given_to_raft: bool,
+    /// Whether the verified snapshot waits for the log to become idle.
     waits_for_log: bool,
 }
 
-fn refused(reason: String) -> Error {
-    Error::Message { offset: 0, reason }
+/// A snapshot that has replaced the state. Pass it to [`Receiver::finish`].
+#[must_use]
+pub(crate) struct Installed {
+    from: ReplicaId,
+    id: u64,
+    pub(crate) index: Index,
 }
 
-/// Whether a peer may have a file of this name written here.
-fn is_ours(place: usize, name: &str) -> bool {
-    let is_of_table = |byte: u8| byte.is_ascii_hexdigit() || byte == b'-';
-    match place {
+/// Whether a peer may create a file of this name, at this position in its offer.
+fn is_valid_name(position: usize, name: &str) -> bool {
+    let is_name_byte = |byte: u8| byte.is_ascii_hexdigit() || byte == b'-';
+    match position {
         0 => name == "manifest",
         _ => name
             .strip_suffix(".table")
-            .is_some_and(|stem| (1..=64).contains(&stem.len()) && stem.bytes().all(is_of_table)),
+            .is_some_and(|stem| (1..=64).contains(&stem.len()) && stem.bytes().all(is_name_byte)),
+    }
+}
+
+fn validate_files(files: &[FileOffer]) -> Result<()> {
+    let is_valid = |(position, file): (usize, &FileOffer)| {
+        is_valid_name(position, &file.name) && (1..=FILE_LEN_MAX).contains(&file.len)
+    };
+    let names: BTreeSet<&String> = files.iter().map(|file| &file.name).collect();
+    if files.is_empty() || names.len() < files.len() || !files.iter().enumerate().all(is_valid) {
+        return Err(Error::invalid_message("snapshot offer has an invalid list of files"));
+    }
+    Ok(())
+}
+
+impl Incoming {
+    /// Buffers a chunk. Returns `false` if it was not outstanding.
+    fn accept(&mut self, position: Position, bytes: Bytes) -> Result<bool> {
+        let at = usize::try_from(position.0).unwrap_or(usize::MAX);
+        let Some((len, _)) = self.staging.extent(at) else { return Ok(false) };
+        let expected = len.saturating_sub(position.1).min(u64::from(CHUNK_LEN_MAX));
+        if u64::try_from(bytes.len()) != Ok(expected) {
+            let reason = format!("snapshot chunk has {} bytes, expected {expected}", bytes.len());
+            return Err(Error::invalid_message(reason));
+        }
+        if !self.outstanding.remove(&position) {
+            self.duplicates += 1;
+            return Ok(false);
+        }
+        self.idle_ticks = 0;
+        self.early.insert(position, bytes);
+        Ok(true)
+    }
+
+    /// Writes the buffered chunks that continue the staged data. Returns `false` if a file has
+    /// failed its checksum too often.
+    fn write(&mut self) -> Result<bool> {
+        while let Some(at) = self.staging.incomplete_from(0) {
+            let (_, staged) = self.staging.extent(at).expect("it is one of the files");
+            let position = (u32::try_from(at).expect("files are bounded"), staged);
+            let Some(bytes) = self.early.remove(&position) else { break };
+            if self.staging.write(at, &bytes)? == Wrote::Mismatch {
+                self.reset_window();
+                return Ok(!self.staging.is_hopeless(at));
+            }
+        }
+        Ok(true)
+    }
+
+    /// Forgets the chunks in flight, because a file must be fetched again from its start.
+    fn reset_window(&mut self) {
+        self.outstanding.clear();
+        self.early.clear();
+        self.next = (0, 0);
+    }
+
+    /// Requests chunks until the window is full.
+    fn fill_window(&mut self, core: &Core, output: &mut Output) {
+        while self.outstanding.len() + self.early.len() < WINDOW
+            && let Some(at) = self.staging.incomplete_from(self.next.0)
+        {
+            let (len, staged) = self.staging.extent(at).expect("it is one of the files");
+            let offset = if at == self.next.0 { self.next.1.max(staged) } else { staged };
+            if offset >= len && len > 0 {
+                self.next = (at + 1, 0);
+                continue;
+            }
+            let position = (u32::try_from(at).expect("files are bounded"), offset);
+            self.next = (at, offset + u64::from(CHUNK_LEN_MAX));
+            self.outstanding.insert(position);
+            self.request(core, position, output);
+        }
+    }
+
+    fn request(&self, core: &Core, (file, offset): Position, output: &mut Output) {
+        let at = usize::try_from(file).expect("files are bounded");
+        let (len, _) = self.staging.extent(at).expect("it is one of the files");
+        let len = u32::try_from(len - offset).unwrap_or(CHUNK_LEN_MAX).min(CHUNK_LEN_MAX);
+        core.send(self.from, SnapshotBody::Fetch { id: self.id, file, offset, len }, output);
+    }
+
+    /// Requests the first missing chunk again, with exponential backoff.
+    fn retry(&self, core: &Core, output: &mut Output) {
+        let interval = (core.retry_ticks() + 2) << self.duplicates.min(BACKOFF_MAX);
+        let interval = interval.min(core.election_timeouts(STALL_TIMEOUTS) / 4);
+        let ticks = self.idle_ticks;
+        let is_due = ticks.is_multiple_of(interval) && (ticks / interval).is_power_of_two();
+        if let Some(first) = self.outstanding.first().filter(|_| is_due) {
+            self.request(core, *first, output);
+        }
     }
 }
 
 impl Receiver {
-    pub(crate) fn new(disk: Arc<dyn Disk>, group_dir: &std::path::Path) -> Self {
+    pub(crate) fn new(disk: Arc<dyn Disk>, group_dir: &Path) -> Self {
         Self {
             disk,
             dir: group_dir.join(INCOMING_DIR),
             current: None,
-            leftovers: Some(u64::MAX),
-            checked: BTreeSet::new(),
+            leftovers_until: Some(u64::MAX),
+            verified: BTreeSet::new(),
             lacks_room: false,
             unusable: None,
         }
     }
 
-    /// The leader does not have it any more.
-    pub(crate) fn forget(&mut self, from: ReplicaId, id: u64) {
-        let fetches = |r: &Receiving| (r.from, r.id) == (from, id) && !r.staging.is_complete();
-        if self.current.as_ref().is_some_and(fetches) {
-            self.end();
-        }
-    }
-
-    /// Ends the transfer and leaves its files to the next one.
-    fn end(&mut self) {
-        self.current = None;
-        self.leftovers = Some(u64::MAX);
-    }
-
-    /// The same because the disk is full.
-    fn end_for_room(&mut self) {
-        self.end();
-        self.lacks_room = true;
-    }
-
-    /// Whether nothing may be appended, so that the log becomes idle.
+    /// Whether appends must stop so that the log becomes idle.
     pub(crate) fn waits_for_log(&self) -> bool {
-        self.current.as_ref().is_some_and(|receiving| receiving.waits_for_log)
+        self.current.as_ref().is_some_and(|incoming| incoming.waits_for_log)
     }
 
-    /// Whether a checkpoint of this leader is on its way.
-    pub(crate) fn receives_from(&self, leader: ReplicaId) -> bool {
-        self.current.as_ref().is_some_and(|receiving| receiving.from == leader)
+    /// The replica from which a snapshot is being received.
+    pub(crate) fn sender(&self) -> Option<ReplicaId> {
+        self.current.as_ref().map(|incoming| incoming.from)
     }
 
-    /// The checkpoint that is complete here, to be installed. Who has sent it, and its name.
-    pub(crate) fn take_complete(&mut self) -> Option<(ReplicaId, u64, CheckpointInstall)> {
-        let receiving = self.current.take()?;
-        receiving.adoption.map(|adoption| (receiving.from, receiving.id, adoption))
-    }
-
-    /// Whether the disk has no room for the leader's state, which is tried again and again.
+    /// Whether the last transfer ended because the disk was full.
     pub(crate) fn lacks_room(&self) -> bool {
         self.lacks_room
     }
 
-    /// Why the last state that came was of no use, unless the replica has gone on without it.
+    /// Why the last snapshot could not be used, unless the replica has made progress since.
     pub(crate) fn unusable(&self, applied: Index) -> Option<String> {
-        self.unusable.as_ref().filter(|(_, then)| *then == applied).map(|(why, _)| why.clone())
+        self.unusable
+            .as_ref()
+            .filter(|(_, then)| *then == applied)
+            .map(|(reason, _)| reason.clone())
     }
 
-    /// How far it is.
     pub(crate) fn progress(&self) -> Option<Transfer> {
-        self.current.as_ref().map(|receiving| receiving.staging.transfer())
+        self.current.as_ref().map(|incoming| incoming.staging.transfer())
     }
 
-    /// Prepares the directory for an offer; keeps what is there of the same files.
-    fn begin(
+    /// Handles the leader's offer of the snapshot `id`, whose last entry is `index`.
+    pub(crate) fn receive_offer(
         &mut self,
+        core: &Core,
         (from, id): (ReplicaId, u64),
         index: Index,
         files: Vec<FileOffer>,
-        state: &BTreeMap<String, PathBuf>,
+        output: &mut Output,
+    ) -> Result<()> {
+        if core.consensus.leader() != Some(from) || core.consensus.is_leader() {
+            return Ok(());
+        }
+        let repairs_state = core.applier.is_corrupt() && index >= core.applier.applied();
+        if index <= core.consensus.committed() && !repairs_state {
+            core.send(from, SnapshotBody::Done { id, installed: true }, output);
+            return Ok(());
+        }
+        if let Some(incoming) = self.current.as_ref().filter(|it| (it.from, it.id) == (from, id)) {
+            if incoming.staging.is_complete() {
+                // Verification can take longer than the leader waits for a silent peer.
+                core.send(from, SnapshotBody::Fetch { id, file: 0, offset: 0, len: 0 }, output);
+            }
+            return Ok(());
+        }
+        validate_files(&files)?;
+        let started =
+            self.start(core, (from, id), index, files).and_then(|()| self.proceed(core, output));
+        self.tolerate_full_disk(started)
+    }
+
+    /// Prepares the staging directory, keeping the offered files that it already holds.
+    fn start(
+        &mut self,
+        core: &Core,
+        (from, id): (ReplicaId, u64),
+        index: Index,
+        files: Vec<FileOffer>,
     ) -> Result<()> {
         self.current = None;
         let offered: BTreeSet<&String> = files.iter().map(|file| &file.name).collect();
-        self.checked.retain(|name| offered.contains(name));
-        let staging = Staging::begin(Arc::clone(&self.disk), &self.dir, files, state)?;
-        self.current = Some(Receiving {
+        self.verified.retain(|name| offered.contains(name));
+        let staging = Staging::begin(Arc::clone(&self.disk), &self.dir, files, &core.db().files())?;
+        self.current = Some(Incoming {
             from,
             id,
             index,
@@ -168,324 +273,249 @@ impl Receiver {
             next: (0, 0),
             outstanding: BTreeSet::new(),
             early: BTreeMap::new(),
-            ticks: 0,
-            repeated: 0,
-            adoption: None,
-            is_complete: false,
+            idle_ticks: 0,
+            duplicates: 0,
+            install: None,
+            is_given_to_raft: false,
             waits_for_log: false,
         });
         Ok(())
     }
 
-    /// Removes all that was received; later, if even that needs room that a full disk does not have.
-    pub(crate) fn clear(&mut self) -> Result<()> {
-        (self.current, self.leftovers, self.lacks_room) = (None, None, false);
+    pub(crate) fn receive_chunk(
+        &mut self,
+        core: &Core,
+        (from, id): (ReplicaId, u64),
+        position: Position,
+        bytes: Bytes,
+        output: &mut Output,
+    ) -> Result<()> {
+        let Some(incoming) = &mut self.current else { return Ok(()) };
+        if (incoming.from, incoming.id) != (from, id) || !incoming.accept(position, bytes)? {
+            return Ok(());
+        }
+        let written = incoming.write().and_then(|is_usable| match is_usable {
+            true => self.proceed(core, output),
+            false => self.reject(core, &"a file does not match its offered checksum", output),
+        });
+        self.tolerate_full_disk(written)
+    }
+
+    /// Handles the leader's notice that it has dropped the checkpoint.
+    pub(crate) fn receive_gone(&mut self, from: ReplicaId, id: u64) {
+        let needs_it = |it: &Incoming| (it.from, it.id) == (from, id) && !it.staging.is_complete();
+        if self.current.as_ref().is_some_and(needs_it) {
+            self.abandon();
+        }
+    }
+
+    /// Requests more chunks, or starts verification if all files are present.
+    fn proceed(&mut self, core: &Core, output: &mut Output) -> Result<()> {
+        let Some(incoming) = &mut self.current else { return Ok(()) };
+        incoming.fill_window(core, output);
+        if !incoming.staging.is_complete() || incoming.install.is_some() {
+            return Ok(());
+        }
+        incoming.staging.seal()?;
+        match core.db().begin_install(&self.dir) {
+            Ok(install) => incoming.install = Some(install),
+            Err(error) => self.reject(core, &error, output)?,
+        }
+        Ok(())
+    }
+
+    /// Retries a request or verifies a table. Returns the snapshot if it has replaced a corrupt
+    /// state and the log was kept; Raft must then be restarted.
+    pub(crate) fn tick(
+        &mut self,
+        core: &mut Core,
+        output: &mut Output,
+    ) -> Result<Option<Installed>> {
+        let result = self.advance(core, output);
+        self.tolerate_full_disk(result)
+    }
+
+    fn advance(&mut self, core: &mut Core, output: &mut Output) -> Result<Option<Installed>> {
+        self.remove_leftovers(core.log().last())?;
+        let Some(incoming) = &mut self.current else { return Ok(None) };
+        incoming.idle_ticks += 1;
+        if incoming.install.is_some() && incoming.staging.is_complete() {
+            let Some(meta) = self.verify_next(core, output)? else { return Ok(None) };
+            return self.use_snapshot(core, &meta);
+        }
+        match incoming.idle_ticks > core.election_timeouts(STALL_TIMEOUTS) {
+            true => self.abandon(),
+            false => incoming.retry(core, output),
+        }
+        Ok(None)
+    }
+
+    /// Verifies one more table. Returns the snapshot's metadata once all are verified.
+    fn verify_next(&mut self, core: &Core, output: &mut Output) -> Result<Option<SnapshotMeta>> {
+        let Some(incoming) = &mut self.current else { return Ok(None) };
+        let Some(install) = &mut incoming.install else { return Ok(None) };
+        if incoming.is_given_to_raft {
+            // Raft ignored the snapshot, because the log had caught up in the meantime.
+            return self.clear().map(|()| None);
+        }
+        let reason = match core.db().continue_install(install, &mut self.verified) {
+            Ok(InstallProgress::Part) => {
+                incoming.idle_ticks = 0;
+                return Ok(None);
+            }
+            Ok(InstallProgress::All) => {
+                match SnapshotMeta::decode(install.index(), install.machine_state()) {
+                    Ok(meta) if meta.index >= incoming.index => {
+                        self.unusable = None;
+                        return Ok(Some(meta));
+                    }
+                    Ok(_) => "the snapshot is older than its offer".to_owned(),
+                    Err(error) => error.to_string(),
+                }
+            }
+            Ok(InstallProgress::Corrupt { name, error }) => {
+                if incoming.staging.reject(&name)? {
+                    incoming.idle_ticks = 0;
+                    incoming.reset_window();
+                    incoming.fill_window(core, output);
+                    return Ok(None);
+                }
+                error.to_string()
+            }
+            // This need not stop the replica. A failing disk will also fail another operation.
+            Err(error) => error.to_string(),
+        };
+        self.reject(core, &reason, output).map(|()| None)
+    }
+
+    /// Installs a verified snapshot under the existing log, or passes it to Raft. If neither is
+    /// possible yet, the next tick tries again.
+    fn use_snapshot(&mut self, core: &mut Core, meta: &SnapshotMeta) -> Result<Option<Installed>> {
+        // Raft adopts a snapshot's membership at once, so no apply task may report older changes
+        // afterwards. An obsolete snapshot need not wait, because Raft ignores it.
+        let is_obsolete = meta.index < core.consensus.committed() && !core.applier.is_corrupt();
+        if !core.applier.is_idle() && !is_obsolete {
+            return Ok(None);
+        }
+        let Some(incoming) = &mut self.current else { return Ok(None) };
+        if keeps_log(core, meta.index, meta.term) {
+            if !core.log().is_idle() || core.consensus.is_leader() {
+                (incoming.waits_for_log, incoming.idle_ticks) = (true, 0);
+                return Ok(None);
+            }
+            let (installed, install) = self.take_verified(meta.index)?;
+            core.db().install_under_log(&install)?;
+            return Ok(Some(installed));
+        }
+        // A snapshot holds only committed entries, so it can be attributed to the current leader.
+        if let Some(leader) = core.consensus.leader()
+            && !core.consensus.is_leader()
+            && !core.pipeline.is_stalled()
+        {
+            incoming.is_given_to_raft = true;
+            core.consensus.receive_snapshot(leader, meta)?;
+        }
+        Ok(None)
+    }
+
+    /// Replaces the state and the log with the snapshot that Raft has accepted.
+    ///
+    /// Returns `None` if the disk is full. The store is then unchanged, Raft must be restarted so
+    /// that it forgets the snapshot, and the leader will offer it again.
+    pub(crate) fn install(&mut self, core: &mut Core, index: Index) -> Result<Option<Installed>> {
+        let (installed, install) = self.take_verified(index)?;
+        match core.db().install(&install) {
+            Err(error) if error.is_full() && core.db().applied() < index => {
+                drop(install);
+                self.abandon();
+                self.lacks_room = true;
+                // A restart reads only the durable part of the log.
+                core.db().log().sync().map_err(strandline_engine::Error::from)?;
+                return Ok(None);
+            }
+            result => result?,
+        }
+        core.applier.reload();
+        core.applier.commit(index);
+        let terms = core.applier.terms();
+        core.consensus.log_mut().reset_after_snapshot(terms);
+        core.pipeline.snapshot_installed(index);
+        Ok(Some(installed))
+    }
+
+    fn take_verified(&mut self, index: Index) -> Result<(Installed, CheckpointInstall)> {
+        let Some(Incoming { from, id, index: offered, install: Some(install), .. }) =
+            self.current.take()
+        else {
+            let reason =
+                format!("cannot install the snapshot at index {index}: it was not received");
+            return Err(Error::Stopped { reason });
+        };
+        assert!(install.index() == index && offered <= index, "this is the verified snapshot");
+        Ok((Installed { from, id, index }, install))
+    }
+
+    /// Removes the staged files of an installed snapshot and notifies its sender.
+    pub(crate) fn finish(
+        &mut self,
+        core: &Core,
+        installed: &Installed,
+        output: &mut Output,
+    ) -> Result<()> {
+        self.clear()?;
+        core.send(installed.from, SnapshotBody::Done { id: installed.id, installed: true }, output);
+        Ok(())
+    }
+
+    /// Discards a snapshot that is corrupt or has a newer format, and notifies its sender.
+    fn reject(&mut self, core: &Core, reason: &dyn Display, output: &mut Output) -> Result<()> {
+        let Some(&Incoming { from, id, .. }) = self.current.as_ref() else { return Ok(()) };
+        self.unusable = Some((reason.to_string(), core.applier.applied()));
+        self.clear()?;
+        core.send(from, SnapshotBody::Done { id, installed: false }, output);
+        Ok(())
+    }
+
+    /// Ends the transfer and leaves its files for the next one.
+    fn abandon(&mut self) {
+        self.current = None;
+        self.leftovers_until = Some(u64::MAX);
+    }
+
+    /// A full disk ends the transfer but not the replica. The leader repeats its offer, and the
+    /// transfer resumes from the staged files.
+    fn tolerate_full_disk<T: Default>(&mut self, result: Result<T>) -> Result<T> {
+        match result {
+            Err(error) if error.is_full() => {
+                self.abandon();
+                self.lacks_room = true;
+                Ok(T::default())
+            }
+            result => result,
+        }
+    }
+
+    /// Removes all staged files. If even that fails on a full disk, it is retried later.
+    fn clear(&mut self) -> Result<()> {
+        (self.current, self.leftovers_until, self.lacks_room) = (None, None, false);
         if !self.disk.exists(&self.dir)? {
             return Ok(());
         }
         match staging::clear(&*self.disk, &self.dir) {
             Err(error) if error.is_full() => {
-                self.end();
+                self.abandon();
                 Ok(())
             }
             cleared => cleared,
         }
     }
 
-    /// Removes what an ended transfer has left, once the log goes on without it.
-    fn tidy(&mut self, last: u64) -> Result<()> {
-        match self.leftovers {
-            Some(then) if self.current.is_none() && last > then => self.clear(),
-            Some(then) => {
-                self.leftovers = Some(then.min(last));
-                Ok(())
-            }
-            None => Ok(()),
-        }
-    }
-}
-
-impl Receiving {
-    /// Takes a part that was fetched. Whether it was one.
-    fn take(&mut self, place: (u32, u64), bytes: Bytes) -> Result<bool> {
-        let at = usize::try_from(place.0).unwrap_or(usize::MAX);
-        let Some((len, _)) = self.staging.extent(at) else { return Ok(false) };
-        let wanted = (len - place.1.min(len)).min(u64::from(CHUNK_LEN_MAX));
-        if u64::try_from(bytes.len()) != Ok(wanted) {
-            return Err(refused(format!("a part of {} bytes where {wanted} belong", bytes.len())));
-        }
-        if !self.outstanding.remove(&place) {
-            self.repeated += 1;
-            return Ok(false);
-        }
-        self.ticks = 0;
-        self.early.insert(place, bytes);
-        Ok(true)
-    }
-
-    /// Writes what follows what is there. `false` if a file came corrupt too often.
-    fn write(&mut self) -> Result<bool> {
-        while let Some(at) = self.staging.incomplete_from(0) {
-            let (_, here) = self.staging.extent(at).expect("it is one of the files");
-            let place = (u32::try_from(at).expect("files are bounded"), here);
-            let Some(bytes) = self.early.remove(&place) else { break };
-            if self.staging.write(at, &bytes)? == Wrote::Mismatch {
-                self.fetch_anew();
-                return Ok(!self.staging.is_hopeless(at));
-            }
-        }
-        Ok(true)
-    }
-
-    /// A file begins anew: whatever is under way may be of it.
-    fn fetch_anew(&mut self) {
-        self.outstanding.clear();
-        self.early.clear();
-        self.next = (0, 0);
-    }
-
-    /// The next part to fetch, if the window allows one.
-    fn fetch(&mut self) -> Option<SnapshotBody> {
-        if self.outstanding.len() + self.early.len() >= WINDOW {
-            return None;
-        }
-        loop {
-            let at = self.staging.incomplete_from(self.next.0)?;
-            let (len, here) = self.staging.extent(at).expect("it is one of the files");
-            let offset = if at == self.next.0 { self.next.1.max(here) } else { here };
-            self.next = (at, offset);
-            if offset >= len && len > 0 {
-                self.next = (at + 1, 0);
-                continue;
-            }
-            let place = (u32::try_from(at).expect("files are bounded"), offset);
-            self.next.1 += u64::from(CHUNK_LEN_MAX);
-            self.outstanding.insert(place);
-            return Some(self.request(place));
-        }
-    }
-
-    fn request(&self, (file, offset): (u32, u64)) -> SnapshotBody {
-        let at = usize::try_from(file).expect("files are bounded");
-        let (len, _) = self.staging.extent(at).expect("it is one of the files");
-        let rest = len - offset;
-        let len = u32::try_from(rest).unwrap_or(CHUNK_LEN_MAX).min(CHUNK_LEN_MAX);
-        SnapshotBody::Fetch { id: self.id, file, offset, len }
-    }
-}
-
-impl Replica {
-    /// The leader offers a checkpoint.
-    pub(crate) fn offered(
-        &mut self,
-        from: ReplicaId,
-        id: u64,
-        index: Index,
-        files: Vec<FileOffer>,
-        output: &mut Output,
-    ) -> Result<()> {
-        let replaces = self.is_corrupt() && index >= self.applier.applied();
-        if index <= self.consensus.committed() && !replaces {
-            self.say(from, SnapshotBody::Done { id, installed: true }, output);
-            return Ok(());
-        }
-        if let Some(receiving) = &self.receiver.current
-            && (receiving.from, receiving.id) == (from, id)
-        {
-            if receiving.staging.is_complete() {
-                // To check all of it may take longer than the leader waits for one that says nothing.
-                self.say(from, SnapshotBody::Fetch { id, file: 0, offset: 0, len: 0 }, output);
-            }
-            return Ok(());
-        }
-        let is_strange = |(place, file): (usize, &FileOffer)| {
-            !is_ours(place, &file.name) || file.len == 0 || file.len > FILE_LEN_MAX
-        };
-        let names: BTreeSet<&String> = files.iter().map(|file| &file.name).collect();
-        let is_odd = files.is_empty() || names.len() < files.len();
-        if is_odd || files.iter().enumerate().any(is_strange) {
-            return Err(refused("a checkpoint with a file that is not one of a checkpoint".into()));
-        }
-        let db = self.consensus.log().db();
-        self.receiver.begin((from, id), index, files, &db.files())?;
-        self.fetch_more(output);
-        self.adopt_if_here(output)
-    }
-
-    fn fetch_more(&mut self, output: &mut Output) {
-        while let Some(receiving) = &mut self.receiver.current {
-            let from = receiving.from;
-            let Some(fetch) = receiving.fetch() else { return };
-            self.say(from, fetch, output);
-        }
-    }
-
-    /// A part has come.
-    pub(crate) fn chunk(
-        &mut self,
-        from: ReplicaId,
-        id: u64,
-        place: (u32, u64),
-        bytes: Bytes,
-        output: &mut Output,
-    ) -> Result<()> {
-        let Some(receiving) = &mut self.receiver.current else { return Ok(()) };
-        if (receiving.from, receiving.id) != (from, id) || !receiving.take(place, bytes)? {
-            return Ok(());
-        }
-        if !receiving.write()? {
-            return self.give_up(&"a file has another checksum than was offered", output);
-        }
-        self.fetch_more(output);
-        self.adopt_if_here(output)
-    }
-
-    /// When all files are here they are taken over.
-    fn adopt_if_here(&mut self, output: &mut Output) -> Result<()> {
-        let Some(receiving) = &mut self.receiver.current else { return Ok(()) };
-        if !receiving.staging.is_complete() || receiving.adoption.is_some() {
-            return Ok(());
-        }
-        receiving.staging.seal()?;
-        match self.consensus.log().db().begin_install(&self.receiver.dir) {
-            Ok(adoption) => receiving.adoption = Some(adoption),
-            Err(error) => self.give_up(&error, output)?,
+    fn remove_leftovers(&mut self, last: u64) -> Result<()> {
+        match self.leftovers_until {
+            Some(until) if self.current.is_none() && last > until => return self.clear(),
+            Some(until) => self.leftovers_until = Some(until.min(last)),
+            None => {}
         }
         Ok(())
-    }
-
-    /// A full disk ends the transfer, and not the replica: the leader offers it again, and it goes on with what is here.
-    pub(crate) fn unless_full(&mut self, taken: Result<()>) -> Result<()> {
-        match taken {
-            Err(error) if error.is_full() => {
-                self.receiver.end_for_room();
-                Ok(())
-            }
-            taken => taken,
-        }
-    }
-
-    /// What came is of no use: it was corrupt where it was read or on the way, or a newer program wrote it.
-    fn give_up(&mut self, why: &dyn Display, output: &mut Output) -> Result<()> {
-        let Some(receiving) = &self.receiver.current else { return Ok(()) };
-        let (to, done) =
-            (receiving.from, SnapshotBody::Done { id: receiving.id, installed: false });
-        self.receiver.unusable = Some((why.to_string(), self.applier.applied()));
-        self.receiver.clear()?;
-        self.say(to, done, output);
-        Ok(())
-    }
-
-    pub(crate) fn receiving_tick(&mut self, output: &mut Output) -> Result<()> {
-        let retry = 2 * u64::from(self.options.heartbeat_ticks) + 2;
-        let patience = PATIENCE_ELECTIONS * u64::from(self.options.election_ticks);
-        self.receiver.tidy(self.consensus.log().last())?;
-        let Some(receiving) = &mut self.receiver.current else { return Ok(()) };
-        receiving.ticks += 1;
-        if receiving.adoption.is_some() && receiving.staging.is_complete() {
-            return self.adopt_more(output);
-        }
-        if receiving.ticks > patience {
-            self.receiver.end();
-            return Ok(());
-        }
-        let retry = (retry << receiving.repeated.min(RETRY_DOUBLINGS_MAX)).min(patience / 4);
-        let is_due =
-            receiving.ticks.is_multiple_of(retry) && (receiving.ticks / retry).is_power_of_two();
-        if let Some(first) = receiving.outstanding.first().filter(|_| is_due) {
-            let (from, request) = (receiving.from, receiving.request(*first));
-            self.say(from, request, output);
-        }
-        Ok(())
-    }
-
-    /// All is here, and the log has to be idle.
-    pub(crate) fn wait_for_log(&mut self) {
-        if let Some(receiving) = &mut self.receiver.current {
-            (receiving.waits_for_log, receiving.ticks) = (true, 0);
-        }
-    }
-
-    /// Takes over one more table; tells the consensus when all are.
-    fn adopt_more(&mut self, output: &mut Output) -> Result<()> {
-        let Some(receiving) = &mut self.receiver.current else { return Ok(()) };
-        let Some(adoption) = &mut receiving.adoption else { return Ok(()) };
-        if receiving.is_complete {
-            // The consensus had no use for it: the log went on meanwhile.
-            return self.receiver.clear();
-        }
-        match self.consensus.log().db().continue_install(adoption, &mut self.receiver.checked) {
-            Ok(InstallProgress::Part) => {
-                receiving.ticks = 0;
-                return Ok(());
-            }
-            Ok(InstallProgress::All) => {}
-            Ok(InstallProgress::Corrupt { name, error }) => {
-                if !receiving.staging.reject(&name)? {
-                    return self.give_up(&error, output);
-                }
-                receiving.ticks = 0;
-                receiving.fetch_anew();
-                self.fetch_more(output);
-                return Ok(());
-            }
-            // An error of this disk would be met again elsewhere.
-            Err(error) => return self.give_up(&error, output),
-        }
-        let point = match Point::of(adoption.index(), adoption.machine_state()) {
-            Ok(point) if point.index >= receiving.index => point,
-            Ok(_) => return self.give_up(&"it is older than was offered", output),
-            Err(error) => return self.give_up(&error, output),
-        };
-        self.receiver.unusable = None;
-        let is_obsolete = point.index < self.consensus.committed() && !self.is_corrupt();
-        if !self.applier.is_idle() && !is_obsolete {
-            return Ok(());
-        }
-        if self.replaces_under_log(&point) {
-            return self.replace_under_log(point.index, output);
-        }
-        let Some(receiving) = &mut self.receiver.current else { return Ok(()) };
-        // Whoever leads now has everything that is in it: it was committed.
-        match self.consensus.leader() {
-            Some(leader) if !self.consensus.is_leader() && self.stalled.is_none() => {
-                receiving.is_complete = true;
-                self.consensus.snapshot(leader, &point)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// The consensus takes the snapshot that is complete here: it becomes the state. `false` if the disk has no room for the change: then
-    /// all is as it was, the consensus, too, and the leader offers it again.
-    pub(crate) fn install_snapshot(&mut self, index: Index, output: &mut Output) -> Result<bool> {
-        let receiving = self.receiver.current.take();
-        let receiving = receiving.filter(|receiving| receiving.is_complete);
-        let Some((receiving, adoption)) =
-            receiving.and_then(|mut r| r.adoption.take().map(|adoption| (r, adoption)))
-        else {
-            let reason = format!("a snapshot at {index} was taken that is not here");
-            return Err(Error::Stopped { reason });
-        };
-        assert!(adoption.index() == index && receiving.index <= index, "the one that was told of");
-        match self.db().install(&adoption) {
-            Err(error) if error.is_full() && self.db().applied() < index => {
-                drop(adoption);
-                self.receiver.end_for_room();
-                // The log is taken up as far as it is durable.
-                self.db().log().sync().map_err(strandline_engine::Error::from)?;
-                self.take_up()?;
-                return Ok(false);
-            }
-            installed => installed?,
-        }
-        self.applier.reload();
-        let terms = self.applier.terms();
-        self.consensus.log_mut().restart(terms);
-        self.receiver.clear()?;
-        self.replacement.done();
-        let done = SnapshotBody::Done { id: receiving.id, installed: true };
-        self.say(receiving.from, done, output);
-        Ok(true)
     }
 }

@@ -1,308 +1,365 @@
-//! The leader's side: checkpoints that peers fetch from.
+//! The leader's side of a snapshot transfer: it pins checkpoints and serves chunks of their files.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use strandline_engine::{Checkpoint, Index};
+use strandline_engine::{Checkpoint, CheckpointFile, Index};
 
-use super::{CHUNK_LEN_MAX, Point};
+use super::CHUNK_LEN_MAX;
 use crate::consensus::Progress;
+use crate::core::Core;
 use crate::message::{FileOffer, SnapshotBody};
-use crate::{MemberRole, Output, Replica, ReplicaId, Transfer};
+use crate::recovery::rejoin::Rejoin;
+use crate::state::machine::SnapshotMeta;
+use crate::{MemberRole, Output, ReplicaId, Result, Transfer};
 
-/// How many parts a peer may ask for before the first has come.
+/// The number of fetch requests queued for one peer. Further ones are dropped.
 const QUEUE_MAX: usize = 64;
-/// After so many election times in which a peer has got no further it is taken to be gone: time for a process to be
-/// started again, and not much more, because as long the files stay and the log behind them grows.
-const PATIENCE_ELECTIONS: u64 = 100;
-/// However low the rate, a part goes in so many election times: who waits longer for one gives up.
-const PART_ELECTIONS: i64 = 5;
+/// A transfer is abandoned after this many election timeouts without progress. That is enough for
+/// the peer to restart, and bounds how long files and log entries stay pinned.
+const STALL_TIMEOUTS: u64 = 100;
+/// A chunk is sent at least once in this many election timeouts, however low the rate limit is.
+/// Otherwise the receiver would abandon the transfer.
+const CHUNK_INTERVAL_TIMEOUTS: i64 = 5;
 
-/// A part of a file.
+/// A requested part of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Part {
+pub(crate) struct ChunkRequest {
     pub(crate) file: u32,
     pub(crate) offset: u64,
     pub(crate) len: u32,
 }
 
-/// What is sent to whom.
+/// The snapshots that a leader is sending.
 #[derive(Default)]
 pub(crate) struct Sender {
-    sending: BTreeMap<ReplicaId, Sending>,
-    /// Who has installed a checkpoint and lacks entries behind it that are in tables here: up to where its log goes, and for
-    /// how many ticks it has been like that.
-    behind: BTreeMap<ReplicaId, (Index, u64)>,
-    /// Whose state is corrupt, and was not replaced since.
+    transfers: BTreeMap<ReplicaId, Outgoing>,
+    /// Peers that have installed a snapshot and still lack flushed entries after it. Holds each
+    /// one's match index and the ticks since that last moved.
+    catching_up: BTreeMap<ReplicaId, (Index, u64)>,
+    /// Peers that have asked for a snapshot because their state is corrupt.
     corrupt: BTreeSet<ReplicaId>,
-    /// Bytes that may still be sent in this tick; below zero: that many were sent of what later ones may.
+    /// Bytes that may still be sent in this tick. A negative value is borrowed from later ticks.
     budget: i64,
-    /// How many were begun.
+    /// The number of checkpoints prepared for sending.
     count: u64,
 }
 
-struct Sending {
+/// The transfer to one peer. Positions count bytes through the concatenated files.
+struct Outgoing {
     id: u64,
     checkpoint: Checkpoint,
-    /// Whether the log behind the checkpoint is kept until the peer has it.
-    keeps_log: bool,
+    /// Whether the entries after the checkpoint are kept for the peer.
+    pins_log: bool,
     offer: SnapshotBody,
-    /// Since the peer got further than ever before, or said that it is busy with what it has.
-    ticks: u64,
-    /// Where each file begins if they lie one after the other; the last is the end of all.
+    /// Ticks since `furthest` moved or the peer reported that it is verifying the files.
+    idle_ticks: u64,
+    /// The position of each file, followed by the total length.
     starts: Vec<u64>,
-    /// Up to where the peer has fetched, in order, counted likewise.
+    /// The position that the peer has reached in its current attempt.
     reached: u64,
-    /// The same in any of its lives: one whose disk is full begins again and again.
+    /// The highest position of any attempt. A peer with a full disk restarts repeatedly, which must
+    /// not count as progress.
     furthest: u64,
-    queue: VecDeque<Part>,
+    queue: VecDeque<ChunkRequest>,
 }
 
-impl Sender {
-    /// Up to here the log may be trimmed, as far as snapshots are concerned.
-    pub(crate) fn pinned(&self) -> Option<Index> {
-        let sent = self.sending.values().filter(|sending| sending.keeps_log);
-        let sent = sent.map(|sending| sending.checkpoint.index());
-        sent.chain(self.behind.values().map(|(last, _)| *last)).min()
-    }
-
-    /// A tick has passed: the log is kept for those who take it, until what they lack is kept anyway.
-    fn follow(&mut self, progress: &[Progress], flushed: Index, patience: u64) {
-        self.behind.retain(|peer, (last, ticks)| {
-            let Some(peer) = progress.iter().find(|known| known.id == *peer) else { return false };
-            let is_moving = peer.matched > last.0;
-            *ticks = if is_moving { 0 } else { *ticks + 1 };
-            *last = Index(peer.matched).max(*last);
-            *last < flushed && *ticks <= patience
-        });
-    }
-
-    pub(crate) fn clear(&mut self) {
-        self.sending.clear();
-        self.behind.clear();
-        self.corrupt.clear();
-    }
-
-    /// The log has grown too long: it is not kept for checkpoints any more. These are sent to their ends all the same, for a
-    /// peer that has one lacks no more than what has changed since, and one that begins anew each time may never get there.
-    pub(crate) fn let_go_of_log(&mut self) {
-        self.behind.clear();
-        self.sending.values_mut().for_each(|sending| sending.keeps_log = false);
-    }
-
-    /// The peer has installed it, or cannot take it; whether that was news.
-    pub(crate) fn finish(&mut self, peer: ReplicaId, id: u64, installed: bool) -> bool {
-        let Some(sending) = self.sending.get(&peer).filter(|sending| sending.id == id) else {
-            return false;
+impl Outgoing {
+    fn new(id: u64, checkpoint: Checkpoint, meta: SnapshotMeta) -> Self {
+        let describe = |file: CheckpointFile| FileOffer {
+            name: file.name,
+            len: file.len,
+            checksum: file.checksum,
         };
-        if installed && sending.keeps_log {
-            self.behind.insert(peer, (sending.checkpoint.index(), 0));
+        let files: Vec<FileOffer> = checkpoint.files().into_iter().map(describe).collect();
+        let mut starts = vec![0];
+        starts.extend(files.iter().scan(0, |end, file| {
+            *end += file.len;
+            Some(*end)
+        }));
+        let SnapshotMeta { index, term, membership } = meta;
+        Self {
+            id,
+            checkpoint,
+            pins_log: true,
+            offer: SnapshotBody::Offer { id, index, term, membership, files },
+            idle_ticks: 0,
+            starts,
+            reached: 0,
+            furthest: 0,
+            queue: VecDeque::new(),
         }
-        // If it could not take it, it asks again.
-        self.corrupt.remove(&peer);
-        self.sending.remove(&peer);
-        true
     }
 
-    /// Whether the peer has asked for a state because its own is corrupt.
-    pub(crate) fn is_corrupt(&self, peer: ReplicaId) -> bool {
-        self.corrupt.contains(&peer)
-    }
-
-    /// How far the peer has got.
-    pub(crate) fn progress(&self, peer: ReplicaId) -> Option<Transfer> {
-        let sending = self.sending.get(&peer)?;
-        let (bytes_total, starts) = sending.starts.split_last()?;
-        let count = |count: usize| u64::try_from(count).expect("files are bounded");
-        let begun = starts.partition_point(|start| *start < sending.reached);
-        let is_done = sending.reached == *bytes_total;
-        Some(Transfer {
-            files: count(if is_done { begun } else { begun.saturating_sub(1) }),
-            files_total: count(starts.len()),
-            bytes: sending.reached,
-            bytes_total: *bytes_total,
-            bytes_reused: 0,
-        })
-    }
-}
-
-impl Sending {
-    /// The peer has all before this place, or will have. It begins with the first file in each life.
-    fn reach(&mut self, file: u32, offset: u64) {
+    /// Records that the peer has requested everything before this offset. A request for the very
+    /// first byte starts a new attempt.
+    fn advance(&mut self, file: u32, offset: u64) {
         let at = usize::try_from(file).unwrap_or(usize::MAX);
         if let (Some(start), Some(end)) = (self.starts.get(at), self.starts.last()) {
             let before = if (file, offset) == (0, 0) { 0 } else { self.reached };
             self.reached = start.saturating_add(offset).min(*end).max(before);
         }
         if self.reached > self.furthest {
-            (self.furthest, self.ticks) = (self.reached, 0);
+            (self.furthest, self.idle_ticks) = (self.reached, 0);
         }
     }
 }
 
-impl Replica {
-    /// The consensus wants a peer to get a snapshot.
-    pub(crate) fn begin_sending(&mut self, to: ReplicaId, output: &mut Output) {
-        if let Some(sending) = self.sender.sending.get(&to) {
-            let offer = sending.offer.clone();
-            self.say(to, offer, output);
-            return;
-        }
-        if self.lacks_state() {
-            self.consensus.report_snapshot(to, false);
-            return;
-        }
-        let checkpoint = self.db().checkpoint();
-        let point = Point::of(checkpoint.index(), checkpoint.machine_state());
-        let Ok(Point { index, term, membership }) = point else {
-            self.consensus.report_snapshot(to, false);
-            return;
-        };
-        if !membership.contains(to) {
-            self.consensus.report_snapshot(to, false);
-            return;
-        }
-        self.sender.count += 1;
-        // Unlike any other in this group: of this leader, in this term, in this life.
-        let run_id = self.hard.get().open_count;
-        let name = [self.options.id.0, self.consensus.term().0, run_id, self.sender.count];
-        let bytes: Vec<u8> = name.iter().flat_map(|word| word.to_le_bytes()).collect();
-        let id = u64::from(crc32fast::hash(&bytes)) << 32 | (self.sender.count & 0xffff_ffff);
-        let is_witness =
-            membership.get(to).is_some_and(|member| member.role == MemberRole::Witness);
-        if is_witness && self.is_missed_as_witness(to, index) {
-            self.consensus.report_snapshot(to, false);
-            return;
-        }
-        let checkpoint = if is_witness { checkpoint.without_tables() } else { checkpoint };
-        let offer_of = |file: strandline_engine::CheckpointFile| FileOffer {
-            name: file.name,
-            len: file.len,
-            checksum: file.checksum,
-        };
-        let files: Vec<FileOffer> = checkpoint.files().into_iter().map(offer_of).collect();
-        let mut starts = vec![0];
-        starts.extend(files.iter().scan(0, |end, file| {
-            *end += file.len;
-            Some(*end)
-        }));
-        let offer = SnapshotBody::Offer { id, index, term, membership, files };
-        self.say(to, offer.clone(), output);
-        let sending = Sending {
-            id,
-            checkpoint,
-            keeps_log: true,
-            offer,
-            ticks: 0,
-            starts,
-            reached: 0,
-            furthest: 0,
-            queue: VecDeque::new(),
-        };
-        self.sender.sending.insert(to, sending);
-    }
+/// Whether a witness that has lost its disk must not get a snapshot at `index` yet.
+///
+/// The witness may have acknowledged entries that another voter still lacks. After a snapshot it
+/// would vote as if it had them, but could not supply them. So it waits until a quorum without it
+/// has those entries. A peer that is known to be behind the start of the log needs a snapshot
+/// anyway and is not waited for.
+fn must_delay_witness(core: &Core, rejoin: &Rejoin, witness: ReplicaId, index: Index) -> bool {
+    let first = core.log().first();
+    let lacks_entries = |matched| matched < index.0 && (matched == 0 || matched + 1 >= first);
+    let peers = core.consensus.progress().into_iter().filter(|peer| peer.id != witness);
+    let complete = peers.filter(|peer| peer.id == core.id() || !lacks_entries(peer.matched));
+    rejoin.is_peer_recovering(core, witness)
+        && !core.consensus.is_quorum(complete.map(|peer| peer.id))
+}
 
-    /// A peer whose state is corrupt wants a checkpoint that goes up to `index`; its log is sound, so the
-    /// consensus does not know.
-    pub(crate) fn state_wanted(&mut self, from: ReplicaId, index: Index, output: &mut Output) {
-        if !self.consensus.is_leader() || !self.applier.membership().contains(from) {
-            return;
-        }
-        self.sender.corrupt.insert(from);
-        if self.lacks_state() {
-            return;
-        }
-        if self.applier.flushed() >= index {
-            self.begin_sending(from, output);
-        }
-        if !self.sender.sending.contains_key(&from) {
-            // It asks again, and what is applied will be in tables then.
-            self.applier.request_flush();
+/// Tells Raft about the latest checkpoint, if it has asked for a newer one.
+fn refresh_snapshot_meta(core: &mut Core) -> Result<()> {
+    if core.lacks_state() {
+        return Ok(());
+    }
+    let Some(peer) = core.consensus.take_snapshot_wanted() else { return Ok(()) };
+    let flushed = core.db().flushed();
+    if flushed > Index(0) {
+        let meta = SnapshotMeta::decode(flushed, &core.db().machine_state())?;
+        let lists_peer = meta.membership.contains(peer);
+        core.consensus.set_snapshot_meta(meta);
+        if lists_peer {
+            return Ok(());
         }
     }
+    // The change that added the peer is applied but not yet flushed.
+    core.applier.request_flush();
+    Ok(())
+}
 
-    /// A peer fetches a part.
-    pub(crate) fn fetched(&mut self, from: ReplicaId, id: u64, part: Part, output: &mut Output) {
-        match self.sender.sending.get_mut(&from) {
-            Some(sending) if sending.id == id => {
-                if part.len == 0 {
-                    sending.ticks = 0;
-                    return;
-                }
-                sending.reach(part.file, part.offset);
-                if sending.queue.len() < QUEUE_MAX && !sending.queue.contains(&part) {
-                    sending.queue.push_back(part);
-                }
-                self.send_parts(output);
+impl Sender {
+    /// The index after which transfers need the log to be kept.
+    pub(super) fn pinned(&self) -> Option<Index> {
+        let pinning = self.transfers.values().filter(|transfer| transfer.pins_log);
+        let checkpoints = pinning.map(|transfer| transfer.checkpoint.index());
+        checkpoints.chain(self.catching_up.values().map(|(matched, _)| *matched)).min()
+    }
+
+    /// Stops keeping log entries for transfers. The transfers continue, because a peer that has one
+    /// snapshot needs only the changed files of the next, whereas one that restarts may never
+    /// finish.
+    pub(super) fn unpin_log(&mut self) {
+        self.catching_up.clear();
+        self.transfers.values_mut().for_each(|transfer| transfer.pins_log = false);
+    }
+
+    /// Abandons all transfers.
+    pub(crate) fn clear(&mut self) {
+        self.transfers.clear();
+        self.catching_up.clear();
+        self.corrupt.clear();
+    }
+
+    /// Whether `peer` is waiting for a snapshot to replace a corrupt state.
+    pub(crate) fn is_corrupt(&self, peer: ReplicaId) -> bool {
+        self.corrupt.contains(&peer)
+    }
+
+    pub(crate) fn progress(&self, peer: ReplicaId) -> Option<Transfer> {
+        let transfer = self.transfers.get(&peer)?;
+        let (bytes_total, starts) = transfer.starts.split_last()?;
+        let count = |count: usize| u64::try_from(count).expect("files are bounded");
+        let started = starts.partition_point(|start| *start < transfer.reached);
+        let is_done = transfer.reached == *bytes_total;
+        Some(Transfer {
+            files: count(if is_done { started } else { started.saturating_sub(1) }),
+            files_total: count(starts.len()),
+            bytes: transfer.reached,
+            bytes_total: *bytes_total,
+            bytes_reused: 0,
+        })
+    }
+
+    /// Offers a snapshot to `to`, or repeats the current offer. Reports a failure to Raft if there
+    /// is no suitable checkpoint.
+    pub(crate) fn offer(
+        &mut self,
+        core: &mut Core,
+        rejoin: &Rejoin,
+        to: ReplicaId,
+        output: &mut Output,
+    ) {
+        if !self.transfers.contains_key(&to) {
+            let Some(transfer) = self.prepare(core, rejoin, to) else {
+                return core.consensus.report_snapshot(to, false);
+            };
+            self.transfers.insert(to, transfer);
+        }
+        core.send(to, self.transfers[&to].offer.clone(), output);
+    }
+
+    fn prepare(&mut self, core: &Core, rejoin: &Rejoin, to: ReplicaId) -> Option<Outgoing> {
+        if core.lacks_state() {
+            return None;
+        }
+        let checkpoint = core.db().checkpoint();
+        let meta = SnapshotMeta::decode(checkpoint.index(), checkpoint.machine_state()).ok();
+        let meta = meta.filter(|meta| meta.membership.contains(to))?;
+        self.count += 1;
+        // The id must differ from those of other leaders, terms and restarts.
+        let origin =
+            [core.id().0, core.consensus.term().0, core.hard_state.get().open_count, self.count];
+        let bytes: Vec<u8> = origin.iter().flat_map(|word| word.to_le_bytes()).collect();
+        let id = u64::from(crc32fast::hash(&bytes)) << 32 | (self.count & 0xffff_ffff);
+        if meta.membership.get(to).is_none_or(|member| member.role != MemberRole::Witness) {
+            return Some(Outgoing::new(id, checkpoint, meta));
+        }
+        let is_delayed = must_delay_witness(core, rejoin, to, meta.index);
+        (!is_delayed).then(|| Outgoing::new(id, checkpoint.without_tables(), meta))
+    }
+
+    /// Handles a request from a peer with a corrupt state for a snapshot at `index` or later. Raft
+    /// is not involved, because the peer's log is intact.
+    pub(crate) fn receive_wanted(
+        &mut self,
+        core: &mut Core,
+        rejoin: &Rejoin,
+        from: ReplicaId,
+        index: Index,
+        output: &mut Output,
+    ) {
+        if !core.consensus.is_leader() || !core.applier.membership().contains(from) {
+            return;
+        }
+        self.corrupt.insert(from);
+        if core.lacks_state() {
+            return;
+        }
+        if core.db().flushed() >= index {
+            self.offer(core, rejoin, from, output);
+        }
+        if !self.transfers.contains_key(&from) {
+            // The peer will ask again, and the checkpoint should be new enough by then.
+            core.applier.request_flush();
+        }
+    }
+
+    /// Queues a request for a chunk. A length of 0 only keeps the transfer alive.
+    pub(crate) fn receive_fetch(
+        &mut self,
+        core: &mut Core,
+        from: ReplicaId,
+        id: u64,
+        request: ChunkRequest,
+        output: &mut Output,
+    ) {
+        let Some(transfer) = self.transfers.get_mut(&from).filter(|transfer| transfer.id == id)
+        else {
+            return core.send(from, SnapshotBody::Gone { id }, output);
+        };
+        if request.len == 0 {
+            transfer.idle_ticks = 0;
+            return;
+        }
+        transfer.advance(request.file, request.offset);
+        if transfer.queue.len() < QUEUE_MAX && !transfer.queue.contains(&request) {
+            transfer.queue.push_back(request);
+        }
+        self.send_chunks(core, output);
+    }
+
+    /// Ends a transfer and reports the result to Raft. Returns `false` if `id` is not current.
+    pub(crate) fn finish(
+        &mut self,
+        core: &mut Core,
+        peer: ReplicaId,
+        id: u64,
+        installed: bool,
+    ) -> bool {
+        let Some(transfer) = self.transfers.get(&peer).filter(|transfer| transfer.id == id) else {
+            return false;
+        };
+        if installed && transfer.pins_log {
+            self.catching_up.insert(peer, (transfer.checkpoint.index(), 0));
+        }
+        // A peer that is still corrupt will ask again.
+        self.corrupt.remove(&peer);
+        self.transfers.remove(&peer);
+        core.consensus.report_snapshot(peer, installed);
+        true
+    }
+
+    /// Refills the send budget, repeats offers and abandons stalled transfers.
+    pub(crate) fn tick(&mut self, core: &mut Core, output: &mut Output) -> Result<()> {
+        if !core.consensus.is_leader() {
+            self.clear();
+            return Ok(());
+        }
+        refresh_snapshot_meta(core)?;
+        let rate = i64::from(core.options.snapshot_bytes_per_tick);
+        let debt_ticks = CHUNK_INTERVAL_TIMEOUTS * i64::from(core.options.election_ticks);
+        self.budget = (rate + self.budget.max(-rate.saturating_mul(debt_ticks))).min(rate);
+        let idle_ticks_max = core.election_timeouts(STALL_TIMEOUTS);
+        self.track_catch_up(&core.consensus.progress(), core.applier.flushed(), idle_ticks_max);
+        self.transfers.retain(|peer, transfer| {
+            transfer.idle_ticks += 1;
+            if transfer.idle_ticks > idle_ticks_max {
+                core.consensus.report_snapshot(*peer, false);
+                return false;
             }
-            _ => self.say(from, SnapshotBody::Gone { id }, output),
-        }
-    }
-
-    /// A part of a checkpoint cannot be read. If it is one of the state, that counts as corrupt from now on, and another
-    /// is going to lead. If it is only kept for the checkpoint, a newer one does without it.
-    fn give_up_unreadable(&mut self, peer: ReplicaId, output: &mut Output) {
-        if let Some(sending) = self.sender.sending.remove(&peer) {
-            self.say(peer, SnapshotBody::Gone { id: sending.id }, output);
-            self.consensus.report_snapshot(peer, false);
-        }
-    }
-
-    pub(crate) fn sending_tick(&mut self, output: &mut Output) {
-        let rate = i64::from(self.options.snapshot_bytes_per_tick);
-        let debt_max = rate.saturating_mul(PART_ELECTIONS * i64::from(self.options.election_ticks));
-        self.sender.budget = (rate + self.sender.budget.max(-debt_max)).min(rate);
-        let again = 2 * u64::from(self.options.heartbeat_ticks);
-        let patience = PATIENCE_ELECTIONS * u64::from(self.options.election_ticks);
-        let (progress, flushed) = (self.consensus.progress(), self.applier.flushed());
-        self.sender.follow(&progress, flushed, patience);
-        let peers: Vec<ReplicaId> = self.sender.sending.keys().copied().collect();
-        for peer in peers {
-            let sending = self.sender.sending.get_mut(&peer).expect("it was listed just above");
-            sending.ticks += 1;
-            if sending.ticks > patience {
-                self.sender.sending.remove(&peer);
-                self.consensus.report_snapshot(peer, false);
-            } else if sending.ticks.is_multiple_of(again) {
-                let offer = sending.offer.clone();
-                self.say(peer, offer, output);
+            if transfer.idle_ticks.is_multiple_of(core.retry_ticks()) {
+                core.send(*peer, transfer.offer.clone(), output);
             }
-        }
-        self.send_parts(output);
+            true
+        });
+        self.send_chunks(core, output);
+        Ok(())
     }
 
-    /// Sends what was asked for, a part to each peer in turn, as long as there is budget.
-    fn send_parts(&mut self, output: &mut Output) {
-        loop {
-            let mut is_idle = true;
-            let peers: Vec<ReplicaId> = self.sender.sending.keys().copied().collect();
-            for peer in peers {
-                if self.sender.budget <= 0 {
-                    return;
+    /// Keeps pinning the log for a peer until it has all flushed entries or stops making progress.
+    fn track_catch_up(&mut self, progress: &[Progress], flushed: Index, idle_ticks_max: u64) {
+        self.catching_up.retain(|id, (matched, idle_ticks)| {
+            let Some(peer) = progress.iter().find(|peer| peer.id == *id) else { return false };
+            *idle_ticks = if peer.matched > matched.0 { 0 } else { *idle_ticks + 1 };
+            *matched = Index(peer.matched).max(*matched);
+            *matched < flushed && *idle_ticks <= idle_ticks_max
+        });
+    }
+
+    /// Serves the queued requests round-robin until the budget is used up.
+    fn send_chunks(&mut self, core: &mut Core, output: &mut Output) {
+        while self.budget > 0 && self.transfers.values().any(|transfer| !transfer.queue.is_empty())
+        {
+            self.transfers.retain(|peer, transfer| {
+                if self.budget <= 0 {
+                    return true;
                 }
-                let sending = self.sender.sending.get_mut(&peer).expect("it was listed just above");
-                let Some(Part { file, offset, len }) = sending.queue.pop_front() else { continue };
-                is_idle = false;
-                let place = usize::try_from(file).unwrap_or(usize::MAX);
-                let wanted = usize::try_from(len.min(CHUNK_LEN_MAX)).expect("a chunk is small");
-                let read = sending.checkpoint.read(place, offset, wanted);
-                let bytes = match read.map(|found| found.map(Bytes::copy_from_slice)) {
-                    Ok(Some(bytes)) => bytes,
-                    Ok(None) => continue,
-                    Err(_) => {
-                        self.give_up_unreadable(peer, output);
-                        continue;
-                    }
+                let Some(ChunkRequest { file, offset, len }) = transfer.queue.pop_front() else {
+                    return true;
                 };
-                let sent = i64::try_from(bytes.len()).expect("a chunk is small");
-                sending.reach(file, offset.saturating_add(u64::from(len)));
-                self.sender.budget -= sent;
-                let id = sending.id;
-                self.say(peer, SnapshotBody::Chunk { id, file, offset, bytes }, output);
-            }
-            if is_idle {
-                return;
-            }
+                let (id, at) = (transfer.id, usize::try_from(file).unwrap_or(usize::MAX));
+                let wanted = usize::try_from(len.min(CHUNK_LEN_MAX)).expect("a chunk is small");
+                let read = transfer.checkpoint.read(at, offset, wanted);
+                match read.map(|found| found.map(Bytes::copy_from_slice)) {
+                    Ok(Some(bytes)) => {
+                        transfer.advance(file, offset.saturating_add(u64::from(len)));
+                        self.budget -= i64::try_from(bytes.len()).expect("a chunk is small");
+                        core.send(*peer, SnapshotBody::Chunk { id, file, offset, bytes }, output);
+                        true
+                    }
+                    Ok(None) => true,
+                    // If the unreadable file is live, the state is now known to be corrupt and
+                    // another replica will lead. Otherwise the next checkpoint does without it.
+                    Err(_) => {
+                        core.send(*peer, SnapshotBody::Gone { id }, output);
+                        core.consensus.report_snapshot(*peer, false);
+                        false
+                    }
+                }
+            });
         }
     }
 }

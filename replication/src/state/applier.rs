@@ -108,6 +108,10 @@ pub(crate) struct Applier {
     membership: Membership,
     former: Membership,
     has_initial_members: bool,
+    /// A description of the corruption, from its detection until a snapshot replaces the state.
+    corruption: Option<String>,
+    /// Whether the membership was lost with a corrupt manifest.
+    lacks_membership: bool,
     /// Whether the last task applied nothing. The next one waits for a tick, to avoid a busy loop.
     is_blocked: bool,
     /// Whether a tick has passed since a task could last have started.
@@ -127,6 +131,8 @@ impl Applier {
             membership: Membership::default(),
             former: Membership::default(),
             has_initial_members: false,
+            corruption: None,
+            lacks_membership: false,
             is_blocked: false,
             has_ticked: false,
             wants_flush: false,
@@ -162,6 +168,28 @@ impl Applier {
         self.has_initial_members
     }
 
+    /// Whether the state is corrupt. Nothing is read from it or applied to it until it is replaced.
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.corruption.is_some()
+    }
+
+    pub(crate) fn corruption(&self) -> Option<&str> {
+        self.corruption.as_deref()
+    }
+
+    /// Whether [`membership`](Applier::membership) is only a guess, because the manifest is lost.
+    pub(crate) fn lacks_membership(&self) -> bool {
+        self.lacks_membership
+    }
+
+    pub(crate) fn mark_corrupt(&mut self, description: String, lacks_membership: bool) {
+        (self.corruption, self.lacks_membership) = (Some(description), lacks_membership);
+    }
+
+    pub(crate) fn clear_corruption(&mut self) {
+        (self.corruption, self.lacks_membership) = (None, false);
+    }
+
     /// The terms of the applied entries. The applier must be idle.
     pub(crate) fn terms(&self) -> Terms {
         assert!(self.is_idle(), "a task is changing the terms");
@@ -181,7 +209,7 @@ impl Applier {
         self.applied = self.db.applied();
         self.membership.clone_from(&shared.membership);
         self.former.clone_from(&shared.former);
-        self.has_initial_members = shared.is_founded;
+        self.has_initial_members = shared.has_initial_members;
     }
 
     /// Allows entries up to `committed` to be applied.
@@ -200,7 +228,7 @@ impl Applier {
 
     /// Returns the next task, if there is work and no task is in flight.
     pub(crate) fn start(&mut self, log: &Log) -> Option<ApplyTask> {
-        if !self.is_idle() {
+        if !self.is_idle() || self.is_corrupt() {
             return None;
         }
         let has_ticked = std::mem::take(&mut self.has_ticked);
@@ -270,7 +298,7 @@ impl Applier {
         if result.has_advanced {
             let mut shared = self.shared.lock();
             result.changes = std::mem::take(&mut shared.applied_changes);
-            result.has_retired_former = std::mem::take(&mut shared.has_settled);
+            result.has_retired_former = std::mem::take(&mut shared.has_retired_former);
             drop(shared);
             self.reload();
         }

@@ -13,10 +13,10 @@ use strandline_engine::{
 
 use strandline_wal::canary;
 
-use crate::Membership;
 use crate::state::membership::{MembershipEntry, decode_entry};
 use crate::state::session::{self, SessionEntry, Sessions};
 use crate::storage::terms::Terms;
+use crate::{Membership, Term};
 
 /// What the replica and its machine share.
 #[derive(Clone, Debug, Default)]
@@ -33,18 +33,36 @@ pub(crate) struct Replicated {
     /// one of those may be elected who does not know the change, and stand with votes of long ago.
     pub(crate) former: Membership,
     /// Whether the first members stand in the log.
-    pub(crate) is_founded: bool,
+    pub(crate) has_initial_members: bool,
     /// Requests that were executed.
     pub(crate) sessions: Sessions,
     /// Entries of membership that were applied and the consensus has not been told of. Not state.
     pub(crate) applied_changes: Vec<MembershipEntry>,
     /// Whether `former` has ended, and that is not saved. Not state.
-    pub(crate) has_settled: bool,
+    pub(crate) has_retired_former: bool,
+}
+
+/// The position and membership of a snapshot, which is all that Raft knows of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SnapshotMeta {
+    pub(crate) index: Index,
+    pub(crate) term: Term,
+    pub(crate) membership: Membership,
+}
+
+impl SnapshotMeta {
+    /// Reads the metadata from the machine state that was saved at `index`.
+    pub(crate) fn decode(index: Index, machine_state: &[u8]) -> crate::Result<Self> {
+        let (replicated, _) = Replicated::decode(machine_state)?;
+        let missing = || crate::Error::invalid_message("snapshot lacks the term of its last entry");
+        let term = replicated.terms.get(index.0).ok_or_else(missing)?;
+        Ok(Self { index, term: Term(term), membership: replicated.membership })
+    }
 }
 
 const STATE_VERSION: u8 = 1;
 /// Flags in the second byte.
-const IS_FOUNDED: u8 = 1;
+const HAS_INITIAL_MEMBERS: u8 = 1;
 const HAS_FORMER: u8 = 2;
 
 impl Shared {
@@ -58,7 +76,8 @@ impl Replicated {
     fn encode(&self) -> Vec<u8> {
         let has_former = !self.former.members.is_empty();
         let flag = |is_set, flag| if is_set { flag } else { 0 };
-        let flags = flag(self.is_founded, IS_FOUNDED) | flag(has_former, HAS_FORMER);
+        let flags =
+            flag(self.has_initial_members, HAS_INITIAL_MEMBERS) | flag(has_former, HAS_FORMER);
         let mut bytes = vec![STATE_VERSION, flags];
         self.terms.encode(&mut bytes);
         self.membership.encode(&mut bytes);
@@ -75,12 +94,11 @@ impl Replicated {
 
     /// Decodes a state; returns it and what follows it.
     pub(crate) fn decode(state: &[u8]) -> crate::Result<(Self, &[u8])> {
-        let refused = |reason: &str| crate::Error::Message { offset: 0, reason: reason.into() };
         let Some(([version, flags], rest)) = state.split_first_chunk::<2>() else {
-            return Err(refused("a replicated state ends too early"));
+            return Err(crate::Error::invalid_message("replicated state is truncated"));
         };
         if *version != STATE_VERSION {
-            return Err(refused("a replicated state of another version, or none"));
+            return Err(crate::Error::invalid_message("replicated state has an unknown version"));
         }
         let (terms, rest) = Terms::decode(rest)?;
         let (membership, rest) = Membership::decode(rest)?;
@@ -94,20 +112,20 @@ impl Replicated {
             membership,
             former,
             sessions,
-            is_founded: flags & IS_FOUNDED != 0,
+            has_initial_members: flags & HAS_INITIAL_MEMBERS != 0,
             applied_changes: Vec::new(),
-            has_settled: false,
+            has_retired_former: false,
         };
         Ok((replicated, rest))
     }
 
     fn change_membership(&mut self, entry: MembershipEntry) {
         match &entry {
-            MembershipEntry::Found(members) if !self.is_founded => {
+            MembershipEntry::Initial(members) if !self.has_initial_members => {
                 self.membership = Membership::new(members);
-                self.is_founded = true;
+                self.has_initial_members = true;
             }
-            MembershipEntry::Found(_) => return,
+            MembershipEntry::Initial(_) => return,
             MembershipEntry::Change(changes) => {
                 let before = self.membership.clone();
                 self.membership.apply(changes);
@@ -124,7 +142,7 @@ impl Replicated {
     fn observe(&mut self, index: Index, term: u64) {
         if self.terms.get(index.0 - 1) == Some(term) && !self.former.members.is_empty() {
             self.former = Membership::default();
-            self.has_settled = true;
+            self.has_retired_former = true;
         }
         self.terms.push(index.0, term);
     }

@@ -103,32 +103,32 @@ impl MemberRole {
 pub(crate) enum MembershipEntry {
     /// These were the first members. Proposed by the first leader, so that a replica that joins and
     /// reads the log from its beginning knows them too.
-    Found(Vec<Member>),
+    Initial(Vec<Member>),
     /// Makes these changes; none leaves a joint membership.
     Change(Vec<MembershipChange>),
 }
 
-const FOUND: u8 = 0xf0;
+const INITIAL: u8 = 0xf0;
 
 /// The command of an entry that names the first members.
-pub(crate) fn encode_founders(members: &[Member]) -> Vec<u8> {
+pub(crate) fn encode_initial_members(members: &[Member]) -> Vec<u8> {
     let changes: Vec<_> = members.iter().copied().map(MembershipChange::Set).collect();
-    let mut bytes = vec![FOUND];
+    let mut bytes = vec![INITIAL];
     bytes.extend_from_slice(&encode_changes(&changes));
     bytes
 }
 
 /// What the command of an entry of membership says.
 pub(crate) fn decode_entry(command: &[u8]) -> Result<MembershipEntry> {
-    let Some((&FOUND, rest)) = command.split_first() else {
+    let Some((&INITIAL, rest)) = command.split_first() else {
         return Ok(MembershipEntry::Change(decode_changes(command)?));
     };
-    let founder = |change| match change {
+    let initial_member = |change| match change {
         MembershipChange::Set(member) => Ok(member),
-        MembershipChange::Remove(_) => Err(malformed(1, "a founder is not removed".into())),
+        MembershipChange::Remove(_) => Err(malformed(1, "a initial_member is not removed".into())),
     };
-    let members = decode_changes(rest)?.into_iter().map(founder).collect::<Result<_>>()?;
-    Ok(MembershipEntry::Found(members))
+    let members = decode_changes(rest)?.into_iter().map(initial_member).collect::<Result<_>>()?;
+    Ok(MembershipEntry::Initial(members))
 }
 
 fn malformed(offset: usize, reason: String) -> Error {
@@ -236,7 +236,7 @@ impl Membership {
     }
 
     /// Why these changes cannot be made to this membership, if they cannot.
-    pub(crate) fn refuses(&self, changes: &[MembershipChange]) -> Option<String> {
+    pub(crate) fn check_changes(&self, changes: &[MembershipChange]) -> Option<String> {
         if changes.is_empty() || changes.len() > CHANGES_MAX {
             return Some(format!("1 to {CHANGES_MAX} changes are made at a time"));
         }
@@ -312,8 +312,8 @@ mod tests {
         assert_eq!(decode_changes(&bytes).unwrap(), changes);
         assert_eq!(decode_changes(&[]).unwrap(), []);
         assert!(decode_changes(&bytes[..bytes.len() - 1]).is_err());
-        let found = decode_entry(&encode_founders(&[voter(1), voter(2)])).unwrap();
-        assert_eq!(found, MembershipEntry::Found(vec![voter(1), voter(2)]));
+        let found = decode_entry(&encode_initial_members(&[voter(1), voter(2)])).unwrap();
+        assert_eq!(found, MembershipEntry::Initial(vec![voter(1), voter(2)]));
         assert_eq!(decode_entry(&[]).unwrap(), MembershipEntry::Change(vec![]));
         let mut membership = Membership::new(&[voter(2), voter(1)]);
         membership.apply(&changes);
@@ -332,10 +332,10 @@ mod tests {
         membership
             .apply(&[MembershipChange::Set(voter(4)), MembershipChange::Remove(ReplicaId(3))]);
         assert!(membership.is_joint() && membership.contains(ReplicaId(3)));
-        assert!(membership.refuses(&[MembershipChange::Set(voter(5))]).is_some());
+        assert!(membership.check_changes(&[MembershipChange::Set(voter(5))]).is_some());
         membership.apply(&[]);
         assert_eq!(membership, Membership::new(&[voter(1), voter(2), voter(4)]));
         let all = [1, 2, 4].map(|id| MembershipChange::Remove(ReplicaId(id)));
-        assert!(membership.refuses(&all).is_some());
+        assert!(membership.check_changes(&all).is_some());
     }
 }

@@ -73,7 +73,7 @@ pub struct HardState {
 
 impl HardState {
     /// What is kept of an entry's term beside its index.
-    pub(crate) fn low_half(term: u64) -> u32 {
+    pub(crate) fn truncate_term(term: u64) -> u32 {
         u32::try_from(term & u64::from(u32::MAX)).expect("it is the low half")
     }
 }

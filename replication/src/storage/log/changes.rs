@@ -11,12 +11,12 @@ impl Log {
     }
 
     /// Whether entries that are not known to be applied change the members.
-    pub(crate) fn has_changes(&self) -> bool {
+    pub(crate) fn has_membership_entries(&self) -> bool {
         !self.memberships.is_empty()
     }
 
     /// Whether members change by an entry that is not known to be applied; that the first ones are named changes nothing.
-    pub(crate) fn is_changing(&self) -> bool {
+    pub(crate) fn has_unapplied_change(&self) -> bool {
         self.memberships.values().any(|entry| matches!(entry, MembershipEntry::Change(_)))
     }
 
@@ -29,22 +29,22 @@ impl Log {
     }
 
     /// The first members, if the log still says who they were.
-    pub(crate) fn founders(&self) -> Option<Membership> {
+    pub(crate) fn initial_members(&self) -> Option<Membership> {
         self.memberships.values().find_map(|entry| match entry {
-            MembershipEntry::Found(members) => Some(Membership::new(members)),
+            MembershipEntry::Initial(members) => Some(Membership::new(members)),
             MembershipEntry::Change(_) => None,
         })
     }
 
     /// The members when all of the log is applied.
-    pub(crate) fn members_after(&self, applied: &Membership) -> Membership {
+    pub(crate) fn latest_membership(&self, applied: &Membership) -> Membership {
         let mut members = applied.clone();
         for entry in self.memberships.values() {
             match entry {
-                MembershipEntry::Found(first) if members.members.is_empty() => {
+                MembershipEntry::Initial(first) if members.members.is_empty() => {
                     members = Membership::new(first);
                 }
-                MembershipEntry::Found(_) => {}
+                MembershipEntry::Initial(_) => {}
                 MembershipEntry::Change(changes) => members.apply(changes),
             }
         }
@@ -52,10 +52,10 @@ impl Log {
     }
 
     /// Whom changes make voters that are not known to be applied.
-    pub(crate) fn voters_to_be(&self) -> impl Iterator<Item = ReplicaId> {
+    pub(crate) fn future_voters(&self) -> impl Iterator<Item = ReplicaId> {
         let changes = self.memberships.values().filter_map(|entry| match entry {
             MembershipEntry::Change(changes) => Some(changes),
-            MembershipEntry::Found(_) => None,
+            MembershipEntry::Initial(_) => None,
         });
         changes.flatten().filter_map(|change| match change {
             MembershipChange::Set(member) if member.role.votes() => Some(member.id),
@@ -69,7 +69,7 @@ impl Log {
         if self.has_holes {
             return None;
         }
-        let is_there = |term| HardState::low_half(term) == hard.committed_in;
+        let is_there = |term| HardState::truncate_term(term) == hard.committed_in;
         let saved = self.term(hard.committed.0).is_some_and(is_there).then_some(hard.committed.0);
         let is_change = |entry: &MembershipEntry| matches!(entry, MembershipEntry::Change(_));
         let changes = self.memberships.iter().rev().filter(|(_, entry)| is_change(entry));

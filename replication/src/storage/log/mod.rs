@@ -42,6 +42,8 @@ pub(crate) struct Log {
     cursors: RefCell<Vec<Cursor>>,
     /// Whether threads of the driver write the log; else it is pumped.
     has_threads: bool,
+    /// The bytes of entries that `append_some` passes to the WAL at once.
+    batch_len_max: u64,
     /// The last entry.
     last: u64,
     /// Bytes of all entries ever seen here; the cache's entries say where each ends.
@@ -102,6 +104,7 @@ impl Log {
         self.has_failed_read.take()
     }
 
+    /// Whether an append has failed for lack of space since the last call.
     pub(crate) fn take_full(&mut self) -> bool {
         std::mem::take(&mut self.was_full)
     }
@@ -111,12 +114,12 @@ impl Log {
     }
 
     /// Segments have been written anew: nothing that was read of them counts.
-    pub(crate) fn forget_places(&mut self) {
+    pub(crate) fn close_readers(&mut self) {
         self.cursors.borrow_mut().clear();
     }
 
     /// Begins anew behind a snapshot that was installed.
-    pub(crate) fn restart(&mut self, terms: Terms) {
+    pub(crate) fn reset_after_snapshot(&mut self, terms: Terms) {
         self.last = self.db.log().last().0;
         self.terms = terms;
         self.cache.clear();
@@ -182,6 +185,25 @@ impl Log {
         Ok(Appended::Done)
     }
 
+    /// Moves entries from the front of `entries` to the log until it accepts no more. Returns whether any were appended.
+    pub(crate) fn append_some(&mut self, entries: &mut Vec<Bytes>) -> Result<bool> {
+        let len_max = usize::try_from(self.batch_len_max).unwrap_or(usize::MAX);
+        let before = self.last;
+        while !entries.is_empty() {
+            let mut len = 0;
+            let fits = |entry: &&Bytes| {
+                len += entry.len();
+                len <= len_max
+            };
+            let count = entries.iter().take_while(fits).count().max(1);
+            if self.append(&entries[..count])? != Appended::Done {
+                break;
+            }
+            entries.drain(..count);
+        }
+        Ok(self.last > before)
+    }
+
     fn note(&mut self, index: u64, payload: Bytes) -> Result<()> {
         let Entry { header, command, .. } = Entry::decode(Index(index), &payload)?;
         if header.kind == EntryKind::MEMBERSHIP {
@@ -235,7 +257,7 @@ impl Log {
     }
 
     /// Has what was appended made durable.
-    pub(crate) fn drive(&self) -> Result<()> {
+    pub(crate) fn start_sync(&self) -> Result<()> {
         let wal = self.db.log();
         if self.has_threads {
             wal.request(wal.last());
@@ -314,13 +336,13 @@ impl Log {
     }
 
     /// Whoever read where nothing is any more keeps its segment from being used again.
-    pub(crate) fn forget_trimmed(&self) {
+    pub(crate) fn close_trimmed_readers(&self) {
         let first = self.db.log().first().0;
         self.cursors.borrow_mut().retain(|cursor| cursor.next > first);
     }
 
     /// The entry behind which about this share of the log's entries stands, by bytes: `part` of `whole`.
-    pub(crate) fn before_newest(&self, part: u64, whole: u64) -> Index {
+    pub(crate) fn index_before_newest(&self, part: u64, whole: u64) -> Index {
         let (mut low, mut high) = (self.first() - 1, self.last());
         let all = u128::from(self.bytes_after(low));
         let len = all * u128::from(part) / u128::from(whole.max(1));
@@ -414,8 +436,9 @@ mod tests {
             DbOptions { commit: Commit::External, background: false, ..DbOptions::default() };
         options.wal.segment_size = 4 << 20;
         let disk = SimulatedDisk::new(1);
-        let db = Db::open_with(disk, Path::new("/store"), options, Box::new(NoCommands)).unwrap();
-        Log::open(db, Terms::default(), false).unwrap()
+        let db = Db::open_with(disk, Path::new("/store"), options.clone(), Box::new(NoCommands))
+            .unwrap();
+        Log::open(db, Terms::default(), &options).unwrap()
     }
 
     /// Large entries first, then small ones: counted as if they were alike, the lag was off by far.
@@ -454,7 +477,7 @@ mod tests {
         }
         log.db().log().trim(Lsn(newest - 1));
         assert!(log.db().log().first().0 > 2);
-        log.forget_trimmed();
+        log.close_trimmed_readers();
         let left: Vec<u64> = log.cursors.borrow().iter().map(|cursor| cursor.next).collect();
         assert_eq!(left, [newest + 1]);
     }

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use strandline_engine::{Db, Index};
+use strandline_engine::{Db, DbOptions, Index};
 use strandline_wal::Lsn;
 
 use super::{Log, corrupt, header_of};
@@ -17,13 +17,14 @@ const SCRUB_LEN: u64 = 1 << 20;
 
 impl Log {
     /// Takes up the log of a store; `terms` are those up to its flushed index, or a later one.
-    pub(crate) fn open(db: Db, terms: Terms, has_threads: bool) -> Result<Self> {
+    pub(crate) fn open(db: Db, terms: Terms, options: &DbOptions) -> Result<Self> {
         let mut log = Self {
             terms,
             cache: VecDeque::new(),
             memberships: BTreeMap::new(),
             cursors: RefCell::default(),
-            has_threads,
+            has_threads: options.background,
+            batch_len_max: options.wal.segment_size / 4,
             last: db.flushed().0,
             bytes: 0,
             marks: VecDeque::new(),
@@ -33,7 +34,7 @@ impl Log {
             db,
         };
         log.terms.truncate(log.last);
-        log.drop_if_foreign()?;
+        log.discard_if_diverged()?;
         let mut next = log.last + 1;
         while let Err(error) = log.load(next) {
             let Some((_, end)) = log.hole_at(log.last + 1)? else { return Err(error) };
@@ -78,7 +79,7 @@ impl Log {
 
     /// A crash after a snapshot was installed and before the log began anew may leave a log that does
     /// not lead up to the state: none of it counts.
-    fn drop_if_foreign(&mut self) -> Result<()> {
+    fn discard_if_diverged(&mut self) -> Result<()> {
         let flushed = self.last;
         let wal = self.db.log();
         if flushed < wal.first().0 || flushed > wal.last().0 {
@@ -105,7 +106,7 @@ impl Log {
         if terms.map(|header| header.term) != self.terms.get(flushed) {
             self.db.reset_log(Index(flushed + 1))?;
             // They stand in what was dropped.
-            self.forget_places();
+            self.close_readers();
         }
         Ok(())
     }
