@@ -1,7 +1,7 @@
-//! A state machine of one's own on three replicas: votes are tallied, and survive the leader.
+//! Replicates a custom state machine on three replicas, and continues after the leader fails.
 //!
-//! All replicas run in this thread, and messages go from one to the other by hand; a program would put
-//! sockets and a clock around the same calls.
+//! All replicas run in one thread and exchange messages through a queue. A real driver would add
+//! sockets, a clock and an apply thread around the same calls.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::error::Error;
@@ -14,8 +14,8 @@ use strandline_replication::{
 };
 use strandline_wal::disk::RealDisk;
 
-/// Counts how often each name was called. It reads and writes through `changes` only, so that every
-/// replica comes to the same.
+/// Counts the votes for each name. It reads and writes only through `changes`, so every replica
+/// reaches the same state.
 struct Tally;
 
 impl StateMachine for Tally {
@@ -35,11 +35,11 @@ fn count_of(value: &[u8]) -> u64 {
     value.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Three replicas, what goes between them, and what they have said.
+/// Three replicas and the network between them.
 struct Group {
     replicas: BTreeMap<u64, Replica>,
     network: VecDeque<Envelope>,
-    /// What is applied where.
+    /// The applied index of each replica.
     applied: BTreeMap<u64, Index>,
     accepted: Option<(u64, Index)>,
 }
@@ -60,7 +60,7 @@ impl Group {
         Ok(())
     }
 
-    /// A tick for everybody, and all messages delivered.
+    /// Ticks every replica and delivers all messages.
     fn round(&mut self) -> Result<(), Box<dyn Error>> {
         let ids: Vec<u64> = self.replicas.keys().copied().collect();
         for id in ids {
@@ -77,19 +77,20 @@ impl Group {
         replicas.find(|(_, replica)| replica.status().role == Role::Leader).map(|(id, _)| *id)
     }
 
-    /// Calls a name, and waits until the leader has applied the call.
-    fn call(&mut self, token: u64, name: &str) -> Result<(), Box<dyn Error>> {
+    /// Casts a vote for `name` and waits until the leader has applied it.
+    fn vote(&mut self, token: u64, name: &str) -> Result<(), Box<dyn Error>> {
         while self.leader().is_none() {
             self.round()?;
         }
-        let leader = self.leader().ok_or("somebody leads")?;
+        let leader = self.leader().ok_or("there is no leader")?;
         let mut payload = EntryHeader::of_kind(EntryKind::COMMAND).encode().to_vec();
         payload.extend_from_slice(name.as_bytes());
         self.step(leader, Event::Propose { token, entries: vec![payload], session: None })?;
         let Some((_, index)) = self.accepted.filter(|(accepted, _)| *accepted == token) else {
-            return Err("the leader takes calls".into());
+            return Err("the leader rejected the vote".into());
         };
-        // Its term would have to be compared too, if another leader could come in between.
+        // If the leader could change here, the term of the applied entry would have to be checked
+        // too.
         while self.applied.get(&leader).is_none_or(|applied| *applied < index) {
             self.round()?;
         }
@@ -108,7 +109,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let mut options =
             Options { id: ReplicaId(id), members: members.to_vec(), ..Options::default() };
         options.seed = id;
-        // This thread drives the log itself.
+        // This thread drives the log, so the store needs no background threads.
         options.db.background = false;
         options.db.wal.segment_size = 1 << 20;
         let disk = Arc::new(RealDisk::open(&home, None)?);
@@ -117,18 +118,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     let (network, applied) = (VecDeque::new(), BTreeMap::new());
     let mut group = Group { replicas, network, applied, accepted: None };
     for (token, name) in (1..).zip(["ebb", "flow", "ebb"]) {
-        group.call(token, name)?;
+        group.vote(token, name)?;
     }
-    let first = group.leader().ok_or("somebody leads")?;
-    println!("replica {first} leads; it is taken away");
+    let first = group.leader().ok_or("there is no leader")?;
+    println!("replica {first} is the leader; stopping it");
     group.replicas.remove(&first);
-    group.call(4, "ebb")?;
+    group.vote(4, "ebb")?;
     for (id, replica) in &group.replicas {
         let count = replica.db().get(KeyspaceId::DEFAULT, b"ebb")?;
-        println!(
-            "replica {id}: ebb was called {} times",
-            count.map_or(0, |value| count_of(&value))
-        );
+        println!("replica {id}: ebb has {} votes", count.map_or(0, |value| count_of(&value)));
     }
     drop(group);
     std::fs::remove_dir_all(&dir)?;

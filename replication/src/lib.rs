@@ -1,38 +1,55 @@
-//! The same entries, in the same order, on every replica: the log of one store, replicated by Raft.
+//! Raft replication for a Strandline store.
 //!
-//! A [`Replica`] is stepped: one [`Event`] in, and everything that follows from it out, in the one
-//! legal order: persist, send, apply, reply. It has no clock, no thread and no socket, and draws no
-//! randomness but from its seed, so that a simulator can step a whole cluster in one thread.
+//! A [`Replica`] is a state machine: [`Replica::step`] takes one [`Event`] and adds its effects to
+//! an [`Output`]. It has no clock, thread or socket, and its only randomness comes from a seed. A
+//! simulator can therefore run a whole cluster in one thread. The [`group`] module adds request
+//! forwarding and reply matching on top of it.
 //!
 //! ```text
-//!   Propose  Received  Tick  LogMoved          messages        outcomes
-//!      |        |       |       |                 ^               ^
-//!      +--------+---+---+-------+                 |               |
-//!                   v                             |               |
-//!   Replica --> consensus (decides) --------------+               |
-//!                   |                             |               |
-//!                   +--> hard state (term, vote)  | after the     |
-//!                   +--> log (entries) -----------+ sync          |
-//!                   +--> committed --> Db applies them -----------+
+//!   Propose  Read  Received  Tick  LogMoved  Applied
+//!      |      |       |       |       |         |
+//!      +------+-------+---+---+-------+---------+
+//!                         v
+//!                      Replica ---> hard state (term and vote), log (entries)
+//!                         |
+//!         +---------------+----------------+
+//!         v               v                v
+//!      messages        outcomes        apply task ---> state machine, on any thread
 //! ```
 //!
-//! The protocol is Raft with pre-votes, a leader that steps down when it hears from no quorum,
-//! learners, joint changes of membership, and reads by read index (sections 3.6, 3.10, 4.3, 6.4,
-//! 9.6 and 10.2.1 of Ongaro's dissertation). The decisions are those of the crate `raft`, which only
-//! the module `consensus` knows. What is on disk and on the wire is ours.
+//! The protocol is Raft with pre-vote, check-quorum, learners, joint consensus, read index and
+//! parallel leader writes (sections 3.6, 3.10, 4.3, 6.4, 9.6 and 10.2.1 of Ongaro's dissertation).
+//! The `raft` crate (raft-rs) makes the protocol decisions. This crate adds storage, the wire
+//! format, snapshots, leases, witnesses and recovery from disk faults.
 //!
-//! The pointers: `trimmed <= flushed <= applied <= committed`, `everywhere <= committed <= last`,
-//! `durable <= last`; a replica counts itself in a quorum only up to its own `durable`.
+//! The indexes satisfy `trimmed <= flushed <= applied <= committed <= last` and `durable <= last`.
+//! A replica counts itself toward a quorum only up to its own `durable`.
 //!
-//! **Who promises what.** An entry is `Accepted` when it stands in the leader's log, and done when an
-//! entry with its index *and its term* is applied. If another entry takes its place it is
-//! `Overwritten` and will never be executed. If a snapshot takes the place of the state before, it is
-//! `Unknown`. What was `Refused` was never proposed. Between accepted
-//! and applied the outcome is unknown, and only a session makes a retry safe.
+//! # Driving a replica
 //!
-//! **Who drives a replica** gives it an [`Event::Tick`] at even intervals, what peers send, and an [`Event::LogMoved`]
-//! whenever [`Replica::set_log_hook`] says so; and sends what each step puts out. The first leader of a new group is elected
-//! by all founders together: see the module `rejoin`.
+//! The driver must:
+//!
+//! - step [`Event::Tick`] at regular intervals, and [`Event::Received`] for each message from a
+//!   peer;
+//! - step [`Event::LogMoved`] whenever the hook given to [`Replica::set_log_hook`] is called;
+//! - send [`Output::messages`] after each step;
+//! - run [`Output::apply`], preferably on another thread, and step [`Event::Applied`] with the
+//!   result.
+//!
+//! `examples/tally.rs` is a complete driver. A new group elects its first leader only when all
+//! initial voters are running, because an empty disk may also be one that has lost its data.
+//!
+//! # Outcomes of a proposal
+//!
+//! | outcome | meaning |
+//! |---|---|
+//! | [`Refused`](Outcome::Refused) | Nothing was appended. A retry is safe. |
+//! | [`Accepted`](Outcome::Accepted) | The entry is in the leader's log. It has taken effect once an entry with its index *and term* is applied. |
+//! | [`Overwritten`](Outcome::Overwritten) | Another entry was committed at its index. It will never be executed. |
+//! | [`Unknown`](Outcome::Unknown) | A snapshot replaced the state before the entry was applied here. |
+//!
+//! While the outcome of an accepted entry is unknown, only a numbered [`Request`] can be retried
+//! safely.
 
 mod consensus;
 mod core;
@@ -62,15 +79,15 @@ pub use storage::hard_state::{HardState, RecoveryStatus, inspect_hard_state};
 pub use strandline_engine::Index;
 
 impl Term {
-    /// None is later.
+    /// The highest possible term.
     pub const MAX: Term = Term(u64::MAX);
 }
 
-/// Names a replica, for ever: a replaced disk is a new replica. Never 0.
+/// Identifies a replica within its group. It is never 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(pub u64);
 
-/// A leader's reign. Only rises.
+/// A Raft term. Each term has at most one leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Term(pub u64);
 

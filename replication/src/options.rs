@@ -1,68 +1,71 @@
-//! A replica's settings.
+//! Options of a replica.
 
 use strandline_engine::DbOptions;
 
 use crate::{Error, Member, MemberRole, ReplicaId, Result};
 
-/// Settings of a [`Replica`](crate::Replica).
+/// Options of a [`Replica`](crate::Replica).
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Who this is. Kept on disk when the directory is new, and compared ever after.
+    /// The replica's id. It is saved when the directory is created and must match on every open.
     pub id: ReplicaId,
-    /// The replication group; messages of others are refused. 1.
+    /// The replication group. Messages for other groups are rejected. Default: 1.
     pub group: u64,
-    /// The first members, alike on all of them. Used only when the directory is new; later the
-    /// members stand in the log. Empty for a replica that joins: it waits for a leader to add it.
+    /// The initial members, which must be the same on all of them. They apply only until the log
+    /// records a membership. Leave this empty for a replica that will be added to a running group.
     pub members: Vec<Member>,
-    /// After this many ticks, up to twice as many, without a word from a leader a replica stands for
-    /// election. 10.
+    /// A follower campaigns after hearing no leader for one to two times this many ticks. Default:
+    /// 10.
     pub election_ticks: u32,
-    /// A leader is heard at least once in so many ticks. 2: several may be lost before an election.
+    /// The number of ticks between heartbeats. Default: 2.
     pub heartbeat_ticks: u32,
-    /// Has a leader answer reads without asking a quorum while nobody can have taken its place; none: it
-    /// always asks. The driver tells the time then: see [`Replica::set_time`](crate::Replica::set_time).
+    /// Enables leader leases, which confirm reads without contacting a quorum. The driver must then
+    /// call [`Replica::set_time`](crate::Replica::set_time). Default: off.
     pub lease: Option<LeaseOptions>,
-    /// For so many ticks after it was opened a replica neither votes nor stands for election, because it
-    /// may have promised that before it fell: at least `election_ticks` wherever a leader may have leases. 0.
+    /// For this many ticks after it is opened, a replica neither votes nor campaigns, because it
+    /// may have granted a lease before it stopped. If any replica uses leases, this must be at
+    /// least `election_ticks` on all of them. Default: 0.
     pub quiet_ticks: u32,
-    /// For election time-outs, and to tell the lives of a replica apart, also when its disk was replaced. Should differ between
-    /// replicas and from one opening to the next.
+    /// Seeds the election timeouts and the id that distinguishes this run from earlier ones, even
+    /// across a disk replacement. It should differ between replicas and on every open.
     pub seed: u64,
-    /// Settings of the store. That entries are committed only when told is set by the replica.
+    /// Options of the store. The replica overrides the commit mode and the recovery options.
     pub db: DbOptions,
-    /// How many appends to one peer may be unanswered. 256.
+    /// The number of unacknowledged appends allowed per peer. Default: 256.
     pub in_flight_messages_max: u32,
-    /// About how many bytes of entries one message carries. 1 MiB; a larger entry goes alone.
+    /// The approximate limit on the bytes of entries in one message. A larger entry is sent alone.
+    /// Default: 1 MiB.
     pub message_len_max: u32,
-    /// How many bytes of entries may be in the leader's log without being committed; more are refused
-    /// as overloaded. 256 MiB.
+    /// A leader rejects proposals as overloaded while its log has this many bytes that are not yet
+    /// committed and applied. Default: 256 MiB.
     pub uncommitted_len_max: u64,
-    /// How many bytes of log are kept for members that lag; one that needs more gets a snapshot.
-    /// 1 GiB.
+    /// The bytes of log kept for members that lag. A member that lags further gets a snapshot.
+    /// Default: 1 GiB.
     pub retention_bytes_max: u64,
-    /// A leader refuses proposals, as overloaded, while a voter that was in step lags by more than so many
-    /// bytes of log: it waits for the slow, not for the dead. No limit by default, because with one the
-    /// slowest sets the pace.
+    /// A leader rejects proposals as overloaded while a voter that was in sync lags by more than
+    /// this many bytes. It does not wait for a voter that is down. Default: no limit, because a
+    /// limit lets the slowest voter set the pace.
     pub lag_bytes_max: Option<u64>,
-    /// How many bytes of snapshots are sent per tick. 4 MiB.
+    /// The bytes of snapshots sent per tick, to all peers together. Default: 4 MiB.
     pub snapshot_bytes_per_tick: u32,
-    /// How many bytes of the log are verified per tick; 0 for none. 0.
+    /// The bytes of log, and again of tables, verified per tick. Default: 0, which disables
+    /// scrubbing.
     pub scrub_bytes_per_tick: u32,
-    /// Whether this replica is a witness: it keeps a log and no state, votes, and leads only to hand on what it
-    /// alone has of the log. Fixed for the life of a directory; its role in the membership says the same.
+    /// Whether this replica is a witness, which keeps a log and votes but has no state. This must
+    /// match its role in the membership and cannot change for a directory.
     pub is_witness: bool,
-    /// Whether the directory may be empty although this identity has existed before. Set only by who
-    /// knows that it has not: a new member of a group is given a new identity instead.
+    /// Whether an empty directory may be initialized. Turn this off to refuse a directory that has
+    /// lost its contents. Default: on.
     pub may_create: bool,
 }
 
-/// What leases rest on.
+/// The timing assumptions on which leases depend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseOptions {
-    /// How long a tick is, in microseconds. The drivers of all replicas give ticks at least so far apart,
-    /// each by its own clock.
+    /// The length of a tick in microseconds. No driver in the group may deliver ticks more often,
+    /// measured by its own clock.
     pub tick_us: u64,
-    /// By how many parts of a thousand the clocks of two replicas may differ in how fast they go.
+    /// The largest difference between the rates of two replicas' clocks, in parts per thousand.
     pub drift_per_mille: u32,
 }
 
@@ -91,22 +94,22 @@ impl Default for Options {
     }
 }
 
-/// The largest number of members: what a quorum costs grows with it.
+/// The limit on initial members. The cost of a quorum grows with its size.
 const MEMBERS_MAX: usize = 32;
 
 impl Options {
-    /// How long a lease is, in microseconds; 0 if there are none.
+    /// The duration of a lease in microseconds, or 0 if leases are disabled.
     pub(crate) fn lease_len_us(&self) -> u64 {
         let Some(LeaseOptions { tick_us, drift_per_mille }) = self.lease else { return 0 };
         let quiet_us = tick_us.saturating_mul(u64::from(self.election_ticks.saturating_sub(1)));
         quiet_us / 1000 * (1000 - u64::from(drift_per_mille.min(1000)))
     }
 
-    /// Whether these settings can work.
+    /// Checks that the options are consistent.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidOption`] names the first that cannot.
+    /// Returns [`Error::InvalidOption`] for the first rule that is broken.
     pub fn validate(&self) -> Result<()> {
         let mut ids: Vec<u64> = self.members.iter().map(|member| member.id.0).collect();
         ids.sort_unstable();
@@ -114,31 +117,34 @@ impl Options {
         let own = self.members.iter().find(|member| member.id == self.id);
         let is_witness = own.is_none_or(|own| (own.role == MemberRole::Witness) == self.is_witness);
         let checks = [
-            (is_witness, "is_witness says what the members say"),
-            (self.id.0 > 0, "id is not 0"),
-            (ids.iter().all(|id| *id > 0), "the id of a member is not 0"),
-            (distinct, "each member is named once"),
-            (ids.len() <= MEMBERS_MAX, "members are 32 at most"),
-            (self.heartbeat_ticks >= 1, "heartbeat_ticks is 1 or more"),
-            (self.election_ticks > self.heartbeat_ticks, "election_ticks is over heartbeat_ticks"),
-            (self.election_ticks <= 1 << 20, "election_ticks is 2^20 or less"),
-            (self.in_flight_messages_max >= 1, "in_flight_messages_max is 1 or more"),
-            (self.message_len_max >= 1, "message_len_max is 1 byte or more"),
+            (is_witness, "is_witness must match this replica's role in members"),
+            (self.id.0 > 0, "id must not be 0"),
+            (ids.iter().all(|id| *id > 0), "a member's id must not be 0"),
+            (distinct, "each member must be listed only once"),
+            (ids.len() <= MEMBERS_MAX, "there can be at most 32 members"),
+            (self.heartbeat_ticks >= 1, "heartbeat_ticks must be at least 1"),
+            (
+                self.election_ticks > self.heartbeat_ticks,
+                "election_ticks must exceed heartbeat_ticks",
+            ),
+            (self.election_ticks <= 1 << 20, "election_ticks must be at most 2^20"),
+            (self.in_flight_messages_max >= 1, "in_flight_messages_max must be at least 1"),
+            (self.message_len_max >= 1, "message_len_max must be at least 1"),
             (
                 self.uncommitted_len_max >= u64::from(self.message_len_max),
-                "uncommitted_len_max is message_len_max or more",
+                "uncommitted_len_max must be at least message_len_max",
             ),
             (
                 self.lease.is_none() || self.quiet_ticks >= self.election_ticks,
-                "with leases, quiet_ticks is election_ticks or more",
+                "with leases, quiet_ticks must be at least election_ticks",
             ),
             (
                 self.lease.is_none_or(|lease| lease.drift_per_mille < 1000),
-                "drift_per_mille is under 1000",
+                "drift_per_mille must be less than 1000",
             ),
-            (self.snapshot_bytes_per_tick >= 1, "snapshot_bytes_per_tick is 1 byte or more"),
+            (self.snapshot_bytes_per_tick >= 1, "snapshot_bytes_per_tick must be at least 1"),
         ];
-        match checks.iter().find(|(is_fine, _)| !is_fine) {
+        match checks.iter().find(|(is_valid, _)| !is_valid) {
             Some((_, reason)) => Err(Error::InvalidOption { reason: (*reason).to_owned() }),
             None => Ok(()),
         }
@@ -150,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_work_is_named() {
+    fn an_invalid_option_is_named_in_the_error() {
         let member = |id| Member { id: ReplicaId(id), role: MemberRole::Voter };
         let fine = Options {
             id: ReplicaId(1),
@@ -166,6 +172,6 @@ mod tests {
         let with = Options { lease, ..fine };
         assert!(with.validate().unwrap_err().to_string().contains("quiet_ticks"));
         Options { quiet_ticks: 10, ..with.clone() }.validate().unwrap();
-        assert_eq!(with.lease_len_us(), 81_000, "nine ticks less a tenth");
+        assert_eq!(with.lease_len_us(), 81_000, "nine ticks minus 10% for drift");
     }
 }

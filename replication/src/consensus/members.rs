@@ -1,4 +1,4 @@
-//! Members and their changes as the crate `raft` has them.
+//! Converts memberships and their changes to the types of raft-rs.
 
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
@@ -8,7 +8,6 @@ use strandline_wal::canary;
 use super::{Consensus, raft_error};
 use crate::{Member, MemberRole, Membership, MembershipChange, ReplicaId, Result};
 
-/// A membership as the crate keeps it.
 pub(super) fn conf_state(membership: &Membership) -> ConfState {
     let mut state = ConfState::default();
     for member in &membership.members {
@@ -26,7 +25,7 @@ pub(super) fn conf_state(membership: &Membership) -> ConfState {
     state
 }
 
-/// Changes as the crate makes them: jointly, and none to leave that.
+/// Changes always enter a joint membership. An empty list leaves it.
 pub(super) fn conf_change(changes: &[MembershipChange]) -> ConfChangeV2 {
     let single = |change: &MembershipChange| {
         let (kind, id) = match change {
@@ -50,34 +49,34 @@ pub(super) fn conf_change(changes: &[MembershipChange]) -> ConfChangeV2 {
 }
 
 impl Consensus {
-    /// Whether this replica is a voter, as far as it has applied.
+    /// Whether this replica votes in the applied membership.
     pub(crate) fn is_voter(&self) -> bool {
         self.node.raft.promotable()
     }
 
-    /// Whether these decide, in each half of a joint membership.
+    /// Whether these replicas form a quorum, in both halves of a joint membership.
     pub(crate) fn is_quorum(&self, ids: impl Iterator<Item = ReplicaId>) -> bool {
         self.node.raft.prs().has_quorum(&ids.map(|id| id.0).collect())
     }
 
-    /// Whether a change of membership may not be applied yet.
+    /// Whether the log may hold a membership change that is not applied.
     pub(crate) fn has_pending_change(&self) -> bool {
         self.node.raft.has_pending_conf()
     }
 
-    /// An entry that changes the membership was applied.
+    /// Passes an applied membership change to Raft.
     pub(crate) fn change_membership(&mut self, changes: &[MembershipChange]) -> Result<()> {
         if canary::is_on(canary::JOINT_QUORUM_AS_ONE_MAJORITY) && changes.len() > 1 {
             let _ = self.force_membership(changes);
             return Ok(());
         }
-        // Whoever proposes a change makes sure that it can be made: it is alike on all replicas.
+        // The leader validated the change against the same membership, so this cannot fail.
         self.node.apply_conf_change(&conf_change(changes)).map_err(|error| raft_error(&error))?;
         self.reset_election_timeout();
         Ok(())
     }
 
-    /// The members were others than was known: that is no change of theirs, and takes effect at once.
+    /// Corrects Raft's view of the membership directly, without a joint phase.
     pub(crate) fn force_membership(&mut self, changes: &[MembershipChange]) -> Result<()> {
         for change in changes {
             let mut correction = conf_change(std::slice::from_ref(change));

@@ -1,16 +1,16 @@
-//! The only module that knows the crate `raft`. What leaves it is ours.
+//! Wraps the `raft` crate (raft-rs). No other module uses its types.
 //!
-//! The crate decides; it keeps no files and sends nothing. It is stepped by the replica, and gives
-//! back a [`Ready`]: what is to be saved, appended, sent and committed. Persistence is asynchronous:
-//! a `Ready` is taken out of the crate's hands at once, and reported with its number when it is durable.
+//! raft-rs makes decisions but performs no I/O. After each input it may produce a [`Ready`], which
+//! lists what to save, append, send and commit. Persistence is asynchronous: a `Ready` is handed
+//! back at once and reported by its number when it is durable (see [`Pipeline`]).
 //!
-//! It panics on messages that break its invariants. So what peers send is validated before it comes
-//! here (module `validate`), and what this replica does is checked here.
+//! raft-rs panics on input that breaks its invariants, so messages from peers are checked by
+//! [`validate`](crate::message::validate) first.
 //!
-//! Entries: the crate's `data` is the payload of our log record, whole, except where the crate itself
-//! makes an entry (nothing, to open a term; an empty change, to leave a joint membership) or reads it (a
-//! change of membership that is proposed). Those are turned into ours when they go to the log, and
-//! what goes to peers is taken from the log.
+//! The `data` of a raft-rs entry is the whole payload of a log record, with two exceptions. Entries
+//! that raft-rs generates, to start a term or end a joint membership, are empty. A proposed
+//! membership change is in raft-rs's own encoding. Both are converted before they are logged or
+//! sent.
 
 mod members;
 mod peers;
@@ -38,59 +38,57 @@ use crate::state::machine::SnapshotMeta;
 use crate::storage::log::Log;
 use crate::{Error, Membership, MembershipChange, Options, ReplicaId, Result, Role, Term};
 
-/// What the crate wants done, in this order: save, append, send, and when all of it is durable send
-/// the rest and report the number.
+/// A batch of work from Raft. Save the term and vote, append the entries, and send the messages.
+/// When the entries are durable, report `number`.
 pub(crate) struct Ready {
-    /// The crate's own.
     inner: raft::Ready,
     pub(crate) number: u64,
-    /// Term and vote to be saved.
+    /// The term and vote to save, if the hard state has changed.
     pub(crate) term_and_vote: Option<(Term, ReplicaId)>,
-    /// Entries of the log, the first one's index first; those already in the log are left out.
+    /// The index of the first of `entries`. Entries that are already in the log are omitted.
     pub(crate) first: u64,
     pub(crate) entries: Vec<Bytes>,
-    /// Whether messages may go before the entries are durable.
+    /// Whether the messages may be sent before the entries are durable.
     pub(crate) sends_now: bool,
-    /// A snapshot, complete here, that is to become the state.
+    /// The index of a received snapshot that must now be installed.
     pub(crate) snapshot: Option<Index>,
-    /// Everything up to here is committed and may be applied.
+    /// Entries up to this index are committed and durable, so they may be applied.
     pub(crate) committed: Option<Index>,
-    /// Reads that a quorum has confirmed: their contexts, and up to where to apply first.
+    /// The read index and context of each round of reads that a quorum has confirmed.
     pub(crate) reads: Vec<(Index, Vec<u8>)>,
 }
 
-/// See the module's documentation.
+/// A raft-rs node with deterministic election timeouts. It owns the log.
 pub(crate) struct Consensus {
     node: RawNode<Store>,
     id: u64,
     seed: u64,
     election_ticks: u64,
-    /// Whether it votes, and stands after all others.
+    /// A witness has the longest election timeout, so that other voters campaign first.
     is_witness: bool,
-    /// The leader of this term is believed to be gone: after so many ticks more than the least a
-    /// replica stands for election.
+    /// The term whose leader is suspected to be gone, and the ticks after which to campaign.
     suspicion: Option<(u64, u64)>,
-    /// For how long no message was taken.
+    /// Consecutive ticks on which a `Ready` was stalled.
     stalled_ticks: u64,
-    /// The latest term that had a leader, as far as is known here.
+    /// The latest term that is known to have had a leader.
     last_led_term: u64,
-    /// Who had answered this leader when it counted last whether a quorum does.
+    /// The peers that were active at the last quorum check, which resets raft-rs's own flags.
     recently_active: Vec<u64>,
-    /// How many messages may be on their way to a peer that keeps up.
+    /// The limit on unacknowledged appends to a peer that keeps up.
     in_flight_max: usize,
 }
 
-/// How many ticks lie between replicas that stand for election because the leader is gone: the first one
-/// has asked for votes, and saved its own, before the second one stands.
+/// The ticks between the campaigns of replicas that suspect their leader. This lets one save its
+/// vote and request others before the next starts.
 const STAGGER_TICKS: u64 = 2;
-/// Who has taken no message for so many election times takes it that another one leads.
+/// A replica that is stalled for this many election timeouts assumes that another one leads.
 const STALL_TIMEOUTS: u64 = 5;
-/// With each term that passes without a leader all wait twice as long before they stand again, at most two to this power times as
-/// long. Votes are saved before they are given: nobody would be elected where that takes longer than an election.
+/// The election timeout doubles with each term that elects no leader, at most this many times.
+/// Votes are synced before they are sent, so on slow disks a fixed timeout would never elect one.
 const DOUBLINGS_MAX: u64 = 4;
 
-/// Where election time-outs come from: the same for the same seed, term and role, and different for
-/// candidates whose votes were split.
+/// The random part of an election timeout. It depends only on its arguments, so runs can be
+/// replayed.
 fn timeout_jitter(seed: u64, term: u64, role: StateRole) -> u64 {
     let role = match role {
         StateRole::Follower => 0,
@@ -110,11 +108,11 @@ fn to_usize(ticks: u32) -> usize {
 }
 
 fn raft_error(error: &raft::Error) -> Error {
-    Error::Stopped { reason: format!("the consensus refused what it must take: {error}") }
+    Error::Stopped { reason: format!("Raft rejected an operation that must succeed: {error}") }
 }
 
 impl Consensus {
-    /// Takes up where the replica was: its log, its hard state, and the membership at the applied index.
+    /// Starts Raft from the log, the hard state and the membership at the applied index.
     pub(crate) fn open(
         options: &Options,
         log: Log,
@@ -130,13 +128,13 @@ impl Consensus {
             heartbeat_tick: to_usize(options.heartbeat_ticks),
             applied,
             max_size_per_msg: u64::from(options.message_len_max),
-            // Until it is known that a peer keeps up.
+            // `update_peers` raises this for peers that keep up.
             max_inflight_msgs: in_flight_max.min(CATCHING_UP_MAX),
             check_quorum: true,
             pre_vote: true,
             ..Config::default()
         };
-        // What is applied was committed, and what the log proves; the rest is learnt from a leader.
+        // The commit index is not saved in general. A leader supplies what cannot be proved here.
         let (term, vote) = (hard.term.0, hard.vote.0);
         let commit = log.proven_committed(hard).unwrap_or(applied).max(applied);
         let hard_state = HardState { term, vote, commit, ..HardState::default() };
@@ -167,7 +165,8 @@ impl Consensus {
         Ok(consensus)
     }
 
-    /// After every call into the crate: replaces the election time-out it has drawn.
+    /// Replaces the election timeout that raft-rs has drawn from its own random source. This must
+    /// follow every call into raft-rs.
     fn reset_election_timeout(&mut self) {
         self.run_canaries();
         let raft = &mut self.node.raft;
@@ -191,7 +190,7 @@ impl Consensus {
         raft.set_randomized_election_timeout(ticks);
     }
 
-    /// The canaries that the crate itself has no place for.
+    /// Injects the canaries that would otherwise need a change to raft-rs.
     fn run_canaries(&mut self) {
         let raft = &mut self.node.raft;
         if canary::is_on(canary::OLD_TERM_COMMITTED_BY_COUNTING) && raft.state == StateRole::Leader
@@ -254,7 +253,8 @@ impl Consensus {
         Index(self.node.raft.raft_log.committed)
     }
 
-    /// Whether an entry of this leader's own term is committed: what was committed before is, too.
+    /// Whether an entry of the current term is committed. Only then does a leader know the commit
+    /// index.
     pub(crate) fn has_committed_in_term(&self) -> bool {
         self.node.raft.commit_to_current_term()
     }
@@ -263,7 +263,6 @@ impl Consensus {
         self.node.raft.lead_transferee.is_some()
     }
 
-    /// Whether this replica alone decides.
     pub(crate) fn is_sole_voter(&self) -> bool {
         let voters = self.node.raft.prs().conf().voters();
         voters.ids().iter().eq([self.id])
@@ -271,8 +270,8 @@ impl Consensus {
 
     pub(crate) fn tick(&mut self, may_campaign: bool) {
         self.stalled_ticks = 0;
-        // Who does not stand comes to the end of its patience, so that it votes for another, and stays there
-        // without a leader.
+        // A replica that may not campaign stops just before its timeout and forgets its leader, so
+        // that it can vote for another.
         let raft = &mut self.node.raft;
         if !may_campaign && raft.election_elapsed + 1 >= raft.randomized_election_timeout() {
             raft.leader_id = 0;
@@ -283,8 +282,8 @@ impl Consensus {
         self.reset_election_timeout();
     }
 
-    /// A tick has passed in which the log took nothing, and so no message was taken. In time there may be a leader of whom this
-    /// replica cannot hear: then it neither leads nor follows, and whoever waits for its leader is told.
+    /// Counts a tick on which messages were dropped because the log is stalled. After a while the
+    /// replica steps down and forgets its leader, since it could not have heard of a new one.
     pub(crate) fn tick_stalled(&mut self) {
         self.stalled_ticks += 1;
         if self.stalled_ticks == STALL_TIMEOUTS * self.election_ticks && !self.is_sole_voter() {
@@ -293,7 +292,7 @@ impl Consensus {
     }
 
     pub(crate) fn campaign(&mut self) {
-        // Refused only where it is not allowed, and then nothing has changed.
+        // An error means that campaigning is not allowed now, and nothing has changed.
         let _ = self.node.campaign();
         self.reset_election_timeout();
     }
@@ -308,9 +307,9 @@ impl Consensus {
         self.reset_election_timeout();
     }
 
-    /// The leader is believed to be gone: others may be voted for, and soon this replica stands itself. One
-    /// after the other, in the order of their names, so that they do not take each other's votes. If
-    /// most replicas hear the leader they give no votes, and nothing has happened.
+    /// Lets this replica vote at once and campaign soon, because the leader seems to be gone.
+    /// Replicas campaign in the order of their ids, to avoid split votes. If a majority still hears
+    /// the leader, the pre-vote fails and nothing changes.
     pub(crate) fn suspect_leader(&mut self) {
         let leader = self.node.raft.leader_id;
         let voters = self.progress().into_iter().filter(|peer| peer.votes);
@@ -322,28 +321,28 @@ impl Consensus {
         self.reset_election_timeout();
     }
 
-    /// Gives the leadership up, or the leader.
+    /// Becomes a follower with no known leader, in the same term.
     pub(crate) fn step_down(&mut self) {
         let term = self.node.raft.term;
         self.node.raft.become_follower(term, 0);
         self.reset_election_timeout();
     }
 
-    /// Asks up to where a read has to wait.
+    /// Requests a read index, which a later [`Ready`] delivers with the same context.
     pub(crate) fn request_read_index(&mut self, context: Vec<u8>) {
         self.node.read_index(context);
         self.reset_election_timeout();
     }
 
-    /// How many reads wait for a quorum.
+    /// The number of read index requests that wait for a quorum.
     pub(crate) fn pending_reads(&self) -> usize {
         self.node.raft.pending_read_count()
     }
 
-    /// Takes a message that was validated.
+    /// Passes a validated message to Raft.
     pub(crate) fn receive(&mut self, from: ReplicaId, message: Message) -> Result<()> {
         if self.leader() == Some(from) {
-            // It is not gone.
+            // The leader is alive after all.
             self.suspicion = None;
         }
         let Some(mut raw) = self.decode(from, message) else { return Ok(()) };
@@ -355,13 +354,14 @@ impl Consensus {
         let result = self.node.step(raw);
         self.reset_election_timeout();
         match result {
-            // Answers of peers that are members no more, and what came too late.
+            // Messages from removed members and late messages are harmless.
             Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => Ok(()),
             Err(error) => Err(raft_error(&error)),
         }
     }
 
-    /// Proposes entries that stand at the log's end already. It must be a leader, and free to propose.
+    /// Proposes entries that were just appended to the log. The replica must be the leader and must
+    /// not be transferring leadership.
     pub(crate) fn propose(
         &mut self,
         payloads: &[Bytes],
@@ -381,11 +381,11 @@ impl Consensus {
         self.reset_election_timeout();
         result.map_err(|error| raft_error(&error))?;
         let (ours, theirs) = (self.log().last(), self.node.raft.raft_log.last_index());
-        assert_eq!(ours, theirs, "what is proposed stands in the log at the same index");
+        assert_eq!(ours, theirs, "the log and Raft agree on the index of a proposal");
         Ok(())
     }
 
-    /// What is to be done, if anything is.
+    /// Takes the next batch of work, if there is one.
     pub(crate) fn next_ready(&mut self) -> Option<Ready> {
         if !self.node.has_ready() {
             return None;
@@ -423,8 +423,8 @@ impl Consensus {
         })
     }
 
-    /// The hard state is saved and the entries stand in the log, durable or not: the rest of the
-    /// `Ready` is the replica's. Returns its messages.
+    /// Hands `ready` back once its hard state is saved and its entries are in the log, durable or
+    /// not. Returns its messages.
     pub(crate) fn finish_ready(&mut self, mut ready: Ready) -> Vec<(ReplicaId, Message)> {
         let mut raw = ready.inner.take_messages();
         raw.extend(ready.inner.take_persisted_messages());
@@ -436,13 +436,13 @@ impl Consensus {
         messages
     }
 
-    /// Everything up to the `Ready` of this number is durable.
+    /// Reports that every `Ready` up to this number is durable.
     pub(crate) fn report_persisted(&mut self, number: u64) {
         self.node.on_persist_ready(number);
         self.reset_election_timeout();
     }
 
-    /// A snapshot is complete here. The consensus takes it, or has no use for it any more.
+    /// Offers a fully received snapshot to Raft, which ignores it if the log has caught up.
     pub(crate) fn receive_snapshot(
         &mut self,
         from: ReplicaId,
@@ -456,14 +456,14 @@ impl Consensus {
         result.map_err(|error| raft_error(&error))
     }
 
-    /// A peer has installed a snapshot, or has not.
+    /// Reports whether a peer has installed the snapshot that it was sent.
     pub(crate) fn report_snapshot(&mut self, id: ReplicaId, installed: bool) {
         let status = if installed { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.node.report_snapshot(id.0, status);
         self.reset_election_timeout();
     }
 
-    /// The peer that wants a snapshot newer than the one that is known.
+    /// The peer for which Raft has found no suitable snapshot, if any.
     pub(crate) fn take_snapshot_wanted(&self) -> Option<ReplicaId> {
         self.node.store().wanted.take()
     }
@@ -472,18 +472,18 @@ impl Consensus {
         self.node.mut_store().snapshot_meta = Some(snapshot_meta);
     }
 
-    /// Up to where the consensus knows that entries are applied.
+    /// The applied index that was last reported to Raft.
     pub(crate) fn applied(&self) -> Index {
         Index(self.node.raft.raft_log.applied())
     }
 
-    /// Everything up to this index is applied.
     pub(crate) fn report_applied(&mut self, index: Index) {
         self.node.mut_store().log.applied(index.0);
         let last = self.node.raft.raft_log.last_index();
         self.node.advance_apply_to(index.0);
         if self.node.raft.raft_log.last_index() > last {
-            // The entry that leaves a joint membership: the crate sends it with the next heartbeat only.
+            // raft-rs has appended the entry that ends a joint membership. It would otherwise wait
+            // for the next heartbeat to send it.
             self.node.raft.bcast_append();
         }
         self.reset_election_timeout();

@@ -1,27 +1,28 @@
-//! What a leader knows of its peers, and how much it sends to one at a time.
+//! A leader's view of its peers, and the limit on appends in flight to each.
 
 use raft::{ProgressState, StateRole};
 
 use super::Consensus;
 use crate::{PeerState, ReplicaId};
 
-/// Messages on their way to a peer that lacks what is not in memory any more. They are as large as they may be, and
-/// the first answer of the peer would have a whole window of them read and sent in one step, without a heartbeat to anybody.
+/// The limit on unacknowledged appends to a peer whose entries must be read from disk. These
+/// appends have the maximum size. Reading a full window of them in one step would delay heartbeats.
 pub(super) const CATCHING_UP_MAX: usize = 16;
 
-/// What a leader knows of a peer.
+/// The replication progress of one member.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Progress {
     pub(crate) id: ReplicaId,
     pub(crate) votes: bool,
     pub(crate) matched: u64,
     pub(crate) state: PeerState,
-    /// Whether it has answered lately.
+    /// Whether it has responded recently.
     pub(crate) is_active: bool,
 }
 
 impl Consensus {
-    /// All members with what is known of them, by ascending id; meaningful in a leader only.
+    /// All members, including this replica, by ascending id. Only `id` and `votes` are meaningful
+    /// on a replica that does not lead.
     pub(crate) fn progress(&self) -> Vec<Progress> {
         let tracker = self.node.raft.prs();
         let mut all: Vec<Progress> = tracker
@@ -42,7 +43,7 @@ impl Consensus {
         all
     }
 
-    /// Before time passes.
+    /// Records which peers are active and adjusts their windows. Called before each tick.
     pub(super) fn update_peers(&mut self) {
         let in_memory = self.log().first_in_memory();
         let raft = &mut self.node.raft;
@@ -50,7 +51,7 @@ impl Consensus {
         if !is_leader {
             self.recently_active.clear();
         } else if raft.election_elapsed + 1 >= raft.election_timeout() {
-            // The crate is about to count who has answered, and forgets it.
+            // raft-rs is about to check the quorum, which clears the flags.
             let active = raft.prs().iter().filter(|(_, progress)| progress.recent_active);
             self.recently_active = active.map(|(id, _)| *id).collect();
         }

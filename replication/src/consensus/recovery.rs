@@ -1,10 +1,12 @@
-//! What the consensus is told of lost disks, which the crate knows nothing of: see `rejoin`.
+//! Adjustments to Raft's state for [`rejoin`](crate::recovery::rejoin). raft-rs itself assumes that
+//! disks lose nothing.
 
 use super::Consensus;
 use crate::{ReplicaId, Term};
 
 impl Consensus {
-    /// Takes up a term that this replica may have promised, and gives no vote in it. Returns both as they are now.
+    /// Moves to a term in which this replica may already have voted, and uses up its vote in that
+    /// term. Returns the resulting term and vote.
     pub(crate) fn adopt_term(&mut self, term: Term) -> (Term, ReplicaId) {
         self.raise_term(term);
         let raft = &mut self.node.raft;
@@ -14,7 +16,7 @@ impl Consensus {
         (Term(raft.term), ReplicaId(raft.vote))
     }
 
-    /// Takes up a later term, in which this replica has not voted.
+    /// Becomes a follower in `term`, if that is higher than the current term.
     pub(crate) fn raise_term(&mut self, term: Term) {
         if self.node.raft.term < term.0 {
             self.node.raft.become_follower(term.0, 0);
@@ -22,7 +24,7 @@ impl Consensus {
         }
     }
 
-    /// A peer's log ends there, and may hold anything: what this leader knew of it is no longer so.
+    /// Forgets the match index of a peer whose log now ends at `last` and may differ anywhere.
     pub(crate) fn reset_progress(&mut self, id: ReplicaId, last: u64) {
         let next = last.min(self.log().last()) + 1;
         if let Some(progress) = self.node.raft.mut_prs().get_mut(id.0) {

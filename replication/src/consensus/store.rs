@@ -1,4 +1,4 @@
-//! The log and the membership as the crate `raft` sees them.
+//! Implements the `Storage` trait of raft-rs on top of the log.
 
 use std::cell::Cell;
 
@@ -11,20 +11,19 @@ use crate::ReplicaId;
 use crate::state::machine::SnapshotMeta;
 use crate::storage::log::Log;
 
-/// The log as the crate sees it.
 pub(super) struct Store {
     pub(super) log: Log,
-    /// The last entry that the crate has handed over. A proposal stands in the log before the crate
-    /// hears of it, so that a full disk refuses it in time.
+    /// The last entry that raft-rs has handed over. The log can be ahead, because a proposal is
+    /// appended before raft-rs learns of it.
     pub(super) last: u64,
     pub(super) start: RaftState,
-    /// What a peer that is too far behind can be given.
+    /// The snapshot to offer to a peer that is too far behind.
     pub(super) snapshot_meta: Option<SnapshotMeta>,
-    /// The last peer for which there was none, or none that is new enough.
+    /// The last peer for which no snapshot was recent enough.
     pub(super) wanted: Cell<Option<ReplicaId>>,
 }
 
-/// A checkpoint as the crate knows it: where it is, not what is in it.
+/// A raft-rs snapshot that holds only metadata. The files are transferred separately.
 pub(super) fn snapshot(snapshot_meta: &SnapshotMeta) -> Snapshot {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();
@@ -49,7 +48,7 @@ impl Storage for Store {
             return Err(StorageError::Compacted.into());
         }
         if !context.can_async() {
-            // Asked only for what the entries are: their bytes are applied from the log.
+            // raft-rs needs only the terms and types here. The store applies entries from the log.
             return Ok((low..high).map(|index| self.entry_without_data(index)).collect());
         }
         let len_max = max_size.into().unwrap_or(u64::MAX);
@@ -58,7 +57,7 @@ impl Storage for Store {
                 let entries = (low..).zip(payloads);
                 Ok(entries.map(|(index, payload)| self.entry(index, payload)).collect())
             }
-            // What cannot be read is as if it were trimmed: the peer is sent a snapshot instead.
+            // Unreadable entries are treated as trimmed, so the peer gets a snapshot.
             _ => Err(StorageError::Compacted.into()),
         }
     }
@@ -94,7 +93,6 @@ impl Storage for Store {
 }
 
 impl Store {
-    /// An entry without its bytes.
     fn entry_without_data(&self, index: u64) -> Entry {
         self.entry(index, Bytes::new())
     }

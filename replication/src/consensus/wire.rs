@@ -1,4 +1,4 @@
-//! Messages and entries of the crate `raft`, as ours and back.
+//! Converts messages and entries to and from the types of raft-rs.
 
 use bytes::Bytes;
 use raft::CAMPAIGN_TRANSFER;
@@ -9,7 +9,7 @@ use super::Consensus;
 use crate::message::{Body, Message, SnapshotBody, VoteKind};
 use crate::{Membership, ReplicaId, Term};
 
-/// The header and empty command of an entry that the crate makes by itself.
+/// The log payload for an entry that raft-rs generated: a header with an empty command.
 pub(super) fn generated_entry(entry: &Entry) -> Bytes {
     let kind = match entry.get_entry_type() {
         EntryType::EntryNormal => EntryKind::NOOP,
@@ -20,7 +20,7 @@ pub(super) fn generated_entry(entry: &Entry) -> Bytes {
 }
 
 impl Consensus {
-    /// A message as ours; none if it is one that is not sent.
+    /// Converts an outgoing message. Returns `None` if it is not to be sent.
     pub(super) fn encode(&self, mut raw: Raw) -> Option<(ReplicaId, Message)> {
         let (committed, committed_term) = (Index(raw.commit), Term(raw.commit_term));
         let context = raw.context.clone();
@@ -47,7 +47,7 @@ impl Consensus {
                 committed,
             },
             MessageType::MsgAppendResponse => Body::Appended { last: Index(raw.index), committed },
-            // What is asked for is filled in by whoever sends it.
+            // The replica fills in `lease_ticks`.
             MessageType::MsgHeartbeat => Body::Heartbeat { committed, context, lease_ticks: 0 },
             MessageType::MsgHeartbeatResponse => Body::HeartbeatAnswer { committed, context },
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => Body::VoteRequest {
@@ -57,7 +57,7 @@ impl Consensus {
                 committed,
                 committed_term,
                 is_transfer: raw.context == CAMPAIGN_TRANSFER,
-                // Filled in by whoever sends it.
+                // The replica fills this in.
                 run_id: 0,
             },
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
@@ -66,14 +66,14 @@ impl Consensus {
                     granted: !raw.reject,
                     committed,
                     committed_term,
-                    // Filled in by whoever sends it.
+                    // The replica fills these in.
                     lost_in: Term(0),
                     run_id: 0,
                 }
             }
             MessageType::MsgSnapshot => {
                 let metadata = raw.get_snapshot().get_metadata();
-                // What it consists of is filled in by whoever sends it.
+                // This is a placeholder, which the snapshot sender replaces with a real offer.
                 Body::Snapshot(SnapshotBody::Offer {
                     id: 0,
                     index: Index(metadata.index),
@@ -92,12 +92,12 @@ impl Consensus {
             },
             _ => return None,
         };
-        // A request to read has no term of its own in the crate.
+        // raft-rs sends read requests without a term.
         let term = if raw.term == 0 { self.node.raft.term } else { raw.term };
         Some((ReplicaId(raw.to), Message { term: Term(term), body }))
     }
 
-    /// An entry's payload as it stands in the log.
+    /// The payload of an entry, as it is stored in the log.
     fn payload(&self, entry: Entry) -> Option<Bytes> {
         match (entry.get_entry_type(), entry.data.is_empty()) {
             (_, true) => Some(generated_entry(&entry)),
@@ -106,7 +106,7 @@ impl Consensus {
         }
     }
 
-    /// A message as the crate's; none if it is not for it.
+    /// Converts an incoming message. Returns `None` if it is not a Raft message.
     pub(super) fn decode(&self, from: ReplicaId, message: Message) -> Option<Raw> {
         let mut raw = Raw { from: from.0, to: self.id, term: message.term.0, ..Raw::default() };
         let kind = match message.body {
@@ -184,7 +184,7 @@ impl Consensus {
     }
 }
 
-/// An entry that a peer sent; its header was checked.
+/// Converts an entry from a validated append.
 fn received((index, payload): (u64, Bytes)) -> Entry {
     let header = strandline_engine::Entry::decode(Index(index), &payload).map(|entry| entry.header);
     let header = header.expect("messages are validated before");

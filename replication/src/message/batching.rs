@@ -1,15 +1,14 @@
-//! Messages that leave at one time for one peer go as one where one can say it all.
+//! Merges messages that leave for the same peer in the same step.
 //!
-//! The consensus makes an append for every proposal, and an answer for every append. Under load that would be
-//! two messages and two answers for each entry and follower; what they cost is most of what replication
-//! costs. So what is proposed while one group of the log is made durable travels together, and is answered
-//! once: the pipelining with batches of Ongaro's thesis, section 10.2.
+//! raft-rs produces an append for every proposal and an acknowledgement for every append. Under
+//! load these messages would dominate the cost of replication. Merging them gives the batched
+//! pipelining of section 10.2 of Ongaro's dissertation.
 
 use crate::message::{Body, Message};
 use crate::{Index, ReplicaId};
 
-/// Joins appends that continue one another, up to `len_max` bytes of entries, and answers that a later
-/// one contains. The order of what is left is that in which it came, peer by peer.
+/// Merges consecutive appends up to `len_max` bytes of entries, and consecutive acknowledgements.
+/// The order of the messages to each peer is preserved.
 pub(crate) fn merge(messages: &mut Vec<(ReplicaId, Message)>, len_max: usize) {
     if messages.len() < 2 {
         return;
@@ -29,7 +28,7 @@ pub(crate) fn merge(messages: &mut Vec<(ReplicaId, Message)>, len_max: usize) {
     *messages = merged;
 }
 
-/// Adds what `next` says to `body`; gives it back if that cannot say it.
+/// Merges `next` into `body`, or returns it if that is not possible.
 fn absorb(body: &mut Body, next: Body, len_max: usize) -> Option<Body> {
     match (body, next) {
         (
@@ -88,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn appends_that_continue_one_another_are_one_for_each_peer() {
+    fn consecutive_appends_are_merged_per_peer() {
         let all = [
             (2, append(4, 1, 3)),
             (3, append(4, 1, 3)),
@@ -100,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_stay_as_long_as_they_may_be() {
+    fn merging_respects_the_size_limit() {
         let all = [(2, append(4, 2, 3)), (2, append(6, 2, 3)), (2, append(8, 1, 3))];
         assert_eq!(
             merged(&all, 20),
@@ -110,8 +109,8 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_continue_stays_apart() {
-        // A gap, a step back, another term, and something else in between.
+    fn messages_that_are_not_consecutive_are_not_merged() {
+        // A gap, an overlap, another term, and another message in between.
         for next in [append(6, 1, 3), append(4, 1, 3)] {
             let all = [(2, append(4, 1, 3)), (2, next)];
             assert_eq!(merged(&all, 1000), all);
@@ -122,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_answer_says_it_all() {
+    fn the_highest_acknowledgement_replaces_the_others() {
         let all = [(1, appended(2, 5)), (1, appended(2, 9)), (1, appended(2, 7))];
         assert_eq!(merged(&all, 1000), [(1, appended(2, 9))]);
     }

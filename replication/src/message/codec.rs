@@ -1,4 +1,4 @@
-//! Messages as bytes: versioned, checksummed, bounded.
+//! Encodes and decodes messages.
 //!
 //! ```text
 //! 0       4         6      7          8          12         16     24   32      40     48
@@ -7,24 +7,24 @@
 //! +-------+---------+------+----------+----------+----------+------+----+-------+------+------+
 //! ```
 //!
-//! The checksum covers everything but itself. Fields and limits are in `docs/format/message.md`. A
-//! decoder never allocates more than the bytes it was given can fill.
+//! The checksum covers every other byte. `docs/format/message.md` lists the fields and limits. The
+//! decoder allocates in proportion to the bytes that it was given, never to a declared length.
 
 use bytes::Bytes;
 
 use crate::message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
 use crate::{Error, Index, Membership, ReplicaId, Result, Term};
 
-/// Bytes before the body; [`frame_len`] reads the length of the whole message from them.
+/// The length of a message's header. [`frame_len`] reads the total length from it.
 pub const ENVELOPE_HEADER_LEN: usize = 48;
 
 const MAGIC: [u8; 4] = *b"SLMG";
 const VERSION: u16 = 1;
 const CHECKSUM: std::ops::Range<usize> = 12..16;
 
-/// The longest body: the largest record of the log, and room for what stands around it.
+/// The limit on a body. It fits the largest log record and its surrounding fields.
 const BODY_LEN_MAX: usize = 96 << 20;
-/// How many files a checkpoint may have.
+/// The limit on files in a snapshot offer.
 const FILES_MAX: u32 = 1 << 20;
 
 const APPEND: u8 = 1;
@@ -49,17 +49,17 @@ const REPAIR_REQUEST: u8 = 18;
 const REPAIR: u8 = 19;
 const SNAPSHOT_WANTED: u8 = 20;
 
-/// Appends the message's bytes to `out`.
+/// Appends the encoded message to `out`.
 ///
 /// # Panics
 ///
-/// If the body is longer than the format allows, which no replica makes.
+/// Panics if the body exceeds 96 MiB. A replica never produces such a message.
 pub fn encode(envelope: &Envelope, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; ENVELOPE_HEADER_LEN]);
     let kind = encode_body(&envelope.message.body, out);
     let body_len = out.len() - start - ENVELOPE_HEADER_LEN;
-    assert!(body_len <= BODY_LEN_MAX, "a replica bounds what it sends");
+    assert!(body_len <= BODY_LEN_MAX, "a replica limits the size of its messages");
     let frame = &mut out[start..];
     frame[0..4].copy_from_slice(&MAGIC);
     frame[4..6].copy_from_slice(&VERSION.to_le_bytes());
@@ -74,31 +74,31 @@ pub fn encode(envelope: &Envelope, out: &mut Vec<u8>) {
     frame[CHECKSUM].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// Decodes one whole message.
+/// Decodes exactly one message.
 ///
 /// # Errors
 ///
-/// [`Error::Message`] says what is wrong where.
+/// Returns [`Error::Message`] with the offset and cause of the first fault.
 pub fn decode(bytes: &[u8]) -> Result<Envelope> {
     decode_shared(&Bytes::copy_from_slice(bytes))
 }
 
-/// As [`decode`], without copying: entries and parts of files share the memory of the message.
+/// Like [`decode`], but entries and snapshot chunks share the memory of `bytes`.
 ///
 /// # Errors
 ///
-/// As for [`decode`].
+/// The same as for [`decode`].
 pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
     if bytes.len() < ENVELOPE_HEADER_LEN {
-        return Err(invalid(0, format!("{} bytes are no message", bytes.len())));
+        return Err(invalid(0, format!("{} bytes are too short for a header", bytes.len())));
     }
     if bytes[0..4] != MAGIC {
-        return Err(invalid(0, format!("the magic bytes are {:02x?}", &bytes[0..4])));
+        return Err(invalid(0, format!("wrong magic bytes {:02x?}", &bytes[0..4])));
     }
     let mut header = Fields { bytes, at: 4 };
     let version = header.u16()?;
     if version != VERSION {
-        return Err(invalid(4, format!("version {version}, and {VERSION} is known here")));
+        return Err(invalid(4, format!("unsupported version {version}, expected {VERSION}")));
     }
     let kind = header.u8()?;
     if header.u8()? != 0 {
@@ -107,34 +107,38 @@ pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
     let body_len = usize::try_from(header.u32()?).unwrap_or(usize::MAX);
     let found_len = bytes.len() - ENVELOPE_HEADER_LEN;
     if body_len > BODY_LEN_MAX || body_len != found_len {
-        let reason = format!("a body of {body_len} bytes is announced, {found_len} follow");
+        let reason = format!("header declares a body of {body_len} bytes, found {found_len}");
         return Err(invalid(8, reason));
     }
     let (stored, found) = (header.u32()?, checksum(bytes));
     if stored != found {
-        return Err(invalid(12, format!("the checksum is {stored:#010x}, not {found:#010x}")));
+        return Err(invalid(
+            12,
+            format!("stored checksum is {stored:#010x}, computed {found:#010x}"),
+        ));
     }
     let (from, to) = (ReplicaId(header.u64()?), ReplicaId(header.u64()?));
     let (group, term) = (header.u64()?, Term(header.u64()?));
     if from.0 == 0 || to.0 == 0 {
-        return Err(invalid(16, "no replica has the id 0".into()));
+        return Err(invalid(16, "replica id 0 is invalid".into()));
     }
     let mut fields = Fields { bytes, at: ENVELOPE_HEADER_LEN };
     let body = decode_body(kind, &mut fields)?;
     if fields.at != bytes.len() {
-        return Err(invalid(fields.at, "bytes follow the last field".into()));
+        return Err(invalid(fields.at, "unexpected bytes after the last field".into()));
     }
     Ok(Envelope { from, to, group, message: Message { term, body } })
 }
 
-/// How long the whole message is whose header this is.
+/// Returns the total length of the message that starts with `header`.
 ///
 /// # Errors
 ///
-/// [`Error::Message`] if it is no header, or announces more than the format allows: read no further.
+/// Returns [`Error::Message`] if the magic bytes are wrong or the length exceeds the limit. The
+/// rest of the stream is then unusable.
 pub fn frame_len(header: &[u8; ENVELOPE_HEADER_LEN]) -> Result<usize> {
     if header[0..4] != MAGIC {
-        return Err(invalid(0, format!("the magic bytes are {:02x?}", &header[0..4])));
+        return Err(invalid(0, format!("wrong magic bytes {:02x?}", &header[0..4])));
     }
     let body_len = u32::from_le_bytes([header[8], header[9], header[10], header[11]]);
     let body_len = usize::try_from(body_len).unwrap_or(usize::MAX);
@@ -360,7 +364,7 @@ fn decode_body(kind: u8, fields: &mut Fields<'_>) -> Result<Body> {
             is_tail: fields.bool()?,
             entries: fields.entries()?,
         },
-        _ => return Err(invalid(6, format!("no message has kind {kind}"))),
+        _ => return Err(invalid(6, format!("unknown message kind {kind}"))),
     })
 }
 
@@ -372,7 +376,10 @@ fn decode_snapshot(kind: u8, fields: &mut Fields<'_>) -> Result<SnapshotBody> {
             let membership = fields.membership()?;
             let count = fields.u32()?;
             if count > FILES_MAX {
-                return Err(invalid(fields.at, format!("{count} files are too many")));
+                return Err(invalid(
+                    fields.at,
+                    format!("too many files in a snapshot offer: {count}"),
+                ));
             }
             let mut files = Vec::new();
             for _ in 0..count {
@@ -408,7 +415,7 @@ fn put_words(out: &mut Vec<u8>, words: &[u64]) {
 }
 
 fn put_u32(out: &mut Vec<u8>, number: usize) {
-    let number = u32::try_from(number).expect("a replica bounds what it sends");
+    let number = u32::try_from(number).expect("a replica limits the size of its messages");
     out.extend_from_slice(&number.to_le_bytes());
 }
 
@@ -417,7 +424,7 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Reads field by field.
+/// A cursor over the fields of a message.
 struct Fields<'a> {
     bytes: &'a Bytes,
     at: usize,
@@ -462,7 +469,7 @@ impl Fields<'_> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            other => Err(invalid(at, format!("{other} is neither yes nor no"))),
+            other => Err(invalid(at, format!("flag has invalid value {other}"))),
         }
     }
 
@@ -474,7 +481,7 @@ impl Fields<'_> {
         let len = usize::try_from(self.u32()?).unwrap_or(usize::MAX);
         let rest = self.bytes.get(self.at..).unwrap_or(&[]);
         let Some(bytes) = rest.get(..len) else {
-            return Err(invalid(self.at, format!("{len} bytes are announced, fewer follow")));
+            return Err(invalid(self.at, format!("field of {len} bytes is truncated")));
         };
         self.at += len;
         Ok(self.bytes.slice_ref(bytes))

@@ -1,4 +1,4 @@
-//! What replicas say to each other.
+//! The messages that replicas exchange.
 
 pub(crate) mod batching;
 pub(crate) mod codec;
@@ -11,176 +11,181 @@ use crate::{Index, Membership, ReplicaId, Term};
 /// The length of the context that identifies a round of reads.
 pub(crate) const READ_CONTEXT_LEN: usize = 24;
 
-/// A message with its addresses.
+/// A message with its sender, recipient and group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
-    /// Who sends it.
+    /// The sender.
     pub from: ReplicaId,
-    /// Who is to receive it.
+    /// The recipient.
     pub to: ReplicaId,
     /// The replication group.
     pub group: u64,
-    /// What it says.
+    /// The message.
     pub message: Message,
 }
 
-/// A message: the sender's term, and what it says.
+/// A message body and the sender's term.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// The sender's term; in a pre-vote the term it would stand in.
+    /// The sender's term. In a pre-vote it is the term in which the sender would campaign.
     pub term: Term,
-    /// What it says.
+    /// The content.
     pub body: Body,
 }
 
-/// What a message says.
+/// The content of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// A leader's entries.
+    /// Replicates entries from the leader (Raft's AppendEntries).
     Append {
-        /// The entries follow this one,
+        /// The index before the first entry.
         previous: Index,
-        /// which has this term.
+        /// The term of the entry at `previous`.
         previous_term: Term,
-        /// The leader's committed index.
+        /// The leader's commit index.
         committed: Index,
-        /// Payloads of log records, each with its term in its header.
+        /// The payloads of the log records. Each has its term in its header.
         entries: Vec<Bytes>,
     },
-    /// The entries up to here agree with the leader's, and are durable.
+    /// Acknowledges that the follower's log durably matches the leader's.
     Appended {
-        /// The last of them.
+        /// The last matching index.
         last: Index,
-        /// The follower's committed index.
+        /// The follower's commit index.
         committed: Index,
     },
-    /// The entry before those in the append is missing or differs.
+    /// Rejects an append because the entry at `previous` is missing or has another term.
     AppendRefused {
-        /// The one that was compared.
+        /// The `previous` of the rejected append.
         previous: Index,
-        /// Where the leader may try next,
+        /// The index that the leader should try next.
         hint: Index,
-        /// and the term of the entry there.
+        /// The term of the follower's entry at `hint`.
         hint_term: Term,
-        /// The follower's committed index.
+        /// The follower's commit index.
         committed: Index,
     },
-    /// A leader is there.
+    /// Asserts leadership.
     Heartbeat {
-        /// What the follower may take as committed.
+        /// The commit index, capped at the follower's match index.
         committed: Index,
-        /// Of a read that waits for a quorum.
+        /// Identifies a round of reads that waits for a quorum, or is empty.
         context: Bytes,
-        /// For so many ticks whoever answers neither votes for another nor stands itself.
+        /// The follower must neither vote nor campaign for this many ticks.
         lease_ticks: u32,
     },
-    /// So is a follower.
+    /// Answers a heartbeat.
     HeartbeatAnswer {
-        /// The follower's committed index.
+        /// The follower's commit index.
         committed: Index,
-        /// As in the heartbeat.
+        /// The context of the heartbeat.
         context: Bytes,
     },
-    /// Asks for a vote.
+    /// Requests a vote.
     VoteRequest {
-        /// Whether it counts.
+        /// Whether this is a pre-vote.
         kind: VoteKind,
-        /// The candidate's last entry,
+        /// The candidate's last index.
         last: Index,
-        /// and its term.
+        /// The term of the entry at `last`.
         last_term: Term,
-        /// The candidate's committed index,
+        /// The candidate's commit index.
         committed: Index,
-        /// and its term.
+        /// The term of the entry at `committed`.
         committed_term: Term,
-        /// Whether the leader itself handed over.
+        /// Whether the election results from a leadership transfer.
         is_transfer: bool,
-        /// Names the candidate's life, and comes back in the answer.
+        /// Identifies the candidate's current run. The answer repeats it.
         run_id: u64,
     },
-    /// Answers a request for a vote.
+    /// Answers a vote request.
     VoteAnswer {
-        /// Whether it counts.
+        /// Whether this is a pre-vote.
         kind: VoteKind,
-        /// Whether the vote was given.
+        /// Whether the vote is granted.
         granted: bool,
-        /// If not: the voter's committed index,
+        /// In a rejection, the voter's commit index.
         committed: Index,
-        /// and its term.
+        /// The term of the entry at `committed`.
         committed_term: Term,
-        /// The voter may have lost entries that it acknowledged, in this term at the latest; 0 if it has lost nothing,
-        /// [`Term::MAX`] if it does not know. The vote counts if the candidate has led since, or if all agree.
+        /// The latest term in which the voter may have acknowledged entries that it has lost: 0 if
+        /// it has lost none, and [`Term::MAX`] if it cannot tell. The vote counts only if the
+        /// candidate has led in that term or later, or if all voters grant theirs.
         lost_in: Term,
-        /// As in the request: a vote for an earlier life was for another log.
+        /// The run id in the request. A vote for an earlier run was granted for another log.
         run_id: u64,
     },
-    /// Stand for election now: the leader hands over.
+    /// Tells the target of a leadership transfer to campaign immediately.
     TimeoutNow,
-    /// A follower asks up to where it has to apply before it may read.
+    /// Asks the leader for a read index.
     ReadRequest {
-        /// Comes back in the answer.
+        /// Identifies the round of reads. The answer repeats it.
         context: Bytes,
     },
-    /// Up to here.
+    /// Answers a read request.
     ReadAnswer {
-        /// The index.
+        /// The follower may read once it has applied this index.
         index: Index,
-        /// As in the request.
+        /// The context of the request.
         context: Bytes,
     },
-    /// A replica that may have lost something asks what the others know.
+    /// Sent by a replica that may have lost data, to learn the term and membership of a peer.
     Probe {
-        /// Comes back in the answer.
+        /// The sender's run id. The answer repeats it.
         nonce: u64,
-        /// Its last entry.
+        /// The sender's last index.
         last: Index,
     },
-    /// What the other knows; the message's term is its term.
+    /// Answers a probe. The term of the message is part of the answer.
     ProbeAnswer {
-        /// As in the probe.
+        /// The nonce of the probe.
         nonce: u64,
-        /// Its last entry.
+        /// The sender's last index.
         last: Index,
-        /// The members as it has applied them, as they will be when all of its log is applied, and as they were before the last
-        /// change, while one whom that took the vote from may go by them. Others may act by any of these.
+        /// The applied membership, the membership after the whole log, and the former membership
+        /// while a removed voter could still be elected. Replicas may be acting on any of them. All
+        /// are empty while the sender has committed changes to apply.
         groups: [Membership; 3],
-        /// Whether it leads,
+        /// Whether the sender is the leader.
         is_leader: bool,
-        /// or did until it was removed, in the same term: its log has not changed since.
+        /// Whether the sender is the leader, or led this term until it was removed.
         has_led: bool,
-        /// Whether it leads and was elected by all voters.
+        /// Whether the sender is the leader and all voters elected it.
         is_unanimous: bool,
-        /// Whether it knows all that it promised.
+        /// Whether the sender knows all its past terms and votes, that is, it is not
+        /// `RecoveringAll`.
         knows_votes: bool,
     },
-    /// About a snapshot.
+    /// Part of a snapshot transfer.
     Snapshot(SnapshotBody),
-    /// Some entries are corrupt: who has them?
+    /// Requests entries that are corrupt or missing in the sender's log.
     RepairRequest {
-        /// From here,
+        /// The first requested index.
         first: Index,
-        /// to before this one,
+        /// The index after the last requested one.
         end: Index,
-        /// The term of the entry before the first; 0 if that is not known.
+        /// The term of the entry before `first`, or 0 if it is unknown.
         before_term: Term,
-        /// The term of the one at `end`; 0 if nothing stands there.
+        /// The term of the entry at `end`, or 0 if there is none.
         end_term: Term,
-        /// Whether the log ends with the first, in doubt: what follows need not be committed.
+        /// Whether the sender's log ends at `first` and it wants the tail, which need not be
+        /// committed.
         is_tail: bool,
     },
-    /// Entries for who asked: those that stood there.
+    /// Answers a repair request.
     Repair {
-        /// As in the request: who asks may have another log by now.
+        /// The `end_term` of the request. The requester's log may have changed since.
         end_term: Term,
-        /// The first of them.
+        /// The index of the first entry.
         first: Index,
-        /// As in an append; none if the sender cannot help.
+        /// Payloads as in an append. Empty if the sender cannot help.
         entries: Vec<Bytes>,
-        /// Whether the sender leads,
+        /// Whether the sender is the leader.
         is_leader: bool,
-        /// and has let go of what was asked for: only a snapshot can help.
+        /// Whether the sender has trimmed the requested entries.
         is_trimmed: bool,
-        /// As in the request: then the entries need not be committed, and are no answer to another one.
+        /// The `is_tail` of the request. Tail entries may be uncommitted and must not repair
+        /// corruption.
         is_tail: bool,
     },
 }
@@ -191,79 +196,79 @@ impl From<SnapshotBody> for Body {
     }
 }
 
-/// Whether a vote counts.
+/// The phase of an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum VoteKind {
-    /// It only asks whether the real vote could be won; nobody changes term.
+    /// Tests whether the election could be won. No replica changes its term.
     Pre,
-    /// It counts.
+    /// The election itself.
     Real,
 }
 
-/// The conversation by which a checkpoint reaches a replica that the log cannot bring up to date.
+/// The messages of a snapshot transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotBody {
-    /// The leader has a checkpoint for the follower.
+    /// The leader offers a snapshot.
     Offer {
-        /// Names the checkpoint in what follows.
+        /// Identifies the snapshot in later messages.
         id: u64,
-        /// Everything up to here is in it.
+        /// The last entry that the snapshot covers.
         index: Index,
-        /// The term of the entry there.
+        /// The term of that entry.
         term: Term,
-        /// The members at that index.
+        /// The membership at that index.
         membership: Membership,
-        /// The files that make it up, with what a manifest needs to know of each.
+        /// The manifest, followed by the tables.
         files: Vec<FileOffer>,
     },
-    /// The follower wants a part of a file.
+    /// The follower requests a chunk of a file.
     Fetch {
-        /// Of the checkpoint.
+        /// The id of the snapshot.
         id: u64,
-        /// Place in the list of files.
+        /// The position of the file in the offer.
         file: u32,
-        /// From here,
+        /// The byte offset in the file.
         offset: u64,
-        /// so many bytes.
+        /// The length in bytes. 0 reports that the follower is verifying the files.
         len: u32,
     },
-    /// A part of a file.
+    /// The leader sends a chunk of a file.
     Chunk {
-        /// Of the checkpoint.
+        /// The id of the snapshot.
         id: u64,
-        /// Place in the list of files.
+        /// The position of the file in the offer.
         file: u32,
-        /// From here.
+        /// The byte offset in the file.
         offset: u64,
-        /// The bytes.
+        /// The data.
         bytes: Bytes,
     },
-    /// The follower has installed it; or cannot.
+    /// The follower ends the transfer.
     Done {
-        /// Of the checkpoint.
+        /// The id of the snapshot.
         id: u64,
-        /// Whether it is installed.
+        /// True if the snapshot was installed or is not needed, and false if it is unusable.
         installed: bool,
     },
-    /// The sender's state is corrupt: it wants a checkpoint from the leader.
+    /// The follower requests a snapshot because its state is corrupt.
     Wanted {
-        /// That has everything up to here.
+        /// The snapshot must cover at least this index.
         index: Index,
     },
-    /// The leader no longer has it.
+    /// The leader no longer has the snapshot.
     Gone {
-        /// Of the checkpoint.
+        /// The id of the snapshot.
         id: u64,
     },
 }
 
-/// A file of a checkpoint.
+/// A file in a snapshot offer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileOffer {
-    /// Its name in the directory of the state.
+    /// The file's name in the checkpoint.
     pub name: String,
     /// Its length in bytes.
     pub len: u64,
-    /// CRC-32 over all of it.
+    /// The CRC-32 of the whole file.
     pub checksum: u32,
 }

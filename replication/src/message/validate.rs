@@ -1,9 +1,7 @@
-//! What no sound peer sends is refused here, before the consensus sees it.
+//! Rejects messages that no correct peer would send, before Raft sees them.
 //!
-//! The consensus is a crate that stops the process when an invariant is broken. A peer that is broken,
-//! or of another mind about what is committed, must not be able to do that: its message is refused
-//! with a reason, and nothing has changed. Messages that are merely late or lost and found again are
-//! not refused: they are a network's business, and the consensus ignores them.
+//! raft-rs panics when one of its invariants is broken, and a faulty peer must not be able to cause
+//! that. Messages that are merely late or duplicated are valid, and Raft ignores them.
 
 use strandline_engine::{ENTRY_HEADER_LEN, Entry, Index};
 
@@ -11,14 +9,14 @@ use crate::message::{Body, Envelope, READ_CONTEXT_LEN};
 
 use crate::{Error, ReplicaId, Result, Term};
 
-/// The largest term and index that are believed: what follows them can still be counted.
+/// The limit on terms and indexes. It leaves room to increment them without overflow.
 const NUMBER_MAX: u64 = 1 << 62;
-/// The longest context of a read: ours are shorter.
+/// The limit on the context of a heartbeat or a read answer.
 const CONTEXT_LEN_MAX: usize = 64;
 /// The longest quiet period that a heartbeat may request.
 const QUIET_TICKS_MAX: u32 = 1 << 20;
 
-/// What a message is held against.
+/// The state of the receiving replica, against which a message is checked.
 pub(crate) struct Recipient {
     pub(crate) id: ReplicaId,
     pub(crate) group: u64,
@@ -32,33 +30,33 @@ fn invalid<T>(reason: String) -> Result<T> {
     Err(Error::invalid_message(reason))
 }
 
-/// Whether a message may be taken.
+/// Checks a message.
 ///
 /// # Errors
 ///
-/// [`Error::Message`] says what is wrong with it.
+/// Returns [`Error::Message`] with the reason if the message is invalid.
 pub(crate) fn validate(envelope: &Envelope, recipient: &Recipient) -> Result<()> {
     let Envelope { from, to, group, message } = envelope;
     if *group != recipient.group || *to != recipient.id {
         return invalid(format!(
-            "it is for replica {to} of group {group}, this is replica {} of group {}",
+            "addressed to replica {to} of group {group}, but this is replica {} of group {}",
             recipient.id, recipient.group
         ));
     }
     if *from == recipient.id || from.0 == 0 {
-        return invalid(format!("it says that it is from {from}"));
+        return invalid(format!("invalid sender {from}"));
     }
     let term = message.term;
     if term.0 > NUMBER_MAX {
-        return invalid(format!("no group has reached term {term}"));
+        return invalid(format!("term {term} exceeds the limit"));
     }
-    // Only who has not heard of any leader yet has no term, and such a one only asks.
+    // Term 0 belongs to a replica that has seen no election, which only exchanges probes.
     let may_have_none = matches!(message.body, Body::Probe { .. } | Body::ProbeAnswer { .. });
     if term.0 == 0 && !may_have_none {
-        return invalid("it has no term".into());
+        return invalid("term 0 is invalid for this kind of message".into());
     }
     if numbers(&message.body).into_iter().any(|number| number > NUMBER_MAX) {
-        return invalid("no log has reached such an index or term".into());
+        return invalid("an index or term exceeds the limit".into());
     }
     let is_current = term == recipient.term;
     match &message.body {
@@ -67,14 +65,14 @@ pub(crate) fn validate(envelope: &Envelope, recipient: &Recipient) -> Result<()>
             check_entries(*previous, *previous_term, term, entries)
         }
         Body::Heartbeat { lease_ticks, .. } if *lease_ticks > QUIET_TICKS_MAX => {
-            invalid(format!("it wants others quiet for {lease_ticks} ticks"))
+            invalid(format!("a lease of {lease_ticks} ticks exceeds the limit"))
         }
         Body::Heartbeat { committed, context, .. } => {
             check_leader(envelope, recipient)?;
             check_context(context)?;
             match *committed > recipient.last && term >= recipient.term {
                 true => invalid(format!(
-                    "replica {from} believes that entry {committed} is here, and the log ends at {}",
+                    "replica {from} commits entry {committed}, but this log ends at {}",
                     recipient.last
                 )),
                 false => Ok(()),
@@ -91,17 +89,17 @@ pub(crate) fn validate(envelope: &Envelope, recipient: &Recipient) -> Result<()>
             invalid(format!("entry {previous} was never sent: the log ends at {}", recipient.last))
         }
         Body::TimeoutNow => match is_current && recipient.leader != Some(*from) {
-            true => invalid(format!("replica {from} hands over what it does not lead")),
+            true => invalid(format!("replica {from} transfers leadership but is not the leader")),
             false => Ok(()),
         },
         Body::HeartbeatAnswer { context, .. } => check_context(context),
         Body::ReadRequest { context } if context.len() > READ_CONTEXT_LEN => {
-            invalid(format!("a read's context of {} bytes", context.len()))
+            invalid(format!("a read context of {} bytes is too long", context.len()))
         }
         Body::ReadAnswer { context, index } => {
             check_context(context)?;
             match is_current && *index > recipient.last && recipient.is_leader {
-                true => invalid("a leader answers reads, it is not answered".into()),
+                true => invalid("a leader received a read index beyond its log".into()),
                 false => Ok(()),
             }
         }
@@ -109,7 +107,7 @@ pub(crate) fn validate(envelope: &Envelope, recipient: &Recipient) -> Result<()>
     }
 }
 
-/// Whatever is counted in a message.
+/// The indexes and terms in a message.
 fn numbers(body: &Body) -> Vec<u64> {
     match body {
         Body::Append { previous, previous_term, committed, .. } => {
@@ -137,14 +135,14 @@ fn numbers(body: &Body) -> Vec<u64> {
     }
 }
 
-/// A term has one leader.
+/// Checks that the sender does not claim a term that has another leader.
 fn check_leader(envelope: &Envelope, recipient: &Recipient) -> Result<()> {
     if envelope.message.term != recipient.term {
         return Ok(());
     }
     match recipient.leader {
         Some(leader) if leader != envelope.from => invalid(format!(
-            "replica {} leads term {}, and so does replica {leader}",
+            "replica {} claims to lead term {}, whose leader is replica {leader}",
             envelope.from, recipient.term
         )),
         _ => Ok(()),
@@ -153,12 +151,13 @@ fn check_leader(envelope: &Envelope, recipient: &Recipient) -> Result<()> {
 
 fn check_context(context: &[u8]) -> Result<()> {
     match context.len() > CONTEXT_LEN_MAX {
-        true => invalid(format!("a context of {} bytes", context.len())),
+        true => invalid(format!("a context of {} bytes is too long", context.len())),
         false => Ok(()),
     }
 }
 
-/// Entries have headers, and terms that rise from the one before them to the leader's.
+/// Checks that the entries have valid headers, and terms that do not decrease from `previous_term`
+/// and do not exceed the leader's.
 fn check_entries(
     previous: Index,
     previous_term: Term,
@@ -166,7 +165,7 @@ fn check_entries(
     entries: &[bytes::Bytes],
 ) -> Result<()> {
     if (previous.0 == 0) != (previous_term.0 == 0) {
-        return invalid(format!("entry {previous} with term {previous_term}"));
+        return invalid(format!("entry {previous} cannot have term {previous_term}"));
     }
     let mut term = previous_term.0;
     for (index, payload) in (previous.0 + 1..).zip(entries) {
@@ -177,7 +176,7 @@ fn check_entries(
         debug_assert!(payload.len() >= ENTRY_HEADER_LEN, "it was decoded");
         if entry.header.term < term || entry.header.term > leader_term.0 || entry.header.term == 0 {
             return invalid(format!(
-                "entry {index} has term {} between {term} and {leader_term}",
+                "entry {index} has term {}, expected {term} to {leader_term}",
                 entry.header.term
             ));
         }

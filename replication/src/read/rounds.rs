@@ -1,20 +1,14 @@
-//! Linearizable reads, without a write: by read index (section 6.4 of the dissertation).
+//! Batches reads into rounds, each of which obtains one read index.
 //!
-//! All reads that wait share one round. A round asks the leader up to where its log was committed when
-//! it was asked, and the leader answers when a quorum has confirmed, *after* that, that it still
-//! leads. A leader that has not yet committed an entry of its own term does not know what is committed:
-//! its rounds begin after that. A read is done when the state is applied up to the index of its
-//! round.
+//! One round is in flight at a time. Reads that arrive meanwhile wait for the next one.
 //!
-//! **How old the state may be.** A round is also a proof: when the state is applied up to its index, everything
-//! is in it that was committed when the round began, by the clock of who asked. So a replica knows of what
-//! moment its state is at least, without comparing clocks; a driver that wants to read here within a bound
-//! has rounds begun for that alone ([`Event::KeepFresh`](crate::Event::KeepFresh)).
+//! A round also bounds staleness. Once the state is applied up to the round's index, it contains
+//! everything that was committed when the round started, by the local clock. No clocks are
+//! compared. [`Event::KeepFresh`](crate::Event::KeepFresh) starts rounds for that purpose alone.
 //!
-//! Each round has a context that no other round of any replica has, in this life or an earlier one: an
-//! answer that was under way before a restart must not answer a later round. A leader also names each
-//! request of a follower anew, by what it adds to the context: a request may come twice, and what
-//! followers said when it came first must not confirm a round that has begun since.
+//! The context of a round is unique across replicas and restarts, so an old answer cannot confirm a
+//! new round. A leader also adds a unique suffix to each request from a follower. If the request is
+//! duplicated, heartbeat answers for the first copy then cannot confirm later rounds.
 
 use std::collections::VecDeque;
 
@@ -23,49 +17,47 @@ use strandline_engine::Index;
 
 use crate::{ReplicaId, Term};
 
-/// For so many ticks a state is kept fresh that nobody asks for any more.
+/// A `KeepFresh` request lasts for this many ticks.
 const KEEP_TICKS: u32 = 100;
 
-/// No round is begun for freshness alone while so many wait for the state.
+/// No refresh round starts while this many confirmed rounds wait for the state.
 const ROUNDS_AHEAD_MAX: usize = 8;
 
-/// A question that is under way.
+/// The round in flight.
 #[derive(Debug)]
 struct Round {
     tokens: Vec<u64>,
-    /// For how long.
+    /// Ticks since it started.
     ticks: u64,
-    /// When it began.
     start: RoundStart,
 }
 
-/// When a round began.
+/// The circumstances in which a round started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RoundStart {
-    /// By this replica's own clock, in microseconds.
+    /// The local time in microseconds.
     pub(super) at_us: u64,
-    /// The term, if it was this replica that led then.
+    /// The term, if this replica was the leader.
     pub(super) led_in: Option<Term>,
 }
 
-/// See the module's documentation.
+/// The reads that are waiting, in flight or confirmed.
 #[derive(Debug)]
 pub(super) struct Rounds {
-    /// Who asks, and in which of its lives.
+    /// The replica's id and run id, which prefix every context.
     identity: [u8; 16],
     /// The number of the last round.
     rounds: u64,
-    /// Came after the round under way had begun.
+    /// Reads that wait for the next round.
     waiting: Vec<u64>,
-    /// How many requests of others this replica has named.
+    /// The number of followers' requests that were given a suffix.
     requests: u64,
-    /// The round under way.
     round: Option<Round>,
-    /// Answered, and waiting until the state is applied that far; and when each began.
+    /// The read index, reads and start time of each confirmed round that waits for the state.
     confirmed: VecDeque<(Index, Vec<u64>, u64)>,
-    /// The state has everything that was committed then.
+    /// The state contains everything that was committed at this time.
     fresh_us: Option<u64>,
-    /// How old it may become, and for how many ticks more that is wanted.
+    /// The age limit of a `KeepFresh` request, and its remaining ticks.
     keep: Option<(u64, u32)>,
 }
 
@@ -94,18 +86,16 @@ impl Rounds {
         context
     }
 
-    /// The state is to be no older than this, for a while.
     pub(super) fn keep_fresh(&mut self, age_us_max: u64) {
         self.keep = Some((age_us_max, KEEP_TICKS));
     }
 
-    /// The state has everything that was committed at this moment; none if nothing is known.
     pub(super) fn fresh_us(&self) -> Option<u64> {
         self.fresh_us
     }
 
-    /// Whether a round is due to keep the state fresh: early enough for several to be lost. While the state stands still, more of them
-    /// would be of no use.
+    /// Whether a round is needed to keep the state fresh. It starts at a quarter of the age limit,
+    /// which leaves time for retries. More rounds do not help while the state is not advancing.
     pub(super) fn needs_refresh(&self, now_us: u64) -> bool {
         let asked_us = self.confirmed.back().map(|(_, _, started_us)| *started_us);
         let is_old = |(age_us_max, _)| {
@@ -115,19 +105,18 @@ impl Rounds {
         self.confirmed.len() < ROUNDS_AHEAD_MAX && self.keep.is_some_and(is_old)
     }
 
-    /// Whether reads wait for a round to begin.
     pub(super) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// The context of another replica's request, with a name for this time that it has come.
+    /// Adds a unique suffix to the context of a follower's request.
     pub(super) fn make_unique(&mut self, context: &[u8]) -> Bytes {
         self.requests += 1;
         let name = [context, &self.identity, &self.requests.to_le_bytes()].concat();
         Bytes::from(name)
     }
 
-    /// Begins a round for all that wait, if none is under way. Returns its context.
+    /// Starts a round for the waiting reads and returns its context, unless one is in flight.
     pub(super) fn start(&mut self, start: RoundStart) -> Option<Vec<u8>> {
         if self.round.is_some() {
             return None;
@@ -137,8 +126,7 @@ impl Rounds {
         Some(self.context())
     }
 
-    /// The reads that wait need no round: everything that is committed now is at or before `index`.
-    /// Returns how many there are.
+    /// Gives the waiting reads a read index without a round. Returns their number.
     pub(super) fn confirm_waiting(&mut self, index: Index, now_us: u64) -> usize {
         let tokens = std::mem::take(&mut self.waiting);
         let count = tokens.len();
@@ -146,8 +134,7 @@ impl Rounds {
         count
     }
 
-    /// A tick has passed. Returns the context of a round that has had no answer for a multiple of
-    /// `patience`: it may have been lost.
+    /// Advances the timers. Every `retry_ticks` it returns the context of the unanswered round.
     pub(super) fn tick(&mut self, retry_ticks: u64) -> Option<Vec<u8>> {
         self.keep = match self.keep {
             Some((age_us_max, ticks)) if ticks > 1 => Some((age_us_max, ticks - 1)),
@@ -159,8 +146,8 @@ impl Rounds {
         is_due.then(|| self.context())
     }
 
-    /// A quorum has confirmed that everything committed at the beginning of this round is at or before
-    /// `index`. Returns when that was, if it is the round under way.
+    /// Gives the round in flight its read index. Returns `None` if `context` belongs to another
+    /// round.
     pub(super) fn confirm(&mut self, index: Index, context: &[u8]) -> Option<RoundStart> {
         if context != self.context() {
             return None;
@@ -170,7 +157,7 @@ impl Rounds {
         Some(start)
     }
 
-    /// The reads that need no more than what is applied.
+    /// Removes the confirmed reads whose read index is at most `applied`.
     pub(super) fn take_readable(&mut self, applied: Index) -> Vec<u64> {
         let mut readable = Vec::new();
         let fresh_us = &mut self.fresh_us;
@@ -185,7 +172,7 @@ impl Rounds {
         readable
     }
 
-    /// All reads, confirmed or not: there is nothing to be read in.
+    /// Removes all reads, confirmed or not.
     pub(super) fn take_all(&mut self) -> Vec<u64> {
         let confirmed = std::mem::take(&mut self.confirmed);
         let mut all: Vec<u64> = confirmed.into_iter().flat_map(|(_, tokens, _)| tokens).collect();
@@ -193,8 +180,8 @@ impl Rounds {
         all
     }
 
-    /// The reads that no quorum has confirmed, because there is another leader, or none. Those that are
-    /// confirmed stay: what they wait for is committed.
+    /// Removes the unconfirmed reads. Confirmed ones survive a change of leader, because their read
+    /// index is committed.
     pub(super) fn take_unconfirmed(&mut self) -> Vec<u64> {
         let mut tokens = self.round.take().map_or_else(Vec::new, |round| round.tokens);
         tokens.append(&mut self.waiting);
@@ -211,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_takes_those_who_came_before_it_and_waits_for_the_state() {
+    fn a_round_serves_earlier_reads_once_the_state_is_applied() {
         let mut reads = Rounds::new(ReplicaId(1), 5);
         reads.push(10);
         let first = reads.start(at(100)).unwrap();
@@ -219,12 +206,12 @@ mod tests {
         assert!(reads.start(at(110)).is_none(), "one round at a time");
         assert_eq!(reads.tick(2), None);
         assert_eq!(reads.tick(2), Some(first.clone()));
-        assert_eq!(reads.confirm(Index(7), b"of another life"), None);
+        assert_eq!(reads.confirm(Index(7), b"from another run"), None);
         assert_eq!(reads.confirm(Index(7), &first), Some(at(100)));
         assert_eq!(reads.take_readable(Index(6)), []);
-        assert_eq!(reads.fresh_us(), None, "what was confirmed is not applied");
+        assert_eq!(reads.fresh_us(), None, "the read index is not applied yet");
         assert_eq!(reads.take_readable(Index(7)), [10]);
-        assert_eq!(reads.fresh_us(), Some(100), "from the question, not from the answer");
+        assert_eq!(reads.fresh_us(), Some(100), "freshness dates from the start of the round");
         let second = reads.start(at(200)).unwrap();
         assert_ne!(first, second);
         assert_eq!(reads.confirm(Index(8), &first), None);
@@ -232,14 +219,14 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_kept_fresh_for_as_long_as_somebody_asks() {
+    fn refresh_rounds_run_until_the_request_expires() {
         let mut reads = Rounds::new(ReplicaId(1), 5);
-        assert!(!reads.needs_refresh(1_000_000), "nobody has asked");
+        assert!(!reads.needs_refresh(1_000_000), "no refresh was requested");
         reads.keep_fresh(400);
-        assert!(reads.needs_refresh(1_000_000), "nothing is known");
+        assert!(reads.needs_refresh(1_000_000), "the age of the state is unknown");
         let context = reads.start(at(1_000_000)).unwrap();
         reads.confirm(Index(1), &context);
-        assert!(!reads.needs_refresh(1_000_099), "it has just been asked");
+        assert!(!reads.needs_refresh(1_000_099), "a round has just run");
         reads.take_readable(Index(1));
         assert!(!reads.needs_refresh(1_000_099));
         assert!(reads.needs_refresh(1_000_100), "a quarter of the bound");
@@ -249,9 +236,9 @@ mod tests {
         assert!(!reads.needs_refresh(2_000_000));
     }
 
-    /// The leader was asked again and again, and every answer kept, for as long as that lasted. Found by reading.
+    /// If the state stops advancing, confirmed rounds must not accumulate without bound.
     #[test]
-    fn a_state_that_stands_still_is_not_asked_after_for_ever() {
+    fn refresh_rounds_pause_while_the_state_does_not_advance() {
         let mut reads = Rounds::new(ReplicaId(1), 5);
         reads.keep_fresh(400);
         let mut now_us = 1_000_000;

@@ -1,76 +1,76 @@
-//! What a replica is told, and what it says.
+//! The inputs and outputs of [`Replica::step`](crate::Replica::step).
 
 use crate::{Applied, ApplyTask, Envelope, Index, MembershipChange, ReplicaId, Role, Term};
 
-/// Something that happened to a replica.
+/// An input to a replica.
 #[derive(Debug)]
 pub enum Event {
-    /// A unit of logical time has passed. The driver chooses its length.
+    /// One unit of logical time has passed. The driver chooses its length.
     Tick,
-    /// A message from a peer, decoded and authenticated. It is validated before it has an effect.
+    /// A message from a peer, which the driver has authenticated and decoded.
     Received(Envelope),
-    /// Entries to be replicated, all or none accepted.
+    /// Proposes entries. Either all are accepted or none.
     Propose {
-        /// Comes back in the outcome.
+        /// Identifies the proposal in its outcome.
         token: u64,
-        /// Payloads: an encoded header, whose term is filled in here, and a command each.
+        /// Each entry is an encoded header followed by a command. The replica fills in the term.
         entries: Vec<Vec<u8>>,
-        /// Makes a retry of the same request harmless.
+        /// Numbers the entries, so that a retry does not execute them twice.
         session: Option<Request>,
     },
-    /// A linearizable read.
+    /// Requests a linearizable read. The answer is [`Outcome::Readable`] or [`Outcome::Refused`].
     Read {
-        /// Comes back in the outcome.
+        /// Identifies the read in its outcome.
         token: u64,
     },
-    /// For a while the state is to be kept from growing older than this, so that it may be read here
-    /// without asking anybody first: see [`Replica::fresh_us`](crate::Replica::fresh_us).
+    /// Asks the replica to keep [`Replica::fresh_us`](crate::Replica::fresh_us) recent for the next
+    /// 100 ticks, so that bounded-stale reads need not contact the leader.
     KeepFresh {
-        /// In microseconds.
+        /// The largest acceptable age of the state, in microseconds.
         age_us_max: u64,
     },
-    /// The log's durable position has moved, or the log has failed.
+    /// The log's durable index has advanced, or the log has failed.
     LogMoved,
     /// The task from [`Output::apply`] has run.
     Applied(Applied),
     /// A message to this peer could not be sent.
     Unreachable(ReplicaId),
-    /// The peer's end of a connection was closed: its process has most likely ended. If it is the
-    /// leader, there is no point in waiting for the election time-out.
+    /// This peer has closed its connection, so its process has probably exited. If it is the
+    /// leader, an election starts without waiting for the full timeout.
     Lost(ReplicaId),
-    /// Hand the leadership to this member.
+    /// Transfers leadership. Ignored unless this replica leads and the target is a voter.
     Transfer {
         /// The next leader.
         to: ReplicaId,
     },
-    /// Change who the members are, jointly.
+    /// Changes the membership through joint consensus.
     ChangeMembership {
-        /// Comes back in the outcome.
+        /// Identifies the request in its outcome.
         token: u64,
-        /// What changes.
+        /// The changes, which take effect together.
         changes: Vec<MembershipChange>,
     },
-    /// Stand for election now.
+    /// Starts an election now, if this replica is eligible.
     Campaign,
 }
 
-/// Names a request for ever, so that it is executed once however often it is proposed.
+/// Identifies a client's request, so that it is executed at most once however often it is proposed.
 ///
-/// The first of several entries proposed together has this number, the next one the number after it.
+/// If several entries are proposed together, they get consecutive numbers starting at this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Request {
     /// The index of the entry that opened the session.
     pub session: u64,
-    /// Counted by the client from 1.
+    /// The number of the request within its session, starting at 1.
     pub number: u64,
 }
 
-/// Filled by a step: messages to be sent, and what has been decided.
+/// The effects of one or more steps.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// To be sent now, in this order; any of them may be lost.
+    /// Messages to send now, in this order. Any of them may be lost.
     pub messages: Vec<Envelope>,
-    /// In the order in which they came to pass.
+    /// Outcomes, in the order in which they occurred.
     pub outcomes: Vec<Outcome>,
     /// Committed entries to apply. The driver must take the task, run it on any thread and report
     /// the result with [`Event::Applied`].
@@ -78,105 +78,107 @@ pub struct Output {
 }
 
 impl Output {
-    /// Empties it for the next step, and keeps its memory.
+    /// Removes the messages and outcomes, keeping their memory. An apply task is not removed.
     pub fn clear(&mut self) {
         self.messages.clear();
         self.outcomes.clear();
     }
 }
 
-/// Something that has been decided.
+/// The result of a request, or a change in the replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The entries stand in this leader's log. Each is done when an entry with its index and this
-    /// term has been applied; its outcome is unknown until then.
+    /// The entries are in this leader's log. Each has taken effect once an entry with its index and
+    /// this term is applied. Until then its outcome is unknown.
     Accepted {
-        /// Of the proposal.
+        /// The token of the proposal.
         token: u64,
-        /// Index of the first entry.
+        /// The index of the first entry.
         first: Index,
-        /// How many there are.
+        /// The number of entries.
         count: u64,
-        /// In which they were proposed.
+        /// The term in which they were accepted.
         term: Term,
     },
-    /// Nothing was proposed, and nothing read: it may be tried again.
+    /// The request was rejected and had no effect, so a retry is safe.
     Refused {
-        /// Of the proposal or the read.
+        /// The token of the request.
         token: u64,
-        /// Why.
+        /// The reason for the rejection.
         reason: RejectReason,
     },
-    /// A read of the state as it is now is linearizable.
+    /// Reading the store now gives a linearizable result.
     Readable {
-        /// Of the read.
+        /// The token of the read.
         token: u64,
-        /// Everything up to here is applied.
+        /// The store is applied at least up to this index.
         index: Index,
     },
-    /// Accepted entries have lost their places to others: they will never be executed.
+    /// Other entries were committed in place of accepted ones, which will never be executed.
     Overwritten {
-        /// The first of them.
+        /// The first overwritten index.
         first: Index,
-        /// The index after the last.
+        /// The index after the last overwritten one.
         end: Index,
-        /// The term in which they were accepted: in a later one this replica may have accepted others
-        /// at the same places.
+        /// The term in which they were accepted. This replica may have accepted other entries at
+        /// the same indexes in a later term.
         term: Term,
     },
-    /// What became of accepted entries is not told here any more: a snapshot, which this replica got when
-    /// others led, took the place of the state, and their answers, if they were executed, are not in it.
+    /// A snapshot replaced the state before accepted entries were applied here. They may or may not
+    /// have been executed, and no further outcome follows for them.
     Unknown {
-        /// The first of them.
+        /// The first affected index.
         first: Index,
-        /// The index after the last.
+        /// The index after the last affected one.
         end: Index,
         /// The term in which they were accepted.
         term: Term,
     },
     /// This replica's role, term or leader has changed.
     RoleChanged {
-        /// The role now.
+        /// The new role.
         role: Role,
-        /// The term now.
+        /// The current term.
         term: Term,
-        /// Who leads, if that is known.
+        /// The leader, if known.
         leader: Option<ReplicaId>,
     },
-    /// Everything up to here is durable on a majority, and applied here.
+    /// All entries up to this index are committed and applied on this replica.
     Committed(Index),
-    /// Everything up to here is durable on all voters, as far as this leader knows.
+    /// All entries up to this index are durable on every voter. Only a leader reports this.
     MinMatchIndex(Index),
 }
 
-/// Why nothing was done.
+/// The reason why a request was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RejectReason {
-    /// Another replica leads, or none.
+    /// This replica is not the leader, or is giving up leadership.
     NotLeader {
-        /// Who, if that is known.
+        /// The leader, if known.
         leader: Option<ReplicaId>,
     },
-    /// Too much is under way.
+    /// The replica is applying backpressure, or a membership change is in progress.
     Overloaded,
     /// The disk is full.
     Full,
-    /// This replica takes no writes any more.
+    /// An error has stopped this replica.
     Stopped,
-    /// The state is corrupt, and not yet replaced by a peer's.
+    /// The state is corrupt and has not been replaced yet.
     Corrupt,
-    /// No quorum answers.
+    /// No leader could confirm the read.
     NoQuorum,
-    /// A new voter would be needed for every quorum, and could acknowledge nothing: it begins with an empty disk, so all
-    /// voters have to be heard first, and this one is not. Remove it before, or add the new one as a learner.
+    /// The change would make every quorum depend on a new voter while an existing voter is
+    /// unreachable. A new voter acknowledges nothing until all voters have answered it, so the
+    /// group would be stuck. Remove the unreachable voter first, or add the new member as a
+    /// learner.
     Unheard {
-        /// Who does not answer.
+        /// The unreachable voter.
         voter: ReplicaId,
     },
-    /// The request itself cannot be executed, now or later.
+    /// The request is invalid, so retrying it will not help.
     Invalid {
-        /// What is wrong with it.
+        /// A description of the fault.
         reason: String,
     },
 }

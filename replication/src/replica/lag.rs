@@ -1,38 +1,40 @@
-//! A bound on how far voters may lag, with back-pressure.
+//! Backpressure that bounds how far voters may lag.
 //!
-//! With [`lag_bytes_max`](crate::Options::lag_bytes_max) set, a leader refuses proposals while a voter that
-//! keeps up lags by more: it slows down to what that voter takes, instead of running away from it. Only a
-//! voter that has been *in step* counts, so that neither a dead one nor one that is being brought up to
-//! date stops the service:
+//! With [`lag_bytes_max`](crate::Options::lag_bytes_max) set, a leader rejects proposals while a
+//! voter that is *in sync* lags by more than the limit. Voters that are not in sync are ignored, so
+//! neither a dead voter nor one that is catching up stops writes.
 //!
 //! ```text
-//!   lag <= half the bound ----> in step ----> takes nothing for two election times, or is sent a snapshot
-//!                                  |                          |
-//!                                  +-- lag > bound: refuse    +--> counts no more until it is in step again
+//!                lag <= half the limit
+//!   not in sync ------------------------> in sync (lag > limit: reject proposals)
+//!               <------------------------
+//!    no progress for two election timeouts, or needs a snapshot
 //! ```
 //!
-//! Who takes nothing may be dead, or its disk hangs, or it is in doubt: that it answers says nothing.
+//! Progress means a rising match index. Answering heartbeats is not enough, because a voter also
+//! does that while its disk hangs or while it is recovering.
 //!
-//! Off by default: a majority sets the pace then, and what the slowest lacks is bounded by how much of
-//! the log is kept for it.
+//! Without a limit, the fastest majority sets the pace, and a voter that falls behind the retained
+//! log gets a snapshot.
 
 use std::collections::BTreeMap;
 
 use crate::consensus::{Consensus, Progress};
 use crate::{Options, PeerState, ReplicaId};
 
-/// For so many election times a voter may take nothing and is still waited for.
+/// A voter stays in sync for this many election timeouts without progress.
 const STALL_TIMEOUTS: u64 = 2;
 
-/// Which voters count. See the module's documentation.
+/// Tracks which voters are in sync.
 #[derive(Debug, Default)]
 pub(super) struct LagLimit {
-    /// Up to where the log of each voter in step goes, and for how many ticks it has lagged and taken nothing.
+    /// The match index of each voter in sync, and the ticks for which it has lagged without
+    /// progress.
     in_sync: BTreeMap<ReplicaId, (u64, u64)>,
 }
 
 impl LagLimit {
-    /// A tick has passed in a leader with a bound, or in somebody else.
+    /// Updates the set of voters in sync. It is empty unless this replica leads and has a limit.
     pub(super) fn tick(&mut self, consensus: &Consensus, options: &Options) {
         let Some(bound) = options.lag_bytes_max.filter(|_| consensus.is_leader()) else {
             self.in_sync.clear();

@@ -1,4 +1,4 @@
-//! Opening a replica: whose directory it is, what it promised, and where its log and state are.
+//! Opens a replica's directory: checks its identity, detects lost data and starts Raft.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -34,10 +34,11 @@ pub(super) fn open_core(
     let machine = ReplicatedMachine::new(machine, shared.clone(), options.is_witness);
 
     options.db.allow_corrupt_tail = true;
-    // A replica has to know what it lacks before it votes, and notes it before anything follows.
+    // Scan the whole log tail, and leave a suspect tail in place. The replica must save that it may
+    // have lost entries before the evidence is removed.
     options.db.wal.tail_hint_interval = 0;
     options.db.wal.keep_suspect_tail = true;
-    // Nobody else has the directory while it is open.
+    // Opening the log locks the directory, so it comes before the hard state.
     let log = Db::open_log(disk.clone(), dir, &options.db)?;
     let hard = open_hard_state(&**disk, &group_dir, &log, &options)?;
     let db = Db::open_on(log, disk.clone(), dir, options.db.clone(), Box::new(machine))?;
@@ -61,18 +62,19 @@ pub(super) fn open_core(
     Core::open(options, hard, applier, log)
 }
 
-/// Names a life of a replica, unlike any other of its lives. The openings alone do not: an empty disk counts them anew.
+/// An id for this run of the replica. The open count alone is not unique, because it restarts from
+/// 1 on a replaced disk.
 pub(super) fn run_id(seed: u64, open_count: u64) -> u64 {
     seed.rotate_left(17) ^ open_count.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Makes a directory that is empty, or is not there, that of replica `id` of `group`: it can be opened as
-/// that and as no other. It is in doubt as any new one is, so it counts in the first election only
-/// together with all others.
+/// Assigns an empty or missing directory to replica `id` of `group`. It can then be opened only
+/// with that identity. Like any new replica it starts as [`RecoveryStatus::RecoveringAll`].
 ///
 /// # Errors
 ///
-/// [`Error::AlreadyInitialized`] if it is a replica's already; those of the disk.
+/// Returns [`Error::AlreadyInitialized`] if the directory already belongs to a replica. Also fails
+/// if the disk fails.
 pub fn prepare(disk: &dyn Disk, dir: &Path, group: u64, id: ReplicaId) -> Result<()> {
     if let Some((path, state)) = HardStateFile::read(disk, &group_dir(dir))? {
         return Err(Error::AlreadyInitialized { path, group: state.group, id: state.id });
@@ -82,17 +84,17 @@ pub fn prepare(disk: &dyn Disk, dir: &Path, group: u64, id: ReplicaId) -> Result
     HardStateFile::create(disk, &dir, new_hard_state(group, id)).map(|_| ())
 }
 
-/// The replication group and the replica that a directory belongs to; none if it belongs to none.
+/// Returns the group and the replica to which a directory belongs, if any.
 ///
 /// # Errors
 ///
-/// [`Error::Corruption`] if that cannot be told; those of the disk.
+/// Returns [`Error::Corruption`] if the hard state is corrupt. Also fails if the disk fails.
 pub fn identity(disk: &dyn Disk, dir: &Path) -> Result<Option<(u64, ReplicaId)>> {
     let found = HardStateFile::read(disk, &group_dir(dir))?;
     Ok(found.map(|(_, state)| (state.group, state.id)))
 }
 
-/// Of a replica that was never opened. Nobody can tell one that is new from one whose disk was replaced.
+/// The hard state of an empty directory, which may be new or may have lost everything.
 fn new_hard_state(group: u64, id: ReplicaId) -> HardState {
     let recovery_status = match canary::is_on(canary::EMPTY_DISK_VOTES) {
         true => RecoveryStatus::Normal,
@@ -107,7 +109,7 @@ fn new_hard_state(group: u64, id: ReplicaId) -> HardState {
     }
 }
 
-/// The hard state of the directory, if it has one, with the doubt that a suspect tail of the log is reason for.
+/// Opens the hard state if there is one, and updates its recovery status from what the log shows.
 fn open_hard_state(
     disk: &dyn Disk,
     dir: &Path,
@@ -118,7 +120,7 @@ fn open_hard_state(
     let state = hard.get();
     if (state.group, state.id) != (options.group, options.id) {
         let reason = format!(
-            "{} says replica {} of group {}, and this is to be replica {} of group {}",
+            "{} belongs to replica {} of group {}, but the options name replica {} of group {}",
             hard.path().display(),
             state.id,
             state.group,
@@ -128,7 +130,7 @@ fn open_hard_state(
         return Err(Error::Identity { reason });
     }
     if recovery.last.0 == 0 && !state.was_rebuilt {
-        // Its log never had anything, or was lost: what it gets from now on is from others.
+        // The log is new or was lost, so any entries that it gets will come from peers.
         let recovery_status = state.recovery_status.max(RecoveryStatus::RecoveringTail);
         hard.save(HardState { recovery_status, was_rebuilt: true, ..state })?;
     }
@@ -137,13 +139,14 @@ fn open_hard_state(
         if state.recovery_status == RecoveryStatus::Normal {
             hard.save(HardState { recovery_status: RecoveryStatus::RecoveringTail, ..state })?;
         }
-        // Only now: a crash between the two would leave a log that looks whole, and no doubt.
+        // The tail is cut only after the status is saved. In the other order, a crash would leave a
+        // log that looks complete and a normal status.
         wal.fence().map_err(strandline_engine::Error::from)?;
     }
     Ok(Some(hard))
 }
 
-/// A new hard state, where everything is new.
+/// Creates the hard state, provided that the store is empty and the options allow it.
 fn create_hard_state(
     disk: &dyn Disk,
     dir: &Path,
@@ -154,11 +157,11 @@ fn create_hard_state(
     if !is_empty || !options.may_create {
         let reason = match is_empty {
             false => format!(
-                "it holds a log, and no file says whose: {} is missing; move the directory away, and take the node in again with an \
-                 empty one, under a new number",
+                "it holds a log, but {} is missing; move the directory away, then add the node \
+                 again with an empty directory and a new id",
                 dir.join(HARD_STATE_FILE).display()
             ),
-            true => format!("it is empty, and replica {} exists", options.id),
+            true => format!("it is empty, but replica {} has run before", options.id),
         };
         return Err(Error::Identity { reason });
     }
@@ -198,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prepared_directory_is_one_replicas_and_is_in_doubt() {
+    fn a_prepared_directory_has_one_owner_and_starts_recovering() {
         let disk = SimulatedDisk::new(1);
         let dir = Path::new(DIR);
         assert_eq!(identity(&*disk, dir).unwrap(), None);
@@ -221,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_fails_the_directory_is_prepared_or_nobodys() {
+    fn prepare_is_atomic_under_every_fault() {
         let operations = {
             let disk = SimulatedDisk::new(1);
             prepare(&*disk, Path::new(DIR), 77, ReplicaId(2)).unwrap();

@@ -1,135 +1,137 @@
-//! What a replica shows of itself.
+//! The status that a replica reports about itself and its peers.
 
 use crate::{Index, MemberRole, Membership, RecoveryStatus, ReplicaId, Term};
 
-/// What a replica does in its group.
+/// A replica's current role in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// Takes entries from a leader, and votes.
+    /// Receives entries from the leader, and votes.
     Follower,
-    /// Asks whether an election could be won, without disturbing anybody.
+    /// Checks whether it could win an election, without raising its term.
     PreCandidate,
-    /// Stands for election.
+    /// Campaigns for leadership.
     Candidate,
-    /// Takes proposals.
+    /// Accepts proposals and replicates them.
     Leader,
-    /// Takes entries and does not vote.
+    /// Receives entries but does not vote.
     Learner,
 }
 
-/// A replica at a moment.
+/// The state of a replica at one instant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Who it is.
+    /// The replica's id.
     pub id: ReplicaId,
-    /// What it does.
+    /// The current role.
     pub role: Role,
-    /// Its term.
+    /// The current term.
     pub term: Term,
-    /// Who leads, as far as it knows.
+    /// The leader, if known.
     pub leader: Option<ReplicaId>,
-    /// Durable on a majority.
+    /// The last entry that is known to be committed.
     pub committed: Index,
-    /// Durable on all voters, as far as a leader knows; elsewhere 0.
+    /// On a leader, the last entry that is durable on all voters. Otherwise 0.
     pub min_match_index: Index,
-    /// Applied here.
+    /// The last entry that an apply task has reported as applied.
     pub applied: Index,
-    /// The last entry of its log.
+    /// The last entry in the log.
     pub last: Index,
-    /// Everything up to here is durable here.
+    /// The last entry that is durable on this replica.
     pub durable: Index,
-    /// The first entry that its log still holds.
+    /// The first entry that the log still holds.
     pub first: Index,
-    /// What it cannot be sure of: it does not vote until it has caught up.
+    /// Whether the replica is recovering from a possible loss of data.
     pub recovery_status: RecoveryStatus,
-    /// Whether corruption in its log keeps it from taking part until peers have repaired it.
+    /// Whether corruption in the log keeps the replica out of Raft until peers have repaired it.
     pub is_log_corrupt: bool,
-    /// Corrupt places of the log that are known and not repaired.
+    /// The number of corrupt ranges in the log that are known and not yet repaired.
     pub corrupt: usize,
-    /// Records of the log that were repaired since it was opened.
+    /// The number of log records repaired since the replica was opened.
     pub repaired: u64,
-    /// What is corrupt of the state, until it has been replaced: nothing is read in it.
+    /// A description of the corruption in the state, if any. Reads are rejected until the state is
+    /// replaced.
     pub state_corruption: Option<String>,
-    /// How often a corrupt state was replaced since the replica was opened.
+    /// The number of corrupt states replaced since the replica was opened.
     pub states_replaced: u64,
-    /// Who belongs to the group, as of the last applied entry.
+    /// The membership at the applied index.
     pub membership: Membership,
-    /// Whether its log has a change of members that is not applied yet, a joint membership was not left yet, or one
-    /// whom the last change took the vote from may not be stopped for good yet.
+    /// Whether a membership change is in progress: it is unapplied, the membership is joint, or a
+    /// removed voter must not be shut down for good yet.
     pub is_changing: bool,
-    /// Whether it leads and may answer reads alone.
+    /// Whether the replica is the leader and holds a lease.
     pub has_lease: bool,
-    /// Reads that it has answered so.
+    /// The number of reads that it has confirmed by a lease.
     pub lease_reads: u64,
-    /// What a leader knows of the others; elsewhere empty.
+    /// On a leader, the other members. Otherwise empty.
     pub peers: Vec<PeerStatus>,
     /// The snapshot that is being received.
     pub receiving: Option<Transfer>,
-    /// Whether the disk has no room for it beside this replica's own state; it is tried again and again.
+    /// Whether the disk lacks space for an incoming snapshot next to the current state. The
+    /// transfer is retried.
     pub lacks_room: bool,
-    /// Why the last snapshot was of no use, as long as the replica has not gone on: it is corrupt, cannot be read here, or has a
-    /// newer format than this program knows. It is tried again and again.
+    /// Why the last snapshot could not be installed, unless the replica has made progress since. It
+    /// may be corrupt, unreadable, or in a newer format. The transfer is retried.
     pub unusable_snapshot: Option<String>,
 }
 
 impl Status {
-    /// Whom a leader hands over to: the voter that lacks least, of those that have answered lately and
-    /// whose state is sound. A witness has nothing to lead with.
+    /// The best target for a leadership transfer: the most up-to-date voter that is active and
+    /// whose state is intact. Witnesses are excluded.
     pub fn successor(&self) -> Option<&PeerStatus> {
-        // Who is about to leave is still a peer.
+        // The peers include members that are being removed.
         let stays = |id| self.membership.get(id).is_some_and(|it| it.role == MemberRole::Voter);
         let may_lead = |peer: &&PeerStatus| peer.is_active && !peer.is_corrupt && stays(peer.id);
         self.peers.iter().filter(may_lead).max_by_key(|peer| peer.matched)
     }
 }
 
-/// How far a snapshot is on its way.
+/// The progress of a snapshot transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Transfer {
-    /// Files that are there, whole,
+    /// The number of complete files.
     pub files: u64,
-    /// of so many.
+    /// The number of files in the snapshot.
     pub files_total: u64,
-    /// Bytes that are there,
+    /// The bytes that the receiver has.
     pub bytes: u64,
-    /// of so many.
+    /// The size of the snapshot in bytes.
     pub bytes_total: u64,
-    /// How many of them were there before the transfer began, and are not sent; known to the receiver.
+    /// The part of `bytes` that the receiver already had. Reported only by the receiver.
     pub bytes_reused: u64,
 }
 
-/// One peer as its leader sees it.
+/// A leader's view of one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// Who it is.
+    /// The peer's id.
     pub id: ReplicaId,
-    /// As what it belongs to the group.
+    /// Its role in the membership.
     pub role: MemberRole,
-    /// How it is fed.
+    /// How the leader replicates to it.
     pub state: PeerState,
-    /// Everything up to here is known to be durable there.
+    /// The last entry that is known to be durable on the peer.
     pub matched: Index,
-    /// How many entries it lacks.
+    /// The number of entries that it lacks.
     pub lag_entries: u64,
-    /// How many bytes of entries it lacks, counted since this leader was elected.
+    /// The approximate size of those entries in bytes.
     pub lag_bytes: u64,
-    /// How long it has been lacking entries, in ticks.
+    /// The number of consecutive ticks on which it lacked entries.
     pub lag_ticks: u64,
-    /// Whether it has answered within the last election time.
+    /// Whether it has responded within the last election timeout.
     pub is_active: bool,
-    /// Whether its state is corrupt and it has asked for another, which it has not got yet.
+    /// Whether it is waiting for a snapshot to replace a corrupt state.
     pub is_corrupt: bool,
-    /// The snapshot that it is being sent.
+    /// The snapshot that is being sent to it.
     pub sending: Option<Transfer>,
 }
 
-/// How a leader feeds a peer.
+/// How a leader replicates to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PeerState {
-    /// One append at a time, to find where the logs agree.
+    /// Sends one append at a time, to find where the logs match.
     Probing,
-    /// Many appends at a time.
+    /// Pipelines appends.
     Replicating,
-    /// A snapshot, because the log does not go back so far any more.
+    /// Sends a snapshot, because the log no longer holds the entries that the peer needs.
     Snapshotting,
 }

@@ -1,4 +1,5 @@
-//! What lies inside one step.
+//! Tests that interleave events with the internal stages of a step, and helpers for other unit
+//! tests.
 
 use bytes::Bytes;
 use strandline_engine::{Changes, DbOptions, Entry, EntryHeader, EntryKind};
@@ -15,7 +16,7 @@ impl StateMachine for Nothing {
     }
 }
 
-/// A new replica, one of so many voters.
+/// Opens a new replica 1 in a group of `count` voters.
 fn open(disk: &Arc<SimulatedDisk>, count: u64) -> Replica {
     let member = |id| Member { id: ReplicaId(id), role: MemberRole::Voter };
     let mut db = DbOptions { background: false, ..DbOptions::default() };
@@ -29,7 +30,7 @@ fn command(term: u64) -> Vec<u8> {
     EntryHeader { term, ..EntryHeader::of_kind(EntryKind::COMMAND) }.encode().to_vec()
 }
 
-/// A replica that leads alone and has applied some entries, none of which is in tables.
+/// A sole leader that has applied some entries and flushed none.
 pub(crate) fn sole_leader() -> Replica {
     let mut replica = open(&SimulatedDisk::new(1), 1);
     let mut output = Output::default();
@@ -44,7 +45,7 @@ pub(crate) fn sole_leader() -> Replica {
     replica
 }
 
-/// A leader's entries of the first index on.
+/// An append of `count` entries, starting at index 1.
 fn append(from: u64, term: u64, count: usize) -> Event {
     let entries = vec![Bytes::from(command(term)); count];
     let (previous, previous_term, committed) = (Index(0), Term(0), Index(0));
@@ -53,10 +54,10 @@ fn append(from: u64, term: u64, count: usize) -> Event {
     Event::Received(Envelope { from: ReplicaId(from), to: ReplicaId(1), group: 1, message })
 }
 
-/// Entries are being written when another leader's take their place, and become durable at the moment between: what waited for
-/// the last of them waited for an index that the log did not have any more, and everything that was to be said after it, too.
+/// Entries become durable just as a new leader overwrites them. Their `Ready` must be reported
+/// before the truncation, or it would wait for a truncated index and block all later messages.
 #[test]
-fn nothing_waits_for_entries_that_are_gone() {
+fn no_message_waits_for_truncated_entries() {
     let disk = SimulatedDisk::new(1);
     let mut replica = open(&disk, 3);
     disk.set_stepped(true);

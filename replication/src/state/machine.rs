@@ -1,9 +1,8 @@
-//! The machine that a replica puts around its user's: it keeps what belongs to replication and must
-//! travel with the state.
+//! Wraps the user's state machine to maintain the state that replication needs.
 //!
-//! That is, as of the last applied entry: the terms of the log, the members of the group, and the
-//! table of sessions. All of it changes by entries only, so it is alike on every replica at an equal
-//! index, and it is kept with every flush and in every snapshot.
+//! That state consists of the terms of the log, the membership and the session table, as of the
+//! last applied entry. Only entries change it, so it is identical on all replicas at the same
+//! index. It is saved with every flush and sent with every snapshot.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -18,27 +17,30 @@ use crate::state::session::{self, SessionEntry, Sessions};
 use crate::storage::terms::Terms;
 use crate::{Membership, Term};
 
-/// What the replica and its machine share.
+/// The replicated state, shared between the state machine and the
+/// [`Applier`](super::applier::Applier). The lock is never held while the user's state machine
+/// runs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shared(Arc<Mutex<Replicated>>);
 
-/// The replicated state that is not the user's.
+/// The part of the replicated state that does not belong to the user.
 #[derive(Debug, Default)]
 pub(crate) struct Replicated {
-    /// Terms of the log up to the applied index.
+    /// The terms of the log up to the applied index.
     pub(crate) terms: Terms,
-    /// Members at the applied index.
+    /// The membership at the applied index.
     pub(crate) membership: Membership,
-    /// The members before, if the last change took voters away, until an entry is committed that was proposed behind it. Till then
-    /// one of those may be elected who does not know the change, and stand with votes of long ago.
+    /// The membership before the last change, if that change removed a voter. It is kept until an
+    /// entry proposed after the change is applied. Until then a removed voter that has not seen the
+    /// change could still be elected.
     pub(crate) former: Membership,
-    /// Whether the first members stand in the log.
+    /// Whether the entry that records the initial members has been applied.
     pub(crate) has_initial_members: bool,
-    /// Requests that were executed.
+    /// The numbered requests that have been executed.
     pub(crate) sessions: Sessions,
-    /// Entries of membership that were applied and the consensus has not been told of. Not state.
+    /// Applied membership entries that Raft has not learned of yet. Not saved.
     pub(crate) applied_changes: Vec<MembershipEntry>,
-    /// Whether `former` has ended, and that is not saved. Not state.
+    /// Whether `former` was cleared since the replica last checked. Not saved.
     pub(crate) has_retired_former: bool,
 }
 
@@ -61,13 +63,13 @@ impl SnapshotMeta {
 }
 
 const STATE_VERSION: u8 = 1;
-/// Flags in the second byte.
+/// Flags in the second byte of the encoded state.
 const HAS_INITIAL_MEMBERS: u8 = 1;
 const HAS_FORMER: u8 = 2;
 
 impl Shared {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Replicated> {
-        // What was left behind by a panic is replaced whole when the replica is opened again.
+        // A panic stops the replica, and reopening it rebuilds this state.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -92,7 +94,7 @@ impl Replicated {
         bytes
     }
 
-    /// Decodes a state; returns it and what follows it.
+    /// Decodes the state at the start of `state`. Returns it and the user's state that follows.
     pub(crate) fn decode(state: &[u8]) -> crate::Result<(Self, &[u8])> {
         let Some(([version, flags], rest)) = state.split_first_chunk::<2>() else {
             return Err(crate::Error::invalid_message("replicated state is truncated"));
@@ -137,8 +139,10 @@ impl Replicated {
         self.applied_changes.push(entry);
     }
 
-    /// An entry is about to be applied. No leader proposes anything behind a change before it has applied it, but for the
-    /// first entry of its term: so the second one tells that the members after the change have taken it.
+    /// Records the term of an entry that is about to be applied, and retires the former voters.
+    ///
+    /// The only entry that a leader proposes after an unapplied change is the first of its term. An
+    /// entry with the same term as its predecessor was therefore committed by the new membership.
     fn observe(&mut self, index: Index, term: u64) {
         if self.terms.get(index.0 - 1) == Some(term) && !self.former.members.is_empty() {
             self.former = Membership::default();
@@ -148,11 +152,11 @@ impl Replicated {
     }
 }
 
-/// The machine around the user's.
+/// Applies membership and session entries itself, and passes commands to the user's machine.
 pub(crate) struct ReplicatedMachine {
     inner: Box<dyn StateMachine>,
     shared: Shared,
-    /// Whether this is a witness, which executes nothing.
+    /// A witness executes no commands.
     is_witness: bool,
 }
 
@@ -161,7 +165,7 @@ impl ReplicatedMachine {
         Self { inner, shared, is_witness }
     }
 
-    /// Opens a session, or executes the command of a request that was not executed yet.
+    /// Opens a session, or executes a numbered request unless it is a duplicate.
     fn apply_session(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
         let decoded =
             session::decode_entry(entry.command).map_err(|error| malformed(entry.index, &error))?;
@@ -228,7 +232,7 @@ impl StateMachine for ReplicatedMachine {
         let (replicated, inner) = Replicated::decode(state).map_err(|error| Error::Malformed {
             what: "machine state",
             offset: 0,
-            reason: format!("{error}: this directory is not a replica's"),
+            reason: format!("{error}; this directory does not belong to a replica"),
         })?;
         *self.shared.lock() = replicated;
         if self.is_witness {

@@ -1,51 +1,58 @@
-//! Who belongs to a replication group.
+//! The membership of a replication group, and the encoding of its changes.
 //!
-//! Membership is replicated state: it changes when an entry of kind `MEMBERSHIP` is applied, and is
-//! kept with the state of the machine. Every change is joint (Raft thesis, section 4.3): until the group has left the joint
-//! membership by a second entry, of no changes, which the leader proposes by itself, a quorum needs a
-//! majority of the voters before and a majority of the voters after. So when a change is over, a majority of the voters that are
-//! left has all that was committed before it. With one that takes effect at once a vote that goes may have been
-//! one of the two that committed an entry: three become two, and one disk holds it.
+//! The membership is replicated state. It changes when an entry of kind `MEMBERSHIP` is applied.
 //!
-//! **Which membership counts.** A replica goes by what it has applied, not by what is in its log. That is
-//! safe because no two replicas that could elect leaders, or commit entries, at the same time are more
-//! than one change apart, and the quorums of neighbouring memberships intersect:
+//! Every change uses joint consensus (section 4.3 of Ongaro's dissertation). Until the leader ends
+//! the joint phase with a second, empty change, a quorum needs a majority of both the old and the
+//! new voters. Afterwards a majority of the new voters therefore has every earlier entry. A
+//! single-step change would not ensure that: when three voters become two, a committed entry might
+//! remain on one disk only.
 //!
-//! - A leader proposes change k+1 only when it has applied change k: what it found in its log when it was
-//!   elected, the first members and its own last change. So wherever change k+1 stands in a log, change k
-//!   was committed, by a quorum of the membership before it.
-//! - Each replica takes that for known when it opens (`Log::proven_committed`), for it opens with the membership of its
-//!   flushed state. While it runs, the message that brings change k+1 also says that k is committed. And nobody
-//!   stands for election before all changes known to be committed are applied.
-//! - A replica saves that a change is committed before it acts by it (`HardState::committed`). Without that it
-//!   would go, after a restart, by a membership that is over: its quorum may be gone for good.
-//! - Suppose a candidate went by the membership after change j while change j+2 is committed. It was
-//!   committed by a quorum of the membership after j+1, of which one has voted for the candidate. So the
-//!   candidate's log, which is not behind, holds j+2, and it has applied j+1. That is a contradiction.
+//! # Why the applied membership is safe
 //!
-//! **Who was just removed** may not know it, and be elected by the members before. As soon as an entry is committed that was proposed behind
-//! the change, it is not any more: of every quorum of theirs one has that entry. Until then whoever has lost its disk asks the members before, too
-//! (module `rejoin`), for it may have given its vote there; so the leader proposes such an entry at once, if nobody else does.
+//! A replica acts on the membership that it has applied, not on the latest one in its log. Replicas
+//! that can elect a leader or commit entries at the same time are at most one change apart, and the
+//! quorums of adjacent memberships intersect:
+//!
+//! - A leader proposes change k+1 only after it has applied change k. Any log that contains k+1
+//!   therefore proves that k is committed.
+//! - A replica uses that proof when it is opened with the membership of its last flush
+//!   (`Log::proven_committed`). While it runs, the message that carries k+1 also reports k as
+//!   committed. No replica campaigns before it has applied all changes that it knows are committed.
+//! - A replica saves that a change is committed before it acts on it (`HardState::committed`).
+//!   Otherwise a restart could return it to a membership whose voters are gone.
+//! - Suppose that a candidate acts on change j and wins although j+2 is committed. A quorum of
+//!   membership j+1 has j+2, and one of its members voted for the candidate. The candidate's log
+//!   then contains j+2, so it has applied j+1, which is a contradiction.
+//!
+//! # Removed voters
+//!
+//! A removed voter may not know of its removal and may be elected by the old voters. That becomes
+//! impossible once an entry proposed after the change is committed, because every old quorum then
+//! has a member with that entry. The leader proposes such an entry at once. Until it is applied, a
+//! recovering replica must also probe the former voters, because it may have voted for one (see
+//! [`rejoin`](crate::recovery::rejoin)).
 
 use crate::{Error, ReplicaId, Result};
 
-/// One member.
+/// A member of a replication group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Member {
-    /// Who it is.
+    /// The member's id.
     pub id: ReplicaId,
-    /// As what it belongs to the group.
+    /// The member's role.
     pub role: MemberRole,
 }
 
-/// As what a member belongs to the group.
+/// The role of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MemberRole {
-    /// Keeps log and state, votes and may lead.
+    /// Has a log and a state, votes, and can lead.
     Voter,
-    /// Keeps log and state, and does not vote.
+    /// Has a log and a state, but does not vote.
     Learner,
-    /// Votes and keeps a bounded log and no state; leads only to hand on what it alone has of the log.
+    /// Votes and has a bounded log, but no state. It leads only to pass on entries that no other
+    /// voter has.
     Witness,
 }
 
@@ -58,20 +65,20 @@ pub enum MembershipChange {
     Remove(ReplicaId),
 }
 
-/// All members at an index.
+/// The members of a group at one index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// Members by ascending id, with the roles they have or are about to have.
+    /// The members by ascending id. During a joint change these are the new members.
     pub members: Vec<Member>,
-    /// Voters and witnesses before a joint change that has not been left yet, ascending.
+    /// During a joint change, the old voters and witnesses by ascending id. Otherwise empty.
     pub outgoing: Vec<ReplicaId>,
 }
 
 const SET: u8 = 1;
 const REMOVE: u8 = 2;
-/// Bytes of one encoded change: tag, role, id.
+/// The length of one encoded change: tag, role and id.
 const CHANGE_LEN: usize = 10;
-/// How many changes one entry may carry.
+/// The limit on changes in one entry.
 pub(crate) const CHANGES_MAX: usize = 64;
 
 impl MemberRole {
@@ -88,29 +95,29 @@ impl MemberRole {
             1 => Ok(MemberRole::Voter),
             2 => Ok(MemberRole::Learner),
             3 => Ok(MemberRole::Witness),
-            _ => Err(malformed(offset, format!("no member has role {tag}"))),
+            _ => Err(malformed(offset, format!("unknown member role {tag}"))),
         }
     }
 
-    /// Whether it counts in a quorum.
+    /// Whether a member with this role counts toward a quorum.
     pub fn votes(self) -> bool {
         self != MemberRole::Learner
     }
 }
 
-/// What an entry of membership says.
+/// The content of a membership entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum MembershipEntry {
-    /// These were the first members. Proposed by the first leader, so that a replica that joins and
-    /// reads the log from its beginning knows them too.
+    /// Records the initial members. The first leader proposes it, so that a replica that joins
+    /// later and replays the log knows them.
     Initial(Vec<Member>),
-    /// Makes these changes; none leaves a joint membership.
+    /// Starts a joint change. An empty list ends it.
     Change(Vec<MembershipChange>),
 }
 
 const INITIAL: u8 = 0xf0;
 
-/// The command of an entry that names the first members.
+/// Encodes the command of a [`MembershipEntry::Initial`].
 pub(crate) fn encode_initial_members(members: &[Member]) -> Vec<u8> {
     let changes: Vec<_> = members.iter().copied().map(MembershipChange::Set).collect();
     let mut bytes = vec![INITIAL];
@@ -118,14 +125,16 @@ pub(crate) fn encode_initial_members(members: &[Member]) -> Vec<u8> {
     bytes
 }
 
-/// What the command of an entry of membership says.
+/// Decodes the command of a membership entry.
 pub(crate) fn decode_entry(command: &[u8]) -> Result<MembershipEntry> {
     let Some((&INITIAL, rest)) = command.split_first() else {
         return Ok(MembershipEntry::Change(decode_changes(command)?));
     };
     let initial_member = |change| match change {
         MembershipChange::Set(member) => Ok(member),
-        MembershipChange::Remove(_) => Err(malformed(1, "a initial_member is not removed".into())),
+        MembershipChange::Remove(_) => {
+            Err(malformed(1, "the initial members contain a removal".into()))
+        }
     };
     let members = decode_changes(rest)?.into_iter().map(initial_member).collect::<Result<_>>()?;
     Ok(MembershipEntry::Initial(members))
@@ -135,7 +144,7 @@ fn malformed(offset: usize, reason: String) -> Error {
     Error::Message { offset, reason }
 }
 
-/// The command of an entry that makes these changes; empty to leave a joint membership.
+/// Encodes the command of a [`MembershipEntry::Change`].
 pub(crate) fn encode_changes(changes: &[MembershipChange]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(changes.len() * CHANGE_LEN);
     for change in changes {
@@ -149,11 +158,10 @@ pub(crate) fn encode_changes(changes: &[MembershipChange]) -> Vec<u8> {
     bytes
 }
 
-/// The changes that the command of an entry makes.
 pub(crate) fn decode_changes(command: &[u8]) -> Result<Vec<MembershipChange>> {
     let (chunks, rest) = command.as_chunks::<CHANGE_LEN>();
     if !rest.is_empty() || chunks.len() > CHANGES_MAX {
-        let reason = format!("{} bytes are no list of membership changes", command.len());
+        let reason = format!("list of membership changes has invalid length {}", command.len());
         return Err(malformed(0, reason));
     }
     let decode = |(at, bytes): (usize, &[u8; CHANGE_LEN])| {
@@ -162,7 +170,7 @@ pub(crate) fn decode_changes(command: &[u8]) -> Result<Vec<MembershipChange>> {
         id.copy_from_slice(&bytes[2..]);
         let id = ReplicaId(u64::from_le_bytes(id));
         if id.0 == 0 {
-            return Err(malformed(offset + 2, "no replica has the id 0".into()));
+            return Err(malformed(offset + 2, "replica id 0 is invalid".into()));
         }
         match (bytes[0], bytes[1]) {
             (SET, role) => {
@@ -170,51 +178,51 @@ pub(crate) fn decode_changes(command: &[u8]) -> Result<Vec<MembershipChange>> {
                 Ok(MembershipChange::Set(Member { id, role }))
             }
             (REMOVE, 0) => Ok(MembershipChange::Remove(id)),
-            (tag, _) => Err(malformed(offset, format!("no membership change has tag {tag}"))),
+            (tag, _) => Err(malformed(offset, format!("unknown membership change tag {tag}"))),
         }
     };
     chunks.iter().enumerate().map(decode).collect()
 }
 
 impl Membership {
-    /// The first members of a group.
+    /// Creates a membership that is not joint.
     pub fn new(members: &[Member]) -> Self {
         let mut members = members.to_vec();
         members.sort_unstable();
         Self { members, outgoing: Vec::new() }
     }
 
-    /// The member of this name.
+    /// Returns the member with this id.
     pub fn get(&self, id: ReplicaId) -> Option<Member> {
         self.members.iter().find(|member| member.id == id).copied()
     }
 
-    /// Whether this replica belongs to the group, or is about to leave it.
+    /// Whether this replica is a member or an outgoing voter.
     pub fn contains(&self, id: ReplicaId) -> bool {
         self.get(id).is_some() || self.outgoing.contains(&id)
     }
 
-    /// Whether a joint change has not been left yet.
+    /// Whether a joint change is in progress.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Voters and witnesses, ascending.
+    /// The ids of the voters and witnesses in `members`, in ascending order.
     pub fn voters(&self) -> Vec<ReplicaId> {
         self.members.iter().filter(|member| member.role.votes()).map(|member| member.id).collect()
     }
 
-    /// Voters and witnesses of both halves of a joint membership, some twice.
+    /// The voters and witnesses of both halves of a joint membership. Some may appear twice.
     pub(crate) fn all_voters(&self) -> impl Iterator<Item = ReplicaId> {
         self.voters().into_iter().chain(self.outgoing.iter().copied())
     }
 
-    /// Whether this replica counts in a quorum.
+    /// Whether this replica votes in either half.
     pub(crate) fn votes(&self, id: ReplicaId) -> bool {
         self.outgoing.contains(&id) || self.get(id).is_some_and(|member| member.role.votes())
     }
 
-    /// Makes the changes of an applied entry. They begin a joint membership; none ends it.
+    /// Starts a joint change, or ends it if `changes` is empty.
     pub(crate) fn apply(&mut self, changes: &[MembershipChange]) {
         if changes.is_empty() {
             self.outgoing.clear();
@@ -235,29 +243,29 @@ impl Membership {
         self.outgoing = before;
     }
 
-    /// Why these changes cannot be made to this membership, if they cannot.
+    /// Returns the reason why these changes are invalid, if they are.
     pub(crate) fn check_changes(&self, changes: &[MembershipChange]) -> Option<String> {
         if changes.is_empty() || changes.len() > CHANGES_MAX {
-            return Some(format!("1 to {CHANGES_MAX} changes are made at a time"));
+            return Some(format!("a request must have 1 to {CHANGES_MAX} changes"));
         }
         if self.is_joint() {
-            return Some("another change is under way".into());
+            return Some("another membership change is in progress".into());
         }
         for change in changes {
             if let MembershipChange::Set(member) = change
                 && let Some(before) = self.get(member.id)
                 && (before.role == MemberRole::Witness) != (member.role == MemberRole::Witness)
             {
-                return Some("a witness has no state, and does not become another member".into());
+                return Some("a member cannot become or stop being a witness".into());
             }
         }
         let mut after = self.clone();
         after.apply(changes);
         let voters = after.members.iter().filter(|member| member.role == MemberRole::Voter).count();
-        (voters == 0).then(|| "a group has at least one voter that keeps the state".into())
+        (voters == 0).then(|| "a group needs at least one voter that is not a witness".into())
     }
 
-    /// The members as bytes: counts, then members, then the outgoing voters.
+    /// Encodes the two counts, the members, and the outgoing voters.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let count = |len: usize| u16::try_from(len).expect("members are few").to_le_bytes();
         out.extend_from_slice(&count(self.members.len()));
@@ -271,9 +279,9 @@ impl Membership {
         }
     }
 
-    /// What [`encode`](Membership::encode) gave, from the front of `bytes`; and what follows it.
+    /// Decodes a membership from the start of `bytes`. Returns it and the remaining bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, &[u8])> {
-        let short = || malformed(0, "a list of members ends too early".into());
+        let short = || malformed(0, "list of members is truncated".into());
         let (counts, mut rest) = bytes.split_first_chunk::<4>().ok_or_else(short)?;
         let count = |low: u8, high: u8| usize::from(u16::from_le_bytes([low, high]));
         let mut membership = Membership::default();
@@ -303,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_and_members_come_back_and_cuts_are_refused() {
+    fn encodings_round_trip_and_truncations_are_rejected() {
         let changes = vec![
             MembershipChange::Set(Member { id: ReplicaId(4), role: MemberRole::Witness }),
             MembershipChange::Remove(ReplicaId(1)),
@@ -327,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_joint_until_they_are_left() {
+    fn a_change_is_joint_until_an_empty_change_ends_it() {
         let mut membership = Membership::new(&[voter(1), voter(2), voter(3)]);
         membership
             .apply(&[MembershipChange::Set(voter(4)), MembershipChange::Remove(ReplicaId(3))]);

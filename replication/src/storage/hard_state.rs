@@ -1,8 +1,8 @@
-//! What a replica must never forget: who it is, its term, its vote, and that the members have changed.
+//! The file that holds a replica's identity, term, vote and recovery status.
 //!
-//! A file of two slots. Each save writes the older slot, with the next sequence number, and syncs; so
-//! whatever a crash tears, the other slot is whole. A slot is far larger than what stands in it, so
-//! that no sector belongs to both.
+//! The file has two slots. Each save overwrites the older slot with the next sequence number and
+//! syncs it, so a crash leaves the other slot intact. The slots share no sector. The format is
+//! described in `docs/format/hard-state.md`.
 //!
 //! ```text
 //! 0                       4096                    8192
@@ -11,11 +11,11 @@
 //! +-----------------------+-----------------------+
 //! ```
 //!
-//! A slot that is not valid was torn by a crash while nothing had been promised on it yet, or it is
-//! the newest one gone bad. That cannot be told here, so the replica then doubts its promises; see the
-//! module `rejoin`.
+//! An invalid slot was either torn by a crash before anything depended on it, or held the newest
+//! state and became corrupt. The two cases look the same, so the replica becomes
+//! [`RecoveryStatus::RecoveringAll`].
 //!
-//! After a failed write or sync nothing is known of the file: the replica stops (D13).
+//! After a failed write or sync the content of the file is unknown, and the replica stops.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,60 +25,67 @@ use strandline_wal::disk::{Disk, File, OpenMode, replace_file, twice};
 
 use crate::{Error, ReplicaId, Result, Term};
 
-/// The file's name in the directory of the group.
+/// The name of the file in the group's directory.
 pub(crate) const HARD_STATE_FILE: &str = "hard-state";
 
 const MAGIC: [u8; 4] = *b"SLHS";
 const VERSION: u16 = 1;
-/// Each is a page, and written whole: of one that cannot be read no part can be written.
+/// A slot is one page and is always written whole, because a partial write to an unreadable page
+/// would fail.
 const SLOT_LEN: u64 = 4096;
-/// How many bytes of a slot carry something.
+/// The used bytes of a slot.
 const LEN: usize = 72;
 const CHECKSUM_AT: usize = LEN - 4;
 
-/// What a replica cannot be sure of any more.
+/// Whether a replica may have lost data that it had synced.
+///
+/// A vote from a recovering replica is conditional. It counts if all voters vote for the same
+/// candidate, or if the candidate is known to have everything that the voter may have lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RecoveryStatus {
-    /// Nothing: all it promised is here.
+    /// Nothing was lost.
     #[default]
     Normal,
-    /// The end of its log may be lost: it does not vote.
+    /// Acknowledged entries may be lost. The replica acknowledges new entries and votes
+    /// conditionally.
     RecoveringTail,
-    /// Everything may be lost, its promises too: it neither votes nor acknowledges.
+    /// The term and vote may be lost too. The replica votes conditionally, and acknowledges
+    /// nothing.
     RecoveringAll,
 }
 
-/// The content of the file.
+/// The durable state of a replica apart from its log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The replication group.
     pub group: u64,
-    /// Whose file it is.
+    /// The replica to which the directory belongs.
     pub id: ReplicaId,
-    /// The latest term it knows.
+    /// The latest term that the replica has seen.
     pub term: Term,
-    /// For whom it voted in that term; 0 for nobody.
+    /// The candidate that it voted for in that term, or 0.
     pub vote: ReplicaId,
-    /// What it cannot be sure of.
+    /// Whether it may have lost data.
     pub recovery_status: RecoveryStatus,
-    /// Whether it began with an empty log, or had to give its log up, and is in doubt since: what it has is from others.
+    /// Whether the log started empty or was discarded, and recovery has not finished since. All its
+    /// entries then come from peers.
     pub was_rebuilt: bool,
-    /// How often it has been opened.
+    /// The number of times that the replica has been opened.
     pub open_count: u64,
-    /// An entry that is committed, and every change of members that this replica has acted by is no later; 0: none.
+    /// A committed index at or after every membership change that the replica has acted on, or 0.
     pub committed: Index,
-    /// The low half of its term: an entry with another one there is not it.
+    /// The low 32 bits of that entry's term, to recognize the entry after a restart.
     pub committed_in: u32,
 }
 
 impl HardState {
-    /// What is kept of an entry's term beside its index.
+    /// The part of a term that `committed_in` stores.
     pub(crate) fn truncate_term(term: u64) -> u32 {
         u32::try_from(term & u64::from(u32::MAX)).expect("it is the low half")
     }
 }
 
-/// The open file.
+/// The open file and its current content.
 #[derive(Debug)]
 pub(crate) struct HardStateFile {
     file: Arc<dyn File>,
@@ -87,7 +94,7 @@ pub(crate) struct HardStateFile {
     sequence: u64,
 }
 
-/// A slot whole.
+/// Encodes a whole slot.
 fn encode(state: &HardState, sequence: u64) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(SLOT_LEN).expect("a page")];
     bytes[0..4].copy_from_slice(&MAGIC);
@@ -109,10 +116,10 @@ fn encode(state: &HardState, sequence: u64) -> Vec<u8> {
     bytes
 }
 
-/// A slot's content and sequence; an error says why it is none.
+/// Decodes a slot into its state and sequence number, or describes why it is invalid.
 fn decode(bytes: &[u8]) -> std::result::Result<(HardState, u64), String> {
     let Some(bytes) = bytes.first_chunk::<LEN>() else {
-        return Err(format!("{} bytes where {LEN} belong", bytes.len()));
+        return Err(format!("slot has {} bytes, expected {LEN}", bytes.len()));
     };
     let word = |at: usize| {
         let mut word = [0; 8];
@@ -121,17 +128,17 @@ fn decode(bytes: &[u8]) -> std::result::Result<(HardState, u64), String> {
     };
     let checksum = crc32fast::hash(&bytes[..CHECKSUM_AT]);
     if bytes[0..4] != MAGIC || bytes[CHECKSUM_AT..] != checksum.to_le_bytes() {
-        return Err("magic bytes or checksum are not right".into());
+        return Err("wrong magic bytes or checksum".into());
     }
     let version = u16::from_le_bytes([bytes[4], bytes[5]]);
     if version != VERSION {
-        return Err(format!("format version {version}, and {VERSION} is known here"));
+        return Err(format!("unsupported format version {version}, expected {VERSION}"));
     }
     let recovery_status = match bytes[6] {
         0 => RecoveryStatus::Normal,
         1 => RecoveryStatus::RecoveringTail,
         2 => RecoveryStatus::RecoveringAll,
-        other => return Err(format!("no recovery_status has number {other}")),
+        other => return Err(format!("unknown recovery status {other}")),
     };
     let state = HardState {
         was_rebuilt: bytes[7] == 1,
@@ -147,10 +154,10 @@ fn decode(bytes: &[u8]) -> std::result::Result<(HardState, u64), String> {
     Ok((state, word(8)))
 }
 
-/// Both slots of a file's bytes, and the one that counts: its place, content and sequence.
+/// The result of decoding each slot.
 type Slots = [std::result::Result<(HardState, u64), String>; 2];
 
-/// Reads each by itself: one that cannot be read is as good as corrupt.
+/// Reads the slots separately. An unreadable slot is treated like a corrupt one.
 fn read_slots(file: &dyn File) -> Result<Slots> {
     let read = |slot: u64| {
         let mut bytes = [0; LEN];
@@ -163,7 +170,7 @@ fn read_slots(file: &dyn File) -> Result<Slots> {
     Ok([read(0)?, read(1)?])
 }
 
-fn both_bad(path: PathBuf, slots: Slots) -> Error {
+fn both_invalid(path: PathBuf, slots: Slots) -> Error {
     let reason = slots.map(|slot| slot.err().unwrap_or_default()).join("; ");
     Error::Corruption { path, reason }
 }
@@ -173,11 +180,11 @@ fn newest(slots: &Slots) -> Option<(HardState, u64)> {
 }
 
 impl HardStateFile {
-    /// Opens the file in `dir`; none if there is none.
+    /// Opens the file in `dir`, if it exists, and increments the open count.
     ///
     /// # Errors
     ///
-    /// [`Error::Corruption`] if neither slot is valid.
+    /// Returns [`Error::Corruption`] if neither slot is valid.
     pub(crate) fn open(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>> {
         let path = dir.join(HARD_STATE_FILE);
         if !disk.exists(&path)? {
@@ -186,25 +193,25 @@ impl HardStateFile {
         let file = disk.open(&path, OpenMode::Write)?;
         let slots = read_slots(&*file)?;
         let Some((mut state, sequence)) = newest(&slots) else {
-            return Err(both_bad(path, slots));
+            return Err(both_invalid(path, slots));
         };
         if slots.iter().any(std::result::Result::is_err) {
             state.recovery_status = RecoveryStatus::RecoveringAll;
         }
         let mut opened = Self { file, path, state, sequence };
-        // What is read may be in the page cache only, and so may the file's name. The save makes the
-        // content durable with itself.
+        // After a process crash the file's name and content may exist only in the page cache. The
+        // directory sync and the save make both durable.
         disk.sync_dir(dir)?;
         state.open_count += 1;
         opened.save(state)?;
         Ok(Some(opened))
     }
 
-    /// What the file in `dir` says, without changing it; none if there is none.
+    /// Reads the file in `dir`, if it exists, without changing it.
     ///
     /// # Errors
     ///
-    /// [`Error::Corruption`] if neither slot is valid.
+    /// Returns [`Error::Corruption`] if neither slot is valid.
     pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<(PathBuf, HardState)>> {
         let path = dir.join(HARD_STATE_FILE);
         if !disk.exists(&path)? {
@@ -213,11 +220,11 @@ impl HardStateFile {
         let slots = read_slots(&*disk.open(&path, OpenMode::Read)?)?;
         match newest(&slots) {
             Some((state, _)) => Ok(Some((path, state))),
-            None => Err(both_bad(path, slots)),
+            None => Err(both_invalid(path, slots)),
         }
     }
 
-    /// Makes the file in `dir`.
+    /// Creates the file in `dir` atomically.
     pub(crate) fn create(disk: &dyn Disk, dir: &Path, state: HardState) -> Result<Self> {
         let path = dir.join(HARD_STATE_FILE);
         replace_file(disk, &path, &[encode(&state, 2), encode(&state, 1)].concat())?;
@@ -225,18 +232,13 @@ impl HardStateFile {
         Ok(Self { file, path, state, sequence: 2 })
     }
 
-    /// What is in it.
     pub(crate) fn get(&self) -> HardState {
         self.state
     }
 
-    /// Replaces what is in it, durably.
-    ///
-    /// # Errors
-    ///
-    /// After any error nothing may be promised any more.
+    /// Writes and syncs a new state. After an error the replica must stop.
     pub(crate) fn save(&mut self, state: HardState) -> Result<()> {
-        assert!(state.term >= self.state.term, "a term only rises");
+        assert!(state.term >= self.state.term, "the term never decreases");
         let sequence = self.sequence + 1;
         self.file.write_at(&encode(&state, sequence), SLOT_LEN * (sequence % 2))?;
         self.file.sync()?;
@@ -244,21 +246,20 @@ impl HardStateFile {
         Ok(())
     }
 
-    /// Where it is.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 }
 
-/// The file `path` as text, for people.
+/// Describes both slots of the hard state file at `path`, for an operator.
 ///
 /// # Errors
 ///
-/// If it cannot be read; corruption is described and is no error.
+/// Fails if the file cannot be opened or read. Corruption is described in the text instead.
 pub fn inspect_hard_state(disk: &dyn Disk, path: &Path) -> Result<String> {
     let slots = read_slots(&*disk.open(path, OpenMode::Read)?)?;
     let mut text = String::new();
-    let counts = newest(&slots).map(|(_, sequence)| sequence);
+    let current = newest(&slots).map(|(_, sequence)| sequence);
     for (slot, content) in slots.iter().enumerate() {
         let line = match content {
             Ok((state, sequence)) => format!(
@@ -269,13 +270,13 @@ pub fn inspect_hard_state(disk: &dyn Disk, path: &Path) -> Result<String> {
                 state.term,
                 state.vote,
                 match state.recovery_status {
-                    RecoveryStatus::Normal => "nothing",
-                    RecoveryStatus::RecoveringTail => "tail",
-                    RecoveryStatus::RecoveringAll => "everything",
+                    RecoveryStatus::Normal => "normal",
+                    RecoveryStatus::RecoveringTail => "recovering_tail",
+                    RecoveryStatus::RecoveringAll => "recovering_all",
                 },
                 state.open_count,
                 state.committed,
-                if Some(*sequence) == counts { "  (counts)" } else { "" }
+                if Some(*sequence) == current { "  (current)" } else { "" }
             ),
             Err(reason) => format!("slot {slot}  not valid: {reason}\n"),
         };
@@ -308,7 +309,7 @@ mod tests {
         }
     }
 
-    /// Creates or opens, and saves terms 1 to 6. Returns the last that was acknowledged.
+    /// Opens or creates the file and saves terms 1 to 6. Sets `saved` to the last that succeeded.
     fn work(disk: &SimulatedDisk, saved: &mut u64) -> Result<()> {
         disk.create_dir_all(Path::new(DIR))?;
         let mut file = match HardStateFile::open(disk, Path::new(DIR))? {
@@ -323,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_at_every_operation_keeps_what_was_saved() {
+    fn a_saved_state_survives_every_fault_at_every_operation() {
         let operations = {
             let disk = SimulatedDisk::new(1);
             work(&disk, &mut 0).unwrap();
@@ -357,7 +358,7 @@ mod tests {
         assert!(term == saved || term == saved + 1, "{context}: term {term} after {saved}");
         assert_eq!(found.vote.0, term % 3, "{context}");
         assert_eq!(found.committed.0, term * 10, "{context}");
-        // What an opening has shown stays, even if nothing else is written.
+        // The state that an open has returned must survive a power cut.
         drop(file);
         disk.power_cut();
         let again = HardStateFile::open(disk, Path::new(DIR)).unwrap().unwrap().get();
@@ -366,12 +367,12 @@ mod tests {
     }
 
     #[test]
-    fn a_corrupt_slot_raises_doubt_and_two_are_refused() {
+    fn one_corrupt_slot_starts_recovery_and_two_are_an_error() {
         let disk = SimulatedDisk::new(1);
         work(&disk, &mut 0).unwrap();
         let path = Path::new(DIR).join(HARD_STATE_FILE);
         let text = inspect_hard_state(&*disk, &path).unwrap();
-        assert!(text.contains("term 6") && text.contains("(counts)"), "{text}");
+        assert!(text.contains("term 6") && text.contains("(current)"), "{text}");
         let fork = disk.fork(2);
         fork.flip_bit(&path, 8 * 33);
         let file = HardStateFile::open(&*fork, Path::new(DIR)).unwrap().unwrap();

@@ -1,20 +1,21 @@
-//! Which term each entry of a log has: a list of runs, because terms only rise and last long.
+//! A run-length encoding of the terms of log entries.
 
 use crate::{Error, Result};
 
-/// How many runs travel with the state; older ones are left out, and a log that is opened with it is taken to begin after them.
-/// In memory all are kept: whatever is not in tables yet has to have a term.
+/// The number of newest runs that are saved with the state. After a restart, the log is treated as
+/// starting within these runs. In memory all runs are kept, because every unflushed entry needs a
+/// term.
 const RUNS_MAX: usize = 1024;
 
 /// The terms of consecutive entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Terms {
-    /// First index and term of each run, both rising.
+    /// The first index and the term of each run. Both increase.
     runs: Vec<(u64, u64)>,
 }
 
 impl Terms {
-    /// Takes note of the entry that follows.
+    /// Records the term of the next entry.
     pub(crate) fn push(&mut self, index: u64, term: u64) {
         match self.runs.last() {
             Some((_, last)) if *last == term => {}
@@ -22,7 +23,7 @@ impl Terms {
         }
     }
 
-    /// The term of an entry that is in the log; none if it is too old to be known.
+    /// The term of an entry that is in the log, or `None` if it precedes the known runs.
     pub(crate) fn get(&self, index: u64) -> Option<u64> {
         let after = self.runs.partition_point(|(first, _)| *first <= index);
         after.checked_sub(1).map(|at| self.runs[at].1)
@@ -38,7 +39,8 @@ impl Terms {
         self.runs.last().map(|(_, term)| *term)
     }
 
-    /// Whether two entries that follow each other have the same term, from `first` up to `last`, which are in the log.
+    /// Whether any two adjacent entries in `first..=last` have the same term. `last` must be the
+    /// last entry of the log.
     pub(crate) fn has_pair_from(&self, first: u64, last: u64) -> bool {
         let begun = self.runs.iter().rev().take_while(|(begin, _)| *begin > first).count();
         last - first > u64::try_from(begun).expect("a length fits 64 bits")
@@ -49,7 +51,7 @@ impl Terms {
         self.runs.retain(|(first, _)| *first <= last);
     }
 
-    /// The newest runs: alike on all replicas, because they are part of the replicated state.
+    /// Encodes the newest runs. The result is identical on all replicas at the same index.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let newest = &self.runs[self.runs.len().saturating_sub(RUNS_MAX)..];
         let count = u32::try_from(newest.len()).expect("runs are bounded");
@@ -60,10 +62,9 @@ impl Terms {
         }
     }
 
-    /// What [`encode`](Terms::encode) gave, and what follows it.
+    /// Decodes the runs at the start of `bytes`. Returns them and the remaining bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, &[u8])> {
-        let short =
-            || Error::Message { offset: 0, reason: "a list of terms ends too early".into() };
+        let short = || Error::Message { offset: 0, reason: "list of terms is truncated".into() };
         let (count, mut rest) = bytes.split_first_chunk::<4>().ok_or_else(short)?;
         let mut terms = Terms::default();
         for _ in 0..u32::from_le_bytes(*count) {
@@ -81,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_say_what_each_entry_would() {
+    fn runs_give_the_term_of_each_entry() {
         let mut terms = Terms::default();
         let all = [1, 1, 1, 3, 3, 7];
         for (index, term) in (5..).zip(all) {
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_travels_is_bounded() {
+    fn only_the_encoded_runs_are_bounded() {
         let count = 3 * 1024;
         let mut terms = Terms::default();
         (1..=count).for_each(|index| terms.push(index, index));
@@ -110,7 +111,7 @@ mod tests {
         terms.encode(&mut bytes);
         let (mut opened, _) = Terms::decode(&bytes).unwrap();
         assert_eq!(opened.first(), Some(count - 1023));
-        // Who was opened since says the same of its state as who was not.
+        // A restarted replica must encode the same state as one that kept running.
         for terms in [&mut terms, &mut opened] {
             terms.push(count + 1, count + 1);
         }

@@ -1,4 +1,4 @@
-//! Every message comes back; every cut and every flipped bit is refused.
+//! Round trips of every kind of message, and the rejection of corrupt ones.
 
 use bytes::Bytes;
 
@@ -91,7 +91,7 @@ fn envelope(body: Body) -> Envelope {
 }
 
 #[test]
-fn every_message_comes_back() {
+fn every_message_round_trips() {
     for body in bodies() {
         let envelope = envelope(body);
         let mut bytes = vec![0xaa];
@@ -103,7 +103,7 @@ fn every_message_comes_back() {
 }
 
 #[test]
-fn every_cut_and_every_flipped_bit_is_refused() {
+fn every_truncation_and_every_flipped_bit_is_rejected() {
     for body in bodies() {
         let mut bytes = Vec::new();
         encode(&envelope(body.clone()), &mut bytes);
@@ -120,9 +120,10 @@ fn every_cut_and_every_flipped_bit_is_refused() {
     }
 }
 
-/// Bodies that lie about their lengths, under a checksum that is right.
+/// Each byte of the body is overwritten and the checksum is corrected, which produces false
+/// lengths.
 #[test]
-fn lengths_are_not_believed() {
+fn declared_lengths_are_checked() {
     for body in bodies() {
         let mut bytes = Vec::new();
         encode(&envelope(body.clone()), &mut bytes);
@@ -131,7 +132,7 @@ fn lengths_are_not_believed() {
             lying[at] = 0xff;
             let sum = checksum(&lying);
             lying[CHECKSUM].copy_from_slice(&sum.to_le_bytes());
-            // Whatever comes of it, it neither panics nor takes memory that was not sent.
+            // Decoding must not panic, and a message that decodes must encode to the same bytes.
             if let Ok(decoded) = decode(&lying) {
                 let mut again = Vec::new();
                 encode(&decoded, &mut again);

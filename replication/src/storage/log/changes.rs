@@ -1,26 +1,26 @@
-//! What the log says about changes of membership that are not known to be applied.
+//! Queries about the membership entries in the log that are not yet applied.
 
 use super::Log;
 use crate::state::membership::MembershipEntry;
 use crate::{HardState, Membership, MembershipChange, ReplicaId};
 
 impl Log {
-    /// Whether this entry changes the membership and is not known to be applied.
+    /// Whether the entry at `index` is an unapplied membership entry.
     pub(crate) fn is_membership(&self, index: u64) -> bool {
         self.memberships.contains_key(&index)
     }
 
-    /// Whether entries that are not known to be applied change the members.
+    /// Whether any membership entry is unapplied, including the list of initial members.
     pub(crate) fn has_membership_entries(&self) -> bool {
         !self.memberships.is_empty()
     }
 
-    /// Whether members change by an entry that is not known to be applied; that the first ones are named changes nothing.
+    /// Whether any membership change is unapplied. The list of initial members is not a change.
     pub(crate) fn has_unapplied_change(&self) -> bool {
         self.memberships.values().any(|entry| matches!(entry, MembershipEntry::Change(_)))
     }
 
-    /// The newest entry up to this one that changes the members and is not known to be applied.
+    /// The index of the newest unapplied membership change at or before `last`.
     pub(crate) fn newest_change(&self, last: u64) -> Option<u64> {
         let mut changes = self.memberships.range(..=last).rev();
         changes
@@ -28,7 +28,7 @@ impl Log {
             .map(|(index, _)| *index)
     }
 
-    /// The first members, if the log still says who they were.
+    /// The initial members, if the entry that lists them is unapplied.
     pub(crate) fn initial_members(&self) -> Option<Membership> {
         self.memberships.values().find_map(|entry| match entry {
             MembershipEntry::Initial(members) => Some(Membership::new(members)),
@@ -36,7 +36,7 @@ impl Log {
         })
     }
 
-    /// The members when all of the log is applied.
+    /// The membership that results from applying the whole log.
     pub(crate) fn latest_membership(&self, applied: &Membership) -> Membership {
         let mut members = applied.clone();
         for entry in self.memberships.values() {
@@ -51,7 +51,7 @@ impl Log {
         members
     }
 
-    /// Whom changes make voters that are not known to be applied.
+    /// The replicas that unapplied changes make voters.
     pub(crate) fn future_voters(&self) -> impl Iterator<Item = ReplicaId> {
         let changes = self.memberships.values().filter_map(|entry| match entry {
             MembershipEntry::Change(changes) => Some(changes),
@@ -63,8 +63,11 @@ impl Log {
         })
     }
 
-    /// Up to here entries are known to be committed: by what was saved when members changed, and by the log itself,
-    /// for nothing but the first entry of a term is proposed behind a change of membership that is not applied.
+    /// The highest index that is provably committed without asking a leader.
+    ///
+    /// One proof is the index in the hard state, if the log still has that entry. The other is a
+    /// membership change from which on two adjacent entries share a term. A leader proposes only
+    /// the first entry of its term after an unapplied change, so that change was committed.
     pub(crate) fn proven_committed(&self, hard: &HardState) -> Option<u64> {
         if self.has_holes {
             return None;

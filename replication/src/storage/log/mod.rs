@@ -1,12 +1,11 @@
-//! The entries of a replica: its store's log, and the end of it in memory.
+//! The Raft log: the store's write-ahead log, with its newest entries cached in memory.
 //!
-//! A position in the log is an index, and a record is an entry whose header has its term. Nothing else
-//! is kept on disk. In memory are the terms of all entries that can still be asked for, and the bytes
-//! of the newest ones: all that are not durable yet, because the log serves only what is, and what
-//! peers that keep up are going to need.
+//! A WAL position is a Raft index, and each record is an entry whose header holds its term. Memory
+//! holds the terms of all entries and the payloads of the newest ones. The cache ends at the last
+//! entry. It covers every entry that is not durable, because WAL readers see only durable records,
+//! and enough older ones for peers that keep up.
 //!
-//! Invariant: `first <= applied + 1`, `durable <= last`; the cache ends at `last` and holds all that
-//! is not durable.
+//! Invariants: `first <= applied + 1` and `durable <= last`.
 
 mod changes;
 mod open;
@@ -22,37 +21,37 @@ use crate::state::membership::{self, MembershipEntry};
 use crate::storage::terms::Terms;
 use crate::{Error, Result};
 
-/// Durable entries kept in memory for peers that keep up, in bytes.
+/// The bytes of entries to cache. The cache is larger if more than this is not yet durable.
 const CACHE_LEN_MAX: u64 = 16 << 20;
 
-/// How many places in the log are remembered, for peers that are being brought up to date. Each holds
-/// at most one segment.
+/// The number of WAL readers kept open for peers that are catching up. Each pins at most one
+/// segment.
 const CURSORS_MAX: usize = 8;
 
-/// See the module's documentation.
+/// A replica's log. Nothing else may append to the store's WAL.
 pub(crate) struct Log {
     db: Db,
-    /// Terms up to the last entry.
+    /// The terms of all entries up to the last.
     terms: Terms,
     /// The newest entries, oldest first.
     cache: VecDeque<Cached>,
-    /// Entries of membership that are not known to be applied.
+    /// The membership entries that are not yet applied.
     memberships: BTreeMap<u64, MembershipEntry>,
-    /// Where peers that are behind have read to.
+    /// Open WAL readers, least recently used first.
     cursors: RefCell<Vec<Cursor>>,
-    /// Whether threads of the driver write the log; else it is pumped.
+    /// Whether the driver's threads write the log. Otherwise the replica polls it on each step.
     has_threads: bool,
     /// The bytes of entries that `append_some` passes to the WAL at once.
     batch_len_max: u64,
-    /// The last entry.
+    /// The index of the last entry.
     last: u64,
-    /// Bytes of all entries ever seen here; the cache's entries say where each ends.
+    /// The total size of all entries seen since the log was opened.
     bytes: u64,
-    /// Where entries end in that count, now and then, for those that are not in the cache any more.
+    /// Sparse samples of an index and the value of `bytes` there, for entries that are no longer
+    /// cached.
     marks: VecDeque<(u64, u64)>,
-    /// Whether corruption was met when the log was taken up.
+    /// Whether corruption was found when the log was opened.
     has_holes: bool,
-    /// Whether a read has failed.
     has_failed_read: Cell<bool>,
     /// Whether an append failed for lack of space.
     was_full: bool,
@@ -60,25 +59,25 @@ pub(crate) struct Log {
 
 struct Cached {
     payload: Bytes,
-    /// Bytes of all entries up to this one.
+    /// The value of `Log::bytes` after this entry.
     end: u64,
 }
 
 struct Cursor {
     reader: Reader,
-    /// Records that were read and not all used.
+    /// A batch of records that was only partly consumed.
     records: Option<Records>,
     next: u64,
 }
 
-/// What became of an append.
+/// The result of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Appended {
-    /// The entries stand in the log.
+    /// The entries are in the log, but may not be durable yet.
     Done,
-    /// Too much waits for the disk; nothing has changed.
+    /// Too many writes are pending. Nothing was appended.
     Wait,
-    /// The disk is full; nothing has changed.
+    /// The disk is full. Nothing was appended.
     Full,
 }
 
@@ -87,19 +86,19 @@ fn header_of(index: u64, payload: &[u8]) -> Result<strandline_engine::EntryHeade
 }
 
 impl Log {
-    /// Whether entries beyond the flushed one are corrupt: then nothing but reading them is allowed.
+    /// Whether unflushed entries are corrupt. Such a log may only be read and repaired.
     pub(crate) fn has_holes(&self) -> bool {
         self.has_holes
     }
 
-    /// The term of an entry as it stands on the disk.
+    /// Reads an entry and returns its term, or `None` if it is absent or unreadable.
     pub(crate) fn read_term(&self, index: u64) -> Option<u64> {
         let is_there = (self.db.log().first().0..=self.last()).contains(&index);
         let entries = is_there.then(|| self.entries(index, index + 1, 0).ok()).flatten()?;
         header_of(index, entries.first()?).ok().map(|header| header.term)
     }
 
-    /// Whether a read has failed since this was asked last.
+    /// Whether a read has failed since the last call.
     pub(crate) fn take_failed_read(&self) -> bool {
         self.has_failed_read.take()
     }
@@ -113,12 +112,12 @@ impl Log {
         self.has_failed_read.set(true);
     }
 
-    /// Segments have been written anew: nothing that was read of them counts.
+    /// Closes the cached readers, after segments have been rewritten.
     pub(crate) fn close_readers(&mut self) {
         self.cursors.borrow_mut().clear();
     }
 
-    /// Begins anew behind a snapshot that was installed.
+    /// Forgets all entries after a snapshot has emptied the WAL. `terms` come from the snapshot.
     pub(crate) fn reset_after_snapshot(&mut self, terms: Terms) {
         self.last = self.db.log().last().0;
         self.terms = terms;
@@ -132,12 +131,13 @@ impl Log {
         &self.db
     }
 
-    /// The first entry that is there whole, and the term of whose predecessor is known.
+    /// The first entry that is in the log and whose predecessor's term is known.
     pub(crate) fn first(&self) -> u64 {
         let first = self.db.log().first().0;
         match self.terms.first() {
             None | Some(1) if first <= 1 => 1,
-            // Nothing is asked of a corrupt log, and what is missing at its beginning has no terms.
+            // Corrupt entries at the start have no known terms, but Raft does not use a log with
+            // holes.
             _ if first <= 1 && self.has_holes => 1,
             Some(known) => first.max(known + 1),
             None => self.last() + 1,
@@ -152,12 +152,12 @@ impl Log {
         self.db.log().durable().0
     }
 
-    /// Whether everything is durable, so that the end may be dropped without waiting.
+    /// Whether all entries are durable, so that a truncation need not wait.
     pub(crate) fn is_idle(&self) -> bool {
         self.durable() == self.last()
     }
 
-    /// The term of an entry from the one before the first to the last; 0 before all.
+    /// The term of an entry from `first() - 1` to `last()`. Index 0 has term 0.
     pub(crate) fn term(&self, index: u64) -> Option<u64> {
         if index == 0 {
             return Some(0);
@@ -165,7 +165,7 @@ impl Log {
         if index > self.last() { None } else { self.terms.get(index) }
     }
 
-    /// Appends entries, all or none.
+    /// Appends all of the entries or none.
     pub(crate) fn append(&mut self, payloads: &[Bytes]) -> Result<Appended> {
         let slices: Vec<&[u8]> = payloads.iter().map(|payload| &payload[..]).collect();
         match self.db.log().try_append_all(&slices) {
@@ -185,7 +185,8 @@ impl Log {
         Ok(Appended::Done)
     }
 
-    /// Moves entries from the front of `entries` to the log until it accepts no more. Returns whether any were appended.
+    /// Moves entries from the front of `entries` to the log until it accepts no more. Returns
+    /// whether any were appended.
     pub(crate) fn append_some(&mut self, entries: &mut Vec<Bytes>) -> Result<bool> {
         let len_max = usize::try_from(self.batch_len_max).unwrap_or(usize::MAX);
         let before = self.last;
@@ -207,7 +208,8 @@ impl Log {
     fn note(&mut self, index: u64, payload: Bytes) -> Result<()> {
         let Entry { header, command, .. } = Entry::decode(Index(index), &payload)?;
         if header.kind == EntryKind::MEMBERSHIP {
-            // It is in the store's log already. What cannot be read stops the replica when it is applied.
+            // The entry is already in the WAL. If it is malformed, applying it will stop the
+            // replica.
             let unreadable = MembershipEntry::Change(Vec::new());
             let entry = membership::decode_entry(command).unwrap_or(unreadable);
             self.memberships.insert(index, entry);
@@ -220,7 +222,7 @@ impl Log {
         Ok(())
     }
 
-    /// Lets go of the oldest entries in memory.
+    /// Evicts the oldest durable entries from the cache.
     fn shrink(&mut self) {
         let durable = self.durable();
         while let Some(oldest) = self.cache.front()
@@ -231,12 +233,12 @@ impl Log {
         }
     }
 
-    /// Index of the first entry in memory; the one after the last if there is none.
+    /// The first cached index, or `last() + 1` if the cache is empty.
     pub(crate) fn first_in_memory(&self) -> u64 {
         self.last() + 1 - u64::try_from(self.cache.len()).expect("a length fits 64 bits")
     }
 
-    /// Drops the entries after `last`. The log must be idle.
+    /// Removes the entries after `last`. The log and the applier must be idle.
     pub(crate) fn truncate(&mut self, last: u64) -> Result<()> {
         assert!(self.is_idle(), "a truncation would wait for the disk");
         let kept = (last + 1).saturating_sub(self.first_in_memory());
@@ -251,12 +253,12 @@ impl Log {
         Ok(self.db.truncate(Index(last))?)
     }
 
-    /// Entries up to this one are applied.
+    /// Records that the entries up to `index` are applied.
     pub(crate) fn applied(&mut self, index: u64) {
         self.memberships = self.memberships.split_off(&(index + 1));
     }
 
-    /// Has what was appended made durable.
+    /// Starts making the appended entries durable, without waiting.
     pub(crate) fn start_sync(&self) -> Result<()> {
         let wal = self.db.log();
         if self.has_threads {
@@ -266,7 +268,7 @@ impl Log {
         Ok(wal.pump()?)
     }
 
-    /// Entries from `low` on, before `high`: at least one, and no more than about `len_max` bytes.
+    /// Returns entries from `low..high`: at least one, and otherwise at most about `len_max` bytes.
     pub(crate) fn entries(&self, low: u64, high: u64, len_max: u64) -> Result<Vec<Bytes>> {
         let cached = self.first_in_memory();
         if low < cached {
@@ -288,7 +290,7 @@ impl Log {
         Ok(entries.map(|entry| entry.payload.clone()).collect())
     }
 
-    /// As [`entries`](Log::entries), from the disk.
+    /// Like [`entries`](Log::entries), but reads from the WAL.
     fn read(&self, low: u64, high: u64, len_max: u64) -> Result<Vec<Bytes>> {
         let mut cursors = self.cursors.borrow_mut();
         let at = cursors.iter().position(|cursor| cursor.next == low);
@@ -305,11 +307,11 @@ impl Log {
                     Ok(Some(records)) => records,
                     Ok(None) => break,
                     Err(error) if entries.is_empty() => return Err(error.into()),
-                    // Whoever wants what follows is told.
+                    // The next read will report the error.
                     Err(_) => return Ok(entries),
                 },
             };
-            // Entries are handed on in the memory that they were read in: of a sealed segment, its map.
+            // The entries share the reader's memory. For a sealed segment that is its mapping.
             let memory = Bytes::from_owner(records.clone());
             for record in records.iter() {
                 let (lsn, record) = record.map_err(corrupt)?;
@@ -325,7 +327,7 @@ impl Log {
                 cursor.next += 1;
             }
         }
-        // One that has come to what is in memory would only keep its segment from being used again.
+        // A reader that has reached the cache would only keep its segment from being reused.
         if cursor.next < self.first_in_memory() {
             cursors.push(cursor);
         }
@@ -335,13 +337,13 @@ impl Log {
         Ok(entries)
     }
 
-    /// Whoever read where nothing is any more keeps its segment from being used again.
+    /// Closes readers in trimmed segments, which would keep those segments from being reused.
     pub(crate) fn close_trimmed_readers(&self) {
         let first = self.db.log().first().0;
         self.cursors.borrow_mut().retain(|cursor| cursor.next > first);
     }
 
-    /// The entry behind which about this share of the log's entries stands, by bytes: `part` of `whole`.
+    /// The index after which about `part / whole` of the log's bytes follow.
     pub(crate) fn index_before_newest(&self, part: u64, whole: u64) -> Index {
         let (mut low, mut high) = (self.first() - 1, self.last());
         let all = u128::from(self.bytes_after(low));
@@ -356,9 +358,8 @@ impl Log {
         Index(high)
     }
 
-    /// About how many bytes of entries follow this one: to within [`MARK_EVERY`], as far back as this
-    /// replica has seen them come since it was opened; what lies before that counts as if entries were
-    /// alike.
+    /// The approximate size of the entries after `index`. It is accurate to [`MARK_EVERY`] for
+    /// entries seen since the log was opened. Older entries are assumed to have the average size.
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
         let cached = index.checked_sub(self.first_in_memory());
         let cached = cached.and_then(|at| self.cache.get(usize::try_from(at).ok()?));
@@ -380,7 +381,7 @@ impl Log {
         }
     }
 
-    /// Remembers where in the count of bytes an entry ends, now and then.
+    /// Adds a sample to `marks` if one is due, and drops those for trimmed entries.
     fn mark(&mut self) {
         if self.marks.back().is_none_or(|(_, end)| self.bytes - end >= MARK_EVERY) {
             self.marks.push_back((self.last, self.bytes));
@@ -392,18 +393,18 @@ impl Log {
     }
 }
 
-/// So many bytes of entries lie between two marks: a thousand of them for a gigabyte.
+/// The bytes of entries between two samples in `marks`.
 const MARK_EVERY: u64 = 1 << 20;
 
-/// The shortest entry: a header.
+/// The size of the smallest entry, which is only a header.
 const ENTRY_LEN_MIN: u64 = {
     // A constant expression cannot call `try_from`.
     assert!(ENTRY_HEADER_LEN == 32);
     32
 };
 
-fn corrupt(refusal: impl std::fmt::Display) -> Error {
-    let reason = refusal.to_string();
+fn corrupt(error: impl std::fmt::Display) -> Error {
+    let reason = error.to_string();
     strandline_engine::Error::Malformed { what: "log record", offset: 0, reason }.into()
 }
 
@@ -441,9 +442,10 @@ mod tests {
         Log::open(db, Terms::default(), &options).unwrap()
     }
 
-    /// Large entries first, then small ones: counted as if they were alike, the lag was off by far.
+    /// Large entries are followed by small ones, so an estimate from the average size would be far
+    /// off.
     #[test]
-    fn lag_in_bytes_is_right_beyond_what_is_in_memory() {
+    fn lag_in_bytes_is_accurate_beyond_the_cache() {
         let mut log = open();
         let mut ends = vec![0];
         for (len, count) in [(64 << 10, 64), (1 << 10, 24 << 10)] {
@@ -456,16 +458,19 @@ mod tests {
                 }
             }
         }
-        assert!(log.first_in_memory() > 64, "the large ones are not in memory");
+        assert!(log.first_in_memory() > 64, "the large entries are not cached");
         let all = ends[ends.len() - 1];
         for (index, end) in (0..).zip(&ends).step_by(50) {
-            let (told, right) = (log.bytes_after(index), all - end);
-            assert!(told.abs_diff(right) <= MARK_EVERY + (64 << 10), "{index}: {told}, {right}");
+            let (reported, right) = (log.bytes_after(index), all - end);
+            assert!(
+                reported.abs_diff(right) <= MARK_EVERY + (64 << 10),
+                "{index}: {reported}, {right}"
+            );
         }
     }
-    /// A segment that is read is not used again.
+    /// An open reader would keep a trimmed segment from being reused.
     #[test]
-    fn of_what_was_trimmed_nothing_is_read_on() {
+    fn readers_of_trimmed_segments_are_closed() {
         let mut log = open();
         for _ in 0..4 {
             assert_eq!(log.append(&vec![payload(256 << 10); 64]).unwrap(), Appended::Done);

@@ -1,4 +1,4 @@
-//! Taking up the log of a store when a replica is opened, over what is corrupt.
+//! Loads the log when Raft starts, skipping over corrupt ranges.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -12,11 +12,11 @@ use crate::Result;
 use crate::state::machine::Replicated;
 use crate::storage::terms::Terms;
 
-/// Bytes read at a time when the whole log is searched for corruption.
+/// The bytes read per step when the whole log is scrubbed.
 const SCRUB_LEN: u64 = 1 << 20;
 
 impl Log {
-    /// Takes up the log of a store; `terms` are those up to its flushed index, or a later one.
+    /// Loads the unflushed entries of `db`. `terms` must reach at least to its flushed index.
     pub(crate) fn open(db: Db, terms: Terms, options: &DbOptions) -> Result<Self> {
         let mut log = Self {
             terms,
@@ -39,8 +39,8 @@ impl Log {
         while let Err(error) = log.load(next) {
             let Some((_, end)) = log.hole_at(log.last + 1)? else { return Err(error) };
             log.has_holes = true;
-            // What is behind it is there, but not what leads up to it. Nothing rests on the terms of what is
-            // missing until it is repaired, but the last entry has to have one.
+            // Continue after the hole. The terms inside it are unused until it is repaired, but its
+            // last entry needs one.
             (log.last, next) = (end - 1, end);
             let known = log.terms.last().unwrap_or(1);
             log.terms.push(end - 1, known);
@@ -50,7 +50,7 @@ impl Log {
         Ok(log)
     }
 
-    /// Takes note of all entries from `next` on.
+    /// Records all entries from `next` on.
     fn load(&mut self, next: u64) -> Result<()> {
         let mut reader = self.db.log().reader(Lsn(next));
         while let Some(records) = reader.next_records()? {
@@ -63,12 +63,12 @@ impl Log {
         Ok(())
     }
 
-    /// The corruption at which reading from `next` on has ended, and the end of its segment; none if the
-    /// log is not corrupt there, or corrupt where it cannot be repaired. Reads the whole log.
+    /// Scrubs the whole log to explain a failed read at `next`. Returns the start of the corruption
+    /// and the end of its segment, or `None` if there is no repairable corruption there.
     fn hole_at(&self, next: u64) -> Result<Option<(u64, u64)>> {
         let wal = self.db.log();
         while !wal.scrub(SCRUB_LEN)?.finished {}
-        // Of a group without records only the place is known, and what follows in its segment is there.
+        // A corrupt group without records has an empty range, so `end` may equal `next`.
         let damages = wal.damages().into_iter().filter(|corruption| corruption.end.0 >= next);
         let mut holes = damages.filter_map(|corruption| {
             let end = wal.segment_end(corruption.first)?;
@@ -77,8 +77,8 @@ impl Log {
         Ok(holes.find(|(_, end)| *end > next))
     }
 
-    /// A crash after a snapshot was installed and before the log began anew may leave a log that does
-    /// not lead up to the state: none of it counts.
+    /// Discards a log whose entry at the flushed index has the wrong term. Such a log remains after
+    /// a crash between installing a snapshot and resetting the log.
     fn discard_if_diverged(&mut self) -> Result<()> {
         let flushed = self.last;
         let wal = self.db.log();
@@ -88,14 +88,14 @@ impl Log {
         let mut read = self.read(flushed, flushed + 1, u64::MAX);
         if read.is_err() {
             while !wal.scrub(SCRUB_LEN)?.finished {}
-            // It may have been a matter of a moment.
+            // The failure may have been transient.
             read = self.read(flushed, flushed + 1, u64::MAX);
         }
         let entries = match read {
             Ok(entries) => entries,
-            // Nobody else has ever sent a state to the only member.
+            // A sole member cannot have received a snapshot.
             Err(_) if self.is_only_member()? => return Ok(()),
-            // Whoever has what belongs there has to agree with what stands behind it.
+            // The repair will fetch this entry, and opening the log again will then compare it.
             Err(_) if !wal.damages().is_empty() => {
                 self.has_holes = flushed < wal.last().0;
                 return Ok(());
@@ -105,13 +105,13 @@ impl Log {
         let terms = entries.first().map(|payload| header_of(flushed, payload)).transpose()?;
         if terms.map(|header| header.term) != self.terms.get(flushed) {
             self.db.reset_log(Index(flushed + 1))?;
-            // They stand in what was dropped.
+            // The readers point into the discarded log.
             self.close_readers();
         }
         Ok(())
     }
 
-    /// Whether the state knows of no other member.
+    /// Whether the flushed membership has only one member.
     fn is_only_member(&self) -> Result<bool> {
         let state = self.db.machine_state();
         let (replicated, _) = Replicated::decode(&state)?;
