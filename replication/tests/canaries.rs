@@ -1,6 +1,6 @@
-//! Every deliberate bug of replication must be found, within its budget of seeds.
+//! Checks that each deliberate replication bug (canary) is caught within its budget of seeds.
 //!
-//! In a release there is nothing to find, and nothing is tested here.
+//! Canaries are not compiled into release builds, so this test is empty there.
 #![cfg(any(feature = "canary", debug_assertions))]
 #![allow(clippy::unwrap_used)]
 
@@ -24,7 +24,7 @@ fn random(seed: u64) {
     workload::run(seed);
 }
 
-/// The disk of a follower is replaced while the leader is away.
+/// A follower's disk is replaced while the leader is partitioned.
 fn empty_disk(seed: u64) {
     let mut cluster = Cluster::new(3, seed);
     let leader = cluster.elect();
@@ -46,7 +46,7 @@ fn empty_disk(seed: u64) {
     cluster.converge();
 }
 
-/// Leaders are cut off with entries that nobody else has, again and again.
+/// Leaders are repeatedly partitioned with entries that no other replica has.
 fn divergence(seed: u64) {
     let mut cluster = Cluster::new(3, seed);
     cluster.elect();
@@ -55,11 +55,11 @@ fn divergence(seed: u64) {
         cluster.until("a leader", |cluster| cluster.leader().is_some());
         let leader = cluster.leader().unwrap();
         let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-        // One of the others may still hear it.
-        let deaf = others[cluster.random.index(2)];
+        // One follower may stay connected.
+        let unreachable = others[cluster.random.index(2)];
         match cluster.random.chance(500) {
             true => cluster.isolate(leader),
-            false => cluster.cut.extend([(leader, deaf), (deaf, leader)]),
+            false => cluster.cut.extend([(leader, unreachable), (unreachable, leader)]),
         }
         for _ in 0..cluster.random.below(4) {
             let value = cluster.token.to_le_bytes();
@@ -88,9 +88,9 @@ fn divergence(seed: u64) {
     cluster.converge();
 }
 
-/// Figure 8 of the Raft paper: a leader brings an entry of an older term to a majority, and falls before
-/// an entry of its own term is there; who is elected then has neither. One entry per message, and
-/// messages that arrive one by one.
+/// Figure 8 of the Raft paper. A leader replicates an entry of an older term to a majority, and
+/// fails before an entry of its own term follows. The next leader has neither. Each message carries
+/// one entry, and messages are delivered one at a time.
 fn figure_8(seed: u64) {
     let mut cluster = Cluster::empty(seed);
     for id in 1..=3 {
@@ -107,7 +107,7 @@ fn figure_8(seed: u64) {
         let value = cluster.token.to_le_bytes();
         cluster.propose(first, &[&value]);
         cluster.turn_disks();
-        // Another leads, with a first entry that is nowhere else, and falls.
+        // A second leader appends its first entry and is partitioned before replicating it.
         let mut second = None;
         for _ in 0..400 {
             let leads = |id: &u64| cluster.replica(*id).status().role == Role::Leader;
@@ -127,7 +127,7 @@ fn figure_8(seed: u64) {
         cluster.isolate(second);
         cluster.turn_disks();
         cluster.queue.clear();
-        // The first is back, and is elected by the third.
+        // The first leader returns and is elected by the third replica.
         for pair in [(first, third), (third, first)] {
             cluster.cut.remove(&pair);
         }
@@ -151,8 +151,8 @@ fn figure_8(seed: u64) {
     cluster.converge();
 }
 
-/// Two stand for election in the same term and do not hear each other; the third is asked by both, and
-/// loses power after each vote that it has given.
+/// Two candidates that cannot reach each other campaign in the same term. The third replica loses
+/// power after each vote that it grants.
 fn double_vote(seed: u64) {
     let mut cluster = Cluster::new(3, seed);
     cluster.elect();
@@ -160,7 +160,7 @@ fn double_vote(seed: u64) {
     for _ in 0..6 {
         for id in 1..=3 {
             cluster.reopen(id, true);
-            // It applies what it knows to be committed: only then it knows who votes.
+            // A replica must apply its committed membership entries before it can campaign.
             cluster.step(id, Event::LogMoved);
         }
         let voter = 1 + cluster.random.below(3);
@@ -191,7 +191,8 @@ fn double_vote(seed: u64) {
     cluster.converge();
 }
 
-/// A leader falls before the others know what it has committed; the next one is asked at once.
+/// The leader fails before its followers learn the commit index, and its successor is asked to read
+/// at once.
 fn early_reader(seed: u64) {
     let mut cluster = Cluster::new(3, seed);
     let leader = cluster.elect();
@@ -220,24 +221,24 @@ fn early_reader(seed: u64) {
     cluster.converge();
 }
 
-/// A leader's own disk stands still while one follower holds what it proposes; then it loses power.
+/// The leader's disk is slow, so only one follower has synced its entry when it loses power.
 fn unsynced_leader(seed: u64) {
     unsynced(seed, true);
 }
 
-/// The only follower that hears the leader has a disk that stands still; then it loses power.
+/// The only connected follower has a slow disk and then loses power.
 fn unsynced_follower(seed: u64) {
     unsynced(seed, false);
 }
 
-/// Of two that hear each other, the leader and a follower, one has a disk that stands still and then loses power; the
-/// third one has to go on with it.
-fn unsynced(seed: u64, is_leaders: bool) {
+/// Only the leader and one follower are connected. One of them has a slow disk and loses power, and
+/// must then form a quorum with the third replica.
+fn unsynced(seed: u64, stalls_leader: bool) {
     let mut cluster = Cluster::new(3, seed);
     let leader = cluster.elect();
     cluster.rounds(20);
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    let (stalled, sound) = match is_leaders {
+    let (stalled, healthy) = match stalls_leader {
         true => (leader, others[0]),
         false => (others[0], leader),
     };
@@ -255,7 +256,7 @@ fn unsynced(seed: u64, is_leaders: bool) {
     cluster.reopen(stalled, true);
     cluster.slow = 0;
     cluster.heal();
-    cluster.isolate(sound);
+    cluster.isolate(healthy);
     cluster.rounds(60);
     for id in 1..=3 {
         cluster.propose(id, &[b"other"]);
@@ -266,7 +267,7 @@ fn unsynced(seed: u64, is_leaders: bool) {
     cluster.converge();
 }
 
-/// A leader is cut off and its clock stands still: it does not know that it is deposed, and is asked.
+/// A partitioned leader whose clock has stopped receives reads after it has been deposed.
 fn deposed_reader(seed: u64) {
     let mut cluster = Cluster::new(3, seed);
     let leader = cluster.elect();
@@ -290,8 +291,7 @@ fn deposed_reader(seed: u64) {
     cluster.converge();
 }
 
-/// Two of three members are replaced at once by two that have caught up, while those who go are cut off from those who
-/// come.
+/// Two of three voters are replaced in one change, while the old and new voters are partitioned.
 fn joint(seed: u64) {
     let mut cluster = Cluster::new(3, seed);
     let leader = cluster.elect();
@@ -329,7 +329,7 @@ fn joint(seed: u64) {
     cluster.check_acknowledged();
 }
 
-/// Somebody gets a snapshot, the power goes, and all goes on.
+/// A follower loses power during or after a snapshot transfer.
 fn snapshot(seed: u64) {
     let mut cluster = Cluster::empty(seed);
     for id in 1..=3 {
@@ -352,9 +352,9 @@ fn snapshot(seed: u64) {
     cluster.converge();
 }
 
-/// A leader that was cut off begins its second segment when the power goes, and the end of the first is corrupt: what
-/// is missing there, and what stands before it, was never committed.
-fn corrupt_apart(seed: u64) {
+/// A partitioned leader loses power as it starts its second segment, and the end of its first is
+/// corrupt. Neither the corrupt entries nor those just before them were committed.
+fn corrupt_uncommitted_entries(seed: u64) {
     let mut cluster = Cluster::new(3, seed);
     let first = cluster.elect();
     cluster.rounds(20);
@@ -387,32 +387,32 @@ fn corrupt_apart(seed: u64) {
         cluster.propose(leader, &[b"committed"]);
         cluster.rounds(2);
     }
-    // Who leads from then on knows nothing of what the first has.
+    // A new leader knows nothing about the first leader's log.
     let leader = cluster.leader().unwrap();
     let other = (1..=3).find(|id| ![first, leader].contains(id)).unwrap();
     cluster.step(leader, Event::Transfer { to: ReplicaId(other) });
     cluster.until("the other leads", |cluster| cluster.leader() == Some(other));
     cluster.open(first).unwrap();
-    cluster.until("it takes part", |cluster| !cluster.replica(first).status().is_log_corrupt);
+    cluster.until("the log is repaired", |cluster| !cluster.replica(first).status().is_log_corrupt);
     cluster.elect();
     cluster.converge();
 }
 
-/// A leader that all had elected meets an empty disk under an old identity, when others have elected another one.
-fn woken_leader(seed: u64) {
-    common::stale_leader::leader_meets_replaced_disk(seed).converge();
+/// A deposed leader that was elected unanimously reaches a replica whose disk was replaced.
+fn stale_leader(seed: u64) {
+    common::stale_leader::resume_with_replaced_disk(seed).converge();
 }
 
-/// Who founded the group has lost the end of its log, with the change that gave another one its vote.
-fn founder_alone(seed: u64) {
-    let mut cluster = common::grown::founder_without_the_newest_members(seed, |_| ());
+/// The initial member loses its log tail, including the change that added a second voter.
+fn lost_membership_change(seed: u64) {
+    let mut cluster = common::grown::lose_membership_change(seed, |_| ());
     cluster.rounds(100);
     cluster.open(2).unwrap();
     cluster.elect();
     cluster.converge();
 }
 
-/// Number, budget of seeds, and the checker that must find it.
+/// Each canary's number, its budget of seeds, and the scenario that must catch it.
 const CANARIES: [(u8, u64, Checker); 24] = [
     (canary::LEADER_COUNTS_UNSYNCED, 1_000, unsynced_leader),
     (canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED, 500, unsynced_follower),
@@ -434,16 +434,16 @@ const CANARIES: [(u8, u64, Checker); 24] = [
     (canary::RETRY_APPLIED_TWICE, 50, random),
     (canary::SESSIONS_NOT_IN_SNAPSHOT, 500, random),
     (canary::ELECTION_BY_HALF, 50, random),
-    (canary::REPAIRED_BEHIND_ANOTHER_TERM, 100, corrupt_apart),
-    (canary::LEADER_BELIEVED_ALONE, 10, woken_leader),
-    (canary::MEMBERS_FORGOTTEN, 10, founder_alone),
-    // Nothing is on: no checker may cry for nothing.
+    (canary::REPAIRED_BEHIND_ANOTHER_TERM, 100, corrupt_uncommitted_entries),
+    (canary::LEADER_BELIEVED_ALONE, 10, stale_leader),
+    (canary::MEMBERS_FORGOTTEN, 10, lost_membership_change),
+    // Skipped here. The test also runs every scenario without a canary.
     (0, 0, random),
 ];
 
 #[test]
 fn each_is_caught_within_its_budget() {
-    // What is caught is a panic of the checker or of an invariant; its words go to the output below.
+    // A canary is caught by a panic, whose message is printed below.
     std::panic::set_hook(Box::new(|_| {}));
     let only: Option<u8> =
         std::env::var("STRANDLINE_CANARY").ok().and_then(|text| text.parse().ok());
@@ -480,9 +480,9 @@ fn each_is_caught_within_its_budget() {
         unsynced_leader,
         unsynced_follower,
         deposed_reader,
-        corrupt_apart,
-        woken_leader,
-        founder_alone,
+        corrupt_uncommitted_entries,
+        stale_leader,
+        lost_membership_change,
     ];
     for checker in checkers {
         (1..=5).for_each(checker);

@@ -15,7 +15,7 @@ pub(crate) mod rejoin;
 pub(crate) mod state;
 pub(crate) mod tail;
 
-/// What the replica must do after a repair step.
+/// The action that the replica must take after a repair step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub(crate) enum Next {

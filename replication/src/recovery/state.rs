@@ -44,7 +44,7 @@ pub(crate) struct StateRepair {
     replaced: u64,
 }
 
-/// What a leader with a corrupt state must do.
+/// How a leader with a corrupt state gives up leadership.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Resign {
     Transfer,

@@ -69,9 +69,9 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidOption`] for invalid options and [`Error::Identity`] if the directory
-    /// belongs to another replica. Also fails if the directory is in use, or has corruption that
-    /// peers cannot repair.
+    /// Returns [`Error::InvalidOption`] for invalid options and [`Error::Identity`] if the
+    /// directory belongs to another replica. Also fails if the directory is in use, or has
+    /// corruption that peers cannot repair.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -171,8 +171,8 @@ impl Replica {
 
     /// Sets the current time in microseconds, for leases and [`fresh_us`](Replica::fresh_us).
     ///
-    /// Read the clock after an event has arrived and call this before stepping it. The clock must be
-    /// monotonic and keep running while the system is suspended, like Linux's `CLOCK_BOOTTIME`.
+    /// Read the clock after an event has arrived and call this before stepping it. The clock must
+    /// be monotonic and keep running while the system is suspended, like Linux's `CLOCK_BOOTTIME`.
     pub fn set_time(&mut self, now_us: u64) {
         self.core.set_time(now_us);
     }
@@ -276,8 +276,8 @@ impl Replica {
         }
     }
 
-    /// Syncs the log and unlocks the directory. Let a running [`ApplyTask`](crate::ApplyTask) finish
-    /// first; one that has not started can be dropped.
+    /// Syncs the log and unlocks the directory. Let a running [`ApplyTask`](crate::ApplyTask)
+    /// finish first; one that has not started can be dropped.
     ///
     /// # Errors
     ///
@@ -757,7 +757,8 @@ impl Replica {
             self.reads.lease_mut().invalidate(core.now_us());
         }
         reconfigure::apply(core, &result)?;
-        // raft-rs would let a removed leader continue, and treat it as a quorum if one voter is left.
+        // raft-rs would let a removed leader continue, and treat it as a quorum if one voter is
+        // left.
         if core.consensus.is_leader() && !core.consensus.is_voter() {
             self.rejoin.removed_as_leader(core.consensus.term());
             core.consensus.step_down();

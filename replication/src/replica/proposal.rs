@@ -132,7 +132,8 @@ impl Proposals {
         Ok(Outcome::Accepted { token, first: Index(first), count, term })
     }
 
-    /// Reports that the log is applied up to `applied`, and which accepted entries were overwritten.
+    /// Reports that the log is applied up to `applied`, and which accepted entries were
+    /// overwritten.
     ///
     /// Truncation alone does not decide that. A truncated entry can return from another replica
     /// until a different entry is committed at its index.

@@ -32,10 +32,10 @@
 //!    conditions. In one write the replica saves the new status and that term, with a vote for
 //!    itself if it has none, so that it cannot vote twice in the term.
 //!
-//! 3. **`RecoveringTail` becomes `Normal`** once the replica has durably acknowledged, to the leader
-//!    of some term, every entry up to the last index in that leader's *first* answer to a probe of
-//!    this run. That prefix holds every committed entry, and every entry that the leader could
-//!    still commit by counting acknowledgements sent before the loss.
+//! 3. **`RecoveringTail` becomes `Normal`** once the replica has durably acknowledged, to the
+//!    leader of some term, every entry up to the last index in that leader's *first* answer to a
+//!    probe of this run. That prefix holds every committed entry, and every entry that the leader
+//!    could still commit by counting acknowledgements sent before the loss.
 //!
 //! 4. **Conditional votes.** Every vote carries `lost_in`, the latest term in which the voter may
 //!    have acknowledged entries that it has since lost. It is 0 for a `Normal` voter. It is
@@ -269,7 +269,8 @@ impl Rejoin {
         from: ReplicaId,
         answer: ProbeAnswer,
     ) -> Result<()> {
-        // Only a leader's first answer sets the target. Under load, later ones would keep moving it.
+        // Only a leader's first answer sets the target. Under load, later ones would keep moving
+        // it.
         let is_new_leader = self.target.is_none_or(|(term, _)| term != answer.term);
         if answer.has_led && answer.term >= core.consensus.term() && is_new_leader {
             self.target = Some((answer.term, answer.last));

@@ -1,5 +1,4 @@
-//! Three replicas through elections, crashes and partitions, one behaviour each.
-#![allow(clippy::unwrap_used)]
+//! Elections, proposals and reads under crashes and partitions.
 
 use crate::common;
 
@@ -9,7 +8,7 @@ use strandline_replication::{
 };
 
 #[test]
-fn a_leader_is_elected_and_entries_reach_everybody() {
+fn a_leader_is_elected_and_entries_reach_all_replicas() {
     let mut cluster = Cluster::new(3, 1);
     let leader = cluster.elect();
     let token = cluster.propose(leader, &[b"a", b"b"]);
@@ -37,7 +36,7 @@ fn a_follower_refuses_proposals_and_names_the_leader() {
 }
 
 #[test]
-fn one_replica_alone_commits() {
+fn a_sole_replica_commits() {
     let mut cluster = Cluster::new(1, 3);
     let leader = cluster.elect();
     let token = cluster.propose(leader, &[b"a"]);
@@ -49,7 +48,7 @@ fn one_replica_alone_commits() {
 }
 
 #[test]
-fn another_leader_goes_on_when_one_crashes_and_it_comes_back() {
+fn a_crashed_leader_is_replaced_and_rejoins() {
     let mut cluster = Cluster::new(3, 4);
     let first = cluster.elect();
     for at in 0..50_u32 {
@@ -68,10 +67,10 @@ fn another_leader_goes_on_when_one_crashes_and_it_comes_back() {
     assert!(cluster.acknowledged.len() >= 90, "{}", cluster.acknowledged.len());
 }
 
-/// The deposed leader holds entries that nobody else has; they go, and are said to be gone only when
-/// others are committed in their place.
+/// The deposed leader holds entries that no other replica has. They are reported as overwritten
+/// once other entries are committed at their indexes.
 #[test]
-fn a_conflicting_end_is_dropped_and_reported() {
+fn a_conflicting_suffix_is_truncated_and_reported() {
     let mut cluster = Cluster::new(3, 5);
     let first = cluster.elect();
     cluster.isolate(first);
@@ -92,8 +91,8 @@ fn a_conflicting_end_is_dropped_and_reported() {
 }
 
 #[test]
-fn everything_acknowledged_survives_a_power_cut_of_all() {
-    for seed in 0..20 {
+fn acknowledged_entries_survive_a_power_cut_on_all_replicas() {
+    for seed in (0..20).step_by(common::stride()) {
         let mut cluster = Cluster::new(3, seed);
         cluster.disk_speed = 500;
         let leader = cluster.elect();
@@ -116,7 +115,7 @@ fn everything_acknowledged_survives_a_power_cut_of_all() {
 }
 
 #[test]
-fn a_deposed_leader_reads_nothing() {
+fn a_deposed_leader_serves_no_reads() {
     let mut cluster = Cluster::new(3, 6);
     let first = cluster.elect();
     cluster.isolate(first);
@@ -125,7 +124,7 @@ fn a_deposed_leader_reads_nothing() {
     let second = cluster.leader().unwrap();
     let token = cluster.propose(second, &[b"new"]);
     cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
-    // It steps down by itself, because it hears from nobody.
+    // The leader steps down because no quorum answers it.
     cluster.until("stepped down", |cluster| cluster.replica(first).status().role != Role::Leader);
     assert_eq!(cluster.refusal(first, stale), Some(RejectReason::NoQuorum));
     let fresh = cluster.read(second);
@@ -134,7 +133,7 @@ fn a_deposed_leader_reads_nothing() {
 }
 
 #[test]
-fn a_follower_reads_what_was_acknowledged() {
+fn follower_reads_see_acknowledged_writes() {
     let mut cluster = Cluster::new(3, 7);
     let leader = cluster.elect();
     let follower = (1..=3).find(|id| *id != leader).unwrap();
@@ -149,17 +148,16 @@ fn a_follower_reads_what_was_acknowledged() {
 }
 
 #[test]
-fn the_leadership_is_handed_over() {
+fn leadership_is_transferred() {
     let mut cluster = Cluster::new(3, 8);
     let first = cluster.elect();
     let next = (1..=3).find(|id| *id != first).unwrap();
     cluster.step(first, Event::Transfer { to: ReplicaId(next) });
-    cluster.until("handed over", |cluster| cluster.leader() == Some(next));
+    cluster.until("the transfer", |cluster| cluster.leader() == Some(next));
     let token = cluster.propose(next, &[b"a"]);
     cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
 }
 
-/// A replica that is opened under another name, or whose files belong to another, must not start.
 #[test]
 fn a_directory_belongs_to_one_replica() {
     let mut cluster = Cluster::new(1, 9);
@@ -203,8 +201,7 @@ fn a_disk_that_fails_stops_the_replica_and_not_the_group() {
     cluster.converge();
 }
 
-/// Goal: who is told that the leader's process has ended does not wait for the election time-out; who is told so
-/// wrongly does no harm.
+/// `Event::Lost` starts an election early, and a false report does no harm.
 #[test]
 fn a_leader_that_is_known_to_be_gone_is_replaced_at_once() {
     for seed in 10..20 {
@@ -214,7 +211,7 @@ fn a_leader_that_is_known_to_be_gone_is_replaced_at_once() {
         cluster.rounds(30);
         let term = cluster.replica(leader).status().term;
         let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-        // One of them errs: its link has ended, and the leader goes on.
+        // One follower loses its connection although the leader is alive.
         cluster.step(others[0], Event::Lost(ReplicaId(leader)));
         cluster.rounds(30);
         assert_eq!(cluster.leader(), Some(leader), "seed {seed}");
@@ -223,7 +220,7 @@ fn a_leader_that_is_known_to_be_gone_is_replaced_at_once() {
         for id in &others {
             cluster.step(*id, Event::Lost(ReplicaId(leader)));
         }
-        // Far fewer rounds than an election time-out has ticks, the disks' turns included.
+        // This is less than one election timeout.
         let rounds = (0..9).find(|_| {
             cluster.round();
             cluster.leader().is_some_and(|id| id != leader)
@@ -232,10 +229,10 @@ fn a_leader_that_is_known_to_be_gone_is_replaced_at_once() {
     }
 }
 
-/// More changes of leader than a state remembers terms, and no table in between, or one near the beginning: the terms of the
-/// log were forgotten with those of the state, and no replica could be opened, or lead, any more.
+/// There are more terms than the state saves, with no flush or only an early one. The log must
+/// still know the term of every unflushed entry after a restart.
 #[test]
-fn any_number_of_leaders_may_follow_each_other() {
+fn replicas_restart_after_more_than_a_thousand_terms() {
     for is_trimmed in [false, true] {
         let mut cluster = Cluster::empty(4);
         for id in 1..=3 {
@@ -247,7 +244,7 @@ fn any_number_of_leaders_may_follow_each_other() {
         for count in 0..1100 {
             let next = leader % 3 + 1;
             cluster.step(leader, Event::Transfer { to: ReplicaId(next) });
-            cluster.until("it hands over", |cluster| cluster.leader() == Some(next));
+            cluster.until("the transfer", |cluster| cluster.leader() == Some(next));
             leader = next;
             if is_trimmed && count == 40 {
                 cluster.nodes.values().for_each(|node| {
@@ -264,10 +261,10 @@ fn any_number_of_leaders_may_follow_each_other() {
     }
 }
 
-/// A vote is saved before it is given. Where that took longer than an election nobody was elected, ever: each candidate had given
-/// up when it came. Found by reading.
+/// Votes take longer than an election timeout to arrive, as they do when syncs are slow. Candidates
+/// must back off until one waits long enough.
 #[test]
-fn whoever_votes_slowly_elects_all_the_same() {
+fn a_leader_is_elected_although_votes_are_slow() {
     let mut cluster = Cluster::new(3, 71);
     let leader = cluster.elect();
     cluster.rounds(20);

@@ -1,10 +1,8 @@
-//! Peers that say anything: no message stops a replica.
+//! No message from a peer may panic or stop a replica.
 //!
-//! Method: a group at work, and between its own messages others that are well formed and otherwise
-//! drawn at random, near what is true. Every message is refused, ignored or taken; the replica never
-//! panics, and never stops. What the group then believes is not judged: a peer that lies about votes is
-//! outside the model.
-#![allow(clippy::unwrap_used)]
+//! A replica of a running group receives well-formed messages whose fields are random but close to
+//! the true values. The resulting state is not checked, because Byzantine peers are outside the
+//! fault model.
 
 use crate::common;
 
@@ -17,7 +15,7 @@ use strandline_replication::{
 };
 use strandline_wal::disk::simulated::Random;
 
-/// A number near `about`, or one that is far from anything.
+/// A number that is usually close to `about` and sometimes extreme.
 fn near(random: &mut Random, about: u64) -> u64 {
     match random.below(12) {
         0 => 0,
@@ -127,10 +125,10 @@ fn snapshot_body(random: &mut Random, last: u64) -> SnapshotBody {
     }
 }
 
-/// It was in the store's log before it turned out that it cannot be read, and the replica's own log lacked it: the next
-/// entry ended the process.
+/// The entry is in the WAL before it proves undecodable. The in-memory log must record it too, or
+/// the next append would fail an assertion.
 #[test]
-fn a_change_of_members_that_cannot_be_read_is_taken_like_any_entry() {
+fn a_malformed_membership_entry_is_appended_like_any_other() {
     let mut cluster = Cluster::new(3, 5);
     let leader = cluster.elect();
     cluster.converge();
@@ -154,7 +152,7 @@ fn a_change_of_members_that_cannot_be_read_is_taken_like_any_entry() {
 fn no_message_stops_a_replica() {
     let seeds = std::env::var("STRANDLINE_SEEDS").ok().and_then(|text| text.parse().ok());
     let mut refused = 0;
-    for seed in 0..seeds.unwrap_or(60) {
+    for seed in (0..seeds.unwrap_or(60)).step_by(seeds.map_or(common::stride(), |_| 1)) {
         let mut cluster = Cluster::new(3, seed);
         let leader = cluster.elect();
         cluster.rounds(10);
@@ -162,7 +160,7 @@ fn no_message_stops_a_replica() {
             cluster.propose(leader, &[&at.to_le_bytes()]);
             cluster.round();
         }
-        // One of them, leader or not, hears strange things from the others, who fall silent.
+        // From here on one replica receives only random messages and ticks.
         let victim = 1 + cluster.random.below(3);
         let mut random = Random::new(seed + 1);
         let mut replica = cluster.node(victim).replica.take().unwrap();

@@ -1,5 +1,4 @@
-//! Replicas that lag: what is kept for them, and when the leader waits.
-#![allow(clippy::unwrap_used)]
+//! Log retention and backpressure for replicas that lag.
 
 use crate::common;
 
@@ -13,7 +12,7 @@ fn cluster(seed: u64, lag_bytes_max: Option<u64>) -> Cluster {
     for id in 1..=3 {
         let options = options(id, &voters(&[1, 2, 3]), seed);
         let retention_bytes_max = 256 << 10;
-        // Every tenth tick a leader looks who is there; it mostly asks in another one.
+        // Heartbeats then rarely coincide with the quorum check on every tenth tick.
         let heartbeat_ticks = 3;
         cluster.add(Options { lag_bytes_max, retention_bytes_max, heartbeat_ticks, ..options });
     }
@@ -25,7 +24,7 @@ fn peer(cluster: &Cluster, leader: u64, id: u64) -> PeerStatus {
     status.peers.into_iter().find(|peer| peer.id.0 == id).unwrap()
 }
 
-/// Proposes in every round; returns how many were refused, and the most that the peer lagged.
+/// Proposes in every round. Returns the number of rejections and the peer's largest lag in bytes.
 fn flood(cluster: &mut Cluster, leader: u64, id: u64, rounds: u32) -> (u32, u64) {
     let (mut refused, mut lag) = (0, 0);
     for _ in 0..rounds {
@@ -43,7 +42,7 @@ fn flood(cluster: &mut Cluster, leader: u64, id: u64, rounds: u32) -> (u32, u64)
     (refused, lag)
 }
 
-/// A follower whose disk and clock are slow.
+/// Runs [`flood`] while one follower has a slow disk and clock.
 fn slowed(seed: u64, lag_bytes_max: Option<u64>) -> (u32, u64) {
     let mut cluster = cluster(seed, lag_bytes_max);
     let leader = cluster.elect();
@@ -57,37 +56,36 @@ fn slowed(seed: u64, lag_bytes_max: Option<u64>) -> (u32, u64) {
 }
 
 #[test]
-fn a_leader_with_a_bound_waits_for_the_slow() {
+fn a_lag_limit_makes_the_leader_wait_for_a_slow_voter() {
     let (refused, lag) = slowed(1, None);
     assert_eq!(refused, 0);
-    assert!(lag > 2 * BOUND, "without a bound it runs away: {lag}");
+    assert!(lag > 2 * BOUND, "without a limit the lag keeps growing: {lag}");
     let (refused, lag) = slowed(1, Some(BOUND));
     assert!(refused > 10, "{refused}");
     assert!(lag <= BOUND + (2 << 10), "{lag}");
 }
 
 #[test]
-fn nobody_waits_for_the_dead_nor_for_who_comes_back() {
+fn the_leader_does_not_wait_for_a_dead_or_returning_voter() {
     let mut cluster = cluster(2, Some(BOUND));
     let leader = cluster.elect();
     let dead = (1..=3).find(|id| *id != leader).unwrap();
     cluster.rounds(5);
     cluster.crash(dead, true);
-    // Within two election times of ten ticks it is known to be gone.
+    // The leader stops waiting after two election timeouts of ten ticks.
     flood(&mut cluster, leader, dead, 25);
     let (refused, lag) = flood(&mut cluster, leader, dead, 50);
     assert_eq!(refused, 0);
     assert!(lag > 2 * BOUND);
     cluster.open(dead).unwrap();
     let (refused, _) = flood(&mut cluster, leader, dead, 20);
-    assert_eq!(refused, 0, "it is far behind, and is brought up to date meanwhile");
+    assert_eq!(refused, 0, "a voter that is catching up does not block writes");
     cluster.converge();
 }
 
-/// The disk of a follower hangs for less than two election times, and it says nothing for a tick or two: that is not to be gone,
-/// and the leader waits.
+/// A follower whose disk hangs for less than two election timeouts still counts as in sync.
 #[test]
-fn a_leader_waits_for_who_is_silent_for_a_moment() {
+fn the_leader_waits_for_a_voter_that_stalls_briefly() {
     for seed in 0..5 {
         let mut cluster = cluster(seed, Some(BOUND));
         let leader = cluster.elect();
@@ -97,7 +95,7 @@ fn a_leader_waits_for_who_is_silent_for_a_moment() {
         let (refused, lag) = flood(&mut cluster, leader, slow, 18);
         assert!(refused > 10, "seed {seed}: {refused}");
         assert!(lag <= BOUND + (2 << 10), "seed {seed}: {lag}");
-        // One that hangs for longer stops nobody.
+        // After that it no longer blocks writes.
         flood(&mut cluster, leader, slow, 7);
         let (refused, _) = flood(&mut cluster, leader, slow, 30);
         assert_eq!(refused, 0, "seed {seed}");
@@ -106,7 +104,6 @@ fn a_leader_waits_for_who_is_silent_for_a_moment() {
     }
 }
 
-/// A day's writes behind a follower that never comes back take no more room than an hour's.
 #[test]
 fn the_disk_cannot_fill_behind_a_dead_follower() {
     let mut cluster = cluster(3, None);
@@ -118,7 +115,7 @@ fn the_disk_cannot_fill_behind_a_dead_follower() {
         flood(&mut cluster, leader, dead, 250);
         let replica = cluster.replica(leader);
         let segments = replica.db().log().stats().segments_in_use;
-        // The cap, what is not in tables yet, and the segment being written.
+        // Four retained segments, plus the unflushed entries and the active segment.
         assert!(segments <= 4 + 3, "{segments} segments of 64 KiB");
         let status = replica.status();
         used.push((cluster.nodes[&leader].disk.used(), status.last.0 - status.first.0));
@@ -130,10 +127,10 @@ fn the_disk_cannot_fill_behind_a_dead_follower() {
     cluster.converge();
 }
 
-/// Logs that are compressed on the disk feed a follower that was away, from nothing but files; one of the others has
-/// a log that is not.
+/// A lagging follower catches up from segment files. Two replicas compress their logs and one does
+/// not.
 #[test]
-fn a_follower_is_fed_from_compressed_segments() {
+fn a_follower_catches_up_from_compressed_segments() {
     let mut cluster = Cluster::empty(4);
     for id in 1..=3 {
         let mut options = options(id, &voters(&[1, 2, 3]), 4);
@@ -149,7 +146,7 @@ fn a_follower_is_fed_from_compressed_segments() {
         let leader = if leader == away { cluster.elect() } else { leader };
         let before = cluster.replica(leader).status().last.0;
         for _ in 0..20 {
-            // As much as makes more than one block, or nothing is compressed.
+            // A group is compressed only if it exceeds one block.
             let commands: Vec<[u8; 1000]> = (0..7).map(|number| [number; 1000]).collect();
             let commands: Vec<&[u8]> = commands.iter().map(|command| &command[..]).collect();
             let token = cluster.propose(leader, &commands);
@@ -163,22 +160,20 @@ fn a_follower_is_fed_from_compressed_segments() {
             assert_eq!(is_compressed(*id), *id != 3, "node {id}, {away} is away");
         }
         assert!(cluster.replica(leader).status().last.0 > before + 100);
-        // What was in memory is gone.
+        // Restarting discards the cached entries.
         for id in &others {
             cluster.reopen(*id, true);
         }
         cluster.elect();
         cluster.open(away).unwrap();
         cluster.converge();
-        // Not by a snapshot: then its log would begin behind what it had.
+        // After a snapshot its log would start later.
         assert!(cluster.replica(away).db().log().first() <= had.next(), "{away}");
     }
 }
 
-/// What was on all voters is not any more when one has lost its disk. The leader went on saying that it was, for as long as it
-/// led. Found by reading.
 #[test]
-fn what_a_lost_disk_had_is_not_everywhere() {
+fn the_min_match_index_falls_when_a_voter_loses_its_disk() {
     let mut cluster = Cluster::new(3, 54);
     let leader = cluster.elect();
     for at in 0..50_u32 {
@@ -188,12 +183,12 @@ fn what_a_lost_disk_had_is_not_everywhere() {
         let status = cluster.replica(leader).status();
         status.min_match_index == status.last
     };
-    cluster.until("it is min_match_index", has_all);
+    cluster.until("all voters have the whole log", has_all);
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     cluster.replace_disk(follower);
     cluster.hangs = follower;
     cluster.rounds(20);
     assert!(!has_all(&cluster));
     cluster.hangs = 0;
-    cluster.until("it is min_match_index again", has_all);
+    cluster.until("all voters have the whole log again", has_all);
 }

@@ -1,5 +1,4 @@
-//! Leases: while a leader has one, it reads alone, and nobody takes its place, whatever happens.
-#![allow(clippy::unwrap_used)]
+//! A leader with a lease serves reads without a quorum, and no other leader is elected meanwhile.
 
 use crate::common;
 
@@ -18,7 +17,7 @@ fn cluster(seed: u64) -> Cluster {
     cluster
 }
 
-fn tell(cluster: &mut Cluster, now_us: u64) {
+fn set_time(cluster: &mut Cluster, now_us: u64) {
     let ids: Vec<u64> = cluster.nodes.keys().copied().collect();
     for id in ids {
         if let Some(replica) = &mut cluster.node(id).replica {
@@ -30,7 +29,7 @@ fn tell(cluster: &mut Cluster, now_us: u64) {
 fn rounds(cluster: &mut Cluster, now_us: &mut u64, count: usize) {
     for _ in 0..count {
         *now_us += TICK_US;
-        tell(cluster, *now_us);
+        set_time(cluster, *now_us);
         cluster.round();
     }
 }
@@ -41,16 +40,16 @@ fn is_answered(cluster: &Cluster, id: u64, token: u64) -> bool {
     })
 }
 
-/// A leader that has just taken a lease; its id, the others', and the time.
+/// Elects a leader and gives it a lease. Returns its id, the followers' ids and the time.
 fn with_lease(cluster: &mut Cluster) -> (u64, Vec<u64>, u64) {
     let mut now_us = 1_000_000;
-    tell(cluster, now_us);
+    set_time(cluster, now_us);
     let leader = cluster.elect();
     cluster.propose(leader, &[b"a"]);
     rounds(cluster, &mut now_us, 30);
-    assert!(!cluster.replica(leader).has_lease(), "nobody has read");
+    assert!(!cluster.replica(leader).has_lease(), "no read has started a round");
     let token = cluster.read(leader);
-    assert!(!is_answered(cluster, leader, token), "the first read asks");
+    assert!(!is_answered(cluster, leader, token), "the first read needs a round");
     rounds(cluster, &mut now_us, 3);
     assert!(is_answered(cluster, leader, token));
     assert!(cluster.replica(leader).has_lease());
@@ -58,17 +57,16 @@ fn with_lease(cluster: &mut Cluster) -> (u64, Vec<u64>, u64) {
     (leader, others, now_us)
 }
 
-/// Goal: within its lease a leader answers at once, also one that is cut off, and its followers; afterwards
-/// it answers nothing.
+/// The lease confirms the leader's and followers' reads, even during a partition, until it expires.
 #[test]
-fn a_leader_reads_alone_until_its_lease_ends() {
+fn a_leader_reads_without_a_quorum_until_its_lease_ends() {
     let mut cluster = cluster(1);
     let (leader, others, mut now_us) = with_lease(&mut cluster);
     let token = cluster.read(others[0]);
     cluster.step(others[0], Event::LogMoved);
     cluster.deliver();
     cluster.deliver();
-    assert!(is_answered(&cluster, others[0], token), "one way there, and one back");
+    assert!(is_answered(&cluster, others[0], token), "one round trip is enough");
     cluster.isolate(leader);
     let mut last = 0;
     for tick in 1..=30 {
@@ -78,14 +76,14 @@ fn a_leader_reads_alone_until_its_lease_ends() {
         }
         rounds(&mut cluster, &mut now_us, 1);
     }
-    // Nine ticks less a tenth, from a question that is some ticks old.
+    // The lease lasts nine ticks minus 10%, and started a few ticks before the partition.
     assert!((3..=8).contains(&last), "answered until tick {last}");
     assert_ne!(cluster.replica(leader).status().role, Role::Leader, "no quorum answers");
 }
 
-/// Goal: what a follower believes, and what it is told, does not make it break its promise.
+/// Followers stay quiet even if they suspect the leader or are asked to campaign.
 #[test]
-fn nobody_is_elected_while_there_is_a_lease() {
+fn no_leader_is_elected_during_a_lease() {
     for seed in 2..12 {
         let mut cluster = cluster(seed);
         let (leader, others, mut now_us) = with_lease(&mut cluster);
@@ -104,38 +102,37 @@ fn nobody_is_elected_while_there_is_a_lease() {
     }
 }
 
-/// Goal: a follower that falls and comes back has forgotten its promise, and keeps it. Its vote would be the
-/// one that decides.
+/// The restarted follower has forgotten the lease, and its vote would decide the election.
 #[test]
-fn who_was_opened_again_keeps_what_it_may_have_promised() {
+fn a_restarted_follower_honours_the_lease() {
     for seed in 12..22 {
         let mut cluster = cluster(seed);
         let (leader, others, mut now_us) = with_lease(&mut cluster);
-        let (falls, stands) = (others[0], others[1]);
-        // It has not heard the leader for long, and is bound to nothing.
-        cluster.isolate(stands);
+        let (restarted, candidate) = (others[0], others[1]);
+        // This follower is partitioned until its quiet period has ended.
+        cluster.isolate(candidate);
         rounds(&mut cluster, &mut now_us, 25);
         let token = cluster.read(leader);
         rounds(&mut cluster, &mut now_us, 3);
         assert!(is_answered(&cluster, leader, token) && cluster.replica(leader).has_lease());
         cluster.heal();
         cluster.isolate(leader);
-        cluster.reopen(falls, false);
-        tell(&mut cluster, now_us);
+        cluster.reopen(restarted, false);
+        set_time(&mut cluster, now_us);
         for _ in 0..30 {
-            cluster.step(stands, Event::Campaign);
+            cluster.step(candidate, Event::Campaign);
             rounds(&mut cluster, &mut now_us, 1);
             let has_lease = cluster.replica(leader).has_lease();
-            let is_elected = cluster.replica(stands).status().role == Role::Leader;
+            let is_elected = cluster.replica(candidate).status().role == Role::Leader;
             assert!(!has_lease || !is_elected, "seed {seed}");
         }
     }
 }
 
-/// Goal: others may vote at once for whom a leader hands over to; so its lease ends before it does, and for
-/// the rest of its term, because the hand-over may be under way for long.
+/// Followers may vote for the target of a transfer at once. The lease therefore ends first, and for
+/// the whole term, because the transfer may be delayed.
 #[test]
-fn who_hands_over_has_no_lease() {
+fn a_transfer_ends_the_lease() {
     let mut cluster = cluster(30);
     let (leader, others, mut now_us) = with_lease(&mut cluster);
     cluster.isolate(leader);

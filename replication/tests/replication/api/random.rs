@@ -1,6 +1,7 @@
-//! Clusters through random faults: many seeds, one history. See `workload`.
+//! Runs the random workload on many seeds.
 //!
-//! `STRANDLINE_SEED` is the first seed and `STRANDLINE_SEEDS` their number; a failure names its seed.
+//! `STRANDLINE_SEED` sets the first seed and `STRANDLINE_SEEDS` their number. A failure prints the
+//! command that replays it.
 
 use crate::common::workload::run;
 
@@ -9,8 +10,11 @@ fn number(name: &str, otherwise: u64) -> u64 {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_whatever_the_seed() {
-    let (first, count) = (number("STRANDLINE_SEED", 1), number("STRANDLINE_SEEDS", 60));
+fn no_acknowledged_entry_is_lost_under_random_faults() {
+    let (first, count) = (
+        number("STRANDLINE_SEED", 1),
+        number("STRANDLINE_SEEDS", if crate::common::stride() == 1 { 60 } else { 18 }),
+    );
     let (mut acknowledged, mut reads) = (0, 0);
     for seed in first..first + count {
         let ended = std::panic::catch_unwind(|| run(seed));

@@ -1,12 +1,11 @@
-//! How old a replica's state may be, as far as it is proven.
-#![allow(clippy::unwrap_used)]
+//! Bounded staleness, and read requests that are duplicated or delayed.
 
 use crate::common;
 
 use common::Cluster;
 use strandline_replication::{Body, Envelope, Event, Message, Outcome, ReplicaId, Role};
 
-/// A round in which all clocks go on by so much.
+/// Advances all clocks by a millisecond and runs a round.
 fn round(cluster: &mut Cluster, now_us: &mut u64) {
     *now_us += 1000;
     let ids: Vec<u64> = cluster.nodes.keys().copied().collect();
@@ -18,10 +17,10 @@ fn round(cluster: &mut Cluster, now_us: &mut u64) {
     cluster.round();
 }
 
-/// Goal: a follower knows of what moment its state is, counted from its own question; one that is cut off
-/// learns nothing new; one that nobody asks does not ask either.
+/// Freshness is measured from the follower's own request. It is unknown until requested and does
+/// not advance during a partition.
 #[test]
-fn a_follower_knows_how_old_its_state_may_be() {
+fn a_follower_bounds_the_age_of_its_state() {
     let mut cluster = Cluster::new(3, 5);
     let leader = cluster.elect();
     let follower = (1..=3).find(|id| *id != leader).unwrap();
@@ -29,13 +28,13 @@ fn a_follower_knows_how_old_its_state_may_be() {
     for _ in 0..20 {
         round(&mut cluster, &mut now_us);
     }
-    assert_eq!(cluster.replica(follower).fresh_us(), None, "nobody has asked");
+    assert_eq!(cluster.replica(follower).fresh_us(), None, "no refresh was requested");
     for _ in 0..40 {
         cluster.step(follower, Event::KeepFresh { age_us_max: 8_000 });
         round(&mut cluster, &mut now_us);
     }
     let fresh_us = cluster.replica(follower).fresh_us().unwrap();
-    assert!(fresh_us < now_us, "not before it has asked");
+    assert!(fresh_us < now_us, "freshness dates from the request");
     assert!(now_us - fresh_us <= 8_000, "{} us old", now_us - fresh_us);
 
     cluster.isolate(follower);
@@ -46,7 +45,7 @@ fn a_follower_knows_how_old_its_state_may_be() {
         round(&mut cluster, &mut now_us);
     }
     let fresh_us = cluster.replica(follower).fresh_us().unwrap();
-    assert!(fresh_us <= cut_us, "nobody can have answered since");
+    assert!(fresh_us <= cut_us, "no round completes during the partition");
 
     cluster.heal();
     let acknowledged = cluster.acknowledged_index;
@@ -56,29 +55,27 @@ fn a_follower_knows_how_old_its_state_may_be() {
     }
     let replica = cluster.replica(follower);
     assert!(replica.fresh_us().unwrap() > cut_us);
-    assert!(replica.db().applied().0 >= acknowledged, "what is fresh has it");
+    assert!(replica.db().applied().0 >= acknowledged, "a fresh state has all acknowledged writes");
 }
 
-/// What is under way and is like this; the rest is lost.
+/// Empties the network and returns the matching messages.
 fn take(cluster: &mut Cluster, is_wanted: impl Fn(&Envelope) -> bool) -> Vec<Envelope> {
     cluster.queue.drain(..).filter(is_wanted).collect()
 }
 
-/// Lost: a read on a leader that had been deposed was answered, behind what its successor had acknowledged. A
-/// follower's request came a second time, and the answers to the first one confirmed the second, and with
-/// it everything that waited before it. Found by the simulator: a leader that was slow for seconds had
-/// both waiting for it.
+/// A follower's request reaches a deposed leader twice. Heartbeat answers for the first copy must
+/// not confirm the second, because that would also confirm every read queued before it.
 #[test]
-fn a_request_that_comes_twice_confirms_nothing_by_earlier_answers() {
+fn a_duplicated_read_request_is_not_confirmed_by_earlier_answers() {
     let mut cluster = Cluster::new(3, 7);
     let leader = cluster.elect();
     cluster.propose(leader, &[b"a"]);
     cluster.rounds(20);
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    let (asks, says) = (others[0], others[1]);
+    let (reader, other) = (others[0], others[1]);
     cluster.queue.clear();
-    cluster.read(asks);
-    cluster.step(asks, Event::LogMoved);
+    cluster.read(reader);
+    cluster.step(reader, Event::LogMoved);
     let request = take(&mut cluster, |e| matches!(e.message.body, Body::ReadRequest { .. }));
     let request = request.into_iter().next().unwrap();
     cluster.step(leader, Event::Received(request.clone()));
@@ -89,8 +86,8 @@ fn a_request_that_comes_twice_confirms_nothing_by_earlier_answers() {
     }
     let answers = take(&mut cluster, |e| matches!(e.message.body, Body::HeartbeatAnswer { .. }));
     let from = |id: u64| answers.iter().find(|e| e.from == ReplicaId(id)).unwrap().clone();
-    cluster.step(leader, Event::Received(from(asks)));
-    // The leader stands still, and the others go on without it.
+    cluster.step(leader, Event::Received(from(reader)));
+    // The leader is paused while the others elect a successor.
     cluster.isolate(leader);
     let leads = |cluster: &Cluster, id: u64| cluster.replica(id).status().role == Role::Leader;
     for _ in 0..200 {
@@ -105,25 +102,25 @@ fn a_request_that_comes_twice_confirms_nothing_by_earlier_answers() {
             cluster.turn_disks();
         }
     }
-    assert!(leads(&cluster, leader), "it has not heard of it");
+    assert!(leads(&cluster, leader), "the old leader still believes that it leads");
     assert!(cluster.acknowledged_index > cluster.replica(leader).status().committed.0);
     let token = cluster.read(leader);
     cluster.step(leader, Event::LogMoved);
     cluster.step(leader, Event::Received(request));
-    cluster.step(leader, Event::Received(from(says)));
+    cluster.step(leader, Event::Received(from(other)));
     let is_answered = |outcome: &Outcome| matches!(outcome, Outcome::Readable { token: read, .. } if *read == token);
     assert!(!cluster.nodes[&leader].outcomes.iter().any(is_answered));
 }
 
-/// A replica asks, and has an empty disk before the answer comes: it counts its lives and its reads anew. The answer to the
-/// first question was one to the first question of the new life, too, and a read came back behind what was acknowledged.
+/// A replaced disk restarts the open count and the round numbers. A delayed answer to the old
+/// disk's first round must not confirm the new one's.
 #[test]
-fn a_question_of_a_lost_disk_is_not_asked_again() {
+fn read_contexts_are_not_reused_after_a_disk_replacement() {
     let mut cluster = Cluster::new(3, 8);
     let leader = cluster.elect();
     cluster.rounds(20);
-    let asks = (1..=3).find(|id| *id != leader).unwrap();
-    cluster.read(asks);
+    let reader = (1..=3).find(|id| *id != leader).unwrap();
+    cluster.read(reader);
     let is_answer = |e: &Envelope| matches!(e.message.body, Body::ReadAnswer { .. });
     for _ in 0..10 {
         (1..=3).for_each(|id| cluster.step(id, Event::LogMoved));
@@ -133,22 +130,20 @@ fn a_question_of_a_lost_disk_is_not_asked_again() {
         cluster.deliver();
     }
     let late = take(&mut cluster, is_answer).pop().unwrap();
-    cluster.replace_disk(asks);
+    cluster.replace_disk(reader);
     cluster.converge();
     cluster.rounds(20);
-    cluster.cut.insert((leader, asks));
+    cluster.cut.insert((leader, reader));
     let token = cluster.propose(leader, &[b"newer"]);
     cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
     let done = cluster.reads_done;
-    cluster.read(asks);
-    cluster.step(asks, Event::Received(late));
+    cluster.read(reader);
+    cluster.step(reader, Event::Received(late));
     assert_eq!(cluster.reads_done, done);
 }
 
-/// A leader whose followers answer and confirm nothing kept every request for a read, as often as it was repeated. Found by
-/// reading.
 #[test]
-fn requests_that_nobody_confirms_are_bounded() {
+fn unconfirmed_read_requests_are_bounded() {
     let mut cluster = Cluster::new(3, 9);
     let leader = cluster.elect();
     cluster.converge();

@@ -1,4 +1,4 @@
-//! Clusters whose states are corrupt, and what their states are made of.
+//! Helpers for tests that corrupt a replica's tables or manifest.
 
 use std::path::{Path, PathBuf};
 
@@ -7,12 +7,12 @@ use strandline_wal::disk::simulated::Random;
 
 use super::{Cluster, options, voters};
 
-/// Three, with small tables, of which there are some, and short logs.
+/// Three replicas with small tables and short logs.
 pub fn cluster(seed: u64) -> Cluster {
     cluster_of(&[1, 2, 3], seed)
 }
 
-/// As [`cluster`], of these.
+/// Like [`cluster`], with these members.
 pub fn cluster_of(ids: &[u64], seed: u64) -> Cluster {
     let mut cluster = Cluster::empty(seed);
     for id in ids {
@@ -20,7 +20,7 @@ pub fn cluster_of(ids: &[u64], seed: u64) -> Cluster {
         options.db.engine.memtable_size = 16 << 10;
         options.db.engine.table_size = 16 << 10;
         cluster.add(Options { retention_bytes_max: 64 << 10, ..options });
-        cluster.node(*id).rots = true;
+        cluster.node(*id).may_be_corrupt = true;
     }
     cluster
 }
@@ -28,7 +28,7 @@ pub fn cluster_of(ids: &[u64], seed: u64) -> Cluster {
 pub fn write(cluster: &mut Cluster, count: u32) {
     let leader = cluster.elect();
     for at in 0..count {
-        // Nothing that could be compressed, so that there are several tables.
+        // Incompressible keys fill several tables.
         let mut random = Random::new(cluster.token);
         let key: Vec<u8> = (0..100).flat_map(|_| random.next_u64().to_le_bytes()).collect();
         cluster.propose(leader, &[&key, &at.to_le_bytes()]);
@@ -36,7 +36,7 @@ pub fn write(cluster: &mut Cluster, count: u32) {
     }
 }
 
-/// Enough for the log not to begin with the first entry any more.
+/// Writes until every log has been trimmed.
 pub fn fill(cluster: &mut Cluster) {
     write(cluster, 200);
     cluster.converge();
@@ -49,14 +49,14 @@ pub fn follower(cluster: &Cluster) -> u64 {
     cluster.nodes.keys().copied().find(|id| *id != leader).unwrap()
 }
 
-/// The tables that make up the state of a replica that is open.
+/// The paths and lengths of an open replica's tables.
 pub fn tables(cluster: &Cluster, id: u64) -> Vec<(PathBuf, u64)> {
     let db = cluster.replica(id).db();
     let files = db.checkpoint().files().into_iter().skip(1);
     files.map(|file| (db.files()[&file.name].clone(), file.len)).collect()
 }
 
-/// The same, the manifest, and what names it.
+/// The tables, the manifest and `CURRENT`.
 pub fn files(cluster: &Cluster, id: u64) -> Vec<(PathBuf, u64)> {
     let mut files = tables(cluster, id);
     let all = cluster.nodes[&id].disk.files().into_iter();
@@ -77,20 +77,20 @@ pub fn replaced(cluster: &Cluster, id: u64) -> u64 {
     cluster.replica(id).status().states_replaced
 }
 
-/// A reader meets what is corrupt, sooner or later.
+/// Reads the whole state, which detects any corruption in it.
 pub fn read_all(cluster: &Cluster, id: u64) {
     let _ = cluster.replica(id).db().digest();
 }
 
-/// Everybody has the same, and the state of this one is sound.
-pub fn check_sound(cluster: &mut Cluster, id: u64, context: &str) {
+/// Checks that all replicas converge and that the state of this one verifies.
+pub fn check_valid(cluster: &mut Cluster, id: u64, context: &str) {
     cluster.elect();
     cluster.converge();
     assert!(cluster.replica(id).db().verify().unwrap().is_clean(), "{context}");
 }
 
-/// This leader has met corruption: it takes nothing more, and another one leads.
-pub fn hands_over(cluster: &mut Cluster, id: u64) {
+/// Checks that a leader that has detected corruption rejects proposals and transfers leadership.
+pub fn check_resigns(cluster: &mut Cluster, id: u64) {
     cluster.step(id, Event::Tick);
     assert!(is_corrupt(cluster, id));
     let token = cluster.propose(id, &[b"too late"]);

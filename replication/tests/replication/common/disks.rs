@@ -1,4 +1,4 @@
-//! What the disks of a cluster do, and what becomes of them.
+//! Controls the simulated disks of a cluster.
 
 use strandline_replication::Event;
 use strandline_wal::disk::SimulatedDisk;
@@ -6,7 +6,7 @@ use strandline_wal::disk::SimulatedDisk;
 use super::Cluster;
 
 impl Cluster {
-    /// Puts an empty disk under a node.
+    /// Restarts a node on an empty disk.
     pub fn replace_disk(&mut self, id: u64) {
         self.crash(id, true);
         let node = self.node(id);
@@ -15,7 +15,7 @@ impl Cluster {
         self.open(id).unwrap();
     }
 
-    /// Lets durable writes end.
+    /// Completes pending writes, each with the chance `disk_speed`.
     pub fn turn_disks(&mut self) {
         let ids: Vec<u64> = self.nodes.keys().copied().filter(|id| *id != self.hangs).collect();
         for id in ids {

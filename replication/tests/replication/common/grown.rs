@@ -1,13 +1,14 @@
-//! A cluster that has grown from a single node, which loses the end of its log.
+//! A scenario in which a cluster grows from one node, which then loses its log tail.
 
 use strandline_replication::{MemberRole, RecoveryStatus};
 
 use super::log_groups::log_groups;
 use super::{Cluster, options, set, voters};
 
-/// Node 1 has founded it, and node 2 votes, too. Both have acknowledged an entry since. Then both lose power, and node 1 the
-/// end of its log, from the change on that gave node 2 its vote, and what `corruption` takes. It alone is open again.
-pub fn founder_without_the_newest_members(seed: u64, corruption: impl FnOnce(&Cluster)) -> Cluster {
+/// Node 1 starts alone, adds node 2 as a voter, and both acknowledge an entry. Both then lose
+/// power. Node 1 loses its log from that change on, plus whatever `corruption` destroys, and is the
+/// only one to restart.
+pub fn lose_membership_change(seed: u64, corruption: impl FnOnce(&Cluster)) -> Cluster {
     let mut cluster = Cluster::empty(seed);
     cluster.add(options(1, &voters(&[1]), seed));
     assert_eq!(cluster.elect(), 1);
@@ -21,7 +22,7 @@ pub fn founder_without_the_newest_members(seed: u64, corruption: impl FnOnce(&Cl
     done(&mut cluster, token);
     let token = cluster.propose(1, &[b"early"]);
     done(&mut cluster, token);
-    cluster.until("sure", |cluster| {
+    cluster.until("recovery has finished", |cluster| {
         cluster.replica(2).hard_state().recovery_status == RecoveryStatus::Normal
     });
     cluster.rounds(20);
@@ -39,10 +40,10 @@ pub fn founder_without_the_newest_members(seed: u64, corruption: impl FnOnce(&Cl
     cluster
 }
 
-/// Damages all groups of a replica's log from that of this entry on.
+/// Corrupts all groups of a replica's log that start at or after the index `from`.
 fn cut_log(cluster: &Cluster, id: u64, from: u64) {
     for group in log_groups(cluster, id).into_iter().filter(|group| group.first >= from) {
-        // Of the first one what it holds, so that something is missed; nothing of those behind it.
+        // The first group keeps its header, so the loss is detected. Later ones lose theirs.
         let at = group.offset + if group.first == from { 100 } else { 0 };
         cluster.nodes[&id].disk.corrupt(&group.path, at, &[0xff; 100]);
     }

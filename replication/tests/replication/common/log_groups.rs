@@ -1,20 +1,20 @@
-//! Where the groups of a replica's log stand on its disk, for whoever damages them.
+//! Locates the WAL groups on a replica's disk, so that tests can corrupt them.
 
 use std::path::{Path, PathBuf};
 
 use super::{Cluster, DIR};
 
-/// What stands at the start of a block and looks like a group.
+/// A block that starts with a group header.
 pub struct LogGroup {
     pub path: PathBuf,
     pub offset: u64,
     /// The index of its first entry.
     pub first: u64,
-    /// Whether it holds any: a marker does not.
+    /// False for a marker.
     pub has_entries: bool,
 }
 
-/// All of them, in the order of files and places; what was written there before is among them.
+/// All groups in file and offset order, including stale ones in reused segments.
 pub fn log_groups(cluster: &Cluster, id: u64) -> Vec<LogGroup> {
     let disk = &cluster.nodes[&id].disk;
     let log = Path::new(DIR).join("groups/1/log");

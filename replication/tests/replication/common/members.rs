@@ -1,4 +1,4 @@
-//! Members that come, change and go.
+//! Helpers for membership changes and witnesses.
 
 use strandline_replication::{Event, Member, MemberRole, MembershipChange, Options, ReplicaId};
 
@@ -9,7 +9,7 @@ pub fn set(id: u64, role: MemberRole) -> MembershipChange {
 }
 
 impl Cluster {
-    /// Three, of which 3 is a witness; each keeps about so many bytes of its log for others.
+    /// Two voters and the witness 3, each retaining about this many bytes of log.
     pub fn with_a_witness(seed: u64, retention_bytes_max: u64) -> Self {
         let mut cluster = Self::empty(seed);
         let role = |id| if id == 3 { MemberRole::Witness } else { MemberRole::Voter };
@@ -22,7 +22,7 @@ impl Cluster {
         cluster
     }
 
-    /// Writes so much that time passes only now and then.
+    /// Makes `count` proposals, with a tick only after every twentieth.
     pub fn flood(&mut self, leader: u64, count: u32, value: &[u8]) {
         for at in 0..count {
             self.propose(leader, &[&at.to_le_bytes(), value]);
@@ -34,7 +34,7 @@ impl Cluster {
         }
     }
 
-    /// The leader proposes a change of members; returns its token.
+    /// Proposes a membership change on the leader and returns its token.
     pub fn change(&mut self, changes: Vec<MembershipChange>) -> u64 {
         let leader = self.leader().unwrap();
         self.token += 1;

@@ -1,7 +1,7 @@
-//! A whole cluster in one thread: replicas on simulated disks, and a network that is a queue.
+//! Runs a whole cluster in one thread, with simulated disks and a queue as the network.
 //!
-//! Whatever a replica has ever applied, in any life, is held against what all others applied at the
-//! same index; whatever was acknowledged must be among it.
+//! Every entry that any replica applies is compared with what the others applied at the same index.
+//! Every acknowledged proposal must be among these entries.
 #![allow(dead_code, unreachable_pub, unused_imports, clippy::unwrap_used)]
 
 pub mod corrupt_state;
@@ -26,11 +26,19 @@ use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::disk::simulated::Random;
 
 pub use members::set;
-pub use recorder::{Applied, BEFORE_APPLY, Once, Recorder, Taken, command, options, voters};
+pub use recorder::{
+    AcceptedEntry, Applied, BEFORE_APPLY, Once, Recorder, command, options, voters,
+};
 
 pub const DIR: &str = "/store";
 
-/// One replica, its disk, and what has come of it.
+/// The step of a slow sweep. Every case runs if `STRANDLINE_EXHAUSTIVE=1`, and every fifth
+/// otherwise.
+pub fn stride() -> usize {
+    if std::env::var_os("STRANDLINE_EXHAUSTIVE").is_some_and(|value| value == "1") { 1 } else { 5 }
+}
+
+/// One replica with its disk and its recorded outputs.
 pub struct Node {
     pub id: u64,
     pub disk: Arc<SimulatedDisk>,
@@ -39,12 +47,12 @@ pub struct Node {
     pub options: Options,
     pub outcomes: Vec<Outcome>,
     pub refused_messages: Vec<Error>,
-    /// Up to here what it has applied was held against the others.
+    /// The last index that was compared with the history.
     pub noted: u64,
     /// The error that stopped it.
     pub stopped: Option<Error>,
-    /// Whether a test damages its state; else one that is corrupt is a bug.
-    pub rots: bool,
+    /// Whether the test corrupts this node's state. Otherwise a corrupt state is a failure.
+    pub may_be_corrupt: bool,
     /// The apply task that has not run yet.
     pub task: Option<ApplyTask>,
     /// The result of a task that has run, until it is reported.
@@ -54,20 +62,20 @@ pub struct Node {
 pub struct Cluster {
     pub nodes: BTreeMap<u64, Node>,
     pub queue: VecDeque<Envelope>,
-    /// Pairs from, to that do not hear each other.
+    /// The links that drop all messages, as (from, to).
     pub cut: BTreeSet<(u64, u64)>,
     pub random: Random,
-    /// Parts of a thousand.
+    /// This and the next two are chances per mille for each message.
     pub loss: u32,
     pub duplication: u32,
     pub reordering: u32,
-    /// How likely a durable write ends in a round, in parts of a thousand.
+    /// The chance, per mille, that a pending write completes at each opportunity.
     pub disk_speed: u32,
     /// The node whose clock and disk are slow; 0 for none.
     pub slow: u64,
-    /// The node whose clock stands still; 0 for none.
+    /// The node whose clock is stopped; 0 for none.
     pub paused: u64,
-    /// The node whose durable writes do not end; 0 for none.
+    /// The node whose log writes never complete; 0 for none.
     pub hangs: u64,
     /// The chance, per mille, that an apply task makes progress at each opportunity. At 1000 a task
     /// runs as soon as it is issued.
@@ -75,31 +83,31 @@ pub struct Cluster {
     /// The node whose apply tasks do not run; 0 for none.
     pub apply_hangs: u64,
     pub token: u64,
-    /// Rounds, where a test counts them.
+    /// A round counter for tests that need one.
     pub ticks: u64,
     /// Proposals by token.
     pub proposed: BTreeMap<u64, Vec<Vec<u8>>>,
     /// Entries by the token of their proposal.
-    pub taken: BTreeMap<u64, Vec<Taken>>,
+    pub taken: BTreeMap<u64, Vec<AcceptedEntry>>,
     /// Tokens of proposals that were accepted and are not acknowledged.
     pub waiting: BTreeSet<u64>,
     /// Tokens of proposals that are acknowledged.
     pub acknowledged: BTreeSet<u64>,
     /// The highest index that was acknowledged.
     pub acknowledged_index: u64,
-    /// Reads under way: the index that they must not be behind.
+    /// The reads in progress, each with the lowest index that it may observe.
     pub reads: BTreeMap<u64, u64>,
     pub reads_done: u64,
-    /// Who led which term.
+    /// The leader of each term.
     pub leaders: BTreeMap<u64, u64>,
-    /// Everything that was ever applied.
+    /// The term and command that were applied at each index, by any replica.
     pub history: BTreeMap<u64, (u64, Vec<u8>)>,
     pub digests: BTreeMap<u64, u64>,
     pub once: Once,
 }
 
 impl Cluster {
-    /// Voters 1 to `count`, all open.
+    /// Opens the voters 1 to `count`.
     pub fn new(count: u64, seed: u64) -> Self {
         let ids: Vec<u64> = (1..=count).collect();
         let mut cluster = Cluster::empty(seed);
@@ -152,7 +160,7 @@ impl Cluster {
             refused_messages: Vec::new(),
             noted: 0,
             stopped: None,
-            rots: false,
+            may_be_corrupt: false,
             task: None,
             result: None,
         };
@@ -184,13 +192,16 @@ impl Cluster {
         node.disk.set_stepped(true);
         let opened = opened?;
         let corruption = opened.status().state_corruption;
-        assert!(corruption.is_none() || node.rots, "the state of {id} is lost: {corruption:?}");
+        assert!(
+            corruption.is_none() || node.may_be_corrupt,
+            "the state of {id} is lost: {corruption:?}"
+        );
         node.replica = Some(opened);
         node.stopped = None;
         Ok(())
     }
 
-    /// Ends the process of a node: by a power cut, or only itself.
+    /// Kills a node's process, or cuts its power.
     pub fn crash(&mut self, id: u64, power_cut: bool) {
         self.note(id);
         let node = self.node(id);
@@ -200,7 +211,7 @@ impl Cluster {
         }
         (node.replica, node.task, node.result) = (None, None, None);
         node.outcomes.clear();
-        // A reader that asked a dead process will not be answered.
+        // Messages from a killed process are dropped. After a power cut they stay in flight.
         self.queue.retain(|envelope| envelope.from.0 != id || power_cut);
     }
 
@@ -209,7 +220,7 @@ impl Cluster {
         self.open(id).unwrap();
     }
 
-    /// Cuts a node off from all others, or connects it again.
+    /// Partitions a node from all others.
     pub fn isolate(&mut self, id: u64) {
         let others: Vec<u64> = self.nodes.keys().copied().filter(|other| *other != id).collect();
         for other in others {
@@ -222,7 +233,7 @@ impl Cluster {
         self.cut.clear();
     }
 
-    /// One event for one node.
+    /// Steps one node and processes its output.
     pub fn step(&mut self, id: u64, event: Event) {
         let mut output = Output::default();
         let node = self.node(id);
@@ -274,7 +285,7 @@ impl Cluster {
             Outcome::Accepted { token, first, count, term } => {
                 let commands = self.proposed[token].clone();
                 assert_eq!(usize::try_from(*count).unwrap(), commands.len());
-                let taken = (first.0..).zip(commands).map(|(index, command)| Taken {
+                let taken = (first.0..).zip(commands).map(|(index, command)| AcceptedEntry {
                     index,
                     term: term.0,
                     command,
@@ -306,7 +317,7 @@ impl Cluster {
                         (*term, command) == (taken.term, &taken.command)
                     });
                     let mine = self.leaders.get(&taken.term) == Some(&id) && taken.term == lost.0;
-                    assert!(!(is_here && mine && stays), "{taken:?} was said to be overwritten");
+                    assert!(!(is_here && mine && stays), "{taken:?} was reported as overwritten");
                 }
             }
             _ => {}
@@ -314,7 +325,7 @@ impl Cluster {
         self.node(id).outcomes.push(outcome);
     }
 
-    /// A proposer is told when an entry with its index and term is applied where it asked.
+    /// Acknowledges the proposals whose entries, with the same term, are applied on their proposer.
     fn acknowledge(&mut self, id: u64, applied: Index) {
         let history = &self.history;
         let mut done_now = Vec::new();
@@ -339,7 +350,7 @@ impl Cluster {
         }
     }
 
-    /// Holds what a node has applied against what everybody has.
+    /// Compares the entries that a node has applied with the history, and extends the history.
     pub fn note(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).unwrap();
         let applied = node.applied.lock().unwrap();
@@ -363,7 +374,7 @@ impl Cluster {
         token
     }
 
-    /// Proposes one payload as it is. Returns the token.
+    /// Proposes one encoded entry. Returns the token.
     pub fn propose_payload(&mut self, id: u64, payload: Vec<u8>, session: Option<Request>) -> u64 {
         self.token += 1;
         let token = self.token;
@@ -389,7 +400,7 @@ impl Cluster {
         })
     }
 
-    /// Delivers every message that is under way now, by the network's manners.
+    /// Delivers every queued message, subject to partitions, loss, duplication and reordering.
     pub fn deliver(&mut self) {
         let mut batch: Vec<Envelope> = self.queue.drain(..).collect();
         if self.reordering > 0 {
@@ -414,7 +425,7 @@ impl Cluster {
         }
     }
 
-    /// Delivers the oldest message; what follows from it comes last.
+    /// Delivers the oldest message. Any replies go to the back of the queue.
     pub fn deliver_oldest(&mut self) {
         let mut rest = self.queue.split_off(self.queue.len().min(1));
         self.deliver();
@@ -422,14 +433,14 @@ impl Cluster {
         self.queue = rest;
     }
 
-    /// Delivers one message; what follows from it comes first.
+    /// Delivers the oldest message. Any replies go to the front of the queue.
     pub fn deliver_one(&mut self) {
         let rest = self.queue.split_off(self.queue.len().min(1));
         self.deliver();
         self.queue.extend(rest);
     }
 
-    /// A tick for everybody whose clock runs, and some time for disks and network.
+    /// Ticks every node whose clock runs, then advances the network, the disks and the apply tasks.
     pub fn round(&mut self) {
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
         for id in ids {
@@ -460,10 +471,10 @@ impl Cluster {
         }
     }
 
-    /// Rounds until it is so.
-    pub fn until(&mut self, what: &str, is_so: impl Fn(&Cluster) -> bool) {
+    /// Runs rounds until the condition holds, and panics after 2,000.
+    pub fn until(&mut self, what: &str, condition: impl Fn(&Cluster) -> bool) {
         for _ in 0..2000 {
-            if is_so(self) {
+            if condition(self) {
                 return;
             }
             self.round();
@@ -471,10 +482,10 @@ impl Cluster {
         for node in self.nodes.values() {
             println!("{}: {:?} {:?}", node.id, node.replica, node.stopped);
         }
-        panic!("never: {what}");
+        panic!("timed out waiting for: {what}");
     }
 
-    /// The leader of the highest term, if it is connected to a majority.
+    /// The leader with the highest term.
     pub fn leader(&self) -> Option<u64> {
         let leads = |node: &&Node| {
             node.replica.as_ref().is_some_and(|replica| replica.status().role == Role::Leader)
@@ -483,7 +494,7 @@ impl Cluster {
         leaders.max_by_key(|node| node.replica.as_ref().unwrap().status().term).map(|node| node.id)
     }
 
-    /// Waits for a leader that everybody open follows.
+    /// Waits for a leader that every running, connected replica follows.
     pub fn elect(&mut self) -> u64 {
         self.until("a leader", |cluster| {
             cluster.leader().is_some_and(|leader| {
@@ -505,7 +516,7 @@ impl Cluster {
         self.cut.iter().any(|(from, _)| *from == id)
     }
 
-    /// Waits until everybody open has applied the same, and holds the states against each other.
+    /// Waits until all running replicas have applied the whole log, and compares their states.
     pub fn converge(&mut self) {
         self.until("everybody has applied everything", |cluster| {
             let Some(leader) = cluster.leader() else { return false };
@@ -524,12 +535,12 @@ impl Cluster {
         self.check_acknowledged();
     }
 
-    /// Everything that was acknowledged is there, at its index.
+    /// Checks that every acknowledged entry is in the history at its index.
     pub fn check_acknowledged(&self) {
         for token in &self.acknowledged {
             for taken in &self.taken[token] {
                 let found = self.history.get(&taken.index);
-                // What stands in a session, or changes members, has something before the command.
+                // Session and membership entries have a prefix before the recorded command.
                 let is_there = found.is_some_and(|(term, command)| {
                     *term == taken.term && command.ends_with(&taken.command)
                 });

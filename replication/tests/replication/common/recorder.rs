@@ -1,5 +1,4 @@
-//! What the replicas of a cluster are made of: their machine, entries, members and settings.
-#![allow(clippy::unwrap_used)]
+//! The state machine, entries and options of the test replicas.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -10,10 +9,10 @@ use strandline_engine::{
 };
 use strandline_replication::{Member, MemberRole, Options, ReplicaId};
 
-/// What was applied where: index to term and command.
+/// The term and command that a replica applied at each index.
 pub type Applied = Arc<Mutex<BTreeMap<u64, (u64, Vec<u8>)>>>;
 
-/// At which index each command was executed that may be executed once only.
+/// The index at which each command starting with `once` was executed.
 pub type Once = Arc<Mutex<BTreeMap<Vec<u8>, u64>>>;
 
 thread_local! {
@@ -21,7 +20,8 @@ thread_local! {
     pub static BEFORE_APPLY: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
 }
 
-/// Sets a key to the index for each command, and writes down what it was given.
+/// Records every entry. Each command sets the key of the same name to the entry's index and the
+/// number of commands executed so far.
 pub struct Recorder {
     pub applied: Applied,
     pub once: Once,
@@ -93,16 +93,17 @@ pub fn options(id: u64, members: &[Member], seed: u64) -> Options {
     }
 }
 
-/// An entry that a leader took.
+/// An entry that a leader accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Taken {
+pub struct AcceptedEntry {
     pub index: u64,
     pub term: u64,
     pub command: Vec<u8>,
 }
 
 impl super::Cluster {
-    /// How often commands were executed at a node, in this life or an earlier one.
+    /// The index and the command count that the last execution of `key` stored. Empty if there was
+    /// none.
     pub fn executions(&self, id: u64, key: &[u8]) -> Vec<u64> {
         let db = self.replica(id).db();
         let value = db.get(KeyspaceId::DEFAULT, key).unwrap();

@@ -1,15 +1,16 @@
-//! A leader wakes that all had elected, and others have another one since.
+//! A scenario in which a unanimously elected leader resumes after it has been deposed.
 
 use strandline_replication::Event;
 
 use super::Cluster;
 
-/// Acknowledged by the second leader and by the follower that loses its disk.
+/// The command that the second leader commits with the follower that then loses its disk.
 pub const PRECIOUS: &[u8] = b"precious";
 
-/// The first leader is paused, the others elect the second and acknowledge an entry. One of the two loses its disk and
-/// the other is away when the first wakes, and believes that it leads. Later all are there.
-pub fn leader_meets_replaced_disk(seed: u64) -> Cluster {
+/// The first leader is paused while the others elect a second and commit an entry. Then the second
+/// leader crashes, its follower loses its disk, and the first leader resumes. Finally all three
+/// run.
+pub fn resume_with_replaced_disk(seed: u64) -> Cluster {
     let mut cluster = Cluster::new(3, seed);
     let first = cluster.elect();
     cluster.rounds(20);
@@ -18,7 +19,7 @@ pub fn leader_meets_replaced_disk(seed: u64) -> Cluster {
     cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
     let replaced = (1..=3).find(|id| ![first, second].contains(id)).unwrap();
     cluster.crash(second, true);
-    // Nothing tells of the second leader any more.
+    // No trace of the second leader remains.
     cluster.queue.clear();
     cluster.replace_disk(replaced);
     cluster.heal();
@@ -32,7 +33,7 @@ pub fn leader_meets_replaced_disk(seed: u64) -> Cluster {
 }
 
 impl Cluster {
-    /// The leader is cut off and does not notice that time passes; returns the leader that the others elect.
+    /// Partitions the leader and stops its clock. Returns the leader that the others elect.
     pub fn pause_leader(&mut self) -> u64 {
         let first = self.leader().unwrap();
         self.isolate(first);
@@ -41,7 +42,7 @@ impl Cluster {
         self.leader().unwrap()
     }
 
-    /// A leader that was paused hears others again; its clock is slow to say that it has long heard nobody.
+    /// Resumes a paused leader with a slow clock, so that it does not step down at once.
     pub fn wake_slowly(&mut self, id: u64) {
         for _ in 0..6 {
             self.step(id, Event::Tick);

@@ -1,21 +1,21 @@
-//! Clusters through random faults.
+//! A random workload with random faults.
 //!
-//! Each seed draws how often messages are lost, doubled and reordered, how fast disks are, and which
-//! faults happen: crashes with and without a power cut, partitions, hand-overs. Whatever happens: one
-//! leader per term, one entry per index, nothing acknowledged is lost, no read is stale, no request is
-//! executed twice; and when the faults end, everybody ends with the same state.
+//! The seed determines message loss, duplication and reordering, the speed of disks and apply
+//! tasks, and the rate of crashes, partitions and leadership transfers. The harness checks that
+//! each term has one leader and each index one entry, that no acknowledged entry is lost and no
+//! read is stale, and that all replicas converge once the faults end.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
 use strandline_replication::{Event, ReplicaId, Request, open_session_entry};
 
 use crate::common::{Cluster, command, options, voters};
 
-/// Runs one seed. Returns how much was acknowledged and read.
+/// Runs one seed. Returns the numbers of acknowledged proposals and completed reads.
 pub fn run(seed: u64) -> (usize, u64) {
     let count = [1, 2, 3, 3, 3, 5][usize::try_from(seed % 6).unwrap()];
     let mut cluster = Cluster::empty(seed);
     let ids: Vec<u64> = (1..=count).collect();
-    // Half the clusters keep so little of their logs that whoever is away needs a snapshot.
+    // Half of the clusters retain so little log that a replica needs a snapshot after an outage.
     let is_small = cluster.random.chance(500);
     for id in ids.iter().copied() {
         let mut options = options(id, &voters(&ids), seed);
@@ -111,7 +111,7 @@ pub fn run(seed: u64) -> (usize, u64) {
     (cluster.acknowledged.len(), cluster.reads_done)
 }
 
-/// A request in one of the sessions that were opened; half of them were made before.
+/// Proposes a numbered request in an open session. Many of these are duplicates.
 fn request(cluster: &mut Cluster, node: u64) {
     let opened: Vec<u64> = cluster
         .acknowledged

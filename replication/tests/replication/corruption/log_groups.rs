@@ -1,5 +1,4 @@
-//! Replicas that lack single groups of their logs, of the newest segment above all, and repair one another.
-#![allow(clippy::unwrap_used)]
+//! Repair of single corrupt WAL groups, mainly in the active segment.
 
 use super::log_repair::{cluster, fill, repaired};
 use crate::common;
@@ -17,15 +16,15 @@ fn newest_groups(cluster: &Cluster, id: u64) -> Vec<LogGroup> {
     groups
 }
 
-/// Damages one of them, behind which others stand; returns its first entry.
-fn corruption_newest(cluster: &Cluster, id: u64, at: usize) -> u64 {
+/// Corrupts a group of the newest segment that is not the last. Returns its first index.
+fn corrupt_newest(cluster: &Cluster, id: u64, at: usize) -> u64 {
     let groups = newest_groups(cluster, id);
-    assert!(groups.len() > at + 1, "others stand behind it");
+    assert!(groups.len() > at + 1, "other groups follow it");
     cluster.nodes[&id].disk.corrupt(&groups[at].path, groups[at].offset + 100, &[0xff; 8]);
     groups[at].first
 }
 
-/// Until each newest segment has some groups.
+/// Writes until every replica's newest segment has at least six groups.
 fn write_some(cluster: &mut Cluster, leader: u64) {
     while cluster.nodes.keys().any(|id| newest_groups(cluster, *id).len() < 6) {
         cluster.propose(leader, &[&[7; 30]]);
@@ -34,8 +33,6 @@ fn write_some(cluster: &mut Cluster, leader: u64) {
     cluster.rounds(10);
 }
 
-/// A byte went bad in the middle of the newest segment: the replica was not opened before somebody had emptied its
-/// directory, although all others had what was missing. Found by reading.
 #[test]
 fn corruption_in_the_newest_segment_is_repaired() {
     for at in [0, 2, 4] {
@@ -44,11 +41,12 @@ fn corruption_in_the_newest_segment_is_repaired() {
         write_some(&mut cluster, leader);
         let id = leader % 3 + 1;
         cluster.crash(id, true);
-        let lost = corruption_newest(&cluster, id, at);
+        let lost = corrupt_newest(&cluster, id, at);
         cluster.open(id).unwrap();
         let status = cluster.replica(id).status();
         assert!(status.is_log_corrupt && status.last.0 > lost, "{status:?}");
-        cluster.until("whole", |cluster| !cluster.replica(id).status().is_log_corrupt);
+        cluster
+            .until("the log is repaired", |cluster| !cluster.replica(id).status().is_log_corrupt);
         assert_eq!(cluster.replica(id).hard_state().recovery_status, RecoveryStatus::Normal);
         assert!(repaired(&cluster, id) > 0);
         cluster.crash(leader, true);
@@ -59,9 +57,10 @@ fn corruption_in_the_newest_segment_is_repaired() {
     }
 }
 
-/// Had their logs ended at the corruption, they would have elected one another without what only the rest of them had.
+/// If their logs were cut at the corruption, they would elect a leader that lacks committed
+/// entries.
 #[test]
-fn two_that_are_corrupt_in_two_places_repair_each_other() {
+fn replicas_with_different_corrupt_groups_repair_each_other() {
     let mut cluster = Cluster::new(3, 67);
     let leader = cluster.elect();
     write_some(&mut cluster, leader);
@@ -69,8 +68,7 @@ fn two_that_are_corrupt_in_two_places_repair_each_other() {
     for id in 1..=3 {
         cluster.crash(id, true);
     }
-    let lost =
-        others.map(|id| corruption_newest(&cluster, id, if id == others[0] { 1 } else { 3 }));
+    let lost = others.map(|id| corrupt_newest(&cluster, id, if id == others[0] { 1 } else { 3 }));
     assert_ne!(lost[0], lost[1]);
     others.iter().for_each(|id| cluster.open(*id).unwrap());
     cluster.elect();
@@ -81,16 +79,16 @@ fn two_that_are_corrupt_in_two_places_repair_each_other() {
     cluster.converge();
 }
 
-/// Nobody else has what is missing: it stays wounded, and loses nothing that can still be read.
+/// No peer has the missing entries, so the replica stays log-corrupt and keeps the rest of its log.
 #[test]
-fn an_only_voter_does_not_go_on_without_what_is_corrupt() {
+fn a_sole_voter_does_not_skip_corrupt_entries() {
     let mut cluster = Cluster::empty(68);
     cluster.add(options(1, &voters(&[1]), 68));
     cluster.elect();
     write_some(&mut cluster, 1);
     let last = cluster.replica(1).status().last;
     cluster.crash(1, true);
-    corruption_newest(&cluster, 1, 2);
+    corrupt_newest(&cluster, 1, 2);
     for _ in 0..2 {
         cluster.open(1).unwrap();
         cluster.rounds(200);
@@ -100,11 +98,11 @@ fn an_only_voter_does_not_go_on_without_what_is_corrupt() {
     }
 }
 
-/// Two lack different groups of one segment in turn, and the third is gone: each was asked for all of the segment from its
-/// own corruption on, could not read that far, and gave nothing. Found by reading.
+/// The corrupt groups of two replicas alternate and the third replica is down. Neither can read the
+/// whole range that the other requests, so each must supply the part that it can.
 #[test]
-fn two_that_lack_groups_of_one_segment_repair_each_other() {
-    for damages in [[(1, [1, 3]), (2, [2, 4])], [(1, [1, 2]), (2, [3, 5])]] {
+fn replicas_with_interleaved_corruption_repair_each_other() {
+    for corrupt_groups in [[(1, [1, 3]), (2, [2, 4])], [(1, [1, 2]), (2, [3, 5])]] {
         let mut cluster = cluster(11, 0);
         fill(&mut cluster);
         for id in 1..=3 {
@@ -119,7 +117,7 @@ fn two_that_lack_groups_of_one_segment_repair_each_other() {
         let firsts: Vec<u64> = groups(1).iter().map(|group| group.first).collect();
         let from = firsts.len() / 2;
         let mut lost = Vec::new();
-        for (id, places) in damages {
+        for (id, places) in corrupt_groups {
             for at in places {
                 let all = groups(id);
                 let at = all.iter().rposition(|group| group.first <= firsts[from + at]).unwrap();
@@ -129,7 +127,10 @@ fn two_that_lack_groups_of_one_segment_repair_each_other() {
             }
         }
         lost.sort_unstable();
-        assert!(lost.windows(2).all(|pair| pair[0].1 <= pair[1].0), "one of them has each");
+        assert!(
+            lost.windows(2).all(|pair| pair[0].1 <= pair[1].0),
+            "every entry survives on one of them"
+        );
         for id in [1, 2] {
             cluster.open(id).unwrap();
             assert!(cluster.replica(id).status().is_log_corrupt, "{id}");
@@ -141,7 +142,7 @@ fn two_that_lack_groups_of_one_segment_repair_each_other() {
     }
 }
 
-/// Writes what goes into tables, and some entries more, and ends the process; the last entry in tables.
+/// Flushes some entries, writes a few more and crashes the node. Returns its flushed index.
 fn flushed_and_more(cluster: &mut Cluster, id: u64) -> u64 {
     let leader = cluster.elect();
     write_some(cluster, leader);
@@ -155,43 +156,44 @@ fn flushed_and_more(cluster: &mut Cluster, id: u64) -> u64 {
     flushed
 }
 
-fn corruption_last_before(cluster: &Cluster, id: u64, index: u64) {
+fn corrupt_last_before(cluster: &Cluster, id: u64, index: u64) {
     let groups = log_groups(cluster, id);
     let before = groups.iter().filter(|group| group.has_entries && group.first <= index);
     let last = before.max_by_key(|group| group.first).unwrap();
     cluster.nodes[&id].disk.corrupt(&last.path, last.offset + 70, &[0xff; 8]);
 }
 
-/// The entry that tells whether the log leads up to the tables is corrupt, and those behind it are not: what is missing is
-/// repaired first.
+/// The entry at the flushed index shows whether the log continues the tables, so it must be
+/// repaired even though the tables contain it.
 #[test]
-fn who_cannot_tell_whether_its_log_leads_up_to_its_tables_is_wounded() {
+fn a_corrupt_entry_at_the_flushed_index_is_repaired_first() {
     let mut cluster = Cluster::new(3, 70);
     let id = cluster.elect() % 3 + 1;
     let flushed = flushed_and_more(&mut cluster, id);
-    corruption_last_before(&cluster, id, flushed);
+    corrupt_last_before(&cluster, id, flushed);
     cluster.open(id).unwrap();
     assert!(cluster.replica(id).status().is_log_corrupt);
-    cluster.until("whole", |cluster| !cluster.replica(id).status().is_log_corrupt);
+    cluster.until("the log is repaired", |cluster| !cluster.replica(id).status().is_log_corrupt);
     cluster.converge();
 }
 
-/// Only the last group that is in tables is corrupt, and newer ones follow it: nobody else could repair it, and nobody needs it.
+/// A sole voter cannot have received a snapshot, so it need not check the entry at the flushed
+/// index.
 #[test]
-fn an_only_voter_needs_no_entry_that_its_tables_have() {
+fn a_sole_voter_ignores_corruption_in_flushed_entries() {
     let mut cluster = Cluster::empty(68);
     cluster.add(options(1, &voters(&[1]), 68));
     let flushed = flushed_and_more(&mut cluster, 1);
-    corruption_last_before(&cluster, 1, flushed);
+    corrupt_last_before(&cluster, 1, flushed);
     cluster.open(1).unwrap();
     assert!(!cluster.replica(1).status().is_log_corrupt);
     cluster.elect();
     cluster.converge();
 }
 
-/// The last group of a segment and the first of the next one are corrupt: the replica was not opened. Found by reading.
+/// The last group of one segment and the first group of the next are corrupt.
 #[test]
-fn corruption_on_both_sides_of_a_boundary_is_repaired() {
+fn corruption_on_both_sides_of_a_segment_boundary_is_repaired() {
     let mut cluster = cluster(2, 0);
     fill(&mut cluster);
     cluster.crash(2, true);
@@ -204,5 +206,5 @@ fn corruption_on_both_sides_of_a_boundary_is_repaired() {
     }
     cluster.open(2).unwrap();
     assert!(cluster.replica(2).status().is_log_corrupt);
-    cluster.until("whole", |cluster| !cluster.replica(2).status().is_log_corrupt);
+    cluster.until("the log is repaired", |cluster| !cluster.replica(2).status().is_log_corrupt);
 }

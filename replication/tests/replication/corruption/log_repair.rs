@@ -1,5 +1,4 @@
-//! Replicas whose logs are corrupt, and repaired by others.
-#![allow(clippy::unwrap_used)]
+//! Repair of corrupt log segments with entries from peers.
 
 use crate::common;
 
@@ -10,7 +9,7 @@ use strandline_replication::{
     Body, Envelope, Event, Index, Message, Options, RecoveryStatus, Replica, ReplicaId, Term,
 };
 
-/// Everything stays in the log, and tables are rare.
+/// A cluster whose memtables are so large that nothing is flushed.
 pub(crate) fn cluster(seed: u64, scrub_bytes_per_tick: u32) -> Cluster {
     let mut cluster = Cluster::empty(seed);
     for id in 1..=3 {
@@ -21,7 +20,7 @@ pub(crate) fn cluster(seed: u64, scrub_bytes_per_tick: u32) -> Cluster {
     cluster
 }
 
-/// Writes until the log has some segments; everything is acknowledged and applied everywhere.
+/// Writes several segments and waits until every replica has applied them.
 pub(crate) fn fill(cluster: &mut Cluster) {
     let leader = cluster.elect();
     for at in 0..150_u32 {
@@ -31,8 +30,8 @@ pub(crate) fn fill(cluster: &mut Cluster) {
     cluster.converge();
 }
 
-/// Damages the middle of a segment of a replica's log: all groups there, whatever their lengths.
-fn corruption(cluster: &Cluster, id: u64, segment: u64) {
+/// Corrupts every group in the middle of a segment.
+fn corrupt_segment(cluster: &Cluster, id: u64, segment: u64) {
     let path = Path::new(DIR).join(format!("groups/1/log/{segment:016}.segment"));
     for offset in (20 << 10..44 << 10).step_by(4096) {
         cluster.nodes[&id].disk.corrupt(&path, offset, &[0xa5; 300]);
@@ -47,12 +46,12 @@ pub(crate) fn repaired(cluster: &Cluster, id: u64) -> u64 {
 fn corruption_at_rest_is_found_and_repaired() {
     let mut cluster = cluster(1, 8 << 10);
     fill(&mut cluster);
-    corruption(&cluster, 2, 4);
+    corrupt_segment(&cluster, 2, 4);
     cluster.until("repaired", |cluster| repaired(cluster, 2) > 0);
     assert_eq!(cluster.replica(2).status().corrupt, 0);
     assert!(cluster.replica(2).db().log().damages().is_empty());
     cluster.converge();
-    // The log is read again from the beginning.
+    // A restart reads the whole log again.
     cluster.reopen(2, true);
     assert!(!cluster.replica(2).status().is_log_corrupt);
     cluster.elect();
@@ -64,24 +63,23 @@ fn a_replica_that_opens_with_corruption_is_repaired_before_it_takes_part() {
     let mut cluster = cluster(2, 0);
     fill(&mut cluster);
     cluster.crash(2, true);
-    corruption(&cluster, 2, 3);
-    // Segments side by side are repaired together.
-    corruption(&cluster, 2, 5);
-    corruption(&cluster, 2, 6);
+    corrupt_segment(&cluster, 2, 3);
+    // Adjacent segments are repaired together.
+    corrupt_segment(&cluster, 2, 5);
+    corrupt_segment(&cluster, 2, 6);
     cluster.open(2).unwrap();
     let status = cluster.replica(2).status();
     assert!(status.is_log_corrupt && status.corrupt > 0, "{status:?}");
     cluster.step(2, Event::Campaign);
-    cluster.until("whole", |cluster| !cluster.replica(2).status().is_log_corrupt);
+    cluster.until("the log is repaired", |cluster| !cluster.replica(2).status().is_log_corrupt);
     assert!(repaired(&cluster, 2) > 0);
     cluster.elect();
     cluster.converge();
 }
 
-/// Sectors of the log that the disk cannot read are corruption like any other, found by the scrub or when the replica is
-/// opened.
+/// Unreadable sectors count as corruption, whether the scrub finds them or a restart does.
 #[test]
-fn what_cannot_be_read_is_repaired() {
+fn unreadable_sectors_are_repaired() {
     for is_open in [true, false] {
         let mut cluster = cluster(10, if is_open { 8 << 10 } else { 0 });
         fill(&mut cluster);
@@ -104,21 +102,20 @@ fn what_cannot_be_read_is_repaired() {
     }
 }
 
-/// More of the segment went bad after the corruption in it had been found. The records for what was known were refused,
-/// because they did not cover the rest; nobody looked for that, and the replica stayed wounded. Found by the cluster
-/// simulator, profile `corruption`, seed 42069287.
+/// More of a segment becomes corrupt before the known range is repaired. The WAL rejects the
+/// partial repair, so the replica must scrub again to find the rest.
 #[test]
-fn corruption_that_grows_before_it_is_repaired_is_looked_for() {
-    // Right in front of what was found, at the start of the segment, and behind.
+fn corruption_that_spreads_before_the_repair_is_found() {
+    // Just before the known range, at the start of the segment, and after the range.
     for beside in [12 << 10..20 << 10, 4 << 10..8 << 10, 48 << 10..56 << 10] {
         let mut cluster = cluster(2, 0);
         fill(&mut cluster);
         cluster.crash(2, true);
-        corruption(&cluster, 2, 5);
+        corrupt_segment(&cluster, 2, 5);
         cluster.isolate(2);
         cluster.open(2).unwrap();
         assert!(cluster.replica(2).status().is_log_corrupt);
-        // What an opening looks for it has found.
+        // Let the initial scrub finish.
         for _ in 0..20 {
             cluster.round();
         }
@@ -127,7 +124,7 @@ fn corruption_that_grows_before_it_is_repaired_is_looked_for() {
             cluster.nodes[&2].disk.corrupt(&path, offset, &[0xa5; 300]);
         }
         cluster.heal();
-        cluster.until("whole", |cluster| !cluster.replica(2).status().is_log_corrupt);
+        cluster.until("the log is repaired", |cluster| !cluster.replica(2).status().is_log_corrupt);
         cluster.elect();
         cluster.converge();
         cluster.reopen(2, true);
@@ -135,27 +132,27 @@ fn corruption_that_grows_before_it_is_repaired_is_looked_for() {
     }
 }
 
-/// Each replica has what another lacks; together they have everything, and lose none of it.
+/// Every entry survives on some replica, so none is lost.
 #[test]
-fn all_are_corrupt_each_elsewhere() {
+fn three_replicas_with_different_corrupt_segments_recover() {
     let mut cluster = cluster(3, 0);
     fill(&mut cluster);
     for id in 1..=3 {
         cluster.crash(id, true);
-        corruption(&cluster, id, id + 3);
+        corrupt_segment(&cluster, id, id + 3);
     }
     for id in 1..=3 {
         cluster.open(id).unwrap();
         assert!(cluster.replica(id).status().is_log_corrupt, "{id}");
     }
-    cluster.until("all are whole", |cluster| {
+    cluster.until("all logs are repaired", |cluster| {
         (1..=3).all(|id| !cluster.replica(id).status().is_log_corrupt)
     });
     cluster.elect();
     cluster.converge();
 }
 
-/// Nobody has it: they stay apart, and do not pretend.
+/// No replica has the entries, so all keep reporting the corruption.
 #[test]
 fn the_same_corruption_on_a_quorum_stops_the_group() {
     let mut cluster = cluster(4, 0);
@@ -163,7 +160,7 @@ fn the_same_corruption_on_a_quorum_stops_the_group() {
     for id in 1..=3 {
         cluster.crash(id, true);
         for segment in 3..=5 {
-            corruption(&cluster, id, segment);
+            corrupt_segment(&cluster, id, segment);
         }
     }
     for id in 1..=3 {
@@ -177,24 +174,25 @@ fn the_same_corruption_on_a_quorum_stops_the_group() {
     assert!(cluster.leader().is_none());
 }
 
-/// A peer that is behind is fed from a corrupt segment: the leader repairs it and goes on.
+/// The leader's log is corrupt where a lagging follower needs it.
 #[test]
-fn a_read_that_fails_has_the_log_searched() {
+fn a_leader_repairs_entries_that_a_follower_needs() {
     let mut cluster = cluster(5, 0);
     let leader = cluster.elect();
     let away = (1..=3).find(|id| *id != leader).unwrap();
     cluster.isolate(away);
-    fill_apart(&mut cluster, leader, away);
+    fill_without(&mut cluster, leader, away);
     cluster.crash(leader, true);
-    corruption(&cluster, leader, 4);
+    corrupt_segment(&cluster, leader, 4);
     cluster.heal();
     cluster.open(leader).unwrap();
-    cluster.until("whole", |cluster| !cluster.replica(leader).status().is_log_corrupt);
+    cluster
+        .until("the log is repaired", |cluster| !cluster.replica(leader).status().is_log_corrupt);
     cluster.elect();
     cluster.converge();
 }
 
-fn fill_apart(cluster: &mut Cluster, leader: u64, away: u64) {
+fn fill_without(cluster: &mut Cluster, leader: u64, away: u64) {
     for at in 0..150_u32 {
         cluster.propose(leader, &[&at.to_le_bytes(), &[5; 1000]]);
         cluster.round();
@@ -205,9 +203,9 @@ fn fill_apart(cluster: &mut Cluster, leader: u64, away: u64) {
     });
 }
 
-/// What is missing has been trimmed everywhere else: the leader sends its state instead.
+/// All peers have trimmed the corrupt entries, so the leader sends a snapshot instead.
 #[test]
-fn who_cannot_be_repaired_is_sent_a_snapshot() {
+fn a_replica_that_cannot_be_repaired_gets_a_snapshot() {
     let mut cluster = cluster(6, 0);
     let leader = cluster.elect();
     let away = (1..=3).find(|id| *id != leader).unwrap();
@@ -219,7 +217,7 @@ fn who_cannot_be_repaired_is_sent_a_snapshot() {
     cluster.elect();
     fill(&mut cluster);
     cluster.crash(away, true);
-    corruption(&cluster, away, 4);
+    corrupt_segment(&cluster, away, 4);
     let leader = cluster.elect();
     for at in 0..200_u32 {
         cluster.propose(leader, &[&at.to_le_bytes(), &[6; 1000]]);
@@ -229,17 +227,17 @@ fn who_cannot_be_repaired_is_sent_a_snapshot() {
     cluster.open(away).unwrap();
     let status = cluster.replica(away).status();
     assert!(status.is_log_corrupt && status.last < first, "{status:?}, {first}");
-    cluster.until("it goes on", |cluster| !cluster.replica(away).status().is_log_corrupt);
+    cluster.until("the log is no longer corrupt", |cluster| {
+        !cluster.replica(away).status().is_log_corrupt
+    });
     assert_eq!(cluster.replica(away).status().repaired, 0);
     cluster.converge();
     assert_eq!(cluster.replica(away).status().recovery_status, RecoveryStatus::Normal);
 }
 
-/// What is corrupt was never committed: a leader that was cut off had written it, and nobody else has it.
-/// The replica asked for it for ever, and took part in nothing. Found by the cluster simulator, profile
-/// `default`, seed 769396000935.
+/// A partitioned leader wrote the corrupt entries, so no peer can ever supply them.
 #[test]
-fn corruption_in_what_was_never_committed_is_dropped() {
+fn corrupt_uncommitted_entries_are_discarded() {
     let mut cluster = cluster(7, 0);
     let first = cluster.elect();
     cluster.rounds(20);
@@ -251,22 +249,24 @@ fn corruption_in_what_was_never_committed_is_dropped() {
     }
     cluster.crash(first, true);
     cluster.queue.clear();
-    corruption(&cluster, first, 1);
+    corrupt_segment(&cluster, first, 1);
     cluster.heal();
     cluster.until("another leader", |cluster| cluster.leader().is_some());
     cluster.open(first).unwrap();
     let status = cluster.replica(first).status();
     assert!(status.is_log_corrupt && status.last.0 > 20, "{status:?}");
-    cluster.until("it goes on", |cluster| !cluster.replica(first).status().is_log_corrupt);
+    cluster.until("the log is no longer corrupt", |cluster| {
+        !cluster.replica(first).status().is_log_corrupt
+    });
     cluster.converge();
     assert_eq!(cluster.replica(first).status().recovery_status, RecoveryStatus::Normal);
 }
 
-/// What is committed is given only to who has the same entry behind the corruption or, where nothing stands there,
-/// before it. It was put behind an entry that was never committed, and before one, which so looked as if the
-/// leader had it, and was applied. Found by the cluster simulator, profile `corruption`, seeds 31118427 and 31127943.
+/// A peer supplies entries only if it has the same entry after the range or, if there is none,
+/// before it. Otherwise committed entries could end up next to an uncommitted one, which would then
+/// appear to match the leader's log and be applied.
 #[test]
-fn what_is_committed_is_not_put_beside_what_is_not() {
+fn entries_are_supplied_only_next_to_a_matching_entry() {
     let mut cluster = cluster(9, 0);
     let leader = cluster.elect();
     for at in 0..10_u32 {
@@ -289,21 +289,21 @@ fn what_is_committed_is_not_put_beside_what_is_not() {
         })
     };
     let (unknown, other) = (Term(0), Term(term.0 + 1));
-    assert_eq!(given(term, unknown), Some(2), "what follows the same entry");
-    assert_eq!(given(other, unknown), Some(0), "what follows another one");
+    assert_eq!(given(term, unknown), Some(2), "the preceding entry matches");
+    assert_eq!(given(other, unknown), Some(0), "the preceding entry differs");
     assert_eq!(given(unknown, unknown), Some(0));
-    assert_eq!(given(unknown, term), Some(2), "what the same entry follows");
-    assert_eq!(given(term, other), Some(0), "what another one follows");
+    assert_eq!(given(unknown, term), Some(2), "the following entry matches");
+    assert_eq!(given(term, other), Some(0), "the following entry differs");
 }
 
-/// All that the log held was corrupt, and the segment after it was empty yet: no term of it was known, and
-/// the consensus panicked. Found by the cluster simulator, profile `corruption`, seed 5501703.
+/// Every entry is corrupt and the next segment is still empty, so no term is known. raft-rs must
+/// not panic.
 #[test]
-fn a_log_without_any_sound_entry_opens() {
+fn a_log_without_any_valid_entry_opens() {
     let mut cluster = Cluster::new(1, 8);
     cluster.elect();
     let path = Path::new(DIR).join(format!("groups/1/log/{:016}.segment", 1));
-    let mut wounded = 0;
+    let mut opened_corrupt = 0;
     for at in 0..90_u32 {
         cluster.propose(1, &[&at.to_le_bytes(), &[7; 1000]]);
         cluster.replica(1).db().work().unwrap();
@@ -317,15 +317,17 @@ fn a_log_without_any_sound_entry_opens() {
             let machine = Recorder { applied: Applied::default(), once: Once::default(), count: 0 };
             let options = cluster.nodes[&1].options.clone();
             let opened = Replica::open(disk.mount(), Path::new(DIR), options, Box::new(machine));
-            wounded += u32::from(opened.is_ok_and(|replica| replica.status().is_log_corrupt));
+            opened_corrupt +=
+                u32::from(opened.is_ok_and(|replica| replica.status().is_log_corrupt));
             cluster.step(1, Event::LogMoved);
         }
     }
-    assert!(wounded > 0);
+    assert!(opened_corrupt > 0);
 }
 
-/// Three with more in the log than a leader keeps in memory, of which one has a part only. No table holds it.
-fn too_much_for_memory(seed: u64) -> (Cluster, [u64; 3]) {
+/// A cluster that can hold more unflushed entries than the log caches. Returns the leader's id
+/// first.
+fn cluster_with_large_log(seed: u64) -> (Cluster, [u64; 3]) {
     let mut cluster = Cluster::empty(seed);
     for id in 1..=3 {
         let mut options = options(id, &voters(&[1, 2, 3]), seed);
@@ -350,11 +352,11 @@ fn propose_much(cluster: &mut Cluster, leader: u64, between: impl Fn(&mut Cluste
     }
 }
 
-/// The leader could not read an entry that one voter lacked and the other, which was lost, had had. No table held it, and
-/// nothing that was committed any more had one written. Found by reading.
+/// The leader cannot read an unflushed entry that one follower lacks, and the other follower is
+/// down. Nothing more can be committed, so the leader must flush by itself to send a snapshot.
 #[test]
-fn who_lacks_what_nobody_can_read_is_sent_the_state() {
-    let (mut cluster, [leader, lost, away]) = too_much_for_memory(11);
+fn a_follower_gets_a_snapshot_if_no_replica_can_read_its_entries() {
+    let (mut cluster, [leader, lost, away]) = cluster_with_large_log(11);
     cluster.isolate(away);
     propose_much(&mut cluster, leader, Cluster::round);
     cluster.until("both have it", |cluster| {
@@ -362,30 +364,31 @@ fn who_lacks_what_nobody_can_read_is_sent_the_state() {
         [leader, lost].iter().all(|id| cluster.replica(*id).status().applied == last)
     });
     cluster.crash(lost, true);
-    corruption(&cluster, leader, 4);
+    corrupt_segment(&cluster, leader, 4);
     cluster.heal();
     let token = cluster.propose(leader, &[b"after"]);
     cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
     cluster.converge();
 }
 
-/// A leader could not read an entry that nobody had yet. It led on, and nothing was committed any more. Found by reading.
+/// The leader cannot read an entry that it has not replicated, so it can never commit again.
 #[test]
-fn a_leader_that_cannot_read_what_nobody_has_lets_others_lead() {
-    let (mut cluster, [leader, ..]) = too_much_for_memory(12);
+fn a_leader_that_cannot_read_an_unreplicated_entry_resigns() {
+    let (mut cluster, [leader, ..]) = cluster_with_large_log(12);
     propose_much(&mut cluster, leader, |cluster| {
         cluster.turn_disks();
         cluster.queue.clear();
     });
-    corruption(&cluster, leader, 4);
+    corrupt_segment(&cluster, leader, 4);
     cluster.until("another one leads", |cluster| cluster.leader().is_some_and(|id| id != leader));
     cluster.converge();
 }
 
-/// A replica had stood for election in vain before it was wounded, so its term was above the leader's. It could not follow
-/// that one, nor drop its log by its word, and nobody heard of the term. Found by reading.
+/// A replica raises its term in a failed campaign and then finds its log corrupt. It can neither
+/// follow the older leader nor discard its log on that leader's answer, so its repair request must
+/// depose the leader.
 #[test]
-fn who_is_wounded_in_a_later_term_goes_on() {
+fn a_log_corrupt_replica_with_a_higher_term_recovers() {
     let mut cluster = Cluster::empty(13);
     for id in 1..=3 {
         let mut options = options(id, &voters(&[1, 2, 3]), 13);
@@ -413,7 +416,7 @@ fn who_is_wounded_in_a_later_term_goes_on() {
     cluster.queue.clear();
     cluster.paused = 0;
     cluster.heal();
-    corruption(&cluster, 3, 4);
+    corrupt_segment(&cluster, 3, 4);
     for at in 0..200_u32 {
         cluster.propose(leader, &[&at.to_le_bytes(), &[6; 1000]]);
         cluster.round();
@@ -421,6 +424,8 @@ fn who_is_wounded_in_a_later_term_goes_on() {
     assert_eq!(cluster.replica(leader).status().term, term);
     cluster.open(3).unwrap();
     assert!(cluster.replica(3).status().is_log_corrupt);
-    cluster.until("it goes on", |cluster| !cluster.replica(3).status().is_log_corrupt);
+    cluster.until("the log is no longer corrupt", |cluster| {
+        !cluster.replica(3).status().is_log_corrupt
+    });
     cluster.converge();
 }

@@ -1,22 +1,20 @@
-//! Replicas whose state is corrupt, and replaced by the leader's.
-#![allow(clippy::unwrap_used)]
+//! Replacement of a corrupt state with a snapshot from the leader.
 
 use crate::common;
 
 use std::path::Path;
 
 use common::corrupt_state::{
-    check_sound, cluster, cluster_of, files, fill, follower, hands_over, is_corrupt, read_all,
+    check_resigns, check_valid, cluster, cluster_of, files, fill, follower, is_corrupt, read_all,
     replaced, tables, write,
 };
 use strandline_replication::{Body, Event, RejectReason, Replica, ReplicaId};
 use strandline_wal::disk::Disk as _;
 use strandline_wal::disk::simulated::{Fault, Survival};
 
-/// Every file of the state in turn: a byte of it at its beginning, in its middle or at its end, or all
-/// of it. Whatever it is, it is found when the replica is opened or read, and replaced.
+/// Each file of the state gets a flipped bit at its start, middle or end, or is deleted.
 #[test]
-fn whatever_is_corrupt_is_replaced() {
+fn corruption_in_any_state_file_is_repaired() {
     let mut cluster = cluster(1);
     fill(&mut cluster);
     let mut count = 0;
@@ -52,17 +50,16 @@ fn whatever_is_corrupt_is_replaced() {
                 hard.recovery_status,
                 "{context}"
             );
-            check_sound(&mut cluster, id, &context);
+            check_valid(&mut cluster, id, &context);
             write(&mut cluster, 3);
         }
     }
-    // The marker at the end of a manifest says nothing that is missed.
+    // Some cases go undetected, because the marker at the end of a manifest holds no data.
     assert!(count > 40, "{count}");
 }
 
-/// It notices while it leads: another takes over, nothing that was acknowledged is lost.
 #[test]
-fn a_leader_hands_over() {
+fn a_leader_with_a_corrupt_state_transfers_leadership() {
     let mut cluster = cluster(2);
     fill(&mut cluster);
     let id = follower(&cluster);
@@ -76,15 +73,15 @@ fn a_leader_hands_over() {
     cluster.elect();
     write(&mut cluster, 10);
     read_all(&cluster, id);
-    hands_over(&mut cluster, id);
+    check_resigns(&mut cluster, id);
     cluster.step(id, Event::Campaign);
     cluster.until("replaced", |cluster| replaced(cluster, id) == 1);
-    check_sound(&mut cluster, id, "replaced");
+    check_valid(&mut cluster, id, "replaced");
 }
 
-/// Of two peers the one is corrupt and has as much of the log: the other one leads next.
+/// Both followers have the whole log, but one has a corrupt state.
 #[test]
-fn who_is_corrupt_is_no_successor() {
+fn a_replica_with_a_corrupt_state_is_not_chosen_as_successor() {
     for seed in 40..44 {
         let mut cluster = cluster(seed);
         fill(&mut cluster);
@@ -100,7 +97,7 @@ fn who_is_corrupt_is_no_successor() {
             peer.is_some_and(|peer| peer.is_corrupt && peer.is_active)
         };
         for _ in 0..200 {
-            // No state comes.
+            // Drop the leader's snapshot messages.
             cluster.queue.retain(|sent| {
                 !matches!(&sent.message.body, Body::Snapshot(_)) || sent.from == ReplicaId(id)
             });
@@ -116,7 +113,7 @@ fn who_is_corrupt_is_no_successor() {
     }
 }
 
-/// Nobody reads what is corrupt: it is found all the same.
+/// The scrub finds corruption that no read touches.
 #[test]
 fn corruption_at_rest_is_found() {
     let mut cluster = cluster(9);
@@ -129,12 +126,12 @@ fn corruption_at_rest_is_found() {
     cluster.open(id).unwrap();
     assert!(!is_corrupt(&cluster, id));
     cluster.until("replaced", |cluster| replaced(cluster, id) == 1);
-    check_sound(&mut cluster, id, "replaced");
+    check_valid(&mut cluster, id, "replaced");
 }
 
-/// Its log is sound: as long as its state is on the way it is one of the two that make up a majority.
+/// Its log is intact, so it counts toward a quorum while it waits for a snapshot.
 #[test]
-fn who_is_corrupt_acknowledges_and_votes() {
+fn a_replica_with_a_corrupt_state_acknowledges_and_votes() {
     let mut cluster = cluster(3);
     fill(&mut cluster);
     let id = follower(&cluster);
@@ -157,27 +154,27 @@ fn who_is_corrupt_acknowledges_and_votes() {
             cluster.turn_disks();
         }
     }
-    assert_eq!(cluster.leader(), Some(leader), "the other voted, and did not stand");
+    assert_eq!(cluster.leader(), Some(leader), "the corrupt replica votes and does not campaign");
     let before = cluster.acknowledged.len();
     for at in 0..20_u32 {
         cluster.propose(leader, &[&at.to_le_bytes()]);
         for _ in 0..5 {
-            // No state comes.
+            // Drop all snapshot messages.
             cluster.queue.retain(|sent| !matches!(sent.message.body, Body::Snapshot(_)));
             cluster.deliver();
             cluster.turn_disks();
         }
     }
     assert_eq!(cluster.acknowledged.len(), before + 20);
-    assert!(is_corrupt(&cluster, id), "it was not done before");
+    assert!(is_corrupt(&cluster, id), "the state was corrupt throughout");
     cluster.open(third).unwrap();
     cluster.until("replaced", |cluster| replaced(cluster, id) == 1);
     cluster.converge();
 }
 
-/// Only what is corrupt is sent, and kept beside the new state.
+/// Only the corrupt table is transferred. The corrupt file is kept for inspection.
 #[test]
-fn sound_tables_are_not_sent() {
+fn intact_tables_are_not_sent() {
     let mut cluster = cluster(4);
     fill(&mut cluster);
     let id = follower(&cluster);
@@ -200,13 +197,13 @@ fn sound_tables_are_not_sent() {
     assert!(!cluster.nodes[&id].disk.exists(&path).unwrap());
     cluster.converge();
     cluster.reopen(id, true);
-    assert!(cluster.nodes[&id].disk.exists(&aside).unwrap(), "evidence stays");
+    assert!(cluster.nodes[&id].disk.exists(&aside).unwrap(), "the corrupt file is kept");
     cluster.converge();
 }
 
-/// Nobody can give it another state: it says so and does not open.
+/// No peer can supply a snapshot, so opening fails with an error that names the file.
 #[test]
-fn a_replica_alone_refuses() {
+fn a_sole_replica_with_a_corrupt_state_does_not_open() {
     let mut cluster = cluster_of(&[1], 5);
     write(&mut cluster, 200);
     assert!(cluster.replica(1).status().first.0 > 1);
@@ -217,12 +214,12 @@ fn a_replica_alone_refuses() {
     assert!(error.contains(&path.display().to_string()), "{error}");
 }
 
-/// The power is cut at every operation of the replacement, and beyond.
+/// The power fails at points throughout the replacement and after it.
 #[test]
-fn a_power_cut_leaves_the_corruption_or_a_sound_state() {
+fn a_power_cut_leaves_the_corruption_or_a_valid_state() {
     let mut replacements = 0;
-    // Every other operation for one of the three; in debug builds a third of them.
-    let stride = if cfg!(debug_assertions) { 18 } else { 6 };
+    // The three cases together cover every other operation.
+    let stride = 6 * common::stride();
     for (lost, first) in [(None, 0), (Some("CURRENT"), 1), (Some("MANIFEST"), 2)] {
         for at in (first..180).step_by(stride) {
             let mut cluster = cluster(6);
@@ -249,7 +246,7 @@ fn a_power_cut_leaves_the_corruption_or_a_sound_state() {
             for _ in 0..100 {
                 cluster.round();
             }
-            // Some are cut after it is done.
+            // Some power cuts come after the replacement.
             let status = cluster.nodes[&id].replica.as_ref().map(Replica::status);
             replacements += status.map_or(0, |status| status.states_replaced);
             let node = cluster.node(id);
@@ -261,18 +258,18 @@ fn a_power_cut_leaves_the_corruption_or_a_sound_state() {
             cluster.open(id).unwrap();
             read_all(&cluster, id);
             cluster.step(id, Event::Tick);
-            cluster.until("sound", |cluster| !is_corrupt(cluster, id));
+            cluster.until("the state is replaced", |cluster| !is_corrupt(cluster, id));
             cluster.elect();
             cluster.converge();
             assert!(cluster.replica(id).db().verify().unwrap().is_clean(), "{lost:?} at {at}");
         }
     }
-    assert!(replacements > 0, "some went through");
+    assert!(replacements > 0, "some replacements completed");
 }
 
-/// As long as the log has everything, nobody is needed: all of it is applied again.
+/// An untrimmed log rebuilds the state without a snapshot.
 #[test]
-fn a_whole_log_is_enough() {
+fn a_complete_log_rebuilds_the_state() {
     for lost in [true, false] {
         let mut cluster = cluster(7);
         for id in 1..=3 {
@@ -304,9 +301,9 @@ fn a_whole_log_is_enough() {
     }
 }
 
-/// It alone has the end of the log, and the others are away or know less: it leads until one of them has it.
+/// Only the corrupt replica has the end of the log, so it leads until another voter has it too.
 #[test]
-fn who_is_corrupt_leads_as_the_last_resort() {
+fn a_replica_with_a_corrupt_state_leads_as_a_last_resort() {
     let mut cluster = cluster(8);
     fill(&mut cluster);
     let leader = cluster.leader().unwrap();
@@ -325,7 +322,7 @@ fn who_is_corrupt_leads_as_the_last_resort() {
             cluster.isolate(id);
         }
     }
-    // One of the two comes back: it cannot be elected, and the corrupt one can.
+    // One follower returns. Its log is too short to win, so the corrupt replica must campaign.
     cluster.cut.clear();
     let other = (1..=3).find(|id| *id != leader).unwrap();
     let third = (1..=3).find(|id| *id != leader && *id != other).unwrap();

@@ -1,12 +1,11 @@
-//! Replicas whose disks cannot read their state any more: it is replaced as one that is corrupt.
-#![allow(clippy::unwrap_used)]
+//! A state with unreadable sectors is replaced like a corrupt one.
 
 use crate::common;
 
 use std::path::{Path, PathBuf};
 
 use common::corrupt_state::{
-    check_sound, cluster, cluster_of, files, fill, follower, hands_over, is_corrupt, read_all,
+    check_resigns, check_valid, cluster, cluster_of, files, fill, follower, is_corrupt, read_all,
     replaced, tables, write,
 };
 use common::{Cluster, options, voters};
@@ -14,22 +13,22 @@ use strandline_replication::{Event, Options, RejectReason, Replica, ReplicaId};
 use strandline_wal::disk::Disk as _;
 use strandline_wal::disk::simulated::{Fault, Survival};
 
-/// Everybody has a whole state again, and the file that could not be read is gone, whatever it was called.
-fn check_whole(cluster: &mut Cluster, id: u64, path: &Path, context: &str) {
-    check_sound(cluster, id, context);
+/// Checks that the state is valid again and that the unreadable file is gone.
+fn check_replaced(cluster: &mut Cluster, id: u64, path: &Path, context: &str) {
+    check_valid(cluster, id, context);
     let disk = &cluster.nodes[&id].disk;
-    // `CURRENT` has a successor of the same name.
+    // `CURRENT` is replaced by a file of the same name.
     let is_current = path.ends_with("CURRENT");
     assert!(is_current || !disk.exists(path).unwrap(), "{context}: it is still there");
     let kept =
         disk.files().into_iter().filter(|file| file.path.to_string_lossy().contains("aside"));
-    assert_eq!(kept.count(), 0, "{context}: nobody can read it");
+    assert_eq!(kept.count(), 0, "{context}: an unreadable file is not kept");
 }
 
-/// Every file of the state in turn, at its beginning, in its middle and at its end, before the replica is opened and
-/// after; found by a reader or the scrub.
+/// Each file of the state becomes unreadable at its start, middle or end, while the replica is open
+/// or closed. A read or the scrub detects it.
 #[test]
-fn whatever_cannot_be_read_is_replaced() {
+fn any_unreadable_state_file_is_replaced() {
     let mut cluster = cluster(21);
     for id in 1..=3 {
         cluster.node(id).options.scrub_bytes_per_tick = 16 << 10;
@@ -44,7 +43,7 @@ fn whatever_cannot_be_read_is_replaced() {
             let Some((path, len)) = files.get(place) else { break };
             let is_open = kind >= 3;
             if is_open && path.extension().is_none() {
-                // A manifest is read when it is opened only.
+                // The manifest is read only on open.
                 continue;
             }
             let offset = [8, len / 2, len - 9][kind % 3];
@@ -74,18 +73,18 @@ fn whatever_cannot_be_read_is_replaced() {
                 hard.recovery_status,
                 "{context}"
             );
-            // Files that were replaced while they were open go when there is time.
+            // Replaced files that were open are deleted by background work.
             cluster.rounds(10);
-            check_whole(&mut cluster, id, path, &context);
+            check_replaced(&mut cluster, id, path, &context);
             write(&mut cluster, 3);
         }
     }
     assert!(count > 40, "{count}");
 }
 
-/// A leader notices it, in a table that it has open: another takes over, nothing that was acknowledged is lost.
+/// The leader detects the fault in a table that it has open.
 #[test]
-fn a_leader_hands_over() {
+fn a_leader_with_an_unreadable_table_transfers_leadership() {
     for is_flipped in [false, true] {
         let mut cluster = cluster(22);
         fill(&mut cluster);
@@ -96,17 +95,17 @@ fn a_leader_hands_over() {
             true => disk.flip_bit(&path, 8 * 60),
             false => disk.make_unreadable(&path, 60),
         }
-        // What is in its memory it may go on reading; what is on its disk is found by the scrub.
+        // Reads may be served from the cache, but the scrub reads the disk.
         cluster.replica(id).db().scrub_tables(1 << 30);
-        hands_over(&mut cluster, id);
+        check_resigns(&mut cluster, id);
         cluster.until("replaced", |cluster| replaced(cluster, id) == 1);
-        check_sound(&mut cluster, id, "replaced");
+        check_valid(&mut cluster, id, "replaced");
     }
 }
 
-/// It is met by who wants to give the state to another: the third one gives it to both.
+/// The leader detects the fault while it sends a snapshot. The third replica then repairs both.
 #[test]
-fn who_cannot_read_what_it_sends_does_not_lead() {
+fn a_leader_that_cannot_read_its_snapshot_resigns() {
     let mut cluster = cluster(23);
     fill(&mut cluster);
     let (leader, id) = (cluster.elect(), follower(&cluster));
@@ -121,12 +120,12 @@ fn who_cannot_read_what_it_sends_does_not_lead() {
     cluster.until("replaced", |cluster| replaced(cluster, id) == 1);
     cluster.until("replaced", |cluster| replaced(cluster, leader) == 1);
     cluster.rounds(10);
-    check_whole(&mut cluster, leader, &path, "the leader");
+    check_replaced(&mut cluster, leader, &path, "the leader");
 }
 
-/// A read that fails once is tried again, whoever reads.
+/// Every reader retries a failed read once.
 #[test]
-fn what_fails_once_is_not_replaced() {
+fn a_transient_read_error_does_not_replace_the_state() {
     let mut cluster = cluster(24);
     fill(&mut cluster);
     for place in 0..files(&cluster, follower(&cluster)).len() {
@@ -141,7 +140,7 @@ fn what_fails_once_is_not_replaced() {
             cluster.step(id, Event::Tick);
             assert!(!is_corrupt(&cluster, id), "{} at {offset}", path.display());
             cluster.elect();
-            // The next opening has this manifest, and not a new one in its place.
+            // Stop if opening has replaced the manifest under test.
             if !cluster.nodes[&id].disk.exists(&path).unwrap() {
                 break;
             }
@@ -151,9 +150,9 @@ fn what_fails_once_is_not_replaced() {
     assert!((1..=3).all(|id| replaced(&cluster, id) == 0));
 }
 
-/// Nobody can give it another state: it names the place and does not open, or refuses what it cannot read.
+/// No peer can supply a snapshot. Reading or opening fails with an error that names the sector.
 #[test]
-fn a_replica_alone_refuses() {
+fn a_sole_replica_reports_the_unreadable_sector() {
     let mut cluster = cluster_of(&[1], 25);
     fill(&mut cluster);
     let (path, len) = tables(&cluster, 1)[0].clone();
@@ -174,13 +173,13 @@ fn a_replica_alone_refuses() {
     assert!(disk.exists(&path).unwrap());
 }
 
-/// The power is cut at every operation of the replacement, and beyond.
+/// The power fails at points throughout the replacement and after it.
 #[test]
-fn a_power_cut_leaves_the_bad_sector_or_a_sound_state() {
+fn a_power_cut_leaves_the_bad_sector_or_a_valid_state() {
     let mut replacements = 0;
-    // Every other operation for one of the three: an open table, the end of one, the manifest. In debug builds a
-    // third of them.
-    let stride = if cfg!(debug_assertions) { 18 } else { 6 };
+    // The three cases (a table's data, a table's footer, the manifest) together cover every other
+    // operation.
+    let stride = 6 * common::stride();
     for kind in 0..3 {
         for at in (kind..180).step_by(stride) {
             let mut cluster = cluster(26);
@@ -198,7 +197,7 @@ fn a_power_cut_leaves_the_bad_sector_or_a_sound_state() {
             disk.set_survival(Survival::of(500));
             disk.fail_at(disk.operations() + 1 + at, Fault::PowerCut);
             cluster.rounds(100);
-            // Some are cut after it is done.
+            // Some power cuts come after the replacement.
             let status = cluster.nodes[&id].replica.as_ref().map(Replica::status);
             replacements += status.map_or(0, |status| status.states_replaced);
             cluster.node(id).replica = None;
@@ -209,25 +208,24 @@ fn a_power_cut_leaves_the_bad_sector_or_a_sound_state() {
             cluster.open(id).unwrap();
             read_all(&cluster, id);
             cluster.step(id, Event::Tick);
-            cluster.until("sound", |cluster| !is_corrupt(cluster, id));
+            cluster.until("the state is replaced", |cluster| !is_corrupt(cluster, id));
             cluster.rounds(10);
-            check_whole(&mut cluster, id, &path, &format!("kind {kind} at {at}"));
+            check_replaced(&mut cluster, id, &path, &format!("kind {kind} at {at}"));
         }
     }
-    assert!(replacements > 0, "some went through");
+    assert!(replacements > 0, "some replacements completed");
 }
 
-/// What cannot be read is a table that is kept only for a checkpoint that is being sent: the state does without it,
-/// so nobody was going to lead instead, and the peer asked for it for ever. Found by the cluster simulator, profile
-/// `corruption`, seed 41003676.
+/// The unreadable table is no longer part of the state and is kept only for the transfer. The
+/// leader stays healthy, so it must abandon that checkpoint.
 #[test]
-fn a_checkpoint_that_cannot_be_read_gives_way_to_a_newer_one() {
+fn an_unreadable_checkpoint_is_replaced_by_a_newer_one() {
     let mut cluster = Cluster::empty(9);
     for id in 1..=3 {
         let mut options = options(id, &voters(&[1, 2, 3]), 9);
         options.db.engine.memtable_size = 4 << 10;
         options.db.engine.table_size = 1 << 10;
-        // One part goes at each tick.
+        // One chunk is sent per tick.
         let slow =
             Options { snapshot_bytes_per_tick: 6 << 10, retention_bytes_max: 128 << 10, ..options };
         cluster.add(slow);
@@ -241,7 +239,9 @@ fn a_checkpoint_that_cannot_be_read_gives_way_to_a_newer_one() {
     }
     cluster.step(leader, Event::Unreachable(ReplicaId(away)));
     cluster.heal();
-    cluster.until("it is under way", |cluster| cluster.replica(away).status().receiving.is_some());
+    cluster.until("the transfer has started", |cluster| {
+        cluster.replica(away).status().receiving.is_some()
+    });
     cluster.isolate(away);
     let pinned = tables(&cluster, leader);
     let old = |cluster: &Cluster| -> Option<PathBuf> {

@@ -1,5 +1,4 @@
-//! Members that come, change and go; sessions that execute once.
-#![allow(clippy::unwrap_used)]
+//! Adding, promoting and removing members.
 
 use crate::common;
 
@@ -13,7 +12,7 @@ pub(crate) fn acknowledged(cluster: &mut Cluster, token: u64) {
     cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
 }
 
-/// Waits until a change of the members is over, and its leader takes entries again.
+/// Waits until a membership change is applied and the leader accepts proposals again.
 pub(crate) fn changed(cluster: &mut Cluster, token: u64) {
     acknowledged(cluster, token);
     cluster.until("the joint membership is left", |cluster| {
@@ -29,7 +28,7 @@ fn a_learner_catches_up_and_becomes_a_voter() {
         cluster.propose(leader, &[&at.to_le_bytes(), &[5; 500]]);
         cluster.round();
     }
-    // Who joins knows nobody.
+    // A joining replica starts with no members.
     cluster.add(options(4, &[], 1));
     let token = cluster.change(vec![set(4, MemberRole::Learner)]);
     cluster.until("applied", |cluster| {
@@ -43,7 +42,7 @@ fn a_learner_catches_up_and_becomes_a_voter() {
         membership.voters().contains(&ReplicaId(4)) && membership.voters().len() == 4
     });
     cluster.converge();
-    // Four voters: two are no quorum.
+    // Two of four voters are not a quorum.
     let others: Vec<u64> = (1..=4).filter(|id| *id != leader).collect();
     cluster.isolate(others[0]);
     cluster.isolate(others[1]);
@@ -107,16 +106,16 @@ fn a_request_is_executed_once_however_often_it_is_proposed() {
         cluster.propose_payload(leader, command(&key), request);
         cluster.rounds(3);
     }
-    let stranger = Some(Request { session: session + 1000, number: 1 });
-    cluster.propose_payload(leader, command(b"stranger"), stranger);
+    let unknown = Some(Request { session: session + 1000, number: 1 });
+    cluster.propose_payload(leader, command(b"unknown"), unknown);
     cluster.rounds(3);
     let key = |number: u64| [b"key ", &number.to_le_bytes()[..]].concat();
     for id in 1..=3 {
         assert_eq!(cluster.executions(id, &key(1))[1], 1, "executed first, and never again");
         assert_eq!(cluster.executions(id, &key(2))[1], 2);
-        assert!(cluster.executions(id, b"stranger").is_empty());
+        assert!(cluster.executions(id, b"unknown").is_empty());
     }
-    // The table is state: it outlives a flush, a restart and another leader.
+    // The session table survives a flush, a restart and a change of leader.
     for id in 1..=3 {
         cluster.replica(id).db().flush().unwrap();
         cluster.reopen(id, true);
@@ -128,11 +127,9 @@ fn a_request_is_executed_once_however_often_it_is_proposed() {
     assert_eq!(cluster.executions(leader, &key(1))[1], 1);
 }
 
-/// A replica that nobody has added yet, or that was removed, was asked to stand for election: the crate
-/// made it the only candidate of a group without members, and panicked when it had won. Found by the
-/// cluster simulator, profile `members`, seed 50031.
+/// raft-rs would make it the only candidate of an empty group, and panic when it won.
 #[test]
-fn who_is_no_voter_does_not_stand_for_election() {
+fn a_replica_that_is_not_a_voter_does_not_campaign() {
     let mut cluster = Cluster::new(3, 21);
     cluster.elect();
     cluster.add(options(4, &[], 21));
@@ -140,15 +137,13 @@ fn who_is_no_voter_does_not_stand_for_election() {
         cluster.step(4, Event::Campaign);
         cluster.rounds(2);
     }
-    assert!(cluster.leader().is_some_and(|id| id < 4), "the group has its leader still");
+    assert!(cluster.leader().is_some_and(|id| id < 4), "the group keeps its leader");
 }
 
-/// A replica opens with the membership of its flushed state. After several changes and a power cut of
-/// all, the members that were removed went by the membership of the beginning, of which they are a
-/// majority, and elected one of them, in a term in which the members of today had another leader. Found
-/// by the cluster simulator, profile `members`, seed 50023.
+/// A replica opens with the membership of its last flush. The two removed members are a majority of
+/// the initial membership and must not act on it.
 #[test]
-fn removed_members_that_restart_elect_nobody() {
+fn restarted_removed_members_elect_no_leader() {
     let mut cluster = Cluster::new(3, 22);
     let leader = cluster.elect();
     let gone: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
@@ -173,7 +168,6 @@ fn removed_members_that_restart_elect_nobody() {
             cluster.cut.insert((other, *one));
         }
     }
-    // Had they a leader, it would have to be of another term than the true one.
     for _ in 0..200 {
         cluster.round();
         for id in &gone {
@@ -185,19 +179,17 @@ fn removed_members_that_restart_elect_nobody() {
     acknowledged(&mut cluster, token);
 }
 
-/// A new voter with an empty disk acknowledges nothing until it knows what it can have promised, and knows
-/// nobody but its leader. If the first message held none of the entries that name the members, it asked
-/// only the leader, and never got another message. Found by the cluster simulator, profile `members`, seed
-/// 7031.
+/// A new voter must probe all voters before it acknowledges anything. Its first append holds no
+/// membership entry, so it can learn of them only from the leader's probe answer.
 #[test]
-fn a_new_voter_learns_from_its_leader_whom_to_ask() {
+fn a_new_voter_learns_the_other_voters_from_its_leader() {
     let mut cluster = Cluster::empty(23);
     for id in 1..=3 {
         let members = voters(&[1, 2, 3]);
         cluster.add(Options { message_len_max: 1, ..options(id, &members, 23) });
     }
     let first = cluster.elect();
-    // A leader whom not all have elected.
+    // The second leader is not elected unanimously.
     cluster.isolate(first);
     cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != first));
     cluster.heal();
@@ -205,22 +197,22 @@ fn a_new_voter_learns_from_its_leader_whom_to_ask() {
     cluster.add(options(4, &[], 23));
     let token = cluster.change(vec![set(4, MemberRole::Voter)]);
     acknowledged(&mut cluster, token);
-    cluster.until("it is sure of itself", |cluster| {
+    cluster.until("recovery has finished", |cluster| {
         cluster.replica(4).hard_state().recovery_status == RecoveryStatus::Normal
     });
     cluster.converge();
 }
 
-/// Whether one replica takes another for a voter.
+/// Whether replica `of` considers replica `id` a voter.
 pub(crate) fn votes(cluster: &Cluster, of: u64, id: u64) -> bool {
     let member = cluster.replica(of).status().membership.get(ReplicaId(id));
     member.is_some_and(|member| member.role.votes())
 }
 
-/// What was applied after the last flush was forgotten, the newest change of the members with it: two of three voters
-/// that restarted without the third one took the node that had been removed for a voter still, and elected nobody.
+/// The removal was applied but not flushed. Two of the three remaining voters must still be able to
+/// elect a leader after a restart.
 #[test]
-fn who_restarts_knows_who_was_removed() {
+fn a_restarted_replica_remembers_a_removal() {
     let mut cluster = Cluster::new(3, 31);
     let leader = cluster.elect();
     cluster.add(options(4, &[], 31));
@@ -243,10 +235,9 @@ fn who_restarts_knows_who_was_removed() {
     acknowledged(&mut cluster, token);
 }
 
-/// Before the first flush, a replica that was opened with other members in its options went by these: alone, it elected itself.
-/// Found by reading.
+/// Before the first flush, the replica is reopened with options that list only itself.
 #[test]
-fn the_log_says_who_the_members_are_and_the_options_do_not() {
+fn the_members_in_the_log_override_the_options() {
     let mut cluster = Cluster::new(3, 41);
     let leader = cluster.elect();
     let token = cluster.propose(leader, &[b"first"]);
@@ -265,10 +256,10 @@ fn the_log_says_who_the_members_are_and_the_options_do_not() {
     cluster.converge();
 }
 
-/// A leader that is made a learner goes on leading: to the consensus it was a majority of the one voter that was left,
-/// and confirmed reads by itself while that one led.
+/// raft-rs would let a demoted leader continue and confirm reads alone, while the remaining voter
+/// leads.
 #[test]
-fn who_no_longer_votes_no_longer_leads() {
+fn a_leader_demoted_to_learner_steps_down() {
     let mut cluster = Cluster::new(2, 33);
     let leader = cluster.elect();
     let token = cluster.change(vec![set(leader, MemberRole::Learner)]);
@@ -277,9 +268,9 @@ fn who_no_longer_votes_no_longer_leads() {
     assert_ne!(cluster.replica(leader).status().role, Role::Leader);
 }
 
-/// A learner whose leader was gone believed in it for ever, and let reads wait.
+/// Otherwise its reads would wait for ever.
 #[test]
-fn a_learner_notices_that_nobody_leads() {
+fn a_learner_notices_that_its_leader_is_gone() {
     let mut cluster = Cluster::new(2, 34);
     cluster.elect();
     cluster.add(options(3, &[], 34));
@@ -291,10 +282,10 @@ fn a_learner_notices_that_nobody_leads() {
     cluster.until("it has none", |cluster| cluster.replica(3).status().leader.is_none());
 }
 
-/// That a change is committed was saved when it was applied, which may be much later: who lost the end of its log before that, and
-/// what had been acknowledged behind the change, went by the members of before. Found by reading.
+/// A replica that lost its log tail before applying the change would otherwise act on the old
+/// membership.
 #[test]
-fn that_a_change_is_committed_is_saved_before_it_is_applied() {
+fn a_committed_change_is_saved_before_it_is_applied() {
     let mut cluster = Cluster::empty(58);
     let mut options = options(1, &voters(&[1]), 58);
     options.db.engine.memtable_size = 1 << 10;
@@ -311,6 +302,6 @@ fn that_a_change_is_committed_is_saved_before_it_is_applied() {
         cluster.turn_disks();
     }
     let replica = cluster.replica(1);
-    assert!(replica.status().applied < change, "tables are not written as fast");
+    assert!(replica.status().applied < change, "the stalled engine delays the apply");
     assert_eq!(replica.hard_state().committed, change);
 }

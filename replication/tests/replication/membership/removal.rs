@@ -1,5 +1,4 @@
-//! Members that are gone for good, or have lost their disks, while others come and go.
-#![allow(clippy::unwrap_used)]
+//! Membership changes combined with lost disks and members that never return.
 
 use super::changes::{acknowledged, changed, votes};
 use crate::common;
@@ -11,18 +10,18 @@ use strandline_replication::{
 };
 use strandline_wal::disk::simulated::Survival;
 
-/// The leader and a new voter had an entry; the third replica had the change that made it one, and did not know it to
-/// be committed. It took the leader, whose disk was replaced, for the only other voter, was elected by its
-/// doubtful vote, and put another entry in the place of the acknowledged one.
+/// Only the leader and a new voter have an entry. The third replica has the change that added the
+/// voter, but does not know that it is committed. After the leader's disk is replaced, its
+/// conditional vote alone must not elect the third replica.
 #[test]
-fn a_vote_in_doubt_does_not_stand_for_a_voter_that_is_not_known_yet() {
+fn a_unanimous_election_includes_voters_from_unapplied_changes() {
     for seed in 0..8 {
         let mut cluster = Cluster::new(2, 32 + seed);
         let leader = cluster.elect();
         let behind = 3 - leader;
         cluster.add(options(3, &[], 32 + seed));
         let token = cluster.change(vec![set(3, MemberRole::Voter)]);
-        // The second entry of a change leaves the joint membership.
+        // The second entry of the change ends the joint membership.
         let left = cluster.replica(leader).status().last.0 + 1;
         while cluster.replica(behind).status().durable.0 < left {
             cluster.deliver_one();
@@ -47,11 +46,10 @@ fn a_vote_in_doubt_does_not_stand_for_a_voter_that_is_not_known_yet() {
     }
 }
 
-/// One of three was gone for good, and a fourth was made a voter: nothing was committed any more, its removal neither,
-/// for the new one acknowledges nothing before it has heard all voters. Found by the cluster simulator, profile `members`,
-/// seed 215.
+/// One of three voters is gone. A fourth would acknowledge nothing until it had heard from that
+/// one, so not even its removal could be committed.
 #[test]
-fn a_new_voter_is_refused_that_would_wait_for_one_who_is_gone() {
+fn a_new_voter_is_refused_if_it_would_wait_for_a_dead_voter() {
     let mut cluster = Cluster::new(3, 37);
     let leader = cluster.elect();
     let gone = (1..=3).find(|id| *id != leader).unwrap();
@@ -68,15 +66,15 @@ fn a_new_voter_is_refused_that_would_wait_for_one_who_is_gone() {
         changed(&mut cluster, token);
         cluster.rounds(20);
     }
-    cluster.until("the new one has all", |cluster| {
+    cluster.until("the new voter has caught up", |cluster| {
         cluster.replica(4).status().durable == cluster.replica(leader).status().last
     });
 }
 
-/// Two new voters, each of which knew the first members only, took one another for somebody who goes by them, and waited
-/// for one of those who was gone for good. Found by the cluster simulator, profile `members`, seed 2426.
+/// Two new voters know only the initial members. They must not wait for a removed one just because
+/// each reports it to the other.
 #[test]
-fn new_voters_do_not_wait_for_members_of_long_ago() {
+fn new_voters_do_not_wait_for_removed_members() {
     let mut cluster = Cluster::empty(38);
     for id in 1..=3 {
         cluster.add(Options { message_len_max: 1, ..options(id, &voters(&[1, 2, 3]), 38) });
@@ -96,23 +94,24 @@ fn new_voters_do_not_wait_for_members_of_long_ago() {
     }
     let token = cluster.change(changes);
     changed(&mut cluster, token);
-    cluster.until("all is over", |cluster| !cluster.replica(leader).status().is_changing);
+    cluster
+        .until("the change is complete", |cluster| !cluster.replica(leader).status().is_changing);
     let token = cluster.propose(leader, &[b"after"]);
     acknowledged(&mut cluster, token);
 }
 
-/// A leader goes by the members before the last change, which stands in its log. The others have elected the new voter since,
-/// and acknowledged an entry; then one of them loses its disk, and hears that leader alone. It took all voters for heard,
-/// and acknowledged another entry in the place of that one. Found by reading.
+/// A deposed leader has not applied the last change. The others have since elected the new voter
+/// and committed an entry. One of them loses its disk and reaches only the deposed leader. It must
+/// also wait for the voter that the unapplied change adds.
 #[test]
-fn who_lost_its_disk_also_asks_those_who_are_about_to_vote() {
+fn a_replaced_disk_also_probes_future_voters() {
     let mut cluster = Cluster::new(2, 39);
     let first = cluster.elect();
     let behind = 3 - first;
     cluster.add(options(3, &[], 39));
     let token = cluster.change(vec![set(3, MemberRole::Learner)]);
     changed(&mut cluster, token);
-    cluster.until("sure", |cluster| {
+    cluster.until("recovery has finished", |cluster| {
         cluster.replica(3).hard_state().recovery_status == RecoveryStatus::Normal
     });
     cluster.change(vec![set(3, MemberRole::Voter)]);
@@ -157,10 +156,10 @@ fn who_lost_its_disk_also_asks_those_who_are_about_to_vote() {
     cluster.converge();
 }
 
-/// An entry behind a change was acknowledged by the members before it. Then one of the two who were left lost its disk, and the
-/// other, which had the change and not the entry, elected itself with that one's doubtful vote. Found by reading.
+/// An entry after an unapplied removal would be committed by the old voters. If one of the two
+/// remaining voters then lost its disk, the other could be elected without the entry.
 #[test]
-fn nothing_is_acknowledged_by_members_that_are_about_to_change() {
+fn proposals_are_rejected_while_a_change_is_unapplied() {
     let mut cluster = Cluster::new(3, 40);
     let leader = cluster.elect();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
@@ -170,7 +169,7 @@ fn nothing_is_acknowledged_by_members_that_are_about_to_change() {
     let early = cluster.propose(leader, &[b"early"]);
     assert_eq!(cluster.refusal(leader, early), Some(RejectReason::Overloaded));
     changed(&mut cluster, token);
-    // Who is removed does not help any more.
+    // The removed voter is no longer needed.
     cluster.isolate(removed);
     let token = cluster.propose(leader, &[b"kept"]);
     acknowledged(&mut cluster, token);
@@ -180,17 +179,16 @@ fn nothing_is_acknowledged_by_members_that_are_about_to_change() {
     cluster.check_acknowledged();
 }
 
-/// The leader removed itself while one of the two others was cut off with entries of a term before. What the leader had acknowledged
-/// was on the other one alone of those who were left: when that one's disk was lost, nobody could be elected any more.
-/// Found by the cluster simulator, profile `departures`, seed 800102671.
+/// The leader removes itself while one follower is partitioned with stale entries. If the removal
+/// completed, one disk among the remaining voters would hold the committed entries.
 #[test]
-fn nobody_goes_before_those_who_are_left_have_all() {
+fn a_removal_waits_until_the_remaining_voters_have_all_entries() {
     let mut cluster = Cluster::new(3, 58);
     let lags = cluster.elect();
     cluster.rounds(20);
     cluster.isolate(lags);
     for _ in 0..20 {
-        cluster.propose(lags, &[b"in vain"]);
+        cluster.propose(lags, &[b"uncommitted"]);
     }
     cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != lags));
     let leader = cluster.leader().unwrap();
@@ -209,10 +207,10 @@ fn nobody_goes_before_those_who_are_left_have_all() {
     cluster.converge();
 }
 
-/// Takes one step after the other, and time when nothing else happens, until it is so.
-fn slowly(cluster: &mut Cluster, ids: &[u64], is_so: impl Fn(&Cluster) -> bool) {
+/// Delivers messages one at a time until the condition holds, ticking only when none are queued.
+fn slowly(cluster: &mut Cluster, ids: &[u64], condition: impl Fn(&Cluster) -> bool) {
     for _ in 0..20_000 {
-        if is_so(cluster) {
+        if condition(cluster) {
             return;
         }
         if cluster.queue.is_empty() {
@@ -224,16 +222,16 @@ fn slowly(cluster: &mut Cluster, ids: &[u64], is_so: impl Fn(&Cluster) -> bool) 
     panic!("never");
 }
 
-/// Whether replica 1 takes this one for a learner.
+/// Whether replica 1 considers this replica a learner.
 fn is_learner(cluster: &Cluster, id: u64) -> bool {
     let member = cluster.replica(1).status().membership.get(ReplicaId(id));
     member.is_some_and(|member| member.role == MemberRole::Learner)
 }
 
-/// A cluster has grown from a single node, whose disk is replaced. While it was filled it went by itself alone for a moment: if
-/// the leader was lost then, it elected itself, and lacked what was acknowledged. Found by reading.
+/// The initial member's disk is replaced. While it replays the log it is briefly the only voter,
+/// and the leader fails at that moment.
 #[test]
-fn who_is_filled_again_does_not_lead_alone() {
+fn a_rebuilt_replica_does_not_elect_itself() {
     let mut cluster = Cluster::empty(50);
     cluster.add(Options { message_len_max: 1, ..options(1, &voters(&[1]), 50) });
     assert_eq!(cluster.elect(), 1);
@@ -241,7 +239,7 @@ fn who_is_filled_again_does_not_lead_alone() {
     for role in [MemberRole::Learner, MemberRole::Voter] {
         let token = cluster.change(vec![set(2, role)]);
         changed(&mut cluster, token);
-        cluster.until("sure", |cluster| {
+        cluster.until("recovery has finished", |cluster| {
             cluster.replica(2).hard_state().recovery_status == RecoveryStatus::Normal
         });
     }
@@ -261,10 +259,10 @@ fn who_is_filled_again_does_not_lead_alone() {
     cluster.converge();
 }
 
-/// A disk is replaced, and its replica opened with the members of today. It applied the changes of long ago to these, went by
-/// members that there had never been, and was elected without an acknowledged entry. Found by reading.
+/// A replaced disk is opened with the current members in its options. Applying old changes to those
+/// would give a membership that never existed, in which it could be elected.
 #[test]
-fn old_changes_change_the_first_members() {
+fn replayed_changes_apply_to_the_initial_members() {
     let mut cluster = Cluster::empty(51);
     for id in [1, 5, 6] {
         cluster.add(Options { message_len_max: 1, ..options(id, &voters(&[1, 5, 6]), 51) });
@@ -277,7 +275,7 @@ fn old_changes_change_the_first_members() {
     cluster.add(Options { message_len_max: 1, ..options(4, &[], 51) });
     let token = cluster.change(vec![set(4, MemberRole::Learner)]);
     changed(&mut cluster, token);
-    cluster.until("sure", |cluster| {
+    cluster.until("recovery has finished", |cluster| {
         cluster.replica(4).hard_state().recovery_status == RecoveryStatus::Normal
     });
     cluster.rounds(5);
@@ -307,14 +305,14 @@ fn old_changes_change_the_first_members() {
     }
     cluster.open(4).unwrap();
     let has_all = |cluster: &Cluster, id| cluster.replica(id).status().applied.0 > token;
-    cluster.until("all are there", |cluster| {
+    cluster.until("all have caught up", |cluster| {
         cluster.leader().is_some() && [1, 4, 5].iter().all(|id| has_all(cluster, *id))
     });
     cluster.rounds(20);
     cluster.check_acknowledged();
 }
 
-/// Ticks for these, and some time for disks and network.
+/// Runs `count` rounds in which only these replicas tick.
 fn only(cluster: &mut Cluster, ids: &[u64], count: usize) {
     for _ in 0..count {
         ids.iter().for_each(|id| cluster.step(*id, Event::Tick));
@@ -323,8 +321,9 @@ fn only(cluster: &mut Cluster, ids: &[u64], count: usize) {
     }
 }
 
-/// Of three, one is removed, does not know it, and is elected by the one who is left beside the leader. The leader goes by the
-/// members after the removal, and knows nothing of that. Returns the leader, who is left, and who was removed, which is cut off.
+/// A removed voter that has not applied its removal is elected by the remaining follower. The old
+/// leader has applied the removal and is unaware of the election. Returns the old leader, the
+/// follower, and the removed voter, which is now partitioned.
 fn removed_and_elected(seed: u64) -> (Cluster, [u64; 3]) {
     let mut cluster = Cluster::new(3, seed);
     let leader = cluster.elect();
@@ -356,14 +355,13 @@ fn removed_and_elected(seed: u64) -> (Cluster, [u64; 3]) {
     (cluster, [leader, left, removed])
 }
 
-/// Who had lost its disk heard the leader alone, and so acknowledged to it what the one who was removed put something else
-/// in the place of. Found by reading.
+/// If it acknowledged the old leader's entry, the removed voter could later overwrite that entry.
 #[test]
-fn who_lost_its_disk_also_asks_who_was_just_removed() {
+fn a_replaced_disk_also_probes_a_just_removed_voter() {
     let (mut cluster, [leader, left, removed]) = removed_and_elected(52);
     cluster.replace_disk(left);
     only(&mut cluster, &[left], 10);
-    let token = cluster.propose(leader, &[b"in vain"]);
+    let token = cluster.propose(leader, &[b"uncommitted"]);
     only(&mut cluster, &[left], 10);
     assert!(!cluster.acknowledged.contains(&token));
     cluster.heal();
@@ -375,10 +373,10 @@ fn who_lost_its_disk_also_asks_who_was_just_removed() {
     cluster.converge();
 }
 
-/// The leader hears nobody, and stands again, in the term in which the one who was removed leads. It took who had lost its
-/// disk for the only other voter, and led that term, too. Found by reading.
+/// The old leader campaigns in the term that the removed voter leads. The conditional vote of the
+/// only other current voter must not elect it.
 #[test]
-fn who_was_just_removed_is_asked_for_its_vote_where_another_is_in_doubt() {
+fn a_unanimous_election_includes_a_just_removed_voter() {
     let (mut cluster, [leader, left, removed]) = removed_and_elected(53);
     cluster.crash(left, true);
     while cluster.replica(leader).status().role == Role::Leader {
@@ -399,16 +397,17 @@ fn who_was_just_removed_is_asked_for_its_vote_where_another_is_in_doubt() {
     cluster.converge();
 }
 
-/// Who was removed counted as a voter again after a restart, for whoever is in doubt: nobody was ever elected without it.
+/// Once the removal is complete, recovering replicas must not wait for the removed voter, even
+/// after a restart.
 #[test]
-fn who_was_removed_may_be_gone_when_the_others_restart() {
+fn a_removed_voter_is_not_needed_after_a_restart() {
     for voters in [3, 4] {
         let mut cluster = Cluster::new(voters, 55);
         let leader = cluster.elect();
         let others: Vec<u64> = (1..=voters).filter(|id| *id != leader).collect();
         let token = cluster.change(vec![MembershipChange::Remove(ReplicaId(others[0]))]);
         changed(&mut cluster, token);
-        cluster.until("it is over", |cluster| {
+        cluster.until("the change is complete", |cluster| {
             let over = |id| !cluster.replica(id).status().is_changing;
             over(leader) && others[1..].iter().all(|id| over(*id))
         });
@@ -420,11 +419,10 @@ fn who_was_removed_may_be_gone_when_the_others_restart() {
     }
 }
 
-/// The leader removed itself, and the only voter that was left was in doubt of its tail and had not been told yet where the
-/// leader's log ends: it did not lead, for it might have been filled in part only. Found by the cluster simulator, profile `storm`,
-/// seed 600015618.
+/// The leader removes itself before it has answered a probe from the only remaining voter, which
+/// was rebuilt. That voter can finish recovering only if the removed leader still answers.
 #[test]
-fn who_is_left_alone_in_doubt_is_told_by_who_has_gone() {
+fn the_last_voter_recovers_with_help_from_the_removed_leader() {
     let mut cluster = Cluster::new(2, 56);
     let leader = cluster.elect();
     let left = 3 - leader;
@@ -437,23 +435,22 @@ fn who_is_left_alone_in_doubt_is_told_by_who_has_gone() {
     cluster.change(vec![MembershipChange::Remove(ReplicaId(leader))]);
     while cluster.replica(leader).status().role == Role::Leader {
         [1, 2].iter().for_each(|id| cluster.step(*id, Event::Tick));
-        // It asks in vain.
+        // Drop the probes.
         cluster.queue.retain(|sent| !matches!(sent.message.body, Body::Probe { .. }));
         cluster.deliver();
         cluster.turn_disks();
     }
     assert_eq!(recovery_status(&cluster), RecoveryStatus::RecoveringTail);
-    cluster.until("who is left leads", |cluster| cluster.leader() == Some(left));
+    cluster.until("the remaining voter leads", |cluster| cluster.leader() == Some(left));
     let token = cluster.propose(left, &[b"after"]);
     acknowledged(&mut cluster, token);
 }
 
-/// A cluster had grown from a single node, which lost the end of its log: the change that gave it a second voter, and what both
-/// had acknowledged since. It applied the change before that one again, and forgot that it had known later members: so it
-/// elected itself alone. Found by reading.
+/// The initial member loses the change that added a second voter. Replaying the earlier change must
+/// not make it forget that a later one was committed.
 #[test]
-fn who_has_lost_its_newest_members_does_not_lead_alone() {
-    let mut cluster = common::grown::founder_without_the_newest_members(57, |_| ());
+fn a_replica_that_lost_a_membership_change_does_not_elect_itself() {
+    let mut cluster = common::grown::lose_membership_change(57, |_| ());
     assert_eq!(cluster.replica(1).hard_state().recovery_status, RecoveryStatus::RecoveringTail);
     for _ in 0..200 {
         cluster.round();
@@ -464,11 +461,10 @@ fn who_has_lost_its_newest_members_does_not_lead_alone() {
     cluster.converge();
 }
 
-/// The leader had saved that its own removal was committed, and lost power before its log had it. Nobody sent it that any more,
-/// so it could not say who votes, and those waited for it for ever who had to hear everybody: the new voter, and one whose disk was
-/// replaced. Found by the cluster simulator, profile `members`, seed 1800034654.
+/// The leader saves that its removal is committed and loses power before the entry is durable. No
+/// leader sends it the entry again, yet two recovering voters wait for it to report a membership.
 #[test]
-fn who_was_removed_and_has_lost_that_asks_for_it() {
+fn a_replica_fetches_its_own_lost_removal() {
     let mut cluster = Cluster::new(3, 58);
     let leader = cluster.elect();
     let lost = (1..=3).find(|id| *id != leader).unwrap();

@@ -1,5 +1,4 @@
-//! Two that hold data, and a witness that keeps what one of them lacks.
-#![allow(clippy::unwrap_used)]
+//! Groups of two full voters and a witness.
 
 use super::changes::acknowledged;
 use crate::common;
@@ -10,7 +9,6 @@ use strandline_replication::{
     Body, Envelope, Event, Index, Message, Options, RecoveryStatus, ReplicaId, Term,
 };
 
-/// Two voters and a witness: one voter may go, and the witness stores nothing.
 #[test]
 fn a_witness_makes_a_quorum_and_keeps_no_state() {
     for seed in 0..2 {
@@ -29,7 +27,7 @@ fn a_witness_makes_a_quorum_and_keeps_no_state() {
         assert_eq!(witness.applied, cluster.replica(leader).status().applied);
         assert!(witness.first.0 > 1, "its log is trimmed: {witness:?}");
         assert!(cluster.executions(3, &[3; 100]).is_empty());
-        // The witness falls so far behind that it needs to be told where the others are.
+        // The witness falls so far behind that it needs a snapshot.
         cluster.open(other).unwrap();
         cluster.rounds(30);
         cluster.isolate(3);
@@ -38,7 +36,7 @@ fn a_witness_makes_a_quorum_and_keeps_no_state() {
         cluster.until("the witness has caught up", |cluster| {
             cluster.replica(3).status().applied == cluster.replica(leader).status().applied
         });
-        // With the witness, the other voter goes on alone.
+        // The other voter and the witness form a quorum.
         cluster.crash(leader, true);
         cluster.until("the other leads", |cluster| cluster.leader() == Some(other));
         let token = cluster.propose(other, &[b"after"]);
@@ -46,10 +44,10 @@ fn a_witness_makes_a_quorum_and_keeps_no_state() {
     }
 }
 
-/// The disk of the witness was replaced while a voter lacked entries that it had acknowledged. It was given a checkpoint, began
-/// behind them, and was in no doubt any more; the disk of the leader was the only one that had them. Found by reading.
+/// The witness's disk is replaced while a voter lacks entries that the witness had acknowledged. A
+/// snapshot would end its recovery while only the leader's disk has those entries.
 #[test]
-fn a_witness_is_whole_when_the_others_are() {
+fn a_witness_finishes_recovery_only_after_the_voters_have_caught_up() {
     let mut cluster = Cluster::with_a_witness(6, 4 << 20);
     let leader = cluster.elect();
     let other = 3 - leader;
@@ -61,12 +59,12 @@ fn a_witness_is_whole_when_the_others_are() {
     cluster.flood(leader, 200, &[4; 100]);
     cluster.rounds(20);
     cluster.replica(leader).db().flush().unwrap();
-    // It answers questions of the witness, and hears nothing of the leader.
+    // The lagging voter can answer the witness's probes, but cannot reach the leader.
     for pair in [(3, other), (other, 3)] {
         cluster.cut.remove(&pair);
     }
     cluster.replace_disk(3);
-    cluster.until("it is heard", |cluster| {
+    cluster.until("the probes are answered", |cluster| {
         cluster.replica(3).status().recovery_status == RecoveryStatus::RecoveringTail
     });
     cluster.isolate(other);
@@ -77,7 +75,7 @@ fn a_witness_is_whole_when_the_others_are() {
         (RecoveryStatus::RecoveringTail, strandline_engine::Index(0))
     );
     cluster.heal();
-    cluster.until("whole", |cluster| {
+    cluster.until("recovery has finished", |cluster| {
         cluster.replica(3).status().recovery_status == RecoveryStatus::Normal
     });
     cluster.crash(leader, true);
@@ -85,8 +83,7 @@ fn a_witness_is_whole_when_the_others_are() {
     cluster.check_acknowledged();
 }
 
-/// A witness whose log had reached its bound dropped all of it that was old enough: when the leader was lost, nobody
-/// had what the other data node still lacked.
+/// If the leader fails, only the witness has the entries that the other voter lacks.
 #[test]
 fn a_witness_at_its_bound_keeps_the_newest_part_of_its_log() {
     let mut cluster = Cluster::with_a_witness(35, 12 << 20);
@@ -104,8 +101,8 @@ fn a_witness_at_its_bound_keeps_the_newest_part_of_its_log() {
     cluster.check_acknowledged();
 }
 
-/// The leader and the witness have what the other lacks since its last entry, which is returned; all that the witness has
-/// applied is in its tables.
+/// A cluster in which one voter is down and lags, and the witness has flushed. Returns the leader,
+/// the lagging voter and its last index.
 fn one_lags(seed: u64) -> (Cluster, u64, u64, Index) {
     let mut cluster = Cluster::with_a_witness(seed, 64 << 20);
     let node = cluster.node(3);
@@ -124,41 +121,44 @@ fn one_lags(seed: u64) -> (Cluster, u64, u64, Index) {
     (cluster, leader, other, last)
 }
 
-/// Has a byte of a group of the witness go bad: the last that begins at or before this entry.
-fn corruption(cluster: &Cluster, index: Index) {
+/// Corrupts the last group in the witness's log that starts at or before `index`.
+fn corrupt_witness(cluster: &Cluster, index: Index) {
     let groups = log_groups(cluster, 3).into_iter().filter(|group| group.has_entries);
     let group = groups.filter(|group| group.first <= index.0).max_by_key(|group| group.first);
     let group = group.unwrap();
     cluster.nodes[&3].disk.corrupt(&group.path, group.offset + 100, &[0xff; 8]);
 }
 
-/// One bad block had the witness let go of the segment, and of all before, as if there were tables that have it. It was the
-/// only one left that had what the other lacked. Found by reading.
+/// A witness has no tables, so trimming a corrupt segment could remove the only copy of other
+/// entries.
 #[test]
-fn a_witness_keeps_the_segment_that_nobody_can_repair() {
+fn a_witness_keeps_a_segment_that_cannot_be_repaired() {
     let (mut cluster, leader, other, last) = one_lags(41);
     cluster.crash(leader, true);
-    corruption(&cluster, last);
+    corrupt_witness(&cluster, last);
     cluster.until("it is found", |cluster| cluster.replica(3).status().corrupt > 0);
     cluster.rounds(200);
-    assert!(cluster.replica(3).status().first <= last, "it keeps what the other lacks");
+    assert!(
+        cluster.replica(3).status().first <= last,
+        "it keeps the entries that the other voter lacks"
+    );
     cluster.open(other).unwrap();
     cluster.until("the other leads", |cluster| cluster.leader() == Some(other));
     cluster.check_acknowledged();
 }
 
-/// A witness whose log cannot be repaired let go of all of it, also of what stood in front of the corruption. Found by reading.
+/// The entries before the corruption may be the only copies.
 #[test]
-fn a_witness_gives_up_no_more_than_what_is_corrupt() {
+fn a_witness_keeps_the_entries_before_the_corruption() {
     let (mut cluster, leader, other, last) = one_lags(42);
     cluster.flood(leader, 100, &[4; 100]);
     cluster.rounds(20);
     cluster.crash(3, true);
     let lost = Index(cluster.replica(leader).status().last.0 - 20);
-    corruption(&cluster, lost);
+    corrupt_witness(&cluster, lost);
     cluster.open(3).unwrap();
     assert!(cluster.replica(3).status().is_log_corrupt);
-    // The leader says that it has let go of what is asked for.
+    // The leader answers that it has trimmed the requested entries.
     let asks = |envelope: &Envelope| {
         let is_request = matches!(envelope.message.body, Body::RepairRequest { .. });
         is_request && envelope.to == ReplicaId(leader)
@@ -180,7 +180,7 @@ fn a_witness_gives_up_no_more_than_what_is_corrupt() {
     cluster.step(3, Event::Received(Envelope { from, to, group, message }));
     let witness = cluster.replica(3).status();
     assert!(!witness.is_log_corrupt && witness.first <= last, "{witness:?}");
-    cluster.until("it is whole", |cluster| {
+    cluster.until("recovery has finished", |cluster| {
         cluster.replica(3).status().recovery_status == RecoveryStatus::Normal
     });
     cluster.rounds(50);
@@ -190,9 +190,9 @@ fn a_witness_gives_up_no_more_than_what_is_corrupt() {
     cluster.check_acknowledged();
 }
 
-/// Behind corruption that is kept although nobody has what belongs there stood some that the leader could repair: it was never asked.
+/// An irreparable range must not block the repair of a later one.
 #[test]
-fn a_witness_is_repaired_behind_what_nobody_has() {
+fn a_witness_repairs_corruption_after_an_irreparable_range() {
     let (mut cluster, leader, _, last) = one_lags(43);
     cluster.node(leader).options.retention_bytes_max = 64 << 10;
     cluster.reopen(leader, false);
@@ -204,9 +204,9 @@ fn a_witness_is_repaired_behind_what_nobody_has() {
     }
     cluster.rounds(20);
     let first = cluster.replica(leader).status().first;
-    assert!(first > last, "the leader has let go of what is corrupt first");
-    corruption(&cluster, last);
-    corruption(&cluster, Index(first.0 + 30));
+    assert!(first > last, "the leader has trimmed the first corrupt range");
+    corrupt_witness(&cluster, last);
+    corrupt_witness(&cluster, Index(first.0 + 30));
     cluster.until("the second is repaired", |cluster| cluster.replica(3).status().repaired > 0);
     assert!(cluster.replica(3).status().first <= last);
 }

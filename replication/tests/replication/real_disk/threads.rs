@@ -1,9 +1,7 @@
-//! Replicas as a server runs them: each on its own thread, with threads that commit for it, on real
-//! files, and channels for a network.
+//! Runs replicas as a server does: on real files, with separate threads for Raft, the log, apply
+//! tasks, flushes and compactions. Channels replace the network.
 //!
-//! Goal: what the simulated clusters cannot show, because there everything is one thread: the log is
-//! written by others, and tells its replica; tables are flushed and compacted meanwhile.
-#![allow(clippy::unwrap_used)]
+//! This covers the concurrency that the single-threaded clusters cannot.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -24,14 +22,14 @@ impl StateMachine for Batches {
     }
 }
 
-/// What a thread of a replica is told.
-enum Told {
+/// An input to a replica's thread.
+enum Input {
     Event(Event),
     Stop,
 }
 
 struct Node {
-    inbox: Sender<Told>,
+    inbox: Sender<Input>,
     outcomes: Arc<Mutex<Vec<Outcome>>>,
     thread: std::thread::JoinHandle<(Index, u64)>,
 }
@@ -50,11 +48,11 @@ fn options(id: u64) -> Options {
     options
 }
 
-/// Runs a replica until it is stopped. Returns what it has applied, and its digest.
+/// Runs a replica until it is stopped. Returns its applied index and digest.
 fn run(
     mut replica: Replica,
-    inbox: &Receiver<Told>,
-    network: &[Sender<Told>],
+    inbox: &Receiver<Input>,
+    network: &[Sender<Input>],
     cut: &AtomicBool,
     outcomes: &Mutex<Vec<Outcome>>,
 ) -> (Index, u64) {
@@ -65,17 +63,17 @@ fn run(
     let own = network[usize::try_from(replica.hard_state().id.0 - 1).unwrap()].clone();
     let applier = std::thread::spawn(move || {
         for task in queue {
-            let _ = own.send(Told::Event(Event::Applied(task.run())));
+            let _ = own.send(Input::Event(Event::Applied(task.run())));
         }
     });
     loop {
         let event = match inbox.recv_timeout(next_tick.saturating_duration_since(Instant::now())) {
-            Ok(Told::Event(event)) => event,
+            Ok(Input::Event(event)) => event,
             Err(RecvTimeoutError::Timeout) => {
                 next_tick = Instant::now() + tick;
                 Event::Tick
             }
-            Ok(Told::Stop) | Err(RecvTimeoutError::Disconnected) => {
+            Ok(Input::Stop) | Err(RecvTimeoutError::Disconnected) => {
                 drop(tasks);
                 applier.join().unwrap();
                 let end = (replica.db().applied(), replica.db().digest().unwrap());
@@ -88,7 +86,7 @@ fn run(
         for envelope in output.messages.drain(..) {
             let to = usize::try_from(envelope.to.0 - 1).unwrap();
             if !cut.load(Ordering::Relaxed) {
-                let _ = network[to].send(Told::Event(Event::Received(envelope)));
+                let _ = network[to].send(Input::Event(Event::Received(envelope)));
             }
         }
         if let Some(task) = output.apply.take() {
@@ -100,7 +98,7 @@ fn run(
 
 fn start(dir: &std::path::Path, cut: &Arc<AtomicBool>) -> Vec<Node> {
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..3).map(|_| channel()).unzip();
-    let node = |(at, inbox): (usize, Receiver<Told>)| {
+    let node = |(at, inbox): (usize, Receiver<Input>)| {
         let id = u64::try_from(at).unwrap() + 1;
         let home = dir.join(id.to_string());
         std::fs::create_dir_all(&home).unwrap();
@@ -108,7 +106,7 @@ fn start(dir: &std::path::Path, cut: &Arc<AtomicBool>) -> Vec<Node> {
         let replica = Replica::open(disk, &home, options(id), Box::new(Batches)).unwrap();
         let moved = Mutex::new(senders[at].clone());
         replica.set_log_hook(Box::new(move || {
-            let _ = moved.lock().unwrap().send(Told::Event(Event::LogMoved));
+            let _ = moved.lock().unwrap().send(Input::Event(Event::LogMoved));
         }));
         let log = replica.db().log().clone();
         std::thread::spawn(move || log.lead());
@@ -121,7 +119,7 @@ fn start(dir: &std::path::Path, cut: &Arc<AtomicBool>) -> Vec<Node> {
     receivers.into_iter().enumerate().map(node).collect()
 }
 
-/// The node that says that it leads, as soon as one does.
+/// Waits until a node reports that it leads.
 fn leader(nodes: &[Node]) -> usize {
     loop {
         for (at, node) in nodes.iter().enumerate() {
@@ -148,13 +146,13 @@ fn committed(node: &Node) -> Index {
 }
 
 #[test]
-fn three_replicas_on_threads_come_to_the_same_state() {
+fn three_replicas_on_threads_converge() {
     let dir = tempfile::tempdir().unwrap();
     let cut = Arc::new(AtomicBool::new(false));
     let nodes = start(dir.path(), &cut);
     let mut accepted = 0;
     for token in 1..=600_u64 {
-        // The third says nothing for a while: its log falls behind, and it needs a snapshot.
+        // Replica 3 is silent for a while, so that it needs a snapshot.
         cut.store((100..500).contains(&token), Ordering::Relaxed);
         let entries = (0..8_u64).map(|at| {
             let mut batch = Batch::new();
@@ -165,7 +163,7 @@ fn three_replicas_on_threads_come_to_the_same_state() {
         let entries = entries.collect();
         let at = leader(&nodes);
         let event = Event::Propose { token, entries, session: None };
-        nodes[at].inbox.send(Told::Event(event)).unwrap();
+        nodes[at].inbox.send(Input::Event(event)).unwrap();
         let answer = loop {
             let outcomes = nodes[at].outcomes.lock().unwrap();
             let found = outcomes.iter().rev().find_map(|outcome| match outcome {
@@ -193,9 +191,9 @@ fn three_replicas_on_threads_come_to_the_same_state() {
             equal()
         })
     };
-    // They may be equal for a moment on the way, too.
+    // The indexes can also be equal briefly while entries are still being committed.
     while !stays_equal() {}
-    nodes.iter().for_each(|node| node.inbox.send(Told::Stop).unwrap());
+    nodes.iter().for_each(|node| node.inbox.send(Input::Stop).unwrap());
     let ends: Vec<_> = nodes.into_iter().map(|node| node.thread.join().unwrap()).collect();
     println!("{accepted} accepted, {ends:?}");
     assert!(ends.iter().all(|end| *end == ends[0]), "{ends:?}");

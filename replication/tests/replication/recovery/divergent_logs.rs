@@ -1,5 +1,4 @@
-//! A leader wakes, others have another one since, and a follower that has lost what it had from that one hears both.
-#![allow(clippy::unwrap_used)]
+//! A follower with a replaced disk hears from both a deposed leader and the current one.
 
 use crate::common;
 
@@ -7,18 +6,19 @@ use common::Cluster;
 use strandline_replication::{Event, RecoveryStatus, Term};
 use strandline_wal::disk::simulated::Fault;
 
-/// Who took part.
-struct Parts {
-    /// Leads the first term still, as it believes.
+/// The roles in the scenario.
+struct Roles {
+    /// The deposed leader, which still believes that it leads.
     first: u64,
-    /// Leads the later one.
+    /// The current leader.
     second: u64,
-    /// Has acknowledged what the second wrote, and has an empty disk now.
+    /// The follower that acknowledged the current leader's entry and then lost its disk.
     replaced: u64,
 }
 
-/// A cluster in which the replaced one hears nobody but the first leader, whose clock stands still.
-fn parted(count: u64, seed: u64) -> (Cluster, Parts) {
+/// A cluster in which the replaced follower reaches only the deposed leader, whose clock is
+/// stopped.
+fn partitioned(count: u64, seed: u64) -> (Cluster, Roles) {
     let mut cluster = Cluster::new(count, seed);
     let first = cluster.elect();
     cluster.rounds(20);
@@ -35,10 +35,10 @@ fn parted(count: u64, seed: u64) -> (Cluster, Parts) {
     }
     cluster.replace_disk(replaced);
     cluster.queue.clear();
-    (cluster, Parts { first, second, replaced })
+    (cluster, Roles { first, second, replaced })
 }
 
-/// The group goes on, with what was acknowledged and without what was not.
+/// Heals the cluster and checks that only the acknowledged entry survives.
 fn check(cluster: &mut Cluster) {
     cluster.heal();
     cluster.paused = 0;
@@ -48,12 +48,12 @@ fn check(cluster: &mut Cluster) {
     assert!(has(b"precious") && !has(b"never"));
 }
 
-/// The replaced one takes the first's entries, as far as the second had got with it before. The second went on telling it
-/// that so much was committed, and it applied what never was.
+/// The follower appends the deposed leader's entries up to its old match index. The current
+/// leader's heartbeats must not make it apply them.
 #[test]
-fn a_leader_does_not_speak_for_a_log_that_was_lost() {
+fn a_match_index_from_before_the_loss_commits_nothing() {
     for seed in 0..10 {
-        let (mut cluster, Parts { first, replaced, .. }) = parted(5, seed);
+        let (mut cluster, Roles { first, replaced, .. }) = partitioned(5, seed);
         for _ in 0..3 {
             cluster.propose(first, &[b"never"]);
         }
@@ -62,26 +62,25 @@ fn a_leader_does_not_speak_for_a_log_that_was_lost() {
         cluster.heal();
         cluster.isolate(first);
         cluster.rounds(20);
-        // It is not stuck either: the second finds out what it has.
-        cluster.until("it is sure again", |cluster| {
+        // The current leader must also find out what the follower really has.
+        cluster.until("recovery has finished", |cluster| {
             cluster.replica(replaced).hard_state().recovery_status == RecoveryStatus::Normal
         });
         check(&mut cluster);
     }
 }
 
-/// The first's entry is being written by the replaced one while that hears of the second's term. Nothing may be
-/// acknowledged that was taken before, although it knows now what it has promised.
+/// The follower learns the current term while it is still syncing the deposed leader's entry.
 #[test]
-fn what_was_taken_in_doubt_of_everything_is_not_acknowledged_later() {
+fn entries_appended_while_recovering_all_are_not_acknowledged_later() {
     for seed in 0..10 {
-        let (mut cluster, Parts { first, second, replaced }) = parted(3, seed);
+        let (mut cluster, Roles { first, second, replaced }) = partitioned(3, seed);
         cluster.propose(first, &[b"never"]);
         cluster.hangs = replaced;
         cluster.wake_slowly(first);
         cluster.heal();
         cluster.cut.extend([(first, second), (second, first)]);
-        cluster.until("it has heard both", |cluster| {
+        cluster.until("both leaders have answered", |cluster| {
             cluster.replica(replaced).hard_state().recovery_status == RecoveryStatus::RecoveringTail
         });
         cluster.hangs = 0;
@@ -90,17 +89,17 @@ fn what_was_taken_in_doubt_of_everything_is_not_acknowledged_later() {
     }
 }
 
-/// Whenever the power fails: who knows that it may have lost no more than its tail knows the term, too, up to which it may
-/// have promised something.
+/// Wherever the power fails, a replica that is `RecoveringTail` has also saved the bound on its
+/// terms.
 #[test]
-fn the_term_is_kept_with_the_lesser_doubt() {
+fn the_term_bound_is_saved_together_with_the_status() {
     for at in 1.. {
-        let (mut cluster, Parts { second, replaced, .. }) = parted(3, 1);
+        let (mut cluster, Roles { second, replaced, .. }) = partitioned(3, 1);
         let term: Term = cluster.replica(second).hard_state().term;
         cluster.heal();
         let disk = cluster.nodes[&replaced].disk.clone();
         disk.fail_at(disk.operations() + at, Fault::PowerCut);
-        // Nobody says anything but what it is asked.
+        // Only the follower ticks, so the leaders send nothing but answers.
         for _ in 0..5 {
             cluster.step(replaced, Event::Tick);
             for _ in 0..3 {

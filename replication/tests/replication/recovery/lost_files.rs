@@ -1,16 +1,15 @@
-//! Replicas that have lost files, or parts of them: they know that something is missing, and get it back.
-#![allow(clippy::unwrap_used)]
+//! Replicas detect missing or unreadable files and recover their contents.
 
 use crate::common;
 
 use std::path::PathBuf;
 
-use common::corrupt_state::{check_sound, cluster, fill, follower, replaced, tables, write};
+use common::corrupt_state::{check_valid, cluster, fill, follower, replaced, tables, write};
 use common::{Cluster, options, set, voters};
 use strandline_replication::{Event, MemberRole, Options, RecoveryStatus, ReplicaId, Role};
 use strandline_wal::disk::Disk as _;
 
-/// Files of a replica whose path contains this.
+/// The files of a replica whose paths contain `part`.
 fn files_of(cluster: &Cluster, id: u64, part: &str) -> Vec<PathBuf> {
     let files = cluster.nodes[&id].disk.files().into_iter().map(|file| file.path);
     files.filter(|path| path.to_string_lossy().contains(part)).collect()
@@ -22,10 +21,9 @@ fn remove(cluster: &Cluster, id: u64, part: &str) {
     files.iter().for_each(|path| cluster.nodes[&id].disk.remove(path).unwrap());
 }
 
-/// The log was on a volume that is not there: it was taken for a new one, whose replica had lost nothing, and who lacked what that
-/// one had acknowledged was elected by it. Found by reading.
+/// The log directory is empty, as if its volume were not mounted. It must not pass for a new log.
 #[test]
-fn who_has_lost_its_log_does_not_elect_who_lacks_entries() {
+fn a_replica_without_its_log_does_not_elect_an_outdated_candidate() {
     for is_flushed in [false, true] {
         let mut cluster = Cluster::new(3, 61);
         let leader = cluster.elect();
@@ -55,10 +53,10 @@ fn who_has_lost_its_log_does_not_elect_who_lacks_entries() {
     }
 }
 
-/// A cluster had grown from one node, whose settings name nobody else. Its manifest was lost, and it was never opened again:
-/// there seemed to be nobody who could give it another state. Found by reading.
+/// The cluster grew from one node, whose options list no peers. Without its manifest it must not
+/// conclude that no peer can repair it.
 #[test]
-fn a_founder_without_its_manifest_is_filled_by_whom_it_does_not_know() {
+fn the_initial_member_recovers_its_manifest_from_later_members() {
     let mut cluster = Cluster::empty(62);
     let small = |mut options: Options| {
         options.db.engine.memtable_size = 16 << 10;
@@ -75,18 +73,17 @@ fn a_founder_without_its_manifest_is_filled_by_whom_it_does_not_know() {
         }
     }
     fill(&mut cluster);
-    cluster.node(1).rots = true;
+    cluster.node(1).may_be_corrupt = true;
     cluster.crash(1, true);
     remove(&cluster, 1, "/state/MANIFEST");
     cluster.open(1).unwrap();
     cluster.until("replaced", |cluster| replaced(cluster, 1) == 1);
-    check_sound(&mut cluster, 1, "replaced");
+    check_valid(&mut cluster, 1, "replaced");
 }
 
-/// A cold table of the leader was corrupt, and nobody looked: it offered its state again and again to who could not use it.
-/// Found by reading.
+/// A table that the leader never reads is corrupt. Only the rejected snapshot reveals it.
 #[test]
-fn a_leader_whose_state_nobody_can_use_looks_for_the_corruption() {
+fn a_leader_scrubs_its_tables_after_a_rejected_snapshot() {
     let mut cluster = cluster(63);
     fill(&mut cluster);
     let (leader, id) = (cluster.elect(), follower(&cluster));
@@ -94,7 +91,7 @@ fn a_leader_whose_state_nobody_can_use_looks_for_the_corruption() {
     let before = tables(&cluster, leader);
     write(&mut cluster, 200);
     assert_eq!(cluster.elect(), leader);
-    // What the other one has is not sent.
+    // Choose a table that the follower lacks, because others are not transferred.
     let (path, len) =
         tables(&cluster, leader).into_iter().find(|one| !before.contains(one)).unwrap();
     cluster.crash(leader, false);
@@ -105,12 +102,12 @@ fn a_leader_whose_state_nobody_can_use_looks_for_the_corruption() {
     cluster.until("it leads again", |cluster| cluster.leader() == Some(leader));
     cluster.open(id).unwrap();
     cluster.until("replaced", |cluster| replaced(cluster, leader) == 1);
-    check_sound(&mut cluster, id, "filled");
+    check_valid(&mut cluster, id, "filled");
 }
 
-/// One of the two places of the hard state cannot be read, and not be written in part.
+/// One slot of the hard state is unreadable, and cannot be partially overwritten.
 #[test]
-fn half_a_hard_state_is_enough() {
+fn one_hard_state_slot_is_enough() {
     let mut cluster = Cluster::new(3, 64);
     cluster.elect();
     cluster.rounds(20);
@@ -121,7 +118,7 @@ fn half_a_hard_state_is_enough() {
         cluster.nodes[&id].disk.make_unreadable(path, slot * 4096);
         cluster.open(id).unwrap();
         assert_eq!(cluster.replica(id).hard_state().recovery_status, RecoveryStatus::RecoveringAll);
-        cluster.until("sure", |cluster| {
+        cluster.until("recovery has finished", |cluster| {
             cluster.replica(id).hard_state().recovery_status == RecoveryStatus::Normal
         });
     }
@@ -129,16 +126,16 @@ fn half_a_hard_state_is_enough() {
     cluster.converge();
 }
 
-/// The newest place of the hard state is corrupt as well as the end of the log: only one of the two knew that there had been a
-/// change of members. Found by reading.
+/// The log tail and one slot of the hard state are corrupt. The other slot must still record the
+/// membership change.
 #[test]
-fn both_places_know_of_later_members() {
+fn both_hard_state_slots_record_a_membership_change() {
     for slot in [0, 1] {
         let corruption = |cluster: &Cluster| {
             let [path] = &files_of(cluster, 1, "hard-state")[..] else { panic!("there is one") };
             cluster.nodes[&1].disk.flip_bit(path, 8 * (4096 * slot + 30));
         };
-        let mut cluster = common::grown::founder_without_the_newest_members(65, corruption);
+        let mut cluster = common::grown::lose_membership_change(65, corruption);
         for _ in 0..200 {
             cluster.round();
             assert_ne!(cluster.replica(1).status().role, Role::Leader, "slot {slot}");

@@ -1,5 +1,4 @@
-//! Replicas that come back with less than they promised.
-#![allow(clippy::unwrap_used)]
+//! The rejoin rules: replicas that restart after losing synced data.
 
 use crate::common;
 
@@ -19,7 +18,7 @@ fn acknowledged(cluster: &mut Cluster, id: u64, command: &[u8]) {
 }
 
 #[test]
-fn founders_elect_their_first_leader_together() {
+fn the_first_election_needs_all_initial_members() {
     let mut cluster = Cluster::new(3, 1);
     cluster.crash(3, true);
     cluster.rounds(100);
@@ -36,8 +35,8 @@ fn founders_elect_their_first_leader_together() {
     }
 }
 
-/// The entry is on the leader and on one follower. The follower's disk is replaced, the leader is away:
-/// the third, which lacks the entry, must not be elected by the follower that has forgotten it.
+/// An entry is on the leader and one follower. That follower's disk is replaced while the leader is
+/// partitioned. Its vote must not elect the third replica, which lacks the entry.
 #[test]
 fn an_empty_disk_does_not_vote_under_its_old_identity() {
     for seed in 0..10 {
@@ -62,14 +61,13 @@ fn an_empty_disk_does_not_vote_under_its_old_identity() {
     }
 }
 
-/// All have elected the leader, which is paused; the others elect another one, and go on. One of the two loses its disk and
-/// the other is away when the first wakes, and believes that it leads. It told the replaced one that all had elected it, as
-/// if that one's vote could not be of an earlier disk: so the two acknowledged entries in place of others. Found by
-/// the cluster simulator, profile `corruption`, seed 44015298.
+/// The unanimous election took place before the disk was replaced, and the others have since
+/// elected another leader. The first leader's answer alone must not bound the replaced replica's
+/// terms.
 #[test]
-fn who_was_elected_by_all_before_the_disk_was_replaced_proves_nothing() {
+fn a_unanimous_leader_alone_does_not_bound_the_terms() {
     for seed in 0..10 {
-        let mut cluster = common::stale_leader::leader_meets_replaced_disk(seed);
+        let mut cluster = common::stale_leader::resume_with_replaced_disk(seed);
         cluster.converge();
         assert!(
             cluster.history.values().any(|(_, command)| command == common::stale_leader::PRECIOUS)
@@ -77,18 +75,18 @@ fn who_was_elected_by_all_before_the_disk_was_replaced_proves_nothing() {
     }
 }
 
-/// A leader is paused; the others put a learner in its place, and acknowledge an entry with that one's help. It loses its
-/// disk, and meets the leader that wakes, for whom it is a learner: what it is told there says nothing of what it has
-/// promised as a voter.
+/// While a leader is paused, a learner replaces it as a voter and acknowledges an entry. The former
+/// learner then loses its disk and reaches only the paused leader, which still considers it a
+/// learner.
 #[test]
-fn a_leader_of_long_ago_does_not_know_who_votes() {
+fn a_deposed_leader_cannot_vouch_that_a_replica_never_voted() {
     for seed in 0..10 {
         let mut cluster = Cluster::new(3, seed);
         let first = cluster.elect();
         cluster.rounds(20);
         cluster.add(options(4, &[], seed));
         cluster.change(vec![set(4, MemberRole::Learner)]);
-        cluster.until("the learner is sure", |cluster| {
+        cluster.until("the learner has recovered", |cluster| {
             cluster.replica(4).hard_state().recovery_status == RecoveryStatus::Normal
         });
         cluster.converge();
@@ -108,12 +106,12 @@ fn a_leader_of_long_ago_does_not_know_who_votes() {
         cluster.crash(second, true);
         cluster.queue.clear();
         cluster.replace_disk(4);
-        // The first and the fourth hear each other.
+        // Connect the first leader and replica 4.
         cluster.heal();
         cluster.isolate(third);
         cluster.propose(first, &[b"long ago"]);
         cluster.wake_slowly(first);
-        // The third and the fourth.
+        // Connect the third replica and replica 4.
         cluster.heal();
         cluster.isolate(first);
         cluster.rounds(200);
@@ -128,7 +126,7 @@ fn a_leader_of_long_ago_does_not_know_who_votes() {
 }
 
 #[test]
-fn a_replaced_disk_is_filled_by_the_leader() {
+fn a_replaced_disk_catches_up_from_the_leader() {
     let mut cluster = Cluster::new(3, 2);
     let leader = cluster.elect();
     for at in 0..20_u32 {
@@ -137,15 +135,15 @@ fn a_replaced_disk_is_filled_by_the_leader() {
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     cluster.replace_disk(follower);
     acknowledged(&mut cluster, leader, b"meanwhile");
-    cluster.until("it is sure again", |cluster| {
+    cluster.until("recovery has finished", |cluster| {
         cluster.replica(follower).hard_state().recovery_status == RecoveryStatus::Normal
     });
     cluster.converge();
 }
 
-/// The newest slot of the hard state has gone bad: the vote in it is forgotten.
+/// One slot of the hard state is corrupt, so a vote may be lost.
 #[test]
-fn a_corrupt_hard_state_raises_doubt_until_the_group_has_answered() {
+fn a_corrupt_hard_state_starts_recovery() {
     let mut cluster = Cluster::new(3, 3);
     let leader = cluster.elect();
     cluster.rounds(20);
@@ -159,15 +157,16 @@ fn a_corrupt_hard_state_raises_doubt_until_the_group_has_answered() {
         RecoveryStatus::RecoveringAll
     );
     acknowledged(&mut cluster, leader, b"meanwhile");
-    cluster.until("it is sure again", |cluster| {
+    cluster.until("recovery has finished", |cluster| {
         cluster.replica(follower).hard_state().recovery_status == RecoveryStatus::Normal
     });
     cluster.converge();
 }
 
-/// A follower that loses acknowledged entries without noticing is told of them, and gets them again.
+/// The follower's disk is rolled back without any sign of corruption. The leader's heartbeats
+/// reveal the loss.
 #[test]
-fn a_log_that_lost_its_end_is_filled_again() {
+fn a_silently_rolled_back_log_catches_up() {
     let mut cluster = Cluster::new(3, 4);
     let leader = cluster.elect();
     cluster.rounds(20);
@@ -186,11 +185,10 @@ fn a_log_that_lost_its_end_is_filled_again() {
     cluster.converge();
 }
 
-/// The leader was elected by two; then both others lose their disks. Nobody can vouch for what they have promised, so
-/// they acknowledge nothing, and hear the leader all the same: it led in vain for ever. It has itself elected by
-/// all. Found by the cluster simulator, profile `corruption`, seed 31065959.
+/// Both followers of a leader that was elected by a majority lose their disks. They can acknowledge
+/// nothing until it steps down and is elected unanimously (rule 9).
 #[test]
-fn who_leads_in_vain_is_elected_by_all() {
+fn a_stuck_leader_steps_down_for_a_unanimous_election() {
     for seed in 0..10 {
         let mut cluster = Cluster::new(3, seed);
         let first = cluster.elect();
@@ -203,7 +201,7 @@ fn who_leads_in_vain_is_elected_by_all() {
         for id in (1..=3).filter(|id| *id != leader) {
             cluster.replace_disk(id);
         }
-        acknowledged(&mut cluster, leader, b"in vain");
+        acknowledged(&mut cluster, leader, b"uncommitted");
         cluster.converge();
         cluster.rounds(20);
         for id in 1..=3 {
@@ -217,13 +215,14 @@ fn who_leads_in_vain_is_elected_by_all() {
     }
 }
 
-/// Both others lose their disks, and filling them takes long. Elected by all, the leader does not give up again.
+/// The same as above with slow snapshots. After the unanimous election the leader must not step
+/// down again.
 #[test]
-fn who_was_elected_by_all_leads_on_while_it_fills_the_others() {
+fn a_unanimous_leader_stays_while_its_followers_catch_up() {
     let mut cluster = Cluster::empty(3);
     for id in 1..=3 {
         let mut options = options(id, &voters(&[1, 2, 3]), 3);
-        // A table is a part, and one part goes at each tick.
+        // Each table is one chunk, and one chunk is sent per tick.
         options.db.engine.table_size = 1 << 10;
         let slow = Options { retention_bytes_max: 1, snapshot_bytes_per_tick: 6 << 10, ..options };
         cluster.add(slow);
@@ -233,7 +232,7 @@ fn who_was_elected_by_all_leads_on_while_it_fills_the_others() {
     cluster.until("another leader", |cluster| cluster.leader().is_some());
     let leader = cluster.leader().unwrap();
     while cluster.replica(leader).status().first.0 < 200 {
-        // Nothing that could be compressed.
+        // Incompressible data.
         let mut value = [0; 1000];
         Random::new(cluster.token).fill(&mut value);
         acknowledged(&mut cluster, leader, &value);
@@ -241,7 +240,7 @@ fn who_was_elected_by_all_leads_on_while_it_fills_the_others() {
     for id in (1..=3).filter(|id| *id != leader) {
         cluster.replace_disk(id);
     }
-    cluster.propose(leader, &[b"in vain"]);
+    cluster.propose(leader, &[b"uncommitted"]);
     cluster.rounds(100);
     let before = cluster.replica(leader).status();
     assert!(before.role == Role::Leader && before.committed < before.last, "{before:?}");
@@ -252,7 +251,7 @@ fn who_was_elected_by_all_leads_on_while_it_fills_the_others() {
     cluster.converge();
 }
 
-/// Where the last group of a replica's log stands.
+/// The file and offset of the last group in a replica's log.
 fn last_group(cluster: &Cluster, id: u64) -> (PathBuf, u64) {
     let groups = log_groups(cluster, id).into_iter().filter(|group| group.has_entries);
     let last = groups.reduce(|last, group| if group.first > last.first { group } else { last });
@@ -265,7 +264,7 @@ fn is_settled(cluster: &Cluster) -> bool {
         .all(|id| at(id).applied == at(1).last && at(id).recovery_status == RecoveryStatus::Normal)
 }
 
-/// Three that are down, of which only the witness, 3, has the end of the log.
+/// A stopped cluster in which only the witness, replica 3, still has the end of the log.
 fn end_on_the_witness(seed: u64) -> Cluster {
     let mut cluster = Cluster::with_a_witness(seed, 1 << 30);
     let leader = cluster.elect();
@@ -275,7 +274,7 @@ fn end_on_the_witness(seed: u64) -> Cluster {
     cluster.until("all have it", is_settled);
     (1..=3).for_each(|id| cluster.crash(id, true));
     for id in [1, 2] {
-        // What it holds, and the marker behind it.
+        // Corrupt the group's entries and the marker after it.
         let (path, offset) = last_group(&cluster, id);
         for offset in [offset + 100, offset + 4096] {
             cluster.nodes[&id].disk.corrupt(&path, offset, &[0xff; 100]);
@@ -284,7 +283,7 @@ fn end_on_the_witness(seed: u64) -> Cluster {
     cluster
 }
 
-/// A cluster of which one is gone, and another, a follower that had acknowledged more, has lost the end of its log.
+/// Stops replica `gone`, and restarts `follower` without its last acknowledged entries.
 fn without_a_tail(cluster: &mut Cluster, gone: u64, follower: u64) {
     cluster.crash(gone, true);
     cluster.crash(follower, true);
@@ -300,10 +299,10 @@ fn without_a_tail(cluster: &mut Cluster, gone: u64, follower: u64) {
     );
 }
 
-/// One of three was gone, and a follower lost power: nobody was elected, though two were there with their disks, and the one that
-/// had led lacked nothing. Found by reading.
+/// The former leader has everything that the follower can have lost, so the conditional vote counts
+/// (rule 4).
 #[test]
-fn who_led_is_elected_by_a_follower_without_its_tail() {
+fn a_conditional_vote_elects_the_previous_leader() {
     let mut cluster = Cluster::new(3, 47);
     let leader = cluster.elect();
     acknowledged(&mut cluster, leader, b"kept");
@@ -315,12 +314,12 @@ fn who_led_is_elected_by_a_follower_without_its_tail() {
     cluster.check_acknowledged();
 }
 
-/// But not who led before another did, and lacks what that one and the follower had.
+/// A leader of an earlier term lacks what the follower acknowledged to its successor.
 #[test]
-fn who_led_before_is_not_elected_by_a_follower_without_its_tail() {
+fn a_conditional_vote_does_not_elect_an_earlier_leader() {
     let mut cluster = Cluster::new(3, 48);
     let before = cluster.elect();
-    cluster.until("all are sure", is_settled);
+    cluster.until("all have recovered", is_settled);
     cluster.isolate(before);
     let is_another = |cluster: &Cluster| cluster.leader().is_some_and(|id| id != before);
     cluster.until("another leads", is_another);
@@ -330,18 +329,17 @@ fn who_led_before_is_not_elected_by_a_follower_without_its_tail() {
     without_a_tail(&mut cluster, leader, follower);
     cluster.heal();
     cluster.rounds(300);
-    assert!(cluster.leader().is_none(), "it has forgotten what was acknowledged");
+    assert!(cluster.leader().is_none(), "the candidate lacks an acknowledged entry");
     cluster.open(leader).unwrap();
     cluster.elect();
     cluster.converge();
     cluster.check_acknowledged();
 }
 
-/// Both that hold data have lost the end of their logs, which they had acknowledged, and the witness has it. Nobody
-/// was elected, ever: it stands for no election, and votes for none whose log ends before its own. Found by the cluster
-/// simulator, profile `default`, seed 33019488, with a learner in place of the witness.
+/// Both full voters have lost acknowledged entries. The witness has them, and grants no vote to a
+/// shorter log.
 #[test]
-fn the_end_that_only_a_witness_has_is_taken_from_it() {
+fn a_tail_that_only_the_witness_has_is_recovered() {
     for seed in 0..5 {
         let mut cluster = end_on_the_witness(seed);
         (1..=3).for_each(|id| cluster.open(id).unwrap());
@@ -357,10 +355,9 @@ fn the_end_that_only_a_witness_has_is_taken_from_it() {
     }
 }
 
-/// The leader and the witness have what was acknowledged last, and the other voter, whose log is whole, does not yet. The
-/// leader goes for good. Nobody was elected, ever: the witness has to lead, for as long as it takes to hand the end on.
+/// Only the leader and the witness have the last entry when the leader fails for good.
 #[test]
-fn a_witness_leads_to_hand_on_what_it_alone_has() {
+fn a_witness_leads_to_replicate_entries_that_only_it_has() {
     for seed in 0..5 {
         let mut cluster = Cluster::with_a_witness(seed, 1 << 30);
         let leader = cluster.elect();
@@ -378,32 +375,31 @@ fn a_witness_leads_to_hand_on_what_it_alone_has() {
         assert_eq!(cluster.replica(other).hard_state().recovery_status, RecoveryStatus::Normal);
         cluster.check_acknowledged();
         let leader = cluster.elect();
-        acknowledged(&mut cluster, leader, b"and on it goes");
+        acknowledged(&mut cluster, leader, b"after");
     }
 }
 
-/// The log is read anew with the end that was taken, and a part of it has been corrupt since the replica was opened.
-/// It went on as if its log were whole, stood for election, and ended with a panic when it led. It is wounded, as one that
-/// finds this when it is opened, until that is repaired. Found by the cluster simulator, profile `corruption`, seed 78010781.
+/// Raft restarts after fetching the tail and finds corruption that appeared since the replica was
+/// opened. It must repair that before it campaigns.
 #[test]
-fn who_finds_corruption_when_it_takes_an_end_is_wounded() {
+fn corruption_found_after_fetching_the_tail_is_repaired() {
     let mut cluster = end_on_the_witness(0);
     [1, 3].into_iter().for_each(|id| cluster.open(id).unwrap());
     let (path, _) = last_group(&cluster, 1);
-    // Behind what it applies at once.
+    // Corrupt an entry after those that are applied on open.
     cluster.nodes[&1].disk.corrupt(&path, 5 * 4096 + 100, &[0xff; 100]);
     cluster.until("repaired", |cluster| cluster.replica(1).status().repaired > 0);
-    cluster.until("whole", |cluster| !cluster.replica(1).status().is_log_corrupt);
+    cluster.until("the log is repaired", |cluster| !cluster.replica(1).status().is_log_corrupt);
     cluster.open(2).unwrap();
     cluster.elect();
     cluster.until("all have it again", is_settled);
     cluster.check_acknowledged();
 }
 
-/// The state is flushed, and of the log the end is lost, with what may have been acknowledged behind the state: the log begins
-/// anew behind it. That voids what tells of the loss, so the doubt is noted first, whenever the power fails.
+/// The log is cut short before the flushed index, so opening resets it. That removes the evidence
+/// of the loss, so the recovery status must be saved first.
 #[test]
-fn the_doubt_is_noted_before_the_log_begins_anew() {
+fn the_recovery_status_is_saved_before_the_log_is_reset() {
     let mut cluster = Cluster::new(3, 1);
     let leader = cluster.elect();
     for at in 0..5 {
@@ -415,7 +411,7 @@ fn the_doubt_is_noted_before_the_log_begins_anew() {
     node.replica.as_ref().unwrap().db().flush().unwrap();
     cluster.crash(1, true);
     let (path, offset) = last_group(&cluster, 1);
-    // What it holds, and the markers behind it.
+    // Corrupt the group's entries and the markers after it.
     for offset in [offset + 100, offset + 4096, offset + 8192] {
         cluster.nodes[&1].disk.corrupt(&path, offset, &[0xff; 100]);
     }
@@ -442,11 +438,11 @@ fn the_doubt_is_noted_before_the_log_begins_anew() {
     }
 }
 
-/// A leader lost its disk before anybody had heard it lead. Its voters voted for it again in the same term, and it led that term
-/// twice: what it had sent before passed for what it sent now. Found by the cluster simulator, profile `members`, seed 40307.
+/// A new leader loses its disk before any follower hears from it. The followers would vote for it
+/// again in the same term, and its old messages would pass for new ones (rule 6).
 #[test]
-fn nobody_leads_a_term_twice() {
-    for seed in 0..30 {
+fn no_replica_leads_a_term_twice() {
+    for seed in (0..30).step_by(common::stride()) {
         let mut cluster = Cluster::new(3, seed);
         while cluster.leader().is_none() {
             if cluster.queue.is_empty() {
@@ -465,10 +461,9 @@ fn nobody_leads_a_term_twice() {
     }
 }
 
-/// Votes that a replica had asked for before it lost its disk were given for the log that it had then. They made it lead with an
-/// empty one. Found by reading.
+/// Votes requested before the disk was replaced were granted for a log that no longer exists.
 #[test]
-fn votes_for_an_earlier_life_elect_nobody() {
+fn votes_for_an_earlier_run_do_not_count() {
     let mut cluster = Cluster::new(3, 46);
     let leader = cluster.elect();
     for _ in 0..5 {
@@ -476,38 +471,38 @@ fn votes_for_an_earlier_life_elect_nobody() {
     }
     cluster.converge();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    let (stands, other) = (others[0], others[1]);
-    // Nobody leads, and neither of the two that keep their disks can be elected.
+    let (candidate, other) = (others[0], others[1]);
+    // There is no leader, and the two replicas that keep their disks cannot reach each other.
     cluster.reopen(leader, true);
     cluster.cut.extend([(leader, other), (other, leader)]);
     cluster.queue.clear();
     cluster.step(other, Event::Lost(ReplicaId(leader)));
-    cluster.step(stands, Event::Lost(ReplicaId(leader)));
+    cluster.step(candidate, Event::Lost(ReplicaId(leader)));
     cluster.queue.clear();
-    cluster.step(stands, Event::Campaign);
+    cluster.step(candidate, Event::Campaign);
     let before: Vec<_> = cluster.queue.iter().cloned().collect();
-    while cluster.replica(stands).status().role != Role::Candidate {
+    while cluster.replica(candidate).status().role != Role::Candidate {
         cluster.deliver_one();
     }
     let real: Vec<_> = cluster.queue.drain(..).collect();
-    cluster.replace_disk(stands);
-    cluster.until("it knows what it promised", |cluster| {
-        cluster.replica(stands).hard_state().recovery_status == RecoveryStatus::RecoveringTail
+    cluster.replace_disk(candidate);
+    cluster.until("it has a bound on its terms", |cluster| {
+        cluster.replica(candidate).hard_state().recovery_status == RecoveryStatus::RecoveringTail
     });
-    // What it asks for itself is late; what it had asked for comes.
+    // Replace its new vote requests with the old ones.
     let mut was_candidate = false;
     for _ in 0..2000 {
-        let is_candidate = cluster.replica(stands).status().role == Role::Candidate;
+        let is_candidate = cluster.replica(candidate).status().role == Role::Candidate;
         if is_candidate && !was_candidate {
             cluster.queue = real.iter().cloned().collect();
         } else if cluster.queue.is_empty() {
-            cluster.step(stands, Event::Tick);
+            cluster.step(candidate, Event::Tick);
             cluster.queue.extend(before.iter().cloned());
         }
         was_candidate = is_candidate;
         cluster.deliver_one();
         cluster.turn_disks();
-        assert_ne!(cluster.replica(stands).status().role, Role::Leader);
+        assert_ne!(cluster.replica(candidate).status().role, Role::Leader);
     }
     cluster.heal();
     cluster.elect();

@@ -1,5 +1,4 @@
-//! Replicas that the log cannot bring up to date any more.
-#![allow(clippy::unwrap_used)]
+//! Installing snapshots on replicas that cannot catch up from the log.
 
 use crate::common;
 
@@ -8,7 +7,7 @@ use strandline_replication::{
     Body, Event, MemberRole, Options, Outcome, ReplicaId, Request, SnapshotBody, open_session_entry,
 };
 
-/// Small logs: whoever is away for a while needs a snapshot.
+/// A cluster that retains so little log that a replica needs a snapshot after a short outage.
 fn cluster(seed: u64) -> Cluster {
     let mut cluster = Cluster::empty(seed);
     for id in 1..=3 {
@@ -28,7 +27,7 @@ fn fill(cluster: &mut Cluster, leader: u64, count: u32) {
     }
 }
 
-/// Writes until the log of the leader begins after what `id` has.
+/// Writes until the leader has trimmed entries that `id` lacks.
 fn leave_behind(cluster: &mut Cluster, leader: u64, id: u64) {
     let replica = cluster.nodes.get(&id).and_then(|node| node.replica.as_ref());
     let last = replica.map_or(1, |replica| replica.status().last.0);
@@ -41,7 +40,8 @@ fn leave_behind(cluster: &mut Cluster, leader: u64, id: u64) {
     panic!("the log is not trimmed: {:?}", cluster.replica(leader).status());
 }
 
-/// A cluster, its leader, and one that needs a snapshot: it has so many entries, and was cut off until now.
+/// Partitions a follower after `count` proposals until it needs a snapshot. Returns the healed
+/// cluster, the leader and that follower.
 fn left_behind(seed: u64, count: u32) -> (Cluster, u64, u64) {
     let mut cluster = cluster(seed);
     let leader = cluster.elect();
@@ -54,7 +54,7 @@ fn left_behind(seed: u64, count: u32) -> (Cluster, u64, u64) {
 }
 
 #[test]
-fn who_was_away_gets_a_snapshot_and_then_the_log() {
+fn a_lagging_follower_gets_a_snapshot_and_then_the_log() {
     let (mut cluster, leader, away) = left_behind(1, 5);
     let mut seen = false;
     for _ in 0..400 {
@@ -71,7 +71,7 @@ fn who_was_away_gets_a_snapshot_and_then_the_log() {
 }
 
 #[test]
-fn who_joins_late_gets_a_snapshot() {
+fn a_new_member_gets_a_snapshot() {
     let mut cluster = cluster(2);
     let leader = cluster.elect();
     leave_behind(&mut cluster, leader, 99);
@@ -84,11 +84,11 @@ fn who_joins_late_gets_a_snapshot() {
     cluster.converge();
 }
 
-/// Every part of the way, with a crash of either side.
+/// The sender or the receiver loses power at varying points of the transfer.
 #[test]
 fn a_snapshot_survives_crashes_of_either_side() {
     let mut installed = 0;
-    for seed in 0..40 {
+    for seed in (0..40).step_by(common::stride()) {
         let (mut cluster, leader, away) = left_behind(seed, 3);
         (cluster.loss, cluster.duplication, cluster.reordering) = (100, 100, 500);
         let rounds = 5 + seed * 3;
@@ -111,14 +111,13 @@ fn a_snapshot_survives_crashes_of_either_side() {
         cluster.converge();
         installed += u64::from(cluster.replica(away).status().first.0 > 1);
     }
-    assert!(installed > 20, "{installed}");
+    assert!(installed * u64::try_from(common::stride()).unwrap() > 20, "{installed}");
 }
 
-/// The log begins anew behind a snapshot while its writes hang: what was in flight is waited for no more. The
-/// snapshot was reported behind it, so late that the consensus panicked. Found by the cluster simulator, profile
-/// `snapshots`, seeds 31011748, 31022161 and 31028024, and profile `state`, seed 31068937.
+/// The snapshot resets the log while writes hang. If its `Ready` waited for those writes, it would
+/// be reported so late that raft-rs panics.
 #[test]
-fn a_snapshot_comes_to_a_log_whose_writes_hang() {
+fn a_snapshot_is_installed_while_log_writes_hang() {
     for ended in 0..4 {
         let mut cluster = cluster(4);
         let away = cluster.elect();
@@ -175,14 +174,14 @@ fn the_table_of_sessions_is_in_the_snapshot() {
     assert_eq!(cluster.executions(away, b"once"), before);
 }
 
-/// A deposed leader that gets a snapshot said nothing of what it had accepted and others had committed:
-/// who waited for that waited for ever.
+/// A deposed leader that installs a snapshot must report an outcome for the entries that it had
+/// accepted.
 #[test]
-fn what_a_snapshot_replaces_is_said_to_be_unknown() {
+fn proposals_covered_by_a_snapshot_are_reported_as_unknown() {
     let mut cluster = cluster(4);
     let leader = cluster.elect();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    // The first entry reaches the others, and their answers do not come back.
+    // The first entry reaches the followers, but their acknowledgements are lost.
     for other in &others {
         cluster.cut.insert((*other, leader));
     }
@@ -208,9 +207,8 @@ fn what_a_snapshot_replaces_is_said_to_be_unknown() {
     assert_eq!(cluster.history[&at(kept)].1, b"kept");
 }
 
-/// It was fetched again and again, and nobody was told why. Found by reading.
 #[test]
-fn a_snapshot_of_a_newer_format_is_said_to_be_of_no_use() {
+fn a_snapshot_in_a_newer_format_is_reported_as_unusable() {
     let (mut cluster, leader, away) = left_behind(1, 5);
     for _ in 0..400 {
         (1..=3).for_each(|id| cluster.step(id, Event::Tick));
@@ -231,7 +229,7 @@ fn a_snapshot_of_a_newer_format_is_said_to_be_of_no_use() {
     assert_eq!(cluster.replica(away).status().unusable_snapshot, None);
 }
 
-/// The checksum of the whole manifest stays, as its header ends in one of its own.
+/// The manifest's header ends in its own CRC, so the CRC of the whole file does not change.
 fn with_format_version(manifest: &[u8], version: u16) -> Vec<u8> {
     let mut bytes = manifest.to_vec();
     bytes[8..10].copy_from_slice(&version.to_le_bytes());
@@ -240,7 +238,7 @@ fn with_format_version(manifest: &[u8], version: u16) -> Vec<u8> {
     bytes
 }
 
-/// The disk was full while a snapshot came, and the replica stopped for good. Found by reading.
+/// A full disk delays the snapshot but does not stop the replica.
 #[test]
 fn a_snapshot_waits_for_room() {
     let (mut cluster, _, away) = left_behind(5, 5);
@@ -254,10 +252,9 @@ fn a_snapshot_waits_for_room() {
     cluster.converge();
 }
 
-/// The log kept what no table needs for replicas that lag, and the disk was full: nothing was written any more, and once the last segment
-/// was full, too, nobody was elected. Found by reading.
+/// Otherwise the retained entries would block all writes, and eventually elections.
 #[test]
-fn a_full_disk_gets_back_what_the_log_keeps_for_others() {
+fn a_full_disk_reclaims_the_log_retained_for_peers() {
     let mut cluster = Cluster::new(3, 6);
     let leader = cluster.elect();
     fill(&mut cluster, leader, 300);
@@ -282,14 +279,14 @@ fn a_full_disk_gets_back_what_the_log_keeps_for_others() {
     }
 }
 
-/// A log of entries that wrote nothing filled the disk for good: no memtable was ever full, so no table let it go. Found by reading.
+/// These entries never fill a memtable, so the log can be trimmed only after a forced flush.
 #[test]
-fn a_full_disk_gets_back_a_log_that_wrote_nothing() {
+fn a_full_disk_reclaims_entries_that_wrote_nothing() {
     let mut cluster = Cluster::new(3, 7);
     let leader = cluster.elect();
     let opened = cluster.propose_payload(leader, open_session_entry(), None);
     cluster.until("opened", |cluster| cluster.acknowledged.contains(&opened));
-    // Only the first of them is executed.
+    // Only the first of the duplicates is executed.
     let request = Some(Request { session: cluster.taken[&opened][0].index, number: 1 });
     for node in cluster.nodes.values() {
         node.disk.set_capacity(Some(node.disk.used() + (600 << 10)));

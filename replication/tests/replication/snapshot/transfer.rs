@@ -1,5 +1,4 @@
-//! How a snapshot travels: what is sent, what is not, and for how long it is kept.
-#![allow(clippy::unwrap_used)]
+//! Snapshot transfers: resuming, reusing files, and how long the leader keeps a checkpoint.
 
 use crate::common;
 
@@ -9,7 +8,7 @@ use common::{Cluster, options, voters};
 use strandline_replication::{Body, Envelope, Event, Options, SnapshotBody};
 use strandline_wal::disk::simulated::{Fault, Random};
 
-/// Small logs: whoever is away for a while needs a snapshot.
+/// A cluster with small tables that retains little log.
 fn cluster(seed: u64) -> Cluster {
     cluster_with(seed, |options| options.db.engine.table_size = 32 << 10)
 }
@@ -33,17 +32,17 @@ fn fill(cluster: &mut Cluster, leader: u64, count: u32) {
     }
 }
 
-/// Proposes an entry of a KiB.
+/// Proposes an entry of 1 KiB.
 fn write(cluster: &mut Cluster, leader: u64) {
-    // Nothing that could be compressed, so that there are many tables.
+    // Incompressible data fills many tables.
     let mut random = Random::new(cluster.token);
     let words: Vec<u8> = (0..128).flat_map(|_| random.next_u64().to_le_bytes()).collect();
-    // In order, so that old tables stay as they are.
+    // Ascending keys keep compaction from rewriting old tables.
     let key = [format!("{:08}", cluster.token).as_bytes(), &words].concat();
     cluster.propose(leader, &[&key]);
 }
 
-/// Cuts a follower off, until the log of the leader begins after what it has; returns both.
+/// Partitions a follower until it needs a snapshot. Returns the leader and that follower.
 fn left_behind(cluster: &mut Cluster) -> (u64, u64) {
     let leader = cluster.elect();
     let away = (1..=3).find(|id| *id != leader).unwrap();
@@ -66,8 +65,8 @@ fn leave_behind(cluster: &mut Cluster, leader: u64, away: u64) {
     panic!("the log is not trimmed: {:?}", cluster.replica(leader).status());
 }
 
-/// Bytes of parts that are under way to a replica.
-fn bytes_under_way(cluster: &Cluster, to: u64) -> u64 {
+/// The bytes of snapshot chunks queued for a replica.
+fn queued_chunk_bytes(cluster: &Cluster, to: u64) -> u64 {
     let to_it = cluster.queue.iter().filter(|envelope| envelope.to.0 == to);
     let len = |body: &Body| match body {
         Body::Snapshot(SnapshotBody::Chunk { bytes, .. }) => u64::try_from(bytes.len()).unwrap(),
@@ -76,8 +75,8 @@ fn bytes_under_way(cluster: &Cluster, to: u64) -> u64 {
     to_it.map(|envelope| len(&envelope.message.body)).sum()
 }
 
-/// Rounds until it is so, or 1,000 have passed; returns how many bytes of parts were sent to `to`.
-fn count_parts(cluster: &mut Cluster, to: u64, is_over: impl Fn(&Cluster) -> bool) -> u64 {
+/// Runs at most 1,000 rounds until `is_over`. Returns the bytes of chunks sent to `to`.
+fn count_chunk_bytes(cluster: &mut Cluster, to: u64, is_over: impl Fn(&Cluster) -> bool) -> u64 {
     let mut sent = 0;
     for _ in 0..1000 {
         if is_over(cluster) {
@@ -89,7 +88,7 @@ fn count_parts(cluster: &mut Cluster, to: u64, is_over: impl Fn(&Cluster) -> boo
             cluster.step(id, Event::Tick);
         }
         for _ in 0..3 {
-            sent += bytes_under_way(cluster, to);
+            sent += queued_chunk_bytes(cluster, to);
             cluster.deliver();
             cluster.turn_disks();
         }
@@ -97,7 +96,7 @@ fn count_parts(cluster: &mut Cluster, to: u64, is_over: impl Fn(&Cluster) -> boo
     panic!("never: {:?}", cluster.replica(to).status());
 }
 
-/// The operations of the receiver's disk from the first offer on until the snapshot is installed.
+/// The range of operations on the receiver's disk from the first offer to the installation.
 fn operations_of_a_transfer() -> (u64, u64) {
     let mut cluster = cluster(1);
     let (_, away) = left_behind(&mut cluster);
@@ -109,11 +108,10 @@ fn operations_of_a_transfer() -> (u64, u64) {
     (first, end)
 }
 
-/// The disk was full when all had come, just as it was to become the state: the replica stopped for good. Found by reading.
 #[test]
-fn the_receivers_disk_may_be_full_at_every_operation() {
+fn the_receiver_survives_a_full_disk_at_every_operation() {
     let (first, last) = operations_of_a_transfer();
-    for at in (first + 1..last).rev() {
+    for at in (first + 1..last).rev().step_by(common::stride()) {
         let mut cluster = cluster(1);
         let (_, away) = left_behind(&mut cluster);
         cluster.node(away).disk.fail_at(at, Fault::Enospc);
@@ -123,11 +121,11 @@ fn the_receivers_disk_may_be_full_at_every_operation() {
 }
 
 #[test]
-fn the_receiver_may_die_at_every_operation() {
+fn the_receiver_survives_a_crash_at_every_operation() {
     let (first, last) = operations_of_a_transfer();
     for fault in [Fault::PowerCut, Fault::Kill] {
         let stride = if fault == Fault::Kill { 7 } else { 2 };
-        let stride = if cfg!(debug_assertions) { 3 * stride } else { stride };
+        let stride = stride * common::stride();
         for at in (first + 1..last).step_by(stride) {
             let mut cluster = cluster(1);
             let (_, away) = left_behind(&mut cluster);
@@ -144,18 +142,18 @@ fn the_receiver_may_die_at_every_operation() {
     }
 }
 
-/// Killed twice on the way, and a third time it is brought on by the files that it has.
+/// The receiver crashes twice, and each time resumes from its staged files.
 #[test]
-fn who_is_killed_on_the_way_goes_on_where_it_was() {
+fn a_crashed_receiver_resumes_the_transfer() {
     let mut cluster = cluster(2);
     let (leader, away) = left_behind(&mut cluster);
     let mut sent = 0;
     for (rounds, power_cut) in [(7, false), (4, true)] {
-        sent += count_parts(&mut cluster, away, |cluster| {
+        sent += count_chunk_bytes(&mut cluster, away, |cluster| {
             cluster.replica(away).status().receiving.is_some()
         });
         let end = cluster.ticks + rounds;
-        sent += count_parts(&mut cluster, away, |cluster| cluster.ticks == end);
+        sent += count_chunk_bytes(&mut cluster, away, |cluster| cluster.ticks == end);
         let transfer = cluster.replica(away).status().receiving.unwrap();
         let theirs = cluster.replica(leader).status();
         let theirs = theirs.peers.iter().find(|peer| peer.id.0 == away).unwrap().sending.unwrap();
@@ -170,24 +168,24 @@ fn who_is_killed_on_the_way_goes_on_where_it_was() {
     let transfer = cluster.replica(away).status().receiving.unwrap();
     assert!(transfer.bytes_reused * 2 > transfer.bytes_total, "{transfer:?}");
     total += transfer.bytes_total;
-    sent += count_parts(&mut cluster, away, |cluster| {
+    sent += count_chunk_bytes(&mut cluster, away, |cluster| {
         cluster.replica(away).status().receiving.is_none()
     });
-    // Each death costs what was in the window, which here are whole files.
+    // Each crash loses only the chunks in the window, which are whole files here.
     assert!(sent < total + total / 2, "{sent} bytes were sent of {total}");
     cluster.converge();
 }
 
-/// The same tables lie on both sides since the first snapshot: the second one brings only new ones.
+/// After the first snapshot both sides share tables, so the second transfers only new ones.
 #[test]
-fn what_the_state_has_is_not_sent_again() {
+fn tables_that_the_receiver_has_are_not_sent() {
     let mut cluster = cluster(3);
     let (leader, away) = left_behind(&mut cluster);
     cluster.converge();
     cluster.reopen(away, true);
     cluster.elect();
     let leader_now = cluster.leader().unwrap();
-    assert_eq!(leader_now, leader, "the test means one sender");
+    assert_eq!(leader_now, leader, "both snapshots must come from the same leader");
     leave_behind(&mut cluster, leader, away);
     let mut reused = 0;
     for _ in 0..1000 {
@@ -205,9 +203,8 @@ fn what_the_state_has_is_not_sent_again() {
     }));
 }
 
-/// Files and log are kept for a receiver that has died, but not for ever.
 #[test]
-fn what_is_kept_for_a_receiver_that_is_gone_is_let_go() {
+fn a_dead_receiver_does_not_pin_files_and_log_for_ever() {
     let mut cluster = cluster(4);
     let (leader, away) = left_behind(&mut cluster);
     cluster.until("it receives", |cluster| cluster.replica(away).status().receiving.is_some());
@@ -229,7 +226,7 @@ fn what_is_kept_for_a_receiver_that_is_gone_is_let_go() {
     cluster.converge();
 }
 
-/// A round in which everything that is under way is looked at, and perhaps held back, before it is delivered.
+/// Runs a round in which `look` can inspect or hold back messages before each delivery.
 fn watched_round(cluster: &mut Cluster, mut look: impl FnMut(&mut Cluster)) {
     let ids: Vec<u64> = cluster.nodes.keys().copied().collect();
     for id in ids {
@@ -243,14 +240,14 @@ fn watched_round(cluster: &mut Cluster, mut look: impl FnMut(&mut Cluster)) {
     }
 }
 
-/// All files are here, and to check one takes the receiver as long as the others need for twenty elections. It said nothing
-/// meanwhile, was taken for gone, and offered another checkpoint, for which it began anew, for ever.
+/// Verifying one table takes twenty election timeouts. The leader must not abandon the transfer and
+/// offer a new checkpoint.
 #[test]
-fn who_checks_what_has_come_for_long_is_waited_for() {
+fn the_leader_waits_for_a_slow_verification() {
     let mut cluster = cluster(5);
     let (_, away) = left_behind(&mut cluster);
     let last = cluster.replica(away).status().last;
-    cluster.until("all is here", |cluster| {
+    cluster.until("all files have arrived", |cluster| {
         let transfer = cluster.replica(away).status().receiving;
         transfer.is_some_and(|transfer| transfer.bytes == transfer.bytes_total)
     });
@@ -265,8 +262,8 @@ fn who_checks_what_has_come_for_long_is_waited_for() {
     cluster.converge();
 }
 
-/// Writes go on until it is so. How many checkpoints the leader has offered.
-fn offers_until(cluster: &mut Cluster, leader: u64, is_so: impl Fn(&Cluster) -> bool) -> usize {
+/// Writes until the condition holds. Returns the number of distinct snapshots offered.
+fn offers_until(cluster: &mut Cluster, leader: u64, condition: impl Fn(&Cluster) -> bool) -> usize {
     let mut offers = BTreeSet::new();
     for _ in 0..600 {
         (0..4).for_each(|_| write(cluster, leader));
@@ -278,17 +275,17 @@ fn offers_until(cluster: &mut Cluster, leader: u64, is_so: impl Fn(&Cluster) -> 
                 },
             ));
         });
-        if is_so(cluster) {
+        if condition(cluster) {
             break;
         }
     }
     offers.len()
 }
 
-/// Writes go on, and a peer that has installed a checkpoint takes a while for what has come since. The log with that was let go
-/// as soon as the checkpoint was there, and another one was needed, and another.
+/// Under continuous writes, trimming right after the installation would make the peer need one
+/// snapshot after another.
 #[test]
-fn the_log_behind_a_checkpoint_is_kept_until_the_peer_has_it() {
+fn the_log_after_a_snapshot_is_kept_until_the_peer_has_it() {
     let mut cluster = cluster_with(6, |options| options.in_flight_messages_max = 2);
     let (leader, away) = left_behind(&mut cluster);
     let offers = offers_until(&mut cluster, leader, |cluster| {
@@ -298,10 +295,9 @@ fn the_log_behind_a_checkpoint_is_kept_until_the_peer_has_it() {
     cluster.converge();
 }
 
-/// A checkpoint that took longer than the log behind it was kept was given up, and the next one was, too: who needed a large state never
-/// had one.
+/// If a transfer were abandoned when its log is trimmed, a large state would never arrive.
 #[test]
-fn a_checkpoint_comes_whole_though_the_log_behind_it_is_gone() {
+fn a_transfer_completes_although_the_log_after_it_is_trimmed() {
     let mut cluster = cluster_with(8, |options| options.snapshot_bytes_per_tick = 2 << 10);
     let (leader, away) = left_behind(&mut cluster);
     let before = cluster.replica(away).status().first;
@@ -313,16 +309,16 @@ fn a_checkpoint_comes_whole_though_the_log_behind_it_is_gone() {
     cluster.converge();
 }
 
-/// On a slow link every part was asked for again, and sent again, until it came: most of what it carried was of no use.
+/// On a slow link, retries must not use up most of the bandwidth.
 #[test]
-fn parts_that_take_long_are_not_sent_again_and_again() {
+fn slow_chunks_are_not_sent_repeatedly() {
     let mut cluster = cluster(7);
     let (_, away) = left_behind(&mut cluster);
     let last = cluster.replica(away).status().last;
     let (mut sent, mut total, mut late) = (0, 0, VecDeque::new());
     for round in 0..3000 {
         watched_round(&mut cluster, |cluster| {
-            sent += bytes_under_way(cluster, away);
+            sent += queued_chunk_bytes(cluster, away);
             let (parts, rest) = cluster.queue.drain(..).partition(|envelope| {
                 matches!(envelope.message.body, Body::Snapshot(SnapshotBody::Chunk { .. }))
             });
