@@ -344,7 +344,7 @@ impl State {
                 (end.saturating_sub(offset) / SECTOR * SECTOR, fault::no_space())
             }
             Some(Fault::Eio) => {
-                let content = self.files.get_mut(&file).expect("a write under way has a file");
+                let content = self.files.get_mut(&file).expect("a write in flight has a file");
                 let survival = self.survival;
                 content.write_durably_failed(offset, bytes, &survival, &mut self.random);
                 return Err(Fault::Eio.error());

@@ -124,7 +124,7 @@ fn a_log_whose_file_fails_does_not_hurt_the_others() {
     let [broken, one, two] = &logs;
     let submit_all = || {
         for wal in &logs {
-            wal.append(b"under way with the others").unwrap();
+            wal.append(b"in flight with the others").unwrap();
         }
         // The first write belongs to the first log.
         logs.iter().for_each(|wal| wal.pump().unwrap());

@@ -84,7 +84,10 @@ fn a_reader_that_never_advances_holds_one_segment_and_no_more() {
         assert!(disk.used() <= CAP);
     }
     assert_eq!(records.iter().next().unwrap().unwrap().1.payload, [7; 9000]);
-    assert!(matches!(reader.next_records(), Err(Error::OutOfRange { .. })), "it was left behind");
+    assert!(
+        matches!(reader.next_records(), Err(Error::OutOfRange { .. })),
+        "the reader was overtaken by the trim"
+    );
     drop((reader, records));
     wal.trim(wal.durable());
     wal.prepare(false).unwrap();

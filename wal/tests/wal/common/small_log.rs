@@ -27,7 +27,7 @@ pub(crate) struct Log {
     /// The path of the newest segment.
     pub newest: PathBuf,
     /// The first LSN whose durability is not proven by a later group, if any.
-    pub unclaimed: Option<u64>,
+    pub unproven: Option<u64>,
 }
 
 pub(crate) fn payload(lsn: u64, turn: u8) -> Vec<u8> {
@@ -91,5 +91,5 @@ pub(crate) fn written(end: End) -> Log {
         })
         .unwrap()
         .path;
-    Log { disk, records, newest, unclaimed: (end == End::Killed).then_some(last) }
+    Log { disk, records, newest, unproven: (end == End::Killed).then_some(last) }
 }

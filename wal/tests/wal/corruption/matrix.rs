@@ -130,15 +130,15 @@ fn outcome(log: &Log, disk: Arc<SimulatedDisk>, what: &str) -> Outcome {
     let missing = log.records.keys().find(|lsn| !found.contains_key(lsn));
     match (recovery.tail, missing) {
         (Tail::Clean, None) => Outcome::Unused,
-        (Tail::Clean, Some(lsn)) if log.unclaimed == Some(*lsn) && !recovery.closed => {
+        (Tail::Clean, Some(lsn)) if log.unproven == Some(*lsn) && !recovery.closed => {
             Outcome::Unclosed
         }
         (Tail::Clean, Some(lsn)) => panic!("{what}: LSN {lsn} was lost silently"),
         (_, None) => Outcome::Suspect,
         (_, Some(lsn)) => {
-            let unclaimed = log.unclaimed.unwrap_or(u64::MAX);
+            let unproven = log.unproven.unwrap_or(u64::MAX);
             assert!(
-                *lsn >= unclaimed,
+                *lsn >= unproven,
                 "{what}: LSN {lsn} was proven durable, but is reported as suspect"
             );
             Outcome::Suspect
@@ -153,7 +153,7 @@ fn check_repaired(log: &Log, disk: &Arc<SimulatedDisk>, what: &str) {
     let Ok((wal, recovery)) = Wal::open(disk.clone(), Path::new(DIR), corrupt) else { return };
     let last = wal.last().0;
     let is_cut = log.records.range(last + 1..).next().is_some_and(|(lsn, _)| {
-        assert!(log.unclaimed.is_some_and(|unclaimed| *lsn >= unclaimed), "{what}: {lsn} is gone");
+        assert!(log.unproven.is_some_and(|unproven| *lsn >= unproven), "{what}: {lsn} is gone");
         true
     });
     assert_eq!(recovery.tail != Tail::Clean, is_cut, "{what}: {recovery:?}");

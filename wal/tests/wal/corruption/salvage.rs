@@ -124,7 +124,7 @@ fn opened_as_planned(
             || plan.let_go.is_some_and(|range| is_in(&[range], *lsn))
             || is_in(&plan.unreadable, *lsn)
             // A log that opens without a salvage is covered by the corruption matrix.
-            || (!plan.is_needed() && Some(*lsn) >= log.unclaimed && log.unclaimed.is_some());
+            || (!plan.is_needed() && Some(*lsn) >= log.unproven && log.unproven.is_some());
         assert!(is_named, "{what}: {lsn} is missing, but the plan did not list it\n{plan:#?}");
         assert!(
             plan.cut.is_some() || *lsn < needed || !plan.is_needed(),

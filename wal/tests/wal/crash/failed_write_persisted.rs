@@ -77,7 +77,7 @@ fn a_failed_header_does_not_reappear_while_old_segments_are_pinned() {
 /// Fails header writes in a log of `sealed` segments. With `trimmed_and_read`, the log is trimmed
 /// first and readers pin that many of the oldest segments.
 fn headers_fail(sealed: usize, trimmed_and_read: Option<usize>) {
-    let mut met = (0, 0);
+    let mut exercised = (0, 0);
     for seed in 0..80 {
         let disk = SimulatedDisk::new(seed);
         // Each failed sector reaches the disk with a probability of one half.
@@ -110,7 +110,7 @@ fn headers_fail(sealed: usize, trimmed_and_read: Option<usize>) {
         disk.kill();
         drop((held, wal));
         let (cached, on_disk) = count_diverged_headers(&disk);
-        met = (met.0 + cached, met.1 + on_disk);
+        exercised = (exercised.0 + cached, exercised.1 + on_disk);
 
         disk.set_survival(Survival::NOTHING);
         let wal = open(&disk);
@@ -126,7 +126,7 @@ fn headers_fail(sealed: usize, trimmed_and_read: Option<usize>) {
         assert_eq!(contents(&wal).len(), before.len(), "seed {seed}");
         assert_eq!(contents(&wal), before, "seed {seed}");
     }
-    assert!(met.0 > 10 && met.1 > 10, "the scenario was not exercised: {met:?}");
+    assert!(exercised.0 > 10 && exercised.1 > 10, "the scenario was not exercised: {exercised:?}");
 }
 
 /// Regression test: a record reappeared after recovery had reported it absent. Its write and the
@@ -134,7 +134,7 @@ fn headers_fail(sealed: usize, trimmed_and_read: Option<usize>) {
 /// matches whenever the same records precede it.
 #[test]
 fn a_failed_group_does_not_reappear() {
-    let mut met = 0;
+    let mut exercised = 0;
     for seed in 0..400 {
         let disk = SimulatedDisk::new(seed);
         disk.set_survival(Survival::EVERYTHING);
@@ -158,7 +158,7 @@ fn a_failed_group_does_not_reappear() {
         // Half of the runs append the failed record again.
         let mut expected = shown.clone();
         if seed % 2 == 0 && shown.len() == 1 {
-            met += 1;
+            exercised += 1;
             write(&wal, b"first");
             expected.insert(2, b"first".to_vec());
         }
@@ -166,14 +166,14 @@ fn a_failed_group_does_not_reappear() {
         drop(wal);
         assert_eq!(contents(&open(&disk)), expected, "seed {seed}");
     }
-    assert!(met > 10, "the scenario was not exercised");
+    assert!(exercised > 10, "the scenario was not exercised");
 }
 
 /// Regression test: an idle marker and the record after it were lost in this way. Recovery wrote an
 /// identical marker, which made the record valid again.
 #[test]
 fn a_group_after_a_failed_marker_does_not_reappear() {
-    let mut met = 0;
+    let mut exercised = 0;
     for seed in 0..400 {
         let disk = SimulatedDisk::new(seed);
         disk.set_survival(Survival::EVERYTHING);
@@ -194,10 +194,10 @@ fn a_group_after_a_failed_marker_does_not_reappear() {
         disk.set_survival(Survival::NOTHING);
         let wal = open();
         let shown = contents(&wal);
-        met += usize::from(shown.len() == 1);
+        exercised += usize::from(shown.len() == 1);
         disk.power_cut();
         drop(wal);
         assert_eq!(contents(&open()), shown, "seed {seed}");
     }
-    assert!(met > 10, "the scenario was not exercised");
+    assert!(exercised > 10, "the scenario was not exercised");
 }
