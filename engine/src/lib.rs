@@ -22,6 +22,7 @@ mod compaction;
 mod db;
 mod error;
 mod manifest;
+mod memory;
 mod memtable;
 mod options;
 mod recovery;
@@ -37,6 +38,7 @@ pub use db::state_machine::StateMachine;
 pub use db::{Commit, Db, DbOptions, Durability, group_dir, log_dir, state_dir};
 pub use error::{Error, Result};
 pub use manifest::inspect_manifest;
+pub use memory::{MemoryBudget, MemoryUsage};
 pub use options::Options;
 pub use recovery::checkpoint::{Checkpoint, CheckpointFile};
 pub use recovery::install::{CheckpointInstall, InstallProgress};
@@ -45,7 +47,7 @@ pub use recovery::verify_state::verify_state;
 pub use stats::{LevelStats, Stats, ValueFileStats};
 #[doc(hidden)]
 pub use table::fuzzing;
-pub use table::{Compression, inspect as inspect_table};
+pub use table::{Compression, MemoryReservation, inspect as inspect_table};
 pub use tree::engine::Engine;
 pub use tree::view::View;
 pub use tree::work::Worked;
@@ -53,7 +55,7 @@ pub use types::batch::{Batch, Op};
 pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Skipped};
 pub use types::keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX};
 pub use types::keyspace_entry::{create as keyspace_create_entry, drop as keyspace_drop_entry};
-pub use types::read::{Direction, Pair, Range, Read, Value};
+pub use types::read::{Direction, Pair, Range, Read, ScanItem, Value};
 
 /// The position of an entry in the log, which is also the version number of everything that the
 /// entry wrote. The first entry has index 1, and 0 means "before the first entry".

@@ -1,9 +1,10 @@
 //! The settings of the LSM tree.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use crate::table::{Compression, TableOptions};
-use crate::{Error, Result};
+use crate::table::{BlockCache, Compression, TableOptions};
+use crate::{Error, MemoryBudget, Result};
 
 /// The settings of an [`Engine`](crate::Engine). The defaults suit a machine with a few gigabytes
 /// of memory. All sizes are in bytes.
@@ -18,6 +19,9 @@ pub struct Options {
     pub sealed_max: usize,
     /// The capacity of the cache of decompressed blocks. The default is 256 MiB.
     pub block_cache_size: usize,
+    /// A limit on memory, which several stores can share. It replaces `block_cache_size` and may
+    /// lower `memtable_size`. The default is `None`.
+    pub memory_budget: Option<MemoryBudget>,
     /// The target size of a data block, which is the unit of reading. The default is 4 KiB.
     pub block_size: usize,
     /// How data blocks are compressed. The default is LZ4.
@@ -54,6 +58,7 @@ impl Default for Options {
             memtable_size: 64 << 20,
             sealed_max: 4,
             block_cache_size: 256 << 20,
+            memory_budget: None,
             block_size: table.block_size,
             compression: table.compression,
             filter_bits_per_key: table.filter_bits_per_key,
@@ -105,6 +110,14 @@ impl Options {
         match checks.iter().find(|(is_fine, _)| !is_fine) {
             Some((_, reason)) => Err(Error::InvalidOption { reason: (*reason).to_owned() }),
             None => Ok(()),
+        }
+    }
+
+    /// Creates the block cache of one engine.
+    pub(crate) fn block_cache(&self) -> Arc<BlockCache> {
+        match &self.memory_budget {
+            Some(budget) => BlockCache::sharing(budget.blocks()),
+            None => BlockCache::new(self.block_cache_size),
         }
     }
 

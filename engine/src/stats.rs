@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Counts background work since the engine was opened.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
+    /// The encoded length of all applied batches.
+    pub applied_bytes: AtomicU64,
     pub flushes: AtomicU64,
     pub flushed_bytes: AtomicU64,
     pub compactions: AtomicU64,
@@ -63,7 +65,7 @@ pub struct Stats {
     pub sealed: usize,
     /// Memory used by the sealed memtables.
     pub sealed_bytes: u64,
-    /// Memory used by the block cache.
+    /// Memory used by the block cache, including other stores' blocks if it is shared.
     pub block_cache_bytes: u64,
     /// The number of open views.
     pub views: usize,

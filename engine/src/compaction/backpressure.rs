@@ -29,8 +29,8 @@ pub(crate) struct Backlog {
 }
 
 /// Returns the pressure for a backlog, from 0 to [`PRESSURE_MAX`].
-pub(crate) fn pressure(backlog: &Backlog, options: &Options) -> u32 {
-    let memtable_size = to_u64(options.memtable_size);
+pub(crate) fn pressure(backlog: &Backlog, memtable_size: usize, options: &Options) -> u32 {
+    let memtable_size = to_u64(memtable_size);
     let sealed_max = to_u64(options.sealed_max);
     let of_memory = ramp(
         backlog.memtable_bytes,
@@ -78,14 +78,16 @@ mod tests {
         let mut last = 0;
         for mib in 0..400_u64 {
             let backlog = Backlog { memtable_bytes: mib << 20, ..Backlog::default() };
-            let now = pressure(&backlog, &options);
+            let now = pressure(&backlog, options.memtable_size, &options);
             assert!(now >= last && now - last <= 10, "a cliff at {mib} MiB: {last} to {now}");
             last = now;
         }
         assert_eq!(last, PRESSURE_MAX);
-        let level_0 = |level_0| pressure(&Backlog { level_0, ..Backlog::default() }, &options);
+        let level_0 = |level_0| {
+            pressure(&Backlog { level_0, ..Backlog::default() }, options.memtable_size, &options)
+        };
         assert_eq!((level_0(8), level_0(16), level_0(24)), (0, 500, PRESSURE_MAX));
         let debt = Backlog { debt: u64::MAX, ..Backlog::default() };
-        assert_eq!(pressure(&debt, &options), 900);
+        assert_eq!(pressure(&debt, options.memtable_size, &options), 900);
     }
 }

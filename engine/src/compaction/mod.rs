@@ -29,6 +29,7 @@ use crate::value::garbage::GarbageMeter;
 use crate::{Index, Result};
 
 pub(crate) mod backpressure;
+pub(crate) mod dead_bytes;
 pub(crate) mod flush;
 pub(crate) mod merge_cursor;
 pub(crate) mod output;

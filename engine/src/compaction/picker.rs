@@ -22,7 +22,7 @@ use crate::manifest::version::Shape;
 use crate::table::{TableId, TableMeta};
 use crate::types::key::keyspace_of;
 use crate::types::keyspace::Keyspaces;
-use crate::{KeyspaceId, Options};
+use crate::{Index, KeyspaceId, Options};
 
 /// The size ratio between consecutive levels.
 const FAN_OUT: u64 = 10;
@@ -151,6 +151,64 @@ fn pick_deletions(shape: &Shape<'_>, options: &Options) -> Option<Task> {
     })
 }
 
+/// Picks the uppermost table whose compaction would free more bytes of large values than it reads
+/// on its way down. `dead_bytes` estimates the former for a table in a level.
+pub(crate) fn pick_dead_bytes(
+    shape: &Shape<'_>,
+    dead_bytes: impl Fn(usize, TableId) -> u64,
+    options: &Options,
+) -> Option<Task> {
+    let cost = |level: usize, table: &TableMeta| -> u64 {
+        let below = shape[level + 1..].iter();
+        let below = below.flat_map(|level| overlapping(level, &table.smallest, &table.largest));
+        let inputs = if level == 0 { &shape[0][..] } else { std::slice::from_ref(&table) };
+        below.map(|table| table.size).chain(inputs.iter().map(|table| table.size)).sum()
+    };
+    find_table(shape, LEVELS - 1, |level, table| {
+        let dead = dead_bytes(level, table.id);
+        // Small amounts wait for a regular compaction.
+        dead > options.table_size / 8 && dead > cost(level, table)
+    })
+    .map(|(level, table)| match level {
+        0 => pick_level_0(shape, options),
+        _ => push_down(shape, level, table, options),
+    })
+}
+
+/// Picks a table that has nothing below it and kept its tombstones, and the versions that they
+/// hide, only for views that are now closed. No regular compaction may ever reach such a table.
+pub(crate) fn pick_unpinned(shape: &Shape<'_>, floor: Index, options: &Options) -> Option<Task> {
+    find_table(shape, LEVELS, |level, table| {
+        let is_wasteful = table.tombstones >= table.cells.div_ceil(4) || table.pointed > 0;
+        let overlaps = |other: &&TableMeta| {
+            other.index_max < table.index_min
+                && other.smallest <= table.largest
+                && table.smallest <= other.largest
+        };
+        table.tombstones > 0
+            && is_wasteful
+            && table.index_max <= floor
+            && !(level == 0 && shape[0].iter().any(overlaps))
+            && shape[level + 1..]
+                .iter()
+                .all(|below| overlapping(below, &table.smallest, &table.largest).is_empty())
+    })
+    .map(|(level, table)| match level_number(level) {
+        0 => pick_level_0(shape, options),
+        to => Task::Merge(Inputs { tables: vec![(to, table.id)], to }),
+    })
+}
+
+/// Returns the first table in the first `levels` levels that `accepts` accepts, with its level.
+fn find_table<'a>(
+    shape: &Shape<'a>,
+    levels: usize,
+    accepts: impl Fn(usize, &TableMeta) -> bool,
+) -> Option<(usize, &'a TableMeta)> {
+    let mut tables = (0..levels).flat_map(|level| shape[level].iter().map(move |it| (level, *it)));
+    tables.find(|(level, table)| accepts(*level, table))
+}
+
 /// Returns the bytes by which the levels exceed their targets. It estimates work, so it uses file
 /// sizes and ignores the values behind pointers.
 pub(crate) fn debt(bytes: &[u64; LEVELS], options: &Options) -> u64 {
@@ -268,7 +326,6 @@ fn least_below<'a>(level: &[&'a TableMeta], next: &[&'a TableMeta]) -> Option<&'
 mod tests {
     use super::*;
     use crate::types::key::full_key;
-    use crate::{Index, KeyspaceId};
 
     const TABLE_SIZE: u64 = 4;
 

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use super::dead_bytes::DeadBytes;
 use super::picker::{self, Inputs, Task};
 use crate::compaction::rewrite;
 use crate::manifest::VALUES;
@@ -23,17 +24,27 @@ pub(crate) struct Scheduler {
     is_values_turn: bool,
     /// Whether a compaction failed on a full disk. The next rewrite then takes a single file.
     pub is_disk_full: bool,
+    pub dead_bytes: DeadBytes,
 }
 
 impl Scheduler {
-    /// Returns the next task for `version`, if there is one.
-    pub(crate) fn pick(&mut self, version: &Version, options: &Options) -> Option<Task> {
+    /// Returns the next task for `version`, if there is one. No reader is below `floor`.
+    pub(crate) fn pick(
+        &mut self,
+        version: &Version,
+        floor: Index,
+        options: &Options,
+    ) -> Option<Task> {
         if let Some(dead) = dead_values(version) {
             return Some(dead);
         }
         let tables = || {
-            let task = picker::pick(&version.shape(), &version.keyspaces, options);
-            task.or_else(|| shared_with_dropped(version))
+            let shape = version.shape();
+            let dead_bytes = |level, id| self.dead_bytes.get(level, id);
+            picker::pick(&shape, &version.keyspaces, options)
+                .or_else(|| shared_with_dropped(version))
+                .or_else(|| picker::pick_dead_bytes(&shape, dead_bytes, options))
+                .or_else(|| picker::pick_unpinned(&shape, floor, options))
         };
         let mut values =
             || rewrite_values(version, options, std::mem::take(&mut self.is_disk_full));

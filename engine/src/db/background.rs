@@ -3,6 +3,9 @@
 //! The threads sleep until a memtable is sealed and then work in bounded slices. A writer that
 //! finds a large backlog runs a slice itself, so writes slow down gradually instead of stopping
 //! abruptly.
+//!
+//! Table writes and WAL syncs share the disk. While writers are waiting for small syncs and the
+//! backlog is low, the threads sleep between slices so that most syncs find the disk idle.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -11,6 +14,8 @@ use std::time::{Duration, Instant};
 
 use strandline_wal::{Lsn, Wal};
 
+use super::commit::Committer;
+use crate::stats::Counters;
 use crate::tree::engine::Engine;
 use crate::{Error, Index, Result, Worked};
 
@@ -18,13 +23,38 @@ use crate::{Error, Index, Result, Worked};
 const HELP_FROM: u32 = 600;
 /// How often idle threads check for work. Another thread may have left a job unfinished, and
 /// nothing signals when the last reader of an obsolete table goes away.
-const POLL_INTERVAL: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// When it yields to the WAL, a thread sleeps this many times as long as its last slice took.
+const YIELD_FACTOR: u32 = 4;
+
+/// The longest sleep between two slices.
+const YIELD_MAX: Duration = Duration::from_millis(50);
+
+/// Background work yields only while writers add fewer bytes than this per slice, a sixteenth of
+/// what a slice processes. The backlog then still shrinks.
+const LIGHT_LOAD_BYTES: u64 = 16 << 10;
+
+/// The progress of the writers at one moment.
+#[derive(Clone, Copy)]
+struct Foreground {
+    durable: Lsn,
+    /// The total bytes applied.
+    bytes: u64,
+}
+
+/// Returns whether a background thread should leave the disk to the WAL for a while: writers are
+/// syncing small writes, so they are bound by fsync latency, and no backlog is building up.
+fn should_yield(before: Foreground, now: Foreground, pressure: u32) -> bool {
+    now.durable > before.durable && now.bytes - before.bytes < LIGHT_LOAD_BYTES && pressure == 0
+}
 /// How long to sleep while waiting for another thread's flush.
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// Schedules flushes and compactions for one store.
 pub(crate) struct Background {
     engine: Arc<Engine>,
+    committer: Arc<Committer>,
     wal: Wal,
     /// Whether the WAL is trimmed after each flush.
     trims: bool,
@@ -73,10 +103,15 @@ impl Drop for Threads {
 }
 
 impl Background {
-    pub(crate) fn new(engine: Arc<Engine>, wal: Wal, trims: bool) -> Arc<Self> {
+    pub(crate) fn new(
+        engine: Arc<Engine>,
+        committer: Arc<Committer>,
+        wal: Wal,
+        trims: bool,
+    ) -> Arc<Self> {
         let (state, changed) = (Mutex::new(State::default()), Condvar::new());
         let kept = AtomicU64::new(u64::MAX);
-        Arc::new(Self { engine, wal, trims, kept, state, changed })
+        Arc::new(Self { engine, committer, wal, trims, kept, state, changed })
     }
 
     /// Retains the WAL from `index` on. With `None`, only entries that are not flushed are
@@ -100,13 +135,15 @@ impl Background {
     /// Starts one flush thread and one compaction thread.
     pub(crate) fn start(self: &Arc<Self>) -> Result<Threads> {
         let mut threads = Threads { background: self.clone(), threads: Vec::new() };
-        let works: [(&str, Work); 2] =
-            [("strandline-flush", Background::flush), ("strandline-compact", Background::compact)];
-        for (name, work) in works {
+        let works: [(&str, Work, bool); 2] = [
+            ("strandline-flush", Background::flush, true),
+            ("strandline-compact", Background::compact, false),
+        ];
+        for (name, work, reclaims) in works {
             let background = self.clone();
             let spawned = std::thread::Builder::new()
                 .name(name.into())
-                .spawn(move || background.run(work))
+                .spawn(move || background.run(work, reclaims))
                 .map_err(|source| strandline_wal::Error::Io {
                     operation: "thread start",
                     path: Default::default(),
@@ -122,44 +159,90 @@ impl Background {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn run(&self, work: Work) {
+    /// The main loop of a background thread. One of the threads `reclaims` space.
+    fn run(&self, work: Work, reclaims: bool) {
         let mut seen = 0;
+        let mut next_poll = Instant::now() + POLL_INTERVAL;
+        let mut sealed_at_last_poll = None;
+        let mut applied_at_last_estimate = Index(0);
         loop {
-            {
-                let mut state = self.lock();
-                let mut is_time = false;
-                while state.wakeups == seen && !state.stopping && !is_time {
-                    let woken = self.changed.wait_timeout(state, POLL_INTERVAL);
-                    let (woken, waited) = woken.unwrap_or_else(PoisonError::into_inner);
-                    (state, is_time) = (woken, waited.timed_out());
+            let timeout = next_poll.saturating_duration_since(Instant::now());
+            let is_idle = |state: &mut State| state.wakeups == seen && !state.stopping;
+            let woken = self.changed.wait_timeout_while(self.lock(), timeout, is_idle);
+            let (state, _) = woken.unwrap_or_else(PoisonError::into_inner);
+            if state.stopping {
+                return;
+            }
+            seen = state.wakeups;
+            drop(state);
+
+            if Instant::now() >= next_poll {
+                next_poll = Instant::now() + POLL_INTERVAL;
+                // A memtable that is younger than one interval will soon fill up by itself.
+                let sealed = Some(self.engine.state().last_sealed());
+                let is_old = std::mem::replace(&mut sealed_at_last_poll, sealed) == sealed;
+                let applied = self.engine.applied();
+                if reclaims && is_old && applied != applied_at_last_estimate {
+                    applied_at_last_estimate = applied;
+                    // Writers see the same errors.
+                    let _ = self.reclaim_space();
                 }
-                if state.stopping {
+            }
+            self.work_until_idle(work);
+        }
+    }
+
+    fn work_until_idle(&self, work: Work) {
+        let mut before = self.foreground();
+        loop {
+            let started = Instant::now();
+            match work(self) {
+                Ok(Worked::Idle) => return,
+                Ok(Worked::Done) => {}
+                Err(error) => {
+                    self.note_failure(error);
+                    self.changed.notify_all();
                     return;
                 }
-                seen = state.wakeups;
             }
-            loop {
-                match work(self) {
-                    Ok(Worked::Idle) => break,
-                    Ok(Worked::Done) => {
-                        let mut state = self.lock();
-                        state.error = None;
-                        // Progress by this thread may have created work for the other.
-                        if self.engine.pressure() > 0 {
-                            self.changed.notify_all();
-                        }
-                        if state.stopping {
-                            return;
-                        }
-                    }
-                    Err(error) => {
-                        self.note_failure(error);
-                        self.changed.notify_all();
-                        break;
-                    }
-                }
+            let pressure = self.engine.pressure();
+            let mut state = self.lock();
+            state.error = None;
+            // Progress by this thread may have created work for the other.
+            if pressure > 0 {
+                self.changed.notify_all();
+            }
+            if state.stopping {
+                return;
+            }
+            drop(state);
+            let now = self.foreground();
+            if should_yield(std::mem::replace(&mut before, now), now, pressure) {
+                std::thread::sleep((started.elapsed() * YIELD_FACTOR).min(YIELD_MAX));
             }
         }
+    }
+
+    fn foreground(&self) -> Foreground {
+        let bytes = Counters::read(&self.engine.counters.applied_bytes);
+        Foreground { durable: self.wal.durable(), bytes }
+    }
+
+    /// Seals the active memtable if it is worth flushing early, or is over a budget that has
+    /// shrunk.
+    pub(crate) fn reclaim_space(&self) -> Result<bool> {
+        let engine = &self.engine;
+        let can_seal = engine.state().sealed.is_empty();
+        if !(can_seal && (engine.wants_seal() || engine.is_flush_worthwhile())) {
+            return Ok(false);
+        }
+        self.committer.seal()?;
+        // Only durable entries can be flushed, and writers at level `Memory` never sync.
+        if self.wal.durable().0 < engine.applied().0 {
+            self.wal.sync()?;
+        }
+        self.wake();
+        Ok(true)
     }
 
     pub(crate) fn note_failure(&self, error: Error) {
@@ -292,6 +375,17 @@ mod tests {
         Batch, Changes, Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, KeyspaceId,
         Options, Result, StateMachine,
     };
+
+    #[test]
+    fn background_work_yields_only_to_light_synced_writes() {
+        use super::{Foreground, Lsn, should_yield};
+
+        let at = |durable, bytes| Foreground { durable: Lsn(durable), bytes };
+        assert!(should_yield(at(1, 0), at(5, 400), 0));
+        assert!(!should_yield(at(1, 0), at(1, 400), 0), "nobody syncs");
+        assert!(!should_yield(at(1, 0), at(5, 1 << 20), 0), "a bulk load needs throughput");
+        assert!(!should_yield(at(1, 0), at(5, 400), 1), "the backlog is growing");
+    }
 
     struct Nothing;
 

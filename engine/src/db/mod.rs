@@ -124,6 +124,8 @@ pub(crate) struct Inner {
     commit: Commit,
     /// The result of [`StateMachine::has_commands`](crate::StateMachine::has_commands).
     has_commands: bool,
+    /// Charges the WAL's buffers to the memory budget.
+    _wal_memory: Option<crate::MemoryReservation>,
 }
 
 impl Inner {
@@ -438,6 +440,19 @@ impl Db {
             }
         }
         Ok(())
+    }
+
+    /// Starts a flush if recent writes have deleted enough keys or bytes to make compacting them
+    /// worthwhile, and returns whether it did.
+    ///
+    /// The background threads do this every few seconds. A store without them should call it at a
+    /// similar rate, because deletions alone may never fill a memtable.
+    ///
+    /// # Errors
+    ///
+    /// If the WAL has failed or the store has stopped.
+    pub fn reclaim_space(&self) -> Result<bool> {
+        self.inner.background.reclaim_space()
     }
 
     /// Runs one slice of background work, for stores opened without background threads.

@@ -11,7 +11,7 @@ use strandline_wal::{Lsn, Options as WalOptions, Recovery, Wal};
 use super::{Commit, Db, DbOptions, Inner};
 use crate::db::background::Background;
 use crate::db::commit::{Committer, panicked};
-use crate::{Changes, Engine, Entry, Error, Index, Result, StateMachine, Worked};
+use crate::{Changes, Engine, Entry, Error, Index, MemoryBudget, Result, StateMachine, Worked};
 
 /// The state machine of a store that holds only batches.
 struct Batches;
@@ -96,7 +96,8 @@ impl Db {
         let must_exist = options.commit == Commit::WhenDurable
             && disk.exists(&state_dir(dir).join(crate::manifest::CURRENT))?;
         let (background, allow_corrupt_tail) = (options.background, options.allow_corrupt_tail);
-        let wal = options.wal.clone();
+        let mut wal = options.wal.clone();
+        wal.pending_size_max = wal_buffer_size(options);
         let wal = WalOptions { background, must_exist, allow_corrupt_tail, ..wal };
         Ok(Wal::open(disk, &log_dir(dir), wal)?)
     }
@@ -114,6 +115,8 @@ impl Db {
         machine: Box<dyn StateMachine>,
     ) -> Result<Db> {
         disk.create_dir_all(&state_dir(dir))?;
+        let budget = options.engine.memory_budget.as_ref();
+        let _wal_memory = budget.map(|budget| budget.reserve(wal_buffer_size(&options)));
         let engine = match options.allow_corrupt_tail {
             true => {
                 Engine::open_allowing_corruption(disk, &state_dir(dir), options.engine, wal.first())
@@ -132,7 +135,8 @@ impl Db {
         let has_commands = machine.has_commands();
         let committer = Committer::new(engine.clone(), machine, limit, keeps_state)?;
         let committer = Arc::new(committer);
-        let background = Background::new(engine.clone(), wal.clone(), !is_replica);
+        let background =
+            Background::new(engine.clone(), committer.clone(), wal.clone(), !is_replica);
         let mut can_flush = true;
         committer.replay(&wal, &mut || {
             while can_flush && engine.stalled() {
@@ -157,10 +161,25 @@ impl Db {
         background.wake();
         let threads = Mutex::new(threads);
         let commit = options.commit;
-        let inner =
-            Inner { wal, engine, committer, background, threads, recovery, commit, has_commands };
+        let inner = Inner {
+            wal,
+            engine,
+            committer,
+            background,
+            threads,
+            recovery,
+            commit,
+            has_commands,
+            _wal_memory,
+        };
         Ok(Db { inner: Arc::new(inner) })
     }
+}
+
+/// Returns the bytes of writes that may wait in the WAL's buffers.
+fn wal_buffer_size(options: &DbOptions) -> usize {
+    let share = options.engine.memory_budget.as_ref().map_or(usize::MAX, MemoryBudget::wal_share);
+    options.wal.pending_size_max.min(share.max(options.wal.group_size_max))
 }
 
 /// Called by the WAL when more entries are durable. Applies them and starts any flush that is due.

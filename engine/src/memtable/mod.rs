@@ -18,14 +18,16 @@
 //! A memtable is *active* until it is sealed, after which it is immutable.
 
 mod leaf;
+pub(crate) mod sample;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind, Found, compare};
 use crate::{BATCH_LEN_MAX, Index, Op, Result, Value};
 use leaf::{Cells, Leaf, NewCell, SearchKey};
+use sample::WriteSamples;
 
 /// The estimated memory per cell besides its key and value, including unused slots in leaves.
 const CELL_OVERHEAD: usize = 112;
@@ -35,6 +37,17 @@ pub(crate) struct Memtable {
     directory: RwLock<Directory>,
     /// Estimated memory, in bytes.
     size: AtomicUsize,
+    /// The counter of a memory budget, which includes `size`.
+    budget: Option<Arc<AtomicUsize>>,
+    samples: Mutex<WriteSamples>,
+}
+
+impl Drop for Memtable {
+    fn drop(&mut self) {
+        if let Some(budget) = &self.budget {
+            budget.fetch_sub(self.size(), Ordering::Relaxed);
+        }
+    }
 }
 
 /// The leaves in order, and the separators between them.
@@ -62,7 +75,19 @@ impl Memtable {
     pub(crate) fn new() -> Self {
         let leaves = vec![RwLock::new(Leaf::default())];
         let directory = RwLock::new(Directory { bounds: Leaf::default(), leaves });
-        Self { directory, size: AtomicUsize::new(0) }
+        Self { directory, size: AtomicUsize::new(0), budget: None, samples: Mutex::default() }
+    }
+
+    /// Creates an empty memtable that keeps its size added to `budget`.
+    pub(crate) fn charged_to(budget: Arc<AtomicUsize>) -> Self {
+        let mut memtable = Self::new();
+        memtable.budget = Some(budget);
+        memtable
+    }
+
+    /// Returns a copy of the samples of the writes so far.
+    pub(crate) fn samples(&self) -> WriteSamples {
+        self.samples.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Read-locks the directory. Poisoning is ignored because no change to it can panic halfway.
@@ -79,6 +104,7 @@ impl Memtable {
         scratch: &mut Scratch,
     ) {
         let mut size = 0;
+        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         for op in ops {
             let prefix = [24, 16, 8, 0].map(|shift| (op.keyspace.0 >> shift).to_le_bytes()[0]);
             scratch.key.clear();
@@ -89,11 +115,15 @@ impl Memtable {
                 None => (CellKind::Delete, &[][..]),
             };
             self.insert_cell(&NewCell { key: &scratch.key, index, kind, value });
+            samples.add(&scratch.key, index, kind);
             // A leaf's buffer grows by half, so on average a quarter is unused.
             let len = scratch.key.len() + value.len();
             size += len + len / 4 + CELL_OVERHEAD;
         }
         self.size.fetch_add(size, Ordering::Relaxed);
+        if let Some(budget) = &self.budget {
+            budget.fetch_add(size, Ordering::Relaxed);
+        }
     }
 
     fn insert_cell(&self, cell: &NewCell<'_>) {

@@ -31,7 +31,7 @@ use crate::manifest::contents::Contents;
 use crate::manifest::replay::{corruption, replay};
 use crate::manifest::version::Version;
 use crate::manifest::{CURRENT, Manifest, manifest_name, read_current, read_file, table_of_name};
-use crate::table::{BlockCache, file_name};
+use crate::table::file_name;
 use crate::tree::engine::{ERROR_LOCK, LIST_LOCK, remove_orphans};
 use crate::{Engine, Error, Index, Options, Result};
 
@@ -101,7 +101,7 @@ impl Engine {
             None => Contents { flushed: Index(log_first.0.max(1) - 1), ..Contents::new() },
         };
         let manifest = Manifest::detached(&disk, dir, &names, contents);
-        let cache = BlockCache::new(options.block_cache_size);
+        let cache = options.block_cache();
         let open = |_: &_| unreachable!("there are no tables");
         let version = Arc::new(Version::open(manifest.contents(), open)?);
         let engine = Engine::of(disk, dir, options, (manifest, &names), cache, version);

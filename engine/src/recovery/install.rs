@@ -17,9 +17,9 @@ use crate::compaction::output::Storage;
 use crate::manifest::contents::Contents;
 use crate::manifest::edit::{Edit, Flushed};
 use crate::manifest::replay::{corruption, replay};
-use crate::memtable::Memtable;
 use crate::recovery::checkpoint::MANIFEST_NAME;
 use crate::table::{TableId, TableMeta, file_name};
+use crate::tree::engine::new_memtable;
 use crate::value::garbage::Usage;
 use crate::{Engine, Error, Index, Result};
 
@@ -227,7 +227,8 @@ impl Engine {
         let _applier = self.applier.lock().expect("an earlier apply panicked");
         install.is_owned_by_engine.store(true, Ordering::Relaxed);
         self.install(edit, &tables, |state| {
-            state.active = Arc::new(Memtable::new());
+            state.active = new_memtable(self.share.as_ref());
+            state.dead_ranges = Arc::default();
             state.sealed.clear();
             state.keyspaces = Arc::clone(&state.version.keyspaces);
             state.missing = None;

@@ -14,7 +14,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use super::corruption_log::CorruptionLog;
@@ -41,17 +41,57 @@ impl AsRef<[u8]> for DecodedBlock {
 /// The owner number of a table and the offset of a block in it.
 type Key = (u64, u64);
 
-/// A bounded cache of decompressed blocks.
+/// One engine's access to a block cache, and the corruption that its readers have found.
 #[derive(Debug)]
 pub(crate) struct BlockCache {
-    shards: Box<[RwLock<Shard>]>,
-    /// The next owner number.
-    owner_next: AtomicU64,
-    /// The corruption found in tables that use this cache.
+    pub(crate) blocks: Arc<SharedBlocks>,
     pub(crate) corruption_log: CorruptionLog,
 }
 
+impl BlockCache {
+    /// Creates a private cache of at most `capacity` bytes. With 0 it keeps nothing.
+    pub(crate) fn new(capacity: usize) -> Arc<Self> {
+        Self::sharing(SharedBlocks::new(capacity))
+    }
+
+    /// Uses a cache that other engines may use too.
+    pub(crate) fn sharing(blocks: Arc<SharedBlocks>) -> Arc<Self> {
+        Arc::new(Self { blocks, corruption_log: CorruptionLog::default() })
+    }
+}
+
+/// A bounded cache of decompressed blocks.
 #[derive(Debug)]
+pub(crate) struct SharedBlocks {
+    shards: Box<[RwLock<Shard>]>,
+    /// The next owner number.
+    owner_next: AtomicU64,
+    /// The limit on blocks and reservations together, in bytes.
+    capacity: AtomicUsize,
+    /// The total of all reservations, in bytes.
+    reserved: AtomicUsize,
+}
+
+/// Memory that is charged to a [`MemoryBudget`](crate::MemoryBudget) until this is dropped.
+#[must_use = "dropping a reservation releases it"]
+pub struct MemoryReservation {
+    blocks: Arc<SharedBlocks>,
+    bytes: usize,
+}
+
+impl Drop for MemoryReservation {
+    fn drop(&mut self) {
+        self.blocks.reserved.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl std::fmt::Debug for MemoryReservation {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_tuple("MemoryReservation").field(&self.bytes).finish()
+    }
+}
+
+#[derive(Debug, Default)]
 struct Shard {
     slots: Vec<Option<Slot>>,
     /// Invariant: maps the key of every occupied slot to that slot.
@@ -60,9 +100,8 @@ struct Shard {
     free: Vec<usize>,
     /// The slot that the next eviction examines first.
     hand: usize,
-    /// Invariant: the total charge of all slots, at most `size_max`.
+    /// Invariant: the total charge of all slots.
     size: usize,
-    size_max: usize,
 }
 
 #[derive(Debug)]
@@ -83,25 +122,44 @@ fn charge(block: &DecodedBlock) -> usize {
     block.0.len() + ENTRY_OVERHEAD
 }
 
-impl BlockCache {
-    /// Creates a cache of at most `capacity_bytes`. With 0 it keeps nothing.
-    pub(crate) fn new(capacity_bytes: usize) -> Arc<Self> {
-        let shards = (capacity_bytes / SHARD_SIZE_MIN).clamp(1, SHARDS_MAX);
-        let shard = || {
-            RwLock::new(Shard {
-                slots: Vec::new(),
-                places: HashMap::default(),
-                free: Vec::new(),
-                hand: 0,
-                size: 0,
-                size_max: capacity_bytes / shards,
-            })
-        };
+impl SharedBlocks {
+    /// Creates a cache of at most `capacity` bytes.
+    pub(crate) fn new(capacity: usize) -> Arc<Self> {
+        let shards = (capacity / SHARD_SIZE_MIN).clamp(1, SHARDS_MAX);
         Arc::new(Self {
-            shards: (0..shards).map(|_| shard()).collect(),
+            shards: (0..shards).map(|_| RwLock::default()).collect(),
             owner_next: AtomicU64::new(0),
-            corruption_log: CorruptionLog::default(),
+            capacity: AtomicUsize::new(capacity),
+            reserved: AtomicUsize::new(0),
         })
+    }
+
+    /// Changes the capacity, evicting blocks if necessary.
+    pub(crate) fn set_capacity(&self, capacity: usize) {
+        self.capacity.store(capacity, Ordering::Relaxed);
+        self.evict_excess();
+    }
+
+    /// Takes `bytes` of the capacity for another use, evicting blocks if necessary.
+    pub(crate) fn reserve(self: &Arc<Self>, bytes: usize) -> MemoryReservation {
+        self.reserved.fetch_add(bytes, Ordering::Relaxed);
+        self.evict_excess();
+        MemoryReservation { blocks: Arc::clone(self), bytes }
+    }
+
+    /// Returns the total of all reservations, in bytes.
+    pub(crate) fn reserved(&self) -> usize {
+        self.reserved.load(Ordering::Relaxed)
+    }
+
+    fn shard_capacity(&self) -> usize {
+        self.capacity.load(Ordering::Relaxed).saturating_sub(self.reserved()) / self.shards.len()
+    }
+
+    fn evict_excess(&self) {
+        for shard in &self.shards {
+            shard.write().unwrap_or_else(PoisonError::into_inner).shrink_to(self.shard_capacity());
+        }
     }
 
     /// Returns the bytes in use.
@@ -130,8 +188,7 @@ impl BlockCache {
     /// Adds a block, evicting others if necessary. A block larger than a shard is not cached.
     pub(super) fn insert(&self, key: Key, block: &Arc<DecodedBlock>) {
         let mut shard = self.shard(key).write().unwrap_or_else(PoisonError::into_inner);
-        shard.insert(key, block);
-        debug_assert!(shard.size <= shard.size_max, "the cache keeps its bound");
+        shard.insert(key, block, self.shard_capacity());
     }
 
     fn shard(&self, key: Key) -> &RwLock<Shard> {
@@ -145,15 +202,19 @@ impl BlockCache {
 }
 
 impl Shard {
-    fn insert(&mut self, key: Key, block: &Arc<DecodedBlock>) {
-        let charge = charge(block);
-        // Another reader may have inserted the same block first.
-        if charge > self.size_max || self.places.contains_key(&key) {
-            return;
-        }
-        while self.size + charge > self.size_max {
+    fn shrink_to(&mut self, size_max: usize) {
+        while self.size > size_max {
             self.evict_one();
         }
+    }
+
+    fn insert(&mut self, key: Key, block: &Arc<DecodedBlock>, size_max: usize) {
+        let charge = charge(block);
+        // Another reader may have inserted the same block first.
+        if charge > size_max || self.places.contains_key(&key) {
+            return;
+        }
+        self.shrink_to(size_max - charge);
         let slot = Slot { key, block: Arc::clone(block), marked: AtomicBool::new(false) };
         let place = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
@@ -216,7 +277,7 @@ mod tests {
     #[test]
     fn size_never_exceeds_the_capacity() {
         for capacity in [0, 1_000, 600_000, 2 << 20] {
-            let cache = BlockCache::new(capacity);
+            let cache = SharedBlocks::new(capacity);
             for round in 0..2_000_u64 {
                 let len = usize::try_from(round * 7919 % 5_000).unwrap();
                 cache.insert((round % 7, round), &block(len));
@@ -231,7 +292,7 @@ mod tests {
 
     #[test]
     fn hot_blocks_stay_and_cold_blocks_are_evicted() {
-        let cache = BlockCache::new(100_000);
+        let cache = SharedBlocks::new(100_000);
         cache.insert((1, 0), &block(1_000));
         for offset in 1..1_000 {
             cache.insert((1, offset), &block(1_000));

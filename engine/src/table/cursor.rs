@@ -66,8 +66,13 @@ impl TableCursor {
         Self { table, keep, at: None, key: Vec::new() }
     }
 
+    /// Returns the number of the current block, or `None` if the cursor is invalid.
+    pub(crate) fn block(&self) -> Option<usize> {
+        self.at.as_ref().map(|at| at.number)
+    }
+
     /// Moves to the first cell of block `number`, or becomes invalid if there is no such block.
-    fn enter_first_of(&mut self, number: usize) -> Result<()> {
+    pub(crate) fn enter_first_of(&mut self, number: usize) -> Result<()> {
         self.at = None;
         if number >= self.table.block_count() {
             return Ok(());

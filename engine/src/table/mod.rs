@@ -45,7 +45,8 @@ mod tests;
 
 use crate::Index;
 
-pub(crate) use cache::BlockCache;
+pub use cache::MemoryReservation;
+pub(crate) use cache::{BlockCache, SharedBlocks};
 pub(crate) use cursor::TableCursor;
 pub use dump::inspect;
 // A lookup hashes its key once for all tables. See `Table::get_hashed`.

@@ -21,7 +21,7 @@ use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, decode_header};
 use super::format::index::BlockIndex;
 use super::format::properties;
 use super::format::trailer::{self, Compression, Extent};
-use super::{BlockCache, TableId, TableMeta, file_name};
+use super::{BlockCache, MemoryReservation, TableId, TableMeta, file_name};
 use crate::types::key::Found;
 use crate::{Index, Result, Value};
 
@@ -78,6 +78,8 @@ pub(crate) struct Table {
     cache: Arc<BlockCache>,
     /// The number that identifies this table's blocks in the cache.
     owner: u64,
+    /// Charges `index` and `checked` to the cache.
+    _index_memory: MemoryReservation,
 }
 
 impl Table {
@@ -121,6 +123,7 @@ impl Table {
             return Err(corruption.of(&path));
         }
         let words = parts.index.count().div_ceil(64);
+        let index_memory = (parts.index.count() + words) * size_of::<u64>();
         Ok(Arc::new(Table {
             path,
             meta,
@@ -128,7 +131,8 @@ impl Table {
             filter: parts.filter,
             index: parts.index,
             checked: (0..words).map(|_| AtomicU64::new(0)).collect(),
-            owner: cache.owner(),
+            owner: cache.blocks.owner(),
+            _index_memory: cache.blocks.reserve(index_memory),
             cache,
         }))
     }
@@ -192,7 +196,7 @@ impl Table {
     }
 
     /// Returns the number of data blocks.
-    pub(super) fn block_count(&self) -> usize {
+    pub(crate) fn block_count(&self) -> usize {
         self.index.count()
     }
 
@@ -246,14 +250,14 @@ impl Table {
                 Ok(BlockBytes::Mapped(Arc::clone(&self.file), range))
             }
             Compression::Lz4 => {
-                if let Some(block) = self.cache.get(key) {
+                if let Some(block) = self.cache.blocks.get(key) {
                     return Ok(BlockBytes::Decoded(block));
                 }
                 let section = self.check_block(extent, compression)?;
                 let decoded = section.decode().map_err(|corruption| self.corrupt(corruption))?;
                 let block = Arc::new(DecodedBlock(decoded));
                 if keep {
-                    self.cache.insert(key, &block);
+                    self.cache.blocks.insert(key, &block);
                 }
                 Ok(BlockBytes::Decoded(block))
             }

@@ -32,6 +32,7 @@ use crate::compaction::picker;
 use crate::manifest::Manifest;
 use crate::manifest::edit::{Edit, MACHINE_STATE_LEN_MAX};
 use crate::manifest::version::Version;
+use crate::memory::{MemoryBudget, MemtableShare};
 use crate::memtable::{Memtable, Scratch};
 use crate::stats::Counters;
 use crate::table::{BlockCache, Table, TableId, TableMeta};
@@ -46,6 +47,8 @@ pub struct Engine {
     pub(crate) storage: Storage,
     pub(crate) options: Options,
     pub(crate) cache: Arc<BlockCache>,
+    /// This engine's part of the memory budget, if there is one.
+    pub(crate) share: Option<MemtableShare>,
     /// The current memtables and tables.
     state: RwLock<Arc<State>>,
     /// The index of the last applied entry. Newer cells are invisible.
@@ -104,7 +107,7 @@ impl Engine {
         let manifest = Manifest::open(&disk, dir, &names)?;
         let contents = manifest.contents();
         let uncertain = remove_orphans(&*disk, dir, &names, &manifest);
-        let cache = BlockCache::new(options.block_cache_size);
+        let cache = options.block_cache();
         let open = |meta: &TableMeta| open_table(&disk, dir, meta, &cache);
         let version = Arc::new(Version::open(contents, open)?);
         let engine = Self::of(disk, dir, options, (manifest, &names), cache, version);
@@ -128,8 +131,10 @@ impl Engine {
         let next_table = Arc::new(AtomicU64::new(contents.next_table.max(unused)));
         let flushed = version.flushed;
         let confirmed = if manifest.is_confirmed() { flushed } else { Index(0) };
+        let share = options.memory_budget.as_ref().map(MemoryBudget::join);
         let state = State {
-            active: Arc::new(Memtable::new()),
+            active: new_memtable(share.as_ref()),
+            dead_ranges: Arc::default(),
             sealed: Vec::new(),
             keyspaces: Arc::clone(&version.keyspaces),
             version,
@@ -145,6 +150,7 @@ impl Engine {
             },
             options,
             cache,
+            share,
             state: RwLock::new(Arc::new(state)),
             applied: AtomicU64::new(flushed.0),
             applier: Mutex::new(Scratch::default()),
@@ -217,6 +223,8 @@ impl Engine {
         assert!(is_new, "entries are applied in order, each once");
         if !ops.is_empty() {
             let state = self.state();
+            state.dead_ranges.invalidate(index, ops);
+            Counters::add(&self.counters.applied_bytes, ops.encoded().len() as u64);
             let ops = ops.ops().filter(|op| state.keyspaces.is_live(op.keyspace));
             state.active.insert(index, ops, &mut scratch);
         }
@@ -226,7 +234,14 @@ impl Engine {
 
     /// Returns whether the active memtable is large enough to be sealed.
     pub fn wants_seal(&self) -> bool {
-        self.state().active.size() >= self.options.memtable_size
+        self.state().active.size() >= self.memtable_size()
+    }
+
+    /// Returns the size at which a memtable is sealed. The memory budget can change it at any time.
+    pub(crate) fn memtable_size(&self) -> usize {
+        let count = self.options.sealed_max.saturating_add(1);
+        let share = self.share.as_ref().map_or(usize::MAX, |share| share.memtable_size(count));
+        self.options.memtable_size.min(share)
     }
 
     /// Seals the active memtable so that it can be flushed. `machine_state` is the state machine's
@@ -244,11 +259,11 @@ impl Engine {
         let _applier = self.applier.lock().expect("an earlier apply panicked");
         let last = self.applied();
         self.replace_state(|state| {
-            let sealed_last =
-                state.sealed.first().map_or(state.version.flushed, |sealed| sealed.last);
+            let sealed_last = state.last_sealed();
             assert!(sealed_last <= last, "the applied index never decreases");
             if sealed_last < last {
-                let memtable = std::mem::replace(&mut state.active, Arc::new(Memtable::new()));
+                let memtable =
+                    std::mem::replace(&mut state.active, new_memtable(self.share.as_ref()));
                 state.sealed.insert(0, Arc::new(Sealed { memtable, last, machine_state }));
             }
         });
@@ -258,7 +273,10 @@ impl Engine {
     /// many thousandths of its time in [`work`](Engine::work) keeps the backlog stable.
     pub fn pressure(&self) -> u32 {
         let state = self.state();
-        let mut memtable_bytes = state.active.size();
+        let memtable_size = self.memtable_size();
+        // After the budget has shrunk, the active memtable may be far too large. Only the next
+        // write seals it, so it must not stall that write.
+        let mut memtable_bytes = state.active.size().min(memtable_size);
         for sealed in &state.sealed {
             memtable_bytes += sealed.memtable.size();
         }
@@ -272,7 +290,7 @@ impl Engine {
             backlog.level_0 = state.version.levels[0].len();
             backlog.debt = picker::debt(&state.version.bytes, &self.options);
         }
-        backpressure::pressure(&backlog, &self.options)
+        backpressure::pressure(&backlog, memtable_size, &self.options)
     }
 
     /// Returns whether the backlog is so large that writers must help or wait.
@@ -411,6 +429,11 @@ impl Engine {
     pub(crate) fn open_table(&self, meta: &TableMeta) -> Result<Arc<Table>> {
         open_table(&self.storage.disk, &self.storage.dir, meta, &self.cache)
     }
+}
+
+/// Creates a memtable that is charged to the memory budget, if there is one.
+pub(crate) fn new_memtable(share: Option<&MemtableShare>) -> Arc<Memtable> {
+    Arc::new(share.map_or_else(Memtable::new, |share| Memtable::charged_to(share.counter())))
 }
 
 /// The `expect` message for the lock of the state.

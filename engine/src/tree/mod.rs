@@ -3,7 +3,9 @@
 //! [`engine`] holds the state and applies batches, [`work`] runs flushes and compactions, [`view`]
 //! and [`visible`] serve reads, and [`scrub`] looks for latent corruption.
 
+mod dead_ranges;
 pub(crate) mod engine;
+mod reclaim;
 pub(crate) mod scrub;
 mod stats;
 pub(crate) mod view;

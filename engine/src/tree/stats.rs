@@ -33,7 +33,7 @@ impl Engine {
             active_bytes: memory(&state.active),
             sealed: state.sealed.len(),
             sealed_bytes: state.sealed.iter().map(|sealed| memory(&sealed.memtable)).sum(),
-            block_cache_bytes: u64::try_from(self.cache.size()).unwrap_or(u64::MAX),
+            block_cache_bytes: u64::try_from(self.cache.blocks.size()).unwrap_or(u64::MAX),
             views,
             obsolete_tables,
             flushes: Counters::read(&counters.flushes),

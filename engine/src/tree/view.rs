@@ -14,12 +14,13 @@ use crate::compaction::flush::Sealed;
 use crate::compaction::merge_cursor::MergeCursor;
 use crate::manifest::version::Version;
 use crate::memtable::Memtable;
+use crate::tree::dead_ranges::DeadRanges;
 use crate::tree::visible::{Visible, visible_value};
 use crate::types::cursor::Cursor;
 use crate::types::key::Found;
 use crate::types::key::full_key;
 use crate::types::keyspace::Keyspaces;
-use crate::{Index, KeyspaceId, Pair, Range, Read, Result, Value};
+use crate::{Index, KeyspaceId, Pair, Range, Read, Result, ScanItem, Value};
 
 /// The memtables and tables at one moment. A state is immutable, except that its active memtable
 /// grows.
@@ -31,6 +32,9 @@ pub(crate) struct State {
     pub sealed: Vec<Arc<Sealed>>,
     /// The tables.
     pub version: Arc<Version>,
+    /// The key ranges that scans can skip. Shared with later states until a checkpoint is
+    /// installed.
+    pub dead_ranges: Arc<DeadRanges>,
     /// The catalogue as of the last applied entry.
     pub keyspaces: Arc<Keyspaces>,
     /// The corruption because of which the engine was opened without tables. Every read returns it.
@@ -60,11 +64,16 @@ impl State {
     }
 
     /// Returns the newest cell of `full_key` at or below `at`.
-    fn newest(&self, full_key: &[u8], at: Index) -> Result<Option<Found>> {
+    pub(crate) fn newest(&self, full_key: &[u8], at: Index) -> Result<Option<Found>> {
         match self.memtables().find_map(|memtable| memtable.get(full_key, at)) {
             Some(found) => Ok(Some(found)),
             None => self.version.get(full_key, at),
         }
+    }
+
+    /// Returns the index of the last entry before the active memtable.
+    pub(crate) fn last_sealed(&self) -> Index {
+        self.sealed.first().map_or(self.version.flushed, |sealed| sealed.last)
     }
 
     /// Fails if the engine was opened without tables.
@@ -79,13 +88,8 @@ impl State {
         std::iter::once(&*self.active).chain(self.sealed.iter().map(|sealed| &*sealed.memtable))
     }
 
-    fn range(&self, keyspace: KeyspaceId, range: &Range, at: Index) -> Pairs<'_> {
-        if let Err(error) = self.check() {
-            return Box::new(std::iter::once(Err(error)));
-        }
-        if !self.keyspaces.is_live(keyspace) {
-            return Box::new(std::iter::empty());
-        }
+    /// Returns a cursor over the cells of all memtables and tables.
+    pub(crate) fn cursor(&self) -> MergeCursor<Box<dyn Cursor + '_>> {
         let mut cursors: Vec<Box<dyn Cursor + '_>> = Vec::new();
         for memtable in self.memtables() {
             cursors.push(Box::new(memtable.cursor()));
@@ -93,11 +97,9 @@ impl State {
         for cursor in self.version.cursors() {
             cursors.push(cursor);
         }
-        Box::new(Visible::new(MergeCursor::new(cursors), &self.version, at, keyspace, range))
+        MergeCursor::new(cursors)
     }
 }
-
-type Pairs<'a> = Box<dyn Iterator<Item = Result<Pair>> + 'a>;
 
 /// The number of open views at each index.
 #[derive(Debug, Default)]
@@ -225,7 +227,19 @@ impl Read for View {
         keyspace: KeyspaceId,
         range: Range,
     ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
-        self.state.range(keyspace, &range, self.index())
+        Box::new(Visible::new(self.state.cursor(), &self.state, self.index(), keyspace, &range))
+    }
+
+    fn range_bounded<'a>(
+        &'a self,
+        keyspace: KeyspaceId,
+        range: Range,
+        skip_limit: usize,
+    ) -> Box<dyn Iterator<Item = Result<ScanItem>> + 'a> {
+        let mut scan =
+            Visible::new(self.state.cursor(), &self.state, self.index(), keyspace, &range);
+        scan.limit_skips(skip_limit);
+        Box::new(std::iter::from_fn(move || scan.next_item()))
     }
 }
 

@@ -1,150 +1,221 @@
-//! What a reader at an index sees of a keyspace: the newest version of each key at or below the
-//! index, without tombstones, and with the values that pointers stand for.
+//! Turns a cursor over all cells into the pairs that a reader at one index sees: the newest version
+//! of each key at or below the index, without tombstones and with pointers resolved.
 //!
-//! Forward, the newest version of a key comes first, and the older ones are stepped over. Backward,
-//! the oldest comes first; the walk remembers the newest one that is not above the index until it
-//! meets another key.
+//! The cost of a scan does not depend on a key's history. After a few steps over versions of one
+//! key, the scan seeks past the rest, like RocksDB's `max_sequential_skip_in_iterations`. Long runs
+//! of deleted keys are recorded in [`DeadRanges`](super::dead_ranges::DeadRanges), so that later
+//! scans can seek past them too.
 
-use std::ops::Bound;
-
+use super::view::State;
 use crate::manifest::version::Version;
 use crate::types::cursor::Cursor;
-use crate::types::key::Found;
-use crate::types::key::{Cell, CellKind, KEYSPACE_LEN, full_key};
-use crate::{Direction, Index, KeyspaceId, Pair, Range, Result, Value};
+use crate::types::key::{Cell, CellKind, Found, FullRange, KEYSPACE_LEN, successor};
+use crate::{Direction, Index, KeyspaceId, Pair, Range, Result, ScanItem, Value};
 
-/// The pairs of a range of one keyspace, as of an index.
+/// The number of steps over versions of one key after which a seek is cheaper.
+const VERSION_STEPS_MAX: usize = 8;
+
+/// The number of consecutive deleted keys after which a scan looks for a known dead range. Isolated
+/// tombstones never take its lock.
+const LOOKUP_AFTER: usize = 4;
+
+/// A scan records its run of deleted keys each time the run has grown by this many. Recording in
+/// pieces lets a long scan contribute before concurrent writes make its index too old.
+const RECORD_EVERY: usize = 32;
+
+/// A seek with this index finds the newest version of a key.
+const NEWEST: Index = Index(u64::MAX);
+
+/// Iterates over the visible pairs in a range of one keyspace.
 pub(crate) struct Visible<'a, C> {
     cursor: C,
-    /// Whose tables the cursor walks.
-    version: &'a Version,
+    /// The state that the cursor reads.
+    state: &'a State,
     at: Index,
+    keyspace: KeyspaceId,
     direction: Direction,
-    /// The range's bounds as full keys; none is unbounded within what the cursor holds.
-    start: Bound<Vec<u8>>,
-    end: Bound<Vec<u8>>,
-    /// Whether the cursor was placed.
-    started: bool,
-    /// After the end or the first error.
-    ended: bool,
+    range: FullRange,
+    /// The full key that was examined last.
+    key: Vec<u8>,
+    /// The number of consecutive deleted keys just before the cursor.
+    run_len: usize,
+    /// The bound at which the unrecorded part of that run begins: its inclusive start in a forward
+    /// scan, and its exclusive end in a backward one.
+    run_from: Vec<u8>,
+    /// The number of deleted keys that may still be skipped.
+    skips_left: usize,
+    has_started: bool,
+    /// Set after the last pair, a pause or an error.
+    has_ended: bool,
 }
 
 impl<'a, C: Cursor> Visible<'a, C> {
-    /// The pairs of `range` in `keyspace` as of `at`, in the range's direction.
+    /// Prepares to scan `range` as of `at`. `cursor` must cover all cells of `state`.
     pub(crate) fn new(
         cursor: C,
-        version: &'a Version,
+        state: &'a State,
         at: Index,
         keyspace: KeyspaceId,
         range: &Range,
     ) -> Self {
-        let full = |bound: &Bound<Vec<u8>>| match bound {
-            Bound::Included(key) => Bound::Included(full_key(keyspace, key)),
-            Bound::Excluded(key) => Bound::Excluded(full_key(keyspace, key)),
-            Bound::Unbounded => Bound::Unbounded,
-        };
-        let start = match full(&range.start) {
-            // User keys are not empty, so this bound is not a key itself.
-            Bound::Unbounded => Bound::Included(full_key(keyspace, b"")),
-            bound => bound,
-        };
-        let end = match (full(&range.end), keyspace.0.checked_add(1)) {
-            (Bound::Unbounded, Some(next)) => Bound::Excluded(full_key(KeyspaceId(next), b"")),
-            (bound, _) => bound,
-        };
-        let direction = range.direction;
-        Self { cursor, version, at, direction, start, end, started: false, ended: false }
-    }
-
-    /// Puts the cursor on the first cell of the range, seen in the direction.
-    fn place(&mut self) -> Result<()> {
-        self.started = true;
-        match (self.direction, &self.start, &self.end) {
-            (Direction::Forward, Bound::Included(key), _) => self.cursor.seek(key, LARGEST),
-            (Direction::Forward, Bound::Excluded(key), _) => {
-                self.cursor.seek(&successor(key), LARGEST)
-            }
-            (Direction::Forward, Bound::Unbounded, _) => self.cursor.first(),
-            (Direction::Backward, _, Bound::Excluded(key)) => self.cursor.seek_before(key, LARGEST),
-            (Direction::Backward, _, Bound::Included(key)) => {
-                self.cursor.seek_before(&successor(key), LARGEST)
-            }
-            (Direction::Backward, _, Bound::Unbounded) => self.cursor.last(),
+        Self {
+            cursor,
+            state,
+            at,
+            keyspace,
+            direction: range.direction,
+            range: FullRange::new(keyspace, range),
+            key: Vec::new(),
+            run_len: 0,
+            run_from: Vec::new(),
+            skips_left: usize::MAX,
+            has_started: false,
+            has_ended: false,
         }
     }
 
-    /// Whether `key` is not yet behind the far bound.
-    fn is_within(&self, key: &[u8]) -> bool {
+    /// Makes [`next_item`](Visible::next_item) pause after skipping `limit` deleted keys.
+    pub(crate) fn limit_skips(&mut self, limit: usize) {
+        self.skips_left = limit.max(1);
+    }
+
+    /// Returns the next pair, or the key at which the scan paused.
+    pub(crate) fn next_item(&mut self) -> Option<Result<ScanItem>> {
+        if self.has_ended {
+            return None;
+        }
+        let item = self.advance().transpose();
+        self.has_ended = !matches!(item, Some(Ok(ScanItem::Pair(_))));
+        item
+    }
+
+    fn advance(&mut self) -> Result<Option<ScanItem>> {
+        if !self.has_started {
+            self.has_started = true;
+            self.state.check()?;
+            if !self.state.keyspaces.is_live(self.keyspace) {
+                return Ok(None);
+            }
+            let bound = match self.direction {
+                Direction::Forward => self.range.start.clone(),
+                Direction::Backward => self.range.end.clone(),
+            };
+            self.seek_to(bound)?;
+        }
+        while let Some(cell) = self.cursor.cell() {
+            let is_in_range = match self.direction {
+                Direction::Forward => cell.key < &self.range.end[..],
+                Direction::Backward => cell.key >= &self.range.start[..],
+            };
+            if !is_in_range {
+                break;
+            }
+            if self.skips_left == 0 {
+                return Ok(Some(ScanItem::Paused { resume_at: cell.key[KEYSPACE_LEN..].to_vec() }));
+            }
+            self.key.clear();
+            self.key.extend_from_slice(cell.key);
+            let newest = match self.direction {
+                Direction::Forward => self.read_key_forward()?,
+                Direction::Backward => self.read_key_backward()?,
+            };
+            match visible_value(&self.state.version, &self.key, newest)? {
+                Some(value) => {
+                    self.run_len = 0;
+                    self.start_run_after_key();
+                    return Ok(Some(ScanItem::Pair((self.key[KEYSPACE_LEN..].to_vec(), value))));
+                }
+                None => self.skip_deleted_key()?,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Moves to the first cell beyond `bound` in the scan's direction, and starts a new run there.
+    fn seek_to(&mut self, bound: Vec<u8>) -> Result<()> {
+        (self.run_len, self.run_from) = (0, bound);
         match self.direction {
-            Direction::Forward => match &self.end {
-                Bound::Included(end) => key <= end.as_slice(),
-                Bound::Excluded(end) => key < end.as_slice(),
-                Bound::Unbounded => true,
-            },
-            Direction::Backward => match &self.start {
-                Bound::Included(start) => key >= start.as_slice(),
-                Bound::Excluded(start) => key > start.as_slice(),
-                Bound::Unbounded => true,
-            },
+            Direction::Forward => self.cursor.seek(&self.run_from, NEWEST),
+            Direction::Backward => self.cursor.seek_before(&self.run_from, NEWEST),
         }
     }
 
-    /// The cell under the cursor, to be kept; none if it is a tombstone.
+    fn start_run_after_key(&mut self) {
+        self.run_from.clone_from(&self.key);
+        if self.direction == Direction::Forward {
+            self.run_from.push(0);
+        }
+    }
+
+    /// Returns the cell under the cursor if it is a version of `self.key`.
+    fn version(&self) -> Option<Cell<'_>> {
+        self.cursor.cell().filter(|cell| cell.key == self.key)
+    }
+
+    /// Takes `cell`, which is under the cursor, unless it is a tombstone.
     fn found(&self, Cell { index, kind, .. }: Cell<'_>) -> Option<Found> {
         (kind != CellKind::Delete).then(|| Found { index, kind, value: self.cursor.value() })
     }
 
-    fn next_forward(&mut self) -> Result<Option<Pair>> {
-        loop {
-            let Some(cell) = self.cursor.cell() else { return Ok(None) };
-            if !self.is_within(cell.key) {
-                return Ok(None);
+    /// Moves forward past all versions of `self.key` and returns the visible one.
+    fn read_key_forward(&mut self) -> Result<Option<Found>> {
+        let mut steps = 0;
+        let newest = loop {
+            match self.version() {
+                None => return Ok(None),
+                Some(cell) if cell.index <= self.at => break self.found(cell),
+                Some(_) if steps < VERSION_STEPS_MAX => self.cursor.next()?,
+                Some(_) => self.cursor.seek(&self.key, self.at)?,
             }
-            if cell.index > self.at {
-                self.cursor.next()?;
-                continue;
-            }
-            let key = cell.key.to_vec();
-            let newest = self.found(cell);
-            while self.cursor.cell().is_some_and(|cell| cell.key == key) {
-                self.cursor.next()?;
-            }
-            if let Some(value) = visible_value(self.version, &key, newest)? {
-                return Ok(Some((user_key(key), value)));
+            steps += 1;
+        };
+        for _ in 0..VERSION_STEPS_MAX {
+            self.cursor.next()?;
+            if self.version().is_none() {
+                return Ok(newest);
             }
         }
+        self.cursor.seek(&successor(&self.key), NEWEST)?;
+        Ok(newest)
     }
 
-    fn next_backward(&mut self) -> Result<Option<Pair>> {
-        loop {
-            let Some(cell) = self.cursor.cell() else { return Ok(None) };
-            if !self.is_within(cell.key) {
-                return Ok(None);
+    /// Moves backward past all versions of `self.key`, oldest first, and returns the visible one.
+    fn read_key_backward(&mut self) -> Result<Option<Found>> {
+        let mut newest = None;
+        for _ in 0..VERSION_STEPS_MAX {
+            let Some(cell) = self.version() else { return Ok(newest) };
+            if cell.index <= self.at {
+                newest = self.found(cell);
             }
-            let key = cell.key.to_vec();
-            let mut newest = None;
-            while let Some(cell) = self.cursor.cell()
-                && cell.key == key
-            {
-                if cell.index <= self.at {
-                    newest = self.found(cell);
-                }
-                self.cursor.prev()?;
-            }
-            if let Some(value) = visible_value(self.version, &key, newest)? {
-                return Ok(Some((user_key(key), value)));
-            }
+            self.cursor.prev()?;
         }
+        self.cursor.seek(&self.key, self.at)?;
+        newest = self.version().and_then(|cell| self.found(cell));
+        self.cursor.seek_before(&self.key, NEWEST)?;
+        Ok(newest)
     }
 
-    fn step(&mut self) -> Result<Option<Pair>> {
-        if !self.started {
-            self.place()?;
+    /// Accounts for `self.key` having no visible value, and seeks past a known dead range.
+    fn skip_deleted_key(&mut self) -> Result<()> {
+        self.skips_left -= 1;
+        self.run_len += 1;
+        let should_record = self.run_len.is_multiple_of(RECORD_EVERY);
+        if self.run_len != LOOKUP_AFTER && !should_record {
+            return Ok(());
         }
-        match self.direction {
-            Direction::Forward => self.next_forward(),
-            Direction::Backward => self.next_backward(),
+        let dead_ranges = &self.state.dead_ranges;
+        let skip_to = dead_ranges.skip(&self.key, self.at, self.direction);
+        // A short run that leads into a dead range is recorded too, so that the two can merge.
+        if should_record || skip_to.is_some() {
+            let from = std::mem::take(&mut self.run_from);
+            let run = match self.direction {
+                Direction::Forward => FullRange { start: from, end: successor(&self.key) },
+                Direction::Backward => FullRange { start: self.key.clone(), end: from },
+            };
+            dead_ranges.record(run, self.at);
+            self.start_run_after_key();
         }
+        skip_to.map_or(Ok(()), |bound| self.seek_to(bound))
     }
 }
 
@@ -152,35 +223,18 @@ impl<C: Cursor> Iterator for Visible<'_, C> {
     type Item = Result<Pair>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.ended {
-            return None;
-        }
-        let item = self.step().transpose();
-        self.ended = !matches!(item, Some(Ok(_)));
-        item
+        Some(self.next_item()?.map(|item| match item {
+            ScanItem::Pair(pair) => pair,
+            ScanItem::Paused { .. } => unreachable!("a scan with a limit is read with `next_item`"),
+        }))
     }
 }
 
-/// At this index a seek finds the newest version of a key.
-const LARGEST: Index = Index(u64::MAX);
-
-/// The smallest key after `key`.
-fn successor(key: &[u8]) -> Vec<u8> {
-    let mut next = key.to_vec();
-    next.push(0);
-    next
-}
-
-fn user_key(mut full_key: Vec<u8>) -> Vec<u8> {
-    full_key.drain(..KEYSPACE_LEN);
-    full_key
-}
-
-/// What a reader sees of `full_key`, whose newest cell is this one.
+/// Returns the value that a reader sees of `full_key`, given its newest visible cell.
 ///
 /// # Errors
 ///
-/// If it is a pointer, and its value cannot be read in `version`.
+/// If the cell is a pointer whose value cannot be read.
 pub(crate) fn visible_value(
     version: &Version,
     full_key: &[u8],

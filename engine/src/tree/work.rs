@@ -44,8 +44,8 @@ const REMOVALS_PER_SLICE: usize = 8;
 pub(crate) struct Compacting {
     /// The running compaction.
     job: Option<Compaction>,
-    /// The number of the last version in which there was nothing to compact.
-    idle_at: Option<u64>,
+    /// The version number and floor with which there was last nothing to compact.
+    idle_at: Option<(u64, Index)>,
     scheduler: Scheduler,
 }
 
@@ -118,7 +118,7 @@ impl Engine {
     pub(crate) fn is_overrun(&self) -> bool {
         let state = self.state();
         let sealed = state.sealed.iter().map(|sealed| sealed.memtable.size()).sum::<usize>();
-        sealed > 2 * self.options.memtable_size.saturating_mul(self.options.sealed_max + 1)
+        sealed > 2 * self.memtable_size().saturating_mul(self.options.sealed_max + 1)
     }
 
     /// Returns whether a thread is running a slice of a flush.
@@ -214,11 +214,16 @@ impl Engine {
         }
         let state = self.state();
         let version = &state.version;
-        if self.is_compaction_corrupt() || compacting.idle_at == Some(version.number) {
+        let floor = self.pins.floor(|| self.applied());
+        let conditions = (version.number, floor.min(version.flushed));
+        if self.is_compaction_corrupt() || compacting.idle_at == Some(conditions) {
             return Ok(Worked::Idle);
         }
-        let Some(task) = compacting.scheduler.pick(version, &self.options) else {
-            compacting.idle_at = Some(version.number);
+        let Some(task) = compacting.scheduler.pick(version, floor, &self.options) else {
+            if compacting.scheduler.dead_bytes.estimate_next(version) {
+                return Ok(Worked::Done);
+            }
+            compacting.idle_at = Some(conditions);
             return Ok(Worked::Idle);
         };
         self.manifest().check()?;
@@ -228,7 +233,6 @@ impl Engine {
             }
             Task::Move { from, table } => self.move_down(version, from, table)?,
             Task::Merge(inputs) => {
-                let floor = self.pins.floor(|| self.applied());
                 let (storage, table_size) = (self.storage.clone(), self.options.table_size);
                 compacting.job = Some(Compaction::new(version, inputs, floor, storage, table_size));
             }

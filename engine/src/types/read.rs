@@ -122,6 +122,19 @@ impl Range {
     }
 }
 
+/// An item of [`Read::range_bounded`].
+#[derive(Clone, Debug)]
+pub enum ScanItem {
+    /// A key and its value.
+    Pair(Pair),
+    /// The scan reached its limit on skipped keys. This is the last item.
+    Paused {
+        /// The first key that was not examined. It may turn out to be deleted. To continue, scan
+        /// again with this key as the inclusive bound.
+        resume_at: Vec<u8>,
+    },
+}
+
 /// Reads from one consistent state.
 pub trait Read {
     /// Returns the value of `key`, or `None` if the key does not exist.
@@ -132,6 +145,21 @@ pub trait Read {
         keyspace: KeyspaceId,
         range: Range,
     ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a>;
+
+    /// Like [`range`](Read::range), but pauses after skipping `skip_limit` deleted keys in total,
+    /// so that the work is bounded by that limit plus the number of pairs taken. A scan always
+    /// makes progress, even with a limit of 0.
+    ///
+    /// Where a scan pauses depends on compaction and differs between replicas. Only a
+    /// [`View`](crate::View) pauses; reads inside a state machine ignore the limit.
+    fn range_bounded<'a>(
+        &'a self,
+        keyspace: KeyspaceId,
+        range: Range,
+        _skip_limit: usize,
+    ) -> Box<dyn Iterator<Item = Result<ScanItem>> + 'a> {
+        Box::new(self.range(keyspace, range).map(|pair| pair.map(ScanItem::Pair)))
+    }
 }
 
 #[cfg(test)]

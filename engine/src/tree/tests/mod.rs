@@ -22,6 +22,7 @@ mod measure;
 mod measure_values;
 mod model;
 mod readers;
+mod scans;
 mod unreadable;
 mod values;
 

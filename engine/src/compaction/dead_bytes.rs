@@ -1,0 +1,108 @@
+//! Estimates how many bytes of large values each table has made obsolete.
+//!
+//! Tombstone counts miss the case in which a few deletions or overwrites free most of the space,
+//! because the values that they replace are large. The manifest cannot know what a cell replaces,
+//! so this module samples a table's cells and looks up their older versions. That happens only when
+//! no other compaction is due, and once for each table and level.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::manifest::version::{Version, table_for};
+use crate::table::pointer::{value_len, weight};
+use crate::table::{Table, TableId};
+use crate::types::cursor::Cursor;
+use crate::types::key::{CellKind, Found};
+use crate::{Index, Result};
+
+/// Shorter inline values are left to the rule that counts tombstones.
+const INLINE_LEN_MIN: usize = 1 << 10;
+
+/// The maximum number of blocks sampled in a table.
+const BLOCKS_MAX: usize = 64;
+
+/// The maximum number of tombstones, and of other cells, looked up per block.
+const LOOKUPS_PER_BLOCK: usize = 4;
+
+/// Returns the bytes that dropping `cell` would free if it has a large value, and otherwise 0.
+pub(crate) fn large_value_bytes(key: &[u8], cell: &Found) -> u64 {
+    let len = match cell.kind {
+        CellKind::Pointer => value_len(&cell.value),
+        _ => Some(cell.value.len()).filter(|len| *len >= INLINE_LEN_MIN),
+    };
+    len.map_or(0, |len| weight(key, len))
+}
+
+/// The estimates for the tables of the current version, by level and table.
+#[derive(Default)]
+pub(crate) struct DeadBytes(BTreeMap<(usize, TableId), u64>);
+
+impl DeadBytes {
+    /// Estimates one table that has no estimate yet. Returns false if there is none.
+    pub(crate) fn estimate_next(&mut self, version: &Version) -> bool {
+        let mut known = std::mem::take(&mut self.0);
+        let mut has_estimated = false;
+        for (level, tables) in version.levels.iter().enumerate() {
+            let has_older = level == 0 || version.bytes[level + 1..].iter().any(|bytes| *bytes > 0);
+            for table in tables.iter() {
+                let key = (level, table.meta().id);
+                let may_free = table.meta().tombstones > 0 || !version.values.all().is_empty();
+                if let Some(bytes) = known.remove(&key) {
+                    self.0.insert(key, bytes);
+                } else if has_older && may_free && !has_estimated {
+                    // A failed read is recorded as corruption where that applies.
+                    self.0.insert(key, estimate(version, level, table).unwrap_or(0));
+                    has_estimated = true;
+                }
+            }
+        }
+        has_estimated
+    }
+
+    /// Returns the estimate for a table, or 0 if there is none.
+    pub(crate) fn get(&self, level: usize, id: TableId) -> u64 {
+        self.0.get(&(level, id)).copied().unwrap_or(0)
+    }
+}
+
+/// Estimates the bytes of large values in older tables that the cells of `table` replace.
+fn estimate(version: &Version, level: usize, table: &Arc<Table>) -> Result<u64> {
+    let blocks = table.block_count();
+    let stride = blocks.div_ceil(BLOCKS_MAX);
+    let mut cursor = table.uncached_cursor();
+    let (mut dead, mut sampled) = (0, 0);
+    for block in (0..blocks).step_by(stride) {
+        let (mut tombstones, mut others) = (Vec::new(), Vec::new());
+        cursor.enter_first_of(block)?;
+        while let Some(cell) = cursor.cell().filter(|_| cursor.block() == Some(block)) {
+            let keys = if cell.kind == CellKind::Delete { &mut tombstones } else { &mut others };
+            keys.push(cell.key.to_vec());
+            cursor.next()?;
+        }
+        for keys in [tombstones, others].iter().filter(|keys| !keys.is_empty()) {
+            let chosen = keys.iter().step_by(keys.len().div_ceil(LOOKUPS_PER_BLOCK));
+            let (count, mut sum) = (chosen.len() as u64, 0);
+            for key in chosen {
+                let older = older_version(version, level, table, key)?;
+                sum += older.map_or(0, |older| large_value_bytes(key, &older));
+            }
+            dead += sum * keys.len() as u64 / count;
+        }
+        sampled += 1;
+    }
+    Ok(dead.saturating_mul(blocks as u64) / sampled)
+}
+
+/// Returns the newest version of `key` in the tables that are older than `table`.
+fn older_version(
+    version: &Version,
+    level: usize,
+    table: &Table,
+    key: &[u8],
+) -> Result<Option<Found>> {
+    if level == 0 {
+        return version.get(key, Index(table.meta().index_min.0.saturating_sub(1)));
+    }
+    let below = version.levels[level + 1..].iter().filter_map(|level| table_for(level, key));
+    below.map(|table| table.get(key, Index(u64::MAX))).find_map(Result::transpose).transpose()
+}

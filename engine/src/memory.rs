@@ -1,0 +1,162 @@
+//! One memory budget for all the stores in a process.
+//!
+//! The limit is split in two halves, so that writes and reads cannot starve each other:
+//!
+//! ```text
+//! |<----------- memtables ----------->|<-- reserved -->|<- block cache -->|
+//! |  store 1  |  store 2  |  store 3  | WAL buffers,   | the rest, shared |
+//! |           |           |           | table indexes  | by all stores    |
+//! ```
+//!
+//! Each store sizes its memtables from its own share. Stores therefore never wait for each other,
+//! and a stalled store cannot take memory from the rest.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use crate::table::{MemoryReservation, SharedBlocks};
+
+/// The smallest memtable that a budget imposes. Smaller ones would flush after every few writes.
+const MEMTABLE_SIZE_MIN: usize = 64 << 10;
+
+/// The WAL buffers of the stores get one part in this many of the limit.
+const WAL_DIVISOR: usize = 16;
+
+/// A limit on the memory of one or more stores. Clones share the same budget.
+///
+/// The budget covers memtables, the block cache, the in-memory part of table indexes, and the
+/// writes that wait in WAL buffers. It replaces
+/// [`block_cache_size`](crate::Options::block_cache_size), and lowers
+/// [`memtable_size`](crate::Options::memtable_size) and the WAL's `pending_size_max` as needed.
+///
+/// It does not cover the entry that is being applied, memtables that only an open view keeps alive,
+/// the buffers of running flushes and compactions, or allocator overhead, so leave some headroom.
+/// Table files, including their Bloom filters, are memory-mapped, and the kernel reclaims those
+/// pages when it needs to. Each store may always use 64 KiB per memtable and one WAL group.
+///
+/// ```
+/// use strandline_engine::{Db, DbOptions, MemoryBudget};
+///
+/// let budget = MemoryBudget::new(128 << 20);
+/// let mut options = DbOptions::default();
+/// options.engine.memory_budget = Some(budget.clone());
+/// # let dir = tempfile::tempdir()?;
+/// let users = Db::open(&dir.path().join("users"), options.clone())?;
+/// let orders = Db::open(&dir.path().join("orders"), options)?;
+/// assert!(budget.usage().total() <= budget.limit());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone)]
+pub struct MemoryBudget(Arc<Shared>);
+
+struct Shared {
+    limit: AtomicUsize,
+    /// The number of engines that use the budget.
+    members: AtomicUsize,
+    /// The bytes in all their memtables.
+    memtables: Arc<AtomicUsize>,
+    blocks: Arc<SharedBlocks>,
+}
+
+/// The memory that is charged to a [`MemoryBudget`], in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemoryUsage {
+    /// Active and sealed memtables.
+    pub memtables: usize,
+    /// Cached blocks.
+    pub block_cache: usize,
+    /// WAL buffers, table indexes and [reservations](MemoryBudget::reserve).
+    pub reserved: usize,
+}
+
+impl MemoryUsage {
+    /// Returns the sum of all parts.
+    pub fn total(&self) -> usize {
+        self.memtables + self.block_cache + self.reserved
+    }
+}
+
+impl MemoryBudget {
+    /// Creates a budget of `limit` bytes.
+    pub fn new(limit: usize) -> Self {
+        Self(Arc::new(Shared {
+            limit: AtomicUsize::new(limit),
+            members: AtomicUsize::new(0),
+            memtables: Arc::default(),
+            blocks: SharedBlocks::new(limit / 2),
+        }))
+    }
+
+    /// Returns the limit, in bytes.
+    pub fn limit(&self) -> usize {
+        self.0.limit.load(Ordering::Relaxed)
+    }
+
+    /// Changes the limit. The block cache shrinks at once, and memtables as they are flushed. The
+    /// WAL buffers of stores that are already open keep their size.
+    pub fn set_limit(&self, limit: usize) {
+        self.0.limit.store(limit, Ordering::Relaxed);
+        self.0.blocks.set_capacity(limit / 2);
+    }
+
+    /// Returns the memory in use.
+    pub fn usage(&self) -> MemoryUsage {
+        MemoryUsage {
+            memtables: self.0.memtables.load(Ordering::Relaxed),
+            block_cache: self.0.blocks.size(),
+            reserved: self.0.blocks.reserved(),
+        }
+    }
+
+    /// Charges `bytes` of the caller's own memory, such as a cache, until the result is dropped.
+    /// The block cache shrinks to make room. This never fails, so the limit holds only while
+    /// reservations stay below half of it.
+    pub fn reserve(&self, bytes: usize) -> MemoryReservation {
+        self.0.blocks.reserve(bytes)
+    }
+
+    /// Returns the shared block cache.
+    pub(crate) fn blocks(&self) -> Arc<SharedBlocks> {
+        Arc::clone(&self.0.blocks)
+    }
+
+    /// Returns the bytes that the WAL of a store that is about to open may buffer.
+    pub(crate) fn wal_share(&self) -> usize {
+        self.limit() / WAL_DIVISOR / (self.0.members.load(Ordering::Relaxed) + 1)
+    }
+
+    /// Registers an engine, which reduces the memtable share of the others.
+    pub(crate) fn join(&self) -> MemtableShare {
+        self.0.members.fetch_add(1, Ordering::Relaxed);
+        MemtableShare(self.clone())
+    }
+}
+
+impl std::fmt::Debug for MemoryBudget {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("MemoryBudget").field("limit", &self.limit()).finish_non_exhaustive()
+    }
+}
+
+/// One engine's share of the memory for memtables. Dropping it returns the share to the others.
+pub(crate) struct MemtableShare(MemoryBudget);
+
+impl MemtableShare {
+    /// Returns the size of each memtable if the engine may have `count` of them.
+    pub(crate) fn memtable_size(&self, count: usize) -> usize {
+        let members = self.0.0.members.load(Ordering::Relaxed);
+        (self.0.limit() / 2 / members / count).max(MEMTABLE_SIZE_MIN)
+    }
+
+    /// Returns the counter to which memtables add their size.
+    pub(crate) fn counter(&self) -> Arc<AtomicUsize> {
+        Arc::clone(&self.0.0.memtables)
+    }
+}
+
+impl Drop for MemtableShare {
+    fn drop(&mut self) {
+        self.0.0.members.fetch_sub(1, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,243 @@
+//! Checks that the work of a scan does not depend on old versions and tombstones, and that skipping
+//! them never changes a result. Work is counted in cursor moves.
+
+use std::cell::Cell as Counter;
+use std::ops::Bound;
+
+use super::*;
+use crate::tree::visible::Visible;
+use crate::types::cursor::Cursor;
+use crate::types::key::Cell;
+use crate::{Direction, ScanItem, Value, View, Worked};
+
+const KEYSPACE: KeyspaceId = KeyspaceId::DEFAULT;
+
+/// Counts the moves of a cursor.
+struct Counting<'a, C>(C, &'a Counter<usize>);
+
+impl<C> Counting<'_, C> {
+    fn moved(&mut self) -> &mut C {
+        self.1.set(self.1.get() + 1);
+        &mut self.0
+    }
+}
+
+impl<C: Cursor> Cursor for Counting<'_, C> {
+    fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
+        self.moved().seek(key, index)
+    }
+
+    fn seek_before(&mut self, key: &[u8], index: Index) -> Result<()> {
+        self.moved().seek_before(key, index)
+    }
+
+    fn first(&mut self) -> Result<()> {
+        self.moved().first()
+    }
+
+    fn last(&mut self) -> Result<()> {
+        self.moved().last()
+    }
+
+    fn next(&mut self) -> Result<()> {
+        self.moved().next()
+    }
+
+    fn prev(&mut self) -> Result<()> {
+        self.moved().prev()
+    }
+
+    fn cell(&self) -> Option<Cell<'_>> {
+        self.0.cell()
+    }
+
+    fn value(&self) -> Value {
+        self.0.value()
+    }
+}
+
+/// Reads up to `limit` pairs, and returns them with the number of cursor moves.
+fn scan(view: &View, direction: Direction, limit: usize) -> (Vec<(u32, u32)>, usize) {
+    let moves = Counter::new(0);
+    let (state, range) = (view.state(), Range { direction, ..Range::all() });
+    let pairs =
+        Visible::new(Counting(state.cursor(), &moves), state, view.index(), KEYSPACE, &range);
+    let pairs = pairs.take(limit).map(Result::unwrap);
+    (pairs.map(|(key, value)| (decode(&key), decode(&value))).collect(), moves.get())
+}
+
+fn encode(number: u32) -> [u8; 4] {
+    number.swap_bytes().to_le_bytes()
+}
+
+fn decode(bytes: &[u8]) -> u32 {
+    u32::from_le_bytes(bytes.try_into().unwrap()).swap_bytes()
+}
+
+fn new_engine() -> Engine {
+    Engine::open(SimulatedDisk::new(1), Path::new(DIR), Options::default()).unwrap()
+}
+
+/// Applies one entry that puts or deletes each of `keys`.
+fn write(engine: &Engine, keys: impl IntoIterator<Item = u32>, value: Option<u32>) {
+    let mut batch = Batch::new();
+    for key in keys {
+        match value {
+            Some(value) => batch.put(KEYSPACE, &encode(key), &encode(value)).unwrap(),
+            None => batch.delete(KEYSPACE, &encode(key)).unwrap(),
+        }
+    }
+    engine.apply(Index(engine.applied().0 + 1), &batch).unwrap();
+}
+
+/// Flushes without compacting.
+fn flush(engine: &Engine) {
+    engine.seal(Vec::new());
+    while engine.flush_work(engine.applied()).unwrap() == Worked::Done {}
+}
+
+#[test]
+fn scans_seek_past_old_and_new_versions() {
+    let engine = new_engine();
+    let mut views = Vec::new();
+    for round in 0..1000 {
+        write(&engine, 0..20, Some(round));
+        if round % 333 == 0 {
+            views.push((engine.view(), round));
+        }
+    }
+    // The open views make the flush keep every version.
+    flush(&engine);
+    views.push((engine.view(), 999));
+    for (view, round) in &views {
+        for direction in [Direction::Forward, Direction::Backward] {
+            let (mut pairs, moves) = scan(view, direction, usize::MAX);
+            pairs.sort_unstable();
+            assert!(pairs.into_iter().eq((0..20).map(|key| (key, *round))));
+            assert!(moves <= 20 * 20, "{moves} moves {direction:?} in round {round}");
+        }
+    }
+}
+
+#[test]
+fn the_cost_of_a_queue_does_not_grow() {
+    for direction in [Direction::Forward, Direction::Backward] {
+        for (is_flushed, lag) in [(false, 0), (true, 0), (false, 5)] {
+            let engine = new_engine();
+            // An old view keeps flushes from dropping the tombstones.
+            let _old = engine.view();
+            let key = |at: u32| if direction == Direction::Forward { at } else { u32::MAX - at };
+            write(&engine, (0..100).map(key), Some(0));
+            for round in 0..3000 {
+                write(&engine, [key(round + 100)], Some(0));
+                let view = engine.view();
+                // Other writers may be ahead of the reader.
+                (0..lag).for_each(|_| write(&engine, [key(1 << 20)], Some(0)));
+                let (first, moves) = scan(&view, direction, 1);
+                assert_eq!(first, [(key(round), 0)]);
+                assert!(moves <= 100, "{moves} moves {direction:?} in round {round}");
+                write(&engine, [key(round)], None);
+                if is_flushed && round % 500 == 499 {
+                    flush(&engine);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_bounded_scan_pauses_and_resumes() {
+    for direction in [Direction::Forward, Direction::Backward] {
+        let engine = new_engine();
+        write(&engine, 0..30_000, Some(0));
+        write(&engine, (0..30_000).filter(|key| key % 10_000 != 7), None);
+        let view = engine.view();
+        let (mut range, mut keys, mut pauses) =
+            (Some(Range { direction, ..Range::all() }), Vec::new(), 0);
+        while let Some(rest) = range.take() {
+            for item in view.range_bounded(KEYSPACE, rest.clone(), 100) {
+                match item.unwrap() {
+                    ScanItem::Pair((key, _)) => keys.push(decode(&key)),
+                    ScanItem::Paused { resume_at } => {
+                        pauses += 1;
+                        let bound = Bound::Included(resume_at);
+                        range = Some(match direction {
+                            Direction::Forward => Range { start: bound, ..rest.clone() },
+                            Direction::Backward => Range { end: bound, ..rest.clone() },
+                        });
+                    }
+                }
+            }
+        }
+        keys.sort_unstable();
+        assert_eq!((keys, pauses), (vec![7, 10_007, 20_007], 299));
+    }
+}
+
+#[test]
+fn only_the_first_scan_after_a_mass_deletion_steps_over_it() {
+    let engine = new_engine();
+    write(&engine, 0..=300_000, Some(0));
+    write(&engine, 0..300_000, None);
+    let [first, second] = [(); 2].map(|()| scan(&engine.view(), Direction::Forward, 1));
+    assert_eq!(second.0, [(300_000, 0)]);
+    assert!(first.1 > 300_000 && second.1 < 100, "{} and {} moves", first.1, second.1);
+}
+
+/// Long runs are deleted and single keys are put back into them, while old and new views scan.
+#[test]
+fn skipping_dead_ranges_matches_a_sorted_map() {
+    for seed in seeds(0..40).step_by(sweep_stride(1, 5)) {
+        let (engine, mut random) = (new_engine(), Random::new(seed));
+        let mut model = BTreeMap::new();
+        let mut views = vec![(engine.view(), model.clone())];
+        for step in 0..1500 {
+            let start = u32::try_from(random.below(400)).unwrap();
+            let run = start..start + u32::try_from(random.below(150)).unwrap();
+            match random.below(100) {
+                0..10 => {
+                    write(&engine, run.clone(), None);
+                    model.retain(|key, _| !run.contains(key));
+                }
+                10..35 => {
+                    let keys = if random.chance(100) { run } else { start..start + 1 };
+                    write(&engine, keys.clone(), Some(step));
+                    model.extend(keys.map(|key| (key, step)));
+                }
+                35 => flush(&engine),
+                36 => work_all(&engine),
+                37..60 => {
+                    if views.len() == 4 {
+                        views.remove(random.index(4));
+                    }
+                    views.push((engine.view(), model.clone()));
+                }
+                choice => {
+                    let (view, model) = &views[random.index(views.len())];
+                    let mut expected: Vec<_> = model.clone().into_iter().collect();
+                    let mut direction = Direction::Forward;
+                    if choice % 2 == 0 {
+                        expected.reverse();
+                        direction = Direction::Backward;
+                    }
+                    let (pairs, _) = scan(view, direction, usize::MAX);
+                    assert_eq!(pairs, expected, "seed {seed}, step {step}");
+                }
+            }
+        }
+    }
+}
+
+/// The scan's view predates more puts than the log of recent puts holds.
+#[test]
+fn an_old_view_does_not_hide_keys_that_were_put_since() {
+    let engine = new_engine();
+    write(&engine, 0..100, None);
+    let old = engine.view();
+    assert_eq!(scan(&old, Direction::Forward, 1).0, []);
+    write(&engine, 100..200, None);
+    let old = engine.view();
+    write(&engine, [150].into_iter().chain(1000..20_000), Some(1));
+    assert_eq!(scan(&old, Direction::Forward, 1).0, []);
+    assert_eq!(scan(&engine.view(), Direction::Forward, 1).0, [(150, 1)]);
+}

@@ -1,0 +1,153 @@
+//! Checks that disk space comes back by itself and that memory stays within its budget.
+
+use std::path::Path;
+use std::time::Duration;
+
+use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId, MemoryBudget, Worked};
+use strandline_wal::disk::simulated::{Random, SimulatedDisk};
+
+use crate::common::Nothing;
+
+fn options() -> DbOptions {
+    let mut options = DbOptions { background: false, ..DbOptions::default() };
+    options.wal.segment_size = 1 << 20;
+    options.wal.group_size_max = 64 << 10;
+    options.engine.memtable_size = 1 << 20;
+    options.engine.table_size = 512 << 10;
+    options.engine.level_1_size = 4 << 20;
+    options
+}
+
+fn open(options: DbOptions) -> Db {
+    Db::open_with(SimulatedDisk::new(1), Path::new("/db"), options, Box::new(Nothing)).unwrap()
+}
+
+/// Puts `value` under each key, or deletes the keys.
+fn write(db: &Db, keys: impl IntoIterator<Item = u32>, value: Option<&[u8]>) {
+    let mut batch = Batch::new();
+    for key in keys {
+        match value {
+            Some(value) => batch.put(KeyspaceId::DEFAULT, &key.to_le_bytes(), value).unwrap(),
+            None => batch.delete(KeyspaceId::DEFAULT, &key.to_le_bytes()).unwrap(),
+        }
+    }
+    db.write(&batch, Durability::Memory).unwrap();
+}
+
+fn work(db: &Db) {
+    while db.work().unwrap() == Worked::Done {}
+}
+
+/// Writes 20,000 small values, and 100 of 64 KiB among them. Returns the keys of the large ones.
+fn load(db: &Db) -> impl Iterator<Item = u32> + use<> {
+    let mut large = vec![0; 64 << 10];
+    Random::new(1).fill(&mut large);
+    for group in 0..100 {
+        write(db, group * 200..(group + 1) * 200, Some(b"small"));
+        write(db, [group * 200], Some(&large));
+        work(db);
+    }
+    db.flush().unwrap();
+    work(db);
+    assert!(db.stats().0.stored_bytes() > 6 << 20);
+    (0..100).map(|group| group * 200)
+}
+
+#[test]
+fn a_few_deleted_or_overwritten_large_values_are_reclaimed() {
+    for replacement in [None, Some(&b"small"[..])] {
+        for large_value_len_min in [1 << 10, usize::MAX] {
+            let mut options = options();
+            options.engine.large_value_len_min = large_value_len_min;
+            if large_value_len_min == usize::MAX && replacement.is_some() {
+                // Inline values that are overwritten wait for a regular compaction.
+                continue;
+            }
+            let db = open(options);
+            write(&db, load(&db), replacement);
+            assert!(db.reclaim_space().unwrap());
+            work(&db);
+            let stats = db.stats().0;
+            assert!(stats.stored_bytes() < 1 << 20, "{replacement:?}: {stats:?}");
+        }
+    }
+}
+
+#[test]
+fn values_that_a_view_kept_alive_are_reclaimed_after_it_closes() {
+    let db = open(options());
+    let (large, view) = (load(&db), db.view());
+    write(&db, large, None);
+    assert!(db.reclaim_space().unwrap());
+    work(&db);
+    assert!(db.stats().0.stored_bytes() > 6 << 20);
+    drop(view);
+    work(&db);
+    assert!(db.stats().0.stored_bytes() < 1 << 20, "{:?}", db.stats().0);
+}
+
+#[test]
+fn a_few_small_writes_are_not_flushed_early() {
+    let db = open(options());
+    write(&db, 0..5000, Some(b"small"));
+    write(&db, 0..50, None);
+    assert!(!db.reclaim_space().unwrap());
+}
+
+#[test]
+fn tombstones_are_compacted_under_a_trickle_of_writes() {
+    let db = open(DbOptions { background: true, ..options() });
+    write(&db, 1..5000, Some(b"small"));
+    db.flush().unwrap();
+    write(&db, 1..5000, None);
+    let is_reclaimed = (0..1200).any(|_| {
+        write(&db, [0], Some(b"pulse"));
+        std::thread::sleep(Duration::from_millis(100));
+        db.stats().0.stored_bytes() < 1000
+    });
+    assert!(is_reclaimed, "{:?}", db.stats().0);
+}
+
+#[test]
+fn several_stores_stay_within_one_budget() {
+    let budget = MemoryBudget::new(4 << 20);
+    let mut options = options();
+    options.engine.memtable_size = 64 << 20;
+    options.engine.memory_budget = Some(budget.clone());
+    let stores = [(); 3].map(|()| open(options.clone()));
+    let value = [7; 500];
+    for group in 0..600 {
+        for db in &stores {
+            write(db, group * 10..(group + 1) * 10, Some(&value));
+            assert!(db.get(KeyspaceId::DEFAULT, &(group * 5).to_le_bytes()).unwrap().is_some());
+            assert!(budget.usage().total() <= budget.limit(), "{:?}", budget.usage());
+        }
+    }
+    let usage = budget.usage();
+    assert!(usage.memtables > 0 && usage.block_cache > 1 << 20, "{usage:?}");
+
+    let reservation = budget.reserve(2 << 20);
+    assert_eq!(budget.usage().block_cache, 0);
+    drop((reservation, stores));
+    assert_eq!(budget.usage().total(), 0);
+}
+
+#[test]
+fn a_store_keeps_writing_after_its_budget_shrinks() {
+    let budget = MemoryBudget::new(1 << 30);
+    let mut options = options();
+    // The WAL buffers of an open store keep their size.
+    options.wal.pending_size_max = 256 << 10;
+    options.engine.memtable_size = 64 << 20;
+    options.engine.memory_budget = Some(budget.clone());
+    let db = open(options);
+    for group in 0..100 {
+        write(&db, group * 100..(group + 1) * 100, Some(&[7; 500]));
+    }
+    budget.set_limit(2 << 20);
+    assert!(budget.usage().total() > budget.limit());
+    for key in 0..2 {
+        write(&db, [key], Some(b"small"));
+    }
+    assert!(budget.usage().total() <= budget.limit(), "{:?}", budget.usage());
+}
