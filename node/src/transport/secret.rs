@@ -1,22 +1,24 @@
-//! What the nodes of a cluster share, and nobody else has.
+//! The shared secret that authenticates the nodes of a cluster.
 //!
-//! A node proves that it has the secret by an HMAC-SHA256 over what both ends of a link have said; the
-//! secret itself never leaves the process. It is read from a file that nobody but its owner may read,
-//! because whoever has it can be a node and change the log.
+//! A node proves that it knows the secret with an HMAC-SHA256 over the handshake, so the secret is
+//! never sent. Anyone who has it can impersonate a node and change the log, which is why its file
+//! must be private.
 
 use std::fmt;
+use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use hmac::{Hmac, KeyInit};
+use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use sha2::Sha256;
 
-/// Shorter ones could be guessed from one recorded handshake.
+/// The minimum length in bytes. A shorter secret could be guessed from a recorded handshake.
 pub const SECRET_LEN_MIN: usize = 16;
-/// Longer ones add nothing, and whoever names a large file by mistake is told.
+/// The maximum length in bytes, which catches a wrong file named by mistake.
 pub const SECRET_LEN_MAX: usize = 1024;
-/// Bytes of a proof and of a key.
+/// The length of an HMAC and of a derived key, in bytes.
 pub const MAC_LEN: usize = 32;
 
 /// The secret of a cluster.
@@ -32,84 +34,91 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Why there is no secret.
-#[derive(Debug)]
+/// The reason why a secret cannot be used.
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The file could not be read.
+    /// The file cannot be read.
+    #[error("cannot read {}: {source}; name a file that this user can read", path.display())]
     Read {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
-    /// Others may read or change the file.
+    /// Other users can read or change the file.
+    #[error(
+        "the file mode {mode:04o} gives other users access to a secret; run: chmod 600 {path:?}"
+    )]
     Open {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
         /// Its permission bits.
         mode: u32,
     },
-    /// It has not between [`SECRET_LEN_MIN`] and [`SECRET_LEN_MAX`] bytes.
+    /// The secret is shorter than [`SECRET_LEN_MIN`] or longer than [`SECRET_LEN_MAX`].
+    #[error(
+        "the cluster secret has {found} bytes but needs {SECRET_LEN_MIN} to {SECRET_LEN_MAX}; \
+         generate one with: head -c 32 /dev/urandom | base64"
+    )]
     Length {
-        /// How many it has, blanks at both ends not counted.
+        /// Its length without surrounding white space.
         found: usize,
     },
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Read { path, source } => write!(
-                out,
-                "cannot read the cluster's secret from {}: {source}; name a file that this user can \
-                 read with --cluster-secret-file",
-                path.display()
-            ),
-            Error::Open { path, mode } => write!(
-                out,
-                "{} holds the cluster's secret, and its mode {mode:04o} lets others in; type: chmod \
-                 600 '{}'",
-                path.display(),
-                path.display()
-            ),
-            Error::Length { found } => write!(
-                out,
-                "the cluster's secret has {found} bytes, and {SECRET_LEN_MIN} to {SECRET_LEN_MAX} are \
-                 needed; make one with: head -c 32 /dev/urandom | base64"
-            ),
-        }
+/// Opens a file that holds a secret or a private key, after checking its permissions.
+///
+/// A file that other users can access is accepted only if it was evidently provided that way:
+///
+/// - It is on a read-only mount or has no write permission. Kubernetes, Docker and systemd mount
+///   secrets like this, with modes that the operator often cannot choose.
+/// - It belongs to another user and only its group can read it, like a key of the `ssl-cert` group.
+///
+/// # Errors
+///
+/// Fails if the file cannot be opened or its permissions are too open.
+pub fn open_private(path: &Path) -> Result<File, Error> {
+    let failed = |source| Error::Read { path: path.to_owned(), source };
+    let file = File::open(path).map_err(failed)?;
+    // Check the open file rather than the path, which could be replaced in between.
+    let metadata = file.metadata().map_err(failed)?;
+    let mode = metadata.mode() & 0o7777;
+    let is_mounted = fstatvfs(&file).is_ok_and(|fs| fs.f_flag.contains(StatVfsMountFlags::RDONLY));
+    let is_for_group = mode & 0o027 == 0 && metadata.uid() != rustix::process::geteuid().as_raw();
+    if mode & 0o077 == 0 || is_mounted || is_for_group {
+        return Ok(file);
     }
+    if mode & 0o222 != 0 {
+        return Err(Error::Open { path: path.to_owned(), mode });
+    }
+    if mode & 0o004 != 0 {
+        tracing::warn!("{} holds a secret and is readable by all users", path.display());
+    }
+    Ok(file)
 }
 
-impl std::error::Error for Error {}
-
 impl Secret {
-    /// Reads the secret from a file. Blanks and line ends around it do not count.
+    /// Reads the secret from a file. Surrounding white space is ignored.
     ///
     /// # Errors
     ///
-    /// If the file cannot be read, others may read it, or the secret is too short or too long.
+    /// Fails if [`open_private`] rejects the file, or the secret is too short or too long.
     pub fn load(path: &Path) -> Result<Secret, Error> {
         let refused = |source| Error::Read { path: path.to_owned(), source };
-        let file = std::fs::File::open(path).map_err(refused)?;
-        // Asked of the open file, not of the path: what is checked is what is read.
-        let mode = file.metadata().map_err(refused)?.permissions().mode() & 0o7777;
-        if mode & 0o077 != 0 {
-            return Err(Error::Open { path: path.to_owned(), mode });
-        }
+        let file = open_private(path)?;
         let mut bytes = Vec::new();
-        // Twice as much as is allowed: for the blanks, and to tell that it is too long.
+        // Read beyond the maximum to allow for white space and to detect a long secret.
         let limit = u64::try_from(2 * SECRET_LEN_MAX).expect("a constant");
         file.take(limit).read_to_end(&mut bytes).map_err(refused)?;
         Secret::new(&bytes)
     }
 
-    /// This secret, without the blanks around it.
+    /// Creates a secret from `bytes`, ignoring surrounding white space.
     ///
     /// # Errors
     ///
-    /// If it is too short or too long.
+    /// Fails if it is too short or too long.
     pub fn new(bytes: &[u8]) -> Result<Secret, Error> {
         let bytes = bytes.trim_ascii();
         if !(SECRET_LEN_MIN..=SECRET_LEN_MAX).contains(&bytes.len()) {
@@ -118,19 +127,21 @@ impl Secret {
         Ok(Secret { bytes: bytes.to_vec() })
     }
 
-    /// Begins an HMAC with the secret as its key.
+    /// Starts an HMAC with the secret as its key.
     pub(super) fn mac(&self) -> Hmac<Sha256> {
         mac(&self.bytes)
     }
 }
 
-/// Begins an HMAC with this key.
+/// Starts an HMAC with this key.
 pub(super) fn mac(key: &[u8]) -> Hmac<Sha256> {
     Hmac::new_from_slice(key).expect("HMAC takes keys of every length")
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use hmac::Mac;
 
     use super::*;
@@ -145,12 +156,12 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_others_may_read_is_refused() {
-        let name = format!("strandline-secret-{}", std::process::id());
-        let path = std::env::temp_dir().join(name);
+    fn a_shared_file_is_refused_unless_it_is_read_only() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("secret");
         std::fs::write(&path, "0123456789abcdef\n").unwrap();
         let mut found = Vec::new();
-        for mode in [0o640, 0o604, 0o620, 0o600, 0o400] {
+        for mode in [0o640, 0o604, 0o620, 0o600, 0o400, 0o440, 0o444] {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
             found.push(Secret::load(&path));
         }

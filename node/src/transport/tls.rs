@@ -1,199 +1,198 @@
-//! TLS under the links: what nodes say is secret, and a certificate says which node speaks.
+//! TLS between nodes, and the server side of TLS for clients.
 //!
-//! Both ends show a certificate of the cluster's own authority. Its name is `node-ID.strandline`, so a
-//! certificate speaks for one node only, wherever it runs: hosts may move, and who has taken the key of
-//! one node cannot be another. With TLS a secret may be given beside it; then both must be right.
+//! Both ends of a peer connection present a certificate signed by the cluster's authority. The
+//! certificate names `node-ID.strandline` instead of a host, so nodes can move, and a stolen key
+//! impersonates only one node. If a shared secret is also configured, both checks must pass.
 //!
-//! Built with the feature `tls`, which is on by default: its cryptography is assembler that needs no C
-//! compiler, but a processor of the last ten years; that is asked when TLS is asked for. See
-//! `docs/decisions/0015-tls-without-c.md`.
+//! Changed certificate files take effect at the next handshake, without a restart.
+//!
+//! The cryptography needs no C compiler, but it needs a processor from about the last ten years.
+//! See `docs/decisions/0015-tls-without-c.md`.
 
 mod certificates;
+mod files;
 
-use std::fmt;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::ServerName;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, ServerConfig};
 use strandline_replication::ReplicaId;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 pub use certificates::make as make_certificates;
+use files::{Reloading, read_authorities, read_certificates, read_key};
 
-/// What a node shows, and by what it judges others.
-#[derive(Clone)]
-pub struct Tls {
-    connector: TlsConnector,
-    acceptor: TlsAcceptor,
-}
-
-impl fmt::Debug for Tls {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("Tls(..)")
-    }
-}
-
-/// Why there is no TLS.
-#[derive(Debug)]
+/// The reason why TLS cannot be set up.
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A file cannot be read, or holds no PEM of that kind.
+    /// A file cannot be read or does not contain the expected PEM section.
+    #[error("cannot read the {what} from {}: {reason}; it must be PEM", path.display())]
     File {
-        /// What it should hold.
+        /// The expected contents.
         what: &'static str,
-        /// Which file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why not.
+        /// The description of the failure.
         reason: String,
     },
     /// A file cannot be written.
+    #[error("cannot write {}: {source}", path.display())]
     Write {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
-    /// Others may read the key.
-    Open {
-        /// Its file.
-        path: PathBuf,
-        /// The file's permission bits.
-        mode: u32,
-    },
-    /// The processor lacks what the cryptography is written for.
+    /// The private key cannot be opened, or other users have access to it.
+    #[error(transparent)]
+    Key(#[from] super::secret::Error),
+    /// Generating a key or certificate failed.
+    #[error("cannot generate a certificate: {0}")]
+    Generate(String),
+    /// The processor lacks instructions that the cryptography needs.
+    #[error(
+        "this processor lacks the instructions that TLS needs; use an encrypted tunnel instead"
+    )]
     Processor,
-    /// The files do not fit together.
-    Refused(rustls::Error),
+    /// The files do not belong together.
+    #[error("the certificate, key and authority do not fit together: {0}")]
+    Refused(#[from] rustls::Error),
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::File { what, path, reason } => {
-                write!(
-                    out,
-                    "cannot take the {what} from {}: {reason}; it must be PEM",
-                    path.display()
-                )
-            }
-            Error::Write { path, source } => {
-                write!(out, "cannot write {}: {source}", path.display())
-            }
-            Error::Open { path, mode } => write!(
-                out,
-                "{} holds the node's key, and its mode {mode:04o} lets others in; type: chmod 600 '{}'",
-                path.display(),
-                path.display()
-            ),
-            Error::Processor => out.write_str(
-                "this processor lacks the instructions that TLS is written for; use \
-                 --cluster-secret-file, and a tunnel if others can listen",
-            ),
-            Error::Refused(source) => write!(
-                out,
-                "certificate, key and authority do not fit together: {source}; the certificate must be \
-                 of this key and signed by the authority"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
-
-impl From<rustls::Error> for Error {
-    fn from(source: rustls::Error) -> Self {
-        Error::Refused(source)
-    }
-}
+/// A node's certificate and the authorities that it trusts for peer connections.
+#[derive(Clone, Debug)]
+pub struct Tls(Arc<Reloading<(Arc<ClientConfig>, Arc<ServerConfig>)>>);
 
 impl Tls {
-    /// Reads a node's certificate and key, and the certificate of the cluster's authority.
+    /// Reads a node's certificate and key, and the certificates of the cluster's authorities. There
+    /// can be several authorities while one replaces another.
     ///
     /// # Errors
     ///
-    /// If a file cannot be read or makes no sense, others may read the key, or the processor is too old.
+    /// Fails if a file is unreadable or invalid, the key is not private, or the processor is too old.
     pub fn load(certificate: &Path, key: &Path, authority: &Path) -> Result<Tls, Error> {
-        // Otherwise the process would stop at the first connection.
-        if !graviola::util::is_cpu_supported() {
-            return Err(Error::Processor);
-        }
-        let refused = |what, path: &Path| {
-            let path = path.to_owned();
-            move |reason: rustls::pki_types::pem::Error| {
-                let reason = reason.to_string();
-                Error::File { what, path, reason }
-            }
-        };
-        let mode = std::fs::metadata(key).map_err(|source| Error::File {
-            what: "key",
-            path: key.to_owned(),
-            reason: source.to_string(),
-        })?;
-        let mode = mode.permissions().mode() & 0o7777;
-        if mode & 0o077 != 0 {
-            return Err(Error::Open { path: key.to_owned(), mode });
-        }
-        let own_key = PrivateKeyDer::from_pem_file(key).map_err(refused("key", key))?;
-        let certificates_of = |what, path: &Path| {
-            CertificateDer::pem_file_iter(path)
-                .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-                .map_err(refused(what, path))
-        };
-        let own = certificates_of("certificate", certificate)?;
-        // Several, while one takes the place of another.
-        let authorities = certificates_of("authority", authority)?;
-        let mut roots = RootCertStore::empty();
-        authorities.into_iter().try_for_each(|one| roots.add(one))?;
-        if roots.is_empty() {
-            return Err(Error::File {
-                what: "authority",
-                path: authority.to_owned(),
-                reason: "there is no certificate in it".into(),
-            });
-        }
-        let roots = Arc::new(roots);
-        let provider = Arc::new(rustls_graviola::default_provider());
-        let versions = &[&rustls::version::TLS13];
-        let dialling = ClientConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(versions)?
-            .with_root_certificates(roots.clone())
-            .with_client_auth_cert(own.clone(), own_key.clone_key())?;
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
-            .build()
-            .map_err(|error| rustls::Error::General(error.to_string()))?;
-        let accepting = ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(versions)?
-            .with_client_cert_verifier(verifier)
-            .with_single_cert(own, own_key)?;
-        Ok(Tls { connector: Arc::new(dialling).into(), acceptor: Arc::new(accepting).into() })
+        let paths = [certificate, key, authority].map(Path::to_owned);
+        let configs = Reloading::new(paths.to_vec(), move || {
+            let [certificate, key, authority] = &paths;
+            let provider = provider()?;
+            let (key, chain) = (read_key(key)?, read_certificates("certificate", certificate)?);
+            let versions = &[&rustls::version::TLS13];
+            let client = ClientConfig::builder_with_provider(provider.clone())
+                .with_protocol_versions(versions)?
+                .with_root_certificates(read_authorities(authority)?)
+                .with_client_auth_cert(chain.clone(), key.clone_key())?;
+            let server = ServerConfig::builder_with_provider(provider)
+                .with_protocol_versions(versions)?
+                .with_client_cert_verifier(ClientAuth::Required(authority.clone()).verifier()?)
+                .with_single_cert(chain, key)?;
+            Ok((Arc::new(client), Arc::new(server)))
+        });
+        Ok(Tls(Arc::new(configs?)))
     }
 
-    /// Makes a connection secret whose other end must be this node.
+    /// Performs the client handshake and verifies that the other end is node `to`.
     pub(super) async fn connect(
         &self,
         stream: TcpStream,
         to: ReplicaId,
     ) -> io::Result<TlsStream<TcpStream>> {
-        Ok(self.connector.connect(name_of(to), stream).await?.into())
+        Ok(TlsConnector::from(self.0.get().0).connect(name_of(to), stream).await?.into())
     }
 
-    /// Makes a connection secret that was accepted. Which node is at the other end is to be asked.
+    /// Performs the server handshake. The caller must check the peer's identity with [`is_from`].
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        Ok(self.acceptor.accept(stream).await?.into())
+        Ok(TlsAcceptor::from(self.0.get().1).accept(stream).await?.into())
     }
 }
 
-/// Whether the other end has shown the certificate of this node.
+/// Whether clients must present a certificate. The path names the file of trusted authorities.
+#[derive(Clone, Debug)]
+pub enum ClientAuth {
+    /// Clients are not asked for a certificate.
+    None,
+    /// A certificate is verified if the client presents one.
+    Optional(PathBuf),
+    /// Every client needs a valid certificate.
+    Required(PathBuf),
+}
+
+impl ClientAuth {
+    fn authority(&self) -> Option<&Path> {
+        match self {
+            Self::None => None,
+            Self::Optional(path) | Self::Required(path) => Some(path),
+        }
+    }
+
+    fn verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, Error> {
+        let Some(path) = self.authority() else {
+            return Ok(WebPkiClientVerifier::no_client_auth());
+        };
+        let roots = read_authorities(path)?;
+        let mut builder = WebPkiClientVerifier::builder_with_provider(roots, provider()?);
+        if matches!(self, Self::Optional(_)) {
+            builder = builder.allow_unauthenticated();
+        }
+        Ok(builder.build().map_err(|error| rustls::Error::General(error.to_string()))?)
+    }
+}
+
+/// Accepts TLS 1.2 and 1.3 connections from clients.
+#[derive(Clone, Debug)]
+pub struct ClientAcceptor(Arc<Reloading<Arc<ServerConfig>>>);
+
+impl ClientAcceptor {
+    /// Reads the server's certificate chain and key.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Tls::load`].
+    pub fn load(certificate: &Path, key: &Path, auth: ClientAuth) -> Result<Self, Error> {
+        let paths = [certificate, key].into_iter().chain(auth.authority());
+        let paths = paths.map(Path::to_owned).collect();
+        let (certificate, key) = (certificate.to_owned(), key.to_owned());
+        let config = Reloading::new(paths, move || {
+            let config = ServerConfig::builder_with_provider(provider()?)
+                .with_safe_default_protocol_versions()?
+                .with_client_cert_verifier(auth.verifier()?)
+                .with_single_cert(read_certificates("certificate", &certificate)?, read_key(&key)?);
+            Ok(Arc::new(config?))
+        });
+        Ok(Self(Arc::new(config?)))
+    }
+
+    /// Performs the server handshake.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection breaks or the client is rejected.
+    pub async fn accept(
+        &self,
+        stream: TcpStream,
+    ) -> io::Result<tokio_rustls::server::TlsStream<TcpStream>> {
+        TlsAcceptor::from(self.0.get()).accept(stream).await
+    }
+}
+
+/// Returns the cryptography provider. Using it on an unsupported processor would panic.
+fn provider() -> Result<Arc<rustls::crypto::CryptoProvider>, Error> {
+    match graviola::util::is_cpu_supported() {
+        true => Ok(Arc::new(rustls_graviola::default_provider())),
+        false => Err(Error::Processor),
+    }
+}
+
+/// Returns whether the other end presented the certificate of `node`.
 pub(super) fn is_from(stream: &TlsStream<TcpStream>, node: ReplicaId) -> bool {
     let (_, state) = stream.get_ref();
-    let shown = state.peer_certificates().and_then(|chain| chain.first());
-    shown.is_some_and(|certificate| {
+    let presented = state.peer_certificates().and_then(|chain| chain.first());
+    presented.is_some_and(|certificate| {
         ParsedCertificate::try_from(certificate).is_ok_and(|certificate| {
             rustls::client::verify_server_name(&certificate, &name_of(node)).is_ok()
         })
@@ -201,10 +200,10 @@ pub(super) fn is_from(stream: &TlsStream<TcpStream>, node: ReplicaId) -> bool {
 }
 
 fn name_of(node: ReplicaId) -> ServerName<'static> {
-    ServerName::try_from(name_text(node.0)).expect("letters, digits and a dot")
+    ServerName::try_from(name_text(node.0)).expect("it is a valid DNS name")
 }
 
-/// The name on the certificate of a node.
+/// Returns the name in a node's certificate.
 fn name_text(node: u64) -> String {
     format!("node-{node}.strandline")
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use super::object::{help, subcommand_arity, unknown_subcommand};
 use super::{Next, numbers};
 use crate::connection::client::Client;
+use crate::connection::socket::Address;
 use crate::connection::{Context, ReplyMode};
 use strandline_node::clock;
 use strandline_redis::error::{CommandError, Failure};
@@ -219,13 +220,13 @@ impl Filter {
     }
 
     fn means(&self, client: &Client, own_id: u64) -> bool {
-        let same = |wanted: &Option<String>, address: std::net::SocketAddr| {
+        let same = |wanted: &Option<String>, address: &Address| {
             wanted.as_ref().is_none_or(|wanted| *wanted == address.to_string())
         };
         self.normal
             && self.id.is_none_or(|id| id == client.id)
-            && same(&self.address, client.address)
-            && same(&self.local_address, client.local_address)
+            && same(&self.address, &client.address)
+            && same(&self.local_address, &client.local_address)
             && !(self.skips_me && client.id == own_id)
     }
 }

@@ -1,4 +1,4 @@
-//! `CONFIG`: the settings in force.
+//! `CONFIG`: reads and changes the current settings.
 
 use super::object::{help, subcommand_arity, unknown_subcommand};
 use super::{Next, pattern};
@@ -25,8 +25,8 @@ pub(super) fn config(
         }
         (b"rewrite", 2) => {
             return Err(CommandError::other(
-                "ERR The server does not change its configuration file: write the settings there \
-                 yourself, `strandline config check` tells whether they are understood",
+                "ERR The server does not change its configuration file: edit the file and validate \
+                 it with `strandline config check`",
             )
             .into());
         }
@@ -52,10 +52,10 @@ pub(super) fn config(
     Ok(Next::Continue)
 }
 
-/// Settings that are shown only to who knows their names, as in Redis.
+/// Settings that a pattern does not match, as in Redis.
 const HIDDEN: [&str; 1] = ["key-load-delay"];
 
-/// Whom this node follows: what was typed last, which the setting of the start is not.
+/// These show the current primary, which `REPLICAOF` may have changed since start-up.
 const FOLLOWS: [&str; 2] = ["replicaof", "slaveof"];
 
 fn get(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) {
@@ -82,7 +82,7 @@ fn get(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) {
 fn set(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
     let text = |at| String::from_utf8_lossy(args.at(at)).into_owned();
     if let Some(at) = (2..args.len()).find(|at| std::str::from_utf8(args.at(*at)).is_err()) {
-        // A password would be another one than was typed.
+        // A lossy conversion would silently change a password.
         return Err(failed(&text(at & !1), "argument must be UTF-8"));
     }
     let changes: Vec<(String, String)> =

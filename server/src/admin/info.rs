@@ -90,12 +90,14 @@ fn resident_bytes() -> u64 {
     pages * u64::try_from(rustix::param::page_size()).unwrap_or(0)
 }
 
-fn memory(_: &Server, out: &mut String) -> std::fmt::Result {
+fn memory(server: &Server, out: &mut String) -> std::fmt::Result {
     let bytes = resident_bytes();
     write!(out, "used_memory:{bytes}\r\nused_memory_human:{}M\r\n", bytes >> 20)?;
     write!(out, "used_memory_rss:{bytes}\r\nused_memory_rss_human:{}M\r\n", bytes >> 20)?;
-    write!(out, "used_memory_peak:{bytes}\r\nused_memory_lua:0\r\nmaxmemory:0\r\n")?;
-    write!(out, "maxmemory_human:0B\r\nmaxmemory_policy:noeviction\r\n")?;
+    write!(out, "used_memory_peak:{bytes}\r\nused_memory_lua:0\r\n")?;
+    let budget = server.config().memory_budget();
+    write!(out, "maxmemory:{budget}\r\n")?;
+    write!(out, "maxmemory_human:{}M\r\nmaxmemory_policy:noeviction\r\n", budget >> 20)?;
     write!(out, "mem_fragmentation_ratio:1.00\r\nmem_allocator:system\r\n")?;
     write!(out, "active_defrag_running:0\r\nlazyfree_pending_objects:0\r\n")
 }
@@ -104,7 +106,7 @@ fn persistence(server: &Server, out: &mut String) -> std::fmt::Result {
     let is_stopped = server.store.shared().stopped.get().is_some();
     let status = if is_stopped { "err" } else { "ok" };
     write!(out, "loading:0\r\nasync_loading:0\r\nrdb_changes_since_last_save:0\r\n")?;
-    write!(out, "rdb_bgsave_in_progress:0\r\nrdb_last_save_time:{}\r\n", clock::now_ms() / 1000)?;
+    write!(out, "rdb_bgsave_in_progress:0\r\nrdb_last_save_time:0\r\n")?;
     write!(out, "rdb_last_bgsave_status:ok\r\nrdb_last_bgsave_time_sec:-1\r\n")?;
     write!(out, "rdb_current_bgsave_time_sec:-1\r\nrdb_saves:0\r\n")?;
     write!(out, "aof_enabled:1\r\naof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0\r\n")?;

@@ -1,9 +1,10 @@
-//! The server as a whole: saving, stopping, debugging, waiting, its role.
+//! Commands about the server as a whole, such as `SLOWLOG`, `DEBUG` and `SHUTDOWN`.
 
 use super::connection::REDIS_VERSION;
 use super::object::{help, subcommand_arity, unknown_subcommand};
 use super::{Next, numbers};
 use crate::connection::Context;
+use crate::connection::listener::is_public;
 use strandline_node::clock;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
@@ -61,12 +62,15 @@ pub(super) fn slowlog(
     Ok(Next::Continue)
 }
 
-/// `LATENCY`: nothing is sampled; `INFO commandstats` and `SLOWLOG` tell.
+/// `LATENCY`: behaves like Redis with its latency monitor disabled.
 pub(super) fn latency(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     match args.at(1).to_ascii_lowercase().as_slice() {
         b"latest" | b"history" => reply.array(0),
         b"reset" => reply.integer(0),
-        b"histogram" => reply.map(0),
+        b"histogram" | b"graph" => {
+            let text = "ERR latency is not sampled: use INFO commandstats and SLOWLOG";
+            return Err(CommandError::other(text).into());
+        }
         b"doctor" => reply.verbatim("Latency is not sampled; see INFO commandstats and SLOWLOG."),
         b"help" => help(reply, &["LATENCY <subcommand>", "LATEST", "RESET", "DOCTOR"]),
         _ => return Err(unknown_subcommand(args).into()),
@@ -74,8 +78,16 @@ pub(super) fn latency(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>
     Ok(Next::Continue)
 }
 
-/// `DEBUG`: what tests and tools use.
+/// `DEBUG`: the subcommands that tests and tools use.
 pub(super) fn debug(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let is_allowed = match connection.server.config().get("enable-debug-command") {
+        "local" => !is_public(connection.client.address.ip()),
+        setting => setting == "yes",
+    };
+    if !is_allowed {
+        let text = "ERR DEBUG command not allowed. See the setting enable-debug-command.";
+        return Err(CommandError::other(text).into());
+    }
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
         (b"sleep", 3) => {
             let seconds = std::str::from_utf8(args.at(2)).ok().and_then(|text| text.parse().ok());
@@ -99,11 +111,12 @@ pub(super) fn debug(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Re
             })?;
             reply.ok();
         }
-        // There is no other form of the data to load from, and no layout to choose.
-        (b"reload" | b"loadaof" | b"jmap" | b"flushall" | b"quicklist-packed-threshold", _) => {
-            reply.ok();
+        (b"reload" | b"loadaof", _) => {
+            let text = "ERR there is no dump to reload: restart the server to test recovery";
+            return Err(CommandError::other(text).into());
         }
-        (b"change-repl-id" | b"stringmatch-len" | b"set-disable-deny-scripts", _) => reply.ok(),
+        // This only tunes an encoding of Redis.
+        (b"quicklist-packed-threshold", _) => reply.ok(),
         (b"protocol", 3) => protocol(args, reply)?,
         _ => return Err(unknown_subcommand(args).into()),
     }
@@ -115,7 +128,7 @@ fn protocol(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
     match args.at(2).to_ascii_lowercase().as_slice() {
         b"string" => reply.bulk(b"Hello World"),
         b"integer" => reply.integer(12345),
-        // Redis answers this very number.
+        // Redis replies with exactly this number.
         #[allow(clippy::approx_constant)]
         b"double" => reply.double(3.141),
         b"null" => reply.null(),
@@ -142,7 +155,7 @@ fn protocol(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
     Ok(())
 }
 
-/// `SHUTDOWN [NOSAVE | SAVE] [NOW] [FORCE] [ABORT]`: all that was acknowledged is saved anyway.
+/// `SHUTDOWN [NOSAVE | SAVE] [NOW] [FORCE] [ABORT]`: acknowledged writes are kept in any case.
 pub(super) fn shutdown(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -> Result {
     let words = ["nosave", "save", "now", "force"];
     if args.is(1, "abort") {
@@ -154,33 +167,20 @@ pub(super) fn shutdown(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -
     Ok(Next::Shutdown)
 }
 
-/// `SAVE`: answers when everything acknowledged is on disk.
+/// `SAVE`: replies when every acknowledged write is on disk. It writes no RDB file.
 pub(super) fn save(_: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result {
     Ok(Next::Sync)
 }
 
-/// `BGSAVE [SCHEDULE]`
-pub(super) fn bgsave(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    connection.server.store.request_sync();
-    reply.simple("Background saving started");
-    Ok(Next::Continue)
-}
-
-/// `LASTSAVE`: now, as far as acknowledged writes are concerned.
-pub(super) fn lastsave(_: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    reply.integer(i64::try_from(clock::now_ms() / 1000).unwrap_or(i64::MAX));
-    Ok(Next::Continue)
-}
-
-/// `BGREWRITEAOF`
-pub(super) fn bgrewriteaof(
-    connection: &mut Context<'_>,
-    _: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
-    connection.server.store.request_sync();
-    reply.simple("Background append only file rewriting started");
-    Ok(Next::Continue)
+/// `BGSAVE`, `LASTSAVE` and `BGREWRITEAOF`. They are refused, because a backup script that trusted
+/// them would copy a file that was never written.
+pub(super) fn no_dump(_: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result {
+    Err(CommandError::other(
+        "ERR this server writes no RDB or AOF file, because its data directory is always up to \
+         date. To wait until writes are on disk, use SAVE or WAITAOF; to back up, copy the \
+         directory of a stopped replica",
+    )
+    .into())
 }
 
 /// `ACL WHOAMI | USERS | CAT | LIST`: there is one user.
@@ -210,7 +210,7 @@ pub(super) fn lolwut(_: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) ->
     Ok(Next::Continue)
 }
 
-/// `FUNCTION`: there are none (D19); what tools ask for is answered, the rest refused.
+/// `FUNCTION`: functions cannot be loaded, so `LIST` is empty and `FLUSH` has nothing to do.
 pub(super) fn function(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     match args.at(1).to_ascii_lowercase().as_slice() {
         b"flush" => reply.ok(),

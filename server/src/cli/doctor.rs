@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use clap::Args;
 use rustix::process::{Resource, getrlimit};
 use serde_json::{Value, json};
+use strandline_node::memory;
 use strandline_wal::disk::{ProbeReport, ProbeResult, SyncMethod, probe};
 
 use super::error::{self, Error, Result};
@@ -58,7 +59,7 @@ struct Report {
     descriptors_hard: Option<u64>,
     /// Available memory in bytes, if known.
     memory_available: Option<u64>,
-    /// The memory that the system and the cgroup allow this process, if known.
+    /// The memory limit of the cgroup, if there is one.
     memory_max: Option<u64>,
     /// The number of threads that can run in parallel.
     processors: usize,
@@ -76,18 +77,12 @@ fn examine(args: &DoctorArgs) -> Result<Report> {
         source,
     })?;
     let limit = getrlimit(Resource::Nofile);
-    let kilobytes = |name: &str| {
-        let text = fs::read_to_string("/proc/meminfo").ok()?;
-        let line = text.lines().find(|line| line.starts_with(name))?;
-        line.split_whitespace().nth(1)?.parse::<u64>().ok()?.checked_mul(1024)
-    };
-    let group = fs::read_to_string("/sys/fs/cgroup/memory.max").ok();
     Ok(Report {
         disk: probe(&args.dir)?,
         descriptors: limit.current,
         descriptors_hard: limit.maximum,
-        memory_available: kilobytes("MemAvailable:"),
-        memory_max: group.and_then(|text| text.trim().parse().ok()),
+        memory_available: memory::left(),
+        memory_max: memory::cgroup_limit(),
         processors: std::thread::available_parallelism().map_or(1, usize::from),
     })
 }

@@ -26,12 +26,11 @@ mod serve;
 pub(crate) mod shell;
 
 use std::ffi::OsString;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
-use crate::config::{Config, ConfigError};
+use config::flags::{self, SettingFlags};
 use offline::{inspect, repair, verify};
 
 /// Strandline: a persistent key-value server that does not lose acknowledged writes.
@@ -45,7 +44,10 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a node.
-    Serve(Box<serve::Arguments>),
+    ///
+    /// Every setting can also be given in the configuration file, or in the environment as
+    /// STRANDLINE_NAME. Flags override the environment, which overrides the file.
+    Serve(SettingFlags),
     /// Create, inspect and change a cluster.
     #[command(subcommand)]
     Cluster(cluster::Command),
@@ -64,28 +66,19 @@ enum Command {
     Verify(verify::VerifyArgs),
     /// Report corruption in a stopped store, and repair its log.
     Repair(repair::RepairArgs),
-}
-
-/// The flag that names a configuration file.
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct ConfigArguments {
-    /// The configuration file, in TOML or redis.conf syntax.
-    #[arg(long, value_name = "FILE", env = "STRANDLINE_CONFIG")]
-    config: Option<PathBuf>,
-}
-
-impl ConfigArguments {
-    /// Loads the settings from the file and the environment.
-    fn load(&self) -> Result<Config, ConfigError> {
-        let environment = std::env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        });
-        Config::load(self.config.as_deref(), environment)
-    }
+    /// Print a completion script for a shell.
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
 }
 
 /// Runs the subcommand in `arguments`, whose first item is the name of the program.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    let arguments = flags::join_values(arguments.collect());
+    if let Err(error) = flags::hide_secrets(&arguments) {
+        return error::exit("start-up", Err(error));
+    }
     let arguments = match Arguments::try_parse_from(arguments) {
         Ok(arguments) => arguments,
         Err(error) => {
@@ -95,7 +88,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
         }
     };
     match arguments.command {
-        Command::Serve(arguments) => error::exit("serve", serve::run(&arguments).map(|()| true)),
+        Command::Serve(settings) => serve::run(&settings),
         Command::Cluster(command) => cluster::run(&command),
         Command::Config(command) => error::exit("config", config::run(&command).map(|()| true)),
         Command::Demo(arguments) => demo::run(arguments),
@@ -104,5 +97,13 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
         Command::Inspect(arguments) => inspect::run(arguments),
         Command::Verify(arguments) => verify::run(arguments),
         Command::Repair(arguments) => repair::run(arguments),
+        Command::Completions { shell } => print_completions(shell),
     }
+}
+
+fn print_completions(shell: clap_complete::Shell) -> ExitCode {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Arguments::command(), "strandline", &mut script);
+    out!("{}", String::from_utf8_lossy(&script));
+    ExitCode::SUCCESS
 }

@@ -1,8 +1,8 @@
-//! Configuration files: TOML, or the subset of redis.conf whose settings exist here.
+//! Parses configuration files in TOML or redis.conf syntax.
 //!
-//! The first line that is neither empty nor a comment tells which: TOML has a `=` or a `[`, redis.conf
-//! has a name and a space. The TOML is flat: names are those of redis.conf (`_` may stand for `-`),
-//! and there are no sections. In redis.conf a value in quotes is unquoted as there.
+//! The first line that is neither empty nor a comment decides the syntax. A TOML file is flat,
+//! without sections, and its names may use `_` in place of `-`. In redis.conf, a quoted value is
+//! unescaped as Redis does it.
 
 use std::path::Path;
 
@@ -11,16 +11,16 @@ use toml::de::{DeTable, DeValue};
 
 use super::{ConfigError, Result};
 
-/// One setting of a file.
+/// One setting in a file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Assignment {
     pub(super) name: String,
     pub(super) value: String,
-    /// From 1.
+    /// The line number, starting at 1.
     pub(super) line: usize,
 }
 
-/// The settings in `text`, in order.
+/// Returns the settings in `text`, in order.
 pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<Assignment>> {
     if is_toml(text) { parse_toml(path, text) } else { parse_redis(path, text) }
 }
@@ -53,25 +53,31 @@ fn parse_toml(path: &Path, text: &str) -> Result<Vec<Assignment>> {
             DeValue::Float(number) => Ok(number.to_string()),
             DeValue::Table(_) => {
                 let name = name.get_ref();
-                Err(malformed(at, format!("{name} is a section: settings stand at the top level")))
+                Err(malformed(at, format!("{name} is a section: settings belong at the top level")))
             }
             _ => Err(malformed(at, format!("{} is neither text nor a number", name.get_ref()))),
         };
-        let value = match value.get_ref() {
-            DeValue::Array(items) => {
-                items.iter().map(text_of).collect::<Result<Vec<_>>>()?.join(" ")
-            }
-            _ => text_of(value)?,
+        let mut values = match value.get_ref() {
+            DeValue::Array(items) => items.iter().map(text_of).collect::<Result<Vec<_>>>()?,
+            _ => vec![text_of(value)?],
         };
-        let line = line_of(text, at);
-        assignments.push(Assignment { name: name.get_ref().replace('_', "-"), value, line });
+        let (name, line) = (name.get_ref().replace('_', "-"), line_of(text, at));
+        // TOML cannot repeat a key, so each item of an `include` array is its own assignment.
+        if name != "include" {
+            values = vec![values.join(" ")];
+        }
+        assignments.extend(values.into_iter().map(|value| Assignment {
+            name: name.clone(),
+            value,
+            line,
+        }));
     }
     assignments.sort_by_key(|assignment| assignment.line);
     Ok(assignments)
 }
 
-/// Settings of redis.conf that may be given several times; their values are joined.
-const REPEATED: [&str; 1] = ["save"];
+/// Settings that redis.conf may repeat. Their values are joined.
+const REPEATED: [&str; 2] = ["save", "client-output-buffer-limit"];
 
 fn parse_redis(path: &Path, text: &str) -> Result<Vec<Assignment>> {
     let mut assignments: Vec<Assignment> = Vec::new();
@@ -84,7 +90,7 @@ fn parse_redis(path: &Path, text: &str) -> Result<Vec<Assignment>> {
         let value = unquote(value.trim()).ok_or_else(|| ConfigError::Malformed {
             path: path.to_path_buf(),
             line,
-            reason: "quotes do not match".into(),
+            reason: "unbalanced quotes or an invalid escape sequence".into(),
         })?;
         let earlier = assignments.iter_mut().find(|other| other.name == name);
         match earlier {
@@ -97,22 +103,44 @@ fn parse_redis(path: &Path, text: &str) -> Result<Vec<Assignment>> {
     Ok(assignments)
 }
 
-/// A value without its quotes; none if they do not match.
+/// Removes the quotes from the words of a value and joins them with spaces. Returns `None` if a
+/// quote is not closed.
 fn unquote(value: &str) -> Option<String> {
-    let Some(quote) = value.chars().next().filter(|first| matches!(first, '"' | '\'')) else {
-        return Some(value.to_owned());
-    };
-    let inner = value.strip_prefix(quote)?.strip_suffix(quote)?;
-    let mut text = String::new();
-    let mut characters = inner.chars();
-    while let Some(character) = characters.next() {
-        match character {
-            '\\' => text.push(characters.next()?),
-            character if character == quote => return None,
-            character => text.push(character),
+    let mut words = Vec::new();
+    let mut rest = value.chars().peekable();
+    while let Some(first) = rest.find(|character| !character.is_whitespace()) {
+        let mut word = String::new();
+        if first != '"' && first != '\'' {
+            word.push(first);
+            word.extend(rest.by_ref().take_while(|character| !character.is_whitespace()));
+        } else {
+            loop {
+                match rest.next()? {
+                    character if character == first => break,
+                    '\\' if first == '"' => word.push(unescape(&mut rest)?),
+                    '\\' => word.push(rest.next_if_eq(&'\'').unwrap_or('\\')),
+                    character => word.push(character),
+                }
+            }
+            if rest.next().is_some_and(|character| !character.is_whitespace()) {
+                return None;
+            }
         }
+        words.push(word);
     }
-    Some(text)
+    Some(words.join(" "))
+}
+
+/// Reads the part of an escape sequence after the backslash. `\xHH` is limited to ASCII, because
+/// settings are text.
+fn unescape(rest: &mut impl Iterator<Item = char>) -> Option<char> {
+    Some(match rest.next()? {
+        'n' => '\n',
+        'r' => '\r',
+        't' => '\t',
+        'x' => char::from_u32(rest.next()?.to_digit(8)? * 16 + rest.next()?.to_digit(16)?)?,
+        character => character,
+    })
 }
 
 fn line_of(text: &str, offset: usize) -> usize {
@@ -133,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn toml_is_told_by_its_content() {
+    fn toml_is_recognized() {
         let found =
             parsed("# text\nport = 1\nio_threads = 2\nbind = [\"a\", \"b\"]\ninsecure = true");
         let expected =
@@ -143,10 +171,17 @@ mod tests {
     }
 
     #[test]
-    fn redis_conf_is_told_by_its_content() {
+    fn redis_conf_is_recognized() {
         let found = parsed("# text\nport 1\nrequirepass \"a=\\\"b\"\n\nsave 900 1\nsave 300 10\n");
         let expected = [("port", "1", 2), ("requirepass", "a=\"b", 3), ("save", "900 1 300 10", 5)];
         assert_eq!(found, owned(&expected));
         assert!(parse(Path::new("f"), "requirepass \"a").is_err());
+    }
+
+    #[test]
+    fn words_are_unquoted_as_in_redis() {
+        assert_eq!(unquote(r#""127.0.0.1"  '::1'"#).unwrap(), "127.0.0.1 ::1");
+        assert_eq!(unquote(r#""\x41\t" 'a\b\'c'"#).unwrap(), "A\t a\\b'c");
+        assert_eq!(unquote(r#""a"b"#), None);
     }
 }

@@ -1,37 +1,47 @@
-//! Settings, in layers: default < file < environment < flag, each with its origin.
+//! The server's settings and their sources.
 //!
-//! There is one table of settings (`settings`). A setting is kept as normalised text beside where it
-//! came from, so that `config show --origin` and `CONFIG GET` show what is in force and errors name
-//! the line, variable or flag to repair. A setting that is not in the table is an error: a typing error
-//! in a file must not silently mean the default.
-//!
-//! A file is TOML or a subset of redis.conf, told apart by its content (see `file`). Variables are
-//! called `STRANDLINE_` and the name in capitals, with `_` for `-`.
+//! Later sources override earlier ones: the defaults, a file, the environment, the flags and
+//! `CONFIG SET`. Each value is stored as normalized text together with its [`Origin`], so an error
+//! can name the line, variable or flag to fix. An unknown name is an error, because a typo must not
+//! silently select a default.
 
 mod file;
 mod settings;
+#[cfg(test)]
+mod tests;
+mod value;
 
+use std::collections::HashMap;
 use std::fmt;
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
-pub use settings::{Kind, SETTINGS, Setting};
+pub use settings::{Effect, SECTIONS, Section, Setting, settings};
+pub use value::{Kind, split_address};
 
-/// Where a value comes from.
+/// The prefix of environment variables that hold settings.
+pub const ENV_PREFIX: &str = "STRANDLINE_";
+/// The maximum nesting of `include`, which also ends a cycle.
+const INCLUDE_DEPTH_MAX: usize = 8;
+/// The smallest memory budget with which a node can work.
+const BUDGET_MIN: u64 = 16 << 20;
+/// The largest default budget without a cgroup limit. More memory is better left to the page cache.
+const UNLIMITED_BUDGET_MAX: u64 = 1 << 30;
+
+/// The source of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// Built in.
+    /// The built-in default.
     Default,
-    /// A file.
+    /// A configuration file.
     File {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// On which line, from 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// An environment variable.
+    /// The environment variable with this name.
     Environment(String),
-    /// A flag of the command line.
+    /// The flag of the setting with this name.
     Flag(&'static str),
     /// `CONFIG SET` on the running server.
     Command,
@@ -43,93 +53,67 @@ impl fmt::Display for Origin {
             Origin::Default => out.write_str("default"),
             Origin::File { path, line } => write!(out, "{} line {line}", path.display()),
             Origin::Environment(name) => write!(out, "environment variable {name}"),
-            Origin::Flag(name) => write!(out, "flag {name}"),
+            Origin::Flag(name) => write!(out, "flag --{name}"),
             Origin::Command => out.write_str("CONFIG SET"),
         }
     }
 }
 
-/// Why settings are refused.
-#[derive(Debug)]
+/// The reason why settings are rejected.
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
     /// No setting has this name.
+    #[error("{origin}: there is no setting {name}; see `strandline serve --help`")]
     Unknown {
-        /// The name.
+        /// The unknown name.
         name: String,
-        /// Where it stands.
+        /// The source of the name.
         origin: Origin,
     },
-    /// The value does not fit the setting.
+    /// The value is invalid or unsupported, or conflicts with another setting.
+    #[error("{origin}: {name} cannot be '{value}': {expected}")]
     Invalid {
-        /// The setting.
+        /// The name of the setting.
         name: &'static str,
-        /// The value.
+        /// The rejected value. It is empty for a password.
         value: String,
-        /// What it should be.
+        /// The reason, or the values that would be accepted.
         expected: String,
-        /// Where it stands.
+        /// The source of the value.
         origin: Origin,
     },
-    /// It cannot be changed while the server runs.
+    /// `CONFIG SET` cannot change this setting.
+    #[error("{name} cannot be changed while the server runs: restart it")]
     Fixed {
-        /// The setting.
+        /// The name of the setting.
         name: &'static str,
     },
-    /// A file is not in its own format.
+    /// A file has a syntax error.
+    #[error("{} line {line}: {reason}", path.display())]
     Malformed {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// What is wrong.
+        /// The description of the error.
         reason: String,
     },
     /// A file cannot be read.
+    #[error("cannot read {}: {source}", path.display())]
     Unreadable {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
 }
 
-impl fmt::Display for ConfigError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unknown { name, origin } => {
-                write!(out, "{origin}: there is no setting {name}; see `strandline config show`")
-            }
-            Self::Invalid { name, value, expected, origin } => {
-                write!(out, "{origin}: {name} cannot be '{value}': {expected}")
-            }
-            Self::Fixed { name } => {
-                write!(out, "{name} cannot be changed while the server runs: restart it")
-            }
-            Self::Malformed { path, line, reason } => {
-                write!(out, "{} line {line}: {reason}", path.display())
-            }
-            Self::Unreadable { path, source } => {
-                write!(out, "{} cannot be read: {source}", path.display())
-            }
-        }
-    }
-}
-
-impl std::error::Error for ConfigError {}
-
 /// The result of reading settings.
 pub type Result<T> = std::result::Result<T, ConfigError>;
 
-/// All settings.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// The value of each setting of the table, normalised, and its origin.
-    values: Vec<(String, Origin)>,
-}
-
-/// Older names of settings, as Redis still takes them, and what they are called now.
-const OLDER_NAMES: [(&str, &str); 6] = [
+/// Old names that Redis still accepts, and the current name of each.
+pub const OLD_NAMES: [(&str, &str); 6] = [
     ("slaveof", "replicaof"),
     ("min-slaves-to-write", "min-replicas-to-write"),
     ("min-slaves-max-lag", "min-replicas-max-lag"),
@@ -138,51 +122,67 @@ const OLDER_NAMES: [(&str, &str); 6] = [
     ("slave-priority", "replica-priority"),
 ];
 
-/// The name that a setting has in the table.
-pub fn canonical(name: &str) -> &str {
-    let older = OLDER_NAMES.iter().find(|(older, _)| older.eq_ignore_ascii_case(name));
-    older.map_or(name, |(_, name)| name)
+/// Finds a setting by its current or old name, ignoring case.
+pub fn find(name: &str) -> Option<&'static Setting> {
+    let old = OLD_NAMES.iter().find(|(old, _)| old.eq_ignore_ascii_case(name));
+    let name = old.map_or(name, |(_, name)| name);
+    settings().find(|setting| setting.name.eq_ignore_ascii_case(name))
 }
 
-/// Whether a setting has this name.
+/// Returns whether a setting has this name.
 pub fn is_setting(name: &str) -> bool {
-    settings::place_of(canonical(name)).is_some()
+    find(name).is_some()
+}
+
+/// The values of all settings.
+///
+/// The getters panic on a name that is not in the table or has another type, which is a bug in the
+/// caller.
+#[derive(Clone)]
+pub struct Config {
+    values: HashMap<&'static str, (String, Origin)>,
+    include_depth: usize,
+}
+
+impl fmt::Debug for Config {
+    // The values are omitted because some are passwords.
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Config").finish_non_exhaustive()
+    }
 }
 
 impl Default for Config {
     fn default() -> Self {
-        let values =
-            SETTINGS.iter().map(|setting| (setting.default.to_owned(), Origin::Default)).collect();
-        Self { values }
+        let default = |setting: &Setting| (setting.name, (setting.default.into(), Origin::Default));
+        Self { values: settings().map(default).collect(), include_depth: 0 }
     }
 }
 
 impl Config {
-    /// The settings of a file (if one is named), over the defaults; then those of `environment`.
+    /// Applies the file at `path`, if any, and then `environment` to the defaults.
     ///
     /// # Errors
     ///
-    /// The first setting that is refused.
+    /// Returns the first error in either source.
     pub fn load(
         path: Option<&Path>,
         environment: impl Iterator<Item = (String, String)>,
     ) -> Result<Self> {
         let mut config = Self::default();
         if let Some(path) = path {
-            let text = std::fs::read_to_string(path)
-                .map_err(|source| ConfigError::Unreadable { path: path.to_path_buf(), source })?;
-            config.take_file(path, &text)?;
+            config.read_file(path)?;
         }
-        config.take_environment(environment)?;
+        config.apply_environment(environment)?;
         Ok(config)
     }
 
-    /// Takes over the settings of a file's text.
-    ///
-    /// # Errors
-    ///
-    /// The first that is refused.
-    pub fn take_file(&mut self, path: &Path, text: &str) -> Result<()> {
+    fn read_file(&mut self, path: &Path) -> Result<()> {
+        let text = std::fs::read_to_string(path)
+            .map_err(|source| ConfigError::Unreadable { path: path.to_path_buf(), source })?;
+        self.apply_file(path, &text)
+    }
+
+    fn apply_file(&mut self, path: &Path, text: &str) -> Result<()> {
         for assignment in file::parse(path, text)? {
             let origin = Origin::File { path: path.to_path_buf(), line: assignment.line };
             self.set(&assignment.name, &assignment.value, origin)?;
@@ -190,20 +190,18 @@ impl Config {
         Ok(())
     }
 
-    /// Takes over the variables that are settings.
-    ///
-    /// # Errors
-    ///
-    /// The first that is refused.
-    pub fn take_environment(
+    fn apply_environment(
         &mut self,
         environment: impl Iterator<Item = (String, String)>,
     ) -> Result<()> {
-        for (variable, value) in environment {
-            let Some(name) = variable.strip_prefix("STRANDLINE_") else { continue };
+        let mut variables: Vec<_> = environment.collect();
+        // The environment has no order. An included file comes first, so the others override it.
+        variables.sort_by_key(|(name, _)| (!name.ends_with("_INCLUDE"), name.clone()));
+        for (variable, value) in variables {
+            let Some(name) = variable.strip_prefix(ENV_PREFIX) else { continue };
             let name = name.to_lowercase().replace('_', "-");
-            // These two are read by the command line itself.
-            if name != "config" && name != "log" {
+            // The command line reads STRANDLINE_CONFIG itself.
+            if name != "config" && !is_service_link(&name, &value) {
                 self.set(&name, &value, Origin::Environment(variable))?;
             }
         }
@@ -214,263 +212,192 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// If there is none of this name or the value does not fit.
+    /// Fails if the name is unknown, or the value is invalid or unsupported.
     pub fn set(&mut self, name: &str, value: &str, origin: Origin) -> Result<()> {
-        let name = canonical(name);
-        // Two settings are other names for others.
-        if name.eq_ignore_ascii_case("listen") {
-            return self.set_listen(value, origin);
-        }
-        if name.eq_ignore_ascii_case("appendfsync") {
-            let durability = match value.to_ascii_lowercase().as_str() {
-                "always" => "disk",
-                "everysec" | "no" => "memory",
-                _ => {
-                    let expected = "one of always, everysec, no".to_owned();
-                    let value = value.to_owned();
-                    return Err(ConfigError::Invalid {
-                        name: "appendfsync",
-                        value,
-                        expected,
-                        origin,
-                    });
-                }
-            };
-            return self.set("durability", durability, origin);
-        }
-        let Some(place) = settings::place_of(name) else {
+        let Some(setting) = find(name) else {
             return Err(ConfigError::Unknown { name: name.to_owned(), origin });
         };
-        let setting = &SETTINGS[place];
-        match setting.kind.normalise(value) {
-            Ok(value) => self.values[place] = (value, origin),
-            Err(expected) => {
-                let value = value.to_owned();
-                return Err(ConfigError::Invalid { name: setting.name, value, expected, origin });
+        let invalid = |expected| ConfigError::Invalid {
+            name: setting.name,
+            value: if setting.name == "user" { String::new() } else { value.to_owned() },
+            expected,
+            origin: origin.clone(),
+        };
+        let value = setting.kind.normalize(value).map_err(invalid)?;
+        if setting.effect == Effect::Unsupported && !value.eq_ignore_ascii_case(setting.default) {
+            return Err(invalid(format!("not supported. {}", setting.help)));
+        }
+        match (setting.name, value.as_str()) {
+            ("include" | "listen", "") => return Ok(()),
+            ("include", _) if self.include_depth == INCLUDE_DEPTH_MAX => {
+                return Err(invalid("includes are nested too deeply; is there a cycle?".into()));
             }
+            ("include", path) => return self.include(Path::new(path)),
+            ("listen", address) => {
+                let (host, port) = split_address(address).expect("the address is normalized");
+                self.set("port", &port.to_string(), origin.clone())?;
+                return self.set("bind", host, origin);
+            }
+            // This setting can strengthen durability, but only `durability` can weaken it.
+            ("appendfsync", "always") => self.set("durability", "disk", origin.clone())?,
+            _ => {}
+        }
+        self.values.insert(setting.name, (value, origin));
+        Ok(())
+    }
+
+    fn include(&mut self, path: &Path) -> Result<()> {
+        self.include_depth += 1;
+        let result = self.read_file(path);
+        self.include_depth -= 1;
+        result
+    }
+
+    /// Returns a copy with the changes of a `CONFIG SET` applied.
+    ///
+    /// # Errors
+    ///
+    /// Fails if any change is invalid or needs a restart.
+    pub fn with_changes(&self, changes: &[(String, String)]) -> Result<Config> {
+        let mut changed = self.clone();
+        for (name, value) in changes {
+            match find(name) {
+                Some(setting) if setting.effect == Effect::Startup => {
+                    // Tools write back the values that they have read, which is not a change.
+                    if setting.kind.normalize(value).as_deref() != Ok(self.get(setting.name)) {
+                        return Err(ConfigError::Fixed { name: setting.name });
+                    }
+                }
+                _ => changed.set(name, value, Origin::Command)?,
+            }
+        }
+        changed.validate()?;
+        Ok(changed)
+    }
+
+    /// Checks the settings against each other, so that none is silently ignored.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first conflict.
+    pub fn validate(&self) -> Result<()> {
+        let is_changed = |name: &&&str| find(name).is_some_and(|one| self.get(name) != one.default);
+        let (inapplicable, reason): (&[&str], _) = match self.get("cluster") {
+            "" => (
+                &["join", "peer-listen", "cluster-secret-file", "cluster-tls-cert"],
+                "it applies only to a node of a cluster: set cluster and node-id too",
+            ),
+            _ => (
+                &["replicaof", "min-replicas-to-write"],
+                "it does not apply to a node of a cluster, which commits on a majority",
+            ),
+        };
+        if let Some(name) = inapplicable.iter().find(is_changed) {
+            return Err(self.invalid(name, reason));
+        }
+        // A restarted node does not vote for one minimal election timeout. That must cover the
+        // lease of any leader.
+        if self.is_on("leases") && is_changed(&&"election-ms") {
+            return Err(self.invalid("election-ms", "it must be 150, or leases no"));
+        }
+        if (1..BUDGET_MIN).contains(&self.bytes("maxmemory")) {
+            return Err(self.invalid("maxmemory", "it must be 0 or at least 16mb"));
         }
         Ok(())
     }
 
-    /// Whether leases can be kept with these settings: whoever was just started is quiet for its own election time, and
-    /// has to be for the leader's.
-    ///
-    /// # Errors
-    ///
-    /// If leases are on and the election time is not the shortest.
-    pub fn check_leases(&self) -> Result<()> {
-        let place = settings::place_of("election-ms").expect("it is in the table");
-        let (value, origin) = &self.values[place];
-        if !self.is_on("leases") || value == SETTINGS[place].default {
-            return Ok(());
-        }
-        let (value, origin) = (value.clone(), origin.clone());
-        let expected = format!("{}, or leases no", SETTINGS[place].default);
-        Err(ConfigError::Invalid { name: "election-ms", value, expected, origin })
+    /// Builds the error that rejects the current value of a setting.
+    pub fn invalid(&self, name: &str, reason: impl Into<String>) -> ConfigError {
+        let setting = find(name).expect("the setting is in the table");
+        let value = if matches!(setting.kind, Kind::Secret) { "" } else { self.get(name) };
+        let (value, origin) = (value.to_owned(), self.origin(name).clone());
+        ConfigError::Invalid { name: setting.name, value, expected: reason.into(), origin }
     }
 
-    fn set_listen(&mut self, value: &str, origin: Origin) -> Result<()> {
-        let Some((host, port)) = value.rsplit_once(':') else {
-            return Err(ConfigError::Invalid {
-                name: "listen",
-                value: value.to_owned(),
-                expected: "HOST:PORT, such as 127.0.0.1:6379".into(),
-                origin,
-            });
-        };
-        self.set("port", port, origin.clone())?;
-        self.set("bind", host.trim_start_matches('[').trim_end_matches(']'), origin)
-    }
-
-    /// The value of a setting as text.
-    ///
-    /// # Panics
-    ///
-    /// If there is no such setting: the program names its own settings.
+    /// Returns a value as text.
     pub fn get(&self, name: &str) -> &str {
-        let place = settings::place_of(name).expect("the program names settings of the table");
-        &self.values[place].0
+        &self.values[name].0
     }
 
-    /// The value of a setting that is a number.
-    ///
-    /// # Panics
-    ///
-    /// If there is no such setting, or it is no number.
+    /// Returns the source of a value.
+    pub fn origin(&self, name: &str) -> &Origin {
+        &self.values[name].1
+    }
+
+    /// Returns a path, or `None` if the setting is empty.
+    pub fn path(&self, name: &str) -> Option<&Path> {
+        Some(self.get(name)).filter(|path| !path.is_empty()).map(Path::new)
+    }
+
+    /// Returns an integer.
     pub fn number(&self, name: &str) -> i64 {
-        self.get(name).parse().expect("a number is kept in normalised form")
+        self.get(name).parse().expect("numbers are normalized")
     }
 
-    /// The value of a setting that is a count or size: negative is zero.
-    ///
-    /// # Panics
-    ///
-    /// If there is no such setting, or it is no number.
-    pub fn size(&self, name: &str) -> usize {
-        usize::try_from(self.number(name)).unwrap_or(0)
-    }
-
-    /// The value of a setting that is a size, or a share of the memory there is, in bytes. A share is 0 where nobody says how much there is.
-    ///
-    /// # Panics
-    ///
-    /// If there is no such setting, or it is neither.
-    pub fn share(&self, name: &str) -> u64 {
-        let percent = self.get(name).strip_suffix('%').map(|text| text.parse::<u64>());
-        match percent {
+    /// Returns a size in bytes. A percentage is taken of the [memory budget](Self::memory_budget).
+    pub fn bytes(&self, name: &str) -> u64 {
+        match self.get(name).strip_suffix('%').map(str::parse::<u64>) {
             None => u64::try_from(self.number(name)).unwrap_or(0),
-            Some(percent) => {
-                let percent = percent.expect("a share is kept in normalised form");
-                strandline_node::memory::total().unwrap_or(0) / 100 * percent
-            }
+            Some(percent) => self.memory_budget() / 100 * percent.expect("it is normalized"),
         }
     }
 
-    /// Whether a switch is on.
-    ///
-    /// # Panics
-    ///
-    /// If there is no such setting.
+    /// Returns a count or a size. A negative value becomes zero.
+    pub fn size(&self, name: &str) -> usize {
+        usize::try_from(self.bytes(name)).unwrap_or(usize::MAX)
+    }
+
+    /// Returns whether a switch is on.
     pub fn is_on(&self, name: &str) -> bool {
         self.get(name) == "yes"
     }
 
-    /// All settings with their values and origins, as `CONFIG GET` names them.
-    pub fn all(&self) -> impl Iterator<Item = (&'static str, String, &Origin)> {
-        let of_table = SETTINGS
-            .iter()
-            .zip(&self.values)
-            .map(|(setting, (value, origin))| (setting.name, value.clone(), origin));
-        let place = settings::place_of("durability").expect("it is in the table");
-        let durability = &self.values[place];
-        let appendfsync = if durability.0 == "disk" { "always" } else { "everysec" };
-        of_table.chain([("appendfsync", appendfsync.to_owned(), &durability.1)])
+    /// Returns the node-wide memory budget in bytes: `maxmemory`, or its default.
+    ///
+    /// The default is half of the cgroup limit. The other half is for the page cache, thread stacks
+    /// and allocator overhead. Without a limit the machine may be shared, so it is a quarter of the
+    /// physical memory, up to 1 GiB.
+    pub fn memory_budget(&self) -> u64 {
+        use strandline_node::memory;
+        let default = || match memory::cgroup_limit() {
+            Some(limit) => limit / 2,
+            None => (memory::total().unwrap_or(u64::MAX) / 4).min(UNLIMITED_BUDGET_MAX),
+        };
+        match self.bytes("maxmemory") {
+            0 => default().max(BUDGET_MIN),
+            bytes => bytes,
+        }
     }
 
-    /// Where to listen.
-    ///
-    /// # Errors
-    ///
-    /// If a host's name stands for no address.
-    pub fn addresses(&self) -> Result<Vec<SocketAddr>> {
-        let place = settings::place_of("bind").expect("it is in the table");
-        let (hosts, origin) = &self.values[place];
-        let port = u16::try_from(self.number("port")).expect("bounded by the table");
-        let mut addresses = Vec::new();
-        for host in hosts.split_whitespace() {
-            // A leading minus allows, in redis.conf, that the address does not exist.
-            let is_optional = host.starts_with('-');
-            let host = match host.trim_start_matches('-') {
-                "*" => "0.0.0.0",
-                "::*" => "::",
-                host => host,
+    /// Returns the name, value and origin of every setting, in table order.
+    pub fn all(&self) -> impl Iterator<Item = (&'static str, String, &Origin)> {
+        let stored = settings().filter(|setting| !matches!(setting.name, "include" | "listen"));
+        stored.map(|setting| {
+            // Tools read these two to learn how durable writes are, so report the truth.
+            let value = match (setting.name, self.get("durability")) {
+                ("appendonly", _) => "yes",
+                ("appendfsync", "disk") => "always",
+                ("appendfsync", _) => "everysec",
+                (name, _) => self.get(name),
             };
-            match (host, port).to_socket_addrs().ok().and_then(|mut found| found.next()) {
-                Some(address) => addresses.push(address),
-                None if is_optional => {}
-                None => {
-                    return Err(ConfigError::Invalid {
-                        name: "bind",
-                        value: host.to_owned(),
-                        expected: "a host that has an address".into(),
-                        origin: origin.clone(),
-                    });
-                }
-            }
-        }
-        Ok(addresses)
+            (setting.name, value.to_owned(), self.origin(setting.name))
+        })
+    }
+
+    /// Returns the names of the settings that were given but have no effect.
+    pub fn without_effect(&self) -> Vec<&'static str> {
+        let accepted = settings().filter(|setting| setting.effect == Effect::None);
+        let names = accepted.map(|setting| setting.name);
+        names.filter(|name| *self.origin(name) != Origin::Default).collect()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn path() -> &'static Path {
-        Path::new("test.conf")
-    }
-
-    #[test]
-    fn each_layer_goes_over_the_one_below() {
-        let mut config = Config::default();
-        assert_eq!((config.get("port"), config.get("maxclients")), ("6379", "10000"));
-        config.take_file(path(), "listen = \"127.0.0.1:7000\"\nmaxclients = 5\n").unwrap();
-        let variable = ("STRANDLINE_MAXCLIENTS".to_owned(), "6".to_owned());
-        config.take_environment([variable].into_iter()).unwrap();
-        config.set("port", "7001", Origin::Flag("--listen")).unwrap();
-        let shown = |name| config.all().find(|(other, ..)| *other == name).unwrap();
-        let (_, value, origin) = shown("port");
-        assert_eq!((value.as_str(), origin), ("7001", &Origin::Flag("--listen")));
-        assert_eq!(shown("bind").2.to_string(), "test.conf line 1");
-        assert_eq!(shown("maxclients").2.to_string(), "environment variable STRANDLINE_MAXCLIENTS");
-        assert_eq!(config.addresses().unwrap(), ["127.0.0.1:7001".parse().unwrap()]);
-    }
-
-    #[test]
-    fn leases_need_the_shortest_election_time() {
-        let config = |text| {
-            let mut config = Config::default();
-            config.take_file(path(), text).unwrap();
-            config
-        };
-        config("leases yes").check_leases().unwrap();
-        config("election-ms 1500").check_leases().unwrap();
-        let error = config("leases yes\nelection-ms 1500").check_leases().unwrap_err().to_string();
-        assert!(error.contains("line 2") && error.contains("150, or leases no"), "{error}");
-    }
-
-    #[test]
-    fn errors_name_the_line() {
-        let cases = [
-            ("maxclients = 5\nmaxclient = 6\n", "test.conf line 2: there is no setting maxclient"),
-            ("port = 70000", "test.conf line 1: port cannot be '70000'"),
-            ("\nport = ", "test.conf line 2: "),
-            ("port 6379\nappendfsync sometimes\n", "test.conf line 2: appendfsync cannot be"),
-            ("[server]\nport = 1", "test.conf line 1: server is a section"),
-        ];
-        for (text, expected) in cases {
-            let error = Config::default().take_file(path(), text).unwrap_err().to_string();
-            assert!(error.starts_with(expected), "{error}");
-        }
-    }
-
-    /// Those of the file that Debian installs: it was refused, one unknown name after the other.
-    #[test]
-    fn what_redis_conf_sets_is_known() {
-        let text = "proc-title-template \"{title} {listen-addr} {server-mode}\"\nrdb-del-sync-files no\n\
-                    repl-diskless-sync-max-replicas 0\nrepl-diskless-load disabled\nrepl-disable-tcp-nodelay no\n\
-                    replica-lazy-flush no\noom-score-adj-values 0 200 800\ndisable-thp yes\naof-load-truncated yes\n\
-                    aof-timestamp-enabled no\naof-rewrite-incremental-fsync yes\nrdb-save-incremental-fsync yes\n";
-        Config::default().take_file(path(), text).unwrap();
-    }
-
-    #[test]
-    fn a_primary_is_a_host_and_a_port_under_either_name() {
-        let mut config = Config::default();
-        config
-            .take_file(path(), "slaveof db1  6379\nmasterauth tide\nslave-read-only yes\n")
-            .unwrap();
-        assert_eq!((config.get("replicaof"), config.get("masterauth")), ("db1 6379", "tide"));
-        config.take_file(path(), "replicaof = [\"db2\", 7000]").unwrap();
-        assert_eq!(config.get("replicaof"), "db2 7000");
-        config.set("replicaof", "NO ONE", Origin::Command).unwrap();
-        assert_eq!(config.get("replicaof"), "");
-        config.set("min-slaves-to-write", "2", Origin::Command).unwrap();
-        assert_eq!(config.number("min-replicas-to-write"), 2);
-        for text in
-            ["replicaof db1", "replicaof db1 70000", "slaveof a b c", "replica-read-only no"]
-        {
-            assert!(config.take_file(path(), text).is_err(), "{text}");
-        }
-        assert!(is_setting("SlaveOf") && is_setting("masterauth") && !is_setting("get"));
-    }
-
-    #[test]
-    fn appendfsync_is_another_name_for_durability() {
-        let mut config = Config::default();
-        assert_eq!(config.get("durability"), "disk");
-        config.set("appendfsync", "everysec", Origin::Command).unwrap();
-        assert_eq!(config.get("durability"), "memory");
-        assert!(config.all().any(|(name, value, _)| name == "appendfsync" && value == "everysec"));
-    }
+/// Returns whether a variable is one that Kubernetes and Docker inject for a service whose name
+/// starts with "strandline", such as `STRANDLINE_PORT=tcp://10.0.0.1:6379`.
+fn is_service_link(name: &str, value: &str) -> bool {
+    let has_protocol = name.contains("-tcp") || name.contains("-udp");
+    name.contains("service-host")
+        || name.contains("service-port")
+        || (name.contains("port-") && has_protocol)
+        || (name.ends_with("port") && (value.starts_with("tcp://") || value.starts_with("udp://")))
 }

@@ -1,411 +1,325 @@
 //! The table of settings.
 //!
-//! Names are Redis' where Redis has the setting. Some of Redis' settings are accepted, kept and shown
-//! although they steer nothing here (marked *accepted*), because clients, tools and configuration
-//! files set them.
+//! This table is the only definition of a setting. The configuration files, the environment
+//! variables, the flags, `CONFIG`, `--help` and `docs/reference/configuration.md` all derive from
+//! it. A setting has Redis's name if Redis has one with the same meaning.
 
-use crate::replicaof::state_file::Target;
+use super::value::Kind::{
+    self, Address, Bytes, BytesOrPercent, Choice, Mode, Number, Path, Primary, Secret, Switch, Text,
+};
 
-/// What values a setting takes.
-#[derive(Clone, Copy, Debug)]
-pub enum Kind {
-    /// A whole number within bounds.
-    Number(i64, i64),
-    /// A size in bytes: a number with `k`, `kb`, `m`, `mb`, `g` or `gb` after it.
-    Bytes,
-    /// A size in bytes, or a share of the memory in percent.
-    BytesOrPercent,
-    /// `yes` or `no`.
-    Switch,
-    /// One of these words.
-    Choice(&'static [&'static str]),
-    /// Any text.
-    Text,
-    /// Where a primary is: host and port. `no one` is empty.
-    Primary,
-}
-
-impl Kind {
-    /// The value as it is kept, or what it should have been.
-    ///
-    /// # Errors
-    ///
-    /// What was expected, as text for people.
-    pub fn normalise(self, value: &str) -> Result<String, String> {
-        match self {
-            Kind::Text => Ok(value.to_owned()),
-            Kind::Primary if value.trim().is_empty() => Ok(String::new()),
-            Kind::Primary if value.trim().eq_ignore_ascii_case("no one") => Ok(String::new()),
-            Kind::Primary => Target::parse(value)
-                .map(|target| target.as_words())
-                .ok_or_else(|| "argument must be a host and a port, such as 'db1 6379'".into()),
-            Kind::Number(min, max) => match value.parse::<i64>() {
-                Ok(number) if (min..=max).contains(&number) => Ok(number.to_string()),
-                Ok(_) => Err(format!("argument must be between {min} and {max} inclusive")),
-                Err(_) => Err("argument couldn't be parsed into an integer".into()),
-            },
-            Kind::Bytes => parse_bytes(value)
-                .map(|bytes| bytes.to_string())
-                .ok_or_else(|| "argument must be a memory value".into()),
-            Kind::BytesOrPercent => match value.strip_suffix('%').map(str::parse::<u8>) {
-                Some(Ok(percent)) if percent <= 100 => Ok(format!("{percent}%")),
-                Some(_) => Err("percentage argument must be less or equal to 100".into()),
-                None => Kind::Bytes.normalise(value),
-            },
-            Kind::Switch => match value.to_ascii_lowercase().as_str() {
-                "yes" | "true" | "1" => Ok("yes".into()),
-                "no" | "false" | "0" => Ok("no".into()),
-                _ => Err("argument must be 'yes' or 'no'".into()),
-            },
-            Kind::Choice(words) => {
-                let found = words.iter().find(|word| word.eq_ignore_ascii_case(value));
-                found.map(|word| (*word).to_owned()).ok_or_else(|| {
-                    format!("argument must be one of the following: {}", words.join(", "))
-                })
-            }
-        }
-    }
-}
-
-fn parse_bytes(value: &str) -> Option<i64> {
-    let value = value.to_ascii_lowercase();
-    let digits = value.trim_end_matches(|character: char| character.is_ascii_alphabetic());
-    let factor: i64 = match &value[digits.len()..] {
-        "" | "b" => 1,
-        "k" => 1000,
-        "kb" => 1 << 10,
-        "m" => 1_000_000,
-        "mb" => 1 << 20,
-        "g" => 1_000_000_000,
-        "gb" => 1 << 30,
-        _ => return None,
-    };
-    digits.parse::<i64>().ok().filter(|count| *count >= 0)?.checked_mul(factor)
-}
-
-/// One setting.
+/// The definition of a setting.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting {
-    /// Its name.
+    /// The name, in lower case.
     pub name: &'static str,
-    /// What values it takes.
+    /// The accepted values.
     pub kind: Kind,
-    /// Its value unless told otherwise, normalised.
+    /// The default value, in normal form.
     pub default: &'static str,
-    /// Whether it can be changed while the server runs.
-    pub is_live: bool,
-    /// What it does, in a few words.
+    /// Whether and when the setting takes effect.
+    pub effect: Effect,
+    /// The description. For an unsupported setting, it names the alternative.
     pub help: &'static str,
 }
 
-const fn live(
-    name: &'static str,
-    kind: Kind,
-    default: &'static str,
-    help: &'static str,
-) -> Setting {
-    Setting { name, kind, default, is_live: true, help }
+/// Whether and when a setting takes effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// It is read at start-up, and `CONFIG SET` can change it.
+    Live,
+    /// It is read only at start-up.
+    Startup,
+    /// It tunes an internal of Redis that does not exist here. It is accepted so that existing
+    /// files and tools work, and is listed at start-up.
+    None,
+    /// It enables a Redis feature that does not exist here. Only the default value is accepted.
+    Unsupported,
 }
 
-const fn fixed(
-    name: &'static str,
-    kind: Kind,
-    default: &'static str,
-    help: &'static str,
-) -> Setting {
-    Setting { name, kind, default, is_live: false, help }
+/// A group of related settings.
+#[derive(Clone, Copy, Debug)]
+pub struct Section {
+    /// The heading in `--help` and in the reference.
+    pub title: &'static str,
+    /// The settings in display order.
+    pub settings: &'static [Setting],
 }
 
-const fn accepted(name: &'static str, kind: Kind, default: &'static str) -> Setting {
-    Setting { name, kind, default, is_live: true, help: "accepted, steers nothing here" }
+type Str = &'static str;
+
+const fn live(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
+    Setting { name, kind, default, effect: Effect::Live, help }
 }
 
-/// Accepted where the server starts, and not while it runs.
-const fn shown(name: &'static str, kind: Kind, default: &'static str) -> Setting {
-    Setting { name, kind, default, is_live: false, help: "accepted, steers nothing here" }
+const fn startup(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
+    Setting { name, kind, default, effect: Effect::Startup, help }
 }
 
-const COUNT: Kind = Kind::Number(0, i64::MAX);
-const ANY: Kind = Kind::Number(i64::MIN, i64::MAX);
-const SYNC_METHODS: Kind = Kind::Choice(&[
-    "auto",
-    "io_uring",
-    "pwritev2",
-    "direct-fdatasync",
-    "buffered-fdatasync",
-    "fsync",
-]);
+const fn unsupported(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
+    Setting { name, kind, default, effect: Effect::Unsupported, help }
+}
 
-/// All settings.
-pub static SETTINGS: &[Setting] = &[
-    fixed("dir", Kind::Text, "strandline-data", "directory of the data"),
-    fixed("bind", Kind::Text, "127.0.0.1", "addresses to listen on"),
-    fixed("port", Kind::Number(0, 65535), "6379", "port to listen on; 0: any"),
-    live("requirepass", Kind::Text, "", "password that clients must give; empty: none"),
-    fixed("insecure", Kind::Switch, "no", "listen beyond loopback without a password"),
-    fixed("node-id", Kind::Number(0, i64::MAX), "0", "this node's number in the cluster"),
-    fixed("cluster", Kind::Text, "", "all nodes: 1=HOST:PORT@PEERPORT,2=...; empty: stands alone"),
-    fixed(
-        "cluster-id",
-        Kind::Number(1, i64::MAX),
-        "1",
-        "which cluster that is; cluster init draws a number",
-    ),
-    fixed("join", Kind::Switch, "no", "a new node that waits to be added to a running cluster"),
-    fixed(
-        "election-ms",
-        Kind::Number(150, 60_000),
-        "150",
-        "a node without word from its leader for so long stands for election; alike on all nodes",
-    ),
-    fixed(
-        "stall-max-ms",
-        Kind::Number(0, 3_600_000),
-        "500",
-        "a leader whose disk takes longer for a write hands over; 0: never",
-    ),
-    fixed(
-        "memory-left-min",
-        Kind::Bytes,
-        "33554432",
-        "a leader hands over when the system has less memory left; 0: never",
-    ),
-    fixed("leases", Kind::Switch, "no", "a leader answers reads alone while none can replace it"),
-    fixed(
-        "lease-drift-per-mille",
-        Kind::Number(0, 500),
-        "50",
-        "how much faster one node's clock may go than another's, in parts of a thousand",
-    ),
-    live(
-        "stale-read-max-ms",
-        Kind::Number(0, 3_600_000),
-        "500",
-        "how old what a node answers after READONLY may be; 0: as of now",
-    ),
-    fixed("cluster-tls-cert", Kind::Text, "", "this node's certificate for the others"),
-    fixed("cluster-tls-key", Kind::Text, "", "the key of that certificate"),
-    fixed(
-        "cluster-tls-ca",
-        Kind::Text,
-        "",
-        "the authority that has signed the certificates of all",
-    ),
-    fixed("cluster-secret-file", Kind::Text, "", "what the nodes of a cluster know in common"),
-    fixed(
-        "replicaof",
-        Kind::Primary,
-        "",
-        "primary to follow: HOST PORT; empty: what was typed last",
-    ),
-    live("masterauth", Kind::Text, "", "the primary's password"),
-    live(
-        "min-replicas-to-write",
-        COUNT,
-        "0",
-        "a primary refuses writes while fewer backups are near; 0: never",
-    ),
-    live("min-replicas-max-lag", COUNT, "10", "seconds of silence after which one is not near"),
-    live(
-        "replica-serve-stale-data",
-        Kind::Switch,
-        "yes",
-        "a backup without its primary serves reads",
-    ),
-    fixed("replica-read-only", Kind::Choice(&["yes"]), "yes", "always: a backup takes no writes"),
-    fixed("wal-sync-method", SYNC_METHODS, "auto", "how durable writes are made"),
-    fixed(
-        "log-compression",
-        Kind::Choice(&["no", "lz4"]),
-        "no",
-        "compress what is written to the log, where that saves a block",
-    ),
-    live("durability", Kind::Choice(&["disk", "memory"]), "disk", "when writes are acknowledged"),
-    fixed("io-threads", Kind::Number(0, 128), "0", "threads for connections; 0: half the cores"),
-    live("maxclients", Kind::Number(1, 1_000_000), "10000", "most connections"),
-    live(
-        "maxmemory-clients",
-        Kind::BytesOrPercent,
-        "25%",
-        "memory for what slow clients have not read; 0: no bound",
-    ),
-    live(
-        "timeout",
-        Kind::Number(0, 2_147_483_647),
-        "0",
-        "seconds after which idle clients go; 0: never",
-    ),
-    live(
-        "tcp-keepalive",
-        Kind::Number(0, 2_147_483_647),
-        "300",
-        "seconds between keepalive probes",
-    ),
-    fixed("tcp-backlog", Kind::Number(1, 65535), "511", "connections that wait to be accepted"),
-    live(
-        "write-timeout-ms",
-        Kind::Number(1, 3_600_000),
-        "900",
-        "after which a write is answered UNKNOWN",
-    ),
-    live(
-        "stall-timeout-ms",
-        Kind::Number(1, 3_600_000),
-        "60000",
-        "after which a client that does not read goes",
-    ),
-    fixed("in-flight-bytes-max", Kind::Bytes, "67108864", "writes on their way through the log"),
-    fixed(
-        "scrub-rate",
-        Kind::Bytes,
-        "1048576",
-        "bytes of a node's log verified per second; 0: none",
-    ),
-    fixed(
-        "retention-bytes-max",
-        Kind::Bytes,
-        "1073741824",
-        "log kept for nodes and backups that lag",
-    ),
-    fixed(
-        "lag-bytes-max",
-        Kind::Bytes,
-        "0",
-        "writes wait for a node in step that lags by more; 0: never",
-    ),
-    fixed(
-        "snapshot-rate",
-        Kind::Bytes,
-        "52428800",
-        "bytes per second sent to a node that needs a snapshot",
-    ),
-    live("cache-bytes", Kind::Bytes, "67108864", "memory for values that were used lately"),
-    live("slowlog-log-slower-than", ANY, "10000", "microseconds; negative: nothing is logged"),
-    live("slowlog-max-len", COUNT, "128", "slow commands that are kept"),
-    live("active-expire", Kind::Switch, "yes", "delete expired keys in the background"),
-    fixed("databases", Kind::Number(16, 16), "16", "always 16"),
-    accepted("save", Kind::Text, ""),
-    accepted("appendonly", Kind::Switch, "yes"),
-    shown("daemonize", Kind::Switch, "no"),
-    accepted("protected-mode", Kind::Switch, "yes"),
-    shown("supervised", Kind::Text, "no"),
-    shown("pidfile", Kind::Text, ""),
-    shown("logfile", Kind::Text, ""),
-    accepted("loglevel", Kind::Text, "notice"),
-    accepted("dbfilename", Kind::Text, "dump.rdb"),
-    shown("appendfilename", Kind::Text, "appendonly.aof"),
-    shown("appenddirname", Kind::Text, "appendonlydir"),
-    accepted("auto-aof-rewrite-percentage", COUNT, "100"),
-    accepted("auto-aof-rewrite-min-size", Kind::Bytes, "67108864"),
-    accepted("aof-use-rdb-preamble", Kind::Switch, "yes"),
-    accepted("no-appendfsync-on-rewrite", Kind::Switch, "no"),
-    accepted("rdbcompression", Kind::Switch, "yes"),
-    shown("rdbchecksum", Kind::Switch, "yes"),
-    accepted("stop-writes-on-bgsave-error", Kind::Switch, "yes"),
-    accepted("key-load-delay", ANY, "0"),
-    accepted("maxmemory", Kind::Bytes, "0"),
-    accepted("maxmemory-policy", Kind::Text, "noeviction"),
-    accepted("maxmemory-samples", COUNT, "5"),
-    accepted("lazyfree-lazy-eviction", Kind::Switch, "no"),
-    accepted("lazyfree-lazy-expire", Kind::Switch, "no"),
-    accepted("lazyfree-lazy-server-del", Kind::Switch, "no"),
-    accepted("lazyfree-lazy-user-del", Kind::Switch, "no"),
-    accepted("lazyfree-lazy-user-flush", Kind::Switch, "no"),
-    accepted("proto-max-bulk-len", Kind::Bytes, "536870912"),
-    accepted("client-query-buffer-limit", Kind::Bytes, "1073741824"),
-    accepted("client-output-buffer-limit", Kind::Text, "normal 0 0 0"),
-    accepted("latency-monitor-threshold", COUNT, "0"),
-    accepted("latency-tracking", Kind::Switch, "yes"),
-    accepted("notify-keyspace-events", Kind::Text, ""),
-    accepted("hz", Kind::Number(1, 500), "10"),
-    accepted("dynamic-hz", Kind::Switch, "yes"),
-    accepted("activerehashing", Kind::Switch, "yes"),
-    accepted("active-defrag", Kind::Switch, "no"),
-    accepted("activedefrag", Kind::Switch, "no"),
-    accepted("active-expire-effort", Kind::Number(1, 10), "1"),
-    accepted("jemalloc-bg-thread", Kind::Switch, "yes"),
-    shown("always-show-logo", Kind::Switch, "no"),
-    accepted("lua-time-limit", COUNT, "5000"),
-    accepted("busy-reply-threshold", COUNT, "5000"),
-    shown("enable-debug-command", Kind::Text, "no"),
-    shown("set-proc-title", Kind::Switch, "yes"),
-    shown("cluster-enabled", Kind::Switch, "no"),
-    accepted("masteruser", Kind::Text, ""),
-    accepted("repl-timeout", COUNT, "60"),
-    accepted("repl-ping-replica-period", COUNT, "10"),
-    accepted("repl-backlog-size", Kind::Bytes, "1048576"),
-    accepted("repl-diskless-sync", Kind::Switch, "yes"),
-    accepted("repl-diskless-sync-delay", COUNT, "5"),
-    accepted("replica-priority", COUNT, "100"),
-    accepted("list-max-listpack-size", ANY, "-2"),
-    accepted("list-max-ziplist-size", ANY, "-2"),
-    accepted("list-compress-depth", COUNT, "0"),
-    accepted("hash-max-listpack-entries", COUNT, "512"),
-    accepted("hash-max-listpack-value", COUNT, "64"),
-    accepted("hash-max-ziplist-entries", COUNT, "512"),
-    accepted("hash-max-ziplist-value", COUNT, "64"),
-    accepted("set-max-intset-entries", COUNT, "512"),
-    accepted("zset-max-listpack-entries", COUNT, "128"),
-    accepted("zset-max-listpack-value", COUNT, "64"),
-    accepted("zset-max-ziplist-entries", COUNT, "128"),
-    accepted("zset-max-ziplist-value", COUNT, "64"),
-    accepted("hll-sparse-max-bytes", Kind::Bytes, "3000"),
-    accepted("stream-node-max-bytes", Kind::Bytes, "4096"),
-    accepted("stream-node-max-entries", COUNT, "100"),
-    accepted("sanitize-dump-payload", Kind::Text, "no"),
-    accepted("oom-score-adj", Kind::Text, "no"),
-    accepted("crash-log-enabled", Kind::Switch, "yes"),
-    accepted("acllog-max-len", COUNT, "128"),
-    shown("proc-title-template", Kind::Text, "{title} {listen-addr} {server-mode}"),
-    accepted("rdb-del-sync-files", Kind::Switch, "no"),
-    accepted("repl-diskless-sync-max-replicas", COUNT, "0"),
-    accepted("repl-diskless-load", Kind::Text, "disabled"),
-    accepted("repl-disable-tcp-nodelay", Kind::Switch, "no"),
-    accepted("replica-lazy-flush", Kind::Switch, "no"),
-    accepted("oom-score-adj-values", Kind::Text, "0 200 800"),
-    shown("disable-thp", Kind::Switch, "yes"),
-    accepted("aof-load-truncated", Kind::Switch, "yes"),
-    accepted("aof-timestamp-enabled", Kind::Switch, "no"),
-    accepted("aof-rewrite-incremental-fsync", Kind::Switch, "yes"),
-    accepted("rdb-save-incremental-fsync", Kind::Switch, "yes"),
+const fn no_effect(name: Str, kind: Kind, default: Str) -> Setting {
+    Setting { name, kind, default, effect: Effect::None, help: "Accepted, but has no effect." }
+}
+
+const COUNT: Kind = Number(0, i64::MAX);
+const ANY: Kind = Number(i64::MIN, i64::MAX);
+const PORT: Kind = Number(0, 65535);
+const SECONDS: Kind = Number(0, 2_147_483_647);
+const HOUR_MS: i64 = 3_600_000;
+const SYNC_METHODS: Kind =
+    Choice(&["auto", "io_uring", "pwritev2", "direct-fdatasync", "buffered-fdatasync", "fsync"]);
+
+/// All settings, by section.
+pub static SECTIONS: &[Section] = &[
+    Section { title: "Process", settings: PROCESS },
+    Section { title: "Connections", settings: CONNECTIONS },
+    Section { title: "Security", settings: SECURITY },
+    Section { title: "Storage", settings: STORAGE },
+    Section { title: "Memory", settings: MEMORY },
+    Section { title: "REPLICAOF", settings: REPLICAOF },
+    Section { title: "Cluster", settings: CLUSTER },
+    Section { title: "Unsupported Redis settings", settings: UNSUPPORTED },
+    Section { title: "Redis settings without effect", settings: NO_EFFECT },
 ];
 
-/// The place in [`SETTINGS`] of the setting with this name, in upper or lower case.
-pub(super) fn place_of(name: &str) -> Option<usize> {
-    SETTINGS.iter().position(|setting| setting.name.eq_ignore_ascii_case(name))
+/// Returns all settings.
+pub fn settings() -> impl Iterator<Item = &'static Setting> {
+    SECTIONS.iter().flat_map(|section| section.settings)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+#[rustfmt::skip]
+const PROCESS: &[Setting] = &[
+    startup("include", Path, "",
+        "Reads another configuration file at this point. Can be repeated."),
+    startup("daemonize", Switch, "no",
+        "Runs in the background. The command returns once the server is ready."),
+    startup("pidfile", Path, "", "File that holds the process ID while the server runs."),
+    startup("logfile", Path, "",
+        "File for log messages, instead of standard error. SIGHUP reopens it."),
+    live("loglevel", Choice(&["debug", "verbose", "notice", "warning", "nothing"]), "notice",
+        "Lowest severity that is logged. SIGHUP reloads it."),
+    startup("log-format", Choice(&["text", "json"]), "text", "Format of log messages."),
+];
 
-    #[test]
-    fn defaults_are_normal_and_names_are_unique() {
-        for (place, setting) in SETTINGS.iter().enumerate() {
-            assert_eq!(setting.kind.normalise(setting.default).as_deref(), Ok(setting.default));
-            assert_eq!(place_of(setting.name), Some(place), "{} is there twice", setting.name);
-        }
-    }
+#[rustfmt::skip]
+const CONNECTIONS: &[Setting] = &[
+    startup("listen", Address, "", "Sets `bind` and `port` together."),
+    startup("bind", Text, "127.0.0.1",
+        "Hosts to listen on. `*` and `::*` are wildcards, and a leading `-` makes one optional."),
+    startup("port", PORT, "6379",
+        "Port without TLS. 0 disables it if `tls-port` or `unixsocket` is set, and otherwise \
+         picks a free port."),
+    startup("unixsocket", Path, "", "Path of a Unix socket to listen on."),
+    startup("unixsocketperm", Mode, "700", "Permissions of the Unix socket."),
+    startup("io-threads", Number(0, 128), "0", "Connection threads. 0 uses half of the cores."),
+    live("maxclients", Number(1, 1_000_000), "10000", "Maximum number of connections."),
+    live("timeout", SECONDS, "0", "Seconds before an idle client is disconnected. 0 disables it."),
+    live("stall-timeout-ms", Number(1, HOUR_MS), "60000",
+        "Time before a client that does not read its replies is disconnected."),
+    live("tcp-keepalive", SECONDS, "300", "Seconds between keepalive probes. 0 disables them."),
+    startup("tcp-backlog", Number(1, 65535), "511", "Length of the accept queue."),
+    live("slowlog-log-slower-than", ANY, "10000",
+        "Slow log threshold in microseconds. A negative value disables it."),
+    live("slowlog-max-len", COUNT, "128", "Number of slow log entries kept."),
+];
 
-    #[test]
-    fn a_share_of_the_memory_is_at_most_all_of_it() {
-        let kept = |value: &str| Kind::BytesOrPercent.normalise(value).ok();
-        assert_eq!(kept("1mb"), Some("1048576".into()));
-        assert_eq!(kept("100%"), Some("100%".into()));
-        for value in ["101%", "200%", "%", "-1%", "x"] {
-            assert_eq!(kept(value), None, "{value}");
-        }
-    }
+#[rustfmt::skip]
+const SECURITY: &[Setting] = &[
+    live("requirepass", Secret, "", "Password of the user `default`."),
+    startup("aclfile", Path, "", "File that defines users. `ACL LOAD` reads it again."),
+    live("acllog-max-len", Number(0, 10_000), "128", "Number of `ACL LOG` entries kept."),
+    startup("insecure", Switch, "no", "Allows a non-loopback address without a password."),
+    live("protected-mode", Switch, "yes", "`no` has the same effect as `insecure yes`."),
+    startup("tls-port", PORT, "0", "Port for TLS clients. 0 disables it."),
+    startup("tls-cert-file", Path, "", "Certificate chain presented to clients, in PEM."),
+    startup("tls-key-file", Path, "", "Private key of that certificate, in PEM."),
+    startup("tls-ca-cert-file", Path, "", "Authorities that sign client certificates, in PEM."),
+    startup("tls-auth-clients", Choice(&["yes", "no", "optional"]), "yes",
+        "Whether TLS clients must present a certificate."),
+    startup("enable-debug-command", Choice(&["yes", "no", "local"]), "yes",
+        "Whether clients may run `DEBUG`."),
+];
 
-    #[test]
-    fn sizes_have_units() {
-        let cases =
-            [("1", Some(1)), ("2kb", Some(2048)), ("3MB", Some(3 << 20)), ("1k", Some(1000))];
-        for (text, expected) in cases {
-            assert_eq!(parse_bytes(text), expected, "{text}");
-        }
-        for text in ["", "x", "1tb", "-", "9999999999gb"] {
-            assert_eq!(parse_bytes(text), None, "{text}");
-        }
-    }
-}
+#[rustfmt::skip]
+const STORAGE: &[Setting] = &[
+    startup("dir", Path, "strandline-data", "Data directory. It is created if it is missing."),
+    live("durability", Choice(&["disk", "memory"]), "disk",
+        "When writes are acknowledged. With `memory`, a crash loses acknowledged writes."),
+    startup("wal-sync-method", SYNC_METHODS, "auto", "How the WAL makes writes durable."),
+    startup("log-compression", Choice(&["no", "lz4"]), "no",
+        "Compresses a WAL group if that saves a block and an eighth of its size."),
+    live("write-timeout-ms", Number(1, HOUR_MS), "900",
+        "Time after which a write is answered with `UNKNOWN`."),
+    live("active-expire", Switch, "yes", "Deletes expired keys in the background."),
+    startup("retention-bytes-max", Bytes, "1073741824",
+        "Log retained for lagging replicas and cluster nodes."),
+];
+
+#[rustfmt::skip]
+const MEMORY: &[Setting] = &[
+    startup("maxmemory", Bytes, "0",
+        "Budget for memtables, caches and buffers; it does not limit the data. 0 derives it from \
+         the cgroup limit."),
+    live("cache-bytes", BytesOrPercent, "12%",
+        "Cache for recently used values, in bytes or percent of the budget."),
+    live("maxmemory-clients", BytesOrPercent, "25%",
+        "Buffers of slow clients. Above it, those holding over 1 MiB are disconnected. 0 is \
+         unlimited."),
+    startup("in-flight-bytes-max", BytesOrPercent, "6%",
+        "Limit on pending writes. A write that finds no room in time gets `THROTTLED`."),
+];
+
+#[rustfmt::skip]
+const REPLICAOF: &[Setting] = &[
+    startup("replicaof", Primary, "",
+        "Primary to follow. If it is empty, the last `REPLICAOF` command applies."),
+    live("masterauth", Secret, "", "Password of the primary."),
+    live("min-replicas-to-write", COUNT, "0",
+        "Rejects writes while fewer replicas are connected."),
+    live("min-replicas-max-lag", COUNT, "10",
+        "Seconds without an acknowledgement before a replica stops counting as connected."),
+    live("replica-serve-stale-data", Switch, "yes", "Lets a disconnected replica serve reads."),
+];
+
+#[rustfmt::skip]
+const CLUSTER: &[Setting] = &[
+    startup("cluster", Text, "",
+        "Advertised addresses of all nodes: `1=HOST:PORT@PEERPORT,2=...,3=...+witness`."),
+    startup("node-id", COUNT, "0", "ID of this node."),
+    startup("cluster-id", Number(1, i64::MAX), "1", "ID of the cluster, from `cluster init`."),
+    startup("join", Switch, "no", "Waits to be added to a running cluster by `cluster add`."),
+    startup("peer-listen", Address, "",
+        "Address to listen on for peers. The default is the host in `bind` with the advertised \
+         peer port."),
+    startup("cluster-secret-file", Path, "", "File with the secret that authenticates peers."),
+    startup("cluster-tls-cert", Path, "", "Certificate presented to peers, in PEM."),
+    startup("cluster-tls-key", Path, "", "Private key of that certificate, in PEM."),
+    startup("cluster-tls-ca", Path, "", "Authorities that sign the nodes' certificates, in PEM."),
+    startup("election-ms", Number(150, 60_000), "150",
+        "Election timeout. Use the same value on all nodes."),
+    startup("stall-max-ms", Number(0, HOUR_MS), "500",
+        "Disk latency at which the leader transfers leadership. 0 disables it."),
+    startup("memory-left-min", Bytes, "33554432",
+        "Free memory below which the leader transfers leadership. 0 disables it."),
+    startup("leases", Switch, "no", "Lets the leader serve reads under a lease."),
+    startup("lease-drift-per-mille", Number(0, 500), "50",
+        "Assumed maximum difference in clock rates, in thousandths."),
+    live("stale-read-max-ms", Number(0, HOUR_MS), "500",
+        "Maximum staleness after `READONLY`. 0 makes all reads linearizable."),
+    startup("scrub-rate", Bytes, "1048576",
+        "Bytes verified per second in the background. 0 disables it."),
+    startup("snapshot-rate", Bytes, "52428800", "Snapshot bytes sent per second."),
+    startup("lag-bytes-max", Bytes, "0",
+        "Follower lag at which writes are throttled. 0 disables it."),
+];
+
+#[rustfmt::skip]
+const UNSUPPORTED: &[Setting] = &[
+    unsupported("maxmemory-policy", Text, "noeviction",
+        "Keys are stored on disk and never evicted. Give them a time to live instead."),
+    unsupported("databases", COUNT, "16", "There are always 16 databases."),
+    unsupported("replica-read-only", Switch, "yes",
+        "Replicas never accept writes. Promote one with `REPLICAOF NO ONE`."),
+    unsupported("cluster-enabled", Switch, "no",
+        "There is no sharding. For replication with failover, set `cluster`."),
+    unsupported("notify-keyspace-events", Text, "",
+        "There are no keyspace notifications. Poll the keys instead."),
+    unsupported("latency-monitor-threshold", COUNT, "0",
+        "There is no latency monitor. Use `SLOWLOG` and `INFO commandstats`."),
+    unsupported("proto-max-bulk-len", Bytes, "33554432",
+        "An argument is always limited to 32 MiB. Split larger values."),
+    unsupported("client-query-buffer-limit", Bytes, "1073741824",
+        "Requests have fixed limits. Use `maxmemory-clients` to bound buffers."),
+    unsupported("masteruser", Text, "",
+        "A replica authenticates as the user `default`. Set only `masterauth`."),
+    unsupported("tls-replication", Switch, "no",
+        "`REPLICAOF` does not use TLS. Use a tunnel, or a cluster with `cluster-tls-cert`."),
+    unsupported("rename-command", Text, "", "Remove the command from a user with an ACL rule."),
+    unsupported("user", Text, "", "Define users in `aclfile` or with `ACL SETUSER`."),
+    unsupported("loadmodule", Text, "", "Redis modules cannot be loaded."),
+    unsupported("syslog-enabled", Switch, "no", "Log to standard error or to `logfile`."),
+    unsupported("oom-score-adj", Text, "no",
+        "Set the score in the service manager, for example with `OOMScoreAdjust=`."),
+];
+
+const NO_EFFECT: &[Setting] = &[
+    no_effect("active-expire-effort", Number(1, 10), "1"),
+    no_effect("activedefrag", Switch, "no"),
+    no_effect("activerehashing", Switch, "yes"),
+    no_effect("always-show-logo", Switch, "no"),
+    no_effect("aof-load-truncated", Switch, "yes"),
+    no_effect("aof-rewrite-incremental-fsync", Switch, "yes"),
+    no_effect("aof-timestamp-enabled", Switch, "no"),
+    no_effect("aof-use-rdb-preamble", Switch, "yes"),
+    no_effect("appenddirname", Text, "appendonlydir"),
+    no_effect("appendfilename", Text, "appendonly.aof"),
+    no_effect("appendfsync", Choice(&["always", "everysec", "no"]), "always"),
+    no_effect("appendonly", Switch, "yes"),
+    no_effect("auto-aof-rewrite-min-size", Bytes, "67108864"),
+    no_effect("auto-aof-rewrite-percentage", COUNT, "100"),
+    no_effect("busy-reply-threshold", COUNT, "5000"),
+    no_effect("client-output-buffer-limit", Text, "normal 0 0 0"),
+    no_effect("crash-log-enabled", Switch, "yes"),
+    no_effect("dbfilename", Text, "dump.rdb"),
+    no_effect("disable-thp", Switch, "yes"),
+    no_effect("dynamic-hz", Switch, "yes"),
+    no_effect("hash-max-listpack-entries", COUNT, "512"),
+    no_effect("hash-max-listpack-value", COUNT, "64"),
+    no_effect("hash-max-ziplist-entries", COUNT, "512"),
+    no_effect("hash-max-ziplist-value", COUNT, "64"),
+    no_effect("hll-sparse-max-bytes", Bytes, "3000"),
+    no_effect("hz", Number(1, 500), "10"),
+    no_effect("ignore-warnings", Text, ""),
+    no_effect("io-threads-do-reads", Switch, "no"),
+    no_effect("jemalloc-bg-thread", Switch, "yes"),
+    no_effect("key-load-delay", ANY, "0"),
+    no_effect("latency-tracking", Switch, "yes"),
+    no_effect("lazyfree-lazy-eviction", Switch, "no"),
+    no_effect("lazyfree-lazy-expire", Switch, "no"),
+    no_effect("lazyfree-lazy-server-del", Switch, "no"),
+    no_effect("lazyfree-lazy-user-del", Switch, "no"),
+    no_effect("lazyfree-lazy-user-flush", Switch, "no"),
+    no_effect("lfu-decay-time", COUNT, "1"),
+    no_effect("lfu-log-factor", COUNT, "10"),
+    no_effect("list-compress-depth", COUNT, "0"),
+    no_effect("list-max-listpack-size", ANY, "-2"),
+    no_effect("list-max-ziplist-size", ANY, "-2"),
+    no_effect("locale-collate", Text, ""),
+    no_effect("lua-time-limit", COUNT, "5000"),
+    no_effect("maxmemory-samples", COUNT, "5"),
+    no_effect("no-appendfsync-on-rewrite", Switch, "no"),
+    no_effect("oom-score-adj-values", Text, "0 200 800"),
+    no_effect("proc-title-template", Text, "{title} {listen-addr} {server-mode}"),
+    no_effect("rdb-del-sync-files", Switch, "no"),
+    no_effect("rdb-save-incremental-fsync", Switch, "yes"),
+    no_effect("rdbchecksum", Switch, "yes"),
+    no_effect("rdbcompression", Switch, "yes"),
+    no_effect("repl-backlog-size", Bytes, "1048576"),
+    no_effect("repl-backlog-ttl", COUNT, "3600"),
+    no_effect("repl-disable-tcp-nodelay", Switch, "no"),
+    no_effect("repl-diskless-load", Text, "disabled"),
+    no_effect("repl-diskless-sync", Switch, "yes"),
+    no_effect("repl-diskless-sync-delay", COUNT, "5"),
+    no_effect("repl-diskless-sync-max-replicas", COUNT, "0"),
+    no_effect("repl-ping-replica-period", COUNT, "10"),
+    no_effect("repl-timeout", COUNT, "60"),
+    no_effect("replica-lazy-flush", Switch, "no"),
+    no_effect("replica-priority", COUNT, "100"),
+    no_effect("sanitize-dump-payload", Text, "no"),
+    no_effect("save", Text, ""),
+    no_effect("set-max-intset-entries", COUNT, "512"),
+    no_effect("set-max-listpack-entries", COUNT, "128"),
+    no_effect("set-max-listpack-value", COUNT, "64"),
+    no_effect("set-proc-title", Switch, "yes"),
+    no_effect("stop-writes-on-bgsave-error", Switch, "yes"),
+    no_effect("stream-node-max-bytes", Bytes, "4096"),
+    no_effect("stream-node-max-entries", COUNT, "100"),
+    no_effect("supervised", Text, "no"),
+    no_effect("zset-max-listpack-entries", COUNT, "128"),
+    no_effect("zset-max-listpack-value", COUNT, "64"),
+    no_effect("zset-max-ziplist-entries", COUNT, "128"),
+    no_effect("zset-max-ziplist-value", COUNT, "64"),
+];

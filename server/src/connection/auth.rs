@@ -1,7 +1,6 @@
 //! Who may do what: one password, or none.
 
 use std::hint::black_box;
-use std::net::IpAddr;
 
 /// The password that clients must give.
 #[derive(Clone, Default)]
@@ -40,11 +39,6 @@ impl Password {
     }
 }
 
-/// Whether listening there lets in others than this machine.
-pub fn is_public(address: IpAddr) -> bool {
-    !address.to_canonical().is_loopback()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -58,14 +52,5 @@ mod tests {
         }
         assert!(!Password::new("").is_needed());
         assert!(!Password::new("").is(b"x"));
-    }
-
-    #[test]
-    fn loopback_is_not_public() {
-        for (address, expected) in
-            [("127.0.0.1", false), ("::1", false), ("::ffff:127.0.0.1", false), ("0.0.0.0", true)]
-        {
-            assert_eq!(is_public(address.parse().unwrap()), expected, "{address}");
-        }
     }
 }

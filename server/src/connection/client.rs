@@ -1,12 +1,12 @@
 //! The connected clients, as the whole server knows them.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::task::AbortHandle;
 
+use super::socket::Address;
 use strandline_node::clock;
 use strandline_redis::resp::Args;
 
@@ -27,9 +27,9 @@ pub struct Client {
     /// Counted from 1 and never used again.
     pub id: u64,
     /// The other end.
-    pub address: SocketAddr,
+    pub address: Address,
     /// Our end.
-    pub local_address: SocketAddr,
+    pub local_address: Address,
     /// When it connected, in milliseconds since 1970.
     pub connected_ms: u64,
     /// When it last sent something, in milliseconds since 1970.
@@ -40,7 +40,7 @@ pub struct Client {
     pub protocol: AtomicUsize,
     /// Place of the last command in the table, plus one; 0 for none.
     pub last_command: AtomicUsize,
-    /// Whether it asked not to be evicted; remembered and shown. Who holds too much is sent away all the same.
+    /// Whether `CLIENT NO-EVICT` exempts it from `maxmemory-clients`.
     pub no_evict: AtomicBool,
     /// Whether it has given the password, or needed none.
     pub is_known: AtomicBool,
@@ -134,8 +134,8 @@ impl Clients {
     /// else anybody could keep all others out.
     pub fn admit(
         &self,
-        address: SocketAddr,
-        local_address: SocketAddr,
+        address: Address,
+        local_address: Address,
         count_max: usize,
         needs_password: bool,
     ) -> Option<Arc<Client>> {

@@ -1,32 +1,33 @@
-//! How many files and connections this process may have open.
+//! The limit on open files.
 //!
-//! Clients may not take them all: the log, the tables and the links to other nodes need some, and a store that cannot
-//! open a file takes no writes.
+//! Clients must not use up all descriptors, because a store that cannot open a file cannot accept
+//! writes.
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-/// Kept for all but clients.
-const KEPT: usize = 256;
+/// The descriptors reserved for the log, the tables and peer connections.
+const RESERVED: usize = 256;
 
-/// Raises the limit as far as the system allows without privileges, and says so if it is too low for so many clients.
+/// Raises the soft limit to the hard limit, and warns if that is too low for `clients_max` clients.
 pub fn raise(clients_max: usize) {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // That it may not be raised is no reason not to start.
+    // The server can still run with the lower limit.
     let _ = setrlimit(Resource::Nofile, limit);
     let clients = clients_at_most(clients_max);
     if clients < clients_max {
         tracing::warn!(
-            "maxclients is {clients_max}, and only {clients} can connect: this process may open too few files (ulimit -n, or \
-             LimitNOFILE= in its unit)"
+            "maxclients is {clients_max}, but only {clients} can connect: raise the limit on open files (ulimit -n, or \
+             LimitNOFILE= in the systemd unit)"
         );
     }
 }
 
-/// How many clients may connect, of so many that the settings allow.
+/// Returns how many of `clients_max` clients fit within the limit.
 pub fn clients_at_most(clients_max: usize) -> usize {
     let limit = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
-    limit.map_or(clients_max, |files| clients_max.min(files.saturating_sub(KEPT).max(files / 2)))
+    limit
+        .map_or(clients_max, |files| clients_max.min(files.saturating_sub(RESERVED).max(files / 2)))
 }
 
 #[cfg(test)]

@@ -27,11 +27,11 @@ use std::time::{Duration, Instant};
 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::net::TcpStream;
 use tokio::task::{AbortHandle, LocalSet};
 
 use crate::connection::Connection;
 use crate::connection::client::Client;
+use crate::connection::socket::Accepted;
 use crate::runtime::server::Server;
 use crate::runtime::submission::{Mailbox, ProposalBatch};
 use strandline_node::clock;
@@ -49,12 +49,12 @@ pub struct Post {
     /// Finished runs; its notification is for connections as well.
     pub mailbox: Arc<Mailbox>,
     /// New connections.
-    connections: Mutex<Vec<(std::net::TcpStream, Arc<Client>)>>,
+    connections: Mutex<Vec<(Accepted, Arc<Client>)>>,
 }
 
 impl Post {
     /// Hands a connection over.
-    pub fn connect(&self, stream: std::net::TcpStream, client: Arc<Client>) {
+    pub fn connect(&self, stream: Accepted, client: Arc<Client>) {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner).push((stream, client));
         self.mailbox.notify.notify_one();
     }
@@ -230,29 +230,25 @@ impl EventLoop {
         }
     }
 
-    fn begin(self: &Rc<Self>, stream: std::net::TcpStream, client: Arc<Client>) {
-        let stream = match TcpStream::from_std(stream) {
-            Ok(stream) => stream,
-            Err(error) => {
-                tracing::warn!(%error, "a connection could not be taken over");
-                self.server.clients.remove(client.id);
-                return;
-            }
-        };
+    fn begin(self: &Rc<Self>, stream: Accepted, client: Arc<Client>) {
         let slot = Rc::new(Slot::default());
         let seat = Seat { slot: slot.clone(), client: client.clone(), abort: None };
         self.sessions.borrow_mut().insert(client.id, seat);
         let presence = Presence { event_loop: self.clone(), id: client.id };
-        let session = Connection::new(
-            self.server.clone(),
-            self.post.mailbox.clone(),
-            client.clone(),
-            slot,
-            stream,
-        );
-        let task = tokio::task::spawn_local(async move {
-            let _presence = presence;
-            session.run().await;
+        let (server, mailbox) = (self.server.clone(), self.post.mailbox.clone());
+        let task = tokio::task::spawn_local({
+            let client = client.clone();
+            async move {
+                let _presence = presence;
+                // A shutdown does not wait for a TLS handshake.
+                slot.idle.set(true);
+                match stream.establish().await {
+                    Ok(stream) => {
+                        Connection::new(server, mailbox, client, slot, stream).run().await
+                    }
+                    Err(error) => tracing::debug!(client = client.id, %error, "handshake failed"),
+                }
+            }
         });
         client.set_abort(task.abort_handle());
         if let Some(seat) = self.sessions.borrow_mut().get_mut(&client.id) {

@@ -1,12 +1,13 @@
 //! Replies on their way out.
 
 use std::io::{self, ErrorKind};
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
 use super::{Connection, KEPT_LEN_MAX};
@@ -20,12 +21,18 @@ const LOOK: Duration = Duration::from_secs(1);
 /// So long a client may go on sending after the last reply.
 const PARTING_MAX: Duration = Duration::from_secs(5);
 
+/// The number of bytes that one step of [`Connection::transfer`] moved, and their direction.
+enum Transfer {
+    Sent(usize),
+    Received(usize),
+}
+
 impl Connection {
     /// Sends all replies.
     pub(super) async fn send(&mut self) -> std::io::Result<()> {
         // Most replies fit into the socket's buffer: the timer is only set up for those that do not.
         self.send_what_fits();
-        if !self.output.is_empty() {
+        if !self.output.is_empty() || self.stream.needs_flush() {
             self.count_output(self.output.len());
             let sent = self.send_while_reading().await;
             // Also if it failed: what the client has taken it must not get again.
@@ -61,46 +68,55 @@ impl Connection {
         // A client that takes no replies, and asks only now and then, is gone, too.
         let (mut moved, mut deadline) = (0, Instant::now() + stalled);
         let mut holding = Holding::new(&self.server);
-        while sent < self.output.len() {
-            holding.set(self.output.capacity() + self.input.capacity())?;
+        while sent < self.output.len() || self.stream.needs_flush() {
+            if !self.client.no_evict.load(Ordering::Relaxed) {
+                holding.set(self.output.capacity() + self.input.capacity())?;
+            }
             let reads = !has_ended && self.input.len() - self.taken < UNREAD_LEN_MAX;
-            let wanted =
-                if reads { Interest::READABLE | Interest::WRITABLE } else { Interest::WRITABLE };
             if moved >= READ_LEN {
                 (moved, deadline) = (0, Instant::now() + stalled);
             }
             let look = deadline.min(Instant::now() + LOOK);
-            let ready = match tokio::time::timeout_at(look, self.stream.ready(wanted)).await {
-                Ok(ready) => ready?,
-                Err(_) if Instant::now() < deadline => continue,
+            match tokio::time::timeout_at(look, self.transfer(sent, reads)).await {
+                Ok(Ok(Transfer::Sent(len))) => (sent, moved) = (sent + len, READ_LEN),
+                Ok(Ok(Transfer::Received(len))) => {
+                    has_ended = len == 0;
+                    moved += len;
+                    self.has_more |= len > 0;
+                    self.count_input(len);
+                }
+                Ok(Err(error)) => return Err(error),
+                Err(_) if Instant::now() < deadline => {}
                 Err(_) => return Err(ErrorKind::TimedOut.into()),
-            };
-            if ready.is_writable() {
-                match self.stream.try_write(&self.output[sent..]) {
-                    Ok(0) => return Err(ErrorKind::WriteZero.into()),
-                    Ok(len) => {
-                        sent += len;
-                        moved = READ_LEN;
-                    }
-                    Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                    Err(error) => return Err(error),
-                }
-            }
-            if reads && ready.is_readable() {
-                self.make_room();
-                match self.stream.try_read_buf(&mut self.input) {
-                    Ok(len) => {
-                        has_ended = len == 0;
-                        moved += len;
-                        self.has_more |= len > 0;
-                        self.count_input(len);
-                    }
-                    Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                    Err(error) => return Err(error),
-                }
             }
         }
         Ok(())
+    }
+
+    /// Sends some of the output after offset `sent` or, if the socket is full and `reads` is set,
+    /// receives some input. Once all output is written, it flushes the stream instead.
+    async fn transfer(&mut self, sent: usize, reads: bool) -> io::Result<Transfer> {
+        if reads {
+            self.make_room();
+        }
+        let (stream, unsent, input) = (&mut self.stream, &self.output[sent..], &mut self.input);
+        std::future::poll_fn(|context| {
+            let writer = Pin::new(&mut *stream);
+            let written = match unsent {
+                [] => writer.poll_flush(context).map_ok(|()| 0),
+                _ => writer.poll_write(context, unsent),
+            };
+            match written {
+                Poll::Ready(Ok(0)) if !unsent.is_empty() => {
+                    Poll::Ready(Err(ErrorKind::WriteZero.into()))
+                }
+                Poll::Pending if reads => {
+                    pin!(stream.read_buf(input)).poll(context).map_ok(Transfer::Received)
+                }
+                written => written.map_ok(Transfer::Sent),
+            }
+        })
+        .await
     }
 
     /// The last reply has been sent. If a connection is closed while the client still sends, that is reset, and the reply may
@@ -150,7 +166,7 @@ pub(super) async fn write_all(
             count => bytes = &bytes[count..],
         }
     }
-    Ok(())
+    tokio::time::timeout(stalled, output.flush()).await?
 }
 
 /// Lets the other sessions of the thread that are ready go first.

@@ -25,6 +25,7 @@ mod io;
 pub mod listener;
 mod proposal;
 mod replica_stream;
+pub mod socket;
 mod transaction;
 mod waiting;
 
@@ -34,7 +35,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use strandline_engine::View;
-use tokio::net::TcpStream;
 
 use crate::admin::{self, Next};
 use crate::cluster::question::LogId;
@@ -122,7 +122,7 @@ pub struct Connection {
     mailbox: Arc<Mailbox>,
     client: Arc<Client>,
     slot: Rc<Slot>,
-    stream: TcpStream,
+    stream: socket::Stream,
     state: State,
     parser: Parser,
     /// What was received; requests before `taken` are done.
@@ -158,7 +158,7 @@ impl Connection {
         mailbox: Arc<Mailbox>,
         client: Arc<Client>,
         slot: Rc<Slot>,
-        stream: TcpStream,
+        stream: socket::Stream,
     ) -> Self {
         let state = State { is_authenticated: !server.needs_password(), ..State::default() };
         client.is_known.store(state.is_authenticated, Ordering::Relaxed);

@@ -10,7 +10,6 @@ use std::time::Duration;
 use strandline_engine::{Checkpoint, Db, Index};
 use strandline_wal::Lsn;
 use tokio::io::AsyncReadExt;
-use tokio::net::tcp::{ReadHalf, WriteHalf};
 
 use super::Connection;
 use super::io::write_all;
@@ -94,7 +93,7 @@ impl Connection {
             client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
             feeds.heard(client.id, durable)
         };
-        let (input, output) = self.stream.split();
+        let (input, output) = tokio::io::split(&mut self.stream);
         tokio::select! {
             ended = send_entries(&server, output, from) => ended,
             ended = receive(input, heard) => ended,
@@ -170,7 +169,7 @@ fn checkpoint_for(store: &Store, node: u128) -> Checkpoint {
 /// Sends what becomes durable.
 async fn send_entries(
     server: &Server,
-    mut output: WriteHalf<'_>,
+    mut output: impl tokio::io::AsyncWrite + Unpin,
     from: Index,
 ) -> Result<(), Ended> {
     let (store, stalled) = (&server.store, server.stall_timeout());
@@ -238,7 +237,10 @@ fn encode_records(
 }
 
 /// Takes what the backup says of itself; `heard` says whether it still counts.
-async fn receive(mut input: ReadHalf<'_>, heard: impl Fn(Index) -> bool) -> Result<(), Ended> {
+async fn receive(
+    mut input: impl tokio::io::AsyncRead + Unpin,
+    heard: impl Fn(Index) -> bool,
+) -> Result<(), Ended> {
     let mut bytes = Vec::new();
     loop {
         if input.read_buf(&mut bytes).await? == 0 {

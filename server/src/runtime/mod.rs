@@ -2,6 +2,7 @@
 
 pub mod driving;
 pub mod housekeeping;
+pub mod logging;
 pub mod machine;
 pub mod ownership;
 pub mod read_failures;

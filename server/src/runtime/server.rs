@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use strandline_engine::Durability;
 use tokio::sync::Semaphore;
 
-use crate::config::{self, Config, ConfigError, Origin, SETTINGS};
+use crate::config::{Config, ConfigError, Origin};
 use crate::connection::auth::Password;
 use crate::connection::client::Clients;
+use crate::connection::listener;
 use crate::replicaof::link::Link;
 use crate::replicaof::state::gate;
 use crate::runtime::read_failures::ReadFailures;
@@ -136,20 +137,14 @@ impl Server {
     /// The first change that is refused.
     pub fn change_config(&self, changes: &[(String, String)]) -> Result<(), ConfigError> {
         let mut current = self.config.write().unwrap_or_else(PoisonError::into_inner);
-        let mut changed = current.clone();
-        for (name, value) in changes {
-            let name = config::canonical(name);
-            let setting = SETTINGS.iter().find(|setting| setting.name.eq_ignore_ascii_case(name));
-            if let Some(setting) = setting
-                && !setting.is_live
-            {
-                // To say what is so anyway is no change: tools write back what they have read.
-                if setting.kind.normalise(value).as_deref() == Ok(current.get(setting.name)) {
-                    continue;
-                }
-                return Err(ConfigError::Fixed { name: setting.name });
-            }
-            changed.set(name, value, Origin::Command)?;
+        let changed = current.with_changes(changes)?;
+        if !listener::allows_open_access(&changed)
+            && changed.get("requirepass").is_empty()
+            && !current.get("requirepass").is_empty()
+            && self.addresses().iter().any(|address| listener::is_public(address.ip()))
+        {
+            let reason = "other machines can connect: to allow that, set protected-mode no first";
+            return Err(changed.invalid("requirepass", reason));
         }
         // A backup goes by what it has written down: what cannot be, it would never use.
         if changes.iter().any(|(name, _)| name.eq_ignore_ascii_case("masterauth"))
@@ -196,12 +191,13 @@ impl Server {
 
     /// Copies the settings that are looked at often.
     fn take_effect(&self, config: &Config) {
+        super::logging::set_level(config);
         let live = &self.live;
         let number = |name| u64::try_from(config.number(name)).unwrap_or(0);
         live.clients_max.store(config.size("maxclients"), Ordering::Relaxed);
         live.retention_bytes_max.store(number("retention-bytes-max"), Ordering::Relaxed);
         live.timeout_s.store(number("timeout"), Ordering::Relaxed);
-        live.held_bytes_max.store(config.share("maxmemory-clients"), Ordering::Relaxed);
+        live.held_bytes_max.store(config.bytes("maxmemory-clients"), Ordering::Relaxed);
         live.keepalive_s.store(number("tcp-keepalive"), Ordering::Relaxed);
         live.write_timeout_ms.store(number("write-timeout-ms"), Ordering::Relaxed);
         live.stall_timeout_ms.store(number("stall-timeout-ms"), Ordering::Relaxed);

@@ -1,31 +1,29 @@
-//! Stopping in order: no new connections, requests that were received are answered, then the store.
+//! The request to shut down, made by a signal, by `SHUTDOWN` or by a test.
 //!
-//! Whoever wants the server to stop asks here: a signal, `SHUTDOWN`, a test. The listener stops
-//! accepting; each thread of sessions closes those that wait for requests and lets the others
-//! finish what they have; then the store is closed, which makes everything durable.
+//! The listeners stop accepting first. Each connection thread then closes its idle connections and
+//! lets the others finish their requests. Finally the store closes, which makes everything durable.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
 
-/// The wish that the server stops.
+/// A flag that tasks can wait for.
 #[derive(Debug, Default)]
 pub struct Shutdown {
     asked: AtomicBool,
-    /// Whether the node is to open again at once.
+    /// Whether the node should reopen after it has stopped.
     restart: AtomicBool,
     notify: Notify,
 }
 
 impl Shutdown {
-    /// Asks the server to stop; asking again changes nothing.
+    /// Requests a shutdown. Repeating the request has no effect.
     pub fn ask(&self) {
         self.asked.store(true, Ordering::Release);
         self.notify.notify_waiters();
     }
 
-    /// Asks the server to stop, and to open again at once, unless somebody has asked it to stop.
+    /// Requests a restart, unless a shutdown has already been requested.
     pub fn ask_restart(&self) {
         if !self.is_asked() {
             self.restart.store(true, Ordering::Release);
@@ -33,51 +31,24 @@ impl Shutdown {
         self.ask();
     }
 
-    /// Whether the node is to open again once it has stopped.
+    /// Returns whether the node should reopen after it has stopped.
     pub fn is_restart(&self) -> bool {
         self.restart.load(Ordering::Acquire)
     }
 
-    /// Whether somebody asked.
+    /// Returns whether a shutdown or restart has been requested.
     pub fn is_asked(&self) -> bool {
         self.asked.load(Ordering::Acquire)
     }
 
-    /// Waits until somebody asks.
+    /// Waits until a shutdown or restart is requested.
     pub async fn asked(&self) {
         let notified = self.notify.notified();
         tokio::pin!(notified);
-        // Registered before the flag is read, so that no wish is missed in between.
+        // Register before reading the flag, so that a request in between is not missed.
         notified.as_mut().enable();
         if !self.is_asked() {
             notified.await;
-        }
-    }
-}
-
-/// SIGTERM and SIGINT, from when this is made: also those that come while nobody waits.
-#[derive(Debug)]
-pub struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl Signals {
-    /// To be called in a runtime.
-    ///
-    /// # Errors
-    ///
-    /// If the system refuses to tell of signals.
-    pub fn new() -> std::io::Result<Self> {
-        let terminate = signal(SignalKind::terminate())?;
-        Ok(Self { terminate, interrupt: signal(SignalKind::interrupt())? })
-    }
-
-    /// Waits for one.
-    pub async fn came(&mut self) {
-        tokio::select! {
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::cluster::members::Shelf;
 use crate::cluster::{self, Inbox, NodeList, PeerAddresses, Peers, Secret, Security};
 use crate::config::{Config, ConfigError};
 use crate::connection::event_loop::{EventLoop, Post};
-use crate::connection::listener;
+use crate::connection::listener::{self, Listener};
 use crate::replicaof::follower;
 use crate::runtime::housekeeping;
 use crate::runtime::server::Server;
@@ -135,7 +135,7 @@ pub struct Node {
     /// Follows a primary, when told to; ends when the store's standing does.
     follower: Option<JoinHandle<()>>,
     /// The sockets that it listens on, kept for who opens it again.
-    listeners: Vec<std::net::TcpListener>,
+    listeners: Vec<Listener>,
     /// In a cluster: the replica and its links.
     replica: Option<RunningReplica>,
 }
@@ -159,15 +159,17 @@ pub fn start(config: Config) -> Result<Node> {
 }
 
 /// Starts a node on sockets that listen already; on those of the settings if there are none.
-fn start_on(config: Config, listeners: Vec<std::net::TcpListener>) -> Result<Node> {
+fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
+    config.validate()?;
     let sync_method = parse_sync_method(config.get("wal-sync-method"));
     let options = DbOptions { sync_method, wal: log_options(&config), ..DbOptions::default() };
     let Some((nodes, security, tls)) = cluster_of(&config)? else {
         let open = |dir: &Path| Ok(Opened::alone(Store::open(dir, options)?));
         return start_listening(config, listeners, open);
     };
-    let listener = Peers::bind(&nodes)
-        .map_err(|source| Error::Peers { address: nodes.own().peer_address.clone(), source })?;
+    let address = listener::peer_address(&config, &nodes.own().peer_address)?;
+    let listener = std::net::TcpListener::bind(address)
+        .map_err(|source| Error::Peers { address: address.to_string(), source })?;
     let joins = config.is_on("join");
     let options = strandline_replication::Options { db: options, ..limits(&config) };
     let health = Health::new(Limits::of(&config));
@@ -182,7 +184,7 @@ fn start_on(config: Config, listeners: Vec<std::net::TcpListener>) -> Result<Nod
 ///
 /// Why it could not.
 pub fn check(config: &Config) -> Result<()> {
-    listener::addresses(config)?;
+    listener::check(config)?;
     cluster_of(config).map(drop)
 }
 
@@ -192,7 +194,6 @@ fn cluster_of(config: &Config) -> Result<Option<(NodeList, Security, Option<tls:
     if config.get("cluster").is_empty() {
         return if id == 0 { Ok(None) } else { Err(Error::NoCluster) };
     }
-    config.check_leases().map_err(Error::Config)?;
     let mut nodes = NodeList::parse(id, config.get("cluster")).map_err(Error::Cluster)?;
     nodes.cluster.0 = u64::try_from(config.number("cluster-id")).unwrap_or(1);
     let secret = match config.get("cluster-secret-file") {
@@ -335,7 +336,7 @@ pub fn start_with(config: Config, open: impl FnOnce(&Path) -> Result<Opened>) ->
 
 fn start_listening(
     config: Config,
-    mut listeners: Vec<std::net::TcpListener>,
+    mut listeners: Vec<Listener>,
     open: impl FnOnce(&Path) -> Result<Opened>,
 ) -> Result<Node> {
     if listeners.is_empty() {
@@ -382,11 +383,7 @@ fn parse_sync_method(name: &str) -> Option<SyncMethod> {
 }
 
 impl Node {
-    fn spawn(
-        &mut self,
-        listeners: Vec<std::net::TcpListener>,
-        threads: usize,
-    ) -> std::io::Result<()> {
+    fn spawn(&mut self, listeners: Vec<Listener>, threads: usize) -> std::io::Result<()> {
         let posts: Vec<Arc<Post>> = (0..threads).map(|_| Arc::default()).collect();
         for (number, post) in posts.iter().enumerate() {
             let (server, post) = (self.server.clone(), post.clone());

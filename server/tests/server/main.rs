@@ -6,5 +6,6 @@ mod cli;
 mod client;
 mod cluster;
 mod common;
+mod operations;
 mod replicaof;
 mod storage;

@@ -17,6 +17,7 @@
 use std::fmt::Write as _;
 use std::fs;
 use std::io::Write as _;
+use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -25,10 +26,10 @@ use strandline_replication::ReplicaId;
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use super::certificates;
-use crate::cli::ConfigArguments;
+use crate::cli::config::flags::environment;
 use crate::cli::error::{Error, Result};
 use crate::cluster::{NodeInfo, NodeList};
-use crate::config::{Config, Origin};
+use crate::config::{Config, Origin, split_address};
 
 /// Cluster IDs stay below this so that every JSON parser reads them exactly.
 const CLUSTER_ID_END: u64 = 1 << 53;
@@ -47,8 +48,9 @@ pub(crate) struct InitArgs {
     /// setting.
     #[arg(value_name = "NODES")]
     nodes: Option<String>,
-    #[command(flatten)]
-    config: ConfigArguments,
+    /// A configuration file with settings for every node.
+    #[arg(long, value_name = "FILE", env = "STRANDLINE_CONFIG")]
+    config: Option<PathBuf>,
     /// The directory in which to create the nodes' files.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -96,8 +98,7 @@ pub(crate) struct PreparedNode {
 }
 
 pub(super) fn init(args: &InitArgs) -> Result<bool> {
-    let settings =
-        args.config.load().map_err(|error| Error::Usage { reason: error.to_string() })?;
+    let settings = Config::load(args.config.as_deref(), environment())?;
     let nodes = match (&args.nodes, settings.get("cluster")) {
         (Some(nodes), _) => nodes.clone(),
         (None, "") => {
@@ -224,7 +225,7 @@ impl Files {
             let _ = writeln!(text, "{name} = {value}");
         };
         set("dir", &dir.to_string_lossy());
-        set("listen", &node.address);
+        set("listen", &listen_address(&node.address));
         set("node-id", &id.to_string());
         set("cluster-id", &cluster_id.to_string());
         set("cluster", &list.join(","));
@@ -247,6 +248,17 @@ impl Files {
             }
         }
         text
+    }
+}
+
+/// Returns the address to listen on for an advertised one. A host name may not resolve yet, or may
+/// resolve to a loopback or translated address, so it becomes the wildcard.
+fn listen_address(advertised: &str) -> String {
+    match split_address(advertised) {
+        Some((host, port)) if host != "localhost" && host.parse::<IpAddr>().is_err() => {
+            format!("0.0.0.0:{port}")
+        }
+        _ => advertised.to_owned(),
     }
 }
 

@@ -41,7 +41,7 @@ pub(crate) struct Target {
     /// The client address of any node of the cluster.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6379")]
     node: String,
-    /// The client password. Prefer the environment variable: flags are visible to other users.
+    /// The password of the user `default`.
     #[arg(long, value_name = "PASSWORD", env = "STRANDLINE_REQUIREPASS", hide_env_values = true)]
     password: Option<String>,
     /// Print JSON.

@@ -81,7 +81,7 @@ fn a_corrupt_table_is_restored_with_everything_else() {
     let pasted = format!("`strandline repair {}`", dir.0.display());
     assert!(code == Some(1) && output.contains(&pasted), "{output}");
     let (code, output) = run(&["repair"], &dir.0);
-    let advice = "nothing was changed: restore the whole directory from one backup, never single files; if there is none, copy";
+    let advice = "nothing was changed: restore the whole directory from one backup, never single files; if there is none, make a copy";
     assert!(code == Some(1) && output.contains(advice), "{output}");
 }
 

@@ -2,7 +2,7 @@
 
 mod compression;
 mod formation;
-mod harness;
+pub(crate) mod harness;
 mod sessions;
 mod stale_reads;
 mod wait;

@@ -1,0 +1,155 @@
+use std::fmt::Write;
+
+use super::*;
+
+fn parse(text: &str) -> Result<Config> {
+    let mut config = Config::default();
+    config.apply_file(Path::new("test.conf"), text)?;
+    config.validate()?;
+    Ok(config)
+}
+
+fn environment(pairs: &[(&str, &str)]) -> impl Iterator<Item = (String, String)> {
+    pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+}
+
+#[test]
+fn defaults_are_normalized_and_names_are_unique() {
+    for setting in settings() {
+        assert_eq!(setting.kind.normalize(setting.default).as_deref(), Ok(setting.default));
+    }
+    assert_eq!(Config::default().values.len(), settings().count());
+}
+
+#[test]
+fn later_sources_override_earlier_ones() {
+    let mut config = parse("listen = \"127.0.0.1:7000\"\nmaxclients = 5\n").unwrap();
+    config.apply_environment(environment(&[("STRANDLINE_MAXCLIENTS", "6")])).unwrap();
+    config.set("port", "7001", Origin::Flag("port")).unwrap();
+    assert_eq!((config.get("port"), config.origin("port")), ("7001", &Origin::Flag("port")));
+    assert_eq!(config.origin("bind").to_string(), "test.conf line 1");
+    assert_eq!(config.get("maxclients"), "6");
+    let origin = config.origin("maxclients").to_string();
+    assert_eq!(origin, "environment variable STRANDLINE_MAXCLIENTS");
+}
+
+#[test]
+fn errors_name_the_line_and_the_alternative() {
+    for (text, expected) in [
+        ("maxclients = 5\nmaxclient = 6\n", "line 2: there is no setting maxclient"),
+        ("port = 70000", "line 1: port cannot be '70000'"),
+        ("\nport = ", "line 2: "),
+        ("port 6379\nappendfsync sometimes\n", "line 2: appendfsync cannot be"),
+        ("[server]\nport = 1", "line 1: server is a section"),
+        ("leases yes\nelection-ms 1500", "line 2: election-ms cannot be '1500': it must be 150"),
+        ("maxmemory-policy allkeys-lru", "time to live"),
+        ("rename-command FLUSHALL \"\"", "ACL"),
+        ("user alice on >hunter2", "user cannot be '': not supported"),
+        ("maxmemory 1mb", "at least 16mb"),
+        ("join yes", "only to a node of a cluster"),
+        ("cluster 1=a:1@2\nmin-replicas-to-write 1", "line 2: min-replicas-to-write"),
+    ] {
+        let error = parse(text).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+    parse("leases yes").unwrap();
+    parse("election-ms 1500").unwrap();
+}
+
+#[test]
+fn a_primary_is_a_host_and_a_port_under_either_name() {
+    let config = parse("slaveof db1  6379\nmasterauth tide\nslave-read-only yes\n").unwrap();
+    assert_eq!((config.get("replicaof"), config.get("masterauth")), ("db1 6379", "tide"));
+    assert_eq!(parse("replicaof = [\"db2\", 7000]").unwrap().get("replicaof"), "db2 7000");
+    assert_eq!(parse("replicaof NO ONE").unwrap().get("replicaof"), "");
+    assert_eq!(parse("min-slaves-to-write 2").unwrap().number("min-replicas-to-write"), 2);
+    for text in ["replicaof db1", "replicaof db1 70000", "slaveof a b c", "replica-read-only no"] {
+        assert!(parse(text).is_err(), "{text}");
+    }
+    assert!(is_setting("SlaveOf") && is_setting("masterauth") && !is_setting("get"));
+}
+
+#[test]
+fn only_the_durability_setting_weakens_durability() {
+    let config = parse("appendonly no\nappendfsync everysec\nsave \"\"").unwrap();
+    assert_eq!(config.get("durability"), "disk");
+    assert_eq!(config.without_effect(), ["appendfsync", "appendonly", "save"]);
+    assert!(config.all().any(|(name, value, _)| name == "appendfsync" && value == "always"));
+    assert_eq!(parse("durability memory\nappendfsync always").unwrap().get("durability"), "disk");
+}
+
+#[test]
+fn includes_apply_in_place_and_cycles_are_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("common.toml");
+    let include = format!("include {}", path.display());
+    std::fs::write(&path, "port = 1\ntimeout = 2").unwrap();
+    let config = parse(&format!("port 5\n{include}\ntimeout 6")).unwrap();
+    assert_eq!((config.get("port"), config.get("timeout")), ("1", "6"));
+    std::fs::write(&path, &include).unwrap();
+    assert!(parse(&include).unwrap_err().to_string().contains("cycle"));
+}
+
+#[test]
+fn service_variables_of_an_orchestrator_are_ignored() {
+    let variables = [
+        ("STRANDLINE_PORT", "tcp://10.0.0.1:6379"),
+        ("STRANDLINE_PORT_6379_TCP_ADDR", "10.0.0.1"),
+        ("STRANDLINE_SERVICE_HOST", "10.0.0.1"),
+        ("STRANDLINE_CLIENT_SERVICE_PORT_REDIS", "6379"),
+        ("STRANDLINE_TCP_KEEPALIVE", "7"),
+    ];
+    let config = Config::load(None, environment(&variables)).unwrap();
+    assert_eq!((config.get("port"), config.get("tcp-keepalive")), ("6379", "7"));
+    assert!(Config::load(None, environment(&[("STRANDLINE_PROT", "1")])).is_err());
+}
+
+#[test]
+fn percentages_refer_to_the_memory_budget() {
+    let config = parse("maxmemory 100m\ncache-bytes 10%\nmaxmemory-clients 1mb").unwrap();
+    assert_eq!(config.bytes("cache-bytes"), 10_000_000);
+    assert_eq!(config.bytes("maxmemory-clients"), 1 << 20);
+}
+
+/// Renders the generated part of `docs/reference/configuration.md`.
+fn reference() -> std::result::Result<String, fmt::Error> {
+    let mut text = String::new();
+    for Section { title, settings } in SECTIONS {
+        writeln!(text, "\n## {title}\n")?;
+        match settings[0].effect {
+            Effect::None => {
+                for row in settings.chunks(3) {
+                    let names: Vec<_> = row.iter().map(|one| format!("`{}`", one.name)).collect();
+                    writeln!(text, "{}", names.join(" "))?;
+                }
+                continue;
+            }
+            Effect::Unsupported => writeln!(text, "| Setting | Only value | Live | Alternative |")?,
+            _ => writeln!(text, "| Setting | Default | Live | Meaning |")?,
+        }
+        writeln!(text, "|---|---|---|---|")?;
+        for Setting { name, kind, default, effect, help } in *settings {
+            let default = if default.is_empty() { "none".into() } else { format!("`{default}`") };
+            let live = if *effect == Effect::Live { "yes " } else { "" };
+            write!(text, "| `{name}` | {default} | {live}| {help}")?;
+            if let Kind::Choice(words) = kind {
+                write!(text, " One of `{}`.", words.join("`, `"))?;
+            }
+            writeln!(text, " |")?;
+        }
+    }
+    Ok(text)
+}
+
+#[test]
+fn the_reference_page_matches_the_table() {
+    const MARKER: &str = "<!-- The rest of this page is generated from the settings table. -->\n";
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/configuration.md");
+    let page = std::fs::read_to_string(&path).unwrap();
+    let (introduction, _) = page.split_once(MARKER).unwrap();
+    let expected = format!("{introduction}{MARKER}{}", reference().unwrap());
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        return std::fs::write(&path, expected).unwrap();
+    }
+    assert!(page == expected, "the page is out of date: run this test with UPDATE_DOCS=1");
+}

@@ -1,0 +1,145 @@
+//! A client's socket, which is TCP, TLS over TCP, or a Unix socket.
+
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
+use tokio::net::{TcpStream, UnixStream};
+
+use super::listener::tls::ClientTls;
+
+/// One end of a client connection.
+#[derive(Clone, Debug)]
+pub enum Address {
+    /// An IP address and port.
+    Tcp(SocketAddr),
+    /// The path of the server's Unix socket.
+    Unix(PathBuf),
+}
+
+impl Address {
+    /// Returns the IP address. A Unix socket counts as loopback.
+    pub fn ip(&self) -> IpAddr {
+        match self {
+            Address::Tcp(address) => address.ip(),
+            Address::Unix(_) => Ipv4Addr::LOCALHOST.into(),
+        }
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Address::Tcp(address) => address.fmt(out),
+            // Redis shows port 0, and tools parse that.
+            Address::Unix(path) => write!(out, "{}:0", path.display()),
+        }
+    }
+}
+
+/// A new connection on its way from a listener to a connection thread.
+#[derive(Debug)]
+pub enum Accepted {
+    /// A TCP connection, which still needs a handshake if it arrived on the TLS port.
+    Tcp(std::net::TcpStream, Option<ClientTls>),
+    /// A connection on the Unix socket.
+    Unix(std::os::unix::net::UnixStream),
+}
+
+impl Accepted {
+    /// Registers the socket with the current runtime and performs the TLS handshake, if any.
+    pub(super) async fn establish(self) -> io::Result<Stream> {
+        match self {
+            Self::Tcp(stream, None) => TcpStream::from_std(stream).map(Stream::Tcp),
+            Self::Tcp(stream, Some(tls)) => tls.accept(TcpStream::from_std(stream)?).await,
+            Self::Unix(stream) => UnixStream::from_std(stream).map(Stream::Unix),
+        }
+    }
+}
+
+/// An established connection. TLS buffers its output, so writers must flush.
+#[derive(Debug)]
+pub enum Stream {
+    /// Plain TCP.
+    Tcp(TcpStream),
+    /// A Unix socket.
+    Unix(UnixStream),
+    /// TLS over TCP.
+    #[cfg(feature = "tls")]
+    Tls(Box<tokio_rustls::server::TlsStream<TcpStream>>),
+}
+
+impl Stream {
+    /// Writes as much as possible without waiting, or fails with [`ErrorKind::WouldBlock`].
+    pub(super) fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if let Stream::Tcp(stream) = self {
+            return stream.try_write(bytes);
+        }
+        match Pin::new(self).poll_write(&mut Context::from_waker(Waker::noop()), bytes) {
+            Poll::Ready(result) => result,
+            Poll::Pending => Err(ErrorKind::WouldBlock.into()),
+        }
+    }
+
+    /// Returns whether TLS holds written bytes that have not reached the socket.
+    pub(super) fn needs_flush(&self) -> bool {
+        match self {
+            #[cfg(feature = "tls")]
+            Stream::Tls(stream) => stream.get_ref().1.wants_write(),
+            _ => false,
+        }
+    }
+
+    /// Waits until the underlying socket is ready, which reveals whether the client has closed it.
+    pub(super) async fn ready(&self, interest: Interest) -> io::Result<Ready> {
+        match self {
+            Stream::Tcp(stream) => stream.ready(interest).await,
+            Stream::Unix(stream) => stream.ready(interest).await,
+            #[cfg(feature = "tls")]
+            Stream::Tls(stream) => stream.get_ref().0.ready(interest).await,
+        }
+    }
+}
+
+macro_rules! delegate {
+    ($stream:expr, $method:ident, $($argument:expr),*) => {
+        match $stream.get_mut() {
+            Stream::Tcp(stream) => Pin::new(stream).$method($($argument),*),
+            Stream::Unix(stream) => Pin::new(stream).$method($($argument),*),
+            #[cfg(feature = "tls")]
+            Stream::Tls(stream) => Pin::new(&mut **stream).$method($($argument),*),
+        }
+    };
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        delegate!(self, poll_read, context, buffer)
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        delegate!(self, poll_write, context, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        delegate!(self, poll_flush, context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        delegate!(self, poll_shutdown, context)
+    }
+}

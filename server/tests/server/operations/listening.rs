@@ -1,0 +1,57 @@
+//! Address families, Unix sockets and the peer port.
+
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt;
+
+use super::harness::{Server, is_available, strandline};
+use crate::common::directory::Directory;
+use crate::common::process::own_port;
+
+#[test]
+fn both_wildcards_can_be_bound_and_an_optional_address_may_be_missing() {
+    let server = Server::start("--bind 0.0.0.0 :: -203.0.113.1 --requirepass tide");
+    let mut client = server.client();
+    assert_eq!(client.ask("auth tide"), "OK");
+    if TcpListener::bind("[::1]:0").is_ok() {
+        TcpStream::connect(("::1", server.port)).unwrap();
+    }
+    let reply = client.ask("config set requirepass \"\"");
+    assert!(reply.contains("other machines can connect"), "{reply}");
+    let (code, output) = strandline(&server.dir, "serve --port 0 --bind 203.0.113.1 --insecure");
+    assert!(code == 3 && output.contains("cannot listen"), "{output}");
+}
+
+#[test]
+fn a_unix_socket_is_private_and_survives_a_crash() {
+    if !is_available("redis-cli --version") {
+        return;
+    }
+    let dir = Directory::new();
+    drop(std::os::unix::net::UnixListener::bind(dir.sibling("socket")).unwrap());
+    let server = Server::start_in(dir, "--unixsocket socket", |_| {});
+    assert_eq!(server.redis_cli("-s socket set a 1"), "OK");
+    assert!(server.redis_cli("-s socket client info").contains("addr=socket:0"));
+    let mode = server.dir.sibling("socket").metadata().unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o700);
+    let (code, output) = strandline(&server.dir, "serve --dir other --port 0 --unixsocket socket");
+    assert!(code != 0 && output.contains("in use"), "{output}");
+    assert_eq!(server.redis_cli("-s socket get a"), "1");
+}
+
+#[test]
+fn a_node_starts_with_an_advertised_address_that_it_does_not_have() {
+    for (host, has_peer_listen) in [("203.0.113.1", false), ("not-yet.invalid", true)] {
+        let (dir, port) = (Directory::new(), own_port());
+        std::fs::write(dir.sibling("secret"), "0123456789abcdef").unwrap();
+        // Docker mounts secrets with this mode.
+        std::fs::set_permissions(dir.sibling("secret"), PermissionsExt::from_mode(0o444)).unwrap();
+        let peer = match has_peer_listen {
+            true => format!("2 --peer-listen 127.0.0.1:{port}"),
+            false => port.to_string(),
+        };
+        let flags = format!("--node-id 1 --cluster-secret-file secret --cluster 1={host}:1@{peer}");
+        let server = Server::start_in(dir, &flags, |_| {});
+        TcpStream::connect(("127.0.0.1", port)).unwrap();
+        server.client().await_answer("set a 1", "OK");
+    }
+}

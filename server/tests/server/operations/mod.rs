@@ -1,0 +1,8 @@
+//! Running the real binary as a service: settings, sockets, signals, secrets, TLS and users.
+
+mod harness;
+mod listening;
+mod service;
+mod settings;
+#[cfg(feature = "tls")]
+mod tls;

@@ -1,0 +1,102 @@
+//! Settings on the command line and in Redis's files, and commands that must not fake success.
+
+use std::fs;
+
+use super::harness::{Server, await_file, is_available, strandline};
+use crate::common::directory::Directory;
+
+#[test]
+fn flags_are_written_as_for_redis_server() {
+    let dir = Directory::new();
+    fs::write(dir.sibling("redis.conf"), "timeout 5\nmaxclients 6\n").unwrap();
+    let flags = "--maxclients 7 --bind * -::* --slaveof db1 6379 --insecure --appendonly yes \
+                 --slowlog-log-slower-than -1 --listen 127.0.0.1:1 --port 2 --bind * -::* --json";
+    let (code, output) = strandline(&dir, &format!("config show redis.conf {flags}"));
+    assert_eq!(code, 0, "{output}");
+    let shown: serde_json::Value = serde_json::from_str(&output).unwrap();
+    for (name, value) in [
+        ("timeout", "5"),
+        ("maxclients", "7"),
+        ("bind", "* -::*"),
+        ("replicaof", "db1 6379"),
+        ("insecure", "yes"),
+        ("slowlog-log-slower-than", "-1"),
+        ("port", "2"),
+    ] {
+        assert_eq!(shown[name], value, "{name}");
+    }
+    assert_eq!(strandline(&dir, "serve --prot 1").0, 2);
+    assert!(strandline(&dir, "completions bash").1.contains("--tls-port"));
+}
+
+#[test]
+fn the_stock_file_of_debian_starts_a_durable_server() {
+    if !is_available("test -r /etc/redis/redis.conf") {
+        return;
+    }
+    let flags = "--config /etc/redis/redis.conf --pidfile pid --logfile log --daemonize no";
+    let server = Server::start(flags);
+    assert_eq!(server.client().ask("config get durability"), "durability disk");
+    let log = await_file(&server.dir.sibling("log"), "have no effect");
+    assert!(log.contains("appendfsync"), "{log}");
+}
+
+#[test]
+fn weak_durability_is_announced_in_json_logs() {
+    let server = Server::start("--durability memory --logfile log --log-format json");
+    let log = await_file(&server.dir.sibling("log"), "loses acknowledged writes");
+    let warning = log.lines().find(|line| line.contains("loses acknowledged")).unwrap();
+    assert_eq!(serde_json::from_str::<serde_json::Value>(warning).unwrap()["level"], "WARN");
+}
+
+#[test]
+fn the_server_does_not_start_empty_next_to_the_data_of_redis() {
+    for name in ["dump.rdb", "appendonly.aof", "appendonlydir"] {
+        let dir = Directory::new();
+        fs::create_dir(&dir.0).unwrap();
+        fs::write(dir.0.join(name), "REDIS0009").unwrap();
+        let (code, output) = strandline(&dir, "serve --dir data --port 0");
+        assert!(code == 3 && output.contains(name), "{output}");
+        assert_eq!(fs::read_dir(&dir.0).unwrap().count(), 1, "no store was created");
+    }
+}
+
+#[test]
+fn unimplemented_effects_are_refused() {
+    let server = Server::start("");
+    let mut client = server.client();
+    for command in [
+        "bgsave",
+        "lastsave",
+        "bgrewriteaof",
+        "debug reload",
+        "debug flushall",
+        "config rewrite",
+        "config set maxmemory-policy allkeys-lru",
+        "config set maxmemory 1gb",
+        "config set proto-max-bulk-len 1mb",
+        "config set latency-monitor-threshold 10",
+    ] {
+        let reply = client.ask(command);
+        assert!(reply.starts_with("-ERR"), "{command}: {reply}");
+    }
+    assert_eq!(client.ask("config set appendfsync everysec hz 20"), "OK");
+    assert_eq!(client.ask("config get durability"), "durability disk");
+}
+
+#[test]
+fn passwords_do_not_leak() {
+    let flags = "--requirepass tide-1 --masterauth=tide-2 --logfile log --loglevel debug \
+                 --slowlog-log-slower-than 0";
+    let server = Server::start(flags);
+    let mut client = server.client();
+    for command in ["auth tide-1", "config set requirepass tide-3", "auth default tide-3"] {
+        assert_eq!(client.ask(command), "OK", "{command}");
+    }
+    let arguments = fs::read_to_string(format!("/proc/{}/cmdline", server.child.id())).unwrap();
+    let log = fs::read_to_string(server.dir.sibling("log")).unwrap();
+    let shown = strandline(&server.dir, &format!("config show {flags}")).1;
+    for text in [arguments, log, shown, client.ask("slowlog get -1"), client.ask("info all")] {
+        assert!(!text.is_empty() && !text.contains("tide-"), "{text}");
+    }
+}
