@@ -1,5 +1,64 @@
-//! Runs a replicated state machine: the threads, clocks and network around `strandline-replication`.
+//! A replicated store that a Rust program can embed.
+//!
+//! A [`Node`] is one process's membership in a cluster. It hosts a [`Group`]: a log replicated by
+//! Raft, a storage engine and a state machine. Any node accepts writes and reads.
+//!
+//! ```
+//! use strandline_node::{Batch, GroupOptions, KeyspaceId, Node, NodeOptions, Read};
+//!
+//! # let dir = tempfile::tempdir()?;
+//! # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+//! // A real cluster lists three or five nodes: "1=10.0.0.1:7101,2=10.0.0.2:7101,...".
+//! let node = Node::open(dir.path(), NodeOptions::new(1, &format!("1={address}"))?)?;
+//! let orders = node.group(GroupOptions::default())?;
+//!
+//! let mut batch = Batch::new();
+//! batch.put(KeyspaceId::DEFAULT, b"order:1", b"paid")?;
+//! orders.write(&batch)?;
+//! let status = orders.read()?.get(KeyspaceId::DEFAULT, b"order:1")?;
+//! assert_eq!(status.as_deref(), Some(&b"paid"[..]));
+//! node.close()?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! The crate runs its own threads, so the caller needs no async runtime. The `_async` methods work
+//! on any executor. The blocking methods must not be called from an async task.
+//!
+//! The protocol logic is in `strandline-replication`. This crate adds the threads, the clocks and
+//! the network:
+//!
+//! | thread | work |
+//! |---|---|
+//! | `replica` | steps Raft, appends to the log, forwards writes |
+//! | `apply` | runs the state machine and delivers replies |
+//! | `commit-0`, `commit-1` | write and sync the log |
+//! | `links` | sends and receives on all peer connections |
 
+mod client;
+#[doc(hidden)]
 pub mod clock;
+mod error;
+mod group;
+#[doc(hidden)]
 pub mod memory;
+mod node;
+mod options;
+#[doc(hidden)]
 pub mod transport;
+
+pub use client::{CommittedEntry, Payload, Proposed, Session, Subscription, WRITE_LEN_MAX};
+pub use error::{Error, Result};
+pub use group::{ClusterStatus, Group, GroupStatus, TICK};
+pub use node::Node;
+pub use options::{GroupOptions, NodeOptions};
+pub use strandline_engine::{
+    Batch, Changes, DbOptions, Entry, Error as StorageError, Index, KeyspaceId, Range, Read, View,
+};
+pub use strandline_replication::Request;
+pub use strandline_replication::group::{
+    AdminCommand, ClusterId, Completion, CompletionSink, Copies, Failure, GroupId, LogId, Machine,
+    NodeId, NodeInfo, NodeList, Refusal, ReplyBuffer, Tag, Waiter,
+};
+pub use transport::Secret;
+#[cfg(feature = "tls")]
+pub use transport::tls::Tls;

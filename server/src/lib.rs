@@ -14,7 +14,6 @@ const _: () = assert!(
 
 pub mod admin;
 pub mod cli;
-pub mod cluster;
 pub mod config;
 pub mod connection;
 pub mod replicaof;

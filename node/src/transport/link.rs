@@ -28,14 +28,16 @@ use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::time::Duration;
 
-use strandline_replication::ReplicaId;
+use strandline_replication::group::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 pub use error::{Error, Result};
-pub use frame::PIECE_LEN;
-pub use frame::{BODY_LEN_MAX, Frame, TIME_LEN_MAX};
+#[cfg(test)]
+pub(crate) use frame::FRAME_COST;
+pub(crate) use frame::PIECE_LEN;
+pub use frame::{BODY_LEN_MAX, Frame, URGENT_LEN_MAX};
 use frame::{Opener, Sealer};
 use handshake::{ANSWER_LEN, HELLO_LEN, Hello, NONCE_LEN, PROOF_LEN, Role, Transcript, Verdict};
 pub(crate) use handshake::{Identity, VERSION};
@@ -65,7 +67,7 @@ const READ_KEPT: usize = 1 << 20;
 pub(crate) struct Link {
     stream: Stream,
     /// Who is at the other end.
-    pub(crate) peer: ReplicaId,
+    pub(crate) peer: NodeId,
     role: Role,
     sealer: Sealer,
     opener: Opener,
@@ -80,7 +82,7 @@ impl Link {
     pub(crate) async fn dial(
         stream: TcpStream,
         identity: &Identity,
-        called: ReplicaId,
+        called: NodeId,
     ) -> Result<Link> {
         stream.set_nodelay(true).map_err(io_error("set up the connection"))?;
         let mut stream = in_time("agree on TLS", Stream::dialled(stream, identity, called)).await?;
@@ -109,7 +111,7 @@ impl Link {
     pub(crate) async fn accept(
         stream: TcpStream,
         identity: &Identity,
-        caller: &mut Option<ReplicaId>,
+        caller: &mut Option<NodeId>,
     ) -> Result<Link> {
         stream.set_nodelay(true).map_err(io_error("set up the connection"))?;
         let mut stream = in_time("agree on TLS", Stream::accepted(stream, identity)).await?;
@@ -149,7 +151,7 @@ impl Link {
     fn new(
         stream: Stream,
         identity: &Identity,
-        peer: ReplicaId,
+        peer: NodeId,
         role: Role,
         transcript: &Transcript,
     ) -> Link {
@@ -224,8 +226,7 @@ async fn send(
         let is_long = frames.iter().map(|frame| frame.body().len()).sum::<usize>() > PIECE_LEN;
         if is_long {
             // What may overtake goes before what takes long; not before who the nodes are.
-            let waits =
-                |frame: &Frame| !frame.is_urgent() && !matches!(frame, Frame::PeerAddresses(_));
+            let waits = |frame: &Frame| !frame.is_urgent() && !matches!(frame, Frame::Addresses(_));
             frames.make_contiguous().sort_by_key(waits);
         }
         while let Some(frame) = frames.pop_front() {
@@ -237,11 +238,13 @@ async fn send(
                 write_both(&mut writer, &buffer, piece).await?;
                 buffer.clear();
                 buffer.extend_from_slice(sealed.tag());
+                // The other connections share this thread, and their heartbeats must not wait.
+                tokio::task::yield_now().await;
                 leaving += add_urgent(outgoing, &mut sealer, &mut buffer);
                 body = rest;
             }
             let sealed = sealer.seal(&frame, body);
-            leaving += Outgoing::cost(&frame);
+            leaving += frame.cost();
             buffer.extend_from_slice(&sealed.header);
             if body.len() <= COPY_LEN_MAX {
                 buffer.extend_from_slice(body);
@@ -276,7 +279,7 @@ fn add_urgent(outgoing: Option<&Outgoing>, sealer: &mut Sealer, buffer: &mut Vec
     let mut cost = 0;
     for frame in outgoing.map_or(Vec::new(), Outgoing::take_urgent) {
         let sealed = sealer.seal(&frame, frame.body());
-        cost += Outgoing::cost(&frame);
+        cost += frame.cost();
         buffer.extend_from_slice(&sealed.header);
         buffer.extend_from_slice(frame.body());
         buffer.extend_from_slice(sealed.tag());
@@ -341,6 +344,9 @@ async fn receive(
             number += 1;
         }
         buffer.drain(..at);
+        if at >= READ_LEN {
+            tokio::task::yield_now().await;
+        }
         if buffer.is_empty() && buffer.capacity() > READ_KEPT {
             buffer = Vec::new();
         }

@@ -10,7 +10,7 @@
 //! at first and half a second at last. Of two connections from one node the newer is kept: the older is
 //! from a process that is gone.
 //!
-//! A frame that was queued arrives once, in order (but [words](Frame::Word) and times may overtake long
+//! A frame that was queued arrives once, in order (but [words](Frame::Urgent) and times may overtake long
 //! ones), or not at all: when a connection ends nobody knows which of the last frames have arrived, and
 //! those that wait are dropped. Replicas send again what matters; who forwards a request must be ready to
 //! hear nothing.
@@ -31,7 +31,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use socket2::SockRef;
-use strandline_replication::ReplicaId;
+use strandline_replication::group::NodeId;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
@@ -41,6 +41,7 @@ use super::link::{Error, Frame, Identity, Link};
 use super::secret::Secret;
 use crate::clock::Randomness;
 use answering::Callers;
+pub(crate) use complaints::PeerFault;
 use complaints::{About, Complaints};
 pub(super) use outgoing::Outgoing;
 pub use outgoing::QUEUE_BYTES_MAX;
@@ -63,31 +64,26 @@ const DRAIN_LOOK: Duration = Duration::from_millis(1);
 
 /// Takes every frame that comes, with the node that it is from. Called on the thread of the links, so
 /// it must not block.
-pub type Inbox = Arc<dyn Fn(ReplicaId, Frame) + Send + Sync>;
+pub type Inbox = Arc<dyn Fn(NodeId, Frame) + Send + Sync>;
 
 /// By what nodes know each other.
 #[derive(Clone, Debug, Default)]
 pub struct Security {
     /// What they share; none only where nobody else can reach them.
     pub secret: Option<Secret>,
+    /// The certificate, key and authority for mutual TLS.
+    #[cfg(feature = "tls")]
+    pub tls: Option<super::tls::Tls>,
 }
 
 impl Security {
-    /// Sees whether these nodes may be linked without TLS.
-    ///
-    /// # Errors
-    ///
-    /// If they can be reached from other machines, and there is no secret.
-    pub fn suffices_for(&self, nodes: &NodeList) -> io::Result<()> {
-        if self.secret.is_none() && !nodes.is_loopback() {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                "the nodes of the cluster can be reached from other machines, and anybody could be \
-                 one of them: give all of them the same --cluster-secret-file, or certificates: \
-                 strandline cluster certificates",
-            ));
+    /// Whether peers must prove their identity.
+    pub fn is_authenticated(&self) -> bool {
+        #[cfg(feature = "tls")]
+        if self.tls.is_some() {
+            return true;
         }
-        Ok(())
+        self.secret.is_some()
     }
 }
 
@@ -124,10 +120,10 @@ struct Shared {
     stopping: Notify,
 }
 
-type Queues = BTreeMap<ReplicaId, Arc<Outgoing>>;
+type Queues = BTreeMap<NodeId, Arc<Outgoing>>;
 
 /// Told that the link to a node, or from it, has ended.
-pub type EndHook = Box<dyn Fn(ReplicaId, Way) + Send + Sync>;
+pub type EndHook = Box<dyn Fn(NodeId, Way) + Send + Sync>;
 
 /// Which of the two links between this node and another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,7 +135,7 @@ pub enum Way {
 }
 
 impl Shared {
-    fn has_ended(&self, peer: ReplicaId, way: Way) {
+    fn has_ended(&self, peer: NodeId, way: Way) {
         if let Some(ended) = self.ended.get() {
             ended(peer, way);
         }
@@ -151,7 +147,7 @@ impl Shared {
 
     fn book(&self) -> Option<Frame> {
         let book = self.book.read().unwrap_or_else(PoisonError::into_inner);
-        book.as_ref().map(|book| Frame::PeerAddresses(book.encode()))
+        book.as_ref().map(|book| Frame::Addresses(book.encode()))
     }
 }
 
@@ -177,33 +173,10 @@ impl Peers {
         security: Security,
         inbox: Inbox,
     ) -> io::Result<(Peers, JoinHandle<io::Result<()>>)> {
-        security.suffices_for(&nodes)?;
-        Peers::start_as(Identity::new(&nodes, security.secret), &nodes, listener, inbox)
-    }
-
-    /// Starts the thread of links that go over TLS; a secret may be given beside it, and need not.
-    ///
-    /// # Errors
-    ///
-    /// If the system refuses a thread.
-    #[cfg(feature = "tls")]
-    pub fn start_with_tls(
-        nodes: NodeList,
-        listener: std::net::TcpListener,
-        security: Security,
-        tls: super::tls::Tls,
-        inbox: Inbox,
-    ) -> io::Result<(Peers, JoinHandle<io::Result<()>>)> {
-        let identity = Identity { tls: Some(tls), ..Identity::new(&nodes, security.secret) };
-        Peers::start_as(identity, &nodes, listener, inbox)
-    }
-
-    fn start_as(
-        identity: Identity,
-        nodes: &NodeList,
-        listener: std::net::TcpListener,
-        inbox: Inbox,
-    ) -> io::Result<(Peers, JoinHandle<io::Result<()>>)> {
+        if !security.is_authenticated() && !nodes.is_loopback() {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, crate::Error::Unauthenticated));
+        }
+        let identity = Identity::new(&nodes, security);
         listener.set_nonblocking(true)?;
         let queue = |node: &NodeInfo| (node.id, Arc::default());
         let shared = Arc::new(Shared {
@@ -232,7 +205,7 @@ impl Peers {
     /// Queues a frame; never blocks. False if there is no connection to the node, its queue is full,
     /// or the frame is too long: then the frame is surely not sent. If true, it may be lost with the
     /// connection all the same.
-    pub fn send(&self, to: ReplicaId, frame: Frame) -> bool {
+    pub fn send(&self, to: NodeId, frame: Frame) -> bool {
         let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
         queues.get(&to).is_some_and(|outgoing| outgoing.push(frame))
     }
@@ -247,12 +220,12 @@ impl Peers {
     }
 
     /// Whether there is a connection to the node, over which we send.
-    pub fn is_connected(&self, to: ReplicaId) -> bool {
+    pub fn is_connected(&self, to: NodeId) -> bool {
         self.shared.queues().get(&to).is_some_and(|outgoing| outgoing.is_open())
     }
 
     /// Whether something waits for the node, or is leaving.
-    pub fn is_sending(&self, to: ReplicaId) -> bool {
+    pub fn is_sending(&self, to: NodeId) -> bool {
         self.shared.queues().get(&to).is_some_and(|outgoing| !outgoing.is_drained())
     }
 
@@ -262,9 +235,10 @@ impl Peers {
         let _ = self.shared.ended.set(ended);
     }
 
-    /// Whether the nodes prove to each other who they are.
-    pub fn is_protected(&self) -> bool {
-        self.shared.identity.is_protected()
+    /// A peer that rejects this node's connections because their settings differ, if there is one.
+    pub(crate) fn fault(&self) -> Option<(NodeId, PeerFault)> {
+        let queues = self.shared.queues();
+        queues.keys().find_map(|peer| Some((*peer, self.shared.complaints.fault(*peer)?)))
     }
 
     /// The nodes are these now, as this book says. Links to those that are gone end, links to those that
@@ -279,7 +253,7 @@ impl Peers {
         };
         let may_call = |node: &&NodeInfo| self.shared.identity.is_protected() || node.is_loopback();
         let queues: Queues = nodes.others().filter(may_call).map(queue).collect();
-        let told = Frame::PeerAddresses(book.encode());
+        let told = Frame::Addresses(book.encode());
         *self.shared.book.write().unwrap_or_else(PoisonError::into_inner) = Some(book);
         for outgoing in queues.values() {
             outgoing.push(told.clone());
@@ -341,7 +315,7 @@ async fn run(
 }
 
 /// The calls under way: to whom, into which queue.
-type Calls = BTreeMap<ReplicaId, (Arc<Outgoing>, AbortHandle)>;
+type Calls = BTreeMap<NodeId, (Arc<Outgoing>, AbortHandle)>;
 
 /// Begins a call for each queue that has none, and ends those whose queue is gone.
 fn call_all(shared: &Arc<Shared>, tasks: &mut JoinSet<()>, calls: &mut Calls) {

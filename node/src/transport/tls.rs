@@ -20,7 +20,7 @@ use rustls::pki_types::ServerName;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, ServerConfig};
-use strandline_replication::ReplicaId;
+use strandline_replication::group::NodeId;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
@@ -100,7 +100,7 @@ impl Tls {
     pub(super) async fn connect(
         &self,
         stream: TcpStream,
-        to: ReplicaId,
+        to: NodeId,
     ) -> io::Result<TlsStream<TcpStream>> {
         Ok(TlsConnector::from(self.0.get().0).connect(name_of(to), stream).await?.into())
     }
@@ -189,7 +189,7 @@ fn provider() -> Result<Arc<rustls::crypto::CryptoProvider>, Error> {
 }
 
 /// Returns whether the other end presented the certificate of `node`.
-pub(super) fn is_from(stream: &TlsStream<TcpStream>, node: ReplicaId) -> bool {
+pub(super) fn is_from(stream: &TlsStream<TcpStream>, node: NodeId) -> bool {
     let (_, state) = stream.get_ref();
     let presented = state.peer_certificates().and_then(|chain| chain.first());
     presented.is_some_and(|certificate| {
@@ -199,7 +199,7 @@ pub(super) fn is_from(stream: &TlsStream<TcpStream>, node: ReplicaId) -> bool {
     })
 }
 
-fn name_of(node: ReplicaId) -> ServerName<'static> {
+fn name_of(node: NodeId) -> ServerName<'static> {
     ServerName::try_from(name_text(node.0)).expect("it is a valid DNS name")
 }
 

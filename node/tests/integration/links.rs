@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 use proxy::{Mischief, Proxy};
 use strandline_node::transport::peers::QUEUE_BYTES_MAX;
 use strandline_node::transport::{Frame, Inbox, Peers, Secret, Security};
-use strandline_replication::ReplicaId;
+use strandline_replication::group::NodeId;
 use strandline_replication::group::{NodeInfo, NodeList, PeerAddresses};
 
-const ONE: ReplicaId = ReplicaId(1);
-const TWO: ReplicaId = ReplicaId(2);
-const THREE: ReplicaId = ReplicaId(3);
+const ONE: NodeId = NodeId(1);
+const TWO: NodeId = NodeId(2);
+const THREE: NodeId = NodeId(3);
 const SECRET: &str = "the secret of these tests";
 
 type Started = (Peers, JoinHandle<std::io::Result<()>>);
@@ -30,13 +30,15 @@ type Started = (Peers, JoinHandle<std::io::Result<()>>);
 struct Running {
     peers: Peers,
     thread: JoinHandle<std::io::Result<()>>,
-    inbox: Receiver<(ReplicaId, Frame)>,
+    inbox: Receiver<(NodeId, Frame)>,
 }
 
 impl Running {
     fn start(nodes: NodeList, listener: TcpListener, secret: Option<&str>) -> Running {
         let secret = secret.map(|secret| Secret::new(secret.as_bytes()).unwrap());
-        Running::from(|take| Peers::start(nodes, listener, Security { secret }, take))
+        Running::from(|take| {
+            Peers::start(nodes, listener, Security { secret, ..Security::default() }, take)
+        })
     }
 
     fn from(start: impl FnOnce(Inbox) -> std::io::Result<Started>) -> Running {
@@ -62,22 +64,22 @@ impl Running {
             &key,
             &dir.join("authority.pem"),
         );
-        let security = Security::default();
-        Running::from(|take| Peers::start_with_tls(nodes, listener, security, tls.unwrap(), take))
+        let security = Security { secret: None, tls: Some(tls.unwrap()) };
+        Running::from(|take| Peers::start(nodes, listener, security, take))
     }
 
-    fn stop(self) -> Vec<(ReplicaId, Frame)> {
+    fn stop(self) -> Vec<(NodeId, Frame)> {
         self.peers.stop();
         self.thread.join().unwrap().unwrap();
         self.inbox.try_iter().collect()
     }
 
-    fn next(&self) -> (ReplicaId, Frame) {
+    fn next(&self) -> (NodeId, Frame) {
         self.inbox.recv_timeout(HANGS_AFTER).unwrap()
     }
 
     /// Sends as soon as there is a connection.
-    fn send(&self, to: ReplicaId, frame: &Frame) {
+    fn send(&self, to: NodeId, frame: &Frame) {
         wait_for(|| self.peers.send(to, frame.clone()));
     }
 }
@@ -120,7 +122,7 @@ fn ways() -> Vec<fn(NodeList, TcpListener) -> Running> {
 }
 
 fn message(text: &str) -> Frame {
-    Frame::Replica(text.as_bytes().to_vec())
+    Frame::Data(text.as_bytes().to_vec())
 }
 
 #[test]
@@ -138,10 +140,9 @@ fn frames_arrive_once_and_in_order_on_every_link() {
                 let mut body = vec![byte; len];
                 body.extend_from_slice(&number.to_le_bytes());
                 match number % 3 {
-                    0 => Frame::Replica(body),
-                    1 => Frame::Forward(body),
-                    _ if len < 1000 => Frame::Time(body),
-                    _ => Frame::ForwardAnswer(body),
+                    0 | 1 => Frame::Data(body),
+                    _ if len < 1000 => Frame::Urgent(body),
+                    _ => Frame::Reply(body),
                 }
             })
         };
@@ -149,16 +150,16 @@ fn frames_arrive_once_and_in_order_on_every_link() {
             let sender = &cluster[usize::try_from(from - 1).unwrap()];
             for to in (1..=3).filter(|to| *to != from) {
                 for frame in frames(from, to) {
-                    sender.send(ReplicaId(to), &frame);
+                    sender.send(NodeId(to), &frame);
                 }
-                assert!(sender.peers.is_connected(ReplicaId(to)));
+                assert!(sender.peers.is_connected(NodeId(to)));
             }
-            assert!(!sender.peers.send(ReplicaId(from), message("to itself")));
-            assert!(!sender.peers.send(ReplicaId(9), message("to nobody")));
+            assert!(!sender.peers.send(NodeId(from), message("to itself")));
+            assert!(!sender.peers.send(NodeId(9), message("to nobody")));
         }
         for (to, node) in (1..).zip(&cluster) {
             // What time it is may overtake the rest, in its own order.
-            let is_time = |frame: &Frame| matches!(frame, Frame::Time(_));
+            let is_time = |frame: &Frame| matches!(frame, Frame::Urgent(_));
             let expected = [true, false].map(|of_time| {
                 let frames = |from| frames(from, to).filter(move |one| is_time(one) == of_time);
                 (0..=3).map(frames).collect::<Vec<_>>()
@@ -288,7 +289,7 @@ fn what_waits_for_a_node_that_does_not_take_it_is_bounded() {
         drop(behind.1.wait_while(open, |open| !*open).unwrap());
     });
     let (peers, thread) = Peers::start(nodes(2, &ports), two, Security::default(), inbox).unwrap();
-    let frame = Frame::Replica(vec![7; 1 << 20]);
+    let frame = Frame::Data(vec![7; 1 << 20]);
     one.send(TWO, &frame);
     let mut accepted = frame.body().len();
     // Refused because it is full, or because the link was given up meanwhile.
@@ -376,7 +377,7 @@ fn a_node_that_joins_learns_the_book_and_one_that_is_removed_is_not_called_any_m
     let book = PeerAddresses { index: 5, id_last: 3, list: before.list_with(Ok(&own)) };
     let with = before.after(&book).unwrap();
     one.peers.update(Arc::new(with.clone()), book.clone());
-    let told = Frame::PeerAddresses(book.encode());
+    let told = Frame::Addresses(book.encode());
     assert_eq!(joins.next(), (ONE, told.clone()));
     assert_eq!(two.next(), (ONE, told.clone()));
     joins.peers.update(Arc::new(alone.after(&book).unwrap()), book.clone());
@@ -390,7 +391,7 @@ fn a_node_that_joins_learns_the_book_and_one_that_is_removed_is_not_called_any_m
     assert!(!one.peers.send(TWO, message("to who is gone")));
     wait_for(|| !two.peers.is_connected(ONE));
     one.send(THREE, &message("we are left"));
-    assert_eq!(joins.next(), (ONE, Frame::PeerAddresses(book.encode())));
+    assert_eq!(joins.next(), (ONE, Frame::Addresses(book.encode())));
     assert_eq!(joins.next(), (ONE, message("we are left")));
     one.stop();
     two.stop();

@@ -145,7 +145,7 @@ fn unknown(entry: &Entry<'_>, opcode: u16) -> Error {
 }
 
 impl Machine for RedisMachine {
-    fn keyspaces(&self) -> &[(&str, KeyspaceId)] {
+    fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &KEYSPACES
     }
 

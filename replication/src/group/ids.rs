@@ -23,7 +23,8 @@ impl GroupId {
 }
 
 /// Identifies a node within a cluster. Ids start at 1 and are never reused.
-pub use crate::ReplicaId as NodeId;
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct NodeId(pub u64);
 
 impl NodeId {
     /// The replica that this node hosts.
@@ -63,6 +64,12 @@ impl fmt::Display for ClusterId {
 }
 
 impl fmt::Display for GroupId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(out)
+    }
+}
+
+impl fmt::Display for NodeId {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(out)
     }

@@ -26,7 +26,7 @@ const STATE_MAGIC: [u8; 4] = *b"SLG2";
 pub trait Machine: Send {
     /// The keyspaces that this machine needs in addition to the default one. Their ids must count
     /// up from 1. The group creates them before the first command.
-    fn keyspaces(&self) -> &[(&str, KeyspaceId)] {
+    fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &[]
     }
 

@@ -103,7 +103,7 @@ fn memory(server: &Server, out: &mut String) -> std::fmt::Result {
 }
 
 fn persistence(server: &Server, out: &mut String) -> std::fmt::Result {
-    let is_stopped = server.store.shared().stopped.get().is_some();
+    let is_stopped = server.store.group().failure().is_some();
     let status = if is_stopped { "err" } else { "ok" };
     write!(out, "loading:0\r\nasync_loading:0\r\nrdb_changes_since_last_save:0\r\n")?;
     write!(out, "rdb_bgsave_in_progress:0\r\nrdb_last_save_time:0\r\n")?;
@@ -216,9 +216,13 @@ fn errorstats(_: &Server, _: &mut String) -> std::fmt::Result {
 fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
     let store = &server.store;
     let (engine, wal) = store.db().stats();
-    let stopped =
-        store.shared().stopped.get().map_or("", String::as_str).replace(['\r', '\n'], " ");
-    write!(out, "durability:{:?}\r\nsync_method:{}\r\n", store.durability(), store.sync_method())?;
+    let stopped = store.group().failure().unwrap_or("").replace(['\r', '\n'], " ");
+    write!(
+        out,
+        "durability:{:?}\r\nsync_method:{}\r\n",
+        store.group().durability(),
+        store.sync_method()
+    )?;
     write!(
         out,
         "applied_index:{}\r\ndurable_index:{}\r\n",
@@ -237,7 +241,7 @@ fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "value_live_bytes:{}\r\n", values.live_bytes)?;
     write!(out, "value_garbage_bytes:{}\r\n", values.garbage_bytes)?;
     write!(out, "value_file_rewrites:{}\r\n", engine.rewrites)?;
-    let (hits, misses) = store.shared().redis.cache.hits_and_misses();
+    let (hits, misses) = store.redis().cache.hits_and_misses();
     write!(out, "cache_hits:{hits}\r\ncache_misses:{misses}\r\n")?;
     write!(out, "log_full:{}\r\nstopped:{stopped}\r\n", u8::from(wal.is_full))
 }
@@ -248,7 +252,7 @@ fn cluster(_: &Server, out: &mut String) -> std::fmt::Result {
 
 fn keyspace(server: &Server, out: &mut String) -> std::fmt::Result {
     for number in 0..DATABASE_COUNT {
-        let database = server.store.shared().redis.directory.get(number);
+        let database = server.store.redis().directory.get(number);
         if database.keys > 0 {
             let (keys, expires) = (database.keys, database.expires);
             write!(out, "db{number}:keys={keys},expires={expires},avg_ttl=0\r\n")?;

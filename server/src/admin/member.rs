@@ -12,13 +12,13 @@
 
 use std::fmt::Write;
 
-use strandline_replication::{MemberRole, PeerState, PeerStatus, ReplicaId, Role, Status};
+use strandline_replication::{MemberRole, PeerState, PeerStatus, Role, Status};
 
 use super::Next;
-use crate::cluster::driver::TICK;
-use crate::cluster::group::Command;
-use crate::cluster::nodes::{NodeInfo, NodeList};
 use crate::connection::Context;
+use strandline_node::AdminCommand;
+use strandline_node::TICK;
+use strandline_node::{NodeId, NodeInfo, NodeList};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 
@@ -28,12 +28,11 @@ pub(super) fn member(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
-    let Some(group) = connection.server.store.group() else {
+    let Some(cluster) = connection.server.store.group().status().cluster else {
         return Err(CommandError::other("ERR this node stands alone: it has no cluster").into());
     };
     if args.is(1, "list") && args.len() == 2 {
-        let nodes = group.nodes();
-        let lines = group.status().map_or(Vec::new(), |status| lines(&nodes, &status));
+        let lines = lines(&cluster.nodes, &cluster.replica);
         reply.array(lines.len());
         lines.iter().for_each(|line| reply.bulk(line.as_bytes()));
         return Ok(Next::Continue);
@@ -41,12 +40,14 @@ pub(super) fn member(
     let command = match args.len() {
         3 if args.is(1, "add") => {
             let node = NodeInfo::parse(&String::from_utf8_lossy(args.at(2)));
-            Command::Add(node.map_err(|error| CommandError::Other(format!("ERR {error}").into()))?)
+            AdminCommand::Add(
+                node.map_err(|error| CommandError::Other(format!("ERR {error}").into()))?,
+            )
         }
-        3 if args.is(1, "promote") => Command::Promote(id(args.at(2))?),
-        3 if args.is(1, "remove") => Command::Remove { id: id(args.at(2))?, force: false },
+        3 if args.is(1, "promote") => AdminCommand::Promote(id(args.at(2))?),
+        3 if args.is(1, "remove") => AdminCommand::Remove { id: id(args.at(2))?, force: false },
         4 if args.is(1, "remove") && args.is(3, "force") => {
-            Command::Remove { id: id(args.at(2))?, force: true }
+            AdminCommand::Remove { id: id(args.at(2))?, force: true }
         }
         _ => {
             let text = "ERR MEMBER LIST | ADD ID=HOST:PORT@PEERPORT[+witness] | PROMOTE ID | REMOVE \
@@ -57,47 +58,42 @@ pub(super) fn member(
     Ok(Next::Command(command))
 }
 
-fn id(argument: &[u8]) -> Result<ReplicaId, CommandError> {
+fn id(argument: &[u8]) -> Result<NodeId, CommandError> {
     let id = std::str::from_utf8(argument).ok().and_then(|text| text.parse().ok());
     match id {
-        Some(id) if id > 0 => Ok(ReplicaId(id)),
+        Some(id) if id > 0 => Ok(NodeId(id)),
         _ => Err(CommandError::other("ERR a node's number is 1 or more")),
     }
 }
 
 /// One line for each node, of members and of those that are known: `name=value,...`.
 fn lines(nodes: &NodeList, status: &Status) -> Vec<String> {
-    let mut ids: Vec<ReplicaId> = nodes.all().map(|node| node.id).collect();
-    ids.extend(status.membership.members.iter().map(|member| member.id));
+    let mut ids: Vec<NodeId> = nodes.all().map(|node| node.id).collect();
+    ids.extend(status.membership.members.iter().map(|member| NodeId::hosting(member.id)));
     ids.sort_unstable();
     ids.dedup();
-    let line = |id: &ReplicaId| {
-        let peer = status.peers.iter().find(|peer| peer.id == *id);
+    let line = |id: &NodeId| {
+        let peer = status.peers.iter().find(|peer| peer.id == id.replica());
         line(*id, nodes.get(*id), status, peer)
     };
     ids.iter().map(line).collect()
 }
 
-fn line(
-    id: ReplicaId,
-    node: Option<&NodeInfo>,
-    status: &Status,
-    peer: Option<&PeerStatus>,
-) -> String {
+fn line(id: NodeId, node: Option<&NodeInfo>, status: &Status, peer: Option<&PeerStatus>) -> String {
     let (address, peer_address) =
         node.map_or(("", ""), |node| (node.address.as_str(), node.peer_address.as_str()));
-    let role = match status.membership.get(id).map(|member| member.role) {
+    let role = match status.membership.get(id.replica()).map(|member| member.role) {
         Some(MemberRole::Voter) => "voter",
         Some(MemberRole::Learner) => "learner",
         Some(MemberRole::Witness) => "witness",
-        None if status.membership.contains(id) => "leaving",
+        None if status.membership.contains(id.replica()) => "leaving",
         None => "none",
     };
-    let leads = u8::from(status.leader == Some(id));
+    let leads = u8::from(status.leader == Some(id.replica()));
     let mut line =
         format!("id={id},address={address},peer_address={peer_address},role={role},leads={leads}");
     // Writing to a string does not fail.
-    if id == status.id && status.role == Role::Leader {
+    if id.replica() == status.id && status.role == Role::Leader {
         let _ = write!(line, ",state=online,matched={},lag_entries=0,lag_bytes=0", status.durable);
         let _ = write!(line, ",lag_ms=0");
     }
@@ -111,7 +107,7 @@ fn line(
             let _ = write!(line, ",snapshot_sent={sent},snapshot_bytes={all}");
         }
     }
-    if id == status.id {
+    if id.replica() == status.id {
         let _ = write!(
             line,
             ",recovery_status={}",
@@ -143,7 +139,7 @@ mod tests {
 
     #[test]
     fn numbers_are_read() {
-        assert_eq!(id(b"7").ok(), Some(ReplicaId(7)));
+        assert_eq!(id(b"7").ok(), Some(NodeId(7)));
         assert!(id(b"0").is_err() && id(b"x").is_err());
     }
 }

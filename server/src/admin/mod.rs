@@ -47,7 +47,7 @@ pub enum Next {
         timeout_ms: u64,
     },
     /// Asks the cluster for something, and answers with what becomes of it.
-    Command(crate::cluster::group::Command),
+    Command(strandline_node::AdminCommand),
     /// Follows another node, or none any more, and answers with what becomes of it.
     Follow(crate::replicaof::role_change::Wish),
     /// Replicas a backup over this connection, until it ends.

@@ -43,7 +43,7 @@ pub(super) fn follow(
     reply: &mut Reply<'_>,
 ) -> Result {
     let server = connection.server;
-    if server.store.group().is_some() {
+    if !server.store.is_standalone() {
         return Err(CommandError::other(
             "ERR this node is one of a cluster, which has no backups outside of it: add a node to it \
              instead",
@@ -168,7 +168,7 @@ pub(super) fn role(server: &Server, reply: &mut Reply<'_>) -> Result {
 }
 
 fn online(server: &Server) -> Vec<Feed> {
-    let mut feeds = server.store.shared().feeds.all();
+    let mut feeds = server.store.replicas().all();
     feeds.retain(Feed::is_online);
     feeds
 }
@@ -200,7 +200,7 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
     let (wanted, lag_s) = (&server.live.replicas_min, &server.live.replica_lag_s);
     let relaxed = std::sync::atomic::Ordering::Relaxed;
     if wanted.load(relaxed) > 0 {
-        let lively = store.shared().feeds.lively(Duration::from_secs(lag_s.load(relaxed)));
+        let lively = store.replicas().lively(Duration::from_secs(lag_s.load(relaxed)));
         write!(out, "min_slaves_good_slaves:{lively}\r\n")?;
     }
     for (number, feed) in feeds.iter().enumerate() {

@@ -2,16 +2,17 @@
 
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use strandline_replication::{PeerStatus, RecoveryStatus, ReplicaId, Role, Status};
+use strandline_replication::{PeerStatus, RecoveryStatus, Role, Status};
 
 use super::{Next, member, numbers, replicaof};
-use crate::cluster::group::Command;
-use crate::cluster::nodes::{NodeInfo, NodeList};
 use crate::connection::Context;
 use crate::replicaof::role_change::Wish;
 use crate::replicaof::state_file::Target;
 use crate::runtime::server::Server;
+use strandline_node::AdminCommand;
+use strandline_node::{ClusterStatus, NodeId, NodeInfo, NodeList};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 
@@ -19,43 +20,37 @@ type Result = std::result::Result<Next, Failure>;
 
 /// `ROLE`
 pub(super) fn role(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    if connection.server.store.group().is_none() {
-        return replicaof::role(connection.server, reply);
+    let status = connection.server.store.group().status();
+    let Some(cluster) = status.cluster else { return replicaof::role(connection.server, reply) };
+    let applied = integer_of(status.applied.0);
+    if cluster.replica.role != Role::Leader {
+        let leader = leader(&cluster);
+        let (host, port) = leader.map_or(("", 0), host_and_port);
+        reply.array(5);
+        reply.bulk(b"slave");
+        reply.bulk(host.as_bytes());
+        reply.integer(i64::from(port));
+        reply.bulk(if leader.is_some() { b"connected" } else { b"connect" });
+        reply.integer(applied);
+        return Ok(Next::Continue);
     }
-    let applied = integer_of(connection.server.store.db().applied().0);
-    let known = connection.server.store.group().and_then(|group| Some((group, group.status()?)));
-    match known {
-        Some((group, status)) if status.role != Role::Leader => {
-            let nodes = group.nodes();
-            let leader = status.leader.and_then(|leader| nodes.get(leader));
-            let (host, port) = leader.map_or(("", 0), host_and_port);
-            reply.array(5);
-            reply.bulk(b"slave");
-            reply.bulk(host.as_bytes());
-            reply.integer(i64::from(port));
-            reply.bulk(if leader.is_some() { b"connected" } else { b"connect" });
-            reply.integer(applied);
-        }
-        known => {
-            reply.array(3);
-            reply.bulk(b"master");
-            reply.integer(applied);
-            let nodes = known.as_ref().map(|(group, _)| group.nodes());
-            let replicas = match (&known, &nodes) {
-                (Some((_, status)), Some(nodes)) => data(nodes, status),
-                _ => Vec::new(),
-            };
-            reply.array(replicas.len());
-            for (node, peer) in replicas {
-                let (host, port) = host_and_port(node);
-                reply.array(3);
-                reply.bulk(host.as_bytes());
-                reply.bulk(port.to_string().as_bytes());
-                reply.bulk(peer.matched.to_string().as_bytes());
-            }
-        }
+    reply.array(3);
+    reply.bulk(b"master");
+    reply.integer(applied);
+    let replicas = data(&cluster.nodes, &cluster.replica);
+    reply.array(replicas.len());
+    for (node, peer) in replicas {
+        let (host, port) = host_and_port(node);
+        reply.array(3);
+        reply.bulk(host.as_bytes());
+        reply.bulk(port.to_string().as_bytes());
+        reply.bulk(peer.matched.to_string().as_bytes());
     }
     Ok(Next::Continue)
+}
+
+fn leader(cluster: &ClusterStatus) -> Option<&NodeInfo> {
+    cluster.nodes.get(NodeId::hosting(cluster.replica.leader?))
 }
 
 /// `REPLICAOF NO ONE | host port`: who follows whom is decided by the cluster.
@@ -65,13 +60,10 @@ pub(super) fn replicaof(
     reply: &mut Reply<'_>,
 ) -> Result {
     let wish = replicaof::wish(args)?;
-    let Some(group) = connection.server.store.group() else {
+    let Some(cluster) = connection.server.store.group().status().cluster else {
         return Ok(Next::Follow(wish));
     };
-    let leader = group.status().and_then(|status| status.leader);
-    let nodes = group.nodes();
-    let leader = leader.and_then(|leader| nodes.get(leader));
-    let own = group.own;
+    let (leader, nodes, own) = (leader(&cluster), &cluster.nodes, cluster.nodes.own);
     let refusal = |text: String| Err(CommandError::Other(text.into()).into());
     let leads = leader.map_or("no node is known to lead".to_owned(), |node| {
         format!("node {} at {} leads", node.id, node.address)
@@ -100,7 +92,7 @@ pub(super) fn replicaof(
             Ok(Next::Continue)
         }
         // What is wished is that the other one leads and this one follows: without losing a write.
-        Some(leader) if leader.id == own => Ok(Next::Command(Command::Transfer(asked.id))),
+        Some(leader) if leader.id == own => Ok(Next::Command(AdminCommand::Transfer(asked.id))),
         _ => refusal(format!(
             "ERR the cluster elects who leads: {leads}; to change that type FAILOVER TO {} on the leader",
             asked.address.replace(':', " ")
@@ -134,15 +126,14 @@ pub(super) fn failover(
         return Ok(Next::Continue);
     }
     let (to, timeout) = replicaof::failover(args)?;
-    let Some(group) = connection.server.store.group() else {
+    let Some(cluster) = connection.server.store.group().status().cluster else {
         return Ok(Next::Follow(Wish::TransferLeadership { to, timeout }));
     };
-    let Some(to) = to else { return Ok(Next::Command(Command::StepDown)) };
-    let nodes = group.nodes();
-    let node = nodes.all().find(|node| is_at(node, &to) && !node.is_witness);
+    let Some(to) = to else { return Ok(Next::Command(AdminCommand::StepDown)) };
+    let node = cluster.nodes.all().find(|node| is_at(node, &to) && !node.is_witness);
     let node =
         node.ok_or(CommandError::other("ERR FAILOVER target HOST and PORT is not a replica."))?;
-    Ok(Next::Command(Command::Transfer(node.id)))
+    Ok(Next::Command(AdminCommand::Transfer(node.id)))
 }
 
 /// `READONLY`: from now on reads may be answered from this node's state alone, as long as that is proven
@@ -227,47 +218,38 @@ fn host_and_port(node: &NodeInfo) -> (&str, u16) {
 /// The nodes that follow, and what their leader knows of them; no witnesses.
 fn data<'a>(nodes: &'a NodeList, status: &Status) -> Vec<(&'a NodeInfo, PeerStatus)> {
     let peers = status.peers.iter();
-    let known = peers.filter_map(|peer| Some((nodes.get(peer.id)?, peer.clone())));
+    let known = peers.filter_map(|peer| Some((nodes.get(NodeId::hosting(peer.id))?, peer.clone())));
     known.filter(|(node, _)| !node.is_witness).collect()
 }
 
 /// The section of `INFO`.
 pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
-    if server.store.group().is_none() {
-        return replicaof::info(server, out);
-    }
-    let applied = server.store.db().applied();
-    let known = server.store.group().and_then(|group| Some((group, group.status()?)));
-    let nodes = known.as_ref().map(|(group, _)| group.nodes());
-    let mut replicas = Vec::new();
-    match &known {
-        Some((group, status)) if status.role != Role::Leader => {
-            let nodes = group.nodes();
-            let leader = status.leader.and_then(|leader| nodes.get(leader));
-            let (host, port) = leader.map_or(("", 0), host_and_port);
-            let link = if leader.is_some() { "up" } else { "down" };
-            write!(out, "role:slave\r\nmaster_host:{host}\r\nmaster_port:{port}\r\n")?;
-            write!(out, "master_link_status:{link}\r\nmaster_last_io_seconds_ago:0\r\n")?;
-            write!(out, "master_sync_in_progress:{}\r\n", u8::from(status.receiving.is_some()))?;
-            if let Some(transfer) = status.receiving {
-                let (received, all) = (transfer.bytes, transfer.bytes_total);
-                write!(out, "master_sync_total_bytes:{all}\r\n")?;
-                write!(out, "master_sync_read_bytes:{received}\r\n")?;
-                write!(out, "master_sync_left_bytes:{}\r\n", all.saturating_sub(received))?;
-            }
-            write!(out, "master_sync_lacks_room:{}\r\n", u8::from(status.lacks_room))?;
-            let is_unusable = status.unusable_snapshot.is_some();
-            write!(out, "master_sync_unusable:{}\r\n", u8::from(is_unusable))?;
-            write!(out, "slave_read_repl_offset:{applied}\r\n")?;
-            write!(out, "slave_repl_offset:{applied}\r\nslave_priority:100\r\n")?;
-            write!(out, "slave_read_only:1\r\nreplica_announced:1\r\n")?;
+    let group = server.store.group();
+    let Some(cluster) = group.status().cluster else { return replicaof::info(server, out) };
+    let (applied, status) = (group.db().applied(), &*cluster.replica);
+    if status.role == Role::Leader {
+        write!(out, "role:master\r\n")?;
+    } else {
+        let leader = leader(&cluster);
+        let (host, port) = leader.map_or(("", 0), host_and_port);
+        let link = if leader.is_some() { "up" } else { "down" };
+        write!(out, "role:slave\r\nmaster_host:{host}\r\nmaster_port:{port}\r\n")?;
+        write!(out, "master_link_status:{link}\r\nmaster_last_io_seconds_ago:0\r\n")?;
+        write!(out, "master_sync_in_progress:{}\r\n", u8::from(status.receiving.is_some()))?;
+        if let Some(transfer) = status.receiving {
+            let (received, all) = (transfer.bytes, transfer.bytes_total);
+            write!(out, "master_sync_total_bytes:{all}\r\n")?;
+            write!(out, "master_sync_read_bytes:{received}\r\n")?;
+            write!(out, "master_sync_left_bytes:{}\r\n", all.saturating_sub(received))?;
         }
-        Some((_, status)) => {
-            replicas = nodes.as_ref().map_or(Vec::new(), |nodes| data(nodes, status));
-            write!(out, "role:master\r\n")?;
-        }
-        None => write!(out, "role:master\r\n")?,
+        write!(out, "master_sync_lacks_room:{}\r\n", u8::from(status.lacks_room))?;
+        let is_unusable = status.unusable_snapshot.is_some();
+        write!(out, "master_sync_unusable:{}\r\n", u8::from(is_unusable))?;
+        write!(out, "slave_read_repl_offset:{applied}\r\n")?;
+        write!(out, "slave_repl_offset:{applied}\r\nslave_priority:100\r\n")?;
+        write!(out, "slave_read_only:1\r\nreplica_announced:1\r\n")?;
     }
+    let replicas = data(&cluster.nodes, status);
     write!(out, "connected_slaves:{}\r\n", replicas.iter().filter(|(_, p)| p.is_active).count())?;
     for (number, (node, peer)) in replicas.iter().enumerate() {
         let (host, port) = host_and_port(node);
@@ -290,10 +272,8 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "master_repl_offset:{applied}\r\nsecond_repl_offset:-1\r\n")?;
     write!(out, "repl_backlog_active:0\r\nrepl_backlog_size:1048576\r\n")?;
     write!(out, "repl_backlog_first_byte_offset:0\r\nrepl_backlog_histlen:0\r\n")?;
-    let Some((group, status)) = known else { return Ok(()) };
-    let number = |id: Option<ReplicaId>| id.map_or(0, |id| id.0);
-    write!(out, "cluster_id:{}\r\nnode_id:{}\r\n", group.nodes().cluster.0, group.own)?;
-    write!(out, "leader_id:{}\r\n", number(status.leader))?;
+    write!(out, "cluster_id:{}\r\nnode_id:{}\r\n", cluster.nodes.cluster, cluster.nodes.own)?;
+    write!(out, "leader_id:{}\r\n", status.leader.map_or(0, |id| NodeId::hosting(id).0))?;
     write!(out, "term:{}\r\ncommitted:{}\r\n", status.term, status.committed)?;
     write!(out, "min_match_index:{}\r\napplied:{applied}\r\n", status.min_match_index)?;
     write!(out, "durable:{}\r\nlast:{}\r\n", status.durable, status.last)?;
@@ -307,9 +287,10 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "states_replaced:{}\r\n", status.states_replaced)?;
     let age_us_max = server.live.stale_read_max_us.load(Ordering::Relaxed);
     // -1: it is not known yet; who asks has it found out.
-    let age_ms = group.age_us(age_us_max).map_or(-1, |age_us| integer_of(age_us.div_ceil(1000)));
+    let age = group.staleness(Duration::from_micros(age_us_max));
+    let age_ms = age.map_or("-1".to_owned(), |age| age.as_micros().div_ceil(1000).to_string());
     write!(out, "stale_read_max_ms:{}\r\nstaleness_ms:{age_ms}\r\n", age_us_max / 1000)?;
-    write!(out, "stale_reads:{}\r\nlease:{}\r\n", group.stale_reads(), u8::from(status.has_lease))?;
+    write!(out, "stale_reads:{}\r\nlease:{}\r\n", cluster.stale_reads, u8::from(status.has_lease))?;
     write!(out, "lease_reads:{}\r\n", status.lease_reads)
 }
 
@@ -322,6 +303,6 @@ pub(super) fn recovery_status(recovery_status: RecoveryStatus) -> &'static str {
     }
 }
 
-/// Ticks of the replica in a second; see [`TICK`](crate::cluster::driver::TICK).
+/// Ticks of the replica in a second; see [`TICK`](strandline_node::TICK).
 const TICKS_PER_SECOND: u64 = 100;
-const _: () = assert!(crate::cluster::driver::TICK.as_millis() == 10);
+const _: () = assert!(strandline_node::TICK.as_millis() == 10);

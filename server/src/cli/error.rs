@@ -92,7 +92,7 @@ impl Error {
                 start::Error::Public(_)
                 | start::Error::Cluster(_)
                 | start::Error::NoCluster
-                | start::Error::Unprotected(_)
+                | start::Error::Unauthenticated
                 | start::Error::Tls(_),
             ) => EXIT_USAGE,
             _ => EXIT_CANNOT,
@@ -101,17 +101,18 @@ impl Error {
 
     /// Returns the advice to append to the message, which may be empty.
     fn advice(&self) -> String {
+        use strandline_node::Error::Replica;
         match self {
             Error::Path { path, source, .. }
             | Error::Config(ConfigError::Unreadable { path, source }) => {
                 advice::advice(path, source)
             }
-            Error::Start(start::Error::Replica(strandline_replication::Error::Corruption {
-                ..
-            })) => format!("; {REPLACE_NODE}"),
+            Error::Start(start::Error::Node(Replica(
+                strandline_replication::Error::Corruption { .. },
+            ))) => format!("; {REPLACE_NODE}"),
             Error::Log(error) => advice::advice_on(error),
             Error::Store(error) => advice::advice_on(error),
-            Error::Replica(error) | Error::Start(start::Error::Replica(error)) => {
+            Error::Replica(error) | Error::Start(start::Error::Node(Replica(error))) => {
                 advice::advice_on(error)
             }
             _ => String::new(),

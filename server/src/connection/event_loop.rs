@@ -31,9 +31,10 @@ use tokio::task::{AbortHandle, LocalSet};
 
 use crate::connection::Connection;
 use crate::connection::client::Client;
+use crate::connection::mailbox::Mailbox;
 use crate::connection::socket::Accepted;
 use crate::runtime::server::Server;
-use crate::runtime::submission::{Mailbox, ProposalBatch};
+use strandline_node::Completion;
 use strandline_node::clock;
 
 /// What was appended waits for so many turns of a busy thread at the most; each is some dozens of requests.
@@ -66,7 +67,7 @@ pub struct Slot {
     /// Which run it waits for.
     awaited: Cell<u64>,
     /// That run, finished.
-    finished: RefCell<Option<ProposalBatch>>,
+    finished: RefCell<Option<Completion>>,
     /// Wakes the session.
     waker: RefCell<Option<Waker>>,
     /// Whether the session waits for requests, and has none that is not answered.
@@ -81,7 +82,7 @@ impl Slot {
     }
 
     /// The run that was waited for.
-    pub async fn finished(&self) -> ProposalBatch {
+    pub async fn finished(&self) -> Completion {
         std::future::poll_fn(|context| match self.finished.borrow_mut().take() {
             Some(run) => Poll::Ready(run),
             None => {
@@ -96,9 +97,9 @@ impl Slot {
         .await
     }
 
-    fn deliver(&self, run: ProposalBatch) {
+    fn deliver(&self, run: Completion) {
         // A run that came too late was answered as unknown.
-        if run.number == self.awaited.get() {
+        if run.tag.sequence == self.awaited.get() {
             *self.finished.borrow_mut() = Some(run);
             if let Some(waker) = &*self.waker.borrow() {
                 waker.wake_by_ref();
@@ -109,8 +110,8 @@ impl Slot {
 
 /// Submits what was appended and is due, if anything was.
 fn submit_wanted(server: &Server, mailbox: &Mailbox) {
-    if mailbox.take_wanted() {
-        server.store.submit_due();
+    if mailbox.take_flush_request() {
+        server.store.group().flush();
     }
 }
 
@@ -200,10 +201,10 @@ impl EventLoop {
     }
 
     fn poll_completions(&self) {
-        if let Some(driving) = self.server.store.driving() {
-            // What is delivered from here on is taken without waking this thread for it.
-            self.post.mailbox.await_runs();
-            driving.poll_completions(&self.post.mailbox);
+        // The caller takes the completions next, so they need no wake-up.
+        self.post.mailbox.stay_awake();
+        if self.server.store.group().poll_completions() {
+            self.post.mailbox.request_flush();
         }
     }
 
@@ -214,9 +215,9 @@ impl EventLoop {
         {
             let sessions = self.sessions.borrow();
             for run in runs {
-                let cost = usize::try_from(run.cost).expect("u32 fits");
+                let cost = usize::try_from(run.tag.cost).expect("u32 fits");
                 self.server.in_flight.add_permits(cost);
-                if let Some(seat) = sessions.get(&run.session) {
+                if let Some(seat) = sessions.get(&run.tag.client) {
                     seat.slot.deliver(run);
                 }
             }

@@ -23,6 +23,7 @@ pub mod descriptors;
 pub mod event_loop;
 mod io;
 pub mod listener;
+mod mailbox;
 mod proposal;
 mod replica_stream;
 pub mod socket;
@@ -37,13 +38,13 @@ use std::time::{Duration, Instant};
 use strandline_engine::View;
 
 use crate::admin::{self, Next};
-use crate::cluster::question::LogId;
 use crate::connection::client::Client;
 use crate::connection::event_loop::Slot;
+use crate::connection::mailbox::Mailbox;
 use crate::runtime::server::Server;
-use crate::runtime::submission::Mailbox;
 use io::behind_the_others;
 use proposal::Collected;
+use strandline_node::LogId;
 use strandline_node::clock::{self, Randomness};
 use strandline_redis::commands::{Handler, ReadHandler, table};
 use strandline_redis::error::Failure;
@@ -349,8 +350,8 @@ impl Connection {
         self.server.stats.commands[place].calls.fetch_add(1, Ordering::Relaxed);
         match command.handler {
             Handler::Write { opcode, .. } => self.collect(opcode, command),
-            Handler::Read(_) if self.server.store.group().is_some() => match self.readable.take() {
-                None if self.may_read_stale() => self.execute(place),
+            Handler::Read(_) => match self.readable.take() {
+                None if self.is_readable() => self.execute(place),
                 None => Step::AskFirst,
                 Some(Ok(())) => {
                     self.readable = Some(Ok(()));
@@ -362,7 +363,7 @@ impl Connection {
                     step
                 }
             },
-            Handler::Read(_) | Handler::Server => self.execute(place),
+            Handler::Server => self.execute(place),
         }
     }
 
@@ -428,7 +429,7 @@ impl Connection {
     fn read(&mut self, handler: ReadHandler, is_single: bool) -> std::result::Result<(), Failure> {
         let (store, before) = (&self.server.store, self.output.len());
         let args = self.parser.args(&self.input[self.taken..]);
-        let directory = &store.shared().redis.directory;
+        let directory = &store.redis().directory;
         loop {
             let moves = directory.moves();
             // The value of a single key may be newer than the view: what follows must not be older.
@@ -437,7 +438,7 @@ impl Connection {
             }
             let space = directory.get(self.state.database).space;
             let source = match is_single {
-                true => Source::Newest { cache: &store.shared().redis.cache, db: store.db() },
+                true => Source::Newest { cache: &store.redis().cache, db: store.db() },
                 false => Source::View(self.view.get_or_insert_with(|| store.view())),
             };
             if directory.moves() != moves {

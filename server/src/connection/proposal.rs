@@ -2,21 +2,19 @@
 
 use std::sync::atomic::Ordering;
 
-use strandline_engine::{EntryHeader, EntryKind, Index};
+use strandline_engine::{EntryHeader, EntryKind};
 use tokio::time::Instant;
 
 use super::admission::READ_ONLY;
 use super::{Connection, KEPT_LEN_MAX, NOTED, ReplyMode, Step};
-use crate::cluster::link::BODY_LEN_MAX;
 use crate::replicaof::state::gate;
-use crate::runtime::machine::UNKNOWN_REPLY;
 use crate::runtime::server::PERMIT_LEN;
-use crate::runtime::store;
-use crate::runtime::submission::ProposalBatch;
+use strandline_node::transport::link::BODY_LEN_MAX;
+use strandline_node::{Completion, Failure, Refusal, Tag, Waiter};
 use strandline_redis::commands::Command;
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::encoding::value::PAYLOAD_LEN_MAX;
-use strandline_redis::error::THROTTLED;
+use strandline_redis::error::{DISK_FULL, THROTTLED};
 use strandline_redis::resp::Reply;
 use strandline_redis::state::entry;
 
@@ -32,6 +30,9 @@ const RUN_LEN_MAX: usize = 1 << 20;
 /// answered, and a node that has forwarded it gets them in one frame.
 const RUN_VALUES_MAX: usize = 3;
 const _: () = assert!(RUN_VALUES_MAX * PAYLOAD_LEN_MAX + RUN_COUNT_MAX * 512 < BODY_LEN_MAX);
+
+/// The reply to a write whose outcome is unknown. Client libraries do not retry on this code.
+const UNKNOWN: &str = "UNKNOWN the outcome of this write is not known: read before writing again";
 
 /// Writes that are collected to be proposed together.
 #[derive(Debug, Default)]
@@ -120,62 +121,57 @@ impl Connection {
             self.stamp_anew();
         }
         // Whoever has shut the gate has had all permits since: no write is appended behind its back.
-        let refusal = match self.server.store.replication().gate() & gate::READ_ONLY {
-            0 if self.server.store.stands_still() => Some(THROTTLED),
-            0 => None,
-            _ => Some(READ_ONLY),
-        };
-        if let Some(text) = refusal {
+        if self.server.store.replication().gate() & gate::READ_ONLY != 0 {
             self.server.in_flight.add_permits(usize::try_from(cost).expect("u32 fits"));
             let replies = std::mem::take(&mut self.collected.replies);
-            return self.refusals(replies, text, count);
+            return self.refusals(replies, READ_ONLY, count);
         }
-        self.run_number += 1;
-        self.slot.expect(self.run_number);
-        let run = ProposalBatch {
-            first: Index(0),
-            term: 0,
-            count: u64::try_from(count).expect("a run is bounded"),
-            answered: 0,
-            protocol: self.state.protocol,
-            session: self.client.id,
-            number: self.run_number,
-            cost,
-            replies: std::mem::take(&mut self.collected.replies),
-            mailbox: self.mailbox.clone(),
-        };
-        let submitted = {
-            let mut start = 0;
-            let entries = &self.collected.entries;
-            let payloads: Vec<&[u8]> = self
-                .collected
-                .ends
-                .iter()
-                .map(|end| &entries[std::mem::replace(&mut start, *end)..*end])
-                .collect();
-            self.server.store.submit(&payloads, run)
-        };
-        if let Err(refused) = submitted {
-            return self.refused(*refused, count);
-        }
-        match self.finished(began + timeout).await {
-            Some(run) => {
-                self.mark = self.mark.max(run.mark());
-                run.replies
+        self.submit(cost);
+        let (replies, left, failure) = match self.finished(began + timeout).await {
+            Some(Completion { replies, executed, last, failure, .. }) => {
+                self.mark = self.mark.max(last);
+                (replies, count - usize::try_from(executed).expect("it is at most count"), failure)
             }
             None => {
-                if let Some(driving) = self.server.store.driving() {
-                    driving.note_late();
-                }
-                let unknown = u64::try_from(count).unwrap_or(u64::MAX);
+                self.server.store.group().report_timeout();
+                (Vec::new(), count, Some(Failure::Unknown))
+            }
+        };
+        match failure {
+            None => replies,
+            Some(Failure::Refused(refusal)) => {
+                self.refusals(replies, &refusal_text(&refusal), left)
+            }
+            Some(Failure::Unknown) => {
+                let unknown = u64::try_from(left).unwrap_or(u64::MAX);
                 self.server.stats.unknown_outcomes.fetch_add(unknown, Ordering::Relaxed);
-                UNKNOWN_REPLY.repeat(count)
+                self.refusals(replies, UNKNOWN, left)
             }
         }
     }
 
+    /// Hands the collected writes to the group. The event loop returns the `cost` permits when the
+    /// completion arrives, even if this connection has stopped waiting.
+    fn submit(&mut self, cost: u32) {
+        self.run_number += 1;
+        self.slot.expect(self.run_number);
+        let waiter = Waiter {
+            tag: Tag { client: self.client.id, sequence: self.run_number, cost },
+            format: self.state.protocol.format(),
+            replies: std::mem::take(&mut self.collected.replies),
+            sink: self.mailbox.clone(),
+        };
+        let Collected { entries, ends, .. } = &self.collected;
+        let mut start = 0;
+        let entries: Vec<&[u8]> =
+            ends.iter().map(|end| &entries[std::mem::replace(&mut start, *end)..*end]).collect();
+        if self.server.store.group().submit(&entries, waiter) {
+            self.mailbox.request_flush();
+        }
+    }
+
     /// Waits for the run that was submitted; none if it does not come before `deadline`.
-    async fn finished(&self, deadline: Instant) -> Option<ProposalBatch> {
+    async fn finished(&self, deadline: Instant) -> Option<Completion> {
         let part = deadline.saturating_duration_since(Instant::now()) / WAIT_PARTS;
         for waited in 1.. {
             if let Ok(run) = tokio::time::timeout(part, self.slot.finished()).await {
@@ -186,9 +182,7 @@ impl Connection {
                 break;
             }
             // The thread that hears of the disk may be kept busy as well.
-            if let Some(driving) = self.server.store.driving() {
-                driving.request();
-            }
+            self.server.store.group().drive();
         }
         None
     }
@@ -222,17 +216,30 @@ impl Connection {
         true
     }
 
-    /// The replies of a run that was not proposed, or was registered before the proposal failed.
-    fn refused(&self, refused: store::Refused, count: usize) -> Vec<u8> {
-        let Some(run) = refused.run else { return UNKNOWN_REPLY.repeat(count) };
-        self.server.in_flight.add_permits(usize::try_from(run.cost).expect("u32 fits"));
-        self.refusals(run.replies, &store::refusal_text(&refused.error), count)
-    }
-
     fn refusals(&self, mut replies: Vec<u8>, text: &str, count: usize) -> Vec<u8> {
         for _ in 0..count {
             Reply::new(&mut replies, self.state.protocol).error(text);
         }
         replies
+    }
+}
+
+/// The error reply for a request that the group refused. Its code tells clients whether to retry.
+pub(super) fn refusal_text(refusal: &Refusal) -> String {
+    match refusal {
+        Refusal::Overloaded => THROTTLED.into(),
+        Refusal::DiskFull => DISK_FULL.into(),
+        Refusal::Overwritten | Refusal::Closed => {
+            format!("TRYAGAIN {refusal}: nothing was done")
+        }
+        Refusal::NotLeader(_) => format!("READONLY {refusal}"),
+        Refusal::Storage(reason) => format!("MISCONF {reason}"),
+        Refusal::NotReady(reason) => format!("TRYAGAIN {reason}"),
+        Refusal::TooFewNodes(reason) => format!("NOREPLICAS {reason}"),
+        Refusal::Invalid(reason) => format!("ERR {reason}"),
+        Refusal::Witness | Refusal::Corrupt | Refusal::Stopped => {
+            format!("CLUSTERDOWN {refusal}; ask another node")
+        }
+        _ => format!("CLUSTERDOWN {refusal}: nothing was done; try again"),
     }
 }

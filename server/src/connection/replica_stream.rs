@@ -82,7 +82,7 @@ impl Connection {
             return Ok(());
         }
         self.accept("FEED").await?;
-        let feeds = &store.shared().feeds;
+        let feeds = store.replicas();
         let host = self.client.address.ip().to_canonical().to_string();
         feeds.begin(self.client.id, node, host, port, before, store.db().durable());
         let _presence = Presence(feeds, self.client.id);
@@ -153,7 +153,7 @@ impl Connection {
 /// The state as far as it is in tables. The log behind it is kept for `node` from now on: what is written while
 /// the copy travels is what it asks for next.
 fn checkpoint_for(store: &Store, node: u128) -> Checkpoint {
-    let (db, feeds) = (store.db(), &store.shared().feeds);
+    let (db, feeds) = (store.db(), store.replicas());
     loop {
         let checkpoint = db.checkpoint();
         let index = checkpoint.index();
@@ -173,11 +173,11 @@ async fn send_entries(
     from: Index,
 ) -> Result<(), Ended> {
     let (store, stalled) = (&server.store, server.stall_timeout());
-    let (db, notify) = (store.db(), store.shared().feeds.notify());
+    let db = store.db();
     let mut reader = db.log().reader(Lsn(from.0));
     let mut bytes = Vec::new();
     loop {
-        let moved = notify.notified();
+        let moved = store.group().progress();
         tokio::pin!(moved);
         // Registered before the log is read, so that nothing is missed in between.
         moved.as_mut().enable();
@@ -278,19 +278,15 @@ mod tests {
     #[test]
     fn what_comes_to_the_disk_later_is_looked_for() {
         let disk = SimulatedDisk::new(1);
-        let (store, threads) =
-            Store::open_on(disk, Path::new("/node"), DbOptions::default()).unwrap();
+        let store = Store::open_on(disk, Path::new("/node"), DbOptions::default()).unwrap();
         let db = store.db();
         assert_eq!(pause(db), BEAT);
         let mut batch = Batch::new();
         batch.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
         let index = db.write(&batch, Durability::Memory).unwrap();
         assert_eq!(pause(db), LOOK);
-        store.wait(index).unwrap();
+        store.group().wait_durable(index).unwrap();
         assert_eq!(pause(db), BEAT);
         store.close().unwrap();
-        for thread in threads {
-            thread.join().unwrap();
-        }
     }
 }

@@ -8,9 +8,10 @@ use tokio::io::Interest;
 use tokio::time::timeout;
 
 use super::Connection;
+use super::proposal::refusal_text;
 use crate::admin::Next;
-use crate::cluster::question::{LogId, Spread};
 use crate::replicaof::role_change;
+use strandline_node::{AdminCommand, Copies, LogId, Refusal};
 use strandline_redis::resp::Reply;
 
 /// The answer to a read that no majority has confirmed in time.
@@ -20,9 +21,6 @@ const UNCONFIRMED: &str =
 /// The answer to how many have a write, where who leads is not known or does not answer.
 const NOBODY_TELLS: &str =
     "CLUSTERDOWN no node that leads can be asked how many others have it: try again";
-
-/// How long the leader may take to say how far a write has come, at least: where nodes are far apart an election time.
-const ASK_MAX: Duration = Duration::from_millis(250);
 
 /// How long an operator's command to the cluster may take: a disk that hangs may hold up the replica's thread.
 const COMMAND_MAX: Duration = Duration::from_secs(30);
@@ -68,13 +66,7 @@ impl Connection {
                 true
             }
             Next::Command(command) => {
-                let done = match self.server.store.group() {
-                    Some(group) => timeout(COMMAND_MAX, group.command(command))
-                        .await
-                        .unwrap_or_else(|_| Err(UNTOLD.into())),
-                    None => Err("ERR this node stands alone".into()),
-                };
-                match done {
+                match self.run_admin_command(command).await {
                     Ok(()) => Reply::new(&mut self.output, self.state.protocol).ok(),
                     Err(text) => self.answer_error(&text),
                 }
@@ -105,9 +97,9 @@ impl Connection {
         let store = &self.server.store;
         let wanted = store.db().applied();
         let deadline = Instant::now() + self.server.write_timeout();
-        store.request_sync();
+        store.group().drive();
         while store.db().durable() < wanted {
-            if let Some(reason) = store.shared().stopped.get() {
+            if let Some(reason) = store.group().failure() {
                 return Err(reason.to_string());
             }
             if Instant::now() >= deadline {
@@ -120,21 +112,32 @@ impl Connection {
 
     /// Whether reads that arrived by now may be answered from this node's state: once for a batch.
     pub(super) async fn ask_readable(&self) -> std::result::Result<(), String> {
-        let Some(group) = self.server.store.group() else { return Ok(()) };
-        match timeout(self.server.write_timeout(), group.readable()).await {
-            Ok(answer) => answer,
+        let confirmed = self.server.store.group().confirm_read();
+        match timeout(self.server.write_timeout(), confirmed).await {
+            Ok(result) => result.map_err(|refusal| refusal_text(&refusal)),
             Err(_) => Err(UNCONFIRMED.into()),
         }
     }
 
-    /// Whether the client takes what is a little old, and this node's state is proven to be no older. If
-    /// it is not, the read is answered as any other.
-    pub(super) fn may_read_stale(&self) -> bool {
-        if !self.state.reads_stale {
-            return false;
-        }
-        let age_us_max = self.server.live.stale_read_max_us.load(Ordering::Relaxed);
-        self.server.store.group().is_some_and(|group| group.may_read_stale(age_us_max))
+    /// Whether a read needs no confirmation. After `READONLY`, a state of bounded age is enough.
+    pub(super) fn is_readable(&self) -> bool {
+        let max_age_us = match self.state.reads_stale {
+            true => self.server.live.stale_read_max_us.load(Ordering::Relaxed),
+            false => 0,
+        };
+        self.server.store.group().is_readable(Duration::from_micros(max_age_us))
+    }
+
+    async fn run_admin_command(&self, command: AdminCommand) -> std::result::Result<(), String> {
+        let group = self.server.store.group();
+        let result = timeout(COMMAND_MAX, group.admin(command)).await.map_err(|_| UNTOLD)?;
+        result.map_err(|refusal| match (&refusal, group.status().cluster) {
+            (Refusal::NotLeader(id), Some(cluster)) => match cluster.nodes.get(*id) {
+                Some(node) => format!("READONLY node {id} leads: ask {}", node.address),
+                None => refusal_text(&refusal),
+            },
+            _ => refusal_text(&refusal),
+        })
     }
 
     /// Waits until so many replicas, and the leader if `on_leader`, have what is applied now and what
@@ -145,10 +148,10 @@ impl Connection {
         wanted: usize,
         on_leader: bool,
         timeout_ms: u64,
-    ) -> Option<Spread> {
+    ) -> Option<Copies> {
         let store = &self.server.store;
         // Backups are sent what is on disk.
-        store.request_sync();
+        store.group().drive();
         let mark = self.mark.max(LogId { index: store.db().applied(), term: 0 });
         let mut deadline =
             (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
@@ -156,7 +159,7 @@ impl Connection {
         loop {
             known = self.spread(mark).await.or(known);
             let has_come =
-                |spread: Spread| spread.replicas >= wanted && (spread.on_leader || !on_leader);
+                |spread: Copies| spread.replicas >= wanted && (spread.on_leader || !on_leader);
             let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
             if known.is_some_and(has_come) || is_late || self.server.shutdown.is_asked() {
                 return known;
@@ -182,14 +185,10 @@ impl Connection {
     }
 
     /// Who has everything up to `mark`; none if nobody can tell now.
-    async fn spread(&self, mark: LogId) -> Option<Spread> {
+    async fn spread(&self, mark: LogId) -> Option<Copies> {
         let store = &self.server.store;
-        let Some(group) = store.group() else {
-            let replicas = store.shared().feeds.having(mark.index);
-            let on_leader = store.db().durable() >= mark.index;
-            return Some(Spread { on_leader, replicas });
-        };
-        // A leader that is cut off does not answer: then another one is asked, as soon as there is one.
-        timeout(ASK_MAX.max(group.election), group.spread(mark)).await.unwrap_or(None)
+        let mut copies = store.group().copies(mark).await?;
+        copies.replicas += store.replicas().having(mark.index);
+        Some(copies)
     }
 }

@@ -101,7 +101,7 @@ pub enum FollowError {
 
 /// Whether any database has a key.
 pub fn has_keys(server: &Server) -> bool {
-    let directory = &server.store.shared().redis.directory;
+    let directory = &server.store.redis().directory;
     (0..DATABASE_COUNT).any(|number| directory.get(number).keys > 0)
 }
 
@@ -220,7 +220,7 @@ fn follow(server: &Arc<Server>, order: &Order) -> Result<Never, Ended> {
     }
     // Only what is durable is compared and acknowledged.
     let last = Index(db.log().last().0);
-    server.store.wait(last)?;
+    server.store.group().wait_durable(last)?;
     let has = |leave| hello.lineage.list().iter().any(|generation| generation.id == leave);
     let plan = plan(server, &order.target, &hello, order.leave.is_some_and(has));
     let plan = plan
@@ -247,7 +247,7 @@ fn take_entries(
     hello: &Hello,
     from: Index,
 ) -> Result<Never, Ended> {
-    let (standing, db) = (server.store.replication(), server.store.db());
+    let standing = server.store.replication();
     let before = Index(from.0 - 1);
     let generation = standing.lineage().at(before).map_or(0, |generation| generation.id);
     let node = standing.node().unwrap_or(0);
@@ -276,7 +276,7 @@ fn take_entries(
         }
     });
     // What was appended is made durable even if nobody is told.
-    server.store.request(Index(db.log().last().0));
+    server.store.group().drive();
     match (ended, result) {
         (Some(ended), _) => Err(ended),
         (None, Err(error)) if standing.is_current(order.epoch) => Err(error.into()),
@@ -324,14 +324,14 @@ fn take_frame(
             let last = db.append(&payloads, Durability::Disk)?;
             let count = u64::try_from(payloads.len()).unwrap_or(u64::MAX);
             assert_eq!(last.0 + 1, first.0 + count, "on a backup this thread alone appends");
-            server.store.request(last);
+            server.store.group().drive();
             standing.heard(order.epoch, last);
         }
         _ => return Err(malformed("a frame that does not belong here")),
     }
     if !more {
         let last = Index(db.log().last().0);
-        server.store.wait(last)?;
+        server.store.group().wait_durable(last)?;
         let mut bytes = Vec::new();
         Frame::Durable(last).encode(&mut bytes);
         std::io::Write::write_all(stream, &bytes).map_err(upstream::Error::Lost)?;
@@ -347,7 +347,7 @@ fn take_copy(
 ) -> Result<Never, Ended> {
     // An earlier copy may be staged, by an order whose saving failed: it goes only when that does not stand there.
     server.store.replication().settle()?;
-    let (disk, dir) = server.store.place();
+    let (disk, dir) = server.store.location();
     let discard = || full_sync::discard(&**disk, &strandline_engine::group_dir(dir));
     let received = receive_copy(server, order, upstream, last);
     let (index, lineage) = received.inspect_err(|_| discard())?;
@@ -374,7 +374,7 @@ fn receive_copy(
     last: Index,
 ) -> Result<(Index, TimelineHistory), Ended> {
     let (standing, db) = (server.store.replication(), server.store.db());
-    let (disk, dir) = server.store.place();
+    let (disk, dir) = server.store.location();
     let node = format!("{:032x}", standing.node().unwrap_or(0));
     upstream.ask(&["FOLLOW", "COPY", &frame::VERSION.to_string(), &node])?;
     tracing::info!(primary = %order.target, "taking over a whole state");

@@ -3,7 +3,7 @@
 //! A backup's log is its primary's: the same entries at the same indexes, sent when they are durable
 //! there, acknowledged when they are durable here. The primary waits for nobody unless a client asks it
 //! to (`WAIT`), and it does not move by itself when the primary dies: for that there is the
-//! [cluster](crate::cluster).
+//! cluster.
 //!
 //! ```text
 //!   backup                                        primary

@@ -3,12 +3,11 @@
 //! What a feed is told by its backup stands here, for `WAIT`, `INFO`, `ROLE` and `min-replicas-to-write`. A
 //! backup that has gone is remembered for a while: as long as its place is, the log is kept for it.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use strandline_engine::Index;
-use tokio::sync::Notify;
 
 /// How many backups are remembered at the most; when one more comes, the one that has been away longest
 /// is forgotten.
@@ -75,12 +74,8 @@ pub enum Request {
 #[derive(Debug, Default)]
 pub struct Replicas {
     list: Mutex<Vec<Feed>>,
-    /// How many are connected, for who asks often.
-    online: AtomicUsize,
     /// Whether it was told that two have one identity.
     is_told: AtomicBool,
-    /// Woken when there is more to send.
-    moved: Notify,
 }
 
 impl Replicas {
@@ -145,7 +140,6 @@ impl Replicas {
                 list.push(feed);
             }
         }
-        self.recount(&list);
     }
 
     /// What a backup has acknowledged; false if another connection has taken its place.
@@ -165,7 +159,6 @@ impl Replicas {
         for feed in list.iter_mut().filter(|feed| feed.connection == Some(connection)) {
             feed.connection = None;
         }
-        self.recount(&list);
     }
 
     /// Whether somebody is sent the state, or lacks still what was written meanwhile.
@@ -176,11 +169,6 @@ impl Replicas {
     /// Forgets those that are away.
     pub fn forget_absent(&self) {
         self.lock().retain(Feed::is_online);
-    }
-
-    fn recount(&self, list: &[Feed]) {
-        let online = list.iter().filter(|feed| feed.is_online()).count();
-        self.online.store(online, Ordering::Release);
     }
 
     /// How many have everything up to `index` on their disks.
@@ -204,18 +192,6 @@ impl Replicas {
     /// The first entry that one of them lacks; none if nobody is remembered.
     pub fn needed(&self) -> Option<Index> {
         self.lock().iter().map(|feed| Index(feed.durable.0 + 1)).min()
-    }
-
-    /// More has become durable. Costs next to nothing while nobody follows.
-    pub fn moved(&self) {
-        if self.online.load(Ordering::Acquire) > 0 {
-            self.moved.notify_waiters();
-        }
-    }
-
-    /// What is woken by [`moved`](Replicas::moved).
-    pub fn notify(&self) -> &Notify {
-        &self.moved
     }
 }
 

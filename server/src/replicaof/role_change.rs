@@ -94,7 +94,7 @@ async fn lead(server: &Arc<Server>) -> Result<String, String> {
         let store = &on.store;
         store.replication().lead(|| {
             let last = Index(store.db().log().last().0);
-            store.wait(last)?;
+            store.group().wait_durable(last)?;
             Ok(last)
         })
     });
@@ -259,7 +259,7 @@ fn handing_password(server: &Server) -> String {
 async fn choose(server: &Arc<Server>, to: Option<Target>) -> Result<(u128, Target), String> {
     let target = |feed: &Feed| Target { host: feed.host.clone(), port: feed.port };
     let Some(to) = to else {
-        let nearest = server.store.shared().feeds.nearest();
+        let nearest = server.store.replicas().nearest();
         return nearest
             .map(|feed| (feed.node, target(&feed)))
             .ok_or_else(|| "ERR FAILOVER requires connected replicas.".to_owned());
@@ -272,7 +272,7 @@ async fn choose(server: &Arc<Server>, to: Option<Target>) -> Result<(u128, Targe
 
 /// The connected backup whose clients reach it there.
 async fn backup_at(server: &Arc<Server>, target: Target) -> Result<Option<Feed>, String> {
-    let mut feeds = server.store.shared().feeds.all();
+    let mut feeds = server.store.replicas().all();
     feeds.retain(Feed::is_online);
     blocking(move || {
         let named = (target.host.as_str(), target.port).to_socket_addrs();
@@ -294,10 +294,10 @@ async fn catch_up(
     let began = Instant::now();
     shut(server).await.map_err(|text| text.trim_start_matches("ERR ").to_owned())?;
     let store = &server.store;
-    store.request_sync();
+    store.group().drive();
     loop {
         let last = Index(store.db().log().last().0);
-        let feeds = store.shared().feeds.all();
+        let feeds = store.replicas().all();
         let feed = feeds.iter().find(|feed| feed.node == node && feed.is_online());
         let feed = feed.ok_or_else(|| format!("the backup at {target} has gone"))?;
         if feed.durable >= last {

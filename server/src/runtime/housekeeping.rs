@@ -103,8 +103,8 @@ pub fn run(server: &Arc<Server>) {
         if let Err(error) = server.store.replication().settle() {
             tracing::debug!(%error, "what this node goes by could not be written down again");
         }
-        match server.store.group() {
-            Some(group) => watch.look(server, group),
+        match server.store.group().status().cluster {
+            Some(cluster) => watch.look(server, &cluster),
             None => keep_log(server, &mut is_log_short),
         }
         rate.look(server);
@@ -118,13 +118,11 @@ pub fn run(server: &Arc<Server>) {
         }
         // Whatever the level is now: what was acknowledged from memory before it changed waits as well.
         if synced.elapsed() > SYNC_PERIOD && db.durable() < db.applied() {
-            if db.durable() == asked
-                && let Some(driving) = server.store.driving()
-            {
-                driving.note_late();
+            if db.durable() == asked {
+                server.store.group().report_timeout();
             }
             (synced, asked) = (Instant::now(), db.durable());
-            server.store.request_sync();
+            server.store.group().drive();
         }
         let begun = Instant::now();
         rest = match places.work(server) {
@@ -148,7 +146,7 @@ const KEPT_WHILE_COPYING: u64 = 4;
 /// a copy of the whole state then, and on a full one nobody is kept from writing for its sake. `is_short` is whether they need
 /// more, which is told once.
 fn keep_log(server: &Server, is_short: &mut bool) {
-    let (feeds, db) = (&server.store.shared().feeds, server.store.db());
+    let (feeds, db) = (server.store.replicas(), server.store.db());
     let Some(needed) = feeds.needed() else { return db.keep_from(None) };
     let stats = db.log().stats();
     let segments = u64::try_from(stats.segments_in_use).unwrap_or(u64::MAX);
@@ -194,16 +192,16 @@ impl Places {
     fn sweep(&mut self, server: &Server) -> Result<bool> {
         self.count(server);
         let store = &server.store;
-        let entry = self.expiry.next_sweep(store.db(), &store.shared().redis, clock::now_ms())?;
+        let entry = self.expiry.next_sweep(store.db(), store.redis(), clock::now_ms())?;
         let Some(entry) = entry else { return Ok(false) };
-        self.sweeps = store.keep_house(entry)?;
+        self.sweeps = store.keep_house(&entry);
         self.count(server);
         Ok(self.sweeps)
     }
 
     /// Counts what was swept since the last time, if it was for this node: in a cluster that may end after it was waited for.
     fn count(&mut self, server: &Server) {
-        let swept = server.store.shared().redis.swept.load(Ordering::Relaxed);
+        let swept = server.store.redis().swept.load(Ordering::Relaxed);
         let new = swept - std::mem::replace(&mut self.swept, swept);
         if self.sweeps {
             server.stats.expired_keys.fetch_add(new, Ordering::Relaxed);
@@ -213,8 +211,8 @@ impl Places {
     /// Deletes a slice of what lies in dead spaces; false as for [`sweep`](Places::sweep).
     fn reclaim(&mut self, server: &Server) -> Result<bool> {
         let store = &server.store;
-        let entry = self.expiry.next_reclaim(store.db(), &store.shared().redis, clock::now_ms())?;
-        entry.map_or(Ok(false), |entry| store.keep_house(entry))
+        let entry = self.expiry.next_reclaim(store.db(), store.redis(), clock::now_ms())?;
+        Ok(entry.is_some_and(|entry| store.keep_house(&entry)))
     }
 }
 
@@ -262,9 +260,9 @@ mod tests {
         let mut options = DbOptions::default();
         options.wal.segment_size = 256 << 10;
         options.wal.group_size_max = 16 << 10;
-        let (store, threads) = Store::open_on(disk.clone(), Path::new("/node"), options).unwrap();
+        let store = Store::open_on(disk.clone(), Path::new("/node"), options).unwrap();
         let server = Server::new(store, Config::default());
-        let (db, feeds) = (server.store.db(), &server.store.shared().feeds);
+        let (db, feeds) = (server.store.db(), server.store.replicas());
         let write = || {
             let mut batch = Batch::new();
             let data_key = [&key::space_prefix(0)[..], b"hash, slot: key"].concat();
@@ -294,15 +292,13 @@ mod tests {
         }
         assert!(db.log().first().0 > 2 && db.log().first().0 <= there.0 + 1);
         server.store.close().unwrap();
-        threads.into_iter().for_each(|thread| thread.join().unwrap());
     }
 
     /// While there was something to delete nothing else was done: no gate was shut, no log trimmed, nothing synced.
     #[test]
     fn a_turn_deletes_one_slice() {
         let disk = SimulatedDisk::new(1);
-        let (store, threads) =
-            Store::open_on(disk, Path::new("/node"), DbOptions::default()).unwrap();
+        let store = Store::open_on(disk, Path::new("/node"), DbOptions::default()).unwrap();
         let mut batch = Batch::new();
         let count = 2 * SLICE_KEYS_MAX + 10;
         for number in 0..count {
@@ -321,8 +317,5 @@ mod tests {
         }
         assert!(!places.work(&server).unwrap());
         server.store.close().unwrap();
-        for thread in threads {
-            thread.join().unwrap();
-        }
     }
 }

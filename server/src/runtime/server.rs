@@ -167,7 +167,7 @@ impl Server {
     /// Refuses, or does not, what depends on how near the other nodes are. Asked for whenever that may
     /// have changed, and several times a second.
     pub fn refresh_gate(&self) {
-        if self.store.group().is_some() {
+        if !self.store.is_standalone() {
             return;
         }
         let standing = self.store.replication();
@@ -176,7 +176,7 @@ impl Server {
         let wanted = self.live.replicas_min.load(Ordering::Relaxed);
         let lag_s = self.live.replica_lag_s.load(Ordering::Relaxed);
         let is_backup = standing.gate() & gate::READ_ONLY != 0;
-        let feeds = &self.store.shared().feeds;
+        let feeds = self.store.replicas();
         let is_alone = !is_backup
             && wanted > 0
             && lag_s > 0
@@ -209,12 +209,12 @@ impl Server {
         live.replica_lag_s.store(number("min-replicas-max-lag"), Ordering::Relaxed);
         live.serves_stale.store(config.is_on("replica-serve-stale-data"), Ordering::Relaxed);
         live.stale_read_max_us.store(number("stale-read-max-ms") * 1000, Ordering::Relaxed);
-        self.store.shared().redis.cache.set_len_max(config.size("cache-bytes"));
+        self.store.redis().cache.set_len_max(config.size("cache-bytes"));
         let durability = match config.get("durability") {
             "memory" => Durability::Memory,
             _ => Durability::Disk,
         };
-        self.store.set_durability(durability);
+        self.store.group().set_durability(durability);
         let password = Password::new(config.get("requirepass"));
         *self.password.write().unwrap_or_else(PoisonError::into_inner) = password;
     }
@@ -226,8 +226,8 @@ impl Server {
 
     /// The answer to a client who has met this error of the store; the log tells of it as well.
     pub fn read_failed(&self, error: &strandline_engine::Error) -> String {
-        if self.store.group().is_none() {
-            self.read_failures.tell(error, self.store.place().1);
+        if self.store.is_standalone() {
+            self.read_failures.tell(error, self.store.location().1);
         }
         format!("ERR the store cannot be read: {error}")
     }
@@ -280,8 +280,7 @@ mod tests {
     #[test]
     fn a_password_that_cannot_be_kept_is_refused() {
         let disk = SimulatedDisk::new(1);
-        let (store, threads) =
-            Store::open_on(disk.clone(), Path::new("/node"), DbOptions::default()).unwrap();
+        let store = Store::open_on(disk.clone(), Path::new("/node"), DbOptions::default()).unwrap();
         let server = Server::new(store, Config::default());
         let standing = server.store.replication();
         standing.follow(Target { host: "far".into(), port: 7 }, "old", None).unwrap();
@@ -293,8 +292,5 @@ mod tests {
         server.change_config(&change).unwrap();
         assert_eq!((server.config().get("masterauth"), &*standing.password()), ("new", "new"));
         server.store.close().unwrap();
-        for thread in threads {
-            thread.join().unwrap();
-        }
     }
 }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use strandline_replication::{MemberRole, PeerStatus};
 
-use crate::cluster::group::Group;
 use crate::runtime::server::Server;
+use strandline_node::ClusterStatus;
 
 /// So long after an error has stopped its replica a node opens again: not at once, for the reason may last.
 const REOPENED_AFTER: Duration = Duration::from_secs(5);
@@ -23,15 +23,14 @@ pub struct Watch {
 impl Watch {
     /// Has the node opened again if its replica has stopped: if that fails, it ends. Says once when a witness cannot keep
     /// what a node lacks.
-    pub fn look(&mut self, server: &Server, group: &Group) {
-        if group.has_stopped()
+    pub fn look(&mut self, server: &Server, cluster: &ClusterStatus) {
+        if cluster.has_stopped
             && self.stopped.get_or_insert_with(Instant::now).elapsed() > REOPENED_AFTER
         {
             server.shutdown.ask_restart();
         }
-        let Some(status) = group.status() else { return };
         let kept_max = server.live.retention_bytes_max.load(Ordering::Relaxed);
-        let lagging = lagging(&status.peers, kept_max);
+        let lagging = lagging(&cluster.replica.peers, kept_max);
         if let Some(peer) = lagging.filter(|_| !self.is_short) {
             tracing::warn!(
                 node = %peer.id,

@@ -5,7 +5,7 @@
 use std::fmt;
 use std::io;
 
-use strandline_replication::ReplicaId;
+use strandline_replication::group::NodeId;
 
 /// Why a link was not made, or ended.
 #[derive(Debug)]
@@ -48,16 +48,16 @@ pub enum Error {
         expected: u64,
     },
     /// At the address of one node there is another.
-    NodeInfo {
+    Node {
         /// Which is there.
-        found: ReplicaId,
+        found: NodeId,
         /// Which should be.
-        expected: ReplicaId,
+        expected: NodeId,
     },
     /// The caller is not in the list of nodes, and was once or should be.
     Stranger {
         /// Which it says it is.
-        found: ReplicaId,
+        found: NodeId,
     },
     /// One end has a secret, the other has none.
     Protection {
@@ -69,7 +69,7 @@ pub enum Error {
     /// The certificate is not of the node that the other end says it is.
     Certificate {
         /// Which it says it is.
-        claimed: ReplicaId,
+        claimed: NodeId,
     },
     /// A hello that makes no sense.
     Hello {
@@ -129,7 +129,7 @@ impl fmt::Display for Error {
                 "it belongs to cluster {found}, this node to cluster {expected}: check --cluster and --cluster-id \
                  on both"
             ),
-            Error::NodeInfo { found, expected } => write!(
+            Error::Node { found, expected } => write!(
                 out,
                 "node {found} answers at the address of node {expected}; --cluster and --node-id must \
                  agree on all nodes"

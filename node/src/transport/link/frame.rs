@@ -27,65 +27,55 @@ pub(crate) const HEADER_LEN: usize = RESERVED + 3;
 pub(crate) const TAG_LEN: usize = 16;
 /// The longest body: the longest message of a replica (96 MiB and its header), with room to spare.
 pub const BODY_LEN_MAX: usize = 97 << 20;
-/// The longest word of the time: it has room to say more.
-pub const TIME_LEN_MAX: usize = 1 << 20;
-
-/// The longest word of a replica: what it repeats for others is bounded.
-const WORD_LEN_MAX: usize = 64 << 10;
+/// The longest urgent frame.
+pub const URGENT_LEN_MAX: usize = 64 << 10;
 /// The longest piece. What is longer leaves in pieces.
-pub const PIECE_LEN: usize = 256 << 10;
+pub(crate) const PIECE_LEN: usize = 256 << 10;
 
-/// The longest question, and the longest answer to one.
-const QUESTION_LEN_MAX: usize = 24;
+/// A frame counts this many bytes in a queue beyond its body, which bounds the number of empty ones.
+pub(crate) const FRAME_COST: usize = 64;
 
 const KIND: usize = 4;
 const RESERVED: usize = KIND + 1;
 
 const BEAT: u8 = 0;
-const REPLICA: u8 = 1;
-const FORWARD: u8 = 2;
-const FORWARD_ANSWER: u8 = 3;
-const TIME: u8 = 4;
-const BOOK: u8 = 5;
-const QUESTION: u8 = 6;
-const QUESTION_ANSWER: u8 = 7;
-const WORD: u8 = 8;
-const PIECE: u8 = 9;
+const DATA: u8 = 1;
+const REPLY: u8 = 2;
+const URGENT: u8 = 3;
+const ADDRESSES: u8 = 4;
+const PIECE: u8 = 5;
 
-/// What one node sends to another.
+/// An opaque message from one node to another. The variant decides how it is queued.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// One encoded [`Envelope`](strandline_replication::Envelope). Who takes it compares its `from`
-    /// with the node that the link is from.
-    Replica(Vec<u8>),
-    /// The same for a short one that may overtake others: that somebody leads, or stands for election.
-    Word(Vec<u8>),
-    /// A request for another node to answer.
-    Forward(Vec<u8>),
-    /// The answer.
-    ForwardAnswer(Vec<u8>),
-    /// How late it is; see [`time`](crate::transport::time).
-    Time(Vec<u8>),
-    /// Where the nodes are reached; see [`book`](strandline_replication::group::addresses).
-    PeerAddresses(Vec<u8>),
-    /// How far a write has come; see [`question`](crate::transport::question).
-    Question(Vec<u8>),
-    /// The answer.
-    QuestionAnswer(Vec<u8>),
+    /// An ordinary message of a group.
+    Data(Vec<u8>),
+    /// The reply to a forwarded write. It may use more of the queue, because it is never resent.
+    Reply(Vec<u8>),
+    /// A short message, such as a heartbeat, that overtakes queued data.
+    Urgent(Vec<u8>),
+    /// The encoded list of nodes.
+    Addresses(Vec<u8>),
 }
 
 impl Frame {
-    /// What it carries.
+    /// The message.
     pub fn body(&self) -> &[u8] {
-        let (Frame::Replica(body)
-        | Frame::Word(body)
-        | Frame::Forward(body)
-        | Frame::ForwardAnswer(body)
-        | Frame::Time(body)
-        | Frame::PeerAddresses(body)
-        | Frame::Question(body)
-        | Frame::QuestionAnswer(body)) = self;
+        let (Self::Data(body) | Self::Reply(body) | Self::Urgent(body) | Self::Addresses(body)) =
+            self;
         body
+    }
+
+    /// Takes the message.
+    pub fn into_body(self) -> Vec<u8> {
+        let (Self::Data(body) | Self::Reply(body) | Self::Urgent(body) | Self::Addresses(body)) =
+            self;
+        body
+    }
+
+    /// The bytes that the frame counts in a queue.
+    pub(crate) fn cost(&self) -> usize {
+        FRAME_COST + self.body().len()
     }
 
     /// Whether it is short enough to be sent.
@@ -95,7 +85,7 @@ impl Frame {
 
     /// Whether it may overtake what waits for its turn.
     pub(crate) fn is_urgent(&self) -> bool {
-        matches!(self, Frame::Word(_) | Frame::Time(_))
+        matches!(self, Frame::Urgent(_))
     }
 
     /// Whether it leaves in pieces if it is long, and others between them.
@@ -105,27 +95,19 @@ impl Frame {
 
     fn kind(&self) -> u8 {
         match self {
-            Frame::Replica(_) => REPLICA,
-            Frame::Word(_) => WORD,
-            Frame::Forward(_) => FORWARD,
-            Frame::ForwardAnswer(_) => FORWARD_ANSWER,
-            Frame::Time(_) => TIME,
-            Frame::PeerAddresses(_) => BOOK,
-            Frame::Question(_) => QUESTION,
-            Frame::QuestionAnswer(_) => QUESTION_ANSWER,
+            Frame::Data(_) => DATA,
+            Frame::Reply(_) => REPLY,
+            Frame::Urgent(_) => URGENT,
+            Frame::Addresses(_) => ADDRESSES,
         }
     }
 
     fn new(kind: u8, body: Vec<u8>) -> Option<Frame> {
         let frame = match kind {
-            REPLICA => Frame::Replica,
-            WORD => Frame::Word,
-            FORWARD => Frame::Forward,
-            FORWARD_ANSWER => Frame::ForwardAnswer,
-            TIME => Frame::Time,
-            BOOK => Frame::PeerAddresses,
-            QUESTION => Frame::Question,
-            QUESTION_ANSWER => Frame::QuestionAnswer,
+            DATA => Frame::Data,
+            REPLY => Frame::Reply,
+            URGENT => Frame::Urgent,
+            ADDRESSES => Frame::Addresses,
             _ => return None,
         };
         Some(frame(body))
@@ -134,17 +116,15 @@ impl Frame {
 
 /// Whether the body of a frame of this kind may come in pieces.
 fn has_pieces(kind: u8) -> bool {
-    matches!(kind, REPLICA | FORWARD | FORWARD_ANSWER)
+    matches!(kind, DATA | REPLY)
 }
 
 /// The longest body of this kind. Unknown kinds are refused whatever their length.
 fn len_max(kind: u8) -> usize {
     match kind {
         BEAT => 0,
-        TIME => TIME_LEN_MAX,
-        BOOK => BOOK_LEN_MAX,
-        QUESTION | QUESTION_ANSWER => QUESTION_LEN_MAX,
-        WORD => WORD_LEN_MAX,
+        URGENT => URGENT_LEN_MAX,
+        ADDRESSES => BOOK_LEN_MAX,
         PIECE => PIECE_LEN,
         _ => BODY_LEN_MAX,
     }
@@ -314,10 +294,10 @@ mod tests {
         for key in KEYS {
             let (mut sealer, mut opener) = (Sealer::new(key), Opener::new(key));
             let frames = [
-                Frame::Replica(b"one".to_vec()),
-                Frame::Forward(Vec::new()),
-                Frame::ForwardAnswer(vec![0; 1000]),
-                Frame::Time(b"well".to_vec()),
+                Frame::Data(b"one".to_vec()),
+                Frame::Data(Vec::new()),
+                Frame::Reply(vec![0; 1000]),
+                Frame::Urgent(b"well".to_vec()),
             ];
             for frame in frames {
                 let mut bytes = bytes_of(&mut sealer, &frame);
@@ -341,7 +321,7 @@ mod tests {
         for key in KEYS {
             let (mut sealer, mut opener) = (Sealer::new(key), Opener::new(key));
             let (long, word) =
-                (Frame::Replica(b"onetwothree".to_vec()), Frame::Word(b"I lead".to_vec()));
+                (Frame::Data(b"onetwothree".to_vec()), Frame::Urgent(b"I lead".to_vec()));
             let whole =
                 |sealed: Sealed, body: &[u8]| [&sealed.header[..], body, sealed.tag()].concat();
             let bytes = [
@@ -358,7 +338,7 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_is_found() {
-        let frame = Frame::Replica(b"some entries".to_vec());
+        let frame = Frame::Data(b"some entries".to_vec());
         let sound = bytes_of(&mut Sealer::new(KEYS[1]), &frame);
         for at in 0..8 * sound.len() {
             let mut bytes = sound.clone();
@@ -375,8 +355,8 @@ mod tests {
     #[test]
     fn a_frame_is_good_once_at_its_place_and_with_its_key() {
         let mut sealer = Sealer::new(KEYS[1]);
-        let first = bytes_of(&mut sealer, &Frame::Replica(b"same".to_vec()));
-        let second = bytes_of(&mut sealer, &Frame::Replica(b"same".to_vec()));
+        let first = bytes_of(&mut sealer, &Frame::Data(b"same".to_vec()));
+        let second = bytes_of(&mut sealer, &Frame::Data(b"same".to_vec()));
         let mut opener = Opener::new(KEYS[1]);
         assert!(opener.open(&first).unwrap().is_some());
         assert!(matches!(opener.open(&first), Err(Error::Altered { number: 1 })), "repeated");
@@ -389,15 +369,13 @@ mod tests {
     #[test]
     fn a_header_that_no_node_sends_is_refused_before_its_body_comes() {
         for (header, expected) in [
-            ([0, 0, 0, 0, 10, 0, 0, 0], "kind is unknown"),
-            ([1, 0, 1, 0, 8, 0, 0, 0], "too long"),
-            ([1, 0, 4, 0, 9, 0, 0, 0], "too long"),
-            ([0, 0, 0, 0, 1, 0, 0, 1], "reserved"),
-            ([1, 0, 16, 6, 1, 0, 0, 0], "too long"),
-            ([1, 0, 16, 0, 4, 0, 0, 0], "too long"),
-            ([1, 0, 1, 0, 5, 0, 0, 0], "too long"),
-            ([25, 0, 0, 0, 6, 0, 0, 0], "too long"),
-            ([25, 0, 0, 0, 7, 0, 0, 0], "too long"),
+            ([0, 0, 0, 0, 6, 0, 0, 0], "kind is unknown"),
+            ([1, 0, 1, 0, URGENT, 0, 0, 0], "too long"),
+            ([1, 0, 4, 0, PIECE, 0, 0, 0], "too long"),
+            ([0, 0, 0, 0, DATA, 0, 0, 1], "reserved"),
+            ([1, 0, 16, 6, DATA, 0, 0, 0], "too long"),
+            ([1, 0, 16, 6, REPLY, 0, 0, 0], "too long"),
+            ([1, 0, 1, 0, ADDRESSES, 0, 0, 0], "too long"),
             ([1, 0, 0, 0, 0, 0, 0, 0], "too long"),
         ] {
             let error = Opener::new(None).open(&header).unwrap_err().to_string();

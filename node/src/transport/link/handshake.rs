@@ -15,14 +15,15 @@
 use std::sync::{Arc, PoisonError, RwLock};
 
 use hmac::Mac;
-use strandline_replication::ReplicaId;
+use strandline_replication::group::NodeId;
 
 use super::error::{Error, Result};
+use crate::transport::Security;
 use crate::transport::secret::{MAC_LEN, Secret};
 use strandline_replication::group::nodes::NodeList;
 
 /// The version of handshake and frames.
-pub(crate) const VERSION: u16 = 1;
+pub(crate) const VERSION: u16 = 2;
 /// Bytes of a hello.
 pub(crate) const HELLO_LEN: usize = NONCE + NONCE_LEN;
 /// Bytes of the acceptor's answer to a proof.
@@ -52,7 +53,7 @@ const ANSWER_PROOF: usize = ANSWER_RESERVED + 7;
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     /// Its id.
-    pub(crate) own: ReplicaId,
+    pub(crate) own: NodeId,
     /// Its group.
     pub(crate) group: u64,
     /// The nodes, as far as they are known now.
@@ -97,7 +98,7 @@ pub(crate) enum Verdict {
     Welcome,
     Version,
     Group,
-    NodeInfo,
+    Node,
     Stranger,
     Protection,
     Secret,
@@ -108,7 +109,7 @@ const VERDICTS: [Verdict; 8] = [
     Verdict::Welcome,
     Verdict::Version,
     Verdict::Group,
-    Verdict::NodeInfo,
+    Verdict::Node,
     Verdict::Stranger,
     Verdict::Protection,
     Verdict::Secret,
@@ -126,7 +127,7 @@ impl Verdict {
         match error {
             Error::Version { .. } => Verdict::Version,
             Error::Group { .. } => Verdict::Group,
-            Error::NodeInfo { .. } => Verdict::NodeInfo,
+            Error::Node { .. } => Verdict::Node,
             Error::Protection { .. } => Verdict::Protection,
             Error::Secret => Verdict::Secret,
             Error::Certificate { .. } => Verdict::Certificate,
@@ -135,7 +136,7 @@ impl Verdict {
     }
 
     /// What a dialer makes of it that has compared both hellos itself.
-    pub(crate) fn check(self, own: ReplicaId) -> Result<()> {
+    pub(crate) fn check(self, own: NodeId) -> Result<()> {
         match self {
             Verdict::Welcome => Ok(()),
             Verdict::Stranger => Err(Error::Stranger { found: own }),
@@ -159,8 +160,8 @@ pub(crate) struct Hello {
     pub(crate) is_protected: bool,
     pub(crate) verdict: Verdict,
     pub(crate) group: u64,
-    pub(crate) from: ReplicaId,
-    pub(crate) to: ReplicaId,
+    pub(crate) from: NodeId,
+    pub(crate) to: NodeId,
     pub(crate) nonce: [u8; NONCE_LEN],
 }
 
@@ -210,8 +211,8 @@ impl Hello {
             return Err(Error::Hello { reason: "a reserved byte is not zero" });
         }
         let verdict = Verdict::from_number(bytes[VERDICT])?;
-        let from = ReplicaId(number_at(bytes, FROM));
-        let to = ReplicaId(number_at(bytes, TO));
+        let from = NodeId(number_at(bytes, FROM));
+        let to = NodeId(number_at(bytes, TO));
         // Who refuses may not know whom: only ends that welcome each other have names.
         if verdict == Verdict::Welcome && (from.0 == 0 || to.0 == 0) {
             return Err(Error::Hello { reason: "no node has the id 0" });
@@ -223,15 +224,15 @@ impl Hello {
 }
 
 impl Identity {
-    /// Of the own node of the list, without TLS.
-    pub(crate) fn new(nodes: &NodeList, secret: Option<Secret>) -> Identity {
+    /// The identity of the list's own node.
+    pub(crate) fn new(nodes: &NodeList, security: Security) -> Identity {
         Identity {
             own: nodes.own,
             group: nodes.cluster.0,
             nodes: Known::new(nodes.clone()),
-            secret,
+            secret: security.secret,
             #[cfg(feature = "tls")]
-            tls: None,
+            tls: security.tls,
         }
     }
 
@@ -248,7 +249,7 @@ impl Identity {
     pub(crate) fn hello(
         &self,
         role: Role,
-        to: ReplicaId,
+        to: NodeId,
         verdict: Verdict,
         nonce: [u8; NONCE_LEN],
     ) -> Hello {
@@ -270,7 +271,7 @@ impl Identity {
             return Err(Error::Group { found: hello.group, expected: self.group });
         }
         if hello.to != self.own {
-            return Err(Error::NodeInfo { found: self.own, expected: hello.to });
+            return Err(Error::Node { found: self.own, expected: hello.to });
         }
         if !self.nodes.get().may_call(hello.from) {
             return Err(Error::Stranger { found: hello.from });
@@ -283,12 +284,12 @@ impl Identity {
 
     /// Whether the acceptor's hello is from the node that was called and is to be spoken with. What
     /// this end sees for itself counts before what it is told.
-    pub(crate) fn check_acceptor(&self, hello: &Hello, called: ReplicaId) -> Result<()> {
+    pub(crate) fn check_acceptor(&self, hello: &Hello, called: NodeId) -> Result<()> {
         if hello.group != self.group {
             return Err(Error::Group { found: hello.group, expected: self.group });
         }
         if hello.from != called {
-            return Err(Error::NodeInfo { found: hello.from, expected: called });
+            return Err(Error::Node { found: hello.from, expected: called });
         }
         if hello.is_protected != self.secret.is_some() {
             return Err(Error::Protection { is_ours: self.secret.is_some() });

@@ -4,7 +4,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use strandline_replication::ReplicaId;
+use strandline_replication::group::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
@@ -22,11 +22,7 @@ pub(crate) enum Stream {
 
 #[cfg(not(feature = "tls"))]
 impl Stream {
-    pub(super) async fn dialled(
-        stream: TcpStream,
-        _: &Identity,
-        _: ReplicaId,
-    ) -> io::Result<Stream> {
+    pub(super) async fn dialled(stream: TcpStream, _: &Identity, _: NodeId) -> io::Result<Stream> {
         Ok(Stream::Plain(stream))
     }
 
@@ -34,7 +30,7 @@ impl Stream {
         Ok(Stream::Plain(stream))
     }
 
-    pub(super) fn check_certificate(&self, _: ReplicaId) -> LinkResult<()> {
+    pub(super) fn check_certificate(&self, _: NodeId) -> LinkResult<()> {
         Ok(())
     }
 }
@@ -45,7 +41,7 @@ impl Stream {
     pub(super) async fn dialled(
         stream: TcpStream,
         identity: &Identity,
-        called: ReplicaId,
+        called: NodeId,
     ) -> io::Result<Stream> {
         match &identity.tls {
             Some(tls) => Ok(Stream::Tls(Box::new(tls.connect(stream, called).await?))),
@@ -62,7 +58,7 @@ impl Stream {
     }
 
     /// Whether the certificate, if there is one, is of the node that the other end says it is.
-    pub(super) fn check_certificate(&self, claimed: ReplicaId) -> LinkResult<()> {
+    pub(super) fn check_certificate(&self, claimed: NodeId) -> LinkResult<()> {
         match self {
             Stream::Tls(stream) if !crate::transport::tls::is_from(stream, claimed) => {
                 Err(super::Error::Certificate { claimed })

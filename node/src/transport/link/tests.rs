@@ -16,7 +16,7 @@ fn identity(own: u64, secret: Option<&[u8]>) -> Identity {
     let ids = [1, 2, 3, 9].into_iter().chain((own == 4).then_some(4));
     let list: Vec<String> = ids.map(|id| format!("{id}=n{id}:1@2")).collect();
     Identity {
-        own: ReplicaId(own),
+        own: NodeId(own),
         group: 1,
         nodes: Known::new(NodeList::parse(own, &list.join(",")).unwrap()),
         secret: secret.map(|secret| Secret::new(secret).unwrap()),
@@ -43,7 +43,7 @@ fn meet(dialer: &Identity, called: u64, acceptor: &Identity) -> (Result<Link>, R
         let (dialled, accepted) = pair().await;
         let mut caller = None;
         tokio::join!(
-            Link::dial(dialled, dialer, ReplicaId(called)),
+            Link::dial(dialled, dialer, NodeId(called)),
             Link::accept(accepted, acceptor, &mut caller)
         )
     })
@@ -78,8 +78,8 @@ macro_rules! assert_refused {
 fn both_ends_know_who_is_there() {
     for secret in [None, Some(SECRET)] {
         let (dialled, accepted) = meet(&identity(1, secret), 2, &identity(2, secret));
-        assert_eq!(dialled.unwrap().peer, ReplicaId(2));
-        assert_eq!(accepted.unwrap().peer, ReplicaId(1));
+        assert_eq!(dialled.unwrap().peer, NodeId(2));
+        assert_eq!(accepted.unwrap().peer, NodeId(1));
     }
 }
 
@@ -101,19 +101,19 @@ fn both_ends_see_why_they_do_not_agree() {
     );
     assert_refused!(
         meet(&one, 3, &two),
-        Error::NodeInfo { found: ReplicaId(2), expected: ReplicaId(3) },
-        Error::NodeInfo { found: ReplicaId(2), expected: ReplicaId(3) }
+        Error::Node { found: NodeId(2), expected: NodeId(3) },
+        Error::Node { found: NodeId(2), expected: NodeId(3) }
     );
     assert_refused!(
         meet(&identity(4, Some(SECRET)), 2, &two),
-        Error::Stranger { found: ReplicaId(4) },
-        Error::Stranger { found: ReplicaId(4) }
+        Error::Stranger { found: NodeId(4) },
+        Error::Stranger { found: NodeId(4) }
     );
     // A node that was started with the id of the one that it calls.
     assert_refused!(
         meet(&two, 2, &two),
-        Error::Stranger { found: ReplicaId(2) },
-        Error::Stranger { found: ReplicaId(2) }
+        Error::Stranger { found: NodeId(2) },
+        Error::Stranger { found: NodeId(2) }
     );
     let elsewhere = Identity { group: 7, ..two };
     assert_refused!(
@@ -128,7 +128,7 @@ fn who_speaks_something_else_is_told_nothing() {
     let mut wrong_role = Identity::hello(
         &identity(1, Some(SECRET)),
         Role::Acceptor,
-        ReplicaId(2),
+        NodeId(2),
         Verdict::Welcome,
         [0; NONCE_LEN],
     );
@@ -163,7 +163,7 @@ fn silence_is_given_up() {
         let (one, two) = (identity(1, None), identity(2, None));
         let mut caller = None;
         let (dialled, accepted) = tokio::join!(
-            Link::dial(dialled, &one, ReplicaId(2)),
+            Link::dial(dialled, &one, NodeId(2)),
             Link::accept(accepted, &two, &mut caller)
         );
         let _silent = dialled.unwrap();
@@ -183,7 +183,7 @@ fn what_a_node_says_does_not_prove_the_same_to_itself() {
         if is_hello_repaired {
             let two = identity(2, Some(SECRET));
             let nonce = Hello::decode(&hello, Role::Dialer).unwrap().nonce;
-            hello = two.hello(Role::Acceptor, ReplicaId(1), Verdict::Welcome, nonce).encode();
+            hello = two.hello(Role::Acceptor, NodeId(1), Verdict::Welcome, nonce).encode();
         }
         stream.write_all(&hello).await.unwrap();
         if is_hello_repaired {
@@ -194,7 +194,7 @@ fn what_a_node_says_does_not_prove_the_same_to_itself() {
     for is_hello_repaired in [false, true] {
         let (dialled, ()) = block_on(async {
             let (dialled, accepted) = pair().await;
-            let dial = Link::dial(dialled, &one, ReplicaId(2));
+            let dial = Link::dial(dialled, &one, NodeId(2));
             tokio::join!(dial, mirror(accepted, is_hello_repaired))
         });
         let error = dialled.err().unwrap();
@@ -215,7 +215,7 @@ fn a_recorded_handshake_is_good_for_nothing() {
         let record = async {
             let dialer: [u8; HELLO_LEN] = read(&mut accepted, "hello").await.unwrap();
             let two = identity(2, Some(SECRET));
-            let own = two.hello(Role::Acceptor, ReplicaId(1), Verdict::Welcome, [9; NONCE_LEN]);
+            let own = two.hello(Role::Acceptor, NodeId(1), Verdict::Welcome, [9; NONCE_LEN]);
             accepted.write_all(&own.encode()).await.unwrap();
             let proof: [u8; PROOF_LEN] = read(&mut accepted, "proof").await.unwrap();
             let transcript = Transcript { dialer, acceptor: own.encode() };
@@ -225,7 +225,7 @@ fn a_recorded_handshake_is_good_for_nothing() {
             accepted.write_all(&encode_answer(Verdict::Welcome, &answer)).await.unwrap();
             [&dialer[..], &proof].concat()
         };
-        let (dialled, recorded) = tokio::join!(Link::dial(dialled, &one, ReplicaId(2)), record);
+        let (dialled, recorded) = tokio::join!(Link::dial(dialled, &one, NodeId(2)), record);
         dialled.unwrap();
         recorded
     });
@@ -237,7 +237,7 @@ fn a_recorded_handshake_is_good_for_nothing() {
 
 /// The sections of the golden file, by their titles.
 fn golden() -> BTreeMap<&'static str, Vec<u8>> {
-    let text = include_str!("../../../testdata/format/v1/link.txt");
+    let text = include_str!("../../../testdata/format/v2/link.txt");
     let mut sections = BTreeMap::new();
     let mut title = "";
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
@@ -260,8 +260,8 @@ fn the_bytes_are_those_of_the_golden_file() {
     let golden = golden();
     let (one, two) = (identity(1, Some(SECRET)), identity(2, Some(SECRET)));
     let nonce = |first: u8| std::array::from_fn(|at| first + u8::try_from(at).unwrap());
-    let dialer = one.hello(Role::Dialer, ReplicaId(2), Verdict::Welcome, nonce(0));
-    let acceptor = two.hello(Role::Acceptor, ReplicaId(1), Verdict::Welcome, nonce(32));
+    let dialer = one.hello(Role::Dialer, NodeId(2), Verdict::Welcome, nonce(0));
+    let acceptor = two.hello(Role::Acceptor, NodeId(1), Verdict::Welcome, nonce(32));
     assert_eq!(dialer.encode()[..], golden["dialer's hello"]);
     assert_eq!(acceptor.encode()[..], golden["acceptor's hello"]);
     assert_eq!(Hello::decode(&dialer.encode(), Role::Dialer).unwrap(), dialer);
@@ -282,10 +282,10 @@ fn the_bytes_are_those_of_the_golden_file() {
 
     let mut sealer = Sealer::new(Some(dialer_key));
     for (title, frame) in [
-        ("dialer's frame 0: replica", Frame::Replica(b"message".to_vec())),
-        ("dialer's frame 1: forward", Frame::Forward(Vec::new())),
-        ("dialer's frame 2: forward answer", Frame::ForwardAnswer(b"OK".to_vec())),
-        ("dialer's frame 3: status", Frame::Time(b"well".to_vec())),
+        ("dialer's frame 0: data", Frame::Data(b"message".to_vec())),
+        ("dialer's frame 1: empty data", Frame::Data(Vec::new())),
+        ("dialer's frame 2: reply", Frame::Reply(b"OK".to_vec())),
+        ("dialer's frame 3: urgent", Frame::Urgent(b"well".to_vec())),
     ] {
         let sealed = sealer.seal(&frame, frame.body());
         assert_eq!([&sealed.header[..], frame.body(), sealed.tag()].concat(), golden[title]);
@@ -321,16 +321,16 @@ mod with_tls {
     #[test]
     fn both_ends_know_who_is_there() {
         let (dialled, accepted) = meet(&sound(1), 2, &sound(2));
-        assert_eq!(dialled.unwrap().peer, ReplicaId(2));
+        assert_eq!(dialled.unwrap().peer, NodeId(2));
         let accepted = accepted.unwrap();
-        assert_eq!(accepted.peer, ReplicaId(1));
+        assert_eq!(accepted.peer, NodeId(1));
         assert!(matches!(accepted.stream, Stream::Tls(_)));
     }
 
     #[test]
     fn a_certificate_speaks_for_one_node_of_one_cluster() {
         let posing = certified(1, "node-3", "authority.pem");
-        let one = ReplicaId(1);
+        let one = NodeId(1);
         assert_refused!(
             meet(&posing, 2, &sound(2)),
             Error::Certificate { claimed } if claimed == one,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use strandline_replication::ReplicaId;
+use strandline_replication::group::NodeId;
 use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
 
@@ -29,7 +29,7 @@ struct Calls {
     /// By number, so the first has waited longest. Invariant: `UNPROVEN_MAX` at the most.
     unproven: BTreeMap<u64, AbortHandle>,
     /// By the node that they are from.
-    proven: BTreeMap<ReplicaId, (u64, AbortHandle)>,
+    proven: BTreeMap<NodeId, (u64, AbortHandle)>,
 }
 
 impl Callers {
@@ -50,7 +50,7 @@ impl Callers {
     }
 
     /// The caller has proven to be this node. An older link from it ends.
-    fn prove(&self, number: u64, peer: ReplicaId) {
+    fn prove(&self, number: u64, peer: NodeId) {
         let mut calls = self.lock();
         // Who was sent away does not run any more, and so does not come here.
         let task = calls.unproven.remove(&number).expect("every caller is admitted first");
@@ -60,7 +60,7 @@ impl Callers {
     }
 
     /// Ends the links from nodes that are not to call any more.
-    pub(super) fn dismiss(&self, is_gone: impl Fn(ReplicaId) -> bool) {
+    pub(super) fn dismiss(&self, is_gone: impl Fn(NodeId) -> bool) {
         self.lock().proven.retain(|peer, (_, task)| {
             let is_kept = !is_gone(*peer);
             if !is_kept {
@@ -83,7 +83,7 @@ impl Callers {
 }
 
 /// Says so when the link from a node is dropped.
-struct Ended<'a>(&'a Shared, ReplicaId);
+struct Ended<'a>(&'a Shared, NodeId);
 
 impl Drop for Ended<'_> {
     fn drop(&mut self) {
@@ -142,7 +142,7 @@ mod tests {
             assert!(first.await.unwrap_err().is_cancelled());
             assert_eq!(callers.lock().unproven.len(), UNPROVEN_MAX);
             // Who has proven himself, or has gone, takes no place any more.
-            callers.prove(calls[0].0, ReplicaId(1));
+            callers.prove(calls[0].0, NodeId(1));
             callers.forget(calls[1].0);
             let more = [call(&callers), call(&callers)];
             tokio::task::yield_now().await;
@@ -156,9 +156,9 @@ mod tests {
             let callers = Callers::default();
             let [(older, older_task), (newer, newer_task), (other, other_task)] =
                 std::array::from_fn(|_| call(&callers));
-            callers.prove(older, ReplicaId(1));
-            callers.prove(other, ReplicaId(2));
-            callers.prove(newer, ReplicaId(1));
+            callers.prove(older, NodeId(1));
+            callers.prove(other, NodeId(2));
+            callers.prove(newer, NodeId(1));
             assert!(older_task.await.unwrap_err().is_cancelled());
             // What is left of the older must not forget the newer.
             callers.forget(older);

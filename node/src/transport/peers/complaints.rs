@@ -8,15 +8,24 @@ use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
 use std::sync::{Mutex, PoisonError};
 
-use strandline_replication::ReplicaId;
+use strandline_replication::group::NodeId;
 
+use crate::group::lock;
 use crate::transport::link::Error;
 
 /// Which connection: the one that we make, or the one that is made to us. None: from a stranger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum About {
-    To(ReplicaId),
-    From(Option<ReplicaId>),
+    To(NodeId),
+    From(Option<NodeId>),
+}
+
+/// A difference in settings that makes a peer reject this node.
+#[derive(Clone, Debug)]
+pub(crate) enum PeerFault {
+    WrongSecret,
+    /// The message says what differs.
+    Mismatch(String),
 }
 
 /// What has been said.
@@ -24,6 +33,8 @@ pub(super) enum About {
 pub(super) struct Complaints {
     /// Invariant: no kind twice, so each list is as short as there are kinds.
     told: Mutex<BTreeMap<About, Vec<Discriminant<Error>>>>,
+    /// The last handshake failure with each peer that has no connection.
+    faults: Mutex<BTreeMap<NodeId, PeerFault>>,
 }
 
 impl Complaints {
@@ -42,6 +53,15 @@ impl Complaints {
     /// Says why there is no link, if it has not been said.
     pub(super) fn tell(&self, about: About, error: &Error) {
         let is_new = self.is_new(about, error);
+        if let About::To(peer) = about
+            && !error.is_ordinary()
+        {
+            let fault = match error {
+                Error::Secret | Error::Protection { .. } => PeerFault::WrongSecret,
+                error => PeerFault::Mismatch(error.to_string()),
+            };
+            lock(&self.faults).insert(peer, fault);
+        }
         match about {
             About::To(peer) if is_new => tracing::warn!(%peer, "no link to the node: {error}"),
             About::To(peer) => tracing::debug!(%peer, "no link to the node: {error}"),
@@ -59,6 +79,13 @@ impl Complaints {
     /// There is a link: what fails next is said again.
     pub(super) fn settle(&self, about: About) {
         self.told.lock().unwrap_or_else(PoisonError::into_inner).remove(&about);
+        if let About::To(peer) = about {
+            lock(&self.faults).remove(&peer);
+        }
+    }
+
+    pub(super) fn fault(&self, peer: NodeId) -> Option<PeerFault> {
+        lock(&self.faults).get(&peer).cloned()
     }
 }
 
@@ -69,7 +96,7 @@ mod tests {
     #[test]
     fn each_kind_is_said_once_for_each_node_until_there_is_a_link() {
         let complaints = Complaints::default();
-        let (two, stranger) = (About::To(ReplicaId(2)), About::From(None));
+        let (two, stranger) = (About::To(NodeId(2)), About::From(None));
         assert!(complaints.is_new(two, &Error::Secret));
         assert!(!complaints.is_new(two, &Error::Secret));
         assert!(complaints.is_new(two, &Error::Idle), "another kind");

@@ -13,8 +13,6 @@ use crate::transport::link::Frame;
 /// of a fast network. The last frame may reach beyond, however long it is: nobody sends the answer to a forwarded write
 /// again.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// What a frame counts beside its body: so there is a bound on how many empty ones wait.
-const FRAME_COST: usize = 64;
 
 /// The queue to one node.
 #[derive(Debug, Default)]
@@ -37,12 +35,12 @@ struct Queue {
 impl Queue {
     /// Queues a frame; false if it will surely not be sent.
     fn push(&mut self, frame: Frame) -> bool {
-        let cost = Outgoing::cost(&frame);
+        let cost = frame.cost();
         let cost_max = match &frame {
             // They are short, and the leader is deposed if they do not come.
             frame if frame.is_urgent() => 4 * QUEUE_BYTES_MAX,
             // Who has handed a write on waits for the answer, and for nothing else here.
-            Frame::ForwardAnswer(_) => 2 * QUEUE_BYTES_MAX,
+            Frame::Reply(_) => 2 * QUEUE_BYTES_MAX,
             _ => QUEUE_BYTES_MAX,
         };
         let may = self.is_open && self.cost < cost_max && frame.is_sendable();
@@ -55,11 +53,6 @@ impl Queue {
 }
 
 impl Outgoing {
-    /// What a frame counts in the queue.
-    pub(crate) fn cost(frame: &Frame) -> usize {
-        FRAME_COST + frame.body().len()
-    }
-
     /// Queues a frame; false if it will surely not be sent.
     pub(crate) fn push(&self, frame: Frame) -> bool {
         let mut queue = self.lock();
@@ -130,7 +123,7 @@ impl Outgoing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::link::{BODY_LEN_MAX, TIME_LEN_MAX};
+    use crate::transport::link::{BODY_LEN_MAX, FRAME_COST, URGENT_LEN_MAX};
 
     fn taken(outgoing: &Outgoing) -> Vec<Frame> {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -140,15 +133,15 @@ mod tests {
     #[test]
     fn the_queue_is_bounded_until_what_was_taken_has_left() {
         let outgoing = Outgoing::default();
-        let frame = || Frame::Replica(vec![0; QUEUE_BYTES_MAX / 4 - FRAME_COST]);
+        let frame = || Frame::Data(vec![0; QUEUE_BYTES_MAX / 4 - FRAME_COST]);
         assert!(!outgoing.push(frame()), "there is no connection");
         outgoing.open(|| None);
         for _ in 0..4 {
             assert!(outgoing.push(frame()));
         }
-        let tiny = || Frame::Question(Vec::new());
+        let tiny = || Frame::Data(Vec::new());
         assert!(!outgoing.push(tiny()), "it is full");
-        assert!(outgoing.push(Frame::Word(Vec::new())));
+        assert!(outgoing.push(Frame::Urgent(Vec::new())));
         assert_eq!(outgoing.take_urgent().len(), 1);
         outgoing.left(FRAME_COST);
         assert_eq!(taken(&outgoing).len(), 4);
@@ -167,7 +160,7 @@ mod tests {
     #[test]
     fn nobody_is_faster_than_what_a_connection_begins_with() {
         let outgoing = Outgoing::default();
-        let [book, message] = [Frame::PeerAddresses(vec![1]), Frame::Replica(vec![2])];
+        let [book, message] = [Frame::Addresses(vec![1]), Frame::Data(vec![2])];
         std::thread::scope(|scope| {
             outgoing.open(|| {
                 let (sends, begins) = std::sync::mpsc::channel();
@@ -187,10 +180,10 @@ mod tests {
     fn a_long_frame_goes_last_and_one_that_is_too_long_never() {
         let outgoing = Outgoing::default();
         outgoing.open(|| None);
-        assert!(!outgoing.push(Frame::Replica(vec![0; BODY_LEN_MAX + 1])));
-        assert!(!outgoing.push(Frame::Time(vec![0; TIME_LEN_MAX + 1])));
-        assert!(outgoing.push(Frame::Question(Vec::new())));
-        assert!(outgoing.push(Frame::ForwardAnswer(vec![0; BODY_LEN_MAX])));
-        assert!(!outgoing.push(Frame::Question(Vec::new())));
+        assert!(!outgoing.push(Frame::Data(vec![0; BODY_LEN_MAX + 1])));
+        assert!(!outgoing.push(Frame::Urgent(vec![0; URGENT_LEN_MAX + 1])));
+        assert!(outgoing.push(Frame::Data(Vec::new())));
+        assert!(outgoing.push(Frame::Reply(vec![0; BODY_LEN_MAX])));
+        assert!(!outgoing.push(Frame::Data(Vec::new())));
     }
 }

@@ -46,7 +46,7 @@ pub(super) fn make_in(dir: &Path, nodes: &[u64]) -> Result<Vec<PathBuf>> {
         |source| Error::Path { operation: "create directory", path: dir.to_owned(), source };
     std::fs::create_dir_all(dir).map_err(refused)?;
     let now_s = strandline_node::clock::now_ms() / 1000;
-    let made = crate::cluster::tls::make_certificates(dir, nodes, now_s);
+    let made = strandline_node::transport::tls::make_certificates(dir, nodes, now_s);
     made.map_err(|error| Error::Refused { reason: error.to_string() })
 }
 

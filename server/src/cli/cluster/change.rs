@@ -15,8 +15,8 @@ use super::{Target, connect, leader_address, leader_fields};
 use crate::cli::error::{Error, Result};
 use crate::cli::harness::client::Reply;
 use crate::cli::output;
-use crate::cluster::NodeInfo;
-use crate::cluster::members::LAG_ENTRIES_MAX;
+use strandline_node::NodeInfo;
+use strandline_replication::group::LAG_ENTRIES_MAX;
 
 /// How often to poll the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

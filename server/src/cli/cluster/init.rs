@@ -22,14 +22,14 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use strandline_replication::ReplicaId;
+use strandline_node::NodeId;
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use super::certificates;
 use crate::cli::config::flags::environment;
 use crate::cli::error::{Error, Result};
-use crate::cluster::{NodeInfo, NodeList};
 use crate::config::{Config, Origin, split_address};
+use strandline_node::{NodeInfo, NodeList};
 
 /// Cluster IDs stay below this so that every JSON parser reads them exactly.
 const CLUSTER_ID_END: u64 = 1 << 53;
@@ -154,7 +154,7 @@ pub(crate) fn prepare(spec: ClusterSpec) -> Result<PreparedCluster> {
     let mut prepared = Vec::new();
     for node in nodes.all() {
         let (data, config) = (files.data(node.id), files.config(node.id));
-        strandline_replication::prepare(&disk, &data, cluster_id, node.id)?;
+        strandline_replication::prepare(&disk, &data, cluster_id, node.id.replica())?;
         write(&config, &files.settings_of(node, &nodes, cluster_id, &spec), 0o600)?;
         prepared.push(PreparedNode { node: node.clone(), dir: data, config });
     }
@@ -168,11 +168,11 @@ struct Files {
 }
 
 impl Files {
-    fn data(&self, id: ReplicaId) -> PathBuf {
+    fn data(&self, id: NodeId) -> PathBuf {
         self.dir.join(format!("node-{id}"))
     }
 
-    fn config(&self, id: ReplicaId) -> PathBuf {
+    fn config(&self, id: NodeId) -> PathBuf {
         self.dir.join(format!("node-{id}.toml"))
     }
 
@@ -411,14 +411,14 @@ mod tests {
         let disk = RealDisk::open(temp.path(), Some(SyncMethod::PortableFsync)).unwrap();
         for (prepared_node, id) in prepared.nodes.iter().zip(1..) {
             let found = strandline_replication::identity(&disk, &prepared_node.dir).unwrap();
-            assert_eq!(found, Some((prepared.cluster_id, ReplicaId(id))));
+            assert_eq!(found, Some((prepared.cluster_id, NodeId(id).replica())));
             let config = Config::load(Some(&prepared_node.config), std::iter::empty()).unwrap();
             assert_eq!(config.number("node-id"), i64::try_from(id).unwrap());
             assert_eq!(config.get("cluster-id"), prepared.cluster_id.to_string());
             assert_eq!((config.get("port"), config.get("maxclients")), ("1", "77"));
             let nodes = NodeList::parse(id, config.get("cluster")).unwrap();
-            assert!(nodes.get(ReplicaId(3)).unwrap().is_witness);
-            crate::cluster::Secret::load(Path::new(config.get("cluster-secret-file"))).unwrap();
+            assert!(nodes.get(NodeId(3)).unwrap().is_witness);
+            strandline_node::Secret::load(Path::new(config.get("cluster-secret-file"))).unwrap();
         }
         let text = prepared.text(false, false);
         assert!(
@@ -480,7 +480,7 @@ mod tests {
                 ["cluster-tls-cert", "cluster-tls-key", "cluster-tls-ca"]
                     .map(|name| config.get(name));
             let files = [certificate, key, authority].map(Path::new);
-            crate::cluster::tls::Tls::load(files[0], files[1], files[2]).unwrap();
+            strandline_node::transport::tls::Tls::load(files[0], files[1], files[2]).unwrap();
         }
     }
 }

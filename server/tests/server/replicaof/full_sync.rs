@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use strandline_engine::DbOptions;
 use strandline_server::config::{Config, Origin};
-use strandline_server::runtime::start::{Node, Opened, start_with};
+use strandline_server::runtime::start::{Node, start_with};
 use strandline_server::runtime::store::Store;
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
@@ -28,7 +28,7 @@ fn short_log(dir: &Directory) -> Node {
         options.wal.group_size_max = 64 << 10;
         options.engine.memtable_size = 128 << 10;
         let disk = RealDisk::open(dir, Some(SyncMethod::BufferedFdatasync)).unwrap();
-        Ok(Opened::alone(Store::open_on(Arc::new(disk), dir, options)?))
+        Ok(Store::open_on(Arc::new(disk), dir, options)?)
     };
     start_with(config, open).unwrap()
 }

@@ -1,0 +1,119 @@
+//! The errors of a node and its group.
+
+use std::io;
+use std::path::PathBuf;
+
+use strandline_engine::Index;
+use strandline_replication::group::{NodeId, Refusal, nodes};
+
+use crate::transport::secret;
+
+/// The result of an operation on a node or group.
+pub type Result<T> = std::result::Result<T, Error>;
+
+/// Why an operation failed.
+///
+/// A write that fails has had no effect, unless the error is [`Unknown`](Error::Unknown),
+/// [`SessionExpired`](Error::SessionExpired) or [`ReplyLost`](Error::ReplyLost).
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The write may have been applied, or may still be.
+    #[error(
+        "the outcome of the write is unknown: it may have been applied; read before writing again, \
+         or number your writes with a session so that a retry is safe"
+    )]
+    Unknown,
+    /// The group refused the request. A transient refusal was retried until the request timeout.
+    #[error("the request was not executed: {0}")]
+    Refused(#[from] Refusal),
+    /// The write exceeds the size limit.
+    #[error(
+        "a write of {len} bytes exceeds the limit of {max} bytes; split it into smaller writes"
+    )]
+    TooLarge {
+        /// The size of the write in bytes.
+        len: usize,
+        /// The limit in bytes.
+        max: usize,
+    },
+    /// The session was evicted, or the request is too far behind the session's newest one.
+    #[error(
+        "the group no longer knows whether this request was executed earlier, and did not execute \
+         it now; read to find out, and open a new session"
+    )]
+    SessionExpired,
+    /// The command was executed by an earlier attempt, but its reply was too long to cache.
+    #[error("the request was executed earlier, but its reply was too long to be cached")]
+    ReplyLost,
+    /// The log no longer contains the entry that a subscription needs next.
+    #[error("the log now starts at index {first}; read the current state and subscribe again")]
+    Trimmed {
+        /// The first index in the log.
+        first: Index,
+    },
+    /// The list of nodes is malformed.
+    #[error("invalid list of nodes: {0}")]
+    PeerList(#[from] nodes::Error),
+    /// The cluster secret cannot be loaded.
+    #[error(transparent)]
+    Secret(#[from] secret::Error),
+    /// The nodes are reachable from other machines, but there is neither a secret nor TLS.
+    #[error(
+        "the nodes can be reached from other machines, so they must authenticate each other; give \
+         all of them the same cluster secret, or TLS certificates"
+    )]
+    Unauthenticated,
+    /// No leader was found, and this peer has a different secret.
+    #[error("node {peer} has a different cluster secret; give all nodes the same secret file")]
+    WrongSecret {
+        /// The peer.
+        peer: NodeId,
+    },
+    /// No leader was found, and this peer has a different list of nodes, cluster id or version.
+    #[error("cannot connect to node {peer}: {reason}")]
+    WrongPeer {
+        /// The peer.
+        peer: NodeId,
+        /// The difference, and how to correct it.
+        reason: String,
+    },
+    /// The directory belongs to another node, cluster or program.
+    #[error(
+        "{} is not this node's directory: {reason}; check the directory, the node id and the \
+         cluster id",
+        dir.display()
+    )]
+    WrongDirectory {
+        /// The directory.
+        dir: PathBuf,
+        /// What was found there.
+        reason: String,
+    },
+    /// The address for peers cannot be bound.
+    #[error(
+        "cannot listen on {address} for peers: {source}; stop the program that uses the port, or \
+         choose another port in the list of nodes"
+    )]
+    Listen {
+        /// The address.
+        address: String,
+        /// The system's error.
+        source: io::Error,
+    },
+    /// An option or argument is invalid.
+    #[error("{0}")]
+    InvalidInput(String),
+    /// The storage engine or the log failed.
+    #[error(transparent)]
+    Storage(#[from] strandline_engine::Error),
+    /// The replica cannot be opened.
+    #[error(transparent)]
+    Replica(#[from] strandline_replication::Error),
+    /// The system refused a thread or a socket.
+    #[error("cannot start the node: {0}")]
+    System(#[source] io::Error),
+    /// A thread panicked.
+    #[error("thread {0} panicked; this is a bug in the state machine or in Strandline")]
+    Panicked(String),
+}

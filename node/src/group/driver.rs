@@ -1,0 +1,366 @@
+//! The thread that steps a [`GroupReplica`] and carries out its effects.
+//!
+//! ```text
+//! callers ---- proposals, queries --+                        +--> transport: messages
+//! transport -- frames --------------+--> channel --> replica +--> callers: answers, status
+//! log -------- durable moved -------+       ^                +--> apply thread: tasks
+//! apply thread -- results ----------+     ticks
+//! ```
+//!
+//! Each round takes all queued requests before it flushes the replica, so a busy replica works in
+//! large batches. The state machine runs on another thread, so a slow command delays no heartbeat.
+
+use std::collections::BTreeMap;
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use crossbeam::channel::{Receiver, Sender};
+use strandline_replication::group::{
+    AdminCommand, Copies, Effects, GroupId, GroupReplica, Input, NodeId, Now, PeerAddresses,
+    PeerMessage,
+};
+use strandline_replication::{ApplyTask, Body, Error, Event, Index, Outcome, Term};
+use strandline_wal::disk::Disk;
+use tokio::sync::oneshot;
+
+use super::health::Health;
+use super::lock;
+use super::replicated::{Mailbox, OWN_CLOCK, Query, Request, Responder};
+use crate::clock;
+use crate::transport::link::PIECE_LEN;
+use crate::transport::{Frame, Peers, Security};
+
+/// The unit of a replica's logical time.
+pub const TICK: Duration = Duration::from_millis(10);
+
+/// The most requests in one round, so that a flooded replica still gets its ticks.
+const ROUND_REQUESTS_MAX: usize = 4096;
+
+/// At shutdown, a leader tries to transfer leadership for this long or two election timeouts.
+const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+
+/// At shutdown, the last messages are given this long to leave.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The parts of a node that its replicated group uses to reach its peers.
+pub(crate) struct Network {
+    pub(crate) group: GroupId,
+    pub(crate) listener: TcpListener,
+    pub(crate) security: Security,
+    /// The list of nodes that was found in the directory at startup.
+    pub(crate) addresses: Option<PeerAddresses>,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) dir: PathBuf,
+}
+
+pub(super) struct Driver {
+    replica: GroupReplica,
+    network: Network,
+    peers: Peers,
+    mailbox: Arc<Mailbox>,
+    requests: Receiver<Request>,
+    tasks: Sender<ApplyTask>,
+    health: Health,
+    next_tick: Instant,
+    last_token: u64,
+    /// The reads of this round. They share one confirmation.
+    new_reads: Vec<Responder>,
+    /// The callers that wait for reads and commands, by token.
+    responders: BTreeMap<u64, Vec<Responder>>,
+    copies: BTreeMap<u64, oneshot::Sender<Option<Copies>>>,
+    /// The position and length of the last large append to each peer.
+    large_appends: BTreeMap<NodeId, (Index, Term, usize)>,
+    effects: Effects,
+}
+
+impl Driver {
+    pub(super) fn new(
+        replica: GroupReplica,
+        network: Network,
+        peers: Peers,
+        mailbox: Arc<Mailbox>,
+        requests: Receiver<Request>,
+        tasks: Sender<ApplyTask>,
+        health: Health,
+    ) -> Self {
+        Self {
+            replica,
+            network,
+            peers,
+            mailbox,
+            requests,
+            tasks,
+            health,
+            next_tick: Instant::now() + TICK,
+            last_token: 0,
+            new_reads: Vec::new(),
+            responders: BTreeMap::new(),
+            copies: BTreeMap::new(),
+            large_appends: BTreeMap::new(),
+            effects: Effects::default(),
+        }
+    }
+
+    pub(super) fn run(mut self, election_timeout: Duration) {
+        let status = self.replica.replica().status();
+        if status.is_log_corrupt {
+            tracing::warn!(
+                corrupt = status.corrupt,
+                "this node's log has corrupt entries that are not in any table; it will not vote \
+                 or lead until its peers have repaired them"
+            );
+        }
+        while self.round() {}
+        self.shut_down(election_timeout);
+    }
+
+    /// Waits for requests or the next tick, and handles them. Returns false if asked to stop.
+    fn round(&mut self) -> bool {
+        let mut is_running = true;
+        let mut next = self.requests.recv_deadline(self.next_tick).ok();
+        let mut handled = 0;
+        while let Some(request) = next.take() {
+            is_running &= !matches!(request, Request::Stop);
+            self.handle(request);
+            handled += 1;
+            if handled < ROUND_REQUESTS_MAX {
+                next = self.requests.try_recv().ok();
+            }
+        }
+        if !self.new_reads.is_empty() {
+            let reads = std::mem::take(&mut self.new_reads);
+            let token = self.register(reads);
+            self.step(Input::Read { token });
+        }
+        let now = Instant::now();
+        match now >= self.next_tick {
+            true => self.tick(now),
+            false => self.step(Input::Flush),
+        }
+        self.mailbox.fresh_us.store(self.replica.fresh_us().unwrap_or(0), Ordering::Release);
+        is_running
+    }
+
+    fn tick(&mut self, now: Instant) {
+        // Missed ticks are not made up for: leases rely on ticks being at least this far apart.
+        self.next_tick = now + TICK;
+        let age_us_max = self.mailbox.max_age_us.swap(0, Ordering::Relaxed);
+        if age_us_max > 0 {
+            self.step(Input::Replica(Event::KeepFresh { age_us_max }));
+        }
+        self.step(Input::Tick);
+        self.copies.retain(|_, responder| !responder.is_closed());
+        let status = self.replica.replica().status();
+        self.health.log_changes(&status);
+        if self.replica.is_leader() {
+            let log = self.replica.replica().db().log().stats();
+            if let Some(reason) = self.health.reason_to_step_down(now, &status, &log) {
+                tracing::warn!(%reason, "this node is transferring leadership");
+                self.step_down();
+            }
+        }
+        *lock(&self.mailbox.status) = (Arc::new(status), self.replica.nodes().clone());
+    }
+
+    fn step_down(&mut self) {
+        let token = self.register(Vec::new());
+        self.step(Input::Admin { token, command: AdminCommand::StepDown });
+    }
+
+    fn register(&mut self, responders: Vec<Responder>) -> u64 {
+        self.last_token += 1;
+        self.responders.insert(self.last_token, responders);
+        self.last_token
+    }
+
+    fn handle(&mut self, request: Request) {
+        match request {
+            Request::Step(input) => {
+                if let Input::Disconnected(peer) = &input {
+                    self.large_appends.remove(peer);
+                }
+                self.step(input);
+            }
+            Request::Frame(from, frame) => {
+                self.mailbox.frame_bytes.fetch_sub(frame.cost(), Ordering::Relaxed);
+                self.receive(from, frame);
+            }
+            Request::Query(query) => {
+                self.mailbox.queries.fetch_sub(1, Ordering::Relaxed);
+                self.query(query);
+            }
+            // The end of the round checks the log.
+            Request::LogMoved | Request::Stop => {}
+        }
+    }
+
+    fn query(&mut self, query: Query) {
+        match query {
+            Query::Read(responder) => self.new_reads.push(responder),
+            Query::Copies(entry, responder) => {
+                self.last_token += 1;
+                self.copies.insert(self.last_token, responder);
+                self.step(Input::Wait { token: self.last_token, entry });
+            }
+            Query::Admin(command, responder) => {
+                let token = self.register(vec![responder]);
+                self.step(Input::Admin { token, command });
+            }
+        }
+    }
+
+    fn receive(&mut self, from: NodeId, frame: Frame) {
+        if let Frame::Addresses(bytes) = &frame {
+            match PeerAddresses::decode(bytes) {
+                Some(addresses) => self.step(Input::Addresses(addresses)),
+                None => tracing::warn!(%from, "received a malformed list of nodes"),
+            }
+            return;
+        }
+        match PeerMessage::decode(frame.into_body()) {
+            Ok((group, message)) if group == self.network.group => {
+                self.step(Input::Received(from, message));
+            }
+            Ok((group, _)) => tracing::debug!(%from, %group, "dropped a message for another group"),
+            Err(error) => tracing::warn!(%from, %error, "received a malformed message"),
+        }
+    }
+
+    fn step(&mut self, input: Input) {
+        let now = Now { steady_us: clock::steady_us(), wall_ms: clock::now_ms() };
+        match self.replica.step(input, now, &mut self.effects) {
+            Ok(()) => {}
+            Err(error @ Error::Message { .. }) => tracing::debug!(%error, "rejected a message"),
+            Err(error) => {
+                if !self.mailbox.has_stopped.swap(true, Ordering::AcqRel) {
+                    tracing::error!(%error, "the replica has stopped and must be reopened");
+                }
+            }
+        }
+        self.perform_effects();
+    }
+
+    fn perform_effects(&mut self) {
+        let mut effects = std::mem::take(&mut self.effects);
+        if let Some(addresses) = effects.addresses.take() {
+            self.adopt(addresses);
+        }
+        if let Some(task) = effects.apply.take() {
+            // If the apply thread has panicked, dropping the task stops the replica.
+            let _ = self.tasks.send(task);
+        }
+        let unsent: Vec<u64> = effects
+            .messages
+            .drain(..)
+            .filter_map(|(to, message)| self.send(to, &message))
+            .collect();
+        for outcome in effects.outcomes.drain(..) {
+            if let Outcome::RoleChanged { role, term, leader } = outcome {
+                tracing::info!(?role, term = term.0, leader = leader.map(|id| id.0), "new role");
+                lock(&self.mailbox.status).0 = Arc::new(self.replica.replica().status());
+            }
+        }
+        // A reader that is released below must already see the leader's clock.
+        let offset_ms = self.replica.clock_offset_ms().unwrap_or(OWN_CLOCK);
+        if self.mailbox.clock_offset_ms.load(Ordering::Relaxed) != offset_ms {
+            self.mailbox.clock_offset_ms.store(offset_ms, Ordering::Release);
+        }
+        for (token, result) in effects.results.drain(..) {
+            for responder in self.responders.remove(&token).unwrap_or_default() {
+                let _ = responder.send(result.clone());
+            }
+        }
+        for (token, copies) in effects.copies.drain(..) {
+            if let Some(responder) = self.copies.remove(&token) {
+                let _ = responder.send(copies);
+            }
+        }
+        if std::mem::take(&mut effects.is_disk_full) {
+            self.health.report_disk_full();
+        }
+        self.effects = effects;
+        unsent.into_iter().for_each(|id| self.step(Input::NotSent(id)));
+    }
+
+    /// Queues a message. Returns the id of a forwarded proposal that could not be queued; all other
+    /// messages may be lost without notice.
+    fn send(&mut self, to: NodeId, message: &PeerMessage) -> Option<u64> {
+        if self.is_still_sending(to, message) {
+            return None;
+        }
+        let bytes = message.encode(self.network.group);
+        let frame = match message {
+            _ if message.is_urgent() => Frame::Urgent(bytes),
+            PeerMessage::ForwardReply { .. } => Frame::Reply(bytes),
+            _ => Frame::Data(bytes),
+        };
+        match (self.peers.send(to, frame), message) {
+            (false, PeerMessage::Forward { id, .. }) => Some(*id),
+            _ => None,
+        }
+    }
+
+    /// Whether `message` repeats a large append that is still leaving. Raft repeats an unanswered
+    /// append after every heartbeat, which would fill a slow link with copies.
+    fn is_still_sending(&mut self, to: NodeId, message: &PeerMessage) -> bool {
+        let PeerMessage::Raft(envelope) = message else { return false };
+        let Body::Append { previous, previous_term, entries, .. } = &envelope.message.body else {
+            return false;
+        };
+        let append = (*previous, *previous_term, entries.iter().map(|entry| entry.len()).sum());
+        append.2 > PIECE_LEN
+            && self.large_appends.insert(to, append) == Some(append)
+            && self.peers.is_sending(to)
+    }
+
+    fn adopt(&self, addresses: PeerAddresses) {
+        if let Err(error) = addresses.save(&*self.network.disk, &self.network.dir) {
+            // Peers send the list again on every new connection.
+            tracing::warn!(%error, "cannot save the list of nodes");
+        }
+        tracing::info!(nodes = addresses.list, "the list of nodes has changed");
+        lock(&self.mailbox.status).1 = self.replica.nodes().clone();
+        self.peers.update(self.replica.nodes().clone(), addresses);
+    }
+
+    /// Transfers leadership, so that the cluster need not wait for an election timeout.
+    fn shut_down(&mut self, election_timeout: Duration) {
+        let deadline = Instant::now() + TRANSFER_TIMEOUT_MIN.max(2 * election_timeout);
+        // Followers keep forwarding until they hear of the new leader. A former leader stays to
+        // refuse those writes, because their outcome would otherwise be in doubt for a while.
+        let linger =
+            if self.replica.is_leader() { 2 * election_timeout / 3 } else { Duration::ZERO };
+        let (mut has_asked, mut idle_since) = (false, None);
+        while Instant::now() < deadline && !self.mailbox.has_stopped.load(Ordering::Acquire) {
+            if self.replica.is_leader() {
+                let status = self.replica.replica().status();
+                if status.peers.is_empty() && !self.replica.has_pending_proposals() {
+                    break;
+                }
+                if !has_asked && status.successor().is_some() {
+                    has_asked = true;
+                    self.step_down();
+                }
+            } else if !self.replica.has_pending_proposals()
+                && idle_since.get_or_insert_with(Instant::now).elapsed() >= linger
+            {
+                break;
+            }
+            self.round();
+        }
+        self.replica.abandon_requests(&mut self.effects);
+        self.perform_effects();
+        self.peers.drain(DRAIN_TIMEOUT);
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.mailbox.has_stopped.store(true, Ordering::Release);
+        }
+    }
+}

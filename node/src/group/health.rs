@@ -1,0 +1,225 @@
+//! Decides when a leader should give up leadership because of its disk or memory.
+//!
+//! A leader with a stalled disk steps down only if a follower's disk has made more progress, so a
+//! machine on which every disk stalls keeps its leader. The successor may be unhealthy too, so
+//! transfers are spaced out. A leader that cannot run at all is replaced by an ordinary election.
+
+use std::time::{Duration, Instant};
+
+use strandline_replication::Status;
+use strandline_wal::{Space, Stats};
+
+use crate::{GroupOptions, memory};
+
+/// The least time between two transfers.
+const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Why a node should not lead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Problem {
+    #[error("a write to its disk takes too long")]
+    DiskStalled,
+    #[error("its disk is full")]
+    DiskFull,
+    #[error("writes to its disk fail")]
+    DiskFailing,
+    #[error("the system is low on memory")]
+    LowMemory,
+}
+
+/// The positions in the log that reveal a stalled disk.
+#[derive(Clone, Copy)]
+struct Positions {
+    durable: u64,
+    last: u64,
+    /// The durable index of the best successor.
+    successor: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Health {
+    disk_stall_max: Duration,
+    memory_free_min: u64,
+    /// The durable index, and the last time that it moved or nothing was waiting.
+    durable: (u64, Instant),
+    /// Whether a proposal was refused for lack of space since the last check.
+    was_disk_full: bool,
+    memory_checked: Option<Instant>,
+    has_memory: bool,
+    last_transfer: Option<Instant>,
+    /// The conditions that have been logged and still hold.
+    logged_corruption: bool,
+    logged_no_room: bool,
+    logged_unusable: bool,
+}
+
+impl Health {
+    pub(super) fn new(options: &GroupOptions) -> Health {
+        Health {
+            disk_stall_max: options.disk_stall_max,
+            memory_free_min: options.memory_free_min,
+            durable: (0, Instant::now()),
+            was_disk_full: false,
+            memory_checked: None,
+            has_memory: true,
+            last_transfer: None,
+            logged_corruption: false,
+            logged_no_room: false,
+            logged_unusable: false,
+        }
+    }
+
+    pub(super) fn report_disk_full(&mut self) {
+        self.was_disk_full = true;
+    }
+
+    /// Logs each problem with the replica's state once, when it appears.
+    pub(super) fn log_changes(&mut self, status: &Status) {
+        match &status.state_corruption {
+            Some(corruption) if !self.logged_corruption => tracing::error!(
+                corruption,
+                "the state is corrupt: this node serves no reads and does not lead until the leader \
+                 has sent a snapshot; its log is intact, so it still acknowledges and votes; the \
+                 corrupt files are kept as *.aside-1"
+            ),
+            None if self.logged_corruption => tracing::warn!(
+                applied = status.applied.0,
+                "the corrupt state has been replaced by the leader's; check the disk"
+            ),
+            _ => {}
+        }
+        self.logged_corruption = status.state_corruption.is_some();
+        if status.lacks_room && !self.logged_no_room {
+            tracing::error!(
+                "the leader's snapshot does not fit on this disk beside the node's own state; free \
+                 some space, and the transfer will resume"
+            );
+        }
+        self.logged_no_room = status.lacks_room;
+        if let Some(reason) = status.unusable_snapshot.as_ref().filter(|_| !self.logged_unusable) {
+            tracing::error!(
+                reason,
+                "the leader's snapshot cannot be installed and will be requested again; if its \
+                 format is newer, upgrade this node; if it is corrupt, check both nodes' disks"
+            );
+        }
+        self.logged_unusable = status.unusable_snapshot.is_some();
+    }
+
+    /// Returns a reason if this leader should transfer leadership now.
+    pub(super) fn reason_to_step_down(
+        &mut self,
+        now: Instant,
+        status: &Status,
+        log: &Stats,
+    ) -> Option<Problem> {
+        let successor = status.successor().map(|peer| peer.matched.0);
+        let (durable, last) = (status.durable.0, status.last.0);
+        let positions = Positions { durable, last, successor: successor.unwrap_or(0) };
+        let problem = self.check(now, positions, log, memory::left)?;
+        (successor.is_some() && self.may_transfer(now)).then_some(problem)
+    }
+
+    fn check(
+        &mut self,
+        now: Instant,
+        positions: Positions,
+        log: &Stats,
+        free_memory: impl FnOnce() -> Option<u64>,
+    ) -> Option<Problem> {
+        let Positions { durable, last, successor } = positions;
+        if durable != self.durable.0 || last <= durable {
+            self.durable = (durable, now);
+        }
+        let is_due = |at: Instant| now.duration_since(at) >= MEMORY_CHECK_INTERVAL;
+        if self.memory_free_min > 0 && self.memory_checked.is_none_or(is_due) {
+            self.memory_checked = Some(now);
+            self.has_memory = free_memory().is_none_or(|free| free >= self.memory_free_min);
+        }
+        let is_full = std::mem::take(&mut self.was_disk_full) || log.is_full;
+        let waited = now.duration_since(self.durable.1);
+        if !self.disk_stall_max.is_zero() && waited > self.disk_stall_max {
+            (successor > durable).then_some(Problem::DiskStalled)
+        } else if is_full {
+            Some(Problem::DiskFull)
+        } else if log.is_failing || log.space == Space::Poisoned {
+            // The log notices a failing disk while it preallocates, even if nothing is written.
+            Some(Problem::DiskFailing)
+        } else {
+            (!self.has_memory).then_some(Problem::LowMemory)
+        }
+    }
+
+    fn may_transfer(&mut self, now: Instant) -> bool {
+        let may = self.last_transfer.is_none_or(|at| now.duration_since(at) >= TRANSFER_INTERVAL);
+        if may {
+            self.last_transfer = Some(now);
+        }
+        may
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const PLENTY: Option<u64> = Some(1 << 40);
+    const IDLE: Positions = Positions { durable: 5, last: 5, successor: 5 };
+
+    fn health(disk_stall_max: Duration) -> (Health, Instant) {
+        let options = GroupOptions { disk_stall_max, memory_free_min: 100, ..Default::default() };
+        (Health::new(&options), Instant::now())
+    }
+
+    #[test]
+    fn a_stalled_disk_is_reported_only_if_a_follower_makes_progress() {
+        let (mut health, now) = health(SECOND);
+        for (tenths, durable, last, successor, expected) in [
+            (0, 5, 9, 5, None),
+            (9, 5, 20, 9, None),
+            (11, 5, 30, 9, Some(Problem::DiskStalled)),
+            (12, 5, 30, 5, None),
+            (13, 6, 30, 9, None),
+            (30, 6, 6, 6, None),
+            (31, 6, 7, 7, None),
+        ] {
+            let (at, positions) =
+                (now + SECOND / 10 * tenths, Positions { durable, last, successor });
+            assert_eq!(
+                health.check(at, positions, &Stats::default(), || PLENTY),
+                expected,
+                "{tenths}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_full_disk_and_low_memory_are_reported_and_transfers_are_spaced_out() {
+        let ((mut health, now), log) = (health(SECOND), Stats::default());
+        health.report_disk_full();
+        assert_eq!(health.check(now, IDLE, &log, || PLENTY), Some(Problem::DiskFull));
+        assert_eq!(health.check(now, IDLE, &log, || PLENTY), None);
+        assert_eq!(health.check(now + SECOND, IDLE, &log, || Some(99)), Some(Problem::LowMemory));
+        assert_eq!(health.check(now + 2 * SECOND, IDLE, &log, || None), None);
+        assert!(health.may_transfer(now) && !health.may_transfer(now + SECOND));
+        assert!(health.may_transfer(now + TRANSFER_INTERVAL));
+    }
+
+    #[test]
+    fn a_failing_or_poisoned_log_is_reported_without_the_stall_check() {
+        let (mut health, now) = health(Duration::ZERO);
+        let (mut failing, mut poisoned) = (Stats::default(), Stats::default());
+        (failing.is_failing, poisoned.space) = (true, Space::Poisoned);
+        for log in [failing, poisoned] {
+            assert_eq!(health.check(now, IDLE, &log, || PLENTY), Some(Problem::DiskFailing));
+        }
+        assert_eq!(health.check(now, IDLE, &Stats::default(), || PLENTY), None);
+    }
+
+    #[test]
+    fn the_system_reports_its_free_memory() {
+        assert!(memory::left().is_some_and(|free| free > 1 << 20));
+    }
+}

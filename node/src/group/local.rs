@@ -1,0 +1,263 @@
+//! A group that is not replicated. The caller's event loop drives its log without blocking.
+//!
+//! The event loop appends entries, submits them to the disk at the end of its turn, and watches the
+//! log's completion descriptor. When that is readable, it applies the durable entries itself, so a
+//! write normally involves no other thread.
+//!
+//! A helper thread takes over when so many entries are in flight that applying them would delay the
+//! event loop. It also serves callers that have no event loop.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+
+use crossbeam::channel::{self, Receiver, Sender};
+use strandline_engine::{Db, Durability, Error, Index, KeyspaceId, Result};
+use strandline_replication::group::{Failure, LogId, Refusal, Shared, Waiter, keyspace_entries};
+
+use super::{join, lock, spawn};
+
+/// With this many entries in flight, waking the helper costs about a hundredth of applying them.
+/// This many are also submitted in the middle of a turn, so that the disk can start on them.
+const HELPER_ENTRIES_MIN: u64 = 256;
+
+pub(super) struct Local {
+    db: Db,
+    shared: Arc<Shared>,
+    /// The machine's keyspaces, until they have been appended. They are not created at startup,
+    /// because an empty log can still become a copy of another node's.
+    keyspaces: Mutex<Vec<String>>,
+    has_keyspaces: AtomicBool,
+    acknowledges_early: AtomicBool,
+    /// Entries that were appended but not yet submitted to the disk.
+    unsubmitted: AtomicU64,
+    /// The first entry that was not durable when a write timed out, or 0.
+    stalled_at: AtomicU64,
+    helper: Arc<Helper>,
+    /// Wakes the helper. It has room for one signal, so signals coalesce.
+    wake: Sender<()>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+#[derive(Default)]
+struct Helper {
+    /// The helper waits for the disk up to this index, however few entries are in flight.
+    target: AtomicU64,
+    is_busy: AtomicBool,
+    is_closed: AtomicBool,
+}
+
+impl Local {
+    pub(super) fn start(
+        db: &Db,
+        shared: Arc<Shared>,
+        keyspaces: &[(&str, KeyspaceId)],
+    ) -> Result<Self> {
+        let has_other_id = |(name, id): &(&str, _)| db.keyspace(name).is_some_and(|at| at != *id);
+        // The first entry of the log creates the first keyspace.
+        let lacks_first = keyspaces.first().is_some_and(|(name, _)| db.keyspace(name).is_none());
+        if keyspaces.iter().any(has_other_id) || lacks_first && db.log().last().0 > 0 {
+            let reason = "it holds the keyspaces of another program; use a separate directory";
+            return Err(Error::Malformed { what: "directory", offset: 0, reason: reason.into() });
+        }
+        let helper = Arc::new(Helper::default());
+        let (wake, signals) = channel::bounded(1);
+        let (state, store) = (helper.clone(), db.clone());
+        let thread = spawn("apply", move || state.run(&store, &signals));
+        Ok(Self {
+            db: db.clone(),
+            shared,
+            keyspaces: Mutex::new(keyspaces.iter().map(|(name, _)| (*name).to_owned()).collect()),
+            has_keyspaces: AtomicBool::new(false),
+            acknowledges_early: AtomicBool::new(false),
+            unsubmitted: AtomicU64::new(0),
+            stalled_at: AtomicU64::new(0),
+            helper,
+            wake,
+            thread: Mutex::new(Some(thread.expect("a thread can be started at startup"))),
+        })
+    }
+
+    pub(super) fn submit(&self, entries: &[&[u8]], waiter: Waiter) -> bool {
+        if self.is_stalled() {
+            waiter.fail(Failure::Refused(Refusal::Overloaded));
+            return false;
+        }
+        let count = u64::try_from(entries.len()).expect("a length fits 64 bits");
+        let durability = self.durability();
+        let mut waiter = Some(waiter);
+        // The callback runs under the log's lock, before the entries can be applied.
+        let register = |last: Index| {
+            let first = LogId { index: Index(last.0 + 1 - count), term: 0 };
+            self.shared.register(first, count, waiter.take().expect("it is called once"));
+        };
+        let appended = self
+            .create_keyspaces()
+            .and_then(|()| self.db.append_then(entries, durability, register));
+        match appended {
+            Ok(last) if durability == Durability::Memory && self.db.applied() >= last => false,
+            Ok(_) => {
+                if self.unsubmitted.fetch_add(count, Ordering::Relaxed) + count
+                    >= HELPER_ENTRIES_MIN
+                {
+                    self.flush();
+                    self.wake_helper();
+                }
+                true
+            }
+            Err(error) => {
+                // If the waiter was registered, the machine has reported the outcome as unknown.
+                if let Some(waiter) = waiter {
+                    waiter.fail(Failure::Refused(refusal(&error)));
+                }
+                false
+            }
+        }
+    }
+
+    fn create_keyspaces(&self) -> Result<()> {
+        if self.has_keyspaces.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let mut names = lock(&self.keyspaces);
+        let entries = keyspace_entries(&self.db, &names)?;
+        if !entries.is_empty() {
+            let entries: Vec<&[u8]> = entries.iter().map(Vec::as_slice).collect();
+            self.db.append(&entries, self.durability())?;
+        }
+        names.clear();
+        self.has_keyspaces.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    pub(super) fn flush(&self) {
+        self.unsubmitted.store(0, Ordering::Relaxed);
+        // An error also reaches the machine, which fails the waiting proposals.
+        let _ = self.db.submit_due();
+    }
+
+    pub(super) fn drive(&self) {
+        self.helper.target.fetch_max(self.db.log().last().0, Ordering::Release);
+        self.wake_helper();
+    }
+
+    fn wake_helper(&self) {
+        let _ = self.wake.try_send(());
+    }
+
+    pub(super) fn completion_fd(&self) -> std::io::Result<Option<OwnedFd>> {
+        self.db.log().completion_fd().map(|fd| fd.as_fd().try_clone_to_owned()).transpose()
+    }
+
+    pub(super) fn poll_completions(&self) -> bool {
+        if in_flight(&self.db) >= HELPER_ENTRIES_MIN || self.helper.is_busy.load(Ordering::Acquire)
+        {
+            self.wake_helper();
+            return false;
+        }
+        self.db.poll_completions();
+        true
+    }
+
+    pub(super) fn wait(&self, index: Index) -> Result<()> {
+        let waited = self.db.wait(index);
+        // This thread may have consumed a completion event that was meant for the event loop.
+        self.wake_helper();
+        waited
+    }
+
+    pub(super) fn report_timeout(&self) {
+        self.stalled_at.store(self.db.durable().0 + 1, Ordering::Relaxed);
+    }
+
+    /// Whether the disk has made no progress since a write timed out.
+    fn is_stalled(&self) -> bool {
+        let stalled_at = self.stalled_at.load(Ordering::Relaxed);
+        // A failed log refuses appends itself, with a more useful error.
+        if stalled_at == 0 || self.shared.failure().is_some() {
+            return false;
+        }
+        let is_stalled = self.db.durable().0 < stalled_at && self.db.log().last().0 >= stalled_at;
+        match is_stalled {
+            true => self.wake_helper(),
+            false => self.stalled_at.store(0, Ordering::Relaxed),
+        }
+        is_stalled
+    }
+
+    pub(super) fn durability(&self) -> Durability {
+        match self.acknowledges_early.load(Ordering::Relaxed) {
+            true => Durability::Memory,
+            false => Durability::Disk,
+        }
+    }
+
+    pub(super) fn set_durability(&self, durability: Durability) {
+        self.acknowledges_early.store(durability == Durability::Memory, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.helper.is_closed.load(Ordering::Acquire)
+    }
+
+    pub(super) fn close(&self) -> crate::Result<()> {
+        let Some(thread) = lock(&self.thread).take() else { return Ok(()) };
+        let closed = self.db.close();
+        self.helper.is_closed.store(true, Ordering::Release);
+        self.wake_helper();
+        join(thread)?;
+        Ok(closed?)
+    }
+}
+
+impl Helper {
+    /// Errors are ignored here because they also reach the machine, which fails the proposals.
+    fn run(&self, db: &Db, signals: &Receiver<()>) {
+        while signals.recv().is_ok() && !self.is_closed.load(Ordering::Acquire) {
+            self.is_busy.store(true, Ordering::Release);
+            let mut is_healthy = db.submit_due().is_ok();
+            let target = Index(self.target.swap(0, Ordering::Acquire));
+            if is_healthy && target > db.durable() {
+                is_healthy = db.wait(target).is_ok();
+            }
+            while is_healthy && in_flight(db) >= HELPER_ENTRIES_MIN {
+                is_healthy = db.wait(Index(db.log().last().0)).is_ok();
+            }
+            // The event loop left its completion events to this thread while it was busy.
+            db.poll_completions();
+            let _ = db.submit_due();
+            self.is_busy.store(false, Ordering::Release);
+        }
+    }
+}
+
+/// The number of entries that were appended but not applied.
+fn in_flight(db: &Db) -> u64 {
+    db.log().last().0.saturating_sub(db.applied().0)
+}
+
+/// Explains why an append failed, and when a retry can help.
+fn refusal(error: &Error) -> Refusal {
+    match error {
+        error if error.is_full() => Refusal::DiskFull,
+        Error::Closed | Error::Wal(strandline_wal::Error::Closed) => Refusal::Closed,
+        Error::Wal(strandline_wal::Error::TooLarge { size, size_max }) => Refusal::Invalid(
+            format!("a write of {size} bytes is over the limit of {size_max} bytes"),
+        ),
+        Error::Stalled { reason } => Refusal::Storage(format!(
+            "tables cannot be written ({reason}): nothing was written; writes resume when that is \
+             repaired"
+        )),
+        // If a corrupt table is the cause, replaying the entry will also fail at the next start.
+        Error::Stopped { reason } => Refusal::Storage(format!(
+            "writes are refused, reads are served: an entry could not be applied: {reason}; nothing \
+             was written; do not restart, because the store may not open again; copy out the \
+             readable data first, then see `strandline repair`"
+        )),
+        error => Refusal::Storage(format!(
+            "writes are refused, reads are served: {error}; nothing was written; restart when the \
+             disk is repaired"
+        )),
+    }
+}

@@ -1,0 +1,425 @@
+//! [`Group`]: one log, one storage engine and one state machine.
+//!
+//! A group is either *replicated*, where an entry is committed once a majority has it on disk, or
+//! *local*, where it is committed once this node has it on disk. Callers use the same methods for
+//! both. The local case exists because it lets a server's event loop drive the log directly, which
+//! saves two thread switches per write.
+//!
+//! This module has the low-level interface, which never retries and suits an event loop. The
+//! `client` module builds `write`, `read` and the other convenient methods on it.
+
+mod driver;
+mod health;
+mod local;
+mod replicated;
+
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use strandline_engine::{Checkpoint, Db, DbOptions, Durability, Index};
+use strandline_replication::Status;
+use strandline_replication::group::{
+    AdminCommand, Copies, GroupMachine, GroupReplica, LogId, Machine, NodeId, NodeList, Refusal,
+    Shared, Waiter,
+};
+use strandline_wal::Tail;
+use strandline_wal::disk::Disk;
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
+
+pub(crate) use driver::Network;
+pub use driver::TICK;
+use local::Local;
+use replicated::Replicated;
+
+use crate::client::Limits;
+use crate::{Error, GroupOptions, Result, clock};
+
+/// A handle to a group. Clones refer to the same group and can be used from any thread.
+#[derive(Clone)]
+pub struct Group {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    db: Db,
+    shared: Arc<Shared>,
+    /// Notified when entries have been applied, and when the group stops.
+    progress: Arc<Notify>,
+    applied_at_open: Index,
+    limits: Limits,
+    kind: Kind,
+}
+
+enum Kind {
+    Local(Local),
+    Replicated(Replicated),
+}
+
+/// A snapshot of a group's status on this node.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct GroupStatus {
+    /// Whether this node appends writes itself. It is always true in a local group.
+    pub is_leader: bool,
+    /// The leader, if the group is replicated and one is known.
+    pub leader: Option<NodeId>,
+    /// The last entry that is applied on this node.
+    pub applied: Index,
+    /// The last entry that is on this node's disk.
+    pub durable: Index,
+    /// The details of a replicated group.
+    pub cluster: Option<ClusterStatus>,
+}
+
+/// The status of a replicated group. It is at most one [`TICK`] old.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ClusterStatus {
+    /// The nodes and their addresses.
+    pub nodes: Arc<NodeList>,
+    /// The role, term, membership and, on the leader, each peer's lag.
+    pub replica: Arc<Status>,
+    /// How many bounded-stale reads this node has served without asking the leader.
+    pub stale_reads: u64,
+    /// Whether an error has stopped the replica. Close the node and open it again to recover.
+    pub has_stopped: bool,
+}
+
+impl Group {
+    /// Opens or creates a group that is not replicated.
+    ///
+    /// # Errors
+    ///
+    /// If the directory is in use, corrupt, unreadable, or was written by another program.
+    pub fn open_local(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        mut options: DbOptions,
+        machine: impl Machine + 'static,
+    ) -> strandline_engine::Result<Group> {
+        options.wal.events = true;
+        // The suspect tail is logged before it is fenced off.
+        options.wal.keep_suspect_tail = true;
+        let keyspaces = machine.keyspaces().to_vec();
+        let defaults = GroupOptions { db: options, exactly_once: false, ..GroupOptions::default() };
+        let limits = Limits::new(&defaults, keyspaces.len(), true);
+        let shared = Arc::new(Shared::default());
+        let progress = watch_progress(&shared);
+        let machine = Box::new(GroupMachine::new(Box::new(machine), shared.clone()));
+        let db = Db::open_with(disk, dir, defaults.db, machine)?;
+        log_recovery(&db);
+        db.log().fence()?;
+        let applied_at_open = db.applied();
+        let kind = Kind::Local(Local::start(&db, shared.clone(), &keyspaces)?);
+        Ok(Group { inner: Arc::new(Inner { db, shared, progress, applied_at_open, limits, kind }) })
+    }
+
+    pub(crate) fn start_replicated(
+        replica: GroupReplica,
+        network: Network,
+        options: &GroupOptions,
+        keyspaces: usize,
+        has_commands: bool,
+    ) -> Result<Group> {
+        let (db, shared) = (replica.replica().db().clone(), replica.shared().clone());
+        log_recovery(&db);
+        let progress = watch_progress(&shared);
+        let limits = Limits::new(options, keyspaces, has_commands);
+        let applied_at_open = db.applied();
+        let kind = Kind::Replicated(Replicated::start(replica, network, options)?);
+        Ok(Group { inner: Arc::new(Inner { db, shared, progress, applied_at_open, limits, kind }) })
+    }
+
+    /// Proposes encoded entries as one consecutive batch, without waiting. The outcome goes to
+    /// `waiter`, possibly before this call returns.
+    ///
+    /// Returns true if the caller must call [`flush`](Self::flush) or [`drive`](Self::drive) before
+    /// it sleeps. An event loop does that once for all its connections, so they share a disk write.
+    ///
+    /// # Panics
+    ///
+    /// If `entries` is empty.
+    #[must_use = "the proposal may not be sent until the group is flushed"]
+    pub fn submit(&self, entries: &[&[u8]], waiter: Waiter) -> bool {
+        assert!(!entries.is_empty(), "a proposal has at least one entry");
+        match &self.inner.kind {
+            Kind::Local(local) => local.submit(entries, waiter),
+            Kind::Replicated(replicated) => replicated.submit(entries, waiter),
+        }
+    }
+
+    /// Sends the submitted proposals on their way. The caller's event loop must watch
+    /// [`completion_fd`](Self::completion_fd).
+    pub fn flush(&self) {
+        match &self.inner.kind {
+            Kind::Local(local) => local.flush(),
+            Kind::Replicated(replicated) => replicated.flush(),
+        }
+    }
+
+    /// Has the group's own threads make all submitted entries durable and apply them. It does not
+    /// wait.
+    pub fn drive(&self) {
+        match &self.inner.kind {
+            Kind::Local(local) => local.drive(),
+            Kind::Replicated(replicated) => replicated.flush(),
+        }
+    }
+
+    /// A descriptor that becomes readable when [`poll_completions`](Self::poll_completions) has
+    /// work, or `None` if the group needs no such help.
+    ///
+    /// # Errors
+    ///
+    /// If the process has run out of file descriptors.
+    pub fn completion_fd(&self) -> std::io::Result<Option<OwnedFd>> {
+        self.local().map_or(Ok(None), Local::completion_fd)
+    }
+
+    /// Applies the entries that have become durable, on this thread if they are few. Returns true if
+    /// the caller must call [`flush`](Self::flush) before it sleeps.
+    #[must_use = "later proposals may not be sent until the group is flushed"]
+    pub fn poll_completions(&self) -> bool {
+        self.local().is_some_and(Local::poll_completions)
+    }
+
+    /// Reports that a write has timed out. A local group then refuses writes until its disk makes
+    /// progress, because appends would soon block the caller's thread.
+    pub fn report_timeout(&self) {
+        if let Some(local) = self.local() {
+            local.report_timeout();
+        }
+    }
+
+    /// Blocks until the log is on this node's disk up to `index`. In a local group, those entries are
+    /// then also applied.
+    ///
+    /// # Errors
+    ///
+    /// If the log or the state machine has failed.
+    pub fn wait_durable(&self, index: Index) -> strandline_engine::Result<()> {
+        self.local().map_or_else(|| self.inner.db.wait(index), |local| local.wait(index))
+    }
+
+    /// Sets when a local group acknowledges writes. A replicated group always waits for a majority
+    /// of disks.
+    pub fn set_durability(&self, durability: Durability) {
+        if let Some(local) = self.local() {
+            local.set_durability(durability);
+        }
+    }
+
+    /// When writes are acknowledged.
+    pub fn durability(&self) -> Durability {
+        self.local().map_or(Durability::Disk, Local::durability)
+    }
+
+    /// Whether this node's state may be read at once. In a replicated group, that requires proof that
+    /// the state is no older than `max_age`; asking keeps such proofs coming for a while. Otherwise
+    /// call [`confirm_read`](Self::confirm_read) first.
+    pub fn is_readable(&self, max_age: Duration) -> bool {
+        self.replicated().is_none_or(|replicated| replicated.is_readable(max_age))
+    }
+
+    /// An upper bound on the age of this node's state, if one is known. Like
+    /// [`is_readable`](Self::is_readable), this asks the group to keep the age below `max_age`.
+    pub fn staleness(&self, max_age: Duration) -> Option<Duration> {
+        self.replicated().map_or(Some(Duration::ZERO), |replicated| replicated.staleness(max_age))
+    }
+
+    /// Waits until this node's state contains every write that was acknowledged before the call.
+    ///
+    /// # Errors
+    ///
+    /// If no majority confirms the leader. The call has no timeout of its own.
+    pub async fn confirm_read(&self) -> std::result::Result<(), Refusal> {
+        match self.replicated() {
+            Some(replicated) => replicated.confirm_read().await,
+            None => Ok(()),
+        }
+    }
+
+    /// Asks which nodes have the log on disk up to `entry`. Returns `None` if no leader can tell at
+    /// present.
+    pub async fn copies(&self, entry: LogId) -> Option<Copies> {
+        match self.replicated() {
+            Some(replicated) => replicated.copies(entry).await,
+            None => Some(Copies { on_leader: self.inner.db.durable() >= entry.index, replicas: 0 }),
+        }
+    }
+
+    /// Starts a membership change or leadership transfer. It returns once the change is in the
+    /// leader's log or the transfer has begun; [`status`](Self::status) shows when it has finished.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal::NotLeader`] on a follower, or the reason why the command is not possible.
+    pub async fn admin(&self, command: AdminCommand) -> std::result::Result<(), Refusal> {
+        match self.replicated() {
+            Some(replicated) => replicated.admin(command).await,
+            None => Err(Refusal::Invalid("this node is not part of a cluster".into())),
+        }
+    }
+
+    /// Completes the next time that entries are applied. Create the future before checking the state,
+    /// so that no notification is missed.
+    pub fn progress(&self) -> Notified<'_> {
+        self.inner.progress.notified()
+    }
+
+    /// The leader's wall clock, in milliseconds since the Unix epoch. Entries are stamped with it, so
+    /// reads that depend on time should use it too.
+    pub fn now_ms(&self) -> u64 {
+        self.replicated().map_or_else(clock::now_ms, Replicated::now_ms)
+    }
+
+    /// The group's status on this node.
+    pub fn status(&self) -> GroupStatus {
+        let cluster = self.replicated().map(Replicated::status);
+        let replica = cluster.as_ref().map(|cluster| &cluster.replica);
+        GroupStatus {
+            is_leader: replica.is_none_or(|status| status.leader == Some(status.id)),
+            leader: replica.and_then(|status| status.leader).map(NodeId::hosting),
+            applied: self.inner.db.applied(),
+            durable: self.inner.db.durable(),
+            cluster,
+        }
+    }
+
+    /// The storage error that has stopped writes on this node, if any.
+    pub fn failure(&self) -> Option<&str> {
+        self.inner.shared.failure()
+    }
+
+    /// Pins the files of the most recently flushed state, so that they can be copied.
+    pub fn checkpoint(&self) -> Checkpoint {
+        self.inner.db.checkpoint()
+    }
+
+    /// The storage engine, for reads and statistics. Reads through it may be stale.
+    pub fn db(&self) -> &Db {
+        &self.inner.db
+    }
+
+    /// Transfers leadership if this node has it, makes everything durable, stops the group's threads
+    /// and releases the directory. Later requests on any handle are refused.
+    ///
+    /// # Errors
+    ///
+    /// If not everything could be made durable, or a thread had panicked.
+    pub fn close(&self) -> Result<()> {
+        self.inner.close()
+    }
+
+    pub(crate) fn limits(&self) -> &Limits {
+        &self.inner.limits
+    }
+
+    /// The index up to which this node's log is known to be committed. The applied index will not
+    /// do, because a snapshot advances it just before the old log is discarded.
+    pub(crate) fn committed_in_log(&self) -> Index {
+        self.inner.applied_at_open.max(self.inner.shared.published())
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        match &self.inner.kind {
+            Kind::Local(local) => local.is_closed(),
+            Kind::Replicated(replicated) => replicated.is_closed(),
+        }
+    }
+
+    /// A misconfiguration that keeps this node from connecting to a peer, if there is one.
+    pub(crate) fn peer_fault(&self) -> Option<Error> {
+        self.replicated()?.peer_fault()
+    }
+
+    fn local(&self) -> Option<&Local> {
+        match &self.inner.kind {
+            Kind::Local(local) => Some(local),
+            Kind::Replicated(_) => None,
+        }
+    }
+
+    fn replicated(&self) -> Option<&Replicated> {
+        match &self.inner.kind {
+            Kind::Local(_) => None,
+            Kind::Replicated(replicated) => Some(replicated),
+        }
+    }
+}
+
+impl std::fmt::Debug for Group {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Group").field("db", &self.inner.db).finish_non_exhaustive()
+    }
+}
+
+impl Inner {
+    fn close(&self) -> Result<()> {
+        let closed = match &self.kind {
+            Kind::Local(local) => local.close(),
+            Kind::Replicated(replicated) => replicated.close(),
+        };
+        self.progress.notify_waiters();
+        closed
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        if let Err(error) = self.close() {
+            tracing::error!(%error, "the group was not closed cleanly");
+        }
+    }
+}
+
+fn watch_progress(shared: &Shared) -> Arc<Notify> {
+    let progress = Arc::new(Notify::new());
+    let notify = progress.clone();
+    shared.set_hook(move |failure| {
+        if let Some(error) = failure {
+            tracing::error!(%error, "the log has stopped; writes are refused, reads continue");
+        }
+        notify.notify_waiters();
+    });
+    progress
+}
+
+/// Logs what recovery found. A write that a crash interrupted cannot be told from corruption.
+fn log_recovery(db: &Db) {
+    if let Tail::Suspect { path, offset, first } = &db.recovery().tail {
+        tracing::warn!(
+            file = %path.display(),
+            offset,
+            "the log ends before position {first}: either a crash interrupted the write that \
+             follows, or an acknowledged write there is corrupt"
+        );
+    } else if !db.recovery().closed {
+        tracing::info!(
+            last = db.log().last().0,
+            "the log had not been closed: the process or machine crashed, or the disk lost the end \
+             of the log"
+        );
+    }
+    if let Some(corruption) = db.rebuilt() {
+        tracing::error!(%corruption, "the state is corrupt; it is being rebuilt from the log");
+    }
+}
+
+fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<JoinHandle<()>> {
+    std::thread::Builder::new().name(name.into()).spawn(run)
+}
+
+fn join<T>(thread: JoinHandle<T>) -> Result<T> {
+    let name = thread.thread().name().unwrap_or("?").to_owned();
+    thread.join().map_err(|_| Error::Panicked(name))
+}
+
+/// The locks of this crate protect plain values, which a panic cannot leave inconsistent.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,327 @@
+//! The callers' side of a replicated group.
+//!
+//! The replica lives on its own thread (see [`driver`](super::driver)). Requests reach it through
+//! one channel, and it publishes its status in a [`Mailbox`] that any thread can read.
+
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use crossbeam::channel::{self, Sender};
+use futures_timer::Delay;
+use strandline_engine::Db;
+use strandline_replication::Status;
+use strandline_replication::group::{
+    AdminCommand, Copies, Failure, GroupReplica, Input, LogId, NodeId, NodeList, Proposal, Refusal,
+    Waiter,
+};
+use tokio::sync::oneshot;
+
+use super::driver::{Driver, Network};
+use super::health::Health;
+use super::{ClusterStatus, join, lock, spawn};
+use crate::client::until;
+use crate::transport::peers::{PeerFault, Way};
+use crate::transport::{Frame, Peers};
+use crate::{Error, GroupOptions, Result, clock};
+
+/// Two threads write the log, so that one group of records fills while another is being synced.
+const COMMIT_THREADS: usize = 2;
+
+/// The most bytes of received frames that wait for the replica. Further frames are dropped, and
+/// Raft sends them again.
+const FRAME_BYTES_MAX: usize = 256 << 20;
+
+/// The most reads, waits and commands that are queued for the replica, whose thread can hang with
+/// its disk.
+const QUERIES_MAX: usize = 1 << 16;
+
+/// This many proposals are sent to the replica without waiting for a flush.
+const PROPOSALS_PER_FLUSH: usize = 64;
+
+/// The least time that the leader is given to count the copies of an entry.
+const COPIES_TIMEOUT_MIN: Duration = Duration::from_millis(250);
+
+/// The value of [`Mailbox::clock_offset_ms`] while this node's own wall clock applies.
+pub(super) const OWN_CLOCK: i64 = i64::MIN;
+
+pub(super) type Responder = oneshot::Sender<std::result::Result<(), Refusal>>;
+
+/// A message for the replica's thread.
+#[derive(Debug)]
+pub(super) enum Request {
+    Step(Input),
+    Frame(NodeId, Frame),
+    Query(Query),
+    /// The log's durable position has moved.
+    LogMoved,
+    Stop,
+}
+
+/// A request that needs an answer.
+#[derive(Debug)]
+pub(super) enum Query {
+    Read(Responder),
+    Copies(LogId, oneshot::Sender<Option<Copies>>),
+    Admin(AdminCommand, Responder),
+}
+
+/// The state shared between the replica's thread and all others.
+#[derive(Debug)]
+pub(super) struct Mailbox {
+    requests: Sender<Request>,
+    /// The queued frames in bytes, and the number of queued queries.
+    pub(super) frame_bytes: AtomicUsize,
+    pub(super) queries: AtomicUsize,
+    pub(super) status: Mutex<(Arc<Status>, Arc<NodeList>)>,
+    /// See [`GroupReplica::fresh_us`]. It is 0 if unknown.
+    pub(super) fresh_us: AtomicU64,
+    /// The staleness bound that a reader has asked for since the last tick, or 0.
+    pub(super) max_age_us: AtomicU64,
+    /// See [`GroupReplica::clock_offset_ms`].
+    pub(super) clock_offset_ms: AtomicI64,
+    pub(super) has_stopped: AtomicBool,
+}
+
+impl Mailbox {
+    /// Sends a request. If the thread has ended, the request is dropped, which tells its sender.
+    pub(super) fn send(&self, request: Request) {
+        let _ = self.requests.send(request);
+    }
+
+    fn receive_frame(&self, from: NodeId, frame: Frame) {
+        let cost = frame.cost();
+        if self.frame_bytes.fetch_add(cost, Ordering::Relaxed) > FRAME_BYTES_MAX {
+            self.frame_bytes.fetch_sub(cost, Ordering::Relaxed);
+            return;
+        }
+        self.send(Request::Frame(from, frame));
+    }
+
+    fn query(&self, query: Query) -> std::result::Result<(), Refusal> {
+        if self.queries.fetch_add(1, Ordering::Relaxed) >= QUERIES_MAX {
+            self.queries.fetch_sub(1, Ordering::Relaxed);
+            return Err(Refusal::Overloaded);
+        }
+        self.requests.send(Request::Query(query)).map_err(|_| Refusal::Closed)
+    }
+}
+
+pub(super) struct Replicated {
+    db: Db,
+    mailbox: Arc<Mailbox>,
+    peers: Peers,
+    /// Proposals that were submitted since the last flush.
+    proposals: Mutex<Vec<Proposal>>,
+    is_witness: bool,
+    election_timeout: Duration,
+    stale_reads: AtomicU64,
+    is_closed: AtomicBool,
+    threads: Mutex<Threads>,
+}
+
+#[derive(Default)]
+struct Threads {
+    replica: Option<JoinHandle<()>>,
+    apply: Option<JoinHandle<()>>,
+    links: Option<JoinHandle<std::io::Result<()>>>,
+    commit: Vec<JoinHandle<()>>,
+}
+
+impl Replicated {
+    pub(super) fn start(
+        replica: GroupReplica,
+        network: Network,
+        options: &GroupOptions,
+    ) -> Result<Self> {
+        let (db, nodes) = (replica.replica().db().clone(), replica.nodes().clone());
+        let (requests, received) = channel::unbounded();
+        let mailbox = Arc::new(Mailbox {
+            requests: requests.clone(),
+            frame_bytes: AtomicUsize::new(0),
+            queries: AtomicUsize::new(0),
+            status: Mutex::new((Arc::new(replica.replica().status()), nodes.clone())),
+            fresh_us: AtomicU64::new(0),
+            max_age_us: AtomicU64::new(0),
+            clock_offset_ms: AtomicI64::new(OWN_CLOCK),
+            has_stopped: AtomicBool::new(false),
+        });
+        replica.replica().set_log_hook(Box::new(move || drop(requests.send(Request::LogMoved))));
+        let (peers, links) = connect(&network, &nodes, &mailbox).map_err(Error::System)?;
+        let group = Self {
+            db,
+            mailbox: mailbox.clone(),
+            peers: peers.clone(),
+            proposals: Mutex::default(),
+            is_witness: nodes.own().is_witness,
+            election_timeout: options.election_timeout,
+            stale_reads: AtomicU64::new(0),
+            is_closed: AtomicBool::new(false),
+            threads: Mutex::new(Threads { links: Some(links), ..Threads::default() }),
+        };
+        // The replica has at most one apply task in flight.
+        let (tasks, queue) = channel::bounded(1);
+        let health = Health::new(options);
+        let driver = Driver::new(replica, network, peers, mailbox.clone(), received, tasks, health);
+        let spawn_all = || {
+            let mut threads = lock(&group.threads);
+            for number in 0..COMMIT_THREADS {
+                let db = group.db.clone();
+                // An error also reaches the replica, through the log.
+                threads.commit.push(spawn(&format!("commit-{number}"), move || drop(db.lead()))?);
+            }
+            threads.apply = Some(spawn("apply", move || {
+                queue
+                    .iter()
+                    .for_each(|task| mailbox.send(Request::Step(Input::Applied(task.run()))));
+            })?);
+            let election_timeout = options.election_timeout;
+            threads.replica = Some(spawn("replica", move || driver.run(election_timeout))?);
+            Ok(())
+        };
+        if let Err(error) = spawn_all() {
+            let _ = group.close();
+            return Err(Error::System(error));
+        }
+        Ok(group)
+    }
+
+    pub(super) fn submit(&self, entries: &[&[u8]], waiter: Waiter) -> bool {
+        let entries = entries.iter().map(|entry| entry.to_vec()).collect();
+        let mut proposals = lock(&self.proposals);
+        proposals.push(Proposal { entries, waiter });
+        if proposals.len() >= PROPOSALS_PER_FLUSH {
+            self.send_proposals(&mut proposals);
+        }
+        true
+    }
+
+    pub(super) fn flush(&self) {
+        self.send_proposals(&mut lock(&self.proposals));
+    }
+
+    /// The caller holds the lock, which keeps each client's proposals in order.
+    fn send_proposals(&self, proposals: &mut Vec<Proposal>) {
+        if self.is_closed() {
+            proposals
+                .drain(..)
+                .for_each(|late| late.waiter.fail(Failure::Refused(Refusal::Closed)));
+        } else if !proposals.is_empty() {
+            self.mailbox.send(Request::Step(Input::Propose(std::mem::take(proposals))));
+        }
+    }
+
+    pub(super) async fn confirm_read(&self) -> std::result::Result<(), Refusal> {
+        if self.is_witness {
+            return Err(Refusal::Witness);
+        }
+        let (responder, answer) = oneshot::channel();
+        self.mailbox.query(Query::Read(responder))?;
+        answer.await.unwrap_or(Err(Refusal::Closed))
+    }
+
+    pub(super) async fn copies(&self, entry: LogId) -> Option<Copies> {
+        // The published status may be a tick old, but an entry that was durable stays durable.
+        if let Some(copies) = Copies::count(&self.status().replica, entry) {
+            return Some(copies);
+        }
+        let (responder, answer) = oneshot::channel();
+        self.mailbox.query(Query::Copies(entry, responder)).ok()?;
+        // A partitioned leader never answers. The caller asks again and reaches its successor.
+        let mut deadline = Delay::new(COPIES_TIMEOUT_MIN.max(self.election_timeout));
+        until(&mut deadline, answer).await?.ok()?
+    }
+
+    pub(super) async fn admin(&self, command: AdminCommand) -> std::result::Result<(), Refusal> {
+        let (responder, answer) = oneshot::channel();
+        self.mailbox.query(Query::Admin(command, responder))?;
+        answer.await.unwrap_or(Err(Refusal::Closed))
+    }
+
+    pub(super) fn is_readable(&self, max_age: Duration) -> bool {
+        let is_fresh = self.staleness(max_age).is_some_and(|age| age <= max_age);
+        if is_fresh {
+            self.stale_reads.fetch_add(1, Ordering::Relaxed);
+        }
+        is_fresh
+    }
+
+    pub(super) fn staleness(&self, max_age: Duration) -> Option<Duration> {
+        if self.is_witness || max_age.is_zero() {
+            return None;
+        }
+        let max_age_us = u64::try_from(max_age.as_micros()).unwrap_or(u64::MAX);
+        self.mailbox.max_age_us.store(max_age_us, Ordering::Relaxed);
+        // The clock is read after the proof, so the age is never underestimated.
+        let fresh_us = self.mailbox.fresh_us.load(Ordering::Acquire);
+        (fresh_us > 0).then(|| Duration::from_micros(clock::steady_us().saturating_sub(fresh_us)))
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        match self.mailbox.clock_offset_ms.load(Ordering::Acquire) {
+            OWN_CLOCK => clock::now_ms(),
+            offset_ms => (clock::steady_us() / 1000).saturating_add_signed(offset_ms),
+        }
+    }
+
+    pub(super) fn status(&self) -> ClusterStatus {
+        let (replica, nodes) = lock(&self.mailbox.status).clone();
+        ClusterStatus {
+            nodes,
+            replica,
+            stale_reads: self.stale_reads.load(Ordering::Relaxed),
+            has_stopped: self.mailbox.has_stopped.load(Ordering::Acquire),
+        }
+    }
+
+    pub(super) fn peer_fault(&self) -> Option<Error> {
+        self.peers.fault().map(|(peer, fault)| match fault {
+            PeerFault::WrongSecret => Error::WrongSecret { peer },
+            PeerFault::Mismatch(reason) => Error::WrongPeer { peer, reason },
+        })
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
+    }
+
+    pub(super) fn close(&self) -> Result<()> {
+        let mut threads = lock(&self.threads);
+        if self.is_closed.swap(true, Ordering::AcqRel) {
+            return Ok(());
+        }
+        self.flush();
+        // The replica transfers leadership while the links and the log still work.
+        self.mailbox.send(Request::Stop);
+        let Threads { replica, apply, links, commit } = std::mem::take(&mut *threads);
+        let mut results: Vec<Result<()>> = replica.into_iter().chain(apply).map(join).collect();
+        self.peers.stop();
+        results.extend(links.map(|links| join(links)?.map_err(Error::System)));
+        results.push(self.db.close().map_err(Error::from));
+        results.extend(commit.into_iter().map(join));
+        results.into_iter().collect()
+    }
+}
+
+/// Starts the transport and routes its events to the replica's thread.
+fn connect(
+    network: &Network,
+    nodes: &Arc<NodeList>,
+    mailbox: &Arc<Mailbox>,
+) -> std::io::Result<(Peers, JoinHandle<std::io::Result<()>>)> {
+    let (frames, ends) = (mailbox.clone(), mailbox.clone());
+    let inbox = Arc::new(move |from, frame| frames.receive_frame(from, frame));
+    let (listener, security) = (network.listener.try_clone()?, network.security.clone());
+    let (peers, thread) = Peers::start(NodeList::clone(nodes), listener, security, inbox)?;
+    peers.set_end_hook(Box::new(move |peer, way| {
+        ends.send(Request::Step(match way {
+            Way::To => Input::Disconnected(peer),
+            Way::From => Input::Interrupted(peer),
+        }));
+    }));
+    if let Some(addresses) = &network.addresses {
+        peers.update(nodes.clone(), addresses.clone());
+    }
+    Ok((peers, thread))
+}

@@ -1,0 +1,65 @@
+//! Carries the completions of writes from the group to an event loop.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use strandline_node::{Completion, CompletionSink};
+use tokio::sync::Notify;
+
+/// The completions that wait for one event loop. One wake-up serves all of them.
+#[derive(Debug, Default)]
+pub struct Mailbox {
+    queue: Mutex<Queue>,
+    /// Wakes the event loop.
+    pub notify: Notify,
+    /// Whether the event loop must flush the group before it sleeps.
+    needs_flush: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    completions: Vec<Completion>,
+    /// Whether the event loop is about to take the completions, and needs no wake-up.
+    is_awake: bool,
+}
+
+impl Mailbox {
+    /// Asks the event loop to flush the group before it sleeps.
+    pub fn request_flush(&self) {
+        self.needs_flush.store(true, Ordering::Release);
+    }
+
+    /// Returns whether a flush was requested, and clears the request.
+    pub fn take_flush_request(&self) -> bool {
+        // The load avoids a write to the cache line in the usual case.
+        self.needs_flush.load(Ordering::Relaxed) && self.needs_flush.swap(false, Ordering::Acquire)
+    }
+
+    /// Suppresses wake-ups until the next call of [`take`](Self::take).
+    pub fn stay_awake(&self) {
+        self.lock().is_awake = true;
+    }
+
+    /// Moves all completions to `into`.
+    pub fn take(&self, into: &mut Vec<Completion>) {
+        let mut queue = self.lock();
+        queue.is_awake = false;
+        into.append(&mut queue.completions);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl CompletionSink for Mailbox {
+    fn push(&self, completion: Completion) -> bool {
+        let mut queue = self.lock();
+        queue.completions.push(completion);
+        !queue.is_awake && queue.completions.len() == 1
+    }
+
+    fn wake(&self) {
+        self.notify.notify_one();
+    }
+}
