@@ -1,7 +1,8 @@
-//! Makes the inputs that every corpus begins with, from valid files and protocol text.
+//! Writes the initial corpus of every target.
 //!
-//! `cargo run -p strandline-fuzz --example seed_corpus` writes them to `fuzz/corpus/`, as
-//! `seed-NN`; another directory can be given. What fuzzing has found lies beside them, under other names.
+//! `cargo run -p strandline-fuzz --example seed_corpus` writes files named `seed-NN` to
+//! `fuzz/corpus/`, or to the directory given as an argument. Inputs that found bugs have other
+//! names and are not overwritten.
 
 use std::path::{Path, PathBuf};
 

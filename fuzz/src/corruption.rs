@@ -1,25 +1,25 @@
-//! What an input does to the bytes of a file.
+//! Corrupts the contents of a file as directed by the fuzzer input.
 
 use crate::Choices;
 
-/// The most edits of one input: enough for two that only together do harm.
+/// The limit on edits per input. Some bugs need several edits in combination.
 const EDITS_MAX: usize = 4;
 
-/// How the bytes of a file come to be other ones.
+/// The kind of corruption that was applied to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Corruption {
-    /// No edit changed anything.
+    /// The file is unchanged.
     None,
-    /// One bit is inverted: every checksum sees that.
+    /// One bit was flipped, which every checksum detects.
     Bit,
-    /// Bytes were lost or moved, as disks do: zeroed, cut off, or copied from another place.
+    /// Sectors were zeroed, cut off or copied from another offset, as a faulty disk might do.
     Disk,
-    /// Bytes were chosen, and checksums made right for them: what a program other than ours may write.
+    /// Arbitrary edits with valid checksums, as another program might write.
     Forged,
 }
 
-/// Edits `file` as the choices say. `unit` is the distance at which structures begin; `seal` makes
-/// the checksums of a file right again.
+/// Corrupts `file`. `unit` is the alignment of the file's structures, and `seal` recomputes its
+/// checksums.
 pub(crate) fn edit(
     choices: &mut Choices<'_>,
     file: &mut Vec<u8>,
@@ -30,17 +30,17 @@ pub(crate) fn edit(
     let corruption = match choices.below(4) {
         0 => Corruption::None,
         1 => {
-            let at = place(choices, file.len(), unit);
+            let at = pick_offset(choices, file.len(), unit);
             let bit: u8 = 1 << choices.below(8);
             file.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= bit);
             Corruption::Bit
         }
         2 => {
-            (0..1 + choices.below(EDITS_MAX)).for_each(|_| lose(choices, file, unit));
+            (0..1 + choices.below(EDITS_MAX)).for_each(|_| lose_sectors(choices, file, unit));
             Corruption::Disk
         }
         _ => {
-            (0..1 + choices.below(EDITS_MAX)).for_each(|_| choose(choices, file, unit));
+            (0..1 + choices.below(EDITS_MAX)).for_each(|_| forge(choices, file, unit));
             seal(file);
             Corruption::Forged
         }
@@ -48,22 +48,23 @@ pub(crate) fn edit(
     if *file == before { Corruption::None } else { corruption }
 }
 
-/// A place in a file: near its end, near the beginning of a unit, where the headers are, or anywhere.
-fn place(choices: &mut Choices<'_>, len: usize, unit: usize) -> usize {
+/// Picks an offset, usually near the end of the file or near the start of a unit, where headers
+/// are.
+fn pick_offset(choices: &mut Choices<'_>, len: usize, unit: usize) -> usize {
     if choices.once_in(4) {
         return len.saturating_sub(1 + choices.below(256));
     }
     let start = choices.below(len.div_ceil(unit)) * unit;
     let within = choices.below(256);
-    // A byte says nearly all; the rarer places take another one.
+    // One input byte covers the common offsets. The rare ones consume more.
     let within = if within < 240 { within } else { choices.below(unit) };
     (start + within).min(len.saturating_sub(1))
 }
 
-fn lose(choices: &mut Choices<'_>, file: &mut Vec<u8>, unit: usize) {
+fn lose_sectors(choices: &mut Choices<'_>, file: &mut Vec<u8>, unit: usize) {
     let len = file.len();
-    let at = place(choices, len, unit);
-    // Whole sectors, as a disk writes them.
+    let at = pick_offset(choices, len, unit);
+    // Disks lose whole sectors.
     let sector = at - at % 512;
     let end = len.min(sector + 512 * (1 + choices.below(24)));
     match choices.below(3) {
@@ -77,9 +78,9 @@ fn lose(choices: &mut Choices<'_>, file: &mut Vec<u8>, unit: usize) {
     }
 }
 
-fn choose(choices: &mut Choices<'_>, file: &mut Vec<u8>, unit: usize) {
+fn forge(choices: &mut Choices<'_>, file: &mut Vec<u8>, unit: usize) {
     let len = file.len();
-    let at = place(choices, len, unit);
+    let at = pick_offset(choices, len, unit);
     let word: u64 = match choices.below(8) {
         0 => 0,
         1 => u64::MAX,
@@ -102,7 +103,7 @@ fn choose(choices: &mut Choices<'_>, file: &mut Vec<u8>, unit: usize) {
         }
         2 => file.truncate(at),
         3 => {
-            // Added, not set: the neighbours of a right number are where mistakes are.
+            // Adjust the existing value, because bugs cluster around valid numbers.
             let step = choices.pick(&[1_u64, u64::MAX, 4096, 2, 64]);
             if let Some(field) = file.get_mut(at..).and_then(<[u8]>::first_chunk_mut) {
                 *field = u64::from_le_bytes(*field).wrapping_add(step).to_le_bytes();

@@ -1,21 +1,21 @@
-//! Making checksums right again after an edit.
+//! Recomputes the checksums of a file after an edit.
 //!
-//! A mutation behind a checksum is refused at once, and what lies behind it is never reached. These
-//! functions walk over a file as its format's page in `docs/format/` says, as far as it can be walked,
-//! and write every checksum anew. They are written from those pages, not from the product's code, so
-//! they check the pages too. A file that was good before stays as it is, byte for byte.
+//! A mutation that breaks a checksum is rejected at once and never reaches the code behind the
+//! check. These functions walk a file as far as possible and rewrite every checksum. They follow
+//! the specifications in `docs/format/` instead of sharing code with the product, so they also test
+//! those pages. A valid file is left unchanged.
 
-/// Bytes of the log's headers, and where their checksums are.
+/// The length of a WAL header and the offset of its checksum.
 const HEADER_LEN: usize = 64;
 const HEADER_CRC_AT: usize = 60;
-/// Bytes of a block of the log.
+/// The length of a WAL block.
 const BLOCK_LEN: usize = 4096;
-/// Bytes before a record's payload.
+/// The length of a record header.
 const RECORD_HEADER_LEN: usize = 12;
 
-/// Bytes of a part of a large payload, each with a checksum behind the payload.
+/// The length of one separately checksummed part of a large payload.
 const PART_LEN: usize = 64 << 10;
-/// Flags of a group whose records are compressed, and the bytes of what stands before the block then.
+/// The flag of a compressed group, and the length of the preamble before its compressed block.
 const COMPRESSED: u8 = 2;
 const PREAMBLE_LEN: usize = 16;
 
@@ -31,8 +31,8 @@ fn u32_at(bytes: &[u8], at: usize) -> usize {
     word.and_then(|word| usize::try_from(word).ok()).unwrap_or_default()
 }
 
-/// Writes the checksum of the record at the start of `bytes`; returns the record's length, or none
-/// if it does not fit.
+/// Rewrites the checksums of the record at the start of `bytes`. Returns the record's length, or
+/// `None` if it does not fit.
 pub(crate) fn record(bytes: &mut [u8]) -> Option<usize> {
     let payload_end = RECORD_HEADER_LEN.checked_add(u32_at(bytes, 0))?;
     let is_in_parts = bytes.get(9) == Some(&1) && payload_end > RECORD_HEADER_LEN + PART_LEN;
@@ -50,14 +50,14 @@ pub(crate) fn record(bytes: &mut [u8]) -> Option<usize> {
     Some(end)
 }
 
-/// Writes the checksums of all records that follow one another from the start of `bytes` on.
+/// Rewrites the checksums of consecutive records.
 pub(crate) fn records(mut bytes: &mut [u8]) {
     while let Some(len) = record(bytes) {
         bytes = &mut bytes[len..];
     }
 }
 
-/// Writes the checksums of the group at the start of `bytes`, in a log of this identity.
+/// Rewrites the checksums of the group at the start of `bytes`.
 pub(crate) fn group(bytes: &mut [u8], log_id: u64) {
     let Some((header, rest)) = bytes.split_first_chunk_mut::<HEADER_LEN>() else { return };
     if let Some(body) = rest.get_mut(..u32_at(header, 36)) {
@@ -71,8 +71,8 @@ pub(crate) fn group(bytes: &mut [u8], log_id: u64) {
     header[HEADER_CRC_AT..].copy_from_slice(&sum);
 }
 
-/// Writes the checksum of what stands before a compressed block. That of the records is left: who changed
-/// the block has to change it, too.
+/// Rewrites the checksum of a compressed group's preamble. The checksum of the uncompressed records
+/// is left unchanged.
 fn preamble(body: &mut [u8]) {
     let Some(preamble) = body.first_chunk_mut::<PREAMBLE_LEN>() else { return };
     let sum = crc(&[&preamble[..12]]);
@@ -86,7 +86,8 @@ pub(crate) fn footer(bytes: &mut [u8]) {
     block[HEADER_CRC_AT..HEADER_LEN].copy_from_slice(&sum);
 }
 
-/// Writes the checksums of a segment's header, and of every block that begins like a group or a footer.
+/// Rewrites the checksums of a segment header and of every block that starts like a group or
+/// footer.
 pub(crate) fn segment(file: &mut [u8]) {
     let Some(header) = file.first_chunk_mut::<HEADER_LEN>() else { return };
     if header.starts_with(b"SLSG") {
@@ -104,15 +105,14 @@ pub(crate) fn segment(file: &mut [u8]) {
     }
 }
 
-/// Bytes of a table's header, of its footer and of the trailer behind each section.
+/// The lengths of a table's header, its footer and the trailer after each section.
 const TABLE_HEADER_LEN: usize = 32;
 const TABLE_FOOTER_LEN: usize = 80;
 const TRAILER_LEN: usize = 12;
-/// Bytes of an entry of the block index.
+/// The length of an entry in the block index.
 const INDEX_ENTRY_LEN: usize = 32;
 
-/// Writes the checksums of a table: of its header, of every section that its footer and block index
-/// name, and of the footer.
+/// Rewrites the checksums of a table's header, sections and footer.
 pub(crate) fn table(file: &mut [u8]) {
     if file.len() < TABLE_HEADER_LEN + TABLE_FOOTER_LEN {
         return;
@@ -137,7 +137,7 @@ pub(crate) fn table(file: &mut [u8]) {
     footer[68..72].copy_from_slice(&sum);
 }
 
-/// Writes the checksum in the trailer behind a section, if both lie in the file.
+/// Rewrites the checksum in a section's trailer, if the section and trailer are inside the file.
 fn section(file: &mut [u8], id: [u8; 8], (offset, len): (usize, usize)) {
     let Some(end) = offset.checked_add(len) else { return };
     let Some(trailer) = file.get(end..).and_then(<[u8]>::first_chunk::<TRAILER_LEN>) else {
@@ -153,7 +153,7 @@ fn u64_at(bytes: &[u8], at: usize) -> usize {
     word.and_then(|word| usize::try_from(word).ok()).unwrap_or_default()
 }
 
-/// Writes the checksums of a manifest: of its header, and of all records that follow one another.
+/// Rewrites the checksums of a manifest's header and records.
 pub(crate) fn manifest(file: &mut [u8]) {
     let Some((header, rest)) = file.split_first_chunk_mut::<40>() else { return };
     let sum = crc(&[&header[..36]]);
@@ -161,7 +161,7 @@ pub(crate) fn manifest(file: &mut [u8]) {
     records(rest);
 }
 
-/// Writes the checksum of the line in `CURRENT`, behind the name that it begins with.
+/// Rewrites the checksum that follows the manifest name in `CURRENT`.
 pub(crate) fn current(file: &mut [u8]) {
     let Some(end) = file.iter().position(|byte| *byte == b' ') else { return };
     let line = format!(" crc32 {:08x}\n", crc32fast::hash(&file[..end]));
@@ -174,25 +174,25 @@ pub(crate) fn current(file: &mut [u8]) {
 mod tests {
     use super::*;
 
-    /// The pages in `docs/format/` and the code agree: what was written stays as it is.
+    /// Checks that `docs/format/` and the product agree on every checksum.
     #[test]
-    fn good_files_stay_as_they_are_and_get_their_checksums_back() {
+    fn sealing_preserves_valid_files_and_restores_checksums() {
         let record = crate::seeds::record(b"payload");
-        // A good file, who gives it its checksums back, and where one of them lies.
+        // A valid file, its sealing function and the offset of one checksum.
         type Case = (Vec<u8>, fn(&mut [u8]), usize);
-        let truncated = crate::segment::truncated().first_segment();
-        let compressed = crate::segment::compressed().first_segment();
+        let truncated = crate::targets::segment::truncated().first_segment();
+        let compressed = crate::targets::segment::compressed().first_segment();
         let in_parts = crate::seeds::record_in_parts(&[3; 140_000]);
         let files: [Case; 9] = [
-            (crate::segment::short().first_segment(), segment, HEADER_CRC_AT),
+            (crate::targets::segment::short().first_segment(), segment, HEADER_CRC_AT),
             (truncated.clone(), segment, truncated.len() - BLOCK_LEN + HEADER_CRC_AT),
             (compressed, segment, BLOCK_LEN + HEADER_LEN + 12),
-            (crate::manifest::sample(".table"), table, 28),
-            (crate::manifest::sample("MANIFEST-"), manifest, 36),
+            (crate::targets::manifest::sample(".table"), table, 28),
+            (crate::targets::manifest::sample("MANIFEST-"), manifest, 36),
             (in_parts.clone(), records, 4),
             (in_parts, records, RECORD_HEADER_LEN + 140_000),
             (record, records, 4),
-            (crate::manifest::sample("CURRENT"), current, 32),
+            (crate::targets::manifest::sample("CURRENT"), current, 32),
         ];
         for (file, seal, crc_at) in files {
             let mut again = file.clone();

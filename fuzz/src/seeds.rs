@@ -1,4 +1,4 @@
-//! The inputs that a corpus begins with: valid files, and programs that do something of everything.
+//! The initial corpus of each target: valid files and random operation sequences.
 
 use strandline_engine::{Batch, EntryHeader, EntryKind, KeyspaceId};
 use strandline_redis::state::entry as command;
@@ -7,11 +7,11 @@ use strandline_wal::disk::simulated::Random;
 use strandline_wal::frame::GroupHeader;
 use strandline_wal::record::{Kind, encode_header, encode_in_parts};
 
-/// The first inputs of a target.
+/// Returns the initial inputs of a target.
 ///
 /// # Panics
 ///
-/// If there is no such target.
+/// Panics if there is no such target.
 #[must_use]
 pub fn seeds(target: &str) -> Vec<Vec<u8>> {
     match target {
@@ -26,7 +26,7 @@ pub fn seeds(target: &str) -> Vec<Vec<u8>> {
     }
 }
 
-/// Inputs of a target whose inputs are programs: noise is as good a program as any.
+/// Returns random inputs of increasing length, for targets that read an input as choices.
 fn programs(count: usize, len: usize) -> Vec<Vec<u8>> {
     let program = |number: usize| {
         let seed = u64::try_from(number).expect("a small number");
@@ -74,7 +74,7 @@ fn records() -> Vec<Vec<u8>> {
         let end = 4096 + 64 + usize::try_from(len).expect("a short body");
         after(&log_id.to_le_bytes(), &file[4096..end])
     };
-    let compressed = first_group(crate::segment::compressed().first_segment());
+    let compressed = first_group(crate::targets::segment::compressed().first_segment());
     vec![
         after(&[0, 0], &body),
         after(&[0, 1], &body),
@@ -87,34 +87,34 @@ fn records() -> Vec<Vec<u8>> {
     ]
 }
 
-/// A short segment as it stands, one with a footer, and programs that corruption the good logs.
+/// Returns valid segments and inputs that corrupt the valid logs.
 fn segments() -> Vec<Vec<u8>> {
-    let log = crate::segment::short();
+    let log = crate::targets::segment::short();
     let file = log.first_segment();
     let end = file.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
     let mut inputs = vec![after(&[0, 0], &file[..end]), after(&[0, 1], &file[..end.min(4600)])];
     inputs.extend(programs(12, 60));
-    let sealed = crate::segment::truncated().first_segment();
+    let sealed = crate::targets::segment::truncated().first_segment();
     inputs.extend([after(&[0, 0], &sealed), after(&[0, 1], &sealed)]);
-    let compressed = crate::segment::compressed().first_segment();
+    let compressed = crate::targets::segment::compressed().first_segment();
     let end = compressed.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
     inputs.extend([after(&[0, 0], &compressed[..end]), after(&[0, 1], &compressed[..end])]);
-    // The last of the good logs is the compressed one.
+    // Choice 5 selects the compressed log.
     inputs.extend(programs(6, 60).into_iter().map(|program| after(&[5], &program)));
     inputs
 }
 
-/// A table as it stands, and programs that make and corruption one.
+/// Returns a valid table and inputs that build and corrupt one.
 fn tables() -> Vec<Vec<u8>> {
-    let file = crate::manifest::sample(".table");
+    let file = crate::targets::manifest::sample(".table");
     let mut inputs = vec![after(&[1, 0], &file), after(&[1, 1], &file)];
     inputs.extend(programs(16, 700));
     inputs
 }
 
-/// A manifest as it stands, and programs that corruption a store.
+/// Returns a valid manifest and inputs that corrupt a store.
 fn manifests() -> Vec<Vec<u8>> {
-    let file = crate::manifest::sample("MANIFEST-");
+    let file = crate::targets::manifest::sample("MANIFEST-");
     let mut inputs = vec![after(&[0, 0], &file), after(&[0, 1], &file)];
     inputs.extend(programs(12, 60));
     inputs

@@ -1,4 +1,4 @@
-//! A small store on a simulated disk, as several targets need one.
+//! A small store on a simulated disk, shared by several targets.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,10 +6,10 @@ use std::sync::Arc;
 use strandline_engine::{Changes, Db, DbOptions, Entry, Options, Result, StateMachine};
 use strandline_wal::disk::SimulatedDisk;
 
-/// Where it lies.
+/// The store's directory.
 pub(crate) const DIR: &str = "/store";
 
-/// A machine that takes every command for a batch.
+/// A state machine that interprets every command as a write batch.
 pub(crate) struct Batches;
 
 impl StateMachine for Batches {
@@ -22,7 +22,7 @@ impl StateMachine for Batches {
     }
 }
 
-/// Memtables, tables and levels so small that a few writes fill them; a log that is compressed or not.
+/// Returns options with memtables, tables and levels so small that a few writes fill them.
 fn options(compress: bool) -> DbOptions {
     DbOptions {
         wal: strandline_wal::Options {
@@ -51,12 +51,12 @@ fn options(compress: bool) -> DbOptions {
     }
 }
 
-/// Opens it.
+/// Opens the store without WAL compression.
 pub(crate) fn open(disk: &Arc<SimulatedDisk>) -> Result<Db> {
     open_as(disk, false)
 }
 
-/// Opens it with a log that is compressed or not.
+/// Opens the store, optionally with WAL compression.
 pub(crate) fn open_as(disk: &Arc<SimulatedDisk>, compress: bool) -> Result<Db> {
     Db::open_with(disk.mount(), Path::new(DIR), options(compress), Box::new(Batches))
 }

@@ -1,8 +1,8 @@
-//! Every target over its kept corpus, and over inputs drawn from a seed: on stable, without libFuzzer.
+//! Runs every target on its corpus and on random inputs, without libFuzzer.
 //!
-//! Half of the drawn inputs are noise, half are kept ones with a few bytes changed.
-//! `STRANDLINE_SEED` is the first seed, `STRANDLINE_SEEDS` their number, or `STRANDLINE_FUZZ_SECONDS` how long
-//! seeds are drawn for each target; a failure names its seed.
+//! Half of the random inputs are noise and half are mutations of corpus files. `STRANDLINE_SEED`
+//! sets the first seed and `STRANDLINE_SEEDS` their number. `STRANDLINE_FUZZ_SECONDS` sets a time
+//! limit per target instead. A failure prints its seed.
 #![allow(clippy::unwrap_used)]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,8 +16,8 @@ fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
 }
 
-/// The kept inputs of a target, by name.
-fn kept(target: Target) -> Vec<(PathBuf, Vec<u8>)> {
+/// Returns a target's corpus, sorted by file name.
+fn corpus(target: Target) -> Vec<(PathBuf, Vec<u8>)> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target.name);
     let mut paths: Vec<PathBuf> =
         std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -26,16 +26,16 @@ fn kept(target: Target) -> Vec<(PathBuf, Vec<u8>)> {
     paths.into_iter().map(|path| (path.clone(), std::fs::read(path).unwrap())).collect()
 }
 
-/// Noise, or a kept input after a few mutations.
-fn drawn(seed: u64, kept: &[(PathBuf, Vec<u8>)]) -> Vec<u8> {
+/// Generates noise or a mutation of a corpus file.
+fn random_input(seed: u64, corpus: &[(PathBuf, Vec<u8>)]) -> Vec<u8> {
     let mut random = Random::new(seed);
     let mut input = vec![0; random.index(600)];
     random.fill(&mut input);
     if random.below(2) == 0 {
         return input;
     }
-    let other = &kept[random.index(kept.len())].1;
-    let mut input = kept[random.index(kept.len())].1.clone();
+    let other = &corpus[random.index(corpus.len())].1;
+    let mut input = corpus[random.index(corpus.len())].1.clone();
     for _ in 0..1 + random.below(4) {
         let at = random.index(input.len() + 1);
         let noise = random.next_u64().to_le_bytes();
@@ -53,8 +53,8 @@ fn drawn(seed: u64, kept: &[(PathBuf, Vec<u8>)]) -> Vec<u8> {
 
 fn try_all(name: &str) {
     let target = target(name);
-    let kept = kept(target);
-    for (path, input) in &kept {
+    let corpus = corpus(target);
+    for (path, input) in &corpus {
         let ended = catch_unwind(AssertUnwindSafe(|| (target.run)(input)));
         assert!(ended.is_ok(), "{}: see above", path.display());
     }
@@ -69,7 +69,7 @@ fn try_all(name: &str) {
             break;
         }
         tried += 1;
-        let input = drawn(seed, &kept);
+        let input = random_input(seed, &corpus);
         if catch_unwind(AssertUnwindSafe(|| (target.run)(&input))).is_err() {
             panic!(
                 "{name}: {}; replay: STRANDLINE_SEED={seed} STRANDLINE_SEEDS=1 cargo test \
@@ -78,7 +78,7 @@ fn try_all(name: &str) {
             );
         }
     }
-    println!("{name}: {} kept inputs, {tried} drawn ones from seed {first}", kept.len());
+    println!("{name}: {} corpus inputs, {tried} random inputs from seed {first}", corpus.len());
 }
 
 macro_rules! tests {
@@ -88,9 +88,9 @@ macro_rules! tests {
             try_all(stringify!($name));
         })*
 
-        /// Nothing is tried by half: each target has its test, its program and its corpus.
+        /// Each target must have a test, a program and a corpus.
         #[test]
-        fn every_target_has_all_that_belongs_to_it() {
+        fn every_target_has_a_test_a_program_and_a_corpus() {
             let tests = [$(stringify!($name)),*];
             assert_eq!(TARGETS.iter().map(|target| target.name).collect::<Vec<_>>(), tests);
             let root = Path::new(env!("CARGO_MANIFEST_DIR"));

@@ -1,8 +1,8 @@
-//! Requests of Redis' protocol: where the bytes are cut changes nothing, and others agree.
+//! Fuzzes the RESP request parser.
 //!
-//! An input is a few choices (the limits, the cuts, a stretch that makes lines longer than their
-//! bound), then the stream. The stream is parsed as one piece and in pieces; both must find the same
-//! requests and end alike. Arrays that are accepted must be read alike by another parser.
+//! An input starts with choices for the limits, the split points and a filler that makes lines
+//! exceed their limit. The rest is the stream. Parsing it whole and in pieces must give the same
+//! requests and the same error. An independent parser must agree on every accepted request.
 
 use std::fmt;
 
@@ -12,14 +12,14 @@ use strandline_redis::resp::{Limits, Parsed, Parser, ProtocolError};
 
 use crate::Choices;
 
-/// The bounds that a stretched input meets, so that inputs can stay short.
+/// Limits that short inputs can reach.
 const LIMITS_SMALL: Limits =
     Limits { args_max: 8, bulk_len_max: 200, request_len_max: 400, before_auth: false };
 
 /// A request's arguments.
 type Request = Vec<Vec<u8>>;
 
-/// What a stream amounts to: its requests, how many bytes were taken, and what ended it.
+/// The result of parsing a stream: the requests, the bytes consumed and the final error.
 #[derive(PartialEq, Eq)]
 struct Found {
     requests: Vec<Request>,
@@ -34,7 +34,7 @@ impl fmt::Display for Found {
     }
 }
 
-/// See the module's documentation.
+/// Runs the `request` target on one input.
 pub(crate) fn run(input: &[u8]) {
     let mut choices = Choices::new(input);
     let limits = choices.pick(&[Limits::AFTER_AUTH, Limits::BEFORE_AUTH, LIMITS_SMALL]);
@@ -46,14 +46,14 @@ pub(crate) fn run(input: &[u8]) {
     stream.splice(at..at, std::iter::repeat_n(b'7', stretch));
 
     let whole = parse(&stream, &[], &limits);
-    // Cuts stand near one of the ends: that is where lengths and line ends are.
+    // Split near both ends of the stream, where lengths and line endings are.
     let end = stream.len();
     cuts[2..].iter_mut().for_each(|cut| *cut = end.saturating_sub(*cut));
     cuts.sort_unstable();
     let every: Vec<_> = (0..end).step_by(1 + end / 256).collect();
     for cuts in [&cuts[..], &every] {
         let pieces = parse(&stream, cuts, &limits);
-        assert!(pieces == whole, "{} where {} belongs, cut at {cuts:?}", pieces, whole);
+        assert!(pieces == whole, "got {} instead of {} when split at {cuts:?}", pieces, whole);
     }
     whole.requests.iter().for_each(|request| check_with_peer(request, &limits));
 }
@@ -63,7 +63,7 @@ fn parse(bytes: &[u8], cuts: &[usize], limits: &Limits) -> Found {
     let mut found = Found { requests: Vec::new(), taken: 0, error: None };
     for end in cuts.iter().map(|cut| (*cut).min(bytes.len())).chain([bytes.len()]) {
         loop {
-            // All that arrived of the current request, as the parser wants it.
+            // The parser expects all bytes received so far for the current request.
             let buffer = &bytes[found.taken..end.max(found.taken)];
             let taken = match parser.parse(buffer, limits) {
                 Ok(Parsed::Incomplete) => break,
@@ -75,12 +75,12 @@ fn parse(bytes: &[u8], cuts: &[usize], limits: &Limits) -> Found {
                     taken
                 }
                 Err(error) => {
-                    assert!(!error.to_string().is_empty(), "an error has words");
+                    assert!(!error.to_string().is_empty(), "the error has no message");
                     found.error = Some(error);
                     return found;
                 }
             };
-            assert!(taken > 0, "what was taken moves on");
+            assert!(taken > 0, "the parser made no progress");
             found.taken += taken;
             parser.reset();
         }
@@ -88,7 +88,7 @@ fn parse(bytes: &[u8], cuts: &[usize], limits: &Limits) -> Found {
     found
 }
 
-/// Written as an array, a request is read back by both parsers.
+/// Encodes a request as an array and checks that both parsers read it back.
 fn check_with_peer(request: &Request, limits: &Limits) {
     let mut bytes = format!("*{}\r\n", request.len()).into_bytes();
     for argument in request {

@@ -1,7 +1,7 @@
-//! Decoding records, groups' headers and segments' headers from slices.
+//! Fuzzes the decoders of records, group headers and segment headers.
 //!
-//! What is accepted is what would have been written: encoding it again gives the same bytes. So a
-//! decoder that ignores a byte is found too.
+//! Every accepted input must encode back to the same bytes, which also exposes a decoder that
+//! ignores a byte.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use strandline_wal::{Lsn, SegmentHeader};
 
 use crate::{Choices, seal};
 
-/// See the module's documentation.
+/// Runs the `record` target on one input.
 pub(crate) fn run(input: &[u8]) {
     let mut choices = Choices::new(input);
     let (what, is_sealed) = (choices.below(3), choices.any::<bool>());
@@ -44,13 +44,13 @@ fn records(bytes: &[u8]) {
             true => (record::encode_header(found.kind, payload), Vec::new()),
             false => record::encode_in_parts(found.kind, payload),
         };
-        assert_eq!((header, table), (&expected.0[..], &expected.1[..]), "it was written otherwise");
+        assert_eq!((header, table), (&expected.0[..], &expected.1[..]), "no round trip");
         assert!(table.is_empty() || payload.len() > PART_LEN, "a short payload is in one part");
         rest = &rest[taken..];
     }
 }
 
-/// The bytes are the log's identity, then a group, which is asked for where it says it belongs.
+/// Decodes a log ID followed by a group, at the position that the group's header states.
 fn group(bytes: &mut [u8], is_sealed: bool) {
     let Some((log_id, bytes)) = bytes.split_first_chunk_mut::<8>() else { return };
     let log_id = u64::from_le_bytes(*log_id);
@@ -64,10 +64,10 @@ fn group(bytes: &mut [u8], is_sealed: bool) {
     let (sequence, offset) = (word(8), word(16));
     let Ok(header) = GroupHeader::decode(bytes, log_id, sequence, offset) else { return };
     let encoded = header.encode(log_id);
-    assert_eq!(encoded, bytes[..GROUP_HEADER_LEN], "a group that was written otherwise");
+    assert_eq!(encoded, bytes[..GROUP_HEADER_LEN], "the group header does not round-trip");
     for (sequence, offset) in [(sequence ^ 1, offset), (sequence, offset ^ 4096)] {
         let elsewhere = GroupHeader::decode(bytes, log_id, sequence, offset);
-        assert!(elsewhere.is_err(), "a group is one at its own place only");
+        assert!(elsewhere.is_err(), "a group was accepted at the wrong position");
     }
     let body = &bytes[GROUP_HEADER_LEN..];
     let len = usize::try_from(header.body_len).unwrap_or(usize::MAX);
@@ -75,7 +75,7 @@ fn group(bytes: &mut [u8], is_sealed: bool) {
         && header.check_body(body).is_ok()
         && let Ok(decoded) = header.decode_body(body)
     {
-        assert!(decoded.len() <= 255 * body.len(), "memory is bounded by what stands there");
+        assert!(decoded.len() <= 255 * body.len(), "the decompressed size is unbounded");
         records(&decoded);
     }
     assert!(header.len_on_disk() >= header.body_len.into());
@@ -98,6 +98,6 @@ fn segment_header(bytes: &[u8]) {
     expected.extend(header.len.to_le_bytes());
     expected.extend(header.trimmed.0.to_le_bytes());
     let back = if header.previous == 0 { 0 } else { header.sequence - header.previous };
-    expected.extend(u32::try_from(back).expect("it stands in four bytes").to_le_bytes());
-    assert_eq!(bytes[..60], expected, "a segment header that was written otherwise");
+    expected.extend(u32::try_from(back).expect("the field has four bytes").to_le_bytes());
+    assert_eq!(bytes[..60], expected, "the segment header does not round-trip");
 }

@@ -1,7 +1,7 @@
-//! Entries of the log: the engine's header and batches, the server's commands.
+//! Fuzzes the decoding of log entries: the entry header, write batches and Redis commands.
 //!
-//! What is accepted is what would have been written. A store that meets any entry in its log says
-//! what is wrong with it: it does not panic, and opening it again ends the same way.
+//! Every accepted input must encode back to the same bytes. A store that finds an arbitrary entry
+//! in its log must apply it or return an error, and must do the same after a restart.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,7 +11,7 @@ use strandline_wal::disk::SimulatedDisk;
 
 use crate::{Choices, store};
 
-/// See the module's documentation.
+/// Runs the `entry` target on one input.
 pub(crate) fn run(input: &[u8]) {
     let mut choices = Choices::new(input);
     match choices.below(4) {
@@ -24,7 +24,7 @@ pub(crate) fn run(input: &[u8]) {
                 assert_eq!(
                     entry.header.encode(),
                     payload[..ENTRY_HEADER_LEN],
-                    "a header as written"
+                    "the header does not round-trip"
                 );
                 batch(entry.command);
                 decode_command(entry.command);
@@ -37,9 +37,9 @@ pub(crate) fn run(input: &[u8]) {
 fn batch(bytes: &[u8]) {
     let ops: Result<Vec<_>> = Batch::decode(bytes).collect();
     let mut loaded = Batch::new();
-    assert_eq!(loaded.load(bytes).is_ok(), ops.is_ok(), "loading is decoding");
+    assert_eq!(loaded.load(bytes).is_ok(), ops.is_ok(), "load and decode disagree");
     let Ok(ops) = ops else {
-        assert!(loaded.is_empty(), "nothing is taken of what is malformed");
+        assert!(loaded.is_empty(), "a malformed batch was partly loaded");
         return;
     };
     let mut made = Batch::new();
@@ -48,11 +48,11 @@ fn batch(bytes: &[u8]) {
             Some(value) => made.put(op.keyspace, op.key, value),
             None => made.delete(op.keyspace, op.key),
         }
-        .expect("what is decoded is within the limits");
+        .expect("a decoded operation exceeds the limits");
         let value = op.value.unwrap_or_default();
         assert_eq!(&bytes[op.value_offset..op.value_offset + value.len()], value);
     }
-    assert_eq!((made.encoded(), made.len()), (bytes, loaded.len()), "a batch as written");
+    assert_eq!((made.encoded(), made.len()), (bytes, loaded.len()), "the batch does not round-trip");
     assert!(loaded.ops().eq(ops));
 }
 
@@ -63,7 +63,7 @@ fn decode_command(bytes: &[u8]) {
     let mut again = Vec::new();
     let header = EntryHeader::of_kind(EntryKind::COMMAND);
     command::encode(&mut again, &header, opcode, args.from(1));
-    assert_eq!(&again[ENTRY_HEADER_LEN..], bytes, "a command as written");
+    assert_eq!(&again[ENTRY_HEADER_LEN..], bytes, "the command does not round-trip");
 }
 
 fn encode_command(choices: &mut Choices<'_>) {
@@ -90,7 +90,7 @@ fn encode_command(choices: &mut Choices<'_>) {
     assert!(command::args(entry.command, &spans).from(1).eq(arguments));
 }
 
-/// A store that finds the payload in its log.
+/// Puts the payload into a store's log and checks that a restart has the same outcome.
 fn replayed(payload: &[u8]) {
     static NEW: OnceLock<Arc<SimulatedDisk>> = OnceLock::new();
     let new = NEW.get_or_init(|| {
@@ -100,7 +100,7 @@ fn replayed(payload: &[u8]) {
     });
     let disk = new.fork(1);
     let db = store::open(&disk).expect("a new store opens");
-    // Not by `Db::append`, which refuses what could not be applied.
+    // Bypass `Db::append`, which rejects entries that cannot be applied.
     let is_applied = db.log().append(payload).is_ok_and(|lsn| {
         let index = Index(lsn.0);
         db.wait(index).is_ok() && db.applied() == index
@@ -110,10 +110,10 @@ fn replayed(payload: &[u8]) {
     drop(db);
     match store::open(&disk) {
         Ok(db) => {
-            assert!(is_applied, "what could not be applied is not skipped");
+            assert!(is_applied, "recovery skipped an entry that could not be applied");
             let digest = digest.expect("nothing is corrupt");
             assert_eq!(db.digest().expect("nothing is corrupt"), digest);
         }
-        Err(_) => assert!(!is_applied, "what was applied is applied again"),
+        Err(_) => assert!(!is_applied, "recovery failed on an entry that was applied"),
     }
 }

@@ -1,8 +1,8 @@
-//! Reading a table whose file holds anything.
+//! Fuzzes reading a corrupt table file.
 //!
-//! An input is either the file, or says which cells a table is made of and what happens to it then.
-//! Lookups and walks give what was written or an error, and whoever verifies the table is told of any
-//! corruption. A table that verifies, forged or not, answers alike whichever way it is asked.
+//! An input is either the file itself, or the cells of a table and a corruption to apply. Lookups
+//! and scans must return the written data or an error, and verification must detect any corruption.
+//! If a table verifies, even a forged one, its lookups and scans must agree.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,26 +14,26 @@ use strandline_engine::{Compression, Index, Result, inspect_table};
 use strandline_wal::disk::{Disk, SimulatedDisk};
 
 use crate::corruption::{Corruption, edit};
-use crate::segment::replace;
+use crate::targets::segment::replace;
 use crate::{Choices, seal};
 
 const DIR: &str = "/t";
 
-/// Cells that a walk visits at most: a forged block may hold very many in few bytes.
+/// The limit on cells per scan. A forged block can encode very many in a few bytes.
 const STEPS_MAX: usize = 3000;
 
-/// Where a cell lies in the order.
-type Place = (Vec<u8>, Reverse<Index>);
+/// A cell's position in the sort order.
+type SortKey = (Vec<u8>, Reverse<Index>);
 
-/// What a table holds, in the engine's order.
-type Model = BTreeMap<Place, Option<Vec<u8>>>;
+/// The contents of a table, in the engine's order.
+type Model = BTreeMap<SortKey, Option<Vec<u8>>>;
 
-/// See the module's documentation.
+/// Runs the `table` target on one input.
 pub(crate) fn run(input: &[u8]) {
     let mut choices = Choices::new(input);
     let memory = SimulatedDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::clone(&memory) as _;
-    disk.create_dir_all(Path::new(DIR)).expect("a new disk takes all");
+    disk.create_dir_all(Path::new(DIR)).expect("a disk without faults");
     if choices.once_in(4) {
         let is_sealed = choices.any::<bool>();
         let mut file = choices.rest().to_vec();
@@ -43,7 +43,7 @@ pub(crate) fn run(input: &[u8]) {
         let id = file.get(16..).and_then(<[u8]>::first_chunk).copied().unwrap_or_default();
         let id = u64::from_le_bytes(id);
         replace(&memory, &path(id), &file);
-        visit(&disk, id, &mut Choices::new(&file));
+        exercise(&disk, id, &mut Choices::new(&file));
         return;
     }
     let model = cells(&mut choices);
@@ -52,16 +52,16 @@ pub(crate) fn run(input: &[u8]) {
     let mut file = memory.visible_content(&path).expect("it was just written");
     let corruption = edit(&mut choices, &mut file, 256, seal::table);
     replace(&memory, &path, &file);
-    let table = visit(&disk, 1, &mut choices);
+    let table = exercise(&disk, 1, &mut choices);
     if corruption == Corruption::Forged {
         return;
     }
-    let Some((table, is_sound)) = table else {
+    let Some((table, is_valid)) = table else {
         assert_ne!(corruption, Corruption::None, "a good table opens");
         return;
     };
-    assert_eq!(is_sound, corruption == Corruption::None, "whoever verifies is told");
-    compare(&table, &model, is_sound);
+    assert_eq!(is_valid, corruption == Corruption::None, "verify gave the wrong result");
+    compare(&table, &model, is_valid);
 }
 
 fn path(id: u64) -> std::path::PathBuf {
@@ -95,15 +95,15 @@ fn write(disk: &Arc<dyn Disk>, model: &Model, choices: &mut Choices<'_>) {
     write_table(disk, Path::new(DIR), 1, &cells, options).expect("a disk without faults");
 }
 
-fn cell_of(((key, index), value): (&Place, &Option<Vec<u8>>)) -> Cell {
+fn cell_of(((key, index), value): (&SortKey, &Option<Vec<u8>>)) -> Cell {
     Cell { key: key.clone(), index: index.0, value: value.clone() }
 }
 
-/// Does with the table what can be done; whether it verifies is returned with it.
-fn visit(disk: &Arc<dyn Disk>, id: u64, choices: &mut Choices<'_>) -> Option<(Table, bool)> {
+/// Exercises the table. If it opens, returns it and whether it verifies.
+fn exercise(disk: &Arc<dyn Disk>, id: u64, choices: &mut Choices<'_>) -> Option<(Table, bool)> {
     let described = inspect_table(disk, &path(id));
     let table = Table::open(disk, Path::new(DIR), id).ok()?;
-    assert!(described.is_ok_and(|text| !text.is_empty()), "what opens can be described");
+    assert!(described.is_ok_and(|text| !text.is_empty()), "inspect failed on a table that opens");
     let verified = table.verify();
     let forward = walk(&table, Walk::first, Walk::forward);
     let backward = walk(&table, Walk::last, Walk::back);
@@ -119,7 +119,7 @@ fn visit(disk: &Arc<dyn Disk>, id: u64, choices: &mut Choices<'_>) -> Option<(Ta
     let mut backward = backward.expect("a table that verifies can be read");
     if forward.len() < STEPS_MAX {
         backward.reverse();
-        assert!(forward == backward, "both ways lead over the same cells");
+        assert!(forward == backward, "forward and backward scans differ");
         assert_eq!(u64::try_from(forward.len()).ok(), Some(count));
     }
     for cell in &forward {
@@ -147,12 +147,12 @@ fn walk(
     Ok(cells)
 }
 
-/// What is read is what was written; of a sound table, all of it.
-fn compare(table: &Table, model: &Model, is_sound: bool) {
+/// Checks that every successful read matches the model. Reads of a valid table must succeed.
+fn compare(table: &Table, model: &Model, is_valid: bool) {
     let cells: Vec<Cell> = model.iter().map(cell_of).collect();
     match walk(table, Walk::first, Walk::forward) {
-        Ok(found) => assert!(found == cells, "a walk shows other cells than were written"),
-        Err(_) => assert!(!is_sound),
+        Ok(found) => assert!(found == cells, "a scan returned the wrong cells"),
+        Err(_) => assert!(!is_valid),
     }
     for (key, Reverse(index)) in model.keys() {
         for at in [index.0 - 1, index.0, index.0 + 1, u64::MAX].map(Index) {
@@ -160,18 +160,18 @@ fn compare(table: &Table, model: &Model, is_sound: bool) {
             let expected = expected.filter(|((other, _), _)| other == key).map(cell_of);
             match table.get(key, at) {
                 Ok(found) => assert_eq!(found, expected, "a lookup"),
-                Err(_) => assert!(!is_sound),
+                Err(_) => assert!(!is_valid),
             }
             let mut cursor = table.cursor();
             let sought = cursor.seek(key, at).map(|()| cursor.cell());
             let before = cursor.seek_before(key, at).map(|()| cursor.cell());
-            let place = (key.clone(), Reverse(at));
-            let after = model.range(place.clone()..).next().map(cell_of);
-            let last = model.range(..place).next_back().map(cell_of);
+            let sort_key = (key.clone(), Reverse(at));
+            let after = model.range(sort_key.clone()..).next().map(cell_of);
+            let last = model.range(..sort_key).next_back().map(cell_of);
             for (found, expected) in [(sought, after), (before, last)] {
                 match found {
                     Ok(found) => assert_eq!(found, expected, "a cursor"),
-                    Err(_) => assert!(!is_sound),
+                    Err(_) => assert!(!is_valid),
                 }
             }
         }

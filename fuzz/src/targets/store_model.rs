@@ -1,10 +1,10 @@
-//! A store on a simulated disk, beside a model of it: sorted maps.
+//! Compares a store on a simulated disk with a model made of sorted maps.
 //!
-//! An input is a sequence of steps: batches at both levels, keyspaces that come and go, views that are
-//! held, flushes and compactions, faults, kills and power cuts. At any time the store reads as the model
-//! does, forwards, backwards, within any bounds and key by key, and a view as the model did when it was
-//! taken. After a crash the store shows the state after one of the writes, the last acknowledged one or
-//! a later one: never a mixture, and never half a batch.
+//! An input is a sequence of batches at both durability levels, keyspace changes, views, flushes,
+//! compactions, I/O faults, kills and power cuts. Point reads and scans in both directions must
+//! always match the model, and a view must match the model at the time it was taken. After a crash
+//! the store must hold the state after the last acknowledged write or after a later one, and never
+//! part of a batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -18,17 +18,17 @@ use strandline_wal::disk::simulated::{Fault, Survival};
 
 use crate::{Choices, store};
 
-/// Steps of one input at most.
+/// The limit on steps per input.
 const STEPS_MAX: usize = 120;
-/// Views that are held at the most.
+/// The limit on views held at once.
 const VIEWS_MAX: usize = 3;
-/// The keyspace that is always there.
+/// The keyspace that always exists.
 const DEFAULT: &str = "default";
-/// Those that come and go.
+/// The keyspaces that are created and dropped.
 const NAMES: [&str; 3] = ["moons", "tides", "winds"];
-/// What keys are made of: both ends of the order, and neighbours.
+/// The bytes that keys are made of: both extremes and two adjacent values.
 const LETTERS: [u8; 4] = [0, 1, b'a', 0xff];
-/// The key of the write that fences what a failed write may have left on the disk.
+/// The key of the write that overwrites any failed write left on the disk.
 const FENCE: &[u8] = b"fence";
 
 /// The pairs of a keyspace.
@@ -37,30 +37,30 @@ type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 /// The pairs of each keyspace, by its name.
 type State = BTreeMap<&'static str, Pairs>;
 
-/// What is known of the store.
+/// The expected contents of the store.
 struct Model {
-    /// The state after each write since the last acknowledged one, which is the first; the last one is
-    /// the present.
+    /// The state after the last acknowledged write, followed by the state after each later write.
     states: Vec<State>,
-    /// The numbers that keyspaces have had.
+    /// The keyspace IDs used so far.
     numbers: BTreeSet<KeyspaceId>,
 }
 
-/// A run.
+/// The state of one fuzz run.
 struct Run<'a> {
     choices: Choices<'a>,
     disk: Arc<SimulatedDisk>,
-    /// Whether the log is compressed.
+    /// True if the WAL is compressed.
     compress: bool,
     db: Db,
     model: Model,
-    /// Views, with what they are to show.
+    /// The open views and their expected contents.
     views: Vec<(View, State)>,
-    /// Whether a write may have failed since the last power cut: then the disk may hold what reads do not show.
+    /// True if a write may have failed since the last power cut, so the disk may hold data that
+    /// reads do not show.
     may_hide: bool,
 }
 
-/// See the module's documentation.
+/// Runs the `store_model` target on one input.
 pub(crate) fn run(input: &[u8]) {
     let mut choices = Choices::new(input);
     let seed = choices.any::<u8>();
@@ -82,15 +82,15 @@ pub(crate) fn run(input: &[u8]) {
     run.crash();
     run.disk.power_cut();
     run.compare();
-    run.db.verify().expect("what is read is whole");
+    run.db.verify().expect("the store verifies");
 }
 
 impl Model {
-    fn present(&self) -> &State {
-        self.states.last().expect("there is always a present")
+    fn current(&self) -> &State {
+        self.states.last().expect("there is a current state")
     }
 
-    /// The present is durable: nothing before it can be what a crash leaves.
+    /// Marks the current state as durable, so that a crash cannot expose an earlier one.
     fn acknowledge(&mut self) {
         self.states.drain(..self.states.len() - 1);
     }
@@ -128,7 +128,7 @@ impl Run<'_> {
                 self.crash();
                 Ok(())
             }
-            _ => self.read_present(),
+            _ => self.read_current(),
         }
     }
 
@@ -137,16 +137,16 @@ impl Run<'_> {
         (0..len).map(|_| self.choices.pick(&LETTERS)).collect()
     }
 
-    /// A name that is there now, and its number.
+    /// Picks an existing keyspace and returns its name and ID.
     fn keyspace(&mut self) -> (&'static str, KeyspaceId) {
-        let names: Vec<_> = self.model.present().keys().copied().collect();
+        let names: Vec<_> = self.model.current().keys().copied().collect();
         let name = self.choices.pick(&names);
         (name, number(&self.db.view(), name))
     }
 
     fn write(&mut self) -> Result<()> {
         let mut batch = Batch::new();
-        let mut next = self.model.present().clone();
+        let mut next = self.model.current().clone();
         for _ in 0..1 + self.choices.below(4) {
             let (name, keyspace) = self.keyspace();
             let key = self.key();
@@ -179,20 +179,20 @@ impl Run<'_> {
 
     fn create(&mut self) -> Result<()> {
         let name = self.choices.pick(&NAMES);
-        let is_new = !self.model.present().contains_key(name);
+        let is_new = !self.model.current().contains_key(name);
         let created = self.db.create_keyspace(name);
         if created.as_ref().is_err_and(is_refusal) {
             return Ok(());
         }
         if is_new {
-            let mut next = self.model.present().clone();
+            let mut next = self.model.current().clone();
             next.insert(name, Pairs::new());
             self.model.states.push(next);
         }
         let keyspace = created?;
         if is_new {
             self.model.acknowledge();
-            assert!(self.model.numbers.insert(keyspace), "a number is not given twice");
+            assert!(self.model.numbers.insert(keyspace), "a keyspace ID was reused");
         }
         Ok(())
     }
@@ -206,7 +206,7 @@ impl Run<'_> {
         if dropped.as_ref().is_err_and(is_refusal) {
             return Ok(());
         }
-        let mut next = self.model.present().clone();
+        let mut next = self.model.current().clone();
         next.remove(name);
         self.model.states.push(next);
         dropped?;
@@ -229,11 +229,11 @@ impl Run<'_> {
         if self.views.len() == VIEWS_MAX {
             self.views.remove(self.choices.below(VIEWS_MAX));
         }
-        // What waits for the disk is not seen yet.
+        // A write is not visible until it is durable.
         let last = self.db.log().last();
         self.db.wait(strandline_engine::Index(last.0))?;
         self.model.acknowledge();
-        self.views.push((self.db.view(), self.model.present().clone()));
+        self.views.push((self.db.view(), self.model.current().clone()));
         Ok(())
     }
 
@@ -244,7 +244,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn read_present(&mut self) -> Result<()> {
+    fn read_current(&mut self) -> Result<()> {
         self.hold()?;
         let (view, state) = self.views.last().expect("it is held");
         check(view, state, &mut self.choices)
@@ -255,12 +255,12 @@ impl Run<'_> {
         self.db.close()?;
         self.model.acknowledge();
         self.db = store::open_as(&self.disk, self.compress)?;
-        self.read_present()
+        self.read_current()
     }
 
-    /// Goes on after an error: with a crash, or by opening the store again in the same process.
+    /// Recovers from an error, either by crashing or by reopening the store in the same process.
     fn recover(&mut self, error: &Error) {
-        assert!(!is_corruption(error), "a fault is taken for corruption: {error}");
+        assert!(!is_corruption(error), "an I/O fault was reported as corruption: {error}");
         self.views.clear();
         if self.choices.any() {
             let _ = self.db.close();
@@ -285,9 +285,10 @@ impl Run<'_> {
         self.compare();
     }
 
-    /// Opens the store: it shows one of the states that a crash may leave, which is then the present.
+    /// Reopens the store, checks that it holds one of the allowed states, and makes that state
+    /// current.
     fn compare(&mut self) {
-        // Closing may have been what crashed.
+        // The crash may have happened while closing.
         self.disk.restart();
         self.disk.clear_faults();
         self.disk.set_full(false);
@@ -296,7 +297,7 @@ impl Run<'_> {
         let view = self.db.view();
         let found = read(&view).expect("a store without corruption can be read");
         let is_known = self.model.states.contains(&found);
-        assert!(is_known, "no state since the last acknowledged write: {:?}", summary(&found));
+        assert!(is_known, "the recovered state matches no allowed state: {:?}", summary(&found));
         check(&view, &found, &mut self.choices).expect("a store without corruption can be read");
         self.model.numbers.extend(view.keyspaces().into_iter().map(|(number, _)| number));
         drop(view);
@@ -306,12 +307,11 @@ impl Run<'_> {
         }
     }
 
-    /// What failed and is not shown may come back with the next power cut, until something else is durable in
-    /// its place.
+    /// Makes one durable write, so that an earlier failed write cannot reappear after a power cut.
     fn fence(&mut self) {
         let put = self.db.put(KeyspaceId::DEFAULT, FENCE, b"");
         put.expect("a disk without faults takes a write");
-        let mut next = self.model.present().clone();
+        let mut next = self.model.current().clone();
         let pairs = next.get_mut(DEFAULT).expect("it is always there");
         pairs.insert(FENCE.to_vec(), Vec::new());
         self.model.states = vec![next];
@@ -319,15 +319,15 @@ impl Run<'_> {
     }
 }
 
-/// The number of a keyspace that is there.
+/// Returns the ID of an existing keyspace.
 fn number(view: &View, name: &str) -> KeyspaceId {
     match name {
         DEFAULT => KeyspaceId::DEFAULT,
-        name => view.keyspace(name).expect("a keyspace that is there has a number"),
+        name => view.keyspace(name).expect("the keyspace exists"),
     }
 }
 
-/// All that a view shows.
+/// Reads the entire contents of a view.
 fn read(view: &View) -> Result<State> {
     let mut state = State::new();
     for name in NAMES.into_iter().chain([DEFAULT]) {
@@ -340,7 +340,7 @@ fn read(view: &View) -> Result<State> {
     Ok(state)
 }
 
-/// Whether a view shows this state: all of it, a part of it both ways, and single keys.
+/// Compares a view with a state, using full scans, range scans in both directions and point reads.
 fn check(view: &View, state: &State, choices: &mut Choices<'_>) -> Result<()> {
     let found = read(view)?;
     assert!(found == *state, "{:?} for {:?}", summary(&found), summary(state));
@@ -378,23 +378,23 @@ fn collect(view: &View, keyspace: KeyspaceId, range: Range) -> Result<Vec<(Vec<u
 /// A keyspace, and its keys with the lengths of their values.
 type Summary = (&'static str, Vec<(Vec<u8>, usize)>);
 
-/// A state as messages show it.
+/// Summarizes a state for assertion messages.
 fn summary(state: &State) -> Vec<Summary> {
     let lens = |(key, value): (&'_ Vec<u8>, &Vec<u8>)| (key.clone(), value.len());
     state.iter().map(|(name, pairs)| (*name, pairs.iter().map(lens).collect())).collect()
 }
 
-/// Whether nothing was proposed, and the store goes on.
+/// Returns true if the write was rejected without effect and the store is still usable.
 fn is_refusal(error: &Error) -> bool {
     error.is_full() || matches!(error, Error::Stalled { .. })
 }
 
-/// Whether the error says that what was acknowledged is corrupt.
+/// Returns true if the error reports corruption.
 fn is_corruption(error: &Error) -> bool {
     matches!(error, Error::Wal(strandline_wal::Error::Corruption { .. }) | Error::Malformed { .. })
 }
 
-/// A full disk is no reason to stop.
+/// Ignores a full-disk or write-stall error.
 fn tolerate(result: Result<()>) -> Result<()> {
     match result {
         Err(error) if is_refusal(&error) => Ok(()),

@@ -1,9 +1,9 @@
-//! A log on a simulated disk, beside a model of it: plain vectors.
+//! Compares a WAL on a simulated disk with a model made of vectors.
 //!
-//! An input is a sequence of steps: appends, waits, trims, truncations, closings, faults, kills and
-//! power cuts. At any time the log shows what the model has. After a crash it shows a beginning of what
-//! was appended, with everything that was acknowledged; or, where a truncation had not become durable,
-//! of what had been there before. Never a mixture, and never anything else.
+//! An input is a sequence of appends, waits, trims, truncations, restarts, I/O faults, kills and
+//! power cuts. The WAL must always match the model. After a crash it must hold a prefix of the
+//! appended records that includes every acknowledged one. If a truncation was not durable yet, it
+//! may hold a prefix of the log before the truncation instead, but never a mixture of the two.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,46 +16,46 @@ use crate::Choices;
 
 const DIR: &str = "/log";
 
-/// Steps of one input at most.
+/// The limit on steps per input.
 const STEPS_MAX: usize = 150;
 
-/// The largest record of a segment of 64 KiB.
+/// The largest payload that fits in a 64 KiB segment.
 const PAYLOAD_LEN_MAX: usize = (64 << 10) - 3 * 4096 - 12;
 
-/// A record as the model keeps it: its number, from which its bytes are made, and its length.
+/// A record in the model: its number, from which the payload is derived, and its length.
 type Record = (u32, usize);
 
-/// What is known of the log.
+/// The expected contents of the WAL.
 struct Model {
-    /// What the log may hold, from position 1 on. The last one is the present. The others may come
-    /// back: what was there before a truncation, or was written by a failed write that the disk has and its cache
-    /// has not.
+    /// The possible contents, starting at LSN 1. The last branch is the current one. A crash can
+    /// bring back another: the log before a truncation, or a failed write that reached the disk.
     branches: Vec<Vec<Record>>,
-    /// Everything up to here was acknowledged.
+    /// The highest acknowledged LSN.
     acknowledged: usize,
-    /// Up to here the last branch and the one before are the same.
+    /// The LSN up to which the branches agree.
     fork: usize,
-    /// Everything up to here may be dropped.
+    /// The LSN up to which records may have been trimmed.
     trimmed: usize,
     /// The next record's number.
     number: u32,
 }
 
-/// A run.
+/// The state of one fuzz run.
 struct Run<'a> {
     choices: Choices<'a>,
     disk: Arc<SimulatedDisk>,
-    /// Whether groups are compressed.
+    /// True if groups are compressed.
     compress: bool,
     wal: Wal,
     model: Model,
-    /// A reader that is left behind.
+    /// A long-lived reader that lags behind the appends.
     reader: Option<Reader>,
-    /// Whether a write may have failed since the last power cut: then the disk may hold what reads do not show.
+    /// True if a write may have failed since the last power cut, so the disk may hold data that
+    /// reads do not show.
     may_hide: bool,
 }
 
-/// See the module's documentation.
+/// Runs the `log_model` target on one input.
 pub(crate) fn run(input: &[u8]) {
     let mut choices = Choices::new(input);
     let seed = choices.any::<u8>();
@@ -75,7 +75,7 @@ pub(crate) fn run(input: &[u8]) {
         }
     }
     run.crash();
-    // Nothing was written since the log was opened: all that it showed is on the disk.
+    // Nothing was written since recovery, so everything recovered must survive a power cut.
     run.disk.power_cut();
     run.may_hide = false;
     run.compare();
@@ -96,7 +96,7 @@ fn open(disk: &Arc<SimulatedDisk>, compress: bool) -> Result<Wal> {
     Ok(Wal::open(disk.mount(), Path::new(DIR), options)?.0)
 }
 
-/// The bytes of a record.
+/// Returns the payload of a record.
 fn payload((number, len): Record) -> Vec<u8> {
     number.to_le_bytes().into_iter().cycle().take(len).collect()
 }
@@ -110,11 +110,11 @@ fn lsn(position: usize) -> Lsn {
 }
 
 impl Model {
-    fn present(&self) -> &[Record] {
-        self.branches.last().expect("there is always a present")
+    fn current(&self) -> &[Record] {
+        self.branches.last().expect("there is a current branch")
     }
 
-    /// Everything up to here is durable now: what was truncated before it cannot come back.
+    /// Marks records as durable. A truncation before them can no longer be undone by a crash.
     fn acknowledge(&mut self, position: usize) {
         self.acknowledged = self.acknowledged.max(position);
         if position > self.fork {
@@ -123,8 +123,8 @@ impl Model {
     }
 
     fn truncate(&mut self, position: usize) {
-        if position < self.present().len() {
-            let kept = self.present()[..position].to_vec();
+        if position < self.current().len() {
+            let kept = self.current()[..position].to_vec();
             self.branches.push(kept);
             self.fork = if self.branches.len() > 2 { self.fork.min(position) } else { position };
             self.acknowledged = self.acknowledged.min(position);
@@ -167,7 +167,7 @@ impl Run<'_> {
                 Ok(())
             }
             15 => {
-                let position = self.choices.below(self.model.present().len() + 2);
+                let position = self.choices.below(self.model.current().len() + 2);
                 self.reader = Some(self.wal.reader(lsn(position)));
                 Ok(())
             }
@@ -180,7 +180,7 @@ impl Run<'_> {
                 self.crash();
                 Ok(())
             }
-            _ => self.compare_present(),
+            _ => self.compare_current(),
         }
     }
 
@@ -204,10 +204,10 @@ impl Run<'_> {
         let appended = self.wal.append_all(&slices);
         match appended {
             Ok(last) => {
-                assert!(!is_too_large, "what does not fit is refused");
+                assert!(!is_too_large, "an oversized record was accepted");
                 assert_eq!(position(last), position(before) + count, "positions are dense");
-                self.model.branches.last_mut().expect("there is a present").extend(records);
-                assert_eq!(position(last), self.model.present().len());
+                self.model.branches.last_mut().expect("there is a current branch").extend(records);
+                assert_eq!(position(last), self.model.current().len());
                 Ok(())
             }
             Err(error) => {
@@ -223,15 +223,15 @@ impl Run<'_> {
 
     fn wait(&mut self, lsn: Lsn) -> Result<()> {
         self.wal.wait(lsn)?;
-        assert!(self.wal.durable() >= lsn, "what was waited for is durable");
+        assert!(self.wal.durable() >= lsn, "wait returned before the record was durable");
         self.model.acknowledge(position(lsn));
         Ok(())
     }
 
     fn truncate(&mut self) -> Result<()> {
-        let last = self.model.present().len().saturating_sub(self.choices.below(6));
+        let last = self.model.current().len().saturating_sub(self.choices.below(6));
         self.reader = None;
-        let all = self.model.present().len();
+        let all = self.model.current().len();
         match self.wal.truncate(lsn(last)) {
             Ok(()) => {
                 self.model.acknowledge(all);
@@ -240,7 +240,7 @@ impl Run<'_> {
                 Ok(())
             }
             Err(Error::OutOfRange { .. }) => {
-                assert!(last < self.model.trimmed, "what was not trimmed is there");
+                assert!(last < self.model.trimmed, "an untrimmed record is missing");
                 self.model.acknowledge(all);
                 Ok(())
             }
@@ -249,7 +249,7 @@ impl Run<'_> {
     }
 
     fn trim(&mut self) -> Result<()> {
-        let to = self.choices.below(self.model.present().len() + 1).min(self.model.acknowledged);
+        let to = self.choices.below(self.model.current().len() + 1).min(self.model.acknowledged);
         self.model.trimmed = self.model.trimmed.max(to);
         self.wal.trim(lsn(to));
         tolerate(self.wal.prepare(false))
@@ -257,18 +257,18 @@ impl Run<'_> {
 
     fn reopen(&mut self) -> Result<()> {
         self.wal.close()?;
-        self.model.acknowledge(self.model.present().len());
+        self.model.acknowledge(self.model.current().len());
         self.reader = None;
         if self.model.branches.len() > 1 {
-            // What was truncated last may come back.
+            // The last truncation may not be durable.
             self.compare();
             return Ok(());
         }
         self.wal = open(&self.disk, self.compress)?;
-        self.compare_present()
+        self.compare_current()
     }
 
-    /// Lets the reader that was left behind go on.
+    /// Advances the lagging reader and checks the records that it returns.
     fn follow(&mut self) -> Result<()> {
         let Some(reader) = &mut self.reader else { return Ok(()) };
         let from = reader.next_lsn();
@@ -276,45 +276,45 @@ impl Run<'_> {
             Ok(Some(records)) => records,
             Ok(None) => return Ok(()),
             Err(Error::OutOfRange { .. }) => {
-                assert!(position(from) <= self.model.trimmed, "what was not trimmed is there");
+                assert!(position(from) <= self.model.trimmed, "an untrimmed record is missing");
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
         let mut next = position(from);
         for record in records.iter() {
-            let (lsn, record) = record.expect("memory does not change");
+            let (lsn, record) = record.expect("a validated record decodes");
             assert_eq!(position(lsn), next, "records in order");
-            assert!(record.payload == payload(self.model.present()[next - 1]));
+            assert!(record.payload == payload(self.model.current()[next - 1]));
             next += 1;
         }
-        assert_eq!(position(reader.next_lsn()), next, "the reader is behind what it gave");
+        assert_eq!(position(reader.next_lsn()), next, "the reader's position is wrong");
         Ok(())
     }
 
-    /// All that is durable, as the model has it.
-    fn compare_present(&mut self) -> Result<()> {
+    /// Compares all durable records with the model's current branch.
+    fn compare_current(&mut self) -> Result<()> {
         let found = read(&self.wal)?;
         let durable = position(self.wal.durable());
         let first = position(self.wal.first());
-        let present = self.model.present();
-        assert_eq!(position(self.wal.last()), present.len());
-        assert!(durable >= self.model.acknowledged && durable <= present.len());
-        assert!(first <= self.model.trimmed + 1, "only what was trimmed is gone");
-        assert!(first <= present.len() + 1, "a log begins at or before its end");
-        let expected: Vec<_> = present[first.min(durable + 1) - 1..durable].to_vec();
+        let current = self.model.current();
+        assert_eq!(position(self.wal.last()), current.len());
+        assert!(durable >= self.model.acknowledged && durable <= current.len());
+        assert!(first <= self.model.trimmed + 1, "an untrimmed record is missing");
+        assert!(first <= current.len() + 1, "a log begins at or before its end");
+        let expected: Vec<_> = current[first.min(durable + 1) - 1..durable].to_vec();
         assert_eq!(found.len(), expected.len());
         for (found, record) in found.iter().zip(expected) {
-            assert!(*found == payload(record), "record {} has other bytes", record.0);
+            assert!(*found == payload(record), "record {} has the wrong payload", record.0);
         }
         Ok(())
     }
 
-    /// Goes on after an error: with a crash, or by opening the log again in the same process.
+    /// Recovers from an error, either by crashing or by reopening the WAL in the same process.
     fn recover(&mut self, error: &Error) {
         assert!(
             !matches!(error, Error::Corruption { .. }),
-            "a fault is taken for corruption: {error}"
+            "an I/O fault was reported as corruption: {error}"
         );
         self.reader = None;
         if !self.choices.any::<bool>() {
@@ -339,9 +339,10 @@ impl Run<'_> {
         self.compare();
     }
 
-    /// Opens the log and compares it with what may be there; that is then all that was there.
+    /// Reopens the WAL, checks that it matches one of the model's branches, and makes that branch
+    /// current.
     fn compare(&mut self) {
-        // Closing may have been what crashed.
+        // The crash may have happened while closing.
         self.disk.restart();
         self.disk.clear_faults();
         self.disk.set_full(false);
@@ -350,8 +351,8 @@ impl Run<'_> {
         let found = read(&self.wal).expect("a log without corruption can be read");
         let first = position(self.wal.first());
         let last = position(self.wal.last());
-        assert!(first <= self.model.trimmed + 1, "only what was trimmed is gone");
-        assert_eq!(found.len(), (last + 1).saturating_sub(first), "all of it is read");
+        assert!(first <= self.model.trimmed + 1, "an untrimmed record is missing");
+        assert_eq!(found.len(), (last + 1).saturating_sub(first), "the reader missed records");
         assert!(last >= self.model.acknowledged, "acknowledged records are gone");
         let is_of = |branch: &Vec<Record>| {
             last <= branch.len()
@@ -361,34 +362,34 @@ impl Run<'_> {
                     .all(|(found, record)| *found == payload(*record))
         };
         let branch = self.model.branches.iter().rfind(|branch| is_of(branch));
-        let branch = branch.expect("a beginning of what was appended")[..last].to_vec();
+        let branch = branch.expect("the log is a prefix of some branch")[..last].to_vec();
         if self.may_hide {
-            // What failed and is not shown may come back with the next power cut, until something else
-            // is durable in its place. Nobody was told that it was durable, nor that it was not.
+            // A failed write can reappear after the next power cut until it is durably overwritten.
+            // That is allowed, because its outcome was reported as unknown.
             self.model.fork = last;
         } else {
             self.model.branches.clear();
             self.model.fork = 0;
         }
         self.model.branches.push(branch);
-        // All that an opening has shown survives the next power cut.
+        // Every record that recovery returned must survive the next power cut.
         self.model.acknowledged = last;
     }
 }
 
-/// The payloads of all durable records that are still held.
+/// Returns the payloads of all durable records that have not been trimmed.
 fn read(wal: &Wal) -> Result<Vec<Vec<u8>>> {
     let mut reader = wal.reader(wal.first());
     let mut found = Vec::new();
     while let Some(records) = reader.next_records()? {
         for record in records.iter() {
-            found.push(record.expect("memory does not change").1.payload.to_vec());
+            found.push(record.expect("a validated record decodes").1.payload.to_vec());
         }
     }
     Ok(found)
 }
 
-/// A full disk is no reason to stop.
+/// Ignores a full-disk error.
 fn tolerate(result: Result<()>) -> Result<()> {
     match result {
         Err(error) if error.is_full() => Ok(()),

@@ -1,9 +1,9 @@
-//! Opening a store whose manifest, `CURRENT` or tables hold anything.
+//! Fuzzes opening a store with a corrupt manifest, `CURRENT` file or table.
 //!
-//! An input is either a manifest, put where a small store has its own, or says what happens to a file
-//! of that store. The files are described and verified, and the store is opened, read, written,
-//! flushed and compacted. A store that opens after corruption of a kind that disks do has all that it had: what the
-//! manifest has lost is in the log, or opening fails.
+//! An input is either a replacement manifest or a corruption to apply to one file of a small store.
+//! The target inspects and verifies the files, then opens, reads, writes, flushes and compacts the
+//! store. After corruption that a disk can cause, the store must either keep all its data or return
+//! an error.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -15,39 +15,39 @@ use strandline_engine::{
 use strandline_wal::disk::{Disk, SimulatedDisk};
 
 use crate::corruption::{Corruption, edit};
-use crate::segment::replace;
+use crate::targets::segment::replace;
 use crate::{Choices, seal, store};
 
-/// A store at rest.
-struct Rest {
+/// A valid, closed store.
+struct Fixture {
     disk: Arc<SimulatedDisk>,
-    /// Of all that it holds.
+    /// The digest of its contents.
     digest: u64,
 }
 
-/// See the module's documentation.
+/// Runs the `manifest` target on one input.
 pub(crate) fn run(input: &[u8]) {
     let mut choices = Choices::new(input);
-    let rests = rests();
-    let what = choices.below(rests.len() + 1);
-    let rest = &rests[what.saturating_sub(1)];
-    let disk = rest.disk.fork(1);
-    if what == 0 {
+    let fixtures = fixtures();
+    let choice = choices.below(fixtures.len() + 1);
+    let fixture = &fixtures[choice.saturating_sub(1)];
+    let disk = fixture.disk.fork(1);
+    if choice == 0 {
         let is_sealed = choices.any::<bool>();
         let mut file = choices.rest().to_vec();
         if is_sealed {
             seal::manifest(&mut file);
         }
         replace(&disk, &manifest_of(&disk), &file);
-        visit(&disk);
+        exercise(&disk);
         return;
     }
     let corruption = corruption(&disk, &mut choices);
-    let digest = visit(&disk);
+    let digest = exercise(&disk);
     match corruption {
         Corruption::Forged => {}
-        Corruption::None => assert_eq!(digest, Some(rest.digest), "a good store opens"),
-        _ => assert!(digest.is_none_or(|digest| digest == rest.digest), "something is lost"),
+        Corruption::None => assert_eq!(digest, Some(fixture.digest), "a good store opens"),
+        _ => assert!(digest.is_none_or(|digest| digest == fixture.digest), "data was silently lost"),
     }
 }
 
@@ -64,7 +64,7 @@ fn corruption(disk: &SimulatedDisk, choices: &mut Choices<'_>) -> Corruption {
     corruption
 }
 
-/// The files of the store whose names have `part` in them.
+/// Returns the files whose paths contain `part`.
 fn files(disk: &SimulatedDisk, part: &str) -> Vec<PathBuf> {
     let files = disk.files().into_iter().map(|file| file.path);
     let has_part = |path: &PathBuf| path.to_str().is_some_and(|path| path.contains(part));
@@ -76,38 +76,38 @@ fn manifest_of(disk: &SimulatedDisk) -> PathBuf {
     manifests.into_iter().next_back().expect("a store has a manifest")
 }
 
-/// Does with the store what can be done; returns the digest of what it held when it was opened.
-fn visit(disk: &Arc<SimulatedDisk>) -> Option<u64> {
+/// Exercises the store. Returns the digest of its contents if it could be opened and read.
+fn exercise(disk: &Arc<SimulatedDisk>) -> Option<u64> {
     let dyn_disk: Arc<dyn Disk> = Arc::clone(disk) as _;
     let text = inspect_manifest(&**disk, &manifest_of(disk)).expect("it can be read");
-    assert!(text.ends_with("end\n"), "it is described to its end");
+    assert!(text.ends_with("end\n"), "the description is incomplete");
     for table in files(disk, ".table") {
         let _ = inspect_table(&dyn_disk, &table);
     }
     let verified = verify_state(&dyn_disk, &state_dir(Path::new(store::DIR)));
     let verified = verified.expect("the directory can be listed");
     let db = store::open(disk).ok()?;
-    assert!(verified.manifest, "a manifest that is taken was readable before");
+    assert!(verified.manifest, "open accepted a manifest that verify rejected");
     let digest = match db.digest() {
         Ok(digest) => digest,
         Err(_) => {
-            assert!(!verified.is_clean(), "corruption is seen by who looks for it");
+            assert!(!verified.is_clean(), "verify missed corruption that a read found");
             return None;
         }
     };
     assert!(db.verify().is_ok_and(|report| !verified.is_clean() || report.is_clean()));
-    // A compaction stops the process when cells are out of order behind right checksums.
+    // Compaction panics on unsorted cells with valid checksums, so only compact a verified store.
     if verified.is_clean() {
-        let after = go_on(&db).expect("a store that verifies takes writes");
+        let after = write_and_compact(&db).expect("a store that verifies takes writes");
         drop(db);
-        let db = store::open(disk).expect("what was opened and closed opens");
-        assert_eq!(db.digest().expect("it was read before"), after, "what was there stays");
+        let db = store::open(disk).expect("a cleanly closed store reopens");
+        assert_eq!(db.digest().expect("it was read before"), after, "reopening changed the contents");
     }
     Some(digest)
 }
 
-/// Writes, flushes and compacts.
-fn go_on(db: &Db) -> Result<u64, Error> {
+/// Writes, flushes, compacts and closes the store, and returns its digest.
+fn write_and_compact(db: &Db) -> Result<u64, Error> {
     for number in 0..6_u8 {
         let mut batch = Batch::new();
         batch.put(KeyspaceId::DEFAULT, &[b'k', number], &[number; 300])?;
@@ -118,22 +118,22 @@ fn go_on(db: &Db) -> Result<u64, Error> {
     let mut slices = 0;
     while db.work()? == Worked::Done {
         slices += 1;
-        assert!(slices < 10_000, "compaction comes to an end");
+        assert!(slices < 10_000, "compaction does not terminate");
     }
     let digest = db.digest()?;
     db.close()?;
     Ok(digest)
 }
 
-/// Good stores, made once.
-fn rests() -> &'static [Rest] {
-    static RESTS: OnceLock<Vec<Rest>> = OnceLock::new();
-    RESTS.get_or_init(|| vec![rest(false), rest(true)])
+/// Returns the valid stores, which are built once.
+fn fixtures() -> &'static [Fixture] {
+    static FIXTURES: OnceLock<Vec<Fixture>> = OnceLock::new();
+    FIXTURES.get_or_init(|| vec![fixture(false), fixture(true)])
 }
 
-/// A store with keyspaces, tables on several levels and a manifest of some records, closed in order. It
-/// ends with a flush, or with entries that are in the log only.
-fn rest(ends_with_entries: bool) -> Rest {
+/// Builds a store with several keyspaces, levels and manifest records. It ends either with a flush
+/// or with entries that are only in the WAL.
+fn fixture(ends_with_entries: bool) -> Fixture {
     let disk = SimulatedDisk::new(1);
     let write = || -> Result<u64, Error> {
         let db = store::open(&disk)?;
@@ -162,12 +162,12 @@ fn rest(ends_with_entries: bool) -> Rest {
         Ok(digest)
     };
     let digest = write().expect("a disk without faults");
-    Rest { disk, digest }
+    Fixture { disk, digest }
 }
 
-/// A file of a good store, as it stands: the first whose name has `part` in it.
+/// Returns the first file of a valid store whose path contains `part`.
 pub(crate) fn sample(part: &str) -> Vec<u8> {
-    let disk = &rests()[0].disk;
+    let disk = &fixtures()[0].disk;
     let files = files(disk, part);
     disk.visible_content(&files[0]).expect("it was listed")
 }

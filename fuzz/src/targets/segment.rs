@@ -1,9 +1,9 @@
-//! Opening a log whose segment files hold anything.
+//! Fuzzes opening a WAL with corrupt segment files.
 //!
-//! An input is either the beginning of a segment file, or says what happens to a file of a good log.
-//! Whatever stands there, the log is inspected, verified, opened, read, appended to and opened again.
-//! What is read is what was written, from the first record on and without a gap; how much of it must
-//! be there depends on the corruption.
+//! An input is either the start of a segment file or a corruption to apply to a valid log. The
+//! target inspects, verifies, opens, reads, appends to and reopens the log. The records read must
+//! match those written, without gaps. The kind of corruption determines whether all of them must be
+//! present.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -20,22 +20,22 @@ const SEGMENT_LEN: usize = 64 << 10;
 const BLOCK_LEN: usize = 4096;
 const LOG_ID: u64 = 7;
 
-/// A log at rest, and the records that it holds.
+/// A valid log and the records that it holds.
 pub(crate) struct Log {
     disk: Arc<SimulatedDisk>,
     records: Vec<(Lsn, Vec<u8>)>,
-    /// Whether its last group is claimed by a marker, so that no loss can be taken for a torn tail.
+    /// True if a close marker follows the last group, so that no loss can pass for a torn tail.
     is_closed: bool,
 }
 
 impl Log {
-    /// The bytes of its first file.
+    /// Returns the contents of the first segment file.
     pub(crate) fn first_segment(&self) -> Vec<u8> {
         self.disk.visible_content(&segments(&self.disk)[0]).expect("it was listed")
     }
 }
 
-/// See the module's documentation.
+/// Runs the `segment` target on one input.
 pub(crate) fn run(input: &[u8]) {
     let mut choices = Choices::new(input);
     let logs = logs();
@@ -48,9 +48,9 @@ pub(crate) fn run(input: &[u8]) {
                 seal::segment(&mut file);
             }
             let disk = SimulatedDisk::new(1);
-            disk.create_dir_all(Path::new(DIR)).expect("a new disk takes all");
+            disk.create_dir_all(Path::new(DIR)).expect("a disk without faults");
             replace(&disk, &Path::new(DIR).join("0000000000000001.segment"), &file);
-            visit(&disk);
+            exercise(&disk);
         }
         Some(number) => corrupt(&logs[number], &mut choices),
     }
@@ -63,8 +63,8 @@ fn corrupt(log: &Log, choices: &mut Choices<'_>) {
     let mut file = disk.visible_content(path).expect("it was listed");
     let corruption = edit(choices, &mut file, BLOCK_LEN, seal::segment);
     replace(&disk, path, &file);
-    let found = visit(&disk);
-    // A file of which nothing is left cannot be missed by the others: none of them names it.
+    let found = exercise(&disk);
+    // The loss of a whole segment can go unnoticed, because no other file refers to it.
     if corruption == Corruption::Forged || (corruption == Corruption::Disk && !has_any(&file, path))
     {
         return;
@@ -77,15 +77,15 @@ fn corrupt(log: &Log, choices: &mut Choices<'_>) {
     let expected = log.records.iter().filter(|(lsn, _)| *lsn >= first);
     for (found, expected) in records.iter().zip(expected) {
         assert_eq!(found.0, expected.0, "records without a gap");
-        assert!(found.1 == expected.1, "record {} has other bytes than were written", found.0);
+        assert!(found.1 == expected.1, "record {} has the wrong payload", found.0);
     }
-    assert!(records.len() <= log.records.len(), "no record comes out of nothing");
+    assert!(records.len() <= log.records.len(), "more records were read than written");
     let no_less =
         corruption == Corruption::None || (corruption == Corruption::Bit && log.is_closed);
     assert!(!no_less || !is_whole || records.len() == log.records.len(), "records are lost");
 }
 
-/// Whether a header or a group of the log stands in a file.
+/// Returns true if the file still contains a valid segment header or group header.
 fn has_any(file: &[u8], path: &Path) -> bool {
     let has_group = file.chunks(BLOCK_LEN).enumerate().skip(1).any(|(number, block)| {
         let offset = u64::try_from(number * BLOCK_LEN).expect("a short file");
@@ -96,18 +96,18 @@ fn has_any(file: &[u8], path: &Path) -> bool {
     has_group || SegmentHeader::decode(file, path).is_ok_and(|header| header.is_some())
 }
 
-/// What a log holds.
+/// The records of a log.
 type Records = Vec<(Lsn, Vec<u8>)>;
 
-/// Does with the log what can be done; returns its records and whether all that it holds was read.
-fn visit(disk: &Arc<SimulatedDisk>) -> Option<(Records, bool)> {
+/// Exercises the log. If it opens, returns its records and whether reading reached the end.
+fn exercise(disk: &Arc<SimulatedDisk>) -> Option<(Records, bool)> {
     for path in segments(disk) {
         let text = inspect_segment(&**disk, &path).expect("a file that is there is described");
         assert!(!text.is_empty());
     }
     let verified = verify(&**disk, Path::new(DIR));
     let (wal, recovery) = open(disk).ok()?;
-    // Opening does not look into older segments: what is not understood there is the verifier's to say.
+    // Opening does not read older segments, so only verification can find an unknown format there.
     let verified = match verified {
         Err(Error::Unknown { .. } | Error::FormatVersion { .. }) => None,
         verified => Some(verified.expect("a log that opens can be verified")),
@@ -115,15 +115,16 @@ fn visit(disk: &Arc<SimulatedDisk>) -> Option<(Records, bool)> {
     let (records, end) = read(&wal);
     if end.is_none() {
         assert_eq!(records.last().map_or(recovery.last, |(lsn, _)| *lsn), recovery.last);
-        // Who verifies goes on behind corruption, and who opens may begin behind it: a forged group leads each elsewhere.
-        let sound = verified.as_ref().filter(|verified| verified.damages.is_empty());
-        let last = sound.map_or(recovery.last, |verified| verified.last);
-        assert_eq!(last, recovery.last, "both read as far");
+        // Verification skips past corruption and recovery may start after it, so a forged group can
+        // give them different ends.
+        let valid = verified.as_ref().filter(|verified| verified.damages.is_empty());
+        let last = valid.map_or(recovery.last, |verified| verified.last);
+        assert_eq!(last, recovery.last, "verify and recovery disagree on the last record");
     }
     assert!(
-        end.as_ref().is_none_or(|end| end.takes_a_key)
+        end.is_none()
             || verified.is_none_or(|verified| !verified.damages.is_empty()),
-        "corruption is seen by who looks for it: {end:?}"
+        "verify missed corruption that a read found: {end:?}"
     );
     let last = wal.last();
     let Ok(lsn) = wal.append(b"one more").and_then(|lsn| wal.wait(lsn).map(|()| lsn)) else {
@@ -131,10 +132,10 @@ fn visit(disk: &Arc<SimulatedDisk>) -> Option<(Records, bool)> {
     };
     assert_eq!(lsn.0, last.0 + 1);
     wal.close().expect("nothing fails here");
-    let (wal, recovery) = open(disk).expect("what was opened and closed opens");
+    let (wal, recovery) = open(disk).expect("a cleanly closed log reopens");
     assert_eq!(recovery.last, lsn);
     let again = read(&wal);
-    assert!(again.0.starts_with(&records), "what was read once is read again");
+    assert!(again.0.starts_with(&records), "records changed after reopening");
     assert_eq!(again.1.is_some(), end.is_some());
     Some((records, end.is_none()))
 }
@@ -143,17 +144,15 @@ fn open(disk: &Arc<SimulatedDisk>) -> strandline_wal::Result<(Wal, strandline_wa
     Wal::open(Arc::clone(disk) as _, Path::new(DIR), options())
 }
 
-/// Why not everything was read.
+/// The error that stopped reading.
 #[derive(Debug)]
-struct End {
-    /// For people only.
+struct ReadError {
+    /// The message, shown in assertion failures.
     _error: String,
-    /// Whether only who decrypts can say so: a verification cannot.
-    takes_a_key: bool,
 }
 
-/// All records up to the end, or up to an error, which is then told.
-fn read(wal: &Wal) -> (Vec<(Lsn, Vec<u8>)>, Option<End>) {
+/// Reads records until the end of the log or the first error.
+fn read(wal: &Wal) -> (Vec<(Lsn, Vec<u8>)>, Option<ReadError>) {
     let mut records: Vec<(Lsn, Vec<u8>)> = Vec::new();
     let mut reader = wal.reader(wal.first());
     loop {
@@ -161,18 +160,17 @@ fn read(wal: &Wal) -> (Vec<(Lsn, Vec<u8>)>, Option<End>) {
             Ok(Some(some)) => some,
             Ok(None) => return (records, None),
             Err(error) => {
-                let takes_a_key = matches!(error, Error::RemovedFeature { .. });
-                return (records, Some(End { _error: error.to_string(), takes_a_key }));
+                return (records, Some(ReadError { _error: error.to_string() }));
             }
         };
         for record in some.iter() {
             match record {
                 Ok((lsn, record)) => records.push((lsn, record.payload.to_vec())),
-                // Only a forged group has a right checksum over records that are none.
+                // Only a forged group can have a valid checksum over invalid records.
                 Err(refusal) => {
                     return (
                         records,
-                        Some(End { _error: refusal.to_string(), takes_a_key: false }),
+                        Some(ReadError { _error: refusal.to_string() }),
                     );
                 }
             }
@@ -196,9 +194,9 @@ fn segments(disk: &SimulatedDisk) -> Vec<PathBuf> {
     files.filter(|path| path.extension().is_some_and(|end| end == "segment")).collect()
 }
 
-/// Puts other bytes under a name, durably.
+/// Durably replaces the contents of a file.
 pub(crate) fn replace(disk: &SimulatedDisk, path: &Path, bytes: &[u8]) {
-    let dir = path.parent().expect("a file lies in a directory");
+    let dir = path.parent().expect("the path has a parent");
     let old = disk.visible_content(path);
     if old.as_ref().is_some_and(|old| old.len() == bytes.len()) {
         return disk.corrupt(path, 0, bytes);
@@ -212,7 +210,7 @@ pub(crate) fn replace(disk: &SimulatedDisk, path: &Path, bytes: &[u8]) {
     disk.sync_dir(dir).expect("a disk without faults");
 }
 
-/// Good logs of all kinds, made once.
+/// Returns the valid logs, which are built once.
 fn logs() -> &'static [Log] {
     static LOGS: OnceLock<Vec<Log>> = OnceLock::new();
     LOGS.get_or_init(|| vec![short(), torn(), long(), truncated(), compressed()])
@@ -222,7 +220,7 @@ fn append(wal: &Wal, count: usize, len: usize) {
     for number in 0..count {
         let payload = vec![number.to_le_bytes()[0]; len + number];
         let lsn = wal.append(&payload).expect("a disk without faults");
-        // Two records to a group.
+        // Put two records in each group.
         if number % 2 == 1 {
             wal.wait(lsn).expect("a disk without faults");
         }
@@ -248,17 +246,17 @@ fn written_with(options: Options, write: impl Fn(&Wal), is_closed: bool) -> Log 
     Log { disk, records, is_closed }
 }
 
-/// One segment with a few groups, closed.
+/// A cleanly closed log with one segment and a few groups.
 pub(crate) fn short() -> Log {
     written(|wal| append(wal, 8, 30), true)
 }
 
-/// The same, but the process was killed before it could mark its end.
+/// A log whose process was killed before it wrote the close marker.
 fn torn() -> Log {
     written(|wal| append(wal, 7, 3000), false)
 }
 
-/// Several segments, the first of them trimmed.
+/// A log with several segments, the first of which is trimmed.
 fn long() -> Log {
     let write = |wal: &Wal| {
         append(wal, 40, 5000);
@@ -270,7 +268,7 @@ fn long() -> Log {
     written(write, true)
 }
 
-/// Two segments: the second voids the end of the first, which has a footer.
+/// A log with two segments, where the second truncates the end of the first.
 pub(crate) fn truncated() -> Log {
     let write = |wal: &Wal| {
         append(wal, 10, 100);
@@ -280,7 +278,7 @@ pub(crate) fn truncated() -> Log {
     written(write, true)
 }
 
-/// Several segments of compressed groups, closed.
+/// A cleanly closed log with several segments of compressed groups.
 pub(crate) fn compressed() -> Log {
     let write = |wal: &Wal| {
         append(wal, 8, 3000);
