@@ -1,18 +1,19 @@
 #!/usr/bin/env python3
-"""Faults on a cluster of three real processes under load: what was acknowledged must be there afterwards.
+"""Injects faults into a three-node cluster of real processes and verifies acknowledged writes.
 
-Writers at every node write unique keys at full speed; one of them stays with its node whatever happens
-(a primary and its client that are cut off together). Users read and write a few registers, and their
-history must be linearizable. A scenario does one fault and repairs it; then every acknowledged write is read
-back, through each node in turn. A write whose outcome was called unknown, or whose reply never came, counts
-neither way. By the nodes' own logs at most one leads in a term; a minority acknowledges nothing.
+Writers on every node write unique keys at full speed. One writer is pinned to the initial
+leader, so that it is isolated together with it. Other clients read and write a few registers,
+and their history must be linearizable. Each scenario injects one fault and repairs it. Every
+acknowledged write is then read back, spread over the nodes. Writes with an unknown outcome are
+not checked. The nodes' logs must show at most one leader per term, and a minority must
+acknowledge nothing.
 
-    cluster.py                                all scenarios, and a table
+    cluster.py                     run all scenarios and print a table
     cluster.py --list
     cluster.py --only leader_killed,switchover --repeat 10
-    cluster.py --witness 3                    node 3 votes and holds no data
-    cluster.py --tls 1                        links over TLS
-    cluster.py --leases 1                     leaders answer reads alone while they hold a lease
+    cluster.py --witness 3         node 3 votes but holds no data
+    cluster.py --tls 1             use TLS between the nodes
+    cluster.py --leases 1          serve reads under leader leases
 """
 
 import os
@@ -21,20 +22,20 @@ import subprocess
 import sys
 import time
 
-from cluster_faults import SCENARIOS, Skipped
-from cluster_load import User, Writer, longest_gap_ms
-from cluster_nodes import NODES, Cluster
-from harness import CannotRun, arguments, check_all, main, value_of
-from linearizable import check
+from harness.scenarios import SCENARIOS, Skipped
+from harness.clients import RegisterClient, Writer, longest_gap_ms
+from harness.nodes import NODES, Cluster
+from harness import CannotRun, arguments, check_all, main, server_text, value_of
+from harness.linearizable import check
 
 FAULT_S = 2.0
-# A machine that stands still for a while makes a scenario late, and then it is tried again. What was lost or
-# answered wrongly is never tried again.
+# A stalled machine can make a scenario miss a deadline, so availability failures are retried. Lost
+# writes and wrong answers are never retried.
 ATTEMPTS = 3
 
 
 class Run:
-    """One scenario: what it is done to, and what it notes."""
+    """The cluster and the observations of one run of a scenario."""
 
     def __init__(self, cluster):
         self.cluster = cluster
@@ -42,12 +43,12 @@ class Run:
         self.began = None
         self.fault_s = FAULT_S
         self.minority = self.cut_at = self.healed_at = None
-        # What a scenario notes here is about being available: too slow, or not handed over.
-        self.problems, self.figures, self.more_keys = [], {}, []
+        # `problems` holds availability failures, such as a missed deadline or leadership transfer.
+        self.problems, self.stats, self.more_keys = [], {}, []
         self.after = None
 
 
-def one(parsed, directory, fault):
+def run_scenario(parsed, directory, fault):
     tls, witness = bool(parsed.tls), parsed.witness
     settings = getattr(fault, "settings", {}) | ({"leases": "yes"} if parsed.leases else {})
     cluster = Cluster(parsed.binary, directory, witness, tls, getattr(fault, "is_plain", False),
@@ -61,9 +62,9 @@ def one(parsed, directory, fault):
         run.leader = cluster.leader()
         waits = getattr(fault, "waits", 0)
         writers = [Writer(f"w{node}", cluster, node, waits=waits) for node in NODES]
-        stays = Writer("stays", cluster, run.leader, stays=True, waits=waits)
-        writers.append(stays)
-        users = [User(f"u{node}", cluster, node) for node in cluster.data]
+        pinned = Writer("pinned", cluster, run.leader, pinned=True, waits=waits)
+        writers.append(pinned)
+        users = [RegisterClient(f"u{node}", cluster, node) for node in cluster.data]
         load = writers + users
         for thread in load:
             thread.start()
@@ -85,25 +86,25 @@ def one(parsed, directory, fault):
         if run.after:
             run.after(run)
         if parsed.leases:
-            run.figures["lease_reads"] = sum(int(cluster.info(node)["lease_reads"]) for node in cluster.data)
-            if not run.figures["lease_reads"]:
+            run.stats["lease_reads"] = sum(int(cluster.info(node)[server_text.LEASE_READS]) for node in cluster.data)
+            if not run.stats["lease_reads"]:
                 run.problems.append("no read was answered under a lease")
-        return judge(run, writers, users, stays, ended)
+        return verify(run, writers, users, pinned, ended)
     finally:
         for thread in load:
             thread.stopped = True
         cluster.stop()
         if hasattr(fault, "clean"):
             fault.clean(cluster)
-        # Each leaves the better part of a gigabyte.
+        # Each run leaves almost a gigabyte of files.
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def one_in_time(parsed, directory, name):
-    """The scenario; again, and said so, if it was late."""
+def run_with_retries(parsed, directory, name):
+    """Runs a scenario, and retries it if only its availability checks failed."""
     for attempt in range(ATTEMPTS):
         try:
-            row = one(parsed, f"{directory}-{attempt}", SCENARIOS[name])
+            row = run_scenario(parsed, f"{directory}-{attempt}", SCENARIOS[name])
         except (OSError, CannotRun, subprocess.TimeoutExpired) as error:
             row = unfinished(error) | {"is_late": True}
         except AssertionError as error:
@@ -118,31 +119,31 @@ def unfinished(error):
     return {column: 0 for column in COLUMNS} | {"good": False, "problems": [repr(error)]}
 
 
-def judge(run, writers, users, stays, ended):
+def verify(run, writers, users, pinned, ended):
     cluster, late, problems = run.cluster, run.problems, []
     lost = wrong = 0
     examples = []
     keys = [key for writer in writers for key in writer.acknowledged] + run.more_keys
-    for place, node in enumerate(cluster.data):
-        pairs = ((key, value_of(key)) for key in keys[place::len(cluster.data)])
+    for index, node in enumerate(cluster.data):
+        pairs = ((key, value_of(key)) for key in keys[index::len(cluster.data)])
         _, now_lost, now_wrong, some = check_all(cluster.client(node, 30), pairs)
         lost, wrong, examples = lost + now_lost, wrong + now_wrong, examples + some
     digests = {cluster.client(node, 60).ask("DEBUG", "DIGEST") for node in cluster.data}
     by_minority = 0
     if run.minority is not None:
-        # What was sent before the cut may have reached the others.
-        by_minority = sum(count for t, count, sent in stays.times if run.cut_at < sent and t < run.healed_at)
+        # Writes sent before the partition may have reached a majority.
+        by_minority = sum(count for t, count, sent in pinned.times if run.cut_at < sent and t < run.healed_at)
     led = cluster.leaders()
-    crowded = {term: sorted(nodes) for term, nodes in led.items() if len(nodes) > 1}
+    contested = {term: sorted(nodes) for term, nodes in led.items() if len(nodes) > 1}
     violations, inconclusive = check([operation for user in users for operation in user.history])
-    times = [entry for writer in writers if writer is not stays for entry in writer.times]
+    times = [entry for writer in writers if writer is not pinned for entry in writer.times]
     gap = longest_gap_ms(times, run.began, ended)
     if len(digests) != 1:
         problems.append(f"{len(digests)} digests")
     if by_minority:
         problems.append(f"a minority acknowledged {by_minority} writes")
-    if crowded:
-        problems.append(f"several leaders in one term: {crowded}")
+    if contested:
+        problems.append(f"several leaders in one term: {contested}")
     if violations:
         problems.append(f"not linearizable: {violations}")
     if not keys:
@@ -157,7 +158,7 @@ def judge(run, writers, users, stays, ended):
         "operations_checked": sum(len(user.history) for user in users),
         "linearizable": not violations, "inconclusive": len(inconclusive),
         "digests_equal": len(digests) == 1,
-        **run.figures, "problems": problems + late, "examples": examples,
+        **run.stats, "problems": problems + late, "examples": examples,
         "good": not lost and not wrong and not problems and not late,
         "is_late": not lost and not wrong and not problems and bool(late),
     }
@@ -167,7 +168,7 @@ COLUMNS = ("acknowledged", "lost", "wrong", "unknown", "ms_to_next_write", "term
 
 
 def table(rows):
-    """One line for each scenario: sums, and the longest gap."""
+    """Formats one line per scenario, with totals and the three longest write pauses."""
     lines = ["{:<30}{:>13}{:>6}{:>7}{:>9}{:>18}{:>7}{:>14}".format("scenario", *COLUMNS)]
     for name, runs in rows.items():
         if "skipped" in runs[0]:
@@ -188,7 +189,7 @@ def work(parsed, directory):
     for name in names:
         for attempt in range(parsed.repeat):
             try:
-                row = one_in_time(parsed, os.path.join(directory, f"{name}-{attempt}"), name)
+                row = run_with_retries(parsed, os.path.join(directory, f"{name}-{attempt}"), name)
             except Skipped as reason:
                 rows[name] = [{"skipped": str(reason)}]
                 print(f"skipped: {name}: {reason}", file=sys.stderr)

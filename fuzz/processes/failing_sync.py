@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""A durable write that fails is never acknowledged, and the server says that it failed.
+"""Checks that a failed durable write is reported and never acknowledged.
 
-The server runs under strace, which makes the k-th call (of each thread) that makes data durable fail
-with EIO, in one run for a single time and in another from then on. Writes are sent one by one. Whatever the server
-answers, what it acknowledged must be there after kill -9 and a start without strace; and if the disk
-goes on failing, writes must be answered with an error while reads go on, or the server must have
-ended and said why.
+The server runs under strace, which fails the k-th sync call of each thread with EIO, either once
+or from then on. Writes are sent one at a time. Every acknowledged write must be present after
+kill -9 and a restart without strace. If the disk keeps failing, the server must either reject
+writes while serving reads, or exit with a message.
 
-`--sync_methods io_uring,pwritev2,direct-fdatasync,buffered-fdatasync,fsync --each 30` fails the first thirty calls
-of every sync_method, one after the other. `no-io_uring` is no sync_method: the server chooses one, on a kernel that refuses to set a ring up.
+`--each N` fails each of the first N calls in turn. `--sync-methods` takes a comma-separated list
+of io_uring, pwritev2, direct-fdatasync, buffered-fdatasync, fsync and auto. The special value
+`no-io_uring` lets the server choose on a kernel that rejects io_uring_setup.
 """
 
 import glob
@@ -19,18 +19,18 @@ import sys
 import tempfile
 import time
 
-from harness import CannotRun, Server, ServerError, arguments, check_all, main, skip, value_of
+from harness import CannotRun, Server, ServerError, arguments, check_all, main, server_text, skip, value_of
 
 CALLS = "pwritev2,fdatasync,fsync,io_uring_enter"
 WITHOUT_RING = "no-io_uring"
-# Enough for some thread to come to its k-th call.
+# Enough writes for some thread to reach its k-th call.
 WRITES_MAX = 4000
-# A single failure may be repaired by writing elsewhere; this many in a row may not.
+# The WAL can recover from one failure by writing elsewhere, but not from this many in a row.
 INJECTED_MAX = 8
-# An attached tracer that cannot inject says so at once.
+# The time limit for checking that strace can inject errors.
 STRACE_MAX_S = 10
-# Making a spare segment may be what fails.
-SPARE_MAX_S = 3
+# The time to wait for preallocation, which may itself be hit by the injected error.
+PREALLOCATION_MAX_S = 3
 
 
 def inject_works():
@@ -42,24 +42,26 @@ def inject_works():
 
 
 def injections(trace):
-    """How many durable writes strace has made fail."""
+    """Returns the number of errors that strace has injected."""
     with open(trace, encoding="utf-8", errors="replace") as lines:
         return sum("EIO" in line and "(INJECTED)" in line for line in lines)
 
 
-def await_spare(directory):
-    """If making the first spare segment is what failed, the log has none to write to once more, and stops at the next failure."""
-    deadline = time.monotonic() + SPARE_MAX_S
+def await_preallocation(directory):
+    """Waits for a preallocated segment. Without one, the WAL cannot retry a failed write
+    elsewhere.
+    """
+    deadline = time.monotonic() + PREALLOCATION_MAX_S
     while len(glob.glob(f"{directory}/**/*.segment", recursive=True)) < 3 and time.monotonic() < deadline:
         time.sleep(0.02)
 
 
 def flags_of(sync_method):
-    return ["--wal-sync-method", "auto" if sync_method == WITHOUT_RING else sync_method]
+    return [server_text.SYNC_METHOD_FLAG, "auto" if sync_method == WITHOUT_RING else sync_method]
 
 
 def sync_methods(parsed):
-    """The sync methods that work here: of those asked for, or all that can be forced."""
+    """Returns the requested sync methods that work on this machine."""
     working = []
     for sync_method in parsed.sync_methods.split(","):
         with tempfile.TemporaryDirectory(dir=parsed.dir) as directory:
@@ -88,12 +90,12 @@ def one_run(parsed, directory, when, is_lasting, sync_method):
         try:
             server.start(ready_max=30)
         except CannotRun as reason:
-            # The failure hit the opening: ending with a reason is right.
+            # The error hit during startup, where exiting with a message is correct.
             if not server.tail():
-                problem = f"it ended without saying why ({reason})"
+                problem = f"the server exited without a message ({reason})"
             return 0, 0, 0, 0, problem
         if not is_lasting:
-            await_spare(directory)
+            await_preallocation(directory)
         client = server.connect(timeout=20)
         try:
             for number in range(WRITES_MAX if is_lasting else WRITES_MAX // 4):
@@ -111,12 +113,12 @@ def one_run(parsed, directory, when, is_lasting, sync_method):
                 if isinstance(reply, ServerError) or reply != value_of(acknowledged[0]):
                     problem = f"a read after the failure: {reply!r}"
         except OSError as error:
-            # An end is allowed if it was announced.
+            # The server may exit if it logs a reason.
             time.sleep(0.5)
             if server.is_running():
                 problem = f"the connection was dropped, the server runs: {error}"
             elif not server.tail():
-                problem = "it ended without saying why"
+                problem = "the server exited without a message"
         injected = injections(trace)
         if is_lasting and not refused and not problem and injected > INJECTED_MAX:
             problem = f"{injected} durable writes failed, and none was refused"
@@ -124,17 +126,17 @@ def one_run(parsed, directory, when, is_lasting, sync_method):
         server.kill9()
     print(f"{sync_method}, when={when}{'+' if is_lasting else ''}: {injected} calls failed, {len(acknowledged)} "
           f"acknowledged, {refused} refused {first_error or ''}", file=sys.stderr)
-    calm = Server(parsed.binary, directory)
+    restarted = Server(parsed.binary, directory)
     try:
-        calm.start()
-        client = calm.connect()
+        restarted.start()
+        client = restarted.connect()
         _, lost, wrong, examples = check_all(client, [(key, value_of(key)) for key in acknowledged])
         for example in examples:
             print(f"BAD {example}", file=sys.stderr)
         if client.ask("SET", "afterwards", "x") != "OK":
             problem = problem or "a write after the restart was refused"
     finally:
-        calm.kill9()
+        restarted.kill9()
     return len(acknowledged), refused, lost, wrong, problem
 
 
@@ -144,8 +146,8 @@ def work(parsed, directory):
     problems = []
     runs = 0
     working = sync_methods(parsed)
-    # From the first call on, one after the other: the first belong to the opening, the later ones to
-    # writes. The others are drawn.
+    # The first calls belong to startup and later ones to writes. After the `--each` calls, choose
+    # at random.
     whens = list(range(1, parsed.each + 1))
     whens += [rng.randrange(1, 20) if number == 0 else rng.randrange(20, 120) for number in range(parsed.runs)]
     cases = [(sync_method, number, when) for sync_method in working for number, when in enumerate(whens)]

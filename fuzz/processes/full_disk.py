@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""A full disk refuses writes with an error, keeps serving reads, and resumes by itself.
+"""Checks that a server with a full disk rejects writes, serves reads and recovers by itself.
 
-The server runs on a small tmpfs, beside a filler file. Writes go on until the first is refused. Reads
-must still be answered, and what was acknowledged must be there. Then the filler is removed: writes must
-be taken again without a restart. After kill -9 and a restart everything acknowledged is still there.
+The server runs on a small tmpfs that also holds a filler file. The script writes until a write
+is rejected and reads back all acknowledged writes. It then removes the filler, after which
+writes must succeed without a restart. Finally it checks the data again after kill -9.
 """
 
 import os
@@ -28,7 +28,7 @@ def mount(path, megabytes):
 
 
 def write_until_refused(client, first, count_max):
-    """Returns (keys acknowledged, the refusal or none)."""
+    """Returns the acknowledged keys and the first error reply, if any."""
     keys = []
     for start in range(first, first + count_max, PIPELINE):
         batch = [f"full:{number}" for number in range(start, start + PIPELINE)]
@@ -82,7 +82,7 @@ def work(parsed, directory):
                 break
             time.sleep(0.05)
         if resumed_after is None:
-            problems.append(f"no write was taken within {RESUME_MAX_S} s of there being room: {reply!r}")
+            problems.append(f"no write succeeded within {RESUME_MAX_S} s of freeing space: {reply!r}")
         more, _ = write_until_refused(client, 2 * enough, 64)
         keys += more
         client.close()
@@ -106,5 +106,5 @@ def work(parsed, directory):
 
 
 if __name__ == "__main__":
-    # Room for the log's segments (one in use, spares, one in reserve), the tables, and the filler.
+    # Enough space for the active, preallocated and reserve segments, the tables and the filler.
     main(work, arguments(__doc__, megabytes=640, filler_megabytes=160))

@@ -1,14 +1,13 @@
 #!/usr/bin/env python3
-"""A node joins a cluster that is full of data and under load, and is killed twice on the way.
+"""Adds a node to a loaded cluster and kills it twice during the snapshot transfer.
 
-Three nodes are filled. A fourth is started with `--join` and added by `cluster add`; its log has to begin
-after a snapshot, because the others keep less log than they hold data. When a third and when two thirds
-of the snapshot have come, the new node is killed with -9 and started again: what it had must still be
-there. In the end it has the same state as the others, and every write that was acknowledged meanwhile.
-The latency of a client that writes one key after the other is measured before and meanwhile.
+Three nodes are filled with more data than their logs retain, so a fourth node needs a snapshot.
+It is killed after one third and two thirds of the transfer, and must resume instead of starting
+over. At the end it must have the same state as the others, including every write acknowledged in
+the meantime. The script also measures write latency before and during the transfer.
 
-    join.py                 0.2 GiB, for every day
-    join.py --gib 10        needs five times as much room on the disk, and some minutes
+    join.py              0.2 GiB of data
+    join.py --gib 10     needs five times that much disk space and several minutes
 """
 
 import os
@@ -17,13 +16,13 @@ import sys
 import threading
 import time
 
-from harness import CannotRun, Client, Server, arguments, check_all, free_port, main, value_of
+from harness import CannotRun, Client, Server, arguments, check_all, free_port, main, server_text, value_of
 
 VALUE_LEN = 16 << 10
 PIPELINE = 64
 BEFORE_S = 8.0
 JOIN_MAX_S = 1800.0
-# What a kill may cost: files that grow are noted every 4 MiB.
+# The progress that a kill may lose. The receiver records its progress every 4 MiB.
 SLACK = 16 << 20
 
 
@@ -67,7 +66,7 @@ class Nodes:
 
 
 def fill(client, gib, block):
-    """Writes values that nothing can compress."""
+    """Writes `gib` GiB of values."""
     count = int(gib * (1 << 30) / VALUE_LEN)
     for first in range(0, count, PIPELINE):
         commands = []
@@ -85,7 +84,7 @@ def fill(client, gib, block):
 
 
 class Probe(threading.Thread):
-    """Writes one key after the other, and remembers how long each took."""
+    """Writes one key at a time and records each latency."""
 
     def __init__(self, client):
         super().__init__(daemon=True)
@@ -114,7 +113,7 @@ class Load(threading.Thread):
     def run(self):
         number = 0
         while not self.stopped:
-            keys = [f"load:{number + place}" for place in range(16)]
+            keys = [f"load:{number + index}" for index in range(16)]
             number += 16
             replies = self.client.ask_all([("SET", key, value_of(key)) for key in keys])
             self.acknowledged += [key for key, reply in zip(keys, replies) if reply == "OK"]
@@ -157,7 +156,7 @@ def work(parsed, directory):
         fill(nodes.client(leader), parsed.gib, block)
         filled = time.monotonic() - began
         print(f"filled in {filled:.0f} s", file=sys.stderr)
-        state = os.path.join(nodes.servers[leader].directory, "groups", "1", "state")
+        state = server_text.state_dir(nodes.servers[leader].directory)
         last, deadline = -1, time.monotonic() + 600
         while size_of(state) != last and time.monotonic() < deadline:
             last = size_of(state)
@@ -173,7 +172,7 @@ def work(parsed, directory):
             [parsed.binary, "cluster", "add", nodes.entries[4],
              "--node", nodes.entries[leader].split("=")[1].split("@")[0]],
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-        incoming = os.path.join(new.directory, "groups", "1", "state.incoming")
+        incoming = server_text.incoming_dir(new.directory)
         total, kills = size_of(state), []
         while add.poll() is None and time.monotonic() - joining < JOIN_MAX_S:
             here = size_of(incoming)
@@ -181,15 +180,16 @@ def work(parsed, directory):
                 new.kill9()
                 before = size_of(incoming)
                 new.start()
-                # The first thing that it does with an offer is to throw away what it cannot use.
+                # Give the node time to discard unusable files when the leader offers the snapshot
+                # again.
                 time.sleep(1.5)
                 kills.append({"had": before, "kept": size_of(incoming)})
-                print(f"killed with {before} bytes, goes on with {kills[-1]['kept']}", file=sys.stderr)
+                print(f"killed with {before} bytes, resumes with {kills[-1]['kept']}", file=sys.stderr)
             time.sleep(0.05)
         joined = time.monotonic()
         if add.poll() is None:
             add.kill()
-        said = add.communicate()[0].decode(errors="replace").strip()
+        output = add.communicate()[0].decode(errors="replace").strip()
         time.sleep(1)
         for thread in threads:
             thread.stopped = True
@@ -204,7 +204,7 @@ def work(parsed, directory):
                     and len(digests) == 1,
             "gib": parsed.gib, "state_bytes": total, "fill_s": round(filled, 1),
             "join_s": round(joined - joining, 1), "kills": kills, "resumed": resumed,
-            "added": add.returncode, "said": said[-300:],
+            "added": add.returncode, "output": output[-300:],
             "acknowledged": len(keys), "lost": lost, "wrong": wrong, "examples": examples,
             "digests_equal": len(digests) == 1,
             "before": latencies(threads[0], joining - BEFORE_S + 1, joining),

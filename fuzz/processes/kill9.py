@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
-"""Kills the server with -9 under load, again and again, and checks every acknowledged write.
+"""Repeatedly kills the server under load and verifies every acknowledged write.
 
-Several connections write new keys, overwrite and delete old ones at full speed. At a random moment of
-each round the server is killed and started again on the same directory. What was acknowledged is
-remembered over all rounds: a sample of it is checked in each round, all of it at the end. A write
-whose reply never came may have happened or not, so both its value and the one before are right for
-its key, and which of them it is must not change afterwards.
+Several connections create, overwrite and delete keys at full speed. In each round the server is
+killed at a random time and restarted on the same directory. Each round verifies a sample of all
+acknowledged writes, and the last round verifies all of them. A write without a reply may or may
+not have taken effect, but the outcome must not change once it has been observed.
 
     kill9.py --rounds 100 --seconds-per-round 1
 """
@@ -22,7 +21,7 @@ SAMPLE = 2000
 
 
 class Writer(threading.Thread):
-    """One connection of one round. Owns its keys: nobody else writes them."""
+    """The writer of one connection in one round. No other writer uses its keys."""
 
     def __init__(self, number, known, server, seed, pipeline):
         super().__init__(daemon=True)
@@ -31,7 +30,7 @@ class Writer(threading.Thread):
         self.server = server
         self.random = random.Random(seed)
         self.pipeline = pipeline
-        self.unknown = {}  # key -> versions that may be there as well
+        self.unknown = {}  # key -> unacknowledged versions
         self.keys = list(known)
         self.acknowledged = 0
         self.refused = 0
@@ -46,7 +45,7 @@ class Writer(threading.Thread):
             while True:
                 self.batch(client)
         except OSError:
-            pass  # Killed: that is what we wait for.
+            pass  # The server was killed, as expected.
         except Exception as error:  # Shown by the main thread.
             self.failure = error
         finally:
@@ -70,7 +69,7 @@ class Writer(threading.Thread):
                 self.refused += 1
                 self.unknown[key].remove(version)
             elif version == 0 or reply == "OK":
-                # Replies come in order: what was asked of this key before is settled too.
+                # Replies arrive in order, so earlier writes to this key are resolved too.
                 if key not in self.known:
                     self.keys.append(key)
                 self.known[key] = version
@@ -83,7 +82,7 @@ class Writer(threading.Thread):
                 del self.unknown[key]
 
     def choose(self, asked):
-        """Mostly a new key; now and then one of the old ones, overwritten or deleted."""
+        """Usually picks a new key, and sometimes overwrites or deletes an old one."""
         dice = self.random.random()
         if dice < 0.8 or not self.keys:
             return f"w{self.number}:{next(COUNTER)}", next(COUNTER)
@@ -99,8 +98,7 @@ def expected(key, version):
 
 
 def settle_unknown(client, known, unknown):
-    """Looks which of the possible versions of unanswered writes are there; they stay from now on.
-    Returns how many keys have nothing, and how many something else."""
+    """Resolves the outcome of unanswered writes. Returns the numbers of lost and wrong keys."""
     lost = wrong = 0
     for key, versions in unknown.items():
         found = client.ask("GET", key)
@@ -140,8 +138,8 @@ def work(parsed, directory):
     try:
         for number in range(parsed.rounds):
             writers = [
-                Writer(place, known[place], server, rng.random(), parsed.pipeline)
-                for place in range(parsed.connections)
+                Writer(index, known[index], server, rng.random(), parsed.pipeline)
+                for index in range(parsed.connections)
             ]
             for writer in writers:
                 writer.start()

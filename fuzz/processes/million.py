@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""A million keys written by redis-benchmark survive kill -9, each with its value.
+"""Checks that a million keys written by redis-benchmark survive kill -9.
 
-redis-benchmark draws keys and values at random and ends when all its requests have been answered. So
-what is there then (asked by SCAN and GET) is what was acknowledged. It is noted, the server is killed
-with -9 at once, started again, and every key is read and compared. Since draws may coincide,
-redis-benchmark is run again for what is missing to the full number.
+redis-benchmark chooses random keys and exits once all requests are answered, so the data at that
+point is exactly the acknowledged data. The script records it with SCAN and GET, kills and
+restarts the server, and compares every key. Random keys can collide, so redis-benchmark is rerun
+until there are enough.
 """
 
 import shutil
@@ -13,7 +13,7 @@ import time
 
 from harness import CannotRun, Server, ServerError, arguments, check_all, main, skip
 
-# The largest range that redis-benchmark draws from: coincidences are rare.
+# The largest key range that redis-benchmark supports, which makes collisions rare.
 RANGE = 2**31 - 1
 
 
@@ -26,8 +26,8 @@ def write(server, count):
         raise CannotRun(f"redis-benchmark: {text.strip()[-500:]}")
 
 
-def note(client):
-    """Every key with its value, as the server has it now."""
+def read_all(client):
+    """Returns every key and its current value."""
     pairs = {}
     cursor = b"0"
     while True:
@@ -52,11 +52,11 @@ def work(parsed, directory):
             client.close()
             if there >= parsed.keys:
                 break
-            # A few more than are missing, or small numbers would take many runs.
+            # Write at least 64 keys, so that the last few do not take many runs.
             write(server, max(parsed.keys - there, 64))
         wrote_s = time.monotonic() - started
         client = server.connect()
-        pairs = note(client)
+        pairs = read_all(client)
         client.close()
         if len(pairs) < parsed.keys:
             raise CannotRun(f"SCAN gave {len(pairs)} of {there} keys")

@@ -1,16 +1,15 @@
 #!/usr/bin/env bash
-# Redis's own test suite, in its external mode, against our server.
+# Runs Redis's own test suite in external mode against Strandline.
 #
 #   redis_suite.sh --start [unit ...]   starts a server for it in a temporary directory
 #   redis_suite.sh PORT [unit ...]      runs against the server on this port, whose data it deletes
 #
-# `--binary FILE` or BINARY names the server; target/release/strandline unless told. The suite is that
-# of Debian's source package `redis` 7.0; it is fetched once with apt, by the machine's own package
-# sources and signatures, into target/redis-suite/, and nothing of it is kept in the repository.
+# `--binary FILE` or BINARY names the server (default: target/release/strandline). The suite comes
+# from Debian's source package `redis` 7.0, which apt downloads once into target/redis-suite/.
 #
-# A test that fails must be in redis_suite.expected, with its reason; where the reason is an absent
-# command, the failure must really name it. Any other failure ends the run with 1. Ends with 77 and one
-# line `skipped: ...` where the suite cannot be had or run.
+# Every failing test must be listed in redis_suite.expected. If the reason is a missing command, the
+# failure must name that command. Any other failure exits with 1. If the suite is unavailable, the
+# script prints `skipped: ...` and exits with 77.
 set -u
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
@@ -19,9 +18,9 @@ work=$root/target/redis-suite
 binary=${BINARY:-$root/target/release/strandline}
 units_all="type/string type/incr bitops expire keyspace scan protocol quit info-command other
     introspection slowlog"
-# What the suite cannot do, or does not mean, with a server that it did not start itself.
+# Skip the tests that do not apply to an external server.
 tags="-needs:repl -needs:debug -needs:save -needs:config-maxmemory -slow -cluster:only"
-# Longer than any unit takes on a machine that is busy.
+# Longer than any unit takes on a busy machine.
 unit_seconds_max=900
 
 usage() {
@@ -47,7 +46,7 @@ done
 [ "$start" = yes ] || [ -n "$port" ] || usage
 units=${units:-$units_all}
 
-# Puts the suite into $work/redis, with the sources that this machine already trusts.
+# Downloads the suite into $work/redis, using this machine's package sources.
 fetch() {
     local file apt=$work/apt
     rm -rf "$apt"
@@ -60,7 +59,7 @@ fetch() {
         esac >"$apt/etc/$(basename "$file")"
     done
     [ -n "$(ls "$apt/etc")" ] || skip "no package sources of Debian: Redis's suite"
-    # Its own state, so that nothing of the machine is changed and no privilege is needed.
+    # Use a private apt state, which changes nothing on the machine and needs no privileges.
     printf '%s\n' 'Dir::Etc::SourceList "/dev/null";' "Dir::Etc::SourceParts \"$apt/etc\";" \
         "Dir::State::Lists \"$apt/lists\";" "Dir::Cache \"$apt/cache\";" >"$apt/apt.conf"
     (
@@ -68,7 +67,7 @@ fetch() {
             apt-get -qq update && apt-get -qq source --download-only redis
     ) >"$work/fetch.log" 2>&1 || skip "apt cannot fetch the source package redis, see $work/fetch.log"
     file=$(ls "$apt"/redis_7.0.*.orig.tar.* 2>/dev/null | head -n 1)
-    [ -n "$file" ] || skip "the source package redis is not 7.0, of which the expected failures are"
+    [ -n "$file" ] || skip "the source package redis is not version 7.0"
     rm -rf "$work/unpacked"
     mkdir -p "$work/unpacked"
     tar -xf "$file" -C "$work/unpacked" --strip-components=1 || skip "cannot unpack $file"
@@ -92,7 +91,7 @@ trap finish EXIT
 if [ "$start" = yes ]; then
     [ -x "$binary" ] || { echo "cannot run: $binary is missing: cargo build --release" >&2; exit 3; }
     scratch=$(mktemp -d)
-    # The suite pipelines more at a time than the server's own deadline allows on a busy machine.
+    # The suite's long pipelines can exceed the default write timeout on a busy machine.
     STRANDLINE_WRITE_TIMEOUT_MS=60000 \
         "$binary" serve --dir "$scratch/data" --listen 127.0.0.1:0 >"$scratch/out" 2>"$work/logs/server.txt" &
     server=$!
@@ -103,7 +102,7 @@ if [ "$start" = yes ]; then
     done
 fi
 
-# Judges the log of one unit: prints what failed and one line of counts; ends with 1 if it is bad.
+# Checks the log of one unit. Prints failures and counts, and exits with 1 if any is unexpected.
 judge() {
     awk -v unit="$1" '
         function settle() {
@@ -137,7 +136,7 @@ judge() {
         /^\[ok\]: / { ok++; sub(/^\[ok\]: /, ""); sub(/ \([0-9]+ ms\)$/, ""); passed[$0] = 1; next }
         /^\[err\]: / {
             sub(/^\[err\]: /, "")
-            # What fails outside of a test takes the rest of the unit with it.
+            # An error outside a test aborts the rest of the unit.
             if (!sub(/ in tests\/unit\/.*$/, "")) { aborted++; $0 = "outside of a test: " $0 }
             name = $0; details = ""
             next

@@ -52,7 +52,11 @@ fn batch(bytes: &[u8]) {
         let value = op.value.unwrap_or_default();
         assert_eq!(&bytes[op.value_offset..op.value_offset + value.len()], value);
     }
-    assert_eq!((made.encoded(), made.len()), (bytes, loaded.len()), "the batch does not round-trip");
+    assert_eq!(
+        (made.encoded(), made.len()),
+        (bytes, loaded.len()),
+        "the batch does not round-trip"
+    );
     assert!(loaded.ops().eq(ops));
 }
 

@@ -47,7 +47,9 @@ pub(crate) fn run(input: &[u8]) {
     match corruption {
         Corruption::Forged => {}
         Corruption::None => assert_eq!(digest, Some(fixture.digest), "a good store opens"),
-        _ => assert!(digest.is_none_or(|digest| digest == fixture.digest), "data was silently lost"),
+        _ => {
+            assert!(digest.is_none_or(|digest| digest == fixture.digest), "data was silently lost")
+        }
     }
 }
 
@@ -101,7 +103,11 @@ fn exercise(disk: &Arc<SimulatedDisk>) -> Option<u64> {
         let after = write_and_compact(&db).expect("a store that verifies takes writes");
         drop(db);
         let db = store::open(disk).expect("a cleanly closed store reopens");
-        assert_eq!(db.digest().expect("it was read before"), after, "reopening changed the contents");
+        assert_eq!(
+            db.digest().expect("it was read before"),
+            after,
+            "reopening changed the contents"
+        );
     }
     Some(digest)
 }

@@ -122,8 +122,7 @@ fn exercise(disk: &Arc<SimulatedDisk>) -> Option<(Records, bool)> {
         assert_eq!(last, recovery.last, "verify and recovery disagree on the last record");
     }
     assert!(
-        end.is_none()
-            || verified.is_none_or(|verified| !verified.damages.is_empty()),
+        end.is_none() || verified.is_none_or(|verified| !verified.damages.is_empty()),
         "verify missed corruption that a read found: {end:?}"
     );
     let last = wal.last();
@@ -168,10 +167,7 @@ fn read(wal: &Wal) -> (Vec<(Lsn, Vec<u8>)>, Option<ReadError>) {
                 Ok((lsn, record)) => records.push((lsn, record.payload.to_vec())),
                 // Only a forged group can have a valid checksum over invalid records.
                 Err(refusal) => {
-                    return (
-                        records,
-                        Some(ReadError { _error: refusal.to_string() }),
-                    );
+                    return (records, Some(ReadError { _error: refusal.to_string() }));
                 }
             }
         }

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Practices 1 and 2, typed with redis-cli as users type them: a primary and a backup, with a witness and without; a
-# primary with replicas A and B and a password. Processes are killed with -9 and started again in every order; both
-# keys must be everywhere, always. Ends with 0 (good), 1 (a key was lost, or another wrong answer), 3 (could not run)
-# or 77 (skipped: there is no redis-cli).
+# Tests REPLICAOF with redis-cli, as users type it: a primary and one replica, with and without a
+# witness, and a primary with two replicas and a password. Processes are killed and restarted in
+# every order, and every node must always have both test keys. Exits with 0 if it passed, 1 for a
+# lost key or a wrong answer, 3 if it could not run, and 77 if redis-cli is missing.
 #
-#   ./practices.sh [--binary PATH]
+#   ./replicaof.sh [--binary PATH]
 set -u
 
 binary=$(dirname "$0")/../../target/release/strandline
@@ -15,7 +15,7 @@ while [ $# -gt 0 ]; do
     esac
 done
 if ! command -v redis-cli >/dev/null; then
-    echo "skipped: redis-cli is missing (Debian: apt-get install redis-tools): practices 1 and 2 were NOT tried" >&2
+    echo "skipped: redis-cli is missing (Debian: apt-get install redis-tools)" >&2
     exit 77
 fi
 if [ ! -x "$binary" ]; then
@@ -23,7 +23,7 @@ if [ ! -x "$binary" ]; then
     exit 3
 fi
 binary=$(realpath "$binary")
-work=$(mktemp -d "${TMPDIR:-/tmp}/strandline-practices.XXXXXX") || exit 3
+work=$(mktemp -d "${TMPDIR:-/tmp}/strandline-replicaof.XXXXXX") || exit 3
 declare -A pids ports flags
 failed=0 checks=0
 
@@ -35,7 +35,7 @@ cleanup() {
 trap cleanup EXIT
 trap 'exit 3' INT TERM
 
-# --- What the practices are made of ---
+# --- Helpers ---
 
 free_port() {
     local port
@@ -51,7 +51,7 @@ free_port() {
     exit 3
 }
 
-# node NAME [FLAG ...]: a new node with an empty directory, started.
+# node NAME [FLAG ...]: starts a new node with an empty directory.
 node() {
     local name=$1; shift
     ports[$name]=${ports[$name]:-$(free_port)}
@@ -60,12 +60,12 @@ node() {
     start "$name"
 }
 
-# start NAME: starts it, again or for the first time, with the same flags and directory.
+# start NAME: starts or restarts a node with its flags and directory.
 start() {
     local name=$1
-    # What an earlier life has said must not pass for this one's.
+    # Clear the output, so that an old `ready` line is not mistaken for a new one.
     : >"$work/$name.out"
-    # Flags here have no blanks within.
+    # The flags contain no spaces.
     # shellcheck disable=SC2086
     "$binary" serve --dir "$work/$name" --listen "127.0.0.1:${ports[$name]}" ${flags[$name]} \
         >"$work/$name.out" 2>>"$work/$name.log" &
@@ -89,13 +89,13 @@ crash() {
     done
 }
 
-# The end of a practice: its nodes go.
-over() {
+# Stops all nodes at the end of a scenario.
+stop_all() {
     crash "${!pids[@]}"
     ports=() flags=()
 }
 
-# on NAME COMMAND ...: what a user types.
+# on NAME COMMAND ...: runs a command on a node.
 on() {
     local name=$1; shift
     redis-cli -p "${ports[$name]}" ${REDISCLI_AUTH:+--no-auth-warning} "$@" 2>&1
@@ -110,8 +110,8 @@ note() {
     fi
 }
 
-# expect ANSWER NAME COMMAND ...: the answer is this one now. While a cluster elects it says that nothing was done and
-# to try again, and so does the user.
+# expect ANSWER NAME COMMAND ...: checks the reply against a pattern. Retries only the errors that a
+# cluster returns during an election.
 expect() {
     local wanted=$1 found; shift
     for _ in $(seq 400); do
@@ -121,7 +121,7 @@ expect() {
     if [[ $found == $wanted ]]; then note good; else note bad "$*: '$found', expected '$wanted'"; fi
 }
 
-# until_is ANSWER NAME COMMAND ...: the answer becomes this one (a pattern) within some seconds.
+# until_is ANSWER NAME COMMAND ...: repeats the command until the reply matches the pattern.
 until_is() {
     local wanted=$1 found; shift
     for _ in $(seq 400); do
@@ -143,10 +143,10 @@ both_keys() {
 
 say() { echo "-- $*"; }
 
-# --- Practice 1 ---
+# --- One replica ---
 
-practice_1_with_a_witness() {
-    say "practice 1: a primary, a backup and a witness"
+one_replica_with_witness() {
+    say "one replica: a primary, a replica and a witness"
     ports=([p]=$(free_port))
     ports[b]=$(free_port); ports[w]=$(free_port)
     local pp bp wp nodes
@@ -155,7 +155,7 @@ practice_1_with_a_witness() {
     node p --node-id 1 --cluster "$nodes"
     node b --node-id 2 --cluster "$nodes"
     node w --node-id 3 --cluster "$nodes"
-    # Typed on the BACKUP. It is so already, or the lead is handed over: either way the answer is OK.
+    # On the replica. The reply is OK whether p already leads or leadership is transferred.
     until_is 'OK*' b SLAVEOF 127.0.0.1 "${ports[p]}"
     until_is '*role:master*' p INFO replication
     expect OK p SET first one
@@ -167,19 +167,20 @@ practice_1_with_a_witness() {
     began=$(date +%s%N)
     until_is OK b SET third three
     ended=$(date +%s%N)
-    say "the backup took over; the first write after kill -9 was acknowledged after $(((ended - began) / 1000000)) ms"
+    say "the replica took over; the first write after kill -9 was acknowledged after $(((ended - began) / 1000000)) ms"
     expect 'OK*' b SLAVEOF NO ONE
     both_keys b
     start p
     until_is three p GET third
     both_keys p b
     until_is '*role:slave*' p INFO replication
-    # Typed on the primary by mistake, naming the backup: the lead is handed over and nothing is lost.
+    # Run on the current primary by mistake. Leadership is transferred and nothing is lost.
     until_is 'OK*' b REPLICAOF localhost "${ports[p]}"
     until_is '*role:master*' p INFO replication
     both_keys p b
     expect 'ERR node 3 is a witness*' b REPLICAOF 127.0.0.1 "${ports[w]}"
-    # The primary and the witness alone have the last write, and the primary is gone: the witness hands it on.
+    # Only the primary and the witness get this write. After the primary dies, the witness must pass
+    # it on.
     crash b
     until_is OK p SET third witnessed
     crash p
@@ -198,11 +199,11 @@ practice_1_with_a_witness() {
         until_is OK p SET third "$order"
         expect "$order" b GET third
     done
-    over
+    stop_all
 }
 
-practice_1_without() {
-    say "practice 1: a primary and a backup, without a witness"
+one_replica_without_witness() {
+    say "one replica: a primary and a replica, without a witness"
     node p
     node b
     expect OK p SET first one
@@ -211,7 +212,7 @@ practice_1_without() {
     expect 1 p WAIT 1 20000
     both_keys p b
     expect 'READONLY *' b SET third three
-    # Typed on the primary by mistake. Redis wipes it.
+    # Run on the primary by mistake. Redis would erase its data.
     expect 'ERR *follows this one*' p REPLICAOF 127.0.0.1 "${ports[b]}"
     both_keys p b
     crash p
@@ -230,7 +231,7 @@ practice_1_without() {
         link_is b up
     done
 
-    say "practice 1: the primary comes back with an empty disk"
+    say "one replica: the primary comes back with an empty disk"
     crash p
     node p
     until_is '*master_link_refused:1*' b INFO replication
@@ -241,13 +242,13 @@ practice_1_without() {
     crash b
     start b
     both_keys b
-    # The way that keeps the data: the backup leads, and the empty one follows.
+    # To keep the data, promote the replica and let the empty node follow it.
     expect OK b REPLICAOF NO ONE
     expect OK p REPLICAOF 127.0.0.1 "${ports[b]}"
     until_is two p GET second
     both_keys p b
 
-    say "practice 1: both were written to"
+    say "one replica: both were written to"
     expect OK p REPLICAOF NO ONE
     expect OK p SET fork left
     expect OK b SET fork right
@@ -257,10 +258,10 @@ practice_1_without() {
     expect OK p REPLICAOF 127.0.0.1 "${ports[b]}" DISCARD
     until_is right p GET fork
     both_keys p b
-    over
+    stop_all
 }
 
-# --- Practice 2 ---
+# --- Two replicas ---
 
 in_every_order() {
     local round=0
@@ -270,7 +271,7 @@ in_every_order() {
             start "$name"
             both_keys "$name"
         done
-        # And they follow on: nothing has to be typed again.
+        # Replication resumes without any new command.
         link_is a up
         link_is b up
         round=$((round + 1))
@@ -282,15 +283,15 @@ in_every_order() {
     done
 }
 
-practice_2_typed() {
-    say "practice 2: typed, with a password"
+two_replicas_by_command() {
+    say "two replicas: configured by commands, with a password"
     export REDISCLI_AUTH=tide
     for name in p a b; do node $name --requirepass tide; done
     expect OK p SET first one
     expect OK p SET second two
     for name in a b; do
         expect '*CONFIG SET masterauth*' $name masterauth tide
-        # The password is forgotten at first: the answer says what is missing.
+        # Without masterauth, the reply must name the missing setting.
         expect 'OK *CONFIG SET masterauth*' $name REPLICAOF 127.0.0.1 "${ports[p]}"
         expect OK $name CONFIG SET masterauth tide
         expect 'OK*' $name REPLICAOF 127.0.0.1 "${ports[p]}"
@@ -300,12 +301,12 @@ practice_2_typed() {
     expect 2 p WAIT 2 20000
     both_keys a b
     expect '*connected_slaves:2*' p INFO replication
-    # Typed on the wrong node, which has no password for the other: it took no writes any more.
+    # Run on the primary by mistake, without masterauth. It must stay writable.
     expect 'ERR *follows this one*' p REPLICAOF 127.0.0.1 "${ports[a]}"
     expect OK p SET second two
     in_every_order
 
-    say "practice 2: the primary comes back with an empty disk"
+    say "two replicas: the primary comes back with an empty disk"
     crash p
     node p --requirepass tide
     for name in a b; do
@@ -315,7 +316,7 @@ practice_2_typed() {
     expect OK p SET other thing
     sleep 0.3
     both_keys a b
-    # A leads now, B follows it, and the old primary gives up what it has.
+    # Promote a and let b follow it. The old primary discards its data.
     expect OK a REPLICAOF NO ONE
     expect OK b REPLICAOF 127.0.0.1 "${ports[a]}"
     link_is b up
@@ -329,12 +330,12 @@ practice_2_typed() {
     expect 2 a WAIT 2 20000
     expect three p GET third
     expect three b GET third
-    over
+    stop_all
     unset REDISCLI_AUTH
 }
 
-practice_2_flags() {
-    say "practice 2: the same as flags and in a file"
+two_replicas_by_configuration() {
+    say "two replicas: configured by flags and a file"
     export REDISCLI_AUTH=tide
     node p --requirepass tide
     node a --requirepass tide --masterauth tide --replicaof 127.0.0.1 "${ports[p]}"
@@ -345,7 +346,7 @@ practice_2_flags() {
     expect 2 p WAIT 2 20000
     both_keys a b
     in_every_order
-    # What is typed counts more than the flag that was there before, across a crash.
+    # A command overrides the startup flag, even after a crash.
     expect OK a REPLICAOF NO ONE
     crash a
     start a
@@ -353,20 +354,20 @@ practice_2_flags() {
     expect 'OK*' a SLAVEOF localhost "${ports[p]}"
     link_is a up
     both_keys p a b
-    # Sides are changed as planned: the old primary follows, and b follows the old primary.
+    # After a planned failover, p follows a, and b still follows p.
     expect OK p FAILOVER TO 127.0.0.1 "${ports[a]}"
     expect '*role:master*' a INFO replication
     expect OK a SET fourth four
     until_is four p GET fourth
     until_is four b GET fourth
     both_keys p a b
-    over
+    stop_all
     unset REDISCLI_AUTH
 }
 
-practice_1_with_a_witness
-practice_1_without
-practice_2_typed
-practice_2_flags
+one_replica_with_witness
+one_replica_without_witness
+two_replicas_by_command
+two_replicas_by_configuration
 echo "{\"checks\": $checks, \"failed\": $failed}"
 [ $failed -eq 0 ]

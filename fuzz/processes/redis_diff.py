@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""The same random commands to this server and to a real redis-server: every reply must be the same, to the byte.
+"""Sends the same random commands to Strandline and to redis-server and compares the replies.
 
-Commands, options and values are drawn from few of each, among them what commands choke on: empty keys, the ends of
-the range of integers, words in another case, arguments too many or too few. What differs on purpose (docs/reference/redis-compatibility.md)
-is left out, or named below.
+Arguments come from small sets that include edge cases: empty keys, extreme integers, mixed case
+and wrong argument counts. Intentional differences (docs/reference/redis-compatibility.md) are
+either not generated or allowed by `is_alike`.
 
-    like_redis.py                       20,000 commands
-    like_redis.py --commands 1000000
-    like_redis.py --seed 7 --history 30     with the commands that came before a difference
+    redis_diff.py                          20,000 commands
+    redis_diff.py --commands 1000000
+    redis_diff.py --seed 7 --history 30    also print the commands before a difference
 """
 
 import os
@@ -18,15 +18,15 @@ import time
 
 from harness import CannotRun, Client, Server, ServerError, arguments, free_port, main, skip
 
-RUN = 40  # commands of one pipeline
+RUN = 40  # commands per pipeline
 KEYS = [b"", b"a", b"b", b"c", b"count", b"long key", b"\x00\xff"]
 INTEGERS = [0, 1, -1, 2, 3, 7, 8, 10, -10, 100, 2**31, 2**32, 2**63 - 1, -(2**63), 2**63, "1.5", "", " 1", "+1", "01", "-0", "abc"]
 VALUES = [b"", b"0", b"1", b"-1", b"10", b"9223372036854775807", b"-9223372036854775808", b"3.5", b"1e3", b"-0",
           b" 1", b"abc", b"a" * 44, b"b" * 45, b"c" * 2000, b"\x00\x01", b"007"]
-# In a key of their own: sums are exact here beyond the precision that Redis has.
+# Floats use a separate key, because Strandline's sums are more precise than those of Redis.
 FLOATS = ["1", "-3", "1e2", "3.0", "abc", "", "-0", "100000000000", " 1", "1 "]
 SECONDS = [1000, 5000, 100000, 0, -1, "abc", "", 2**63 - 1, "1.5"]
-# Nothing expires while this runs: one of the two would be a moment later.
+# Nothing may expire during the run, because the servers would disagree for a moment.
 MILLISECONDS = [10**6, 5 * 10**6, 0, -1, "abc", "", 2**63 - 1, "1.5"]
 DATES = [0, 5000, 10**9, 4 * 10**9, "x"]
 DATES_MS = [0, 5000, 10**12, 4 * 10**12, "x"]
@@ -35,15 +35,15 @@ BITS = [0, 1, 2, 7, 8, 9, 100, 1000, 20000, -1, "x", 2**32 - 1, 2**32]
 OFFSETS = [0, 1, 5, 100, -1, "x", 2**29, 2**31]
 
 
-def command(draw):
-    """One command; most are right, some are not."""
-    one = draw.choice
+def command(rng):
+    """Generates one command. Some are invalid on purpose."""
+    one = rng.choice
     key = lambda: one(KEYS)
     value = lambda: one(VALUES)
-    pick = lambda *options: [option for option in options if draw.random() < 0.25]
+    pick = lambda *options: [option for option in options if rng.random() < 0.25]
     span = lambda: one([[], ["EX", one(SECONDS)], ["PX", one(MILLISECONDS)], ["KEEPTTL"], ["persist"],
                         ["EXAT", one(DATES)], ["PXAT", one(DATES_MS)], ["EX"]])
-    drawn = one([
+    words = one([
         lambda: ["SET", key(), value()],
         lambda: ["SET", key(), value(), *pick(one(["NX", "XX", "nx"])), *pick("GET"), *span()],
         lambda: ["GET", key()],
@@ -53,9 +53,9 @@ def command(draw):
         lambda: ["GETSET", key(), value()],
         lambda: ["GETDEL", key()],
         lambda: ["GETEX", key(), *span()],
-        lambda: ["MGET", *[key() for _ in range(draw.randrange(4))]],
-        lambda: ["MSET", *[word for _ in range(draw.randrange(4)) for word in (key(), value())], *pick("odd")],
-        lambda: ["MSETNX", *[word for _ in range(draw.randrange(4)) for word in (key(), value())], *pick("odd")],
+        lambda: ["MGET", *[key() for _ in range(rng.randrange(4))]],
+        lambda: ["MSET", *[word for _ in range(rng.randrange(4)) for word in (key(), value())], *pick("odd")],
+        lambda: ["MSETNX", *[word for _ in range(rng.randrange(4)) for word in (key(), value())], *pick("odd")],
         lambda: ["APPEND", key(), value()],
         lambda: ["STRLEN", key()],
         lambda: [one(["GETRANGE", "SUBSTR"]), key(), one(INDEXES), one(INDEXES)],
@@ -68,7 +68,7 @@ def command(draw):
         lambda: ["SETBIT", key(), one(BITS[:-2]), one([0, 1, 0, 1, 2, "x"])],
         lambda: ["GETBIT", key(), one(BITS)],
         lambda: ["BITCOUNT", key(), *one([[], [one(INDEXES), one(INDEXES)], [one(INDEXES), one(INDEXES), one(["BIT", "BYTE", "bit", "x"])], [1]])],
-        lambda: [one(["DEL", "UNLINK", "EXISTS", "TOUCH"]), *[key() for _ in range(draw.randrange(4))]],
+        lambda: [one(["DEL", "UNLINK", "EXISTS", "TOUCH"]), *[key() for _ in range(rng.randrange(4))]],
         lambda: ["TYPE", key()],
         lambda: [one(["RENAME", "RENAMENX"]), key(), key()],
         lambda: ["COPY", key(), key(), *pick("REPLACE"), *one([[], [], ["DB", one([0, 1, 16, "x"])]])],
@@ -77,7 +77,7 @@ def command(draw):
         lambda: ["KEYS", one(["*", "?", "[ab]", "c*", "[^a]", "\\a", "count", "[a-c]", "*n*", "long key", ""])],
         lambda: ["SELECT", one([0, 0, 0, 1, 1, 15, 16, -1, "x"])],
         lambda: ["SWAPDB", one([0, 1, 16, "x"]), one([0, 1, "x"])],
-        lambda: [one(["FLUSHDB", "FLUSHDB", "FLUSHALL"]), *pick(one(["ASYNC", "SYNC", "x"]))] if draw.random() < 0.1 else ["PING"],
+        lambda: [one(["FLUSHDB", "FLUSHDB", "FLUSHALL"]), *pick(one(["ASYNC", "SYNC", "x"]))] if rng.random() < 0.1 else ["PING"],
         lambda: [*one([["EXPIRE", key(), one(SECONDS)], ["PEXPIRE", key(), one(MILLISECONDS)],
                        ["EXPIREAT", key(), one(DATES)], ["PEXPIREAT", key(), one(DATES_MS)]]),
                  *pick(one(["NX", "XX", "GT", "LT", "gt", "x"])), *pick(one(["NX", "LT"]))],
@@ -88,9 +88,9 @@ def command(draw):
         lambda: ["ECHO", *pick(value()), value()],
         lambda: ["CLIENT", one(["SETNAME", "GETNAME", "x"]), *pick(one(["name", "two words", ""]))],
     ])()
-    if draw.random() < 0.02:
-        return drawn[: draw.randrange(1, len(drawn) + 1)]
-    return [*drawn, "more"] if draw.random() < 0.01 else drawn
+    if rng.random() < 0.02:
+        return words[: rng.randrange(1, len(words) + 1)]
+    return [*words, "more"] if rng.random() < 0.01 else words
 
 
 def text(words):
@@ -99,7 +99,7 @@ def text(words):
 
 
 def is_alike(words, ours, theirs):
-    """Whether they answer the same, but for the time that passes between them."""
+    """Returns true if the replies match, allowing for the time between the two requests."""
     name = str(words[0]).upper()
     if isinstance(ours, ServerError) and isinstance(theirs, ServerError):
         return ours.text == theirs.text
@@ -108,7 +108,7 @@ def is_alike(words, ours, theirs):
     if name in ("PTTL", "PEXPIRETIME") and isinstance(theirs, int) and theirs > 0:
         return isinstance(ours, int) and abs(ours - theirs) <= 5000
     if name == "DBSIZE":
-        # A key whose expiry has passed when it is set is counted there until somebody looks for it.
+        # Redis counts a key that was set with a past expiry until it is accessed.
         return isinstance(ours, int) and ours <= theirs
     if name == "KEYS" and isinstance(ours, list) and isinstance(theirs, list):
         return sorted(ours) == sorted(theirs)
@@ -119,7 +119,7 @@ def work(parsed, directory):
     redis = shutil.which("redis-server")
     if redis is None:
         skip("redis-server is missing (Debian: apt-get install redis-server)")
-    draw = random.Random(parsed.seed)
+    rng = random.Random(parsed.seed)
     ours = Server(parsed.binary, os.path.join(directory, "ours"), settings={"durability": "memory"})
     port = free_port()
     theirs = subprocess.Popen([redis, "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", directory],
@@ -131,7 +131,7 @@ def work(parsed, directory):
         history = []
         done = 0
         while done < parsed.commands and len(differences) < parsed.show:
-            commands = [command(draw) for _ in range(RUN)]
+            commands = [command(rng) for _ in range(RUN)]
             replies = [client.ask_all(commands) for client in clients]
             for words, one, other in zip(commands, *replies):
                 done += 1
@@ -141,7 +141,7 @@ def work(parsed, directory):
                     print(f"{text(words)}\n    ours:  {one!r:.200}\n    redis: {other!r:.200}")
                     if parsed.history:
                         print("    after: " + "\n           ".join(history[-parsed.history:-1]))
-                    # What one of them has done otherwise would be told again and again.
+                    # Reset both servers, so that one difference does not cause many more.
                     for client in clients:
                         client.ask_all([["FLUSHALL"], ["SELECT", 0]])
                     break

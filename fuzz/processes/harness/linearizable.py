@@ -1,12 +1,11 @@
-"""Whether a recorded history of single registers is linearizable (Wing and Gong, with Lowe's memory).
+"""A linearizability checker for registers: the Wing and Gong search with Lowe's memoization.
 
-A history is a list of operations, each a tuple (key, kind, value, called, answered): kind "write" or
-"read", value what was written or found (None: nothing), and two times; `answered` is None if the outcome
-was never known. Values are written once, so a write whose outcome is unknown and that nobody has read may
-be left out: a history that has an order with it has one without it. Every key is judged alone, which is
-enough (Herlihy and Wing: linearizability is local).
+A history is a list of tuples (key, kind, value, called, answered). `kind` is "write" or "read",
+and `value` is None for a read of a missing key. `answered` is None if the outcome is unknown.
+Each value is written once, so an unobserved write with an unknown outcome can be dropped. Keys
+are checked separately, because linearizability is a local property (Herlihy and Wing).
 
-    python3 linearizable.py            tries itself out
+Run this file to test the checker itself.
 """
 
 import math
@@ -16,7 +15,7 @@ STEPS_MAX = 2_000_000
 
 
 def check(history):
-    """Returns (violations, inconclusive): keys for which there is no order, and those given up."""
+    """Returns the keys that are not linearizable and the keys whose search hit the step limit."""
     by_key = {}
     for key, *operation in history:
         by_key.setdefault(key, []).append(operation)
@@ -31,7 +30,7 @@ def check(history):
 
 
 def check_register(operations):
-    """True if there is an order, False if there is none, None if it was given up."""
+    """Returns whether the operations are linearizable, or None if the search hit the step limit."""
     found = {value for kind, value, _, _ in operations if kind == "read"}
     kept = []
     for kind, value, called, answered in operations:
@@ -44,7 +43,7 @@ def check_register(operations):
     written = {value for _, _, kind, value in kept if kind == "write"}
     if any(kind == "read" and value is not None and value not in written for _, _, kind, value in kept):
         return False
-    # Depth first over which operation takes effect next; `done` has a bit for each that has.
+    # Depth-first search over the next operation. `done` has a bit for each linearized one.
     count = len(kept)
     everything = (1 << count) - 1
     stack = [(0, 0, None)]
@@ -56,7 +55,7 @@ def check_register(operations):
             first += 1
         if done == everything:
             return True
-        # Sets of done operations begin with a long run of ones: only the rest tells them apart.
+        # `done` starts with a long run of ones, so store only the length of the run and the rest.
         place = (first, done >> first, state)
         if place in seen:
             continue
@@ -64,7 +63,7 @@ def check_register(operations):
         steps += 1
         if steps > STEPS_MAX:
             return None
-        # Whatever was called before the earliest open answer may be next.
+        # Any operation called before the earliest remaining answer can be next.
         limit = math.inf
         at = first
         candidates = []
@@ -104,7 +103,7 @@ def self_test():
         assert check_register(history) is True, history
     for history in bad:
         assert check_register(history) is False, history
-    # A long one, with much at the same time.
+    # A long history with high concurrency.
     long = []
     for turn in range(2000):
         for client in range(4):
@@ -118,5 +117,5 @@ def self_test():
 
 if __name__ == "__main__":
     self_test()
-    print("right")
+    print("passed")
     sys.exit(0)

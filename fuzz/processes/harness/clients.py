@@ -1,5 +1,4 @@
-"""Who uses a cluster while something happens to it: writers of unique keys, users of registers, and a client
-that retries as stock clients do. Each remembers what it was told."""
+"""The client threads that load a cluster during a scenario and record the replies."""
 
 import threading
 import time
@@ -7,27 +6,26 @@ import time
 from harness import ServerError, value_of
 
 PIPELINE = 16
-# What stock clients try again, and what every client here takes as: nothing was done.
+# Error prefixes that mean that the command had no effect and can be retried.
 RETRIED = ("CLUSTERDOWN", "READONLY", "LOADING", "TRYAGAIN", "MASTERDOWN", "NOREPLICAS", "THROTTLED", "MISCONF")
 
 
 class Writer(threading.Thread):
-    """One connection at a time; its keys are its own.
+    """Writes unique keys in pipelined batches.
 
-    `stays`: it stays with its node whatever happens (a primary and its client that are cut off together);
-    the others go on to the next node when theirs fails. `waits`: a write counts when WAIT says that so
-    many other nodes have it.
+    A `pinned` writer never leaves its node. The others move to the next node after a failure. If
+    `waits` is set, a write counts as acknowledged only when WAIT reports that many replicas.
     """
 
-    def __init__(self, name, cluster, node, stays=False, waits=0):
+    def __init__(self, name, cluster, node, pinned=False, waits=0):
         super().__init__(daemon=True)
         self.name, self.cluster, self.node = name, cluster, node
-        self.stays, self.waits = stays, waits
+        self.pinned, self.waits = pinned, waits
         self.number = 0
         self.acknowledged = []
         self.unknown = self.refused = 0
         self.stopped = False
-        self.times = []  # when writes were acknowledged, how many, and when they were sent
+        self.times = []  # (time acknowledged, number of writes, time sent) for each batch
 
     def run(self):
         while not self.stopped:
@@ -38,13 +36,13 @@ class Writer(threading.Thread):
                         break
             except OSError:
                 time.sleep(0.005)
-            if not self.stays:
+            if not self.pinned:
                 nodes = self.cluster.nodes
                 at = nodes.index(self.node) if self.node in nodes else 0
                 self.node = nodes[(at + 1) % len(nodes)]
 
     def batch(self, client):
-        keys = [f"{self.name}:{self.number + place}" for place in range(PIPELINE)]
+        keys = [f"{self.name}:{self.number + index}" for index in range(PIPELINE)]
         self.number += PIPELINE
         commands = [("SET", key, value_of(key)) for key in keys]
         if self.waits:
@@ -71,12 +69,13 @@ class Writer(threading.Thread):
             self.times.append((time.monotonic(), len(done), sent))
         if refused:
             time.sleep(0.005)
-        return not refused or self.stays
+        return not refused or self.pinned
 
 
-class User(threading.Thread):
-    """Reads and writes a few registers through one node, one operation at a time, and records them for the
-    linearizability checker. A value is written once."""
+class RegisterClient(threading.Thread):
+    """Reads and writes a few registers through one node and records the history for the
+    linearizability checker. Each value is written once.
+    """
 
     def __init__(self, name, cluster, node, registers=4):
         super().__init__(daemon=True)
@@ -102,16 +101,16 @@ class User(threading.Thread):
         called = time.monotonic()
         if number % 2:
             value = f"{self.name}:{number}"
-            place = len(self.history)
-            # Unknown until it is answered.
+            index = len(self.history)
+            # The outcome is unknown until the reply arrives.
             self.history.append((key, "write", value, called, None))
             reply = client.ask("SET", key, value)
             answered = time.monotonic()
             if reply == "OK":
-                self.history[place] = (key, "write", value, called, answered)
+                self.history[index] = (key, "write", value, called, answered)
             elif not (isinstance(reply, ServerError) and reply.text.startswith("UNKNOWN")):
-                # Refused: nothing was done, so whoever reads it has found a fault.
-                del self.history[place]
+                # A rejected write had no effect, so reading its value is a violation.
+                del self.history[index]
         else:
             reply = client.ask("GET", key)
             if not isinstance(reply, ServerError):
@@ -119,9 +118,10 @@ class User(threading.Thread):
                 self.history.append((key, "read", value, called, time.monotonic()))
 
 
-class Retrying(threading.Thread):
-    """One command at a time, tried again as stock clients do: on a lost connection with the next node, on the
-    error words that say that nothing was done. Only what is left after that is an error to its user."""
+class RetryingClient(threading.Thread):
+    """Sends one write at a time and retries as common client libraries do: on the next node
+    after a lost connection, and on the same node after a retryable error.
+    """
 
     ATTEMPTS = 20
 
@@ -166,27 +166,28 @@ class Retrying(threading.Thread):
         return reply
 
 
-class Numbered(threading.Thread):
-    """Counts in a key of its own, with numbered requests of a session: whatever it does not know the outcome of
-    it sends again, under the same number, through the next node. So each answer is known before it comes."""
+class SessionClient(threading.Thread):
+    """Increments its own counter with numbered session requests. It resends a request with an
+    unknown outcome under the same number, so the reply must always equal that number.
+    """
 
     def __init__(self, name, cluster, first):
         super().__init__(daemon=True)
         self.name, self.cluster, self.at = name, cluster, first
-        self.number = self.again = 0
+        self.number = self.retries = 0
         self.wrong = []
         self.stopped = False
         self.connection = None
 
     def run(self):
-        session = self.insist("OPEN")
+        session = self.ask_until_answered("OPEN")
         while not self.stopped:
             self.number += 1
-            reply = self.insist("DO", str(session), str(self.number), "INCR", f"counter:{self.name}")
+            reply = self.ask_until_answered("DO", str(session), str(self.number), "INCR", f"counter:{self.name}")
             if reply != self.number:
                 self.wrong.append(f"{self.name}: request {self.number} was answered {reply!r}")
 
-    def insist(self, *words):
+    def ask_until_answered(self, *words):
         while True:
             try:
                 if self.connection is None:
@@ -197,12 +198,12 @@ class Numbered(threading.Thread):
             except OSError:
                 self.connection = None
                 self.at = (self.at + 1) % len(self.cluster.nodes)
-            self.again += 1
+            self.retries += 1
             time.sleep(0.01)
 
 
 def longest_gap_ms(times, began, ended):
-    """The longest time within the bounds in which nobody's write was acknowledged."""
+    """Returns the longest interval between `began` and `ended` without an acknowledged write."""
     inside = sorted(t for t, _, _ in times if began <= t <= ended)
     points = [began, *inside, ended]
     return round(1000 * max(b - a for a, b in zip(points, points[1:])))

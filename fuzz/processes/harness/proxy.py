@@ -1,8 +1,8 @@
-"""A TCP proxy between two nodes that can be cut and slowed down.
+"""A TCP proxy between two nodes that can be cut or slowed down.
 
-Cut, what passes is lost and connections stay open and silent, as when a cable is pulled. Healed, it closes
-them, so that both sides begin anew. Slowed down, what passes comes later, in order, and no faster than so
-many bytes a second.
+While it is cut, it drops all data and keeps connections open, like a pulled cable. Healing
+closes the connections, so both sides reconnect. A slowed proxy delays data and limits its rate,
+but keeps its order.
 """
 
 import collections
@@ -12,19 +12,19 @@ import threading
 import time
 
 CHUNK = 1 << 16
-# For how long what is sent may wait in a slow link, as in a switch; more waits in the sender's socket.
+# The longest queueing delay in a slow link. Further data waits in the sender's socket.
 WAITS_MAX_S = 0.02
 
 
 class Proxy(threading.Thread):
-    """One direction of trust: whoever connects here is connected to `target`."""
+    """Forwards every connection on `port` to `target`."""
 
     def __init__(self, target):
         super().__init__(daemon=True)
         self.target = target
         self.listener = socket.socket()
         self.listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        # What the sender has given away and nobody has taken is on its way, too.
+        # Keep the receive buffer small, because it adds to the data in flight.
         self.listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CHUNK)
         self.listener.bind(("127.0.0.1", 0))
         self.listener.listen(16)
@@ -46,7 +46,7 @@ class Proxy(threading.Thread):
 
     def serve(self, accepted):
         if self.is_cut:
-            # Silence: nobody answers, and nobody says so.
+            # Keep the connection open without ever answering.
             with self.lock:
                 self.pairs.add((accepted, accepted))
             return
@@ -60,14 +60,14 @@ class Proxy(threading.Thread):
         pair = (accepted, onward)
         with self.lock:
             self.pairs.add(pair)
-        # For each direction: chunks with the time at which they arrive.
+        # For each direction, the queued chunks and their delivery times.
         waiting = {accepted: collections.deque(), onward: collections.deque()}
         free_at = {accepted: 0.0, onward: 0.0}
         try:
             while True:
                 now = time.monotonic()
                 if not self.delay_s and not self.bytes_per_s:
-                    # What was on its way when the link became fast again arrives at once.
+                    # When the link is restored, deliver queued data at once.
                     for end, queue in waiting.items():
                         waiting[end] = collections.deque((now, chunk) for _, chunk in queue)
                         free_at[end] = now

@@ -1,5 +1,9 @@
-"""What happens to a cluster. A scenario is a generator: it does the fault, yields while the fault lasts, and repairs it
-when it is resumed. It is given the run (its cluster, its leader, where to note figures)."""
+"""The fault scenarios of cluster.py.
+
+A scenario is a generator that receives the `Run`. It injects its fault, yields while the fault
+lasts, and repairs it when resumed. Optional function attributes configure the cluster:
+`settings`, `flags`, `waits`, `is_plain`, `prepare` and `clean`.
+"""
 
 import os
 import shutil
@@ -7,13 +11,13 @@ import signal
 import subprocess
 import time
 
-from cluster_nodes import NODES
-from cluster_load import Numbered, Retrying
-from harness import CannotRun, ServerError, check_all, value_of
+from harness.nodes import NODES
+from harness.clients import SessionClient, RetryingClient
+from harness import CannotRun, ServerError, check_all, server_text, value_of
 
 
 class Skipped(Exception):
-    """This machine cannot do it."""
+    """The scenario cannot run on this machine."""
 
 
 def others(node):
@@ -27,7 +31,7 @@ def leader_killed(run):
 
 
 def leader_restarted_at_once(run):
-    """Killed and restarted by a supervisor before the others miss it."""
+    """A supervisor restarts the killed leader before the followers time out."""
     server = run.cluster.servers[run.leader]
     server.kill9()
     server.start()
@@ -35,9 +39,10 @@ def leader_restarted_at_once(run):
 
 
 def sessions(run):
-    """Leaders are killed again and again under clients that number their writes and insist on an answer: each
-    is executed once, and its answer is the first one, however often it was asked for."""
-    clients = [Numbered(f"n{place}", run.cluster, place % len(run.cluster.data)) for place in range(6)]
+    """Leaders are killed repeatedly while clients retry numbered requests. Each request must be
+    executed once, and every retry must get the original reply.
+    """
+    clients = [SessionClient(f"n{index}", run.cluster, index % len(run.cluster.data)) for index in range(6)]
     for client in clients:
         client.start()
     for _ in range(3):
@@ -56,23 +61,25 @@ def sessions(run):
     connection = run.cluster.client(run.cluster.leader(), timeout=30)
     for client in clients:
         found = int(connection.ask("GET", f"counter:{client.name}") or 0)
-        # One whose last request is under way may be one ahead.
+        # A client with a request in flight may be one ahead.
         expected = (client.number, client.number - 1) if client.is_alive() else (client.number,)
         assert found in expected, f"{client.name} counted {found}, and sent {client.number}"
         assert not client.wrong, client.wrong[:3]
-    run.figures["requests"] = sum(client.number for client in clients)
-    run.figures["sent_again"] = sum(client.again for client in clients)
+    run.stats["requests"] = sum(client.number for client in clients)
+    run.stats["sent_again"] = sum(client.retries for client in clients)
 
 
 def leader_stopped(run):
-    """Stopped for longer than an election takes; it wakes up in the belief that it leads."""
+    """The leader is paused for longer than an election takes, and still believes that it leads
+    when it resumes.
+    """
     os.killpg(run.cluster.servers[run.leader].process.pid, signal.SIGSTOP)
     yield
     os.killpg(run.cluster.servers[run.leader].process.pid, signal.SIGCONT)
 
 
 def leader_cut_off(run):
-    """The leader and its clients are cut off from the rest: the row that loses 86 % with Redis."""
+    """The leader and its clients are partitioned from the other nodes."""
     run.minority = run.leader
     run.cluster.isolate(run.leader)
     run.cut_at = time.monotonic()
@@ -82,7 +89,7 @@ def leader_cut_off(run):
 
 
 def leader_cut_off_wait_1(run):
-    """The same with WAIT 1 after the writes."""
+    """Like leader_cut_off, with WAIT 1 after the writes."""
     yield from leader_cut_off(run)
 
 
@@ -90,10 +97,12 @@ leader_cut_off_wait_1.waits = 1
 
 
 def leader_killed_follower_lags(run):
-    """The leader dies while a follower is far behind by a slow link: the other one must take over."""
+    """The leader dies while a slow link keeps one follower far behind. The other follower must
+    take over.
+    """
     run.cluster.slow(bytes_per_s=64 << 10, to=others(run.leader)[:1])
     time.sleep(1.5)
-    run.figures["lag_bytes"] = max(
+    run.stats["lag_bytes"] = max(
         int(part.split("lag_bytes=")[1].split(",")[0])
         for name, part in run.cluster.info(run.leader).items() if name.startswith("slave"))
     run.began = time.monotonic()
@@ -110,7 +119,7 @@ def follower_cut_off(run):
 
 
 def one_way_cut(run):
-    """The leader hears nobody, and is heard."""
+    """The connections that other nodes open to the leader are cut, but its own are not."""
     for (source, target), proxy in run.cluster.proxies.items():
         if target == run.leader and source != run.leader:
             proxy.cut()
@@ -119,14 +128,14 @@ def one_way_cut(run):
 
 
 def slow_links(run):
-    """50 ms later and 5 MB/s at the most, all of them."""
+    """Every link gets 50 ms of delay and a limit of 5 MB/s."""
     run.cluster.slow(delay_s=0.05, bytes_per_s=5 << 20)
     yield
     run.cluster.heal()
 
 
 def large_values(run):
-    """Values of which one takes links of 10 MB/s a second and a half: nobody is deposed for it."""
+    """Each value occupies a 10 MB/s link for 1.5 seconds. This must not cause an election."""
     run.cluster.slow(bytes_per_s=10 << 20)
     terms = set(run.cluster.leaders())
     client = run.cluster.client(run.leader, timeout=60)
@@ -138,10 +147,10 @@ def large_values(run):
             done.append(key)
         else:
             run.problems.append(f"{key}: {reply}")
-    run.figures["large_values"] = len(done)
-    run.figures["elections"] = len(set(run.cluster.leaders()) - terms)
-    if run.figures["elections"] or len(done) < 6:
-        run.problems.append(f"{len(done)} of 6 large values, {run.figures['elections']} elections")
+    run.stats["large_values"] = len(done)
+    run.stats["elections"] = len(set(run.cluster.leaders()) - terms)
+    if run.stats["elections"] or len(done) < 6:
+        run.problems.append(f"{len(done)} of 6 large values, {run.stats['elections']} elections")
     run.cluster.slow()
     yield
     _, lost, wrong, examples = check_all(client, [(key, value_of(key, 15 << 20)) for key in done], chunk=1)
@@ -153,8 +162,7 @@ large_values.settings = {"write_timeout_ms": "20000"}
 
 
 def far_apart(run):
-    """An answer takes 200 ms, as between continents, and the leader is killed: with a longer `election-ms` another one
-    takes over, and all goes on."""
+    """The leader is killed in a cluster with a 200 ms round trip and a longer `election-ms`."""
     run.fault_s = 5.0
     run.cluster.servers[run.leader].kill9()
     yield
@@ -173,7 +181,7 @@ def all_killed(run):
 
 
 def majority_killed(run):
-    """What is left must acknowledge nothing and read nothing."""
+    """The remaining node must reject both reads and writes."""
     left = others(run.leader)[0]
     for node in others(left):
         run.cluster.servers[node].kill9()
@@ -189,7 +197,7 @@ def majority_killed(run):
 
 
 def switchover(run):
-    """Planned, no fault at all: the row that loses 76 % with Redis and Sentinel."""
+    """A planned leadership transfer with FAILOVER."""
     reply = run.cluster.client(run.leader).ask("FAILOVER")
     if reply != "OK":
         raise CannotRun(f"FAILOVER: {reply}")
@@ -197,7 +205,9 @@ def switchover(run):
 
 
 def disk_wiped(run):
-    """The leader comes back with nothing, under its old number: it must not become a source of truth."""
+    """The leader restarts with an empty disk under its old ID. It must not overwrite the other
+    nodes' data.
+    """
     server = run.cluster.servers[run.leader]
     server.kill9()
     shutil.rmtree(server.directory)
@@ -206,20 +216,21 @@ def disk_wiped(run):
 
 
 def table_corrupt(run):
-    """A follower comes back with a table that has lost a bit: it never answers from it, keeps its log and its vote,
-    and gets the leader's state."""
+    """A follower restarts with a flipped bit in a table. It must never serve the corrupt data,
+    and must replace its state with a snapshot from the leader.
+    """
     cluster, leader = run.cluster, run.leader
     client = cluster.client(leader, 30)
-    # So much that every node has tables, and that the log does not go back to the first entry.
+    # Write enough that every node has tables and has trimmed the start of its log.
     for number in range(160):
         client.ask("SET", f"large:{number}", os.urandom(1 << 20))
     node = others(leader)[0]
     server = cluster.servers[node]
-    state = os.path.join(server.directory, "groups", "1", "state")
+    state = server_text.state_dir(server.directory)
     deadline = time.monotonic() + 30
     while not (tables := sorted(name for name in os.listdir(state) if name.endswith(".table"))):
         if time.monotonic() > deadline:
-            raise CannotRun("there is no table to corruption")
+            raise CannotRun("there is no table to corrupt")
         time.sleep(0.1)
     server.kill9()
     with open(os.path.join(state, tables[0]), "r+b") as file:
@@ -230,35 +241,38 @@ def table_corrupt(run):
     server.start()
     yield
     deadline = time.monotonic() + 60
-    while (fields := cluster.info(node))["states_replaced"] == "0" or fields["state_corruption"] != "none":
+    replaced, corruption = server_text.STATES_REPLACED, server_text.STATE_CORRUPTION
+    while (fields := cluster.info(node))[replaced] == "0" or fields[corruption] != "none":
         if time.monotonic() > deadline:
-            run.problems.append(f"the state of node {node} is not replaced: {fields['state_corruption']}")
+            run.problems.append(f"the state of node {node} is not replaced: {fields[corruption]}")
             break
         time.sleep(0.1)
-    run.figures["states_replaced"] = int(fields["states_replaced"])
-    cluster.wait_until_level()
+    run.stats["states_replaced"] = int(fields[replaced])
+    cluster.wait_until_caught_up()
 
 
 table_corrupt.settings = {"retention_bytes_max": "16mb", "scrub_rate": "1gb"}
 
 
 def follower_away(run):
-    """C6: one of three away: committed moves on, everywhere stands still; back, it catches up."""
+    """While one follower is down, the commit index advances but min_match_index does not. The
+    follower catches up when it returns.
+    """
     cluster, leader = run.cluster, run.leader
     away = others(leader)[0]
     cluster.servers[away].kill9()
     time.sleep(0.3)
 
-    def marks():
+    def indexes():
         fields = cluster.info(cluster.leader())
-        return int(fields["committed"]), int(fields["min_match_index"])
+        return int(fields[server_text.COMMITTED]), int(fields[server_text.MIN_MATCH_INDEX])
 
-    committed, everywhere = marks()
+    committed, min_match = indexes()
     yield
-    later_committed, later_everywhere = marks()
-    run.figures["committed_moved_by"] = later_committed - committed
-    if later_committed <= committed or later_everywhere != everywhere or everywhere >= later_committed:
-        run.problems.append(f"marks {committed}, {everywhere} became {later_committed}, {later_everywhere}")
+    later_committed, later_min_match = indexes()
+    run.stats["committed_moved_by"] = later_committed - committed
+    if later_committed <= committed or later_min_match != min_match or min_match >= later_committed:
+        run.problems.append(f"indexes {committed}, {min_match} became {later_committed}, {later_min_match}")
     client = cluster.client(cluster.leader())
     replies = client.ask_all([("SET", "waited", "1"), ("WAIT", 1, 1000), ("WAIT", 2, 200)])
     if replies != ["OK", 1, 1]:
@@ -268,9 +282,9 @@ def follower_away(run):
 
 
 def caught_up(run):
-    """After the load: everywhere reaches committed again, and WAIT for all is answered."""
-    if not run.cluster.wait_until_level():
-        run.problems.append("everywhere does not reach the last entry again")
+    """Checks that min_match_index catches up and that WAIT for all replicas succeeds."""
+    if not run.cluster.wait_until_caught_up():
+        run.problems.append("min_match_index does not reach the last entry")
     client = run.cluster.client(run.cluster.leader())
     replies = client.ask_all([("SET", "waited", "2"), ("WAIT", 2, 5000)])
     if replies != ["OK", 2]:
@@ -278,8 +292,8 @@ def caught_up(run):
 
 
 def rolling_restart(run):
-    """All nodes, one after the other, under load; a client that retries sees no error."""
-    clients = [Retrying(f"retries{at}", run.cluster, at) for at in range(3)]
+    """Restarts the nodes one at a time under load. A client that retries must see no error."""
+    clients = [RetryingClient(f"retries{at}", run.cluster, at) for at in range(3)]
     for client in clients:
         client.start()
     time.sleep(0.3)
@@ -295,9 +309,9 @@ def rolling_restart(run):
     errors = [error for client in clients for error in client.errors]
     run.problems += errors[:5]
     run.more_keys += [key for client in clients for key in client.acknowledged]
-    run.figures["errors"] = len(errors)
-    run.figures["retries"] = sum(client.retries for client in clients)
-    run.figures["slowest_ms"] = round(1000 * max(client.longest_s for client in clients))
+    run.stats["errors"] = len(errors)
+    run.stats["retries"] = sum(client.retries for client in clients)
+    run.stats["slowest_ms"] = round(1000 * max(client.longest_s for client in clients))
 
 
 def members_change(run):
@@ -306,14 +320,14 @@ def members_change(run):
     for node in (4, 5):
         cluster.join(node)
         began = time.monotonic()
-        cluster.steer("add", cluster.entry(node), through=run.leader)
-        run.figures[f"node_{node}_added_ms"] = round(1000 * (time.monotonic() - began))
+        cluster.admin("add", cluster.entry(node), through=run.leader)
+        run.stats[f"node_{node}_added_ms"] = round(1000 * (time.monotonic() - began))
         cluster.nodes.append(node)
     for node in (cluster.leader(), None):
         node = node or next(node for node in cluster.nodes if node <= 3)
-        # Who is removed is told so by the others, not by itself.
+        # Send the removal through a node that stays in the cluster.
         through = next(other for other in cluster.nodes if other != node)
-        cluster.steer("remove", str(node), through=through)
+        cluster.admin("remove", str(node), through=through)
         cluster.nodes.remove(node)
         cluster.servers[node].kill9()
     yield
@@ -323,7 +337,7 @@ members_change.is_plain = True
 
 
 def members_change_all_killed(run):
-    """The same, and then all are killed at once: what was changed must not be forgotten."""
+    """Like members_change, and then all nodes are killed. The new membership must survive."""
     yield from members_change(run)
     for node in run.cluster.nodes:
         run.cluster.servers[node].kill9()
@@ -334,10 +348,10 @@ members_change_all_killed.is_plain = True
 
 
 class Traced:
-    """strace at work on a running server."""
+    """Attaches strace to a running server to inject delays or errors."""
 
     def __init__(self, server, *expressions):
-        # The server runs in a group of its own; the trace must end before it.
+        # strace is outside the server's process group and must be stopped separately.
         command = ["strace", "-f", "-qq", "-o", "/dev/null", "-p", str(server.process.pid)]
         for expression in expressions:
             command += ["-e", expression]
@@ -355,22 +369,22 @@ class Traced:
 
 
 def disk_stalls(run):
-    """Each durable write of the leader takes three seconds: it hands over by itself."""
+    """Each durable write of the leader takes three seconds. It must transfer leadership."""
     traced = Traced(run.cluster.servers[run.leader], "trace=pwritev2,fdatasync",
                     "inject=pwritev2,fdatasync:delay_enter=3000000")
     run.fault_s = 4.0
     yield
-    run.figures["handed_over"] = run.cluster.leader(others(run.leader)) != run.leader
-    if not run.figures["handed_over"]:
+    run.stats["handed_over"] = run.cluster.leader(others(run.leader)) != run.leader
+    if not run.stats["handed_over"]:
         run.problems.append("the leader whose disk stalls still leads")
     traced.end()
 
 
-disk_stalls.flags = ["--wal-sync-method", "pwritev2"]
+disk_stalls.flags = [server_text.SYNC_METHOD_FLAG, "pwritev2"]
 
 
 def disk_fails(run):
-    """Every durable write of the leader fails: it stops, and another one leads."""
+    """Every durable write of the leader fails. Another node must take over."""
     traced = Traced(run.cluster.servers[run.leader], "trace=pwritev2,fdatasync,fsync",
                     "inject=pwritev2,fdatasync,fsync:error=EIO")
     yield
@@ -379,11 +393,11 @@ def disk_fails(run):
     run.cluster.servers[run.leader].start()
 
 
-disk_fails.flags = ["--wal-sync-method", "pwritev2"]
+disk_fails.flags = [server_text.SYNC_METHOD_FLAG, "pwritev2"]
 
 
 def disk_full(run):
-    """The leader's disk has no room left: it hands over by itself, and catches up when there is room."""
+    """The leader's disk fills up. It must transfer leadership, and catch up once there is space."""
     run.leader = 1
     run.cluster.lead(1)
     run.began = time.monotonic()
@@ -395,11 +409,11 @@ def disk_full(run):
                 file.flush()
         except OSError:
             pass
-    # The log has spare segments: they are filled before the disk is missed.
+    # The WAL notices the full disk only after using up its preallocated segments.
     client = run.cluster.client(2, timeout=30)
     done, deadline = [], time.monotonic() + 60
-    while b"its disk is full" not in run.cluster.servers[1].read_log() and time.monotonic() < deadline:
-        batch = [f"large:{len(done)}:{place}" for place in range(16)]
+    while server_text.DISK_FULL not in run.cluster.servers[1].read_log() and time.monotonic() < deadline:
+        batch = [f"large:{len(done)}:{index}" for index in range(16)]
         replies = client.ask_all([("SET", key, value_of(key, 32 << 10)) for key in batch])
         done += [key for key, reply in zip(batch, replies) if reply == "OK"]
     run.fault_s = 1.0
@@ -407,15 +421,15 @@ def disk_full(run):
     _, lost, wrong, examples = check_all(client, [(key, value_of(key, 32 << 10)) for key in done], chunk=16)
     if lost or wrong:
         run.problems.append(f"large values: {lost} lost, {wrong} wrong: {examples}")
-    run.figures["large_values"] = len(done)
-    run.figures["handed_over"] = b"its disk is full" in run.cluster.servers[1].read_log()
-    if not run.figures["handed_over"]:
+    run.stats["large_values"] = len(done)
+    run.stats["handed_over"] = server_text.DISK_FULL in run.cluster.servers[1].read_log()
+    if not run.stats["handed_over"]:
         run.problems.append("the leader whose disk is full still leads")
     os.remove(filler)
 
 
 def small_disk(cluster):
-    """Node 1 gets a small disk of its own."""
+    """Mounts a small tmpfs for node 1."""
     path = cluster.servers[1].directory
     os.makedirs(path)
     command = ["mount", "-t", "tmpfs", "-o", "size=512m,mode=700", "tmpfs", path]
@@ -430,16 +444,15 @@ disk_full.clean = lambda cluster: subprocess.run(
 
 
 def memory_runs_out(run):
-    """The system has less memory left than the nodes want: whoever leads hands over, and pauses before it does
-    so again."""
+    """Free memory is below the configured minimum. The leader must transfer leadership."""
     yield
     logs = [server.read_log() for server in run.cluster.servers.values()]
-    run.figures["handed_over"] = sum(log.count(b"little memory") for log in logs)
-    if not run.figures["handed_over"]:
+    run.stats["handed_over"] = sum(log.count(server_text.LOW_MEMORY) for log in logs)
+    if not run.stats["handed_over"]:
         run.problems.append("no leader handed over for lack of memory")
 
 
-def want_much(cluster):
+def require_huge_free_memory(cluster):
     path = os.path.join(cluster.directory, "settings.toml")
     with open(path, "w", encoding="utf-8") as file:
         file.write('memory-left-min = "1000gb"\n')
@@ -447,15 +460,16 @@ def want_much(cluster):
         server.flags += ["--config", path]
 
 
-memory_runs_out.prepare = want_much
+memory_runs_out.prepare = require_huge_free_memory
 
 
-# In the order of the table in the design, then the rest.
+# All scenarios, by name.
 SCENARIOS = {
     fault.__name__: fault
     for fault in (leader_cut_off, leader_cut_off_wait_1, switchover, leader_killed, sessions,
                   leader_killed_follower_lags,
                   leader_restarted_at_once, all_killed, leader_stopped, majority_killed, follower_cut_off,
-                  one_way_cut, slow_links, large_values, far_apart, disk_wiped, table_corrupt, follower_away, rolling_restart, members_change,
+                  one_way_cut, slow_links, large_values, far_apart, disk_wiped, table_corrupt,
+                  follower_away, rolling_restart, members_change,
                   members_change_all_killed, disk_stalls, disk_fails, disk_full, memory_runs_out)
 }

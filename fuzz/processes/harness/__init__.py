@@ -1,8 +1,8 @@
-"""What the scripts here share: a server process, a small client, and how values follow from keys.
+"""Shared code of the process-level tests: a server process, a RESP client and verification.
 
-Only the standard library is used. A script prints one JSON object as its last line and ends with 0
-(good), 1 (acknowledged writes lost, or another wrong answer), 3 (could not run) or 77 (skipped: the
-reason is printed).
+Only the standard library is used. Each script prints one JSON object as its last line. It exits
+with 0 if it passed, 1 for a lost write or a wrong answer, 3 if it could not run, and 77 if it
+was skipped.
 """
 
 import argparse
@@ -24,12 +24,12 @@ GOOD, BAD, CANNOT, SKIPPED = 0, 1, 3, 77
 
 READY_MAX_S = 60.0
 SILENCE_MAX_S = 60.0
-# How long a process that was killed may take to end.
+# The time that a killed process may take to exit.
 ENDED_MAX_S = 30
 
 
 class CannotRun(Exception):
-    """Something that says nothing about the server's promises."""
+    """The test could not run. This is not a correctness failure."""
 
 
 class ServerError:
@@ -119,7 +119,7 @@ def encode(arguments):
 
 
 def is_alive(group):
-    """Whether a thread of the process group has not ended. Those that nobody has waited for have."""
+    """Returns true if the process group has a thread that is neither dead nor a zombie."""
     for path in glob.glob("/proc/[0-9]*/task/*/stat"):
         try:
             with open(path, "rb") as file:
@@ -132,8 +132,9 @@ def is_alive(group):
 
 
 class Server:
-    """`strandline serve` on a directory. `prefix` is put before the command, as `strace` needs; `settings`
-    go into its environment."""
+    """A `strandline serve` process. `prefix` is a wrapper command such as strace, and `settings`
+    are passed as environment variables.
+    """
 
     def __init__(self, binary, directory, port=None, flags=(), prefix=(), settings=None):
         self.binary = binary
@@ -144,14 +145,14 @@ class Server:
         self.settings = {f"STRANDLINE_{name.upper()}": value for name, value in (settings or {}).items()}
         self.process = None
         self.log = None
-        self.logs = []  # of all its starts
+        self.logs = []  # one for each start
 
     @property
     def address(self):
         return ("127.0.0.1", self.port)
 
     def start(self, ready_max=READY_MAX_S):
-        """Starts it and waits for its line with `ready`. Returns the seconds that took."""
+        """Starts the server, waits for its `ready` line and returns the seconds that this took."""
         started = time.monotonic()
         self.log = tempfile.TemporaryFile()
         self.logs.append(self.log)
@@ -163,7 +164,7 @@ class Server:
             stdout=subprocess.PIPE,
             stderr=self.log,
             start_new_session=True,
-            # The user's own settings are not meant for this server.
+            # Do not inherit the user's own STRANDLINE_ settings.
             env={name: value for name, value in os.environ.items()
                  if not name.startswith("STRANDLINE_")} | self.settings,
         )
@@ -184,7 +185,7 @@ class Server:
         return Client(self.address, timeout)
 
     def kill9(self):
-        """SIGKILL to the server and whatever it runs under."""
+        """Sends SIGKILL to the server and its wrapper."""
         if self.process is None:
             return
         try:
@@ -192,7 +193,7 @@ class Server:
         except ProcessLookupError:
             pass
         self.process.wait()
-        # A tracer ends before the server under it does, which has the lock of its directory until then.
+        # A tracer exits before the traced server, which still holds its directory lock.
         deadline = time.monotonic() + ENDED_MAX_S
         while self.prefix and is_alive(self.process.pid) and time.monotonic() < deadline:
             time.sleep(0.005)
@@ -200,14 +201,14 @@ class Server:
         self.process = None
 
     def stop(self, stopped_max=30):
-        """SIGTERM, and waits until it has ended by itself."""
+        """Sends SIGTERM and waits for a clean exit."""
         self.process.send_signal(signal.SIGTERM)
         try:
             code = self.process.wait(stopped_max)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"it did not stop within {stopped_max} s: {self.tail()}") from None
+            raise AssertionError(f"the server did not stop within {stopped_max} s: {self.tail()}") from None
         if code != 0:
-            raise AssertionError(f"it stopped with {code}: {self.tail()}")
+            raise AssertionError(f"the server exited with {code}: {self.tail()}")
         self.process.stdout.close()
         self.process = None
 
@@ -215,12 +216,12 @@ class Server:
         return self.process is not None and self.process.poll() is None
 
     def read_log(self):
-        """All that it wrote on standard error since its last start."""
+        """Returns the standard error output since the last start."""
         self.log.seek(0)
         return self.log.read()
 
     def tail(self):
-        """The end of what it wrote on standard error."""
+        """Returns the end of the standard error output."""
         if self.log is None:
             return ""
         self.log.seek(0, os.SEEK_END)
@@ -229,8 +230,9 @@ class Server:
 
 
 def free_port():
-    """A port that nobody listens on, below those that the system gives to outgoing connections: a server
-    that is killed must get its own port again."""
+    """Returns an unused port below the ephemeral range, so that a restarted server can bind it
+    again.
+    """
     while True:
         port = random.SystemRandom().randrange(10_000, 32_000)
         with socket.socket() as listener:
@@ -242,7 +244,7 @@ def free_port():
 
 
 def value_of(key, length=100):
-    """The value of a key: nothing has to be remembered to check it, and nothing can compress it."""
+    """Derives an incompressible value from a key, so that values need not be remembered."""
     return hashlib.shake_128(key.encode()).digest(length)
 
 
@@ -279,10 +281,10 @@ def check_all(client, pairs, chunk=512):
 
 
 def arguments(description, **more):
-    """The arguments that all scripts have: --binary, --seed, --dir."""
+    """Parses --binary, --seed, --dir, and one option for each keyword argument."""
     parser = argparse.ArgumentParser(description=description)
     here = os.path.dirname(os.path.abspath(__file__))
-    binary = os.path.normpath(os.path.join(here, "..", "..", "target", "release", "strandline"))
+    binary = os.path.normpath(os.path.join(here, "..", "..", "..", "target", "release", "strandline"))
     parser.add_argument("--binary", default=binary)
     parser.add_argument("--seed", type=int, default=None, help="repeats a run's random choices")
     parser.add_argument("--dir", default=None, help="where to make the temporary directory")
@@ -314,6 +316,6 @@ def main(work, parsed):
 
 
 def skip(reason):
-    """Ends the process, loudly, without a result."""
+    """Prints the reason and exits with the status for a skipped test."""
     print(f"SKIPPED {os.path.basename(sys.argv[0])}: {reason}", file=sys.stderr)
     sys.exit(SKIPPED)

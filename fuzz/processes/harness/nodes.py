@@ -1,23 +1,21 @@
-"""The processes of a cluster, and what is asked of all of them: who leads, who is behind, who led when."""
+"""Starts, partitions and queries the processes of a cluster."""
 
 import os
-import re
 import signal
 import subprocess
 import time
 
-from harness import CannotRun, Client, Server, free_port
-from proxy import Proxy
+from harness import CannotRun, Client, Server, free_port, server_text
+from harness.proxy import Proxy
 
 NODES = (1, 2, 3)
 RESUME_MAX_S = 30.0
-LEADS = re.compile(rb"new role.*role(?:\x1b\[[0-9;]*m)*=(?:\x1b\[[0-9;]*m)*Leader.*term(?:\x1b\[[0-9;]*m)*=(?:\x1b\[[0-9;]*m)*(\d+)")
 
 
 class Cluster:
-    """Three nodes; each reaches each other one through a proxy of its own.
+    """Three nodes, with a proxy on each directed link.
 
-    Without proxies (`is_plain`) more nodes can join: `join` starts one that waits to be added.
+    If `is_plain` is set there are no proxies, and `join` can start further nodes.
     """
 
     def __init__(self, binary, directory, witness=0, tls=False, is_plain=False, flags=(), settings=None):
@@ -62,12 +60,12 @@ class Cluster:
         return Server(self.binary, where, self.ports[node], flags, settings=self.settings)
 
     def join(self, node):
-        """Starts a node that is to be added."""
+        """Starts a node that waits to be added to the cluster."""
         self.servers[node] = self.server(node, ["--cluster", self.entry(node), "--join"])
         self.servers[node].start()
 
-    def steer(self, *words, through):
-        """`strandline cluster ...`, asked of one node; returns its exit code."""
+    def admin(self, *words, through):
+        """Runs `strandline cluster ...` against one node and returns its output."""
         command = [self.binary, "cluster", *words, "--node", f"127.0.0.1:{self.ports[through]}"]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
         if done.returncode != 0:
@@ -93,7 +91,7 @@ class Cluster:
         return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
 
     def leader(self, among=None):
-        """The one node that says it leads and can prove it by a read."""
+        """Waits for a node that reports the leader role and can serve a read."""
         deadline = time.monotonic() + RESUME_MAX_S
         while time.monotonic() < deadline:
             for node in among or self.nodes:
@@ -106,7 +104,7 @@ class Cluster:
         raise CannotRun("no leader: " + " | ".join(server.tail()[-300:] for server in self.servers.values()))
 
     def lead(self, node):
-        """Has this node lead."""
+        """Transfers leadership to this node."""
         deadline = time.monotonic() + RESUME_MAX_S
         while time.monotonic() < deadline:
             leader = self.leader()
@@ -132,12 +130,12 @@ class Cluster:
                 raise CannotRun(f"node {node} answers no reads: {self.servers[node].tail()}")
             time.sleep(0.05)
 
-    def wait_until_level(self):
-        """Until no node lacks anything that the leader has: true if that comes to pass."""
+    def wait_until_caught_up(self):
+        """Waits until every node has the leader's whole log. Returns false on timeout."""
         deadline = time.monotonic() + RESUME_MAX_S
         while time.monotonic() < deadline:
             fields = self.info(self.leader())
-            if fields["min_match_index"] == fields["last"]:
+            if fields[server_text.MIN_MATCH_INDEX] == fields[server_text.LAST]:
                 return True
             time.sleep(0.05)
         return False
@@ -148,7 +146,7 @@ class Cluster:
                 proxy.cut()
 
     def slow(self, delay_s=0.0, bytes_per_s=0, to=None):
-        """Slows links down: all, or those to some nodes."""
+        """Slows all links, or only those to the nodes in `to`."""
         for (_, target), proxy in self.proxies.items():
             if to is None or target in to:
                 proxy.slow(delay_s, bytes_per_s)
@@ -159,11 +157,11 @@ class Cluster:
                 proxy.heal()
 
     def leaders(self):
-        """Who led in which term, by the nodes' own logs."""
+        """Returns the nodes that led in each term, according to their logs."""
         led = {}
         for node, server in self.servers.items():
             for log in server.logs:
                 log.seek(0)
-                for term in LEADS.findall(log.read()):
+                for term in server_text.ELECTED.findall(log.read()):
                     led.setdefault(int(term), set()).add(node)
         return led
