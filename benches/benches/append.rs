@@ -1,4 +1,4 @@
-//! One thread's durable appends to the log, by size; and appends that are synced a hundred at a time.
+//! Single-threaded WAL appends: synced one at a time by size, and synced in groups of 100.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -9,14 +9,13 @@ use strandline_wal::disk::RealDisk;
 use strandline_wal::{Options, Wal};
 use tempfile::TempDir;
 
-/// Records that are synced together.
+/// The number of records per sync.
 const TOGETHER: u64 = 100;
 
 fn open() -> (Wal, TempDir) {
-    let dir =
-        tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the target directory is there");
-    let disk = RealDisk::open(dir.path(), None).expect("the disk works");
-    let (wal, _) = Wal::open(Arc::new(disk), dir.path(), Options::default()).expect("it is empty");
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("cannot create a directory");
+    let disk = RealDisk::open(dir.path(), None).expect("disk error");
+    let (wal, _) = Wal::open(Arc::new(disk), dir.path(), Options::default()).expect("open failed");
     (wal, dir)
 }
 
@@ -28,8 +27,8 @@ fn append(criterion: &mut Criterion) {
         group.throughput(Throughput::Bytes(u64::try_from(len).expect("small")));
         group.bench_function(BenchmarkId::new("synced each", len), |bencher| {
             bencher.iter(|| {
-                let lsn = wal.append(black_box(&payload)).expect("there is room");
-                wal.wait(lsn).expect("the disk works");
+                let lsn = wal.append(black_box(&payload)).expect("write failed");
+                wal.wait(lsn).expect("disk error");
                 wal.trim(lsn);
             });
         });
@@ -40,9 +39,9 @@ fn append(criterion: &mut Criterion) {
     group.bench_function(BenchmarkId::new("synced together", TOGETHER), |bencher| {
         bencher.iter(|| {
             for _ in 0..TOGETHER {
-                wal.append(black_box(&payload)).expect("there is room");
+                wal.append(black_box(&payload)).expect("write failed");
             }
-            wal.sync().expect("the disk works");
+            wal.sync().expect("disk error");
             wal.trim(wal.durable());
         });
     });

@@ -1,19 +1,16 @@
-//! Ranges of the store, a hundred pairs at a time from a random key: from the memtable, from one
-//! table, and merged from both.
+//! Range scans of 100 pairs from a random key: in the memtable, in one table, and merged from both.
 
 use std::hint::black_box;
 use std::ops::Bound;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use strandline_benches::random::Random;
-use strandline_benches::workload::{Load, key};
+use strandline_benches::workloads::writes::{Load, key};
 use strandline_engine::{Batch, Db, DbOptions, Direction, Durability, KeyspaceId, Range, Read};
 
-/// How many keys there are.
 const KEYS: u64 = 100_000;
-/// Bytes of a value.
 const VALUE_LEN: usize = 256;
-/// Pairs of one range.
+/// The length of one scan.
 const PAIRS: usize = 100;
 
 fn fill(db: &Db, seed: u64) {
@@ -21,20 +18,20 @@ fn fill(db: &Db, seed: u64) {
     for number in 0..KEYS {
         let (_, value) = load.next_pair();
         let mut batch = Batch::new();
-        batch.put(KeyspaceId::DEFAULT, &key(number), value).expect("it is short");
-        db.write(&batch, Durability::Memory).expect("there is room");
+        batch.put(KeyspaceId::DEFAULT, &key(number), value).expect("the pair is within the limits");
+        db.write(&batch, Durability::Memory).expect("write failed");
     }
 }
 
 fn scan(criterion: &mut Criterion) {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("there is a target");
-    let db = Db::open(dir.path(), DbOptions::default()).expect("it is empty");
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("cannot create a directory");
+    let db = Db::open(dir.path(), DbOptions::default()).expect("open failed");
     let mut group = criterion.benchmark_group("scan");
     group.throughput(Throughput::Elements(u64::try_from(PAIRS).expect("small")));
     for name in ["memtable", "table", "both"] {
         match name {
             "memtable" => fill(&db, 1),
-            "table" => db.flush().expect("there is room"),
+            "table" => db.flush().expect("write failed"),
             _ => fill(&db, 2),
         }
         let view = db.view();
@@ -44,9 +41,9 @@ fn scan(criterion: &mut Criterion) {
                 let start = Bound::Included(key(random.below(KEYS)).to_vec());
                 let end = Bound::Unbounded;
                 let range = Range { start, end, direction: Direction::Forward };
-                // Fewer at the very end of the keys.
+                // A scan near the last key returns fewer pairs.
                 for pair in view.range(KeyspaceId::DEFAULT, range).take(PAIRS) {
-                    black_box(pair.expect("it is whole"));
+                    black_box(pair.expect("read failed"));
                 }
             });
         });

@@ -1,20 +1,8 @@
-//! What a log answers when a byte of it has changed: Strandline's beside raft-engine.
+//! Compares how Strandline's WAL and raft-engine respond to a flipped bit.
 //!
-//! A small log is written, every record synced. Then one bit of one byte of its files is turned, the log
-//! is opened and every record is read; and so for every byte up to where only zeros follow. Each case
-//! ends in one of these:
-//!
-//! | count | means |
-//! |---|---|
-//! | `unused` | every record is there, with its bytes |
-//! | `refused` | the log does not open, and says why |
-//! | `suspect` | it opens and says that its end is in doubt (ours alone knows this word) |
-//! | `on_reading` | it opens, and the read of a record says that it is corrupt |
-//! | `panicked` | it stops with a panic |
-//! | `lost_silently` | it opens, and a record that was acknowledged is not there, without a word |
-//! | `wrong_bytes` | a record is read that was not written |
-//!
-//! Only the last two break a promise. Nothing is timed here.
+//! A small log is written with a sync after every record. Then, for every used byte of its files,
+//! one bit is flipped, the log is opened and every record is read. [`Row`] lists the possible
+//! outcomes. Only silent loss and wrong data are correctness failures.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,34 +16,34 @@ use serde::Serialize;
 use strandline_wal::disk::{RealDisk, SyncMethod};
 use strandline_wal::{Lsn, Options, Tail, Wal};
 
-use crate::peers::raft_engine::Indexed;
+use crate::peers::logs::raft_engine::Indexed;
 use crate::random::Random;
 use crate::{Error, Result};
 
-/// Records of a log.
+/// The number of records in each log.
 const RECORDS: u64 = 40;
-/// Of raft-engine's log.
+/// The raft-engine region that holds the records.
 const REGION: u64 = 1;
 
-/// The logs that are corrupt, and how they are opened.
+/// A log implementation and the way in which it is closed and opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// Ours, closed in order: a marker follows its last group.
+    /// Strandline after a clean close, which writes a marker after the last group.
     Closed,
-    /// Ours, as a kill leaves it.
+    /// Strandline after a kill.
     Killed,
-    /// raft-engine as it is by default.
+    /// raft-engine with its default recovery mode.
     RaftEngine,
-    /// raft-engine at its strictest.
+    /// raft-engine with its strictest recovery mode.
     RaftEngineStrict,
 }
 
 impl Subject {
-    /// All of them.
+    /// All subjects.
     pub const ALL: [Subject; 4] =
         [Subject::Closed, Subject::Killed, Subject::RaftEngine, Subject::RaftEngineStrict];
 
-    /// As rows name it.
+    /// Returns the name in the report.
     pub fn name(self) -> &'static str {
         match self {
             Subject::Closed => "strandline, closed",
@@ -65,37 +53,37 @@ impl Subject {
         }
     }
 
-    /// Whether a broken promise is ours.
+    /// Returns true for Strandline's WAL.
     pub fn is_ours(self) -> bool {
         matches!(self, Subject::Closed | Subject::Killed)
     }
 }
 
-/// How the cases of one log ended.
+/// The number of cases with each outcome, for one subject.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Row {
-    /// Whose log.
+    /// The subject's name.
     pub log: &'static str,
-    /// Bytes corrupt, one at a time.
+    /// The total number of cases.
     pub corrupt: u64,
-    /// See the module's documentation, as for the others.
+    /// Every record was read correctly.
     pub unused: u64,
-    #[allow(missing_docs)]
+    /// Opening the log returned an error.
     pub refused: u64,
-    #[allow(missing_docs)]
+    /// The log opened and reported a suspect tail. Only Strandline can do this.
     pub suspect: u64,
-    #[allow(missing_docs)]
+    /// The log opened, and reading a record returned an error.
     pub on_reading: u64,
-    #[allow(missing_docs)]
+    /// Opening or reading panicked.
     pub panicked: u64,
-    #[allow(missing_docs)]
+    /// The log opened without an error, but an acknowledged record was missing.
     pub lost_silently: u64,
-    #[allow(missing_docs)]
+    /// A read returned data that was never written.
     pub wrong_bytes: u64,
 }
 
 impl Row {
-    /// As one line of a table.
+    /// Formats the row as one line of a table.
     pub fn line(&self) -> String {
         format!(
             "{:34} {:>8} {:>8} {:>8} {:>8} {:>10} {:>8} {:>13} {:>11}",
@@ -111,7 +99,7 @@ impl Row {
         )
     }
 
-    /// Above the lines.
+    /// Returns the heading of the table.
     pub fn heading() -> String {
         format!(
             "{:34} {:>8} {:>8} {:>8} {:>8} {:>10} {:>8} {:>13} {:>11}",
@@ -128,10 +116,10 @@ impl Row {
     }
 }
 
-/// What opening and reading a log showed.
+/// The result of opening and reading a log.
 enum Read {
     Refused,
-    /// What could be read; whether some read was refused; whether the log was in doubt.
+    /// The records read, whether a read failed, and whether recovery reported a suspect tail.
     Opened {
         records: BTreeMap<u64, Vec<u8>>,
         refused: bool,
@@ -139,19 +127,19 @@ enum Read {
     },
 }
 
-/// Damages the log of `subject`, made in a new directory below `dir`: every `stride`th byte.
+/// Corrupts every `stride`th byte of a log that it creates in a new directory under `dir`.
 ///
 /// # Errors
 ///
-/// If the log cannot be written, or its files cannot be copied.
+/// Fails if the log cannot be written or its files cannot be copied.
 pub fn matrix(subject: Subject, dir: &Path, stride: usize) -> Result<Row> {
     let made = tempfile::tempdir_in(dir).map_err(Error::io("create", dir))?;
-    let (sound, work) = (made.path().join("sound"), made.path().join("work"));
-    for dir in [&sound, &work] {
+    let (original, work) = (made.path().join("original"), made.path().join("work"));
+    for dir in [&original, &work] {
         fs::create_dir(dir).map_err(Error::io("create", dir))?;
     }
-    write(subject, &sound)?;
-    let files = files(&sound)?;
+    write(subject, &original)?;
+    let files = files(&original)?;
     let mut row = Row { log: subject.name(), ..Row::default() };
     for (name, content) in &files {
         let used = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
@@ -169,7 +157,7 @@ pub fn matrix(subject: Subject, dir: &Path, stride: usize) -> Result<Row> {
     Ok(row)
 }
 
-/// The count that a case belongs to.
+/// Returns the counter for the outcome of one case. `read` is `None` after a panic.
 fn outcome(row: &mut Row, read: Option<Read>) -> &mut u64 {
     let (records, refused, suspect) = match read {
         None => return &mut row.panicked,
@@ -191,7 +179,7 @@ fn outcome(row: &mut Row, read: Option<Read>) -> &mut u64 {
     }
 }
 
-/// What was acknowledged at an index. Its first eight bytes are the index, as raft-engine wants it.
+/// Returns the payload of a record. It starts with the index, which the raft-engine adapter needs.
 fn payload(index: u64) -> Vec<u8> {
     let mut random = Random::new(index);
     let len = if index.is_multiple_of(8) { 6000 } else { 20 + random.below(400) };
@@ -211,7 +199,7 @@ fn write(subject: Subject, dir: &Path) -> Result<()> {
                 done.map_err(Error::store(subject.name(), "append"))?;
             }
             if subject == Subject::Killed {
-                // As it is now: what follows is done to another directory.
+                // Copy the files before closing, to get the state that a kill would leave.
                 let files = files(dir)?;
                 wal.close().map_err(Error::store(subject.name(), "close"))?;
                 return restore(dir, &files);
@@ -305,7 +293,7 @@ fn read_theirs(subject: Subject, dir: &Path) -> Read {
     Read::Opened { records, refused, suspect: false }
 }
 
-/// The files of a log, lock files left out.
+/// Reads the files of a log, except lock files.
 fn files(dir: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).map_err(Error::io("list", dir))? {
@@ -321,7 +309,7 @@ fn files(dir: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
     Ok(files)
 }
 
-/// Puts a directory back to what it was.
+/// Replaces the contents of a directory with `files`.
 fn restore(dir: &Path, files: &[(PathBuf, Vec<u8>)]) -> Result<()> {
     for entry in fs::read_dir(dir).map_err(Error::io("list", dir))?.flatten() {
         fs::remove_file(entry.path()).map_err(Error::io("remove", entry.path()))?;

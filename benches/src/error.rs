@@ -1,57 +1,63 @@
-//! What can go wrong while stores are compared.
-//!
-//! The stores have error types of their own; here only who failed at what matters, so each is kept
-//! as the source of one variant.
+//! The errors of a benchmark run.
 
-use std::fmt;
 use std::path::PathBuf;
 
-/// A comparison that could not be made.
-#[derive(Debug)]
+/// The error of any store under test.
+pub type StoreError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A measurement that could not be made.
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A store refused or failed.
+    /// A store returned an error or a wrong result.
+    #[error("{name} could not {operation}: {source}")]
     Store {
-        /// Which store.
+        /// The store's name.
         name: &'static str,
-        /// What it was asked to do.
+        /// The operation that failed.
         operation: &'static str,
-        /// What it said.
-        source: Box<dyn std::error::Error + Send + Sync>,
+        /// The store's error.
+        source: StoreError,
     },
-    /// A file, directory or process of the comparison itself failed.
+    /// A file or process operation of the benchmark itself failed.
+    #[error("could not {operation} {}: {source}", path.display())]
     Io {
-        /// What was done.
+        /// The operation that failed.
         operation: &'static str,
-        /// To which file, directory or program.
+        /// The file, directory or program.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// A server did not answer in time.
+    /// A server did not become ready in time.
+    #[error("{name} did not become ready: {}", output.trim())]
     NotReady {
-        /// Which server.
+        /// The server's name.
         name: &'static str,
-        /// Its last lines of output, which mostly say why.
+        /// The end of its output, or the last error.
         output: String,
     },
-    /// The load generator printed something else than a table of results.
+    /// The output of redis-benchmark could not be parsed.
+    #[error("redis-benchmark printed no results: {output}")]
     Unreadable {
-        /// What it printed.
+        /// The output.
         output: String,
     },
+    /// A chart could not be drawn.
+    #[error("could not draw the chart: {0}")]
+    Chart(String),
 }
 
 impl Error {
-    /// For `map_err`: an error of the store `name`.
-    pub fn store<E>(name: &'static str, operation: &'static str) -> impl FnOnce(E) -> Error
-    where
-        E: Into<Box<dyn std::error::Error + Send + Sync>>,
-    {
+    /// Returns a function for `map_err` that wraps an error of the store `name`.
+    pub fn store<E: Into<StoreError>>(
+        name: &'static str,
+        operation: &'static str,
+    ) -> impl FnOnce(E) -> Error {
         move |source| Error::Store { name, operation, source: source.into() }
     }
 
-    /// For `map_err`: an error of the system.
+    /// Returns a function for `map_err` that wraps an I/O error.
     pub fn io(
         operation: &'static str,
         path: impl Into<PathBuf>,
@@ -60,34 +66,5 @@ impl Error {
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Store { name, operation, source } => {
-                write!(out, "{name} could not {operation}: {source}")
-            }
-            Error::Io { operation, path, source } => {
-                write!(out, "could not {operation} {}: {source}", path.display())
-            }
-            Error::NotReady { name, output } => {
-                write!(out, "{name} does not answer; it printed: {}", output.trim())
-            }
-            Error::Unreadable { output } => {
-                write!(out, "redis-benchmark printed no results: {output}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Error::Store { source, .. } => Some(source.as_ref()),
-            Error::Io { source, .. } => Some(source),
-            Error::NotReady { .. } | Error::Unreadable { .. } => None,
-        }
-    }
-}
-
-/// Shorthand.
-pub type Result<T> = std::result::Result<T, Error>;
+/// A result whose error is [`Error`] by default.
+pub type Result<T, E = Error> = std::result::Result<T, E>;

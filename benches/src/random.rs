@@ -1,49 +1,35 @@
-//! Random numbers that are the same for the same seed: keys, values and the order of turns.
-//!
-//! A xorshift generator: fast enough to vanish beside a write, good enough to spread keys. Nothing
-//! here is secret.
+//! Seeded random numbers for keys, values and the order of turns.
 
-/// A seeded generator.
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
+/// A fast, seeded generator.
 #[derive(Clone, Debug)]
-pub struct Random {
-    state: u64,
-}
+pub struct Random(SplitMix64);
 
 impl Random {
-    /// A generator; any seed will do.
+    /// Creates a generator.
     pub fn new(seed: u64) -> Random {
-        // Zero is the one state a xorshift never leaves.
-        Random { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1 }
+        Random(SplitMix64::seed_from_u64(seed))
     }
 
-    /// The next number.
-    pub fn next_u64(&mut self) -> u64 {
-        self.state ^= self.state << 13;
-        self.state ^= self.state >> 7;
-        self.state ^= self.state << 17;
-        self.state.wrapping_mul(0x2545_f491_4f6c_dd1d)
-    }
-
-    /// A number below `bound`.
+    /// Returns a number below `bound`.
     ///
     /// # Panics
     ///
-    /// If `bound` is zero.
+    /// Panics if `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.next_u64() % bound
+        self.0.next_u64() % bound
     }
 
-    /// Bytes that do not compress.
+    /// Returns `len` incompressible bytes.
     pub fn bytes(&mut self, len: usize) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(len + 8);
-        while bytes.len() < len {
-            bytes.extend_from_slice(&self.next_u64().to_le_bytes());
-        }
-        bytes.truncate(len);
+        let mut bytes = vec![0; len];
+        self.0.fill_bytes(&mut bytes);
         bytes
     }
 
-    /// Puts `items` into a random order.
+    /// Shuffles `items`.
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
             let bound = u64::try_from(last + 1).expect("a slice is shorter than 2^64");

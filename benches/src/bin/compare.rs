@@ -1,107 +1,158 @@
-//! Strandline and its peers, side by side on this machine: see the crate's documentation.
+//! The command line of the comparisons. `docs/benchmarks/README.md` describes the workloads.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Parser;
-use strandline_benches::comparison::{Plan, What};
-use strandline_benches::{Error, holder, page, report};
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser, Subcommand, value_parser};
+use strandline_benches::report::{self, chart};
+use strandline_benches::suites::{Filter, Plan, Suite};
+use strandline_benches::workloads::log_process;
+use strandline_benches::{Error, Result};
 
-/// Lets Strandline and its peers take turns, and prints the ratios.
+/// The exit code for a comparison that could not run.
+const COULD_NOT_RUN: u8 = 3;
+
+/// Measures Strandline and other stores on this machine, at equal durability. Each comparison takes
+/// about three minutes by default.
 #[derive(Debug, Parser)]
-struct Arguments {
-    /// What is compared
-    #[arg(value_enum)]
-    what: What,
-    /// How often everybody takes a turn, at the least
-    #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u16).range(1..))]
-    rounds: u16,
-    /// How long a turn lasts
-    #[arg(long, default_value_t = 3.0, value_parser = seconds)]
-    seconds: f64,
-    /// One JSON object per row instead of a table
-    #[arg(long)]
+#[command(name = "compare")]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    /// The number of rounds [default: 3, or 5 for server and cluster].
+    #[arg(long, global = true, value_parser = value_parser!(u16).range(1..))]
+    rounds: Option<u16>,
+    /// The length of one store's turn [default: 1, or 2 for server and 4 for cluster].
+    #[arg(long, global = true, value_parser = parse_seconds)]
+    seconds: Option<Duration>,
+    #[command(flatten)]
+    filter: Filter,
+    /// Print one JSON object per row instead of a table.
+    #[arg(long, global = true)]
     json: bool,
-    /// Writes the rows as a page of curves and tables, too
-    #[arg(long, value_name = "FILE")]
-    page: Option<PathBuf>,
-    /// Where the files are made: on the disk that is to be measured
-    #[arg(long, default_value = "target/compare")]
+    /// Draw the rows as an SVG chart.
+    #[arg(long, global = true, value_name = "FILE.svg")]
+    chart: Option<PathBuf>,
+    /// A directory on the disk to measure.
+    #[arg(long, global = true, default_value = "target/compare")]
     dir: PathBuf,
-    /// Decides the order of turns
-    #[arg(long, default_value_t = 1)]
+    /// The seed for the order of turns.
+    #[arg(long, global = true, default_value_t = 1)]
     seed: u64,
-    /// Only this peer (may be repeated)
-    #[arg(long)]
-    peer: Vec<String>,
-    /// Mebibytes of the log that is opened again after a kill (`wal`)
-    #[arg(long, default_value_t = 4096, value_parser = clap::value_parser!(u32).range(1..=65536))]
+    /// engine: the number of pairs to load.
+    #[arg(long, global = true, default_value_t = 500_000)]
+    #[arg(value_parser = value_parser!(u32).range(1000..))]
+    pairs: u32,
+    /// wal: the size of the log that is reopened after a kill.
+    #[arg(long, global = true, default_value_t = 1024)]
+    #[arg(value_parser = value_parser!(u32).range(1..=65536))]
     reopen_mib: u32,
-    /// Records of the log whose index is looked at (`wal`)
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(64..))]
+    /// wal: the number of records in the log whose memory use is measured.
+    #[arg(long, global = true, default_value_t = 1_000_000)]
+    #[arg(value_parser = value_parser!(u32).range(64..))]
     index_records: u32,
-    /// Only these numbers of threads or connections, separated by commas
-    #[arg(long, value_delimiter = ',')]
-    concurrency: Vec<usize>,
-    /// Only this workload, by the name of its rows (may be repeated)
-    #[arg(long)]
-    workload: Vec<String>,
-    /// Our server's program; without it, cargo builds it
-    #[arg(long)]
+    /// server, cluster: the Strandline binary [default: build it with cargo].
+    #[arg(long, global = true)]
     binary: Option<PathBuf>,
 }
 
-/// A turn is between 50 ms, under which it measures its own start, and an hour.
-fn seconds(text: &str) -> Result<f64, String> {
-    let seconds: f64 = text.parse().map_err(|error| format!("{error}"))?;
-    match (0.05..=3600.0).contains(&seconds) {
-        true => Ok(seconds),
-        false => Err("not between 0.05 and 3600".into()),
-    }
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Compare the embedded store with fjall, redb, LMDB, RocksDB and sled.
+    Engine,
+    /// Compare one server with Redis.
+    Server,
+    /// Compare three nodes with etcd and with a single node.
+    Cluster,
+    /// Compare the write-ahead log with raft-engine and the raw disk.
+    Wal,
+    /// Compare the automatically chosen sync method with each fixed one.
+    SyncMethods,
+    /// Draw saved `--json` output into the file given by `--chart`.
+    Chart {
+        /// The files with the saved output.
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
+    },
+}
+
+/// Parses the length of a turn. A turn below 50 ms would mostly measure its own start.
+fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
+    let seconds = text.parse().ok().filter(|seconds| (0.05..=3600.0).contains(seconds));
+    seconds.map(Duration::from_secs_f64).ok_or("expected a number between 0.05 and 3600")
 }
 
 fn main() -> ExitCode {
-    if let Some(error) = holder::run_if_asked() {
-        eprintln!("compare: {error}");
-        return ExitCode::from(3);
-    }
-    let arguments = Arguments::parse();
-    let plan = Plan {
-        rounds: usize::from(arguments.rounds),
-        duration: Duration::from_secs_f64(arguments.seconds),
-        dir: arguments.dir,
-        seed: arguments.seed,
-        peers: arguments.peer,
-        concurrency: arguments.concurrency,
-        workloads: arguments.workload,
-        reopen_mib: arguments.reopen_mib,
-        index_records: arguments.index_records,
-        binary: arguments.binary,
+    let result = match log_process::run_if_requested() {
+        Some(error) => Err(error),
+        None => run(&Cli::parse()),
     };
-    if !arguments.json {
-        println!("{}", report::heading());
+    result.unwrap_or_else(|error| {
+        eprintln!("compare: {error}");
+        ExitCode::from(COULD_NOT_RUN)
+    })
+}
+
+fn run(cli: &Cli) -> Result<ExitCode> {
+    let suite = match &cli.command {
+        Command::Engine => Suite::Engine,
+        Command::Server => Suite::Server,
+        Command::Cluster => Suite::Cluster,
+        Command::Wal => Suite::Wal,
+        Command::SyncMethods => Suite::SyncMethods,
+        Command::Chart { files } => {
+            let Some(path) = &cli.chart else { usage_error("`chart` needs --chart FILE.svg") };
+            let read = |file| std::fs::read_to_string(file).map_err(Error::io("read", file));
+            let json_lines = files.iter().map(read).collect::<Result<String>>()?;
+            return write_chart(path, &json_lines, &cli.filter);
+        }
+    };
+    if !cli.json {
+        println!("{}", report::HEADING);
     }
     let mut rows = Vec::new();
-    let shown = plan.run(arguments.what, &mut |row| {
-        match arguments.json {
-            true => println!("{}", row.json()),
-            false => println!("{}", row.line()),
-        }
-        rows.push(row.clone());
-    });
-    let written = shown.and_then(|()| {
-        let Some(path) = &arguments.page else { return Ok(()) };
-        let what = format!("{:?}", arguments.what).to_lowercase();
-        let (rounds, turn) = (plan.rounds, plan.duration);
-        let setting = page::Setting { what: &what, rounds, turn, dir: &plan.dir };
-        std::fs::write(path, page::page(&setting, &rows)).map_err(Error::io("write", path))
-    });
-    match written {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("compare: {error}");
-            ExitCode::from(3)
-        }
+    plan(cli, suite).run(suite, &mut |row| {
+        println!("{}", if cli.json { row.json() } else { row.line() });
+        rows.push(row);
+    })?;
+    if rows.is_empty() {
+        usage_error("no row matches --workload, --peer and --concurrency");
     }
+    if rows.iter().all(report::Row::is_skipped) {
+        eprintln!("compare: nothing could be measured; each skipped row gives the reason");
+        return Ok(ExitCode::from(COULD_NOT_RUN));
+    }
+    match &cli.chart {
+        Some(path) => {
+            let json_lines: String = rows.iter().map(report::Row::json).collect();
+            write_chart(path, &json_lines, &cli.filter)
+        }
+        None => Ok(ExitCode::SUCCESS),
+    }
+}
+
+fn plan(cli: &Cli, suite: Suite) -> Plan {
+    let (rounds, duration) = suite.default_length();
+    Plan {
+        rounds: cli.rounds.map_or(rounds, usize::from),
+        duration: cli.seconds.unwrap_or(duration),
+        dir: cli.dir.clone(),
+        seed: cli.seed,
+        filter: cli.filter.clone(),
+        pairs: cli.pairs.into(),
+        reopen_mib: cli.reopen_mib,
+        index_records: cli.index_records,
+        binary: cli.binary.clone(),
+    }
+}
+
+fn write_chart(path: &Path, json_lines: &str, filter: &Filter) -> Result<ExitCode> {
+    std::fs::write(path, chart::draw(json_lines, filter)?).map_err(Error::io("write", path))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn usage_error(message: &str) -> ! {
+    Cli::command().error(ErrorKind::InvalidValue, message).exit()
 }

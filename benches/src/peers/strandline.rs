@@ -1,30 +1,32 @@
-//! Ourselves: the log alone, and the store over it. Default settings, the sync method that the probe chooses.
+//! Adapters for Strandline's WAL and embedded store, with default settings.
 
+use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use strandline_engine::{Db, DbOptions, KeyspaceId};
+use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId, Range, Read};
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 use strandline_wal::{Lsn, Options, Wal};
 
-use crate::workload::{KEY_LEN, Opener, Store, Writer};
-use crate::{Error, Result};
+use crate::workloads::embedded::{CACHE_SIZE, Change, MapOpener, OrderedMap, Visitor};
+use crate::workloads::writes::{KEY_LEN, Opener, Store, Writer};
+use crate::{Error, Result, StoreError};
 
 const NAME: &str = "strandline";
-/// The log is trimmed each time it has grown by so many bytes, so that its segments are used again.
+/// The WAL is trimmed after this many bytes, so that its segments are recycled.
 const TRIM_EVERY: usize = 16 << 20;
-/// What is written before a log is compared: more than it has segments at first, in appends of this length.
-const LAP_LEN: usize = 384 << 20;
-const LAP_BLOCK_LEN: usize = 1 << 20;
-/// How long its first spare segments are waited for; on a full disk they do not come.
-const SPARES_WAIT: Duration = Duration::from_secs(30);
+/// The amount written before measuring. It exceeds the WAL's initial segments.
+const WARM_UP_LEN: usize = 384 << 20;
+const WARM_UP_RECORD_LEN: usize = 1 << 20;
+/// The longest wait for preallocation to finish. On a full disk it never does.
+const PREALLOCATION_WAIT: Duration = Duration::from_secs(2);
 
-/// The log, on the sync method that the probe chooses.
+/// The WAL with its automatically chosen sync method.
 pub const LOG: Opener = Opener { name: NAME, open: |dir| open_log(dir, None) };
 
-/// The log, on each sync method that can be forced.
+/// The WAL with each fixed sync method.
 pub const LOG_BY_SYNC_METHOD: [Opener; 4] = [
     Opener { name: "io_uring", open: |dir| open_log(dir, Some(SyncMethod::IoUring)) },
     Opener { name: "pwritev2", open: |dir| open_log(dir, Some(SyncMethod::Pwritev2)) },
@@ -44,21 +46,20 @@ fn open_log(dir: &Path, sync_method: Option<SyncMethod>) -> Result<Box<dyn Store
     let (wal, _) = Wal::open(Arc::new(disk), dir, Options::default())
         .map_err(Error::store(NAME, "open the log"))?;
     let log = Log { wal, sync_method, trimmed: AtomicU64::new(0) };
-    // What is compared is a log that runs, not one that begins: its segments have gone round, and it fills no more of them.
-    log.await_spares();
-    let block = vec![1; LAP_BLOCK_LEN];
-    for _ in 0..LAP_LEN / LAP_BLOCK_LEN {
+    // Measure the steady state, in which segments are recycled instead of preallocated.
+    let block = vec![1; WARM_UP_RECORD_LEN];
+    for _ in 0..WARM_UP_LEN / WARM_UP_RECORD_LEN {
         (&log).write(&[0; KEY_LEN], &block)?;
     }
-    log.await_spares();
+    log.await_preallocation();
     Ok(Box::new(log))
 }
 
-/// The store.
+/// The embedded store, for concurrent durable puts.
 pub const ENGINE: Opener = Opener { name: NAME, open: open_engine };
 
 fn open_engine(dir: &Path) -> Result<Box<dyn Store>> {
-    // The store would probe for itself and not tell; so it is told what a probe has just chosen.
+    // Probe here and pass the result on, so that the report can name the sync method.
     let disk = RealDisk::open(dir, None).map_err(Error::store(NAME, "open the disk"))?;
     let sync_method = disk.profile().sync_method;
     drop(disk);
@@ -67,7 +68,7 @@ fn open_engine(dir: &Path) -> Result<Box<dyn Store>> {
     Ok(Box::new(Engine { db, sync_method }))
 }
 
-/// The system call behind a sync method.
+/// Returns the system call that a sync method uses.
 fn system_call(sync_method: SyncMethod) -> &'static str {
     match sync_method {
         SyncMethod::IoUring => "io_uring write(RWF_DSYNC, O_DIRECT)",
@@ -79,12 +80,12 @@ fn system_call(sync_method: SyncMethod) -> &'static str {
     }
 }
 
-/// The system call that makes a server's writes below `dir` durable, by a probe of our own: on a
-/// disk where two sync methods are close, the server's own probe may have chosen the other.
+/// Probes `dir` and returns the system call that a server is likely to use there. If two sync
+/// methods are about equally fast, the server may choose the other one.
 ///
 /// # Errors
 ///
-/// If the disk cannot be probed.
+/// Fails if the disk cannot be probed.
 pub fn durable_by(dir: &Path) -> Result<String> {
     let disk = RealDisk::open(dir, None).map_err(Error::store(NAME, "open the disk"))?;
     Ok(system_call(disk.profile().sync_method).into())
@@ -93,15 +94,15 @@ pub fn durable_by(dir: &Path) -> Result<String> {
 struct Log {
     wal: Wal,
     sync_method: SyncMethod,
-    /// Everything up to here has been trimmed.
+    /// The highest LSN trimmed.
     trimmed: AtomicU64,
 }
 
 impl Log {
-    fn await_spares(&self) {
+    fn await_preallocation(&self) {
         let started = Instant::now();
         while self.wal.stats().preallocated_segments < Options::default().preallocated_segments
-            && started.elapsed() < SPARES_WAIT
+            && started.elapsed() < PREALLOCATION_WAIT
         {
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -124,7 +125,7 @@ impl Store for Log {
 
 impl Drop for Log {
     fn drop(&mut self) {
-        // An error would have shown in the writes.
+        // A failing disk has already been reported by the writes.
         let _ = self.wal.close();
     }
 }
@@ -162,5 +163,47 @@ impl Writer for &Db {
     fn write(&mut self, key: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
         self.put(KeyspaceId::DEFAULT, key, value).map_err(Error::store(NAME, "put"))?;
         Ok(())
+    }
+}
+
+/// The embedded store as an ordered map.
+pub const MAP: MapOpener = MapOpener { name: NAME, open: open_map };
+
+struct Map(Db);
+
+fn open_map(dir: &Path) -> Result<Box<dyn OrderedMap>, StoreError> {
+    let mut options = DbOptions::default();
+    options.engine.block_cache_size = CACHE_SIZE;
+    Ok(Box::new(Map(Db::open(dir, options)?)))
+}
+
+impl OrderedMap for Map {
+    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<(), StoreError> {
+        let mut batch = Batch::new();
+        for &(key, value) in changes {
+            match value {
+                Some(value) => batch.put(KeyspaceId::DEFAULT, key, value)?,
+                None => batch.delete(KeyspaceId::DEFAULT, key)?,
+            }
+        }
+        self.0.write(&batch, if sync { Durability::Disk } else { Durability::Memory })?;
+        Ok(())
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError> {
+        Ok(self.0.get(KeyspaceId::DEFAULT, key)?.map(|value| value.len()))
+    }
+
+    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError> {
+        let range = Range { start: Bound::Included(from.to_vec()), ..Range::all() };
+        for pair in self.0.view().range(KeyspaceId::DEFAULT, range).take(limit) {
+            let (key, value) = pair?;
+            visit(&key, &value);
+        }
+        Ok(())
+    }
+
+    fn close(self: Box<Self>) -> Result<(), StoreError> {
+        Ok(self.0.close()?)
     }
 }

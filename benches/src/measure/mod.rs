@@ -1,0 +1,6 @@
+//! Measurement on a noisy machine: interleaved rounds, a disk probe, and counters.
+
+pub mod device;
+pub mod probe;
+pub mod rounds;
+pub mod tally;

@@ -1,0 +1,70 @@
+//! fjall, an LSM tree in Rust. Each commit writes the journal and calls `fdatasync` under a lock.
+//!
+//! Durable writes are batches with `PersistMode::SyncData`, the cheaper of its two durable modes.
+//! Calling `insert` and then `persist` would take the lock twice.
+
+use std::path::Path;
+
+use ::fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
+
+use crate::workloads::embedded::{CACHE_SIZE, Change, MapOpener, OrderedMap, Visitor};
+use crate::workloads::writes::{KEY_LEN, Opener, Store, Writer};
+use crate::{Error, Result, StoreError};
+
+const NAME: &str = "fjall";
+
+pub(super) const OPENER: Opener =
+    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir).map_err(Error::store(NAME, "open"))?)) };
+pub(super) const MAP: MapOpener = MapOpener { name: NAME, open: |dir| Ok(Box::new(open(dir)?)) };
+
+struct Fjall {
+    database: Database,
+    keyspace: Keyspace,
+}
+
+fn open(dir: &Path) -> Result<Fjall, StoreError> {
+    let database = Database::builder(dir).cache_size(u64::try_from(CACHE_SIZE)?).open()?;
+    let keyspace = database.keyspace("default", KeyspaceCreateOptions::default)?;
+    Ok(Fjall { database, keyspace })
+}
+
+impl OrderedMap for Fjall {
+    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<(), StoreError> {
+        let mut batch = self.database.batch().durability(sync.then_some(PersistMode::SyncData));
+        for &(key, value) in changes {
+            match value {
+                Some(value) => batch.insert(&self.keyspace, key, value),
+                None => batch.remove(&self.keyspace, key),
+            }
+        }
+        Ok(batch.commit()?)
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError> {
+        Ok(self.keyspace.get(key)?.map(|value| value.len()))
+    }
+
+    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError> {
+        for pair in self.keyspace.range(from..).take(limit) {
+            let (key, value) = pair.into_inner()?;
+            visit(&key, &value);
+        }
+        Ok(())
+    }
+}
+
+impl Store for Fjall {
+    fn durable_by(&self) -> String {
+        "fdatasync".into()
+    }
+
+    fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {
+        Ok(Box::new(self))
+    }
+}
+
+impl Writer for &Fjall {
+    fn write(&mut self, key: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
+        OrderedMap::write(*self, &[(key, Some(value))], true).map_err(Error::store(NAME, "put"))
+    }
+}

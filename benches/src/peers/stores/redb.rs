@@ -1,0 +1,69 @@
+//! redb, a copy-on-write B-tree in Rust. It runs one write transaction at a time and calls
+//! `fdatasync` for each commit with `Durability::Immediate`.
+
+use std::path::Path;
+
+use ::redb::{Database, Durability, ReadableDatabase, TableDefinition};
+
+use crate::workloads::embedded::{CACHE_SIZE, Change, MapOpener, OrderedMap, Visitor};
+use crate::workloads::writes::{KEY_LEN, Opener, Store, Writer};
+use crate::{Error, Result, StoreError};
+
+const NAME: &str = "redb";
+const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("default");
+
+pub(super) const OPENER: Opener =
+    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir).map_err(Error::store(NAME, "open"))?)) };
+pub(super) const MAP: MapOpener = MapOpener { name: NAME, open: |dir| Ok(Box::new(open(dir)?)) };
+
+struct Redb(Database);
+
+fn open(dir: &Path) -> Result<Redb, StoreError> {
+    Ok(Redb(Database::builder().set_cache_size(CACHE_SIZE).create(dir.join("redb"))?))
+}
+
+impl OrderedMap for Redb {
+    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<(), StoreError> {
+        let mut transaction = self.0.begin_write()?;
+        transaction.set_durability(if sync { Durability::Immediate } else { Durability::None })?;
+        let mut table = transaction.open_table(TABLE)?;
+        for &(key, value) in changes {
+            match value {
+                Some(value) => table.insert(key, value)?,
+                None => table.remove(key)?,
+            };
+        }
+        drop(table);
+        Ok(transaction.commit()?)
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError> {
+        let table = self.0.begin_read()?.open_table(TABLE)?;
+        Ok(table.get(key)?.map(|value| value.value().len()))
+    }
+
+    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError> {
+        let table = self.0.begin_read()?.open_table(TABLE)?;
+        for pair in table.range(from..)?.take(limit) {
+            let (key, value) = pair?;
+            visit(key.value(), value.value());
+        }
+        Ok(())
+    }
+}
+
+impl Store for Redb {
+    fn durable_by(&self) -> String {
+        "fdatasync".into()
+    }
+
+    fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {
+        Ok(Box::new(self))
+    }
+}
+
+impl Writer for &Redb {
+    fn write(&mut self, key: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
+        OrderedMap::write(*self, &[(key, Some(value))], true).map_err(Error::store(NAME, "put"))
+    }
+}

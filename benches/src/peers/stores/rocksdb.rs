@@ -1,0 +1,95 @@
+//! RocksDB, tuned for synced writes.
+//!
+//! WAL files are recycled, so that a sync does not allocate. Writes are pipelined, so that one
+//! group writes the WAL while the previous one fills the memtable. Compression is off, and tables
+//! have a Bloom filter.
+
+use std::path::Path;
+
+use ::rocksdb::{
+    BlockBasedOptions, Cache, DB, DBCompressionType, Options, WriteBatch, WriteOptions,
+};
+
+use crate::workloads::embedded::{CACHE_SIZE, Change, MapOpener, OrderedMap, Visitor};
+use crate::workloads::writes::{KEY_LEN, Opener, Store, Writer};
+use crate::{Error, Result, StoreError};
+
+const NAME: &str = "rocksdb";
+const RECYCLED_LOGS: usize = 4;
+const BLOOM_BITS_PER_KEY: f64 = 10.0;
+
+pub(super) const OPENER: Opener =
+    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir).map_err(Error::store(NAME, "open"))?)) };
+pub(super) const MAP: MapOpener = MapOpener { name: NAME, open: |dir| Ok(Box::new(open(dir)?)) };
+
+struct RocksDb(DB);
+
+fn open(dir: &Path) -> Result<RocksDb, StoreError> {
+    let mut tables = BlockBasedOptions::default();
+    tables.set_block_cache(&Cache::new_lru_cache(CACHE_SIZE));
+    tables.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
+    let mut options = Options::default();
+    options.create_if_missing(true);
+    options.set_block_based_table_factory(&tables);
+    options.set_compression_type(DBCompressionType::None);
+    options.set_recycle_log_file_num(RECYCLED_LOGS);
+    options.set_enable_pipelined_write(true);
+    Ok(RocksDb(DB::open(&options, dir)?))
+}
+
+fn write_options(sync: bool) -> WriteOptions {
+    let mut options = WriteOptions::default();
+    options.set_sync(sync);
+    options
+}
+
+impl OrderedMap for RocksDb {
+    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<(), StoreError> {
+        let mut batch = WriteBatch::default();
+        for &(key, value) in changes {
+            match value {
+                Some(value) => batch.put(key, value),
+                None => batch.delete(key),
+            }
+        }
+        Ok(self.0.write_opt(batch, &write_options(sync))?)
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError> {
+        Ok(self.0.get_pinned(key)?.map(|value| value.len()))
+    }
+
+    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError> {
+        let mut iterator = self.0.raw_iterator();
+        iterator.seek(from);
+        for index in 0..limit {
+            if index > 0 {
+                iterator.next();
+            }
+            let Some((key, value)) = iterator.item() else { break };
+            visit(key, value);
+        }
+        Ok(iterator.status()?)
+    }
+}
+
+impl Store for RocksDb {
+    fn durable_by(&self) -> String {
+        "fdatasync".into()
+    }
+
+    fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {
+        Ok(Box::new(SyncedWriter { db: &self.0, options: write_options(true) }))
+    }
+}
+
+struct SyncedWriter<'a> {
+    db: &'a DB,
+    options: WriteOptions,
+}
+
+impl Writer for SyncedWriter<'_> {
+    fn write(&mut self, key: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
+        self.db.put_opt(key, value, &self.options).map_err(Error::store(NAME, "put"))
+    }
+}

@@ -1,0 +1,382 @@
+//! Single-threaded workloads for embedded ordered maps: loading, reading, and the access patterns
+//! that are known to be hard for log-structured stores.
+//!
+//! Every workload starts with an empty store and checks the results of its reads. Keys have 24
+//! bytes, values have 150 incompressible bytes, and every store gets a 256 MiB cache.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::writes::{self, Load, f64_of, histogram, record};
+use super::{store_dir, sync_file_system};
+use crate::measure::rounds::{Contestant, Score, Turn};
+use crate::measure::tally::Tally;
+use crate::random::Random;
+use crate::{Error, Result, StoreError};
+
+/// The size of every store's cache in bytes.
+pub const CACHE_SIZE: usize = 256 << 20;
+/// The length of a value in bytes.
+pub const VALUE_LEN: usize = 150;
+
+const KEY_LEN: usize = 24;
+const LOAD_BATCH: u64 = 10_000;
+const WRITES_AFTER_LOAD: u64 = 1_000;
+const RANGE_LEN: usize = 10;
+const HOT_KEYS: u64 = 100;
+const OVERWRITES: u64 = 3_000;
+const QUEUE_LEN: u64 = 100;
+const QUEUE_ROUNDS: u64 = 10_000;
+const LARGE_VALUE_LEN: usize = 512 << 10;
+/// The time that a store gets to reclaim space, as a multiple of [`Settings::duration`].
+const RECLAIM_WAIT_FACTOR: u32 = 20;
+const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// A key and its new value, or `None` to delete the key.
+pub type Change<'a> = (&'a [u8], Option<&'a [u8]>);
+/// A callback that receives a key and its value.
+pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]);
+
+/// The operations that the workloads need from a store. All of them return the store's own errors.
+pub trait OrderedMap {
+    /// Applies the changes atomically. If `sync` is set, waits until they are durable.
+    fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<(), StoreError>;
+
+    /// Reads a value and returns its length.
+    fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError>;
+
+    /// Visits up to `limit` pairs in key order, starting at `from`.
+    fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError>;
+
+    /// Closes the store.
+    fn close(self: Box<Self>) -> Result<(), StoreError> {
+        Ok(())
+    }
+}
+
+/// A named way to open an [`OrderedMap`].
+#[derive(Clone, Copy, Debug)]
+pub struct MapOpener {
+    /// The name in the report.
+    pub name: &'static str,
+    /// Creates the store in an empty directory.
+    pub open: fn(&Path) -> Result<Box<dyn OrderedMap>, StoreError>,
+}
+
+/// The size of the workloads.
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    /// The number of pairs to load.
+    pub pairs: u64,
+    /// The duration of each read measurement.
+    pub duration: Duration,
+}
+
+/// A sequence of operations on a new store that yields one or more rows.
+#[derive(Clone, Copy, Debug)]
+pub struct Scenario {
+    /// The names of the rows, in the order in which they are measured.
+    pub workloads: &'static [&'static str],
+    run: fn(MapOpener, &Path, Settings) -> Result<Vec<Turn>, StoreError>,
+}
+
+/// The scenarios that run in interleaved rounds. [`reclaim_space`] runs separately.
+pub const SCENARIOS: [Scenario; 4] = [
+    Scenario {
+        workloads: &["load", "put-after-load", "read", "range", "load-space"],
+        run: load_and_read,
+    },
+    Scenario { workloads: &["create", "create-space"], run: create },
+    Scenario { workloads: &["overwrite-scan"], run: overwrite_and_scan },
+    Scenario { workloads: &["queue"], run: queue },
+];
+
+/// One store's part in a scenario. Each turn uses a new directory.
+#[derive(Debug)]
+pub struct ScenarioRun<'a> {
+    /// The scenario to run.
+    pub scenario: Scenario,
+    /// The store to run it on.
+    pub opener: MapOpener,
+    /// The size of the workloads.
+    pub settings: Settings,
+    /// The directory in which stores are created.
+    pub parent: &'a Path,
+}
+
+impl Contestant<Vec<Turn>> for ScenarioRun<'_> {
+    fn name(&self) -> &'static str {
+        self.opener.name
+    }
+
+    fn turn(&mut self) -> Result<Vec<Turn>> {
+        let dir = store_dir(self.opener.name, self.parent)?;
+        sync_file_system(self.parent)?;
+        (self.scenario.run)(self.opener, dir.path(), self.settings)
+            .map_err(Error::store(self.opener.name, "run the workload"))
+    }
+}
+
+/// Loads the store, then measures synced writes, point reads, range reads and disk usage.
+fn load_and_read(
+    opener: MapOpener,
+    dir: &Path,
+    settings: Settings,
+) -> Result<Vec<Turn>, StoreError> {
+    let Settings { pairs, duration } = settings;
+    let map = (opener.open)(dir)?;
+    let load = load_pairs(&*map, pairs)?;
+    let mut values = Load::new(2, VALUE_LEN);
+    let put = measure(WRITES_AFTER_LOAD, Duration::MAX, |number| {
+        map.write(&[(&random_key(pairs + number), Some(values.next_pair().1))], true)
+    })?;
+    let mut random = Random::new(3);
+    let read = measure(u64::MAX, duration, |_| {
+        let found = map.get(&random_key(random.below(pairs)))?;
+        check(found == Some(VALUE_LEN), "a loaded key is missing")
+    })?;
+    let range = measure(u64::MAX, duration, |_| {
+        let count = count_pairs(&*map, &random_key(random.below(pairs)), RANGE_LEN)?;
+        check(count > 0, "a range that starts at a loaded key is empty")
+    })?;
+    let space = disk_usage(dir)?;
+    map.close()?;
+    Ok(vec![load, put, read, range, space])
+}
+
+/// Creates a store, writes one key and closes it.
+fn create(opener: MapOpener, dir: &Path, _: Settings) -> Result<Vec<Turn>, StoreError> {
+    let time = measure(1, Duration::MAX, |_| {
+        let map = (opener.open)(dir)?;
+        map.write(&[(&random_key(0), Some(&[1; VALUE_LEN]))], true)?;
+        map.close()
+    })?;
+    Ok(vec![time, disk_usage(dir)?])
+}
+
+/// Overwrites a few keys many times, then measures scans over all of them.
+fn overwrite_and_scan(
+    opener: MapOpener,
+    dir: &Path,
+    settings: Settings,
+) -> Result<Vec<Turn>, StoreError> {
+    let map = (opener.open)(dir)?;
+    let keys: Vec<_> = (0..HOT_KEYS).map(ordered_key).collect();
+    let mut values = Load::new(1, VALUE_LEN);
+    for round in 1..=OVERWRITES {
+        let value = values.next_pair().1;
+        let changes: Vec<Change<'_>> = keys.iter().map(|key| (&key[..], Some(value))).collect();
+        map.write(&changes, round == OVERWRITES)?;
+    }
+    let scan = measure(u64::MAX, settings.duration, |_| {
+        check(count_pairs(&*map, &keys[0], usize::MAX)? == keys.len(), "a scan missed keys")
+    })?;
+    map.close()?;
+    Ok(vec![scan])
+}
+
+/// Uses the store as a queue: appends an entry, reads the first one and deletes it, without syncs.
+///
+/// The number of rounds is fixed, because a store that scans its tombstones slows down over time.
+fn queue(opener: MapOpener, dir: &Path, _: Settings) -> Result<Vec<Turn>, StoreError> {
+    let map = (opener.open)(dir)?;
+    let mut values = Load::new(1, VALUE_LEN);
+    let mut append =
+        |number| map.write(&[(&ordered_key(number), Some(values.next_pair().1))], false);
+    (0..QUEUE_LEN).try_for_each(&mut append)?;
+    let rounds = measure(QUEUE_ROUNDS, Duration::MAX, |number| {
+        append(QUEUE_LEN + number)?;
+        let head = ordered_key(number);
+        let mut is_head = false;
+        map.scan(&ordered_key(0), 1, &mut |key, _| is_head = key == head)?;
+        check(is_head, "the first key is not the head of the queue")?;
+        map.write(&[(&head, None)], false)
+    })?;
+    map.close()?;
+    Ok(vec![rounds])
+}
+
+/// Writes small and large values to each store, deletes the large ones, waits, and measures the
+/// disk usage. With two million `pairs` it writes 500,000 small and 2,000 large values.
+///
+/// All stores share one wait. The first is filled last, so it gets the least time to reclaim space.
+pub fn reclaim_space(openers: &[MapOpener], parent: &Path, settings: Settings) -> Vec<Score> {
+    let fill = |opener: &MapOpener| -> Result<_, StoreError> {
+        let dir = store_dir(opener.name, parent)?;
+        let map = (opener.open)(dir.path())?;
+        load_pairs(&*map, settings.pairs / 4)?;
+        let keys: Vec<_> = (0..settings.pairs / 1000).map(|n| random_key(u64::MAX - n)).collect();
+        let mut values = Load::new(2, LARGE_VALUE_LEN);
+        for key in &keys {
+            map.write(&[(key, Some(values.next_pair().1))], true)?;
+        }
+        for key in &keys {
+            map.write(&[(key, None)], true)?;
+        }
+        Ok((map, dir))
+    };
+    let filled: Vec<_> = openers.iter().rev().map(fill).collect();
+    std::thread::sleep(RECLAIM_WAIT_MAX.min(settings.duration * RECLAIM_WAIT_FACTOR));
+    let scores = openers.iter().zip(filled.into_iter().rev()).map(|(opener, filled)| {
+        let turns = filled.and_then(|(map, dir)| {
+            let space = disk_usage(dir.path())?;
+            map.close()?;
+            Ok(vec![space])
+        });
+        Score {
+            name: opener.name,
+            turns: turns.map_err(|error| format!("{}: {error}", opener.name)),
+        }
+    });
+    scores.collect()
+}
+
+/// Writes pairs in random key order, in synced batches. The rate counts pairs, and the latency is
+/// that of a batch.
+fn load_pairs(map: &dyn OrderedMap, pairs: u64) -> Result<Turn, StoreError> {
+    let batches = pairs.div_ceil(LOAD_BATCH);
+    let mut random = Random::new(1);
+    let mut turn = measure(batches, Duration::MAX, |batch| {
+        let numbers = batch * LOAD_BATCH..pairs.min((batch + 1) * LOAD_BATCH);
+        let keys: Vec<_> = numbers.map(random_key).collect();
+        let bytes = random.bytes(keys.len() * VALUE_LEN);
+        let pairs = keys.iter().zip(bytes.chunks(VALUE_LEN));
+        let changes: Vec<Change<'_>> = pairs.map(|(key, value)| (&key[..], Some(value))).collect();
+        map.write(&changes, true)
+    })?;
+    turn.ops_per_s *= f64_of(pairs) / f64_of(batches);
+    Ok(turn)
+}
+
+/// Calls `operation` with 0, 1, 2, ... until it has run `count` times or `duration` has passed.
+fn measure(
+    count: u64,
+    duration: Duration,
+    mut operation: impl FnMut(u64) -> Result<(), StoreError>,
+) -> Result<Turn, StoreError> {
+    let mut latencies = histogram();
+    let start = Instant::now();
+    let mut previous = start;
+    for number in 0..count {
+        operation(number)?;
+        let now = Instant::now();
+        record(&mut latencies, now - previous);
+        previous = now;
+        if now - start >= duration {
+            break;
+        }
+    }
+    let tally = Tally { latencies, elapsed: previous - start, device: None, syncs: None };
+    Ok(tally.turn(VALUE_LEN, String::new()))
+}
+
+fn count_pairs(map: &dyn OrderedMap, from: &[u8], limit: usize) -> Result<usize, StoreError> {
+    let mut count = 0;
+    map.scan(from, limit, &mut |_, value| count += usize::from(value.len() == VALUE_LEN))?;
+    Ok(count)
+}
+
+fn check(condition: bool, message: &str) -> Result<(), StoreError> {
+    if condition { Ok(()) } else { Err(message.into()) }
+}
+
+/// Returns a key whose position in the key order is unrelated to `number`.
+fn random_key(number: u64) -> [u8; KEY_LEN] {
+    let mut key = [0; KEY_LEN];
+    key[..writes::KEY_LEN].copy_from_slice(&writes::key(number));
+    key
+}
+
+/// Returns a key that sorts by `number`.
+#[allow(clippy::big_endian_bytes, reason = "big-endian integers sort numerically")]
+fn ordered_key(number: u64) -> [u8; KEY_LEN] {
+    let mut key = [0; KEY_LEN];
+    key[KEY_LEN - 8..].copy_from_slice(&number.to_be_bytes());
+    key
+}
+
+/// Measures the space allocated to the files under `dir`, in MiB.
+fn disk_usage(dir: &Path) -> Result<Turn, StoreError> {
+    let mebibytes = f64_of(allocated_bytes(dir)?) / f64::from(1 << 20);
+    Ok(Turn { counted: Some(mebibytes), ..Turn::default() })
+}
+
+fn allocated_bytes(dir: &Path) -> std::io::Result<u64> {
+    let mut total = 0;
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        total += match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => allocated_bytes(&entry.path())?,
+            Ok(metadata) => metadata.blocks() * 512,
+            // A compaction can delete a file between the listing and this call.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
+            Err(error) => return Err(error),
+        };
+    }
+    Ok(total)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    /// An in-memory map that can be made to ignore deletions.
+    #[derive(Default)]
+    struct Memory {
+        pairs: RefCell<BTreeMap<Vec<u8>, Vec<u8>>>,
+        ignores_deletes: bool,
+    }
+
+    impl OrderedMap for Memory {
+        fn write(&self, changes: &[Change<'_>], _: bool) -> Result<(), StoreError> {
+            let mut pairs = self.pairs.borrow_mut();
+            for (key, value) in changes {
+                match value {
+                    Some(value) => pairs.insert(key.to_vec(), value.to_vec()),
+                    None if self.ignores_deletes => None,
+                    None => pairs.remove(*key),
+                };
+            }
+            Ok(())
+        }
+
+        fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError> {
+            Ok(self.pairs.borrow().get(key).map(Vec::len))
+        }
+
+        fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError> {
+            let pairs = self.pairs.borrow();
+            pairs.range(from.to_vec()..).take(limit).for_each(|(key, value)| visit(key, value));
+            Ok(())
+        }
+    }
+
+    const SETTINGS: Settings = Settings { pairs: 10_001, duration: Duration::from_millis(1) };
+
+    #[test]
+    fn each_scenario_returns_one_result_per_workload() {
+        let opener = MapOpener { name: "memory", open: |_| Ok(Box::new(Memory::default())) };
+        let dir = tempfile::tempdir().unwrap();
+        for scenario in SCENARIOS {
+            let turns = (scenario.run)(opener, dir.path(), SETTINGS).unwrap();
+            assert_eq!(turns.len(), scenario.workloads.len());
+            for (turn, workload) in turns.iter().zip(scenario.workloads) {
+                assert_eq!(turn.counted.is_some(), workload.ends_with("-space"), "{workload}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_wrong_answer_fails_the_workload() {
+        let opener = MapOpener {
+            name: "broken",
+            open: |_| Ok(Box::new(Memory { ignores_deletes: true, ..Memory::default() })),
+        };
+        let error = queue(opener, Path::new("."), SETTINGS).unwrap_err();
+        assert!(error.to_string().contains("head of the queue"), "{error}");
+    }
+}

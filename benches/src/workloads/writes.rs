@@ -1,0 +1,391 @@
+//! Closed-loop durable writes: each thread waits for its write to be durable before starting the
+//! next.
+//!
+//! Before a turn, the file system is synced and the threads warm up. Each thread records its
+//! latencies in its own histogram. A latency is the time between two consecutive acknowledgements
+//! of one thread. For a fixed request rate, use `strandline bench --rate` instead.
+
+use std::path::{Path, PathBuf};
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::{Duration, Instant};
+
+use hdrhistogram::Histogram;
+use tempfile::TempDir;
+
+use super::{store_dir, sync_file_system};
+use crate::measure::device::Counters;
+use crate::measure::rounds::{Contestant, Turn};
+use crate::measure::tally::Tally;
+use crate::random::Random;
+use crate::{Error, Result};
+
+/// The length of a key in bytes.
+pub const KEY_LEN: usize = 16;
+/// The number of distinct keys.
+const KEYS: u64 = 1_000_000;
+/// The minimum length of the random data from which values are taken. It exceeds the window of
+/// common compressors.
+const NOISE_LEN_MIN: usize = 64 << 10;
+/// The warm-up lasts for the measured duration divided by this.
+pub(crate) const WARM_UP_DIVISOR: u32 = 5;
+/// The approximate length of a slice. It covers hundreds of writes even on a slow disk.
+const SLICE: Duration = Duration::from_millis(100);
+/// Longer latencies are recorded as this value, in nanoseconds.
+const LATENCY_MAX_NS: u64 = 60_000_000_000;
+
+const WARMING_UP: u8 = 0;
+const COUNTING: u8 = 1;
+const OVER: u8 = 2;
+
+/// An open store.
+pub trait Store: Sync {
+    /// Returns the system call that makes a write durable.
+    fn durable_by(&self) -> String;
+
+    /// Returns the number of sync calls or synchronous writes so far, if the store counts them.
+    fn syncs(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns the writer for one thread. Stores that implement `own_load` do not need one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot create a writer.
+    fn writer(&self, _thread: usize) -> Result<Box<dyn Writer + '_>> {
+        Err(Error::store("the store", "create a writer")("it generates its own load"))
+    }
+
+    /// Runs one slice with the store's own load generator. Returns `None` if it uses writer
+    /// threads.
+    fn own_load(&self, _shape: Shape, _slice: u64) -> Option<Result<Tally>> {
+        None
+    }
+}
+
+/// One thread's handle for writing to a store.
+pub trait Writer {
+    /// Writes a pair and waits until it is durable. A log ignores the key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the write was rejected or its outcome is unknown.
+    fn write(&mut self, key: &[u8; KEY_LEN], value: &[u8]) -> Result<()>;
+}
+
+/// A named way to open a [`Store`].
+#[derive(Clone, Copy, Debug)]
+pub struct Opener {
+    /// The name in the report.
+    pub name: &'static str,
+    /// Creates the store in an empty directory.
+    pub open: fn(&Path) -> Result<Box<dyn Store>>,
+}
+
+/// The parameters of the load.
+#[derive(Clone, Copy, Debug)]
+pub struct Shape {
+    /// The number of threads or connections.
+    pub threads: usize,
+    /// The length of a value in bytes.
+    pub value_len: usize,
+    /// The measured duration, excluding the warm-up.
+    pub duration: Duration,
+}
+
+/// One store's part in a comparison of durable writes. By default the store stays open between
+/// turns, so that it creates and preallocates its files only once.
+pub struct DurableWrites {
+    opener: Opener,
+    shape: Shape,
+    parent: PathBuf,
+    /// The open store and its directory; dropped in this order.
+    open: Option<(Box<dyn Store>, TempDir)>,
+    /// The number of slices per turn.
+    slices: u32,
+    taken: u64,
+    /// The totals of the current turn's slices.
+    tally: Tally,
+    /// True if the store is recreated for each turn.
+    has_new_files_each_turn: bool,
+}
+
+impl DurableWrites {
+    /// Prepares a store that is opened, at its first turn, in a new directory under `parent`.
+    pub fn new(opener: Opener, shape: Shape, parent: &Path) -> DurableWrites {
+        let parent = parent.to_path_buf();
+        let tally = Tally::default();
+        DurableWrites {
+            opener,
+            shape,
+            parent,
+            open: None,
+            slices: 1,
+            taken: 0,
+            tally,
+            has_new_files_each_turn: false,
+        }
+    }
+
+    /// Splits each turn into slices. Do not use this for stores with background work, which would
+    /// run during other stores' slices.
+    #[must_use]
+    pub fn sliced(self) -> DurableWrites {
+        let slices = self.shape.duration.as_millis() / SLICE.as_millis();
+        DurableWrites { slices: u32::try_from(slices).unwrap_or(u32::MAX).max(1), ..self }
+    }
+
+    /// Recreates the store for each turn, because some regions of a virtual disk are permanently up
+    /// to 20% slower than others.
+    #[must_use]
+    pub fn with_new_files_each_turn(self) -> DurableWrites {
+        DurableWrites { has_new_files_each_turn: true, ..self }
+    }
+
+    fn store(&mut self) -> Result<&dyn Store> {
+        if self.open.is_none() {
+            let dir = store_dir(self.opener.name, &self.parent)?;
+            self.open = Some(((self.opener.open)(dir.path())?, dir));
+        }
+        let (store, _) = self.open.as_ref().expect("opened just now");
+        Ok(store.as_ref())
+    }
+}
+
+impl Contestant for DurableWrites {
+    fn name(&self) -> &'static str {
+        self.opener.name
+    }
+
+    fn slices(&self) -> u32 {
+        self.slices
+    }
+
+    fn turn(&mut self) -> Result<Turn> {
+        let shape = Shape { duration: self.shape.duration / self.slices, ..self.shape };
+        let (parent, taken) = (self.parent.clone(), self.taken);
+        let warm_up = Shape { duration: self.shape.duration / WARM_UP_DIVISOR, ..shape };
+        let is_cold = self.open.is_none() && self.slices > 1;
+        let store = self.store()?;
+        sync_file_system(&parent)?;
+        if is_cold {
+            // A slice's own warm-up is too short for a newly opened store.
+            drive(store, warm_up, taken, &parent)?;
+        }
+        let (slice, durable_by) = (drive(store, shape, taken, &parent)?, store.durable_by());
+        self.tally.add(&slice);
+        let turn = self.tally.turn(shape.value_len, durable_by);
+        self.taken += 1;
+        if self.taken.is_multiple_of(u64::from(self.slices)) {
+            self.tally = Tally::default();
+            // Free the files now, so that the next round's random order decides their placement.
+            self.open.take_if(|_| self.has_new_files_each_turn);
+        }
+        Ok(turn)
+    }
+}
+
+/// Runs one slice. `slice` seeds the keys and values, and `dir` identifies the device to monitor.
+///
+/// # Errors
+///
+/// Returns the first error of any thread.
+///
+/// # Panics
+///
+/// Panics if the store panics.
+fn drive(store: &dyn Store, shape: Shape, slice: u64, dir: &Path) -> Result<Tally> {
+    if let Some(tally) = store.own_load(shape, slice) {
+        return tally;
+    }
+    let phase = AtomicU8::new(WARMING_UP);
+    let start = Barrier::new(shape.threads + 1);
+    let (results, elapsed, device, syncs) = std::thread::scope(|scope| {
+        let (phase, start) = (&phase, &start);
+        let load = |number: usize| {
+            let number = u64::try_from(number).expect("few threads");
+            Load::new((slice << 32) + number, shape.value_len)
+        };
+        let ended = |result| (result, Instant::now());
+        let threads: Vec<_> = (0..shape.threads)
+            .map(|thread| {
+                let load = load(thread);
+                scope.spawn(move || ended(run_thread(store, thread, load, phase, start)))
+            })
+            .collect();
+        start.wait();
+        std::thread::sleep(shape.duration / WARM_UP_DIVISOR);
+        let before = (Counters::of(dir), store.syncs());
+        let started = Instant::now();
+        phase.store(COUNTING, Ordering::Relaxed);
+        std::thread::sleep(shape.duration);
+        phase.store(OVER, Ordering::Relaxed);
+        let (results, ends): (Vec<_>, Vec<_>) =
+            threads.into_iter().map(|thread| thread.join().expect("no store panics")).unzip();
+        let elapsed = ends.into_iter().max().map_or(shape.duration, |end| end - started);
+        let device = Counters::of(dir).zip(before.0).map(|(after, before)| after.since(before));
+        let syncs = store.syncs().zip(before.1).map(|(after, before)| after - before);
+        (results, elapsed, device, syncs)
+    });
+    let mut latencies = histogram();
+    for result in results {
+        latencies.add(result?).expect("all histograms have the same bounds");
+    }
+    Ok(Tally { latencies, elapsed, device, syncs })
+}
+
+/// Writes until the slice is over and returns the latencies.
+fn run_thread(
+    store: &dyn Store,
+    thread: usize,
+    mut load: Load,
+    phase: &AtomicU8,
+    start: &Barrier,
+) -> Result<Histogram<u64>> {
+    let mut latencies = histogram();
+    let writer = store.writer(thread);
+    // Reach the barrier even after an error, or the other threads would wait forever.
+    start.wait();
+    let mut writer = writer?;
+    let mut before = Instant::now();
+    loop {
+        let (key, value) = load.next_pair();
+        writer.write(&key, value)?;
+        let now = Instant::now();
+        if !record_unless_warming_up(&mut latencies, phase, now - before) {
+            return Ok(latencies);
+        }
+        before = now;
+    }
+}
+
+/// Records a latency, except during the warm-up. Returns false when the slice is over.
+///
+/// The write in progress at the end is recorded too. Otherwise, the longer a stall, the more likely
+/// it would be missed.
+fn record_unless_warming_up(
+    latencies: &mut Histogram<u64>,
+    phase: &AtomicU8,
+    took: Duration,
+) -> bool {
+    let phase = phase.load(Ordering::Relaxed);
+    if phase != WARMING_UP {
+        record(latencies, took);
+    }
+    phase != OVER
+}
+
+/// A seeded source of keys and values.
+#[derive(Debug)]
+pub struct Load {
+    random: Random,
+    noise: Vec<u8>,
+    value_len: usize,
+}
+
+impl Load {
+    /// Creates a source of values with `value_len` bytes.
+    pub fn new(seed: u64, value_len: usize) -> Load {
+        let mut random = Random::new(seed + 1);
+        let noise = random.bytes(NOISE_LEN_MIN.max(value_len * 2));
+        Load { random, noise, value_len }
+    }
+
+    /// Returns a random key and an incompressible value.
+    pub fn next_pair(&mut self) -> ([u8; KEY_LEN], &[u8]) {
+        let key = key(self.random.below(KEYS));
+        let places = u64::try_from(self.noise.len() - self.value_len).expect("small");
+        let at = usize::try_from(self.random.below(places)).expect("parent a usize");
+        (key, &self.noise[at..at + self.value_len])
+    }
+}
+
+/// Returns the key with this number. Consecutive numbers are far apart in key order.
+pub fn key(number: u64) -> [u8; KEY_LEN] {
+    let mut key = [0; KEY_LEN];
+    key[..8].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
+    key[8..].copy_from_slice(&number.to_le_bytes());
+    key
+}
+
+/// Adds one latency to a histogram.
+pub(crate) fn record(latencies: &mut Histogram<u64>, latency: Duration) {
+    let nanos = u64::try_from(latency.as_nanos()).unwrap_or(LATENCY_MAX_NS);
+    latencies.saturating_record(nanos.max(1));
+}
+
+/// Creates a histogram of latencies in nanoseconds.
+pub(crate) fn histogram() -> Histogram<u64> {
+    Histogram::new_with_bounds(1, LATENCY_MAX_NS, 2).expect("the bounds are in order")
+}
+
+/// Converts a count to floating point, rounding above 2^53.
+pub(crate) fn f64_of(count: u64) -> f64 {
+    count as f64
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicU64;
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Counter(AtomicU64);
+
+    impl Store for Counter {
+        fn durable_by(&self) -> String {
+            "nothing".into()
+        }
+        fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {
+            Ok(Box::new(&self.0))
+        }
+    }
+
+    impl Writer for &AtomicU64 {
+        fn write(&mut self, _: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
+            assert_eq!(value.len(), 256);
+            match self.fetch_add(1, Ordering::Relaxed) {
+                10_000_000 => Err(Error::Unreadable { output: "full".into() }),
+                _ => Ok(()),
+            }
+        }
+    }
+
+    #[test]
+    fn only_completed_writes_are_counted() {
+        let store = Counter::default();
+        let duration = Duration::from_millis(20);
+        let dir = tempfile::tempdir().unwrap();
+        let shape = Shape { threads: 3, value_len: 256, duration };
+        let turn = drive(&store, shape, 0, dir.path()).unwrap().turn(256, String::new());
+        let written = f64_of(store.0.load(Ordering::Relaxed));
+        assert!(turn.ops_per_s * duration.as_secs_f64() <= written);
+        assert!(turn.p99_us > 0.0);
+    }
+
+    /// Dropping this write would hide every stall that is longer than a slice.
+    #[test]
+    fn the_write_that_outlasts_the_time_counts() {
+        let mut latencies = histogram();
+        let mut goes_on = |phase| {
+            record_unless_warming_up(&mut latencies, &AtomicU8::new(phase), Duration::from_secs(1))
+        };
+        assert_eq!([WARMING_UP, COUNTING, OVER].map(&mut goes_on), [true, true, false]);
+        assert_eq!(latencies.len(), 2);
+    }
+
+    #[test]
+    fn an_error_of_one_thread_is_the_result() {
+        let store = Counter(AtomicU64::new(10_000_000));
+        let shape = Shape { threads: 2, value_len: 256, duration: Duration::from_millis(1) };
+        assert!(drive(&store, shape, 0, Path::new(".")).is_err());
+    }
+
+    #[test]
+    fn keys_differ() {
+        let keys: std::collections::BTreeSet<_> = (0..1000).map(key).collect();
+        assert_eq!(keys.len(), 1000);
+    }
+}
