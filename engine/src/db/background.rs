@@ -182,10 +182,13 @@ impl Background {
                 let sealed = Some(self.engine.state().last_sealed());
                 let is_old = std::mem::replace(&mut sealed_at_last_poll, sealed) == sealed;
                 let applied = self.engine.applied();
-                if reclaims && is_old && applied != applied_at_last_estimate {
+                // An error can be ignored here, because writers get it too.
+                if reclaims
+                    && is_old
+                    && applied != applied_at_last_estimate
+                    && matches!(self.reclaim_space(), Ok(false))
+                {
                     applied_at_last_estimate = applied;
-                    // Writers see the same errors.
-                    let _ = self.reclaim_space();
                 }
             }
             self.work_until_idle(work);
@@ -229,14 +232,17 @@ impl Background {
     }
 
     /// Seals the active memtable if it is worth flushing early, or is over a budget that has
-    /// shrunk.
+    /// shrunk, and makes sure that sealed memtables can be flushed. Returns whether a flush is
+    /// pending.
     pub(crate) fn reclaim_space(&self) -> Result<bool> {
         let engine = &self.engine;
-        let can_seal = engine.state().sealed.is_empty();
-        if !(can_seal && (engine.wants_seal() || engine.is_flush_worthwhile())) {
-            return Ok(false);
+        // An earlier memtable goes first, so that a failing disk does not pile up small ones.
+        if engine.state().sealed.is_empty() {
+            if !engine.wants_seal() && !engine.is_flush_worthwhile() {
+                return Ok(false);
+            }
+            self.committer.seal()?;
         }
-        self.committer.seal()?;
         // Only durable entries can be flushed, and writers at level `Memory` never sync.
         if self.wal.durable().0 < engine.applied().0 {
             self.wal.sync()?;

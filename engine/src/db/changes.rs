@@ -4,8 +4,14 @@ use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use crate::types::key::{FullRange, KEYSPACE_LEN, full_key};
+use crate::types::key::{FullRange, KEYSPACE_LEN, full_key, successor};
 use crate::{Batch, Direction, KeyspaceId, Pair, Range, Read, Result, Value};
+
+/// A scan remembers the deleted keys before its first pair if there are at least this many.
+const DEAD_RUN_MIN: usize = 4;
+
+/// The maximum number of such runs that an entry remembers.
+const DEAD_RUNS_MAX: usize = 64;
 
 /// The writes of one entry. Reads see these writes on top of the state before the entry.
 ///
@@ -36,6 +42,9 @@ pub struct Changes<'a> {
     start: Savepoint,
     /// Built on demand, because most entries read nothing after they have written.
     overlay: RefCell<Overlay>,
+    /// Ranges without a visible key, oldest first. Without them, an entry that repeatedly pops the
+    /// first key of a range would step over all its earlier deletions each time.
+    dead_runs: RefCell<Vec<FullRange>>,
 }
 
 /// A point in an entry's writes that [`Changes::rollback`] can return to.
@@ -66,7 +75,7 @@ impl<'a> Changes<'a> {
     pub fn new(base: &'a dyn Read, batch: &'a mut Batch) -> Self {
         let start = Savepoint { count: batch.len(), len: batch.encoded().len() };
         let overlay = RefCell::new(Overlay { indexed_len: start.len, ..Overlay::default() });
-        Self { base, batch, start, overlay }
+        Self { base, batch, start, overlay, dead_runs: RefCell::default() }
     }
 
     /// Sets `key` to `value`.
@@ -152,6 +161,7 @@ impl<'a> Changes<'a> {
                 };
             }
             overlay.indexed_len = savepoint.len;
+            self.dead_runs.get_mut().clear();
         }
         self.batch.truncate(savepoint.count, savepoint.len);
     }
@@ -165,11 +175,58 @@ impl<'a> Changes<'a> {
             for op in Batch::decode(&encoded[overlay.indexed_len..]) {
                 let op = op.expect("a batch decodes its own operations");
                 let write = op.value.map(|value| Value::from(value.to_vec()));
-                overlay.undo.push(overlay.writes.insert(full_key(op.keyspace, op.key), write));
+                let key = full_key(op.keyspace, op.key);
+                if write.is_some() {
+                    self.split_dead_runs(&key);
+                }
+                overlay.undo.push(overlay.writes.insert(key, write));
             }
             overlay.indexed_len = encoded.len();
         }
         self.overlay.borrow()
+    }
+
+    /// Removes a key that was put from the dead runs.
+    fn split_dead_runs(&self, key: &[u8]) {
+        let mut runs = self.dead_runs.borrow_mut();
+        for run in runs
+            .extract_if(.., |run| (&run.start[..]..&run.end[..]).contains(&key))
+            .collect::<Vec<_>>()
+        {
+            push_run(&mut runs, FullRange { start: run.start, end: key.to_vec() });
+            push_run(&mut runs, FullRange { start: successor(key), end: run.end });
+        }
+    }
+
+    /// Narrows `range` by the dead run at its leading bound. Returns `None` if nothing is left.
+    fn skip_dead_run(&self, full: &FullRange, mut range: Range) -> Option<Range> {
+        let runs = self.dead_runs.borrow();
+        if range.direction == Direction::Forward {
+            let leading = runs.iter().filter(|run| run.start <= full.start && full.start < run.end);
+            if let Some(end) = leading.map(|run| &run.end).max() {
+                range.start =
+                    (*end < full.end).then(|| Bound::Included(end[KEYSPACE_LEN..].to_vec()))?;
+            }
+        } else {
+            let leading = runs.iter().filter(|run| run.start < full.end && full.end <= run.end);
+            if let Some(start) = leading.map(|run| &run.start).min() {
+                range.end = (*start > full.start)
+                    .then(|| Bound::Excluded(start[KEYSPACE_LEN..].to_vec()))?;
+            }
+        }
+        Some(range)
+    }
+
+    /// Records that a scan of `run` found nothing before the full key `first`, or nothing at all.
+    fn add_dead_run(&self, mut run: FullRange, first: Option<Vec<u8>>, direction: Direction) {
+        match (first, direction) {
+            (Some(key), Direction::Forward) => run.end = key,
+            (Some(key), Direction::Backward) => run.start = successor(&key),
+            (None, _) => {}
+        }
+        let mut runs = self.dead_runs.borrow_mut();
+        runs.retain(|old| old.start < run.start || old.end > run.end);
+        push_run(&mut runs, run);
     }
 
     /// Iterates over the entry's own writes in `range`, with one seek per step.
@@ -196,6 +253,15 @@ impl<'a> Changes<'a> {
     }
 }
 
+fn push_run(runs: &mut Vec<FullRange>, run: FullRange) {
+    if run.start < run.end {
+        if runs.len() == DEAD_RUNS_MAX {
+            runs.remove(0);
+        }
+        runs.push(run);
+    }
+}
+
 impl Read for Changes<'_> {
     fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
         if self.written_rows() > 0
@@ -214,11 +280,16 @@ impl Read for Changes<'_> {
         if self.written_rows() == 0 {
             return self.base.range(keyspace, range);
         }
-        let direction = range.direction;
+        // Indexing the latest puts also removes them from the dead runs.
+        drop(self.overlay());
+        let (full, direction) = (FullRange::new(keyspace, &range), range.direction);
+        let Some(range) = self.skip_dead_run(&full, range) else {
+            return Box::new(std::iter::empty());
+        };
         let mut writes = self.writes_in(keyspace, &range).peekable();
         let mut base = self.base.range(keyspace, range).peekable();
         let mut has_failed = false;
-        Box::new(std::iter::from_fn(move || {
+        let mut next_pair = move |deleted: &mut usize| {
             while !has_failed {
                 let is_base_next = match (base.peek(), writes.peek()) {
                     (None, None) => break,
@@ -237,8 +308,21 @@ impl Read for Changes<'_> {
                 if let Some(value) = write {
                     return Some(Ok((key, value)));
                 }
+                *deleted += 1;
             }
             None
+        };
+        let mut unstarted = Some(full);
+        Box::new(std::iter::from_fn(move || {
+            let mut deleted = 0;
+            let pair = next_pair(&mut deleted).transpose();
+            if let (Some(full), Ok(first)) = (unstarted.take(), &pair)
+                && deleted >= DEAD_RUN_MIN
+            {
+                let first = first.as_ref().map(|(key, _)| full_key(keyspace, key));
+                self.add_dead_run(full, first, direction);
+            }
+            pair.transpose()
         }))
     }
 }
@@ -300,7 +384,7 @@ mod tests {
     fn nested_rollbacks_and_ranges_match_a_sorted_map() {
         let base = Pairs(vec![(b"a", b"1"), (b"c", b"3"), (b"e", b"5")]);
         let keyspace = KeyspaceId::DEFAULT;
-        for seed in 0..50 {
+        for seed in 0..500 {
             let mut random = strandline_wal::disk::simulated::Random::new(seed);
             let mut batch = Batch::new();
             let mut changes = Changes::new(&base, &mut batch);
@@ -310,11 +394,11 @@ mod tests {
             for step in 0..200_u8 {
                 let [key, other] = [(); 2].map(|()| vec![b"abcdefg"[random.index(7)]]);
                 match random.below(8) {
-                    0..3 => {
+                    0 => {
                         changes.put(keyspace, &key, &[step]).unwrap();
                         model.insert(key, vec![step]);
                     }
-                    3 => {
+                    1..4 => {
                         changes.delete(keyspace, &key).unwrap();
                         model.remove(&key);
                     }
@@ -348,6 +432,44 @@ mod tests {
             }
             changes.rollback(savepoints[0].0);
             assert_eq!(batch, Batch::new(), "seed {seed}");
+        }
+    }
+
+    /// A state that counts the pairs that scans take from it.
+    struct Counting(BTreeMap<Vec<u8>, Value>, std::cell::Cell<usize>);
+
+    impl Read for Counting {
+        fn get(&self, _: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
+            Ok(self.0.get(key).cloned())
+        }
+
+        fn range<'a>(
+            &'a self,
+            _: KeyspaceId,
+            range: Range,
+        ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
+            let mut pairs = self.0.range((range.start, range.end));
+            Box::new(std::iter::from_fn(move || {
+                self.1.set(self.1.get() + 1);
+                let is_forward = range.direction == Direction::Forward;
+                let (key, value) = if is_forward { pairs.next() } else { pairs.next_back() }?;
+                Some(Ok((key.clone(), value.clone())))
+            }))
+        }
+    }
+
+    #[test]
+    fn popping_many_keys_in_one_entry_takes_linear_work() {
+        for range in [Range::all(), Range::all().backward()] {
+            let pairs = (0..1000).map(|at| (format!("{at:04}").into_bytes(), Vec::new().into()));
+            let (base, mut batch) = (Counting(pairs.collect(), 0.into()), Batch::new());
+            let mut changes = Changes::new(&base, &mut batch);
+            for _ in 0..1000 {
+                let first = changes.range(KeyspaceId::DEFAULT, range.clone()).next();
+                changes.delete(KeyspaceId::DEFAULT, &first.unwrap().unwrap().0).unwrap();
+            }
+            assert!(changes.range(KeyspaceId::DEFAULT, range).next().is_none());
+            assert!(base.1.get() < 10_000, "{} pairs were read", base.1.get());
         }
     }
 

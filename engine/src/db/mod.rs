@@ -443,7 +443,7 @@ impl Db {
     }
 
     /// Starts a flush if recent writes have deleted enough keys or bytes to make compacting them
-    /// worthwhile, and returns whether it did.
+    /// worthwhile, and returns whether a flush is pending.
     ///
     /// The background threads do this every few seconds. A store without them should call it at a
     /// similar rate, because deletions alone may never fill a memtable.

@@ -86,6 +86,20 @@ fn values_that_a_view_kept_alive_are_reclaimed_after_it_closes() {
     assert!(db.stats().0.stored_bytes() < 1 << 20, "{:?}", db.stats().0);
 }
 
+/// The sealed memtable is not durable, and no writer is left to sync it.
+#[test]
+fn deletions_behind_an_unsynced_memtable_are_reclaimed() {
+    let db = open(options());
+    let large = load(&db);
+    write(&db, 100_000..110_000, Some(b"small"));
+    write(&db, large, None);
+    assert_eq!(db.stats().0.sealed, 1);
+    while db.reclaim_space().unwrap() {
+        work(&db);
+    }
+    assert!(db.stats().0.stored_bytes() < 1 << 20, "{:?}", db.stats().0);
+}
+
 #[test]
 fn a_few_small_writes_are_not_flushed_early() {
     let db = open(options());
