@@ -1,0 +1,18 @@
+# Build from the root of the repository:
+#   docker build -f deploy/Dockerfile -t strandline .
+FROM rust:1-bookworm AS build
+WORKDIR /source
+COPY . .
+RUN cargo build --release --locked -p strandline-server
+
+FROM debian:bookworm-slim
+COPY --from=build /source/target/release/strandline /usr/local/bin/strandline
+RUN install -d -o 10001 -g 10001 -m 700 /data
+USER 10001:10001
+VOLUME /data
+ENV STRANDLINE_DIR=/data
+# The server refuses this address without a password, so set STRANDLINE_REQUIREPASS.
+ENV STRANDLINE_BIND=0.0.0.0
+EXPOSE 6379 16379
+ENTRYPOINT ["strandline"]
+CMD ["serve"]

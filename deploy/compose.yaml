@@ -1,0 +1,51 @@
+# A three-node cluster on one host. See docs/guides/deploying.md for the secrets that it needs.
+name: strandline
+
+x-node: &node
+  image: strandline
+  restart: unless-stopped
+  mem_limit: 1g
+  stop_grace_period: 30s
+  secrets: [cluster-secret]
+  healthcheck:
+    test: [CMD, strandline, cluster, status]
+    interval: 10s
+
+x-settings: &settings
+  STRANDLINE_CLUSTER: 1=node1:6379@16379,2=node2:6379@16379,3=node3:6379@16379
+  STRANDLINE_CLUSTER_SECRET_FILE: /run/secrets/cluster-secret
+  STRANDLINE_REQUIREPASS: ${PASSWORD:?set PASSWORD to the password for clients}
+  # Containers share the CPU, so allow longer pauses than the default before an election.
+  STRANDLINE_ELECTION_MS: "1000"
+
+services:
+  node1:
+    <<: *node
+    environment:
+      <<: *settings
+      STRANDLINE_NODE_ID: "1"
+    ports: ["127.0.0.1:7001:6379"]
+    volumes: ["data1:/data"]
+  node2:
+    <<: *node
+    environment:
+      <<: *settings
+      STRANDLINE_NODE_ID: "2"
+    ports: ["127.0.0.1:7002:6379"]
+    volumes: ["data2:/data"]
+  node3:
+    <<: *node
+    environment:
+      <<: *settings
+      STRANDLINE_NODE_ID: "3"
+    ports: ["127.0.0.1:7003:6379"]
+    volumes: ["data3:/data"]
+
+volumes:
+  data1:
+  data2:
+  data3:
+
+secrets:
+  cluster-secret:
+    file: secrets/cluster-secret

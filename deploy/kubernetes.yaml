@@ -1,0 +1,138 @@
+# A three-node cluster for Kubernetes 1.31 or later. It needs a Secret named strandline with the keys
+# password and cluster-secret. See docs/guides/deploying.md.
+apiVersion: v1
+kind: Service
+metadata:
+  name: strandline
+spec:
+  # Every node accepts reads and writes, so clients can connect to any of them.
+  selector:
+    app: strandline
+  ports:
+    - name: redis
+      port: 6379
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: strandline-peers
+spec:
+  clusterIP: None
+  # A pod is ready only when there is a leader, and the pods need each other's names to elect one.
+  publishNotReadyAddresses: true
+  selector:
+    app: strandline
+  ports:
+    - name: peer
+      port: 16379
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: strandline
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app: strandline
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: strandline
+spec:
+  serviceName: strandline-peers
+  # Scaling does not change the members. Use `strandline cluster add` and `remove` for that.
+  replicas: 3
+  # The ordinal of a pod is its node ID, and node IDs start at 1.
+  ordinals:
+    start: 1
+  # The first election needs all nodes, so they must not wait for each other.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      app: strandline
+  template:
+    metadata:
+      labels:
+        app: strandline
+    spec:
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app: strandline
+      containers:
+        - name: strandline
+          image: strandline # Replace this with the image in your registry.
+          args:
+            - serve
+            - --dir=/data/node
+            - --cluster=1=strandline-1.strandline-peers:6379@16379,2=strandline-2.strandline-peers:6379@16379,3=strandline-3.strandline-peers:6379@16379
+            - --cluster-secret-file=/run/secrets/cluster-secret
+            - --election-ms=1000
+            - --log-format=json
+          env:
+            - name: STRANDLINE_NODE_ID
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+            - name: STRANDLINE_REQUIREPASS
+              valueFrom:
+                secretKeyRef:
+                  name: strandline
+                  key: password
+          ports:
+            - name: redis
+              containerPort: 6379
+            - name: peer
+              containerPort: 16379
+          # There is no liveness probe: restarting a node does not bring back a lost majority.
+          readinessProbe:
+            exec:
+              command: [strandline, cluster, status]
+            periodSeconds: 5
+            timeoutSeconds: 5
+          resources:
+            requests:
+              cpu: "1"
+              memory: 1Gi
+            limits:
+              memory: 1Gi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - name: data
+              mountPath: /data
+            - name: secrets
+              mountPath: /run/secrets
+              readOnly: true
+      volumes:
+        - name: secrets
+          secret:
+            secretName: strandline
+            defaultMode: 0440
+            items:
+              - key: cluster-secret
+                path: cluster-secret
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests:
+            storage: 20Gi
