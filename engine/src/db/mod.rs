@@ -387,6 +387,11 @@ impl Db {
         (self.inner.engine.stats(), self.inner.wal.stats())
     }
 
+    /// Returns the memory budget that the store was opened with, if any.
+    pub fn memory_budget(&self) -> Option<&crate::MemoryBudget> {
+        self.inner.engine.options.memory_budget.as_ref()
+    }
+
     /// Hashes all visible data. Stores with equal contents have equal digests.
     ///
     /// # Errors

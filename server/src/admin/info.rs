@@ -96,6 +96,8 @@ fn memory(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "used_memory_rss:{bytes}\r\nused_memory_rss_human:{}M\r\n", bytes >> 20)?;
     write!(out, "used_memory_peak:{bytes}\r\nused_memory_lua:0\r\n")?;
     let budget = server.config().memory_budget();
+    let engine = server.store.db().memory_budget().map_or(0, |engine| engine.usage().total());
+    write!(out, "used_memory_engine:{engine}\r\n")?;
     write!(out, "maxmemory:{budget}\r\n")?;
     write!(out, "maxmemory_human:{}M\r\nmaxmemory_policy:noeviction\r\n", budget >> 20)?;
     write!(out, "mem_fragmentation_ratio:1.00\r\nmem_allocator:system\r\n")?;

@@ -303,6 +303,11 @@ impl Config {
         if (1..BUDGET_MIN).contains(&self.bytes("maxmemory")) {
             return Err(self.invalid("maxmemory", "it must be 0 or at least 16mb"));
         }
+        let share_max = self.memory_budget() / 2;
+        if self.bytes("cache-bytes") > share_max {
+            let reason = format!("it exceeds half of the budget, {share_max} bytes: raise maxmemory");
+            return Err(self.invalid("cache-bytes", reason));
+        }
         Ok(())
     }
 
@@ -367,6 +372,16 @@ impl Config {
             0 => default().max(BUDGET_MIN),
             bytes => bytes,
         }
+    }
+
+    /// Returns the bytes of the budget that are left for the engine's memtables, block cache and WAL
+    /// buffers. It is at least a quarter, because the buffer limits are rarely reached and may be set
+    /// high.
+    pub fn engine_memory(&self) -> usize {
+        let budget = self.memory_budget();
+        let others = ["cache-bytes", "maxmemory-clients", "in-flight-bytes-max"];
+        let left = others.iter().fold(budget, |left, name| left.saturating_sub(self.bytes(name)));
+        usize::try_from(left.max(budget / 4)).unwrap_or(usize::MAX)
     }
 
     /// Returns the name, value and origin of every setting, in table order.

@@ -160,7 +160,7 @@ const STORAGE: &[Setting] = &[
 
 #[rustfmt::skip]
 const MEMORY: &[Setting] = &[
-    startup("maxmemory", Bytes, "0",
+    live("maxmemory", Bytes, "0",
         "Budget for memtables, caches and buffers; it does not limit the data. 0 derives it from \
          the cgroup limit."),
     live("cache-bytes", BytesOrPercent, "12%",

@@ -46,6 +46,7 @@ fn errors_name_the_line_and_the_alternative() {
         ("rename-command FLUSHALL \"\"", "ACL"),
         ("user alice on >hunter2", "user cannot be '': not supported"),
         ("maxmemory 1mb", "at least 16mb"),
+        ("maxmemory 100mb\ncache-bytes 1gb", "raise maxmemory"),
         ("join yes", "only to a node of a cluster"),
         ("cluster 1=a:1@2\nmin-replicas-to-write 1", "line 2: min-replicas-to-write"),
     ] {
@@ -109,6 +110,7 @@ fn percentages_refer_to_the_memory_budget() {
     let config = parse("maxmemory 100m\ncache-bytes 10%\nmaxmemory-clients 1mb").unwrap();
     assert_eq!(config.bytes("cache-bytes"), 10_000_000);
     assert_eq!(config.bytes("maxmemory-clients"), 1 << 20);
+    assert_eq!(config.engine_memory(), 84_000_000 - (1 << 20));
 }
 
 /// Renders the generated part of `docs/reference/configuration.md`.

@@ -210,6 +210,9 @@ impl Server {
         live.serves_stale.store(config.is_on("replica-serve-stale-data"), Ordering::Relaxed);
         live.stale_read_max_us.store(number("stale-read-max-ms") * 1000, Ordering::Relaxed);
         self.store.redis().cache.set_len_max(config.size("cache-bytes"));
+        if let Some(budget) = self.store.db().memory_budget() {
+            budget.set_limit(config.engine_memory());
+        }
         let durability = match config.get("durability") {
             "memory" => Durability::Memory,
             _ => Durability::Disk,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use strandline_engine::{DbOptions, Index};
+use strandline_engine::{DbOptions, Index, MemoryBudget};
 use strandline_node::{GroupOptions, NodeList, NodeOptions};
 use strandline_wal::disk::SyncMethod;
 
@@ -115,7 +115,8 @@ pub fn start(config: Config) -> Result<Node> {
 fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     config.validate()?;
     let sync_method = parse_sync_method(config.get("wal-sync-method"));
-    let options = DbOptions { sync_method, wal: log_options(&config), ..DbOptions::default() };
+    let mut options = DbOptions { sync_method, wal: log_options(&config), ..DbOptions::default() };
+    options.engine.memory_budget = Some(MemoryBudget::new(config.engine_memory()));
     let Some(node) = node_options(&config)? else {
         return start_listening(config, listeners, |dir| Ok(Store::open(dir, options)?));
     };

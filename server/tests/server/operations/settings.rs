@@ -73,7 +73,7 @@ fn unimplemented_effects_are_refused() {
         "debug flushall",
         "config rewrite",
         "config set maxmemory-policy allkeys-lru",
-        "config set maxmemory 1gb",
+        "config set maxmemory 1kb",
         "config set proto-max-bulk-len 1mb",
         "config set latency-monitor-threshold 10",
     ] {
@@ -82,6 +82,35 @@ fn unimplemented_effects_are_refused() {
     }
     assert_eq!(client.ask("config set appendfsync everysec hz 20"), "OK");
     assert_eq!(client.ask("config get durability"), "durability disk");
+}
+
+#[test]
+fn the_memory_budget_follows_the_cgroup_limit_and_maxmemory() {
+    const LIMIT: &str = "mount -t tmpfs limits /sys/fs/cgroup && \
+                         echo 134217728 > /sys/fs/cgroup/memory.max";
+    if is_available(&format!("unshare -rm sh -c '{LIMIT}'")) {
+        let dir = Directory::new();
+        let script = format!("{LIMIT} && exec $0 serve --port 0 --logfile log");
+        let mut command = std::process::Command::new("unshare");
+        command.args(["-rm", "sh", "-c", &script, env!("CARGO_BIN_EXE_strandline")]);
+        let child = command.current_dir(dir.sibling("")).spawn().unwrap();
+        let server = Server { dir, port: 0, child };
+        await_file(&server.dir.sibling("log"), "the memory budget is 64 MiB");
+    }
+
+    let server = Server::start("--maxmemory 1gb");
+    let mut client = server.client();
+    assert_eq!(client.ask("config set maxmemory 16mb"), "OK");
+    for number in 0..200 {
+        assert_eq!(client.ask(&format!("setrange key{number} 200000 x")), "200001");
+    }
+    let info = client.ask("info memory");
+    let field = |name: &str| -> u64 {
+        info.lines().find_map(|line| line.strip_prefix(name)).unwrap().parse().unwrap()
+    };
+    assert_eq!(field("maxmemory:"), 16 << 20);
+    assert!(field("used_memory_engine:") < 16 << 20, "{info}");
+    assert_eq!(client.ask("dbsize"), "200", "the budget does not limit the data");
 }
 
 #[test]
