@@ -94,6 +94,10 @@ pub const POINT_AHEAD_OF_DISK: u8 = 45;
 pub const MEMBERS_FORGOTTEN: u8 = 46;
 /// A directory is locked while writes of an earlier process are under way in it.
 pub const LATE_WRITES_NOT_AWAITED: u8 = 47;
+/// A reply is matched to a proposal by its index, without regard to the term.
+pub const REPLY_MATCHED_BY_INDEX: u8 = 48;
+/// A forwarded write whose outcome is unknown is sent again to the next leader.
+pub const FORWARD_RESENT: u8 = 49;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

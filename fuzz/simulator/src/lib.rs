@@ -1,14 +1,15 @@
 //! Deterministic simulation testing for a Strandline cluster.
 //!
-//! The real WAL, engine and replication code runs in one thread on simulated disks, a simulated
-//! network and virtual time. A single seed determines the faults, the client operations and all
-//! latencies, so a failing run can be replayed exactly. Run the binary with `--help` for usage.
+//! The real WAL, engine, replication, forwarding and Redis state machine run in one thread on
+//! simulated disks, a simulated network and virtual time. A single seed determines the faults, the
+//! client operations and all latencies, so a failing run can be replayed exactly. Run the binary
+//! with `--help` for usage.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | [`simulation`] | the event loop and the phases of one run |
 //! | [`cluster`] | nodes, processes, the network and virtual time |
-//! | [`workload`] | clients, their operations and the replicated state machine |
+//! | [`workload`] | clients, their Redis commands, and active expiry |
 //! | [`faults`] | the choice and injection of faults, and scripted scenarios |
 //! | [`checkers`] | the safety and liveness properties |
 //! | [`runner`] | running many seeds, minimizing failures, and canaries |

@@ -8,15 +8,16 @@
 //!
 //! The event handlers are in [`crate::cluster`], [`crate::workload`] and [`crate::faults`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use strandline_engine::Index;
-use strandline_replication::{Member, MemberRole, Output, ReplicaId};
+use strandline_replication::group::{Input, PeerMessage};
+use strandline_replication::{Member, MemberRole, ReplicaId};
 use strandline_wal::disk::simulated::Random;
 
 use crate::checkers::agreement::Oracle;
 use crate::checkers::election::Leaders;
-use crate::checkers::promises::{Promise, Promises};
+use crate::checkers::promises::Promises;
 use crate::checkers::staleness::StaleRead;
 use crate::checkers::violation::{CheckResult, Checker, Violation};
 use crate::cluster::network::{LinkFaults, Network};
@@ -30,6 +31,7 @@ use crate::hash::Hash;
 use crate::runner::stats::Stats;
 use crate::workload::client::{Client, Reply};
 use crate::workload::history::History;
+use crate::workload::machine::Catalog;
 use crate::workload::requests::Request;
 
 /// An event scheduled in virtual time.
@@ -46,9 +48,13 @@ pub(crate) enum Event {
         from: ReplicaId,
         lifetime: u64,
         to: ReplicaId,
-        bytes: Vec<u8>,
-        promise: Option<Promise>,
-    },
+        message: Box<PeerMessage> },
+    /// A node's transport reports that it could not send a forwarded proposal.
+    ForwardNotSent { node: ReplicaId, lifetime: u64, forward: u64 },
+    /// A node's apply thread runs its task.
+    ApplyRuns { node: ReplicaId, lifetime: u64 },
+    /// The result of an apply task reaches the replica.
+    ApplyReports { node: ReplicaId, lifetime: u64 },
     /// A busy node takes the next event from its inbox.
     Wake { node: ReplicaId },
     /// A durable write completes.
@@ -138,8 +144,8 @@ pub(crate) struct Simulation {
     pub(crate) tokens: u64,
     /// The client of each attempt that can still be answered, by token.
     pub(crate) attempts: BTreeMap<u64, usize>,
-    /// The tokens of attempts to open a session.
-    pub(crate) openings: BTreeSet<u64>,
+    /// The operation behind each proposed command.
+    pub(crate) catalog: Catalog,
     /// The last register value issued. Each value is written once.
     pub(crate) values: u64,
     /// The last client ID issued.
@@ -152,8 +158,7 @@ pub(crate) struct Simulation {
     pub(crate) hash: Hash,
     /// True if events are printed.
     pub(crate) is_traced: bool,
-    /// A buffer for replica output, reused between steps.
-    pub(crate) output: Output,
+    
 }
 
 /// The time allowed for settling. An election takes up to a second and a client retry up to two. A
@@ -204,13 +209,13 @@ impl Simulation {
             stale_leader: StaleLeader::None,
             tokens: 0,
             attempts: BTreeMap::new(),
-            openings: BTreeSet::new(),
+            catalog: Catalog::default(),
             values: 0,
             streams: streams.collect(),
             random: swarm.stream("run"),
             hash: Hash::default(),
             is_traced,
-            output: Output::default(),
+            
             swarm,
         };
         for id in ids {
@@ -291,6 +296,10 @@ impl Simulation {
             && let Some(event) = node.inbox.pop_front()
         {
             self.perform(event)?;
+            // The last event of a round may not have reached the replica.
+            if self.nodes[&id].needs_flush && self.nodes[&id].inbox.is_empty() {
+                self.process(id, Input::Flush)?;
+            }
         }
         self.wake_when_ready(id);
         Ok(())
@@ -301,13 +310,21 @@ impl Simulation {
             Event::Wake { node } => self.on_wake(node),
             Event::Tick { node, lifetime } => self.ticks(node, lifetime),
             Event::Work { node, lifetime } => self.do_background_work(node, lifetime),
-            Event::MessageArrives { to, bytes, .. } => self.on_message(to, &bytes),
-            Event::MessageDeparts { from, lifetime, to, bytes, promise } => {
+            Event::MessageArrives { from, to, bytes } => self.on_message(from, to, bytes),
+            Event::MessageDeparts { from, lifetime, to, message } => {
                 if self.nodes[&from].lifetime == lifetime && self.nodes[&from].is_up() {
-                    return self.send(from, to, bytes, promise);
+                    return self.send(from, to, &message);
                 }
                 Ok(())
             }
+            Event::ForwardNotSent { node, lifetime, forward } => {
+                if self.nodes[&node].lifetime == lifetime {
+                    return self.process(node, Input::NotSent(forward));
+                }
+                Ok(())
+            }
+            Event::ApplyRuns { node, lifetime } => self.run_apply(node, lifetime),
+            Event::ApplyReports { node, lifetime } => self.report_apply(node, lifetime),
             Event::WriteCompletes { node, lifetime, write } => {
                 self.on_write_complete(node, lifetime, write)
             }
@@ -350,7 +367,7 @@ impl Simulation {
         match event {
             Event::Tick { node, .. }
             | Event::Work { node, .. }
-            | Event::WriteCompletes { node, .. }
+            | Event::WriteCompletes { node, .. } | Event::ForwardNotSent { node, .. } | Event::ApplyReports { node, .. }
             | Event::RequestArrives { node, .. }
             | Event::MessageArrives { to: node, .. } => Some(*node),
             _ => None,

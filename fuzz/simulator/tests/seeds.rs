@@ -23,7 +23,7 @@ fn run(profile: &str, seeds: std::ops::Range<u64>) -> Stats {
 #[test]
 #[cfg_attr(
     debug_assertions,
-    ignore = "run has it optimised/takes minutes in a debug build; CI runs it in a release build/run has it optimised"
+    ignore = "takes minutes in a debug build; CI runs it in a release build"
 )]
 fn clusters_without_faults_serve_and_agree() {
     let stats = run("calm", 1..2);
@@ -37,6 +37,7 @@ fn clusters_without_faults_serve_and_agree() {
 fn clusters_with_faults_keep_their_promises() {
     let stats = run("default", 1..8);
     assert!(stats.power_cuts > 0 && stats.kills > 0 && stats.acknowledged > 0);
+    assert!(stats.forwards > 0 && stats.delayed_applies > 0 && stats.sweeps > 0, "{stats:?}");
     run("reads", 1..3);
     run("snapshots", 1..3);
 }

@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use strandline_engine::{EntryHeader, Index};
+use strandline_wal::canary;
 
 use super::{LogId, NodeId, Refusal, ReplyBuffer};
 
@@ -146,6 +147,8 @@ pub(super) struct Forwarded {
     /// Whether this replica will see the entries if they are committed. A witness does not, and a
     /// snapshot can skip them.
     pub(super) is_traceable: bool,
+    /// A copy of the entries for [`canary::FORWARD_RESENT`]. Otherwise empty.
+    pub(super) canary_entries: Vec<Vec<u8>>,
 }
 
 /// The proposals that the proposing thread passes to the applying thread.
@@ -229,7 +232,7 @@ impl Matcher {
             let is_overwritten = |Pending { first, .. }: &Pending| {
                 first.term < term || first.index <= index && first.term != term
             };
-            if !self.pending.front().is_some_and(is_overwritten) {
+            if !self.pending.front().is_some_and(is_overwritten) || canary::is_on(canary::REPLY_MATCHED_BY_INDEX) {
                 break;
             }
             let lost = self.pending.pop_front().expect("the front was just examined");
@@ -359,7 +362,7 @@ mod tests {
         fn forward(&self, id: u64, term: u64, count: u64) {
             let (waiter, leader) = (self.waiter(id), NodeId(2));
             let sent =
-                Forwarded { waiter, count, leader, term, deadline_us: 0, is_traceable: true };
+                Forwarded { waiter, count, leader, term, deadline_us: 0, is_traceable: true, canary_entries: Vec::new() };
             self.matcher.registry.with_forwarded(|all| all.insert(id, sent));
         }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader};
+use strandline_wal::canary;
 use strandline_wal::disk::Disk;
 
 use super::machine::addresses_entry;
@@ -356,6 +357,7 @@ impl GroupReplica {
                     self.leader = leader.map(NodeId::hosting);
                     if let Some(new) = self.leader {
                         self.hurry_forwarded(|leader| leader != new);
+if canary::is_on(canary::FORWARD_RESENT) { self.resend_forwarded(new); }
                     }
                     effects.outcomes.push(outcome);
                 }
@@ -528,6 +530,7 @@ impl GroupReplica {
             term,
             deadline_us: self.now.steady_us + FORWARD_TIMEOUT_US,
             is_traceable: !self.nodes.own().is_witness,
+canary_entries: if canary::is_on(canary::FORWARD_RESENT) { entries.clone() } else { Vec::new() },
         };
         self.shared.registry.with_forwarded(|all| all.insert(id, sent));
         effects.messages.push((leader, PeerMessage::Forward { id, term, format, entries }));
@@ -546,6 +549,14 @@ impl GroupReplica {
                 sent.deadline_us = sent.deadline_us.min(deadline_us);
             }
         });
+    }
+
+    /// A deliberate bug: proposes again what an earlier leader may already have appended.
+    fn resend_forwarded(&mut self, leader: NodeId) {
+        for sent in self.shared.registry.take_forwarded(|sent| sent.leader != leader) {
+            let proposal = Proposal { entries: sent.canary_entries, waiter: sent.waiter };
+            self.held.push(Queued { proposal, term: None });
+        }
     }
 
     fn reply_to_peers(&self, effects: &mut Effects) {

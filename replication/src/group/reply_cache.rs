@@ -18,6 +18,8 @@ use strandline_engine::{
     Changes, Direction, Error, Index, KeyspaceId, Range, Read, Result, Skipped,
 };
 
+use strandline_wal::canary;
+
 use crate::{Request, SESSION_WINDOW, Sessions};
 
 /// Longer replies are not cached. A session caches at most [`SESSION_WINDOW`] replies.
@@ -90,6 +92,7 @@ impl ReplyCache {
     ) -> Result<RequestState> {
         let highest = self.sessions.highest(request.session);
         match self.sessions.execute(index.0, request) {
+Some(Skipped::Repeated) if canary::is_on(canary::RETRY_APPLIED_TWICE) => { Ok(RequestState::New) }
             None => {
                 let highest = highest.expect("only an open session executes requests");
                 let old_floor = highest.saturating_sub(SESSION_WINDOW);
@@ -124,7 +127,8 @@ impl ReplyCache {
 
     /// Appends the table of sessions to a state machine's state.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        self.sessions.encode(out);
+        if canary::is_on(canary::SESSIONS_NOT_IN_SNAPSHOT) { return Sessions::default().encode(out); }
+self.sessions.encode(out);
     }
 
     /// Restores what [`encode`](Self::encode) wrote and returns the bytes that follow it.

@@ -10,7 +10,7 @@ use strandline_engine::{Index, Skipped};
 
 use crate::checkers::violation::{CheckResult, Checker, Violation};
 use crate::hash::{self, Digest};
-use crate::workload::machine::{ApplyEvent, link};
+use crate::workload::machine::{ApplyEvent, CommandRecord, link};
 use crate::workload::operation::{
     Action, Answer, Operation, read_register, register_key, register_value,
 };
@@ -33,6 +33,8 @@ pub struct Executed {
 /// The record of all commands executed by any replica.
 #[derive(Debug, Default)]
 pub struct Oracle {
+    /// Every command, including those that are not operations on registers.
+    commands: BTreeMap<Index, CommandRecord>,
     executed: BTreeMap<Index, Executed>,
     /// The term, client ID, operation number and reason of each skipped entry.
     skipped: BTreeMap<Index, (u64, u64, u64, Skipped)>,
@@ -60,7 +62,14 @@ impl Oracle {
                 }
                 Ok(())
             }
-            ApplyEvent::Session { .. } => Ok(()),
+            ApplyEvent::Applied { index, record } => {
+                let known = *self.commands.entry(*index).or_insert(*record);
+                if known != *record {
+                    let reason = format!("{who} has {record:?} at index {index}, not {known:?}");
+                    return Err(Violation::new(Checker::Agreement, reason));
+                }
+                Ok(())
+            }
             ApplyEvent::Skipped { index, term, operation, reason } => {
                 self.skip(who, *index, *term, operation, *reason)
             }
@@ -158,7 +167,7 @@ impl Oracle {
             return Err(Violation::new(Checker::Agreement, reason));
         }
         let past = self.executed.last_key_value().map_or(0, |(_, executed)| executed.chain);
-        if link(past, index, term, &operation.command(), answer) != chain {
+        if link(past, index, term, operation, answer) != chain {
             let reason =
                 format!("{who} executes at index {index} after a different history than others");
             return Err(Violation::new(Checker::Agreement, reason));
@@ -220,7 +229,12 @@ impl Oracle {
         Err(Violation::new(Checker::Agreement, reason))
     }
 
-    /// Returns the command executed at an index.
+    /// Returns the command of any kind at an index, and its reply.
+    pub fn command_at(&self, index: Index) -> Option<CommandRecord> {
+        self.commands.get(&index).copied()
+    }
+
+    /// Returns the operation executed at an index.
     pub fn at(&self, index: Index) -> Option<&Executed> {
         self.executed.get(&index)
     }
@@ -257,7 +271,7 @@ mod tests {
             let (client, number, action) = (*client, *number, *action);
             let operation = Operation { client, number, action, padding: 0 };
             let answer = oracle.execute(&operation);
-            chain = link(chain, Index(*index), *term, &operation.command(), answer);
+            chain = link(chain, Index(*index), *term, &operation, answer);
             ApplyEvent::Executed { index: Index(*index), term: *term, operation, answer, chain }
         };
         lines.iter().map(execute).collect()
@@ -336,6 +350,17 @@ mod tests {
         assert_eq!(found.checker, Checker::Agreement);
         let executed = &apply_events(&[(2, 1, 2, 1, put(6))])[0];
         assert_eq!(oracle.note("2", executed).unwrap_err().checker, Checker::Agreement);
+    }
+
+    #[test]
+    fn a_different_reply_to_any_command_is_detected() {
+        let applied = |reply| ApplyEvent::Applied {
+            index: Index(3),
+            record: CommandRecord::new(1, b"incr", reply),
+        };
+        let mut oracle = Oracle::default();
+        all(&mut oracle, "1", &[applied(b":1"), applied(b":1")]).unwrap();
+        assert_eq!(oracle.note("2", &applied(b":2")).unwrap_err().checker, Checker::Agreement);
     }
 
     #[test]

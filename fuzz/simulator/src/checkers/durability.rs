@@ -96,7 +96,7 @@ mod tests {
         let mut oracle = Oracle::default();
         let operation = Operation { client: 1, number: 1, action: ACTION, padding: 0 };
         let answer = Answer::Done;
-        let chain = link(0, Index(4), 1, &operation.command(), answer);
+        let chain = link(0, Index(4), 1, &operation, answer);
         let note = ApplyEvent::Executed { index: Index(4), term: 1, operation, answer, chain };
         oracle.note("1", &note).unwrap();
         oracle

@@ -5,6 +5,7 @@
 //! | agreement, exactly-once | at every executed command and state comparison | [`agreement`] |
 //! | election | at every election | [`election`] |
 //! | promises | at every vote, acknowledgement and read request | [`promises`] |
+//! | replies | at every completed proposal | [`replies`] |
 //! | linearizability | at the end | [`linearizability`] |
 //! | staleness | at the end | [`staleness`] |
 //! | durability, rejection | after the cluster has settled | [`durability`] |
@@ -16,5 +17,6 @@ pub mod durability;
 pub mod election;
 pub mod linearizability;
 pub mod promises;
+pub mod replies;
 pub mod staleness;
 pub mod violation;

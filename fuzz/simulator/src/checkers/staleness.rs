@@ -116,7 +116,7 @@ mod tests {
             let action = Action::Put { key, value };
             let operation = Operation { client: 1, number, action, padding: 0 };
             let (index, answer) = (Index(number), Answer::Done);
-            chain = link(chain, index, 1, &operation.command(), answer);
+            chain = link(chain, index, 1, &operation, answer);
             oracle
                 .note("1", &ApplyEvent::Executed { index, term: 1, operation, answer, chain })
                 .unwrap();

@@ -21,6 +21,8 @@ pub enum Checker {
     Rejection,
     /// No request is executed twice.
     ExactlyOnce,
+    /// A proposal is completed once, with the replies to its own commands.
+    Replies,
     /// The cluster makes progress within a bounded time after the faults end.
     Liveness,
     /// A replica with a healthy disk opens and keeps running.
@@ -45,7 +47,8 @@ impl Checker {
             Checker::Durability => "durability",
             Checker::Rejection => "rejection",
             Checker::ExactlyOnce => "exactly-once",
-            Checker::Liveness => "liveness",
+            Checker::Replies => "replies",
+Checker::Liveness => "liveness",
             Checker::Opening => "opening",
             Checker::Identity => "identity",
             Checker::Panic => "panic",

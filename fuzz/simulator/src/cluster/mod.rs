@@ -1,5 +1,6 @@
 //! The simulated cluster: nodes, their processes, the network and virtual time.
 
+pub(crate) mod apply;
 pub mod network;
 pub(crate) mod node;
 mod process;

@@ -120,9 +120,7 @@ impl Network {
         to: ReplicaId,
         mut bytes: Vec<u8>,
     ) -> Vec<Delivery> {
-        self.counters.sent += 1;
-        if self.is_cut(from, to) || self.random.chance(self.link_faults.loss) {
-            self.counters.lost += 1;
+        if self.loses(from, to) {
             return Vec::new();
         }
         if !bytes.is_empty() && self.random.chance(self.link_faults.garbling) {
@@ -137,6 +135,29 @@ impl Network {
         }
         deliveries.push(Delivery { at: self.arrival(now, from, to), bytes });
         deliveries
+    }
+
+    /// Sends a message that may be lost or delayed, but is never duplicated or corrupted. Messages
+    /// outside Raft rely on the transport for that.
+    pub fn send_intact(
+        &mut self,
+        now: Time,
+        from: ReplicaId,
+        to: ReplicaId,
+        bytes: Vec<u8>,
+    ) -> Vec<Delivery> {
+        if self.loses(from, to) {
+            return Vec::new();
+        }
+        vec![Delivery { at: self.arrival(now, from, to), bytes }]
+    }
+
+    /// Counts a message and decides whether it is lost.
+    fn loses(&mut self, from: ReplicaId, to: ReplicaId) -> bool {
+        let is_lost = self.is_cut(from, to) || self.random.chance(self.link_faults.loss);
+        self.counters.sent += 1;
+        self.counters.lost += u64::from(is_lost);
+        is_lost
     }
 
     fn arrival(&mut self, now: Time, from: ReplicaId, to: ReplicaId) -> Time {

@@ -9,21 +9,28 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
-use strandline_engine::{DbOptions, Index, KeyspaceId, Range, Read};
-use strandline_replication::{
-    Error, Event as ReplicaEvent, LeaseOptions, Member, Options, Output, Replica, ReplicaId, Result,
+use strandline_engine::{DbOptions, Index, Range, Read};
+use strandline_redis::state::expiry::ActiveExpiry;
+use strandline_redis::state::machine::Shared;
+use strandline_replication::group::{
+    Completion, Effects, GroupConfig, GroupReplica, Input, NodeId, NodeList, Now, PeerMessage,
 };
+use strandline_replication::{Error, LeaseOptions, Member, Options, Replica, ReplicaId, Result};
 use strandline_wal::canary;
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk};
 
+use crate::cluster::apply::ApplyThread;
 use crate::cluster::time::{Clock, Time};
+use crate::faults::membership::NODES_MAX;
 use crate::faults::swarm::{FaultClass, Swarm};
 use crate::hash::Digest;
 use crate::simulation::Event;
-use crate::workload::machine::{ApplyEvent, ApplyLog, Registers};
+use crate::workload::machine::{ApplyEvent, ApplyLog, Catalog, RecordingMachine, TRACES};
 use crate::workload::operation::{read_register, register_key};
+use crate::workload::redis;
+use crate::workload::requests::Purpose;
 
 /// The replica's directory on its disk.
 pub(crate) const DIR: &str = "/replica";
@@ -37,7 +44,7 @@ pub(crate) enum State {
     /// The process is not running.
     Down,
     /// The process is running.
-    Up(Box<Replica>),
+    Up(Box<GroupReplica>),
     /// The process stays down until the disk is replaced.
     Lost,
 }
@@ -103,8 +110,22 @@ pub(crate) struct Node {
     pub(crate) latency: (u64, u64),
     /// An extra delay for the next durable write, in microseconds.
     pub(crate) hang: u64,
-    /// The request tokens of proposals that wait to be applied, by index and term.
-    pub(crate) waiting: BTreeMap<(Index, u64), u64>,
+    /// The leader that the process knows.
+    pub(crate) leader: Option<ReplicaId>,
+    /// The state that the Redis machine shares with readers.
+    pub(crate) redis: Arc<Shared>,
+    /// The position of the search for expired keys.
+    pub(crate) expiry: ActiveExpiry,
+    /// The time of the next search for expired keys.
+    pub(crate) expiry_due: Time,
+    /// The delayed apply task or its result.
+    pub(crate) apply_thread: ApplyThread,
+    /// True if the process has inputs that wait for the end of the round.
+    pub(crate) needs_flush: bool,
+    /// The purpose and the command hashes of each unfinished proposal, by request token.
+    pub(crate) proposals: BTreeMap<u64, (Purpose, Vec<u64>)>,
+    /// The completed proposals that the simulator has not read yet.
+    pub(crate) completions: Arc<Mutex<Vec<Completion>>>,
     /// The registers of pending reads, by request token.
     pub(crate) reads: BTreeMap<u64, u16>,
     /// For pending bounded-staleness reads, the client ID and the lowest acceptable index.
@@ -117,6 +138,8 @@ pub(crate) struct Node {
     scheduled: BTreeSet<u64>,
     /// The state machine's reports.
     apply_log: ApplyLog,
+    /// The number of registers.
+    keys: u16,
     /// The source of this node's latencies and seeds.
     random: Random,
 }
@@ -144,13 +167,13 @@ impl Node {
             cost: 20,
             latency: (50, 400),
             hang: 0,
-            waiting: BTreeMap::new(),
+            leader: None, redis: Arc::default(), expiry: ActiveExpiry::default(), expiry_due: Time(0), apply_thread: ApplyThread::Idle, needs_flush: false, proposals: BTreeMap::new(), completions: Arc::default(),
             reads: BTreeMap::new(),
             stale: BTreeMap::new(),
             inbox: VecDeque::new(),
             has_wake: false,
             scheduled: BTreeSet::new(),
-            apply_log: ApplyLog::default(),
+            apply_log: ApplyLog::default(), keys: swarm.shape.keys,
             random,
         }
     }
@@ -160,7 +183,7 @@ impl Node {
     /// # Errors
     ///
     /// Returns the replica's error, in which case the node stays down.
-    pub(crate) fn open(&mut self, swarm: &Swarm, members: &[Member]) -> Result<()> {
+    pub(crate) fn open(&mut self, swarm: &Swarm, members: &[Member], catalog: Catalog) -> Result<()> {
         assert!(matches!(self.state, State::Down), "the node is already running");
         self.lifetime += 1;
         self.rewrites = 0;
@@ -170,13 +193,16 @@ impl Node {
         let mut options = options(self.id, swarm, members);
         options.seed = self.random.next_u64();
         options.may_create = self.may_create();
-        let machine = Box::new(Registers::new(self.apply_log.clone()));
-        let replica = Replica::open(self.disk.mount(), Path::new(DIR), options, machine)?;
+        self.redis = Arc::default();
+        self.redis.cache.set_len_max([0, 1 << 20][self.random.index(2)]);
+        let machine = RecordingMachine::new(self.redis.clone(), catalog, self.apply_log.clone());
+        let (disk, config) = (self.disk.mount(), group_config(self.id, swarm));
+        let group = GroupReplica::open(disk, Path::new(DIR), options, config, Box::new(machine))?;
         self.has_existed = true;
         self.is_replaced = false;
         self.health.refusals = 0;
         self.health.is_wiped = false;
-        self.state = State::Up(Box::new(replica));
+        self.state = State::Up(Box::new(group));
         Ok(())
     }
 
@@ -188,29 +214,40 @@ impl Node {
         }
     }
 
-    /// Passes the current time to the replica.
-    pub(crate) fn tell_time(&mut self, now: Time) {
-        let now_us = self.now_us(now);
-        if let State::Up(replica) = &mut self.state {
-            replica.set_time(now_us);
-        }
-    }
-
-    /// Delivers an event to the replica. Does nothing if the process is down.
+    /// Delivers an input, and ends the round unless more input is queued. Apply tasks run at once,
+    /// unless `delays_apply` is set. Does nothing if the process is down.
     ///
     /// # Errors
     ///
     /// Returns the replica's error.
-    pub(crate) fn step(&mut self, event: ReplicaEvent, output: &mut Output) -> Result<()> {
-        match &mut self.state {
-            State::Up(replica) => match event {
-                // Like the real driver, batch proposals while more input is queued.
-                ReplicaEvent::Propose { token, entries, session } if !self.inbox.is_empty() => {
-                    replica.offer(token, entries, session, output)
-                }
-                event => replica.step_and_apply(event, output),
-            },
-            State::Down | State::Lost => Ok(()),
+    pub(crate) fn step(
+        &mut self,
+        mut input: Input,
+        now: Time,
+        delays_apply: bool,
+        effects: &mut Effects,
+    ) -> Result<()> {
+        let now = Now { steady_us: self.now_us(now), wall_ms: self.clock.wall_ms(now) };
+        let State::Up(group) = &mut self.state else { return Ok(()) };
+        let mut result = Ok(());
+        loop {
+            // The server ends every round. To save time, skip those with nothing left to do.
+            self.needs_flush = match &input {
+                Input::Tick | Input::Flush => false,
+                Input::Received(_, PeerMessage::Raft(_)) | Input::Replica(_) => self.needs_flush,
+                Input::Applied(_) => self.needs_flush || group.has_pending_proposals(),
+                _ => true,
+            };
+            match group.step(input, now, effects) {
+                Ok(()) => {}
+                Err(error @ Error::Message { .. }) => result = Err(error),
+                Err(error) => return Err(error),
+            }
+            input = match effects.apply.take_if(|_| !delays_apply) {
+                Some(task) => Input::Applied(task.run()),
+                None if self.needs_flush && self.inbox.is_empty() => Input::Flush,
+                None => return result,
+            };
         }
     }
 
@@ -221,8 +258,11 @@ impl Node {
 
     /// Returns the replica if it is running.
     pub(crate) fn replica(&self) -> Option<&Replica> {
-        match &self.state {
-            State::Up(replica) => Some(replica),
+        self.group().map(GroupReplica::replica)
+    }
+
+    /// Returns the node's member of the group if it is running.
+    pub(crate) fn group(&self) -> Option<&GroupReplica> { match &self.state { State::Up(group) => Some(group),
             State::Down | State::Lost => None,
         }
     }
@@ -249,8 +289,9 @@ impl Node {
     ///
     /// Returns the replica's error. The process has ended either way.
     pub(crate) fn close(&mut self) -> Result<()> {
-        let closed = match std::mem::replace(&mut self.state, State::Down) {
-            State::Up(replica) => replica.close(),
+        self.apply_thread = ApplyThread::Idle;
+let closed = match std::mem::replace(&mut self.state, State::Down) {
+            State::Up(group) => group.close(),
             State::Down | State::Lost => Ok(()),
         };
         self.disk.kill();
@@ -262,7 +303,12 @@ impl Node {
         if !matches!(self.state, State::Lost) {
             self.state = State::Down;
         }
-        self.waiting.clear();
+        self.leader = None;
+        self.expiry = ActiveExpiry::default();
+        self.apply_thread = ApplyThread::Idle;
+        self.needs_flush = false;
+        self.proposals.clear();
+        self.completions = Arc::default();
         self.reads.clear();
         self.stale.clear();
         self.scheduled.clear();
@@ -345,7 +391,7 @@ impl Node {
         let Some(replica) = self.replica() else {
             return Err(Error::Stopped { reason: "the node is down".into() });
         };
-        match replica.db().get(KeyspaceId::DEFAULT, &register_key(key))? {
+        match redis::get(replica.db(), &self.redis, None, &register_key(key))? {
             None => Ok(0),
             Some(bytes) => read_register(&bytes).ok_or_else(|| {
                 let reason = format!("register {key} has {} bytes", bytes.len());
@@ -354,34 +400,44 @@ impl Node {
         }
     }
 
-    /// Returns the applied index and the digest of the whole state.
+    /// Returns the applied index and the digest of the registers and traces.
     ///
     /// # Errors
     ///
     /// Returns the store's read error.
     pub(crate) fn digest(&self) -> strandline_engine::Result<(Index, Digest)> {
-        let Some(replica) = self.replica() else { return Ok((Index(0), Digest::default())) };
-        let view = replica.db().view();
         let mut digest = Digest::default();
-        for pair in view.range(KeyspaceId::DEFAULT, Range::all()) {
-            let (key, value) = pair?;
-            digest.add(&key, &value);
-        }
-        Ok((view.index(), digest))
+        let index = self.visit(|key, value| digest.add(&key, value))?;
+        Ok((index, digest))
     }
 
-    /// Returns the applied index and all key-value pairs.
+    /// Returns the applied index and all registers and traces.
     ///
     /// # Errors
     ///
     /// Returns the store's read error.
     pub(crate) fn pairs(&self) -> strandline_engine::Result<(Index, Pairs)> {
-        let Some(replica) = self.replica() else { return Ok((Index(0), Vec::new())) };
-        let view = replica.db().view();
-        let pairs = view.range(KeyspaceId::DEFAULT, Range::all());
-        let pairs: strandline_engine::Result<Pairs> =
-            pairs.map(|pair| pair.map(|(key, value)| (key, value.to_vec()))).collect();
-        Ok((view.index(), pairs?))
+        let mut pairs = Vec::new();
+        let index = self.visit(|key, value| pairs.push((key, value.to_vec())))?;
+        Ok((index, pairs))
+    }
+
+    /// Visits the registers and traces in key order, and returns the applied index.
+    fn visit(&self, mut visitor: impl FnMut(Vec<u8>, &[u8])) -> strandline_engine::Result<Index> {
+        let Some(db) = self.replica().map(Replica::db) else { return Ok(Index(0)) };
+        let view = db.view();
+        for key in (0..self.keys).map(register_key) {
+            if let Some(value) = redis::get(db, &self.redis, Some(&view), &key)? {
+                visitor(key, &value);
+            }
+        }
+        if let Some(traces) = db.keyspace(TRACES) {
+            for pair in view.range(traces, Range::all()) {
+                let (key, value) = pair?;
+                visitor(key, &value);
+            }
+        }
+        Ok(view.index())
     }
 }
 
@@ -408,6 +464,21 @@ pub(crate) fn is_state_file(error: &Error) -> bool {
         }
         _ => false,
     }
+}
+
+/// Returns the group's settings. The list of nodes names every node that the run can create.
+fn group_config(id: ReplicaId, swarm: &Swarm) -> GroupConfig {
+    let count = match swarm.strength(FaultClass::Membership) {
+        Some(_) => u64::try_from(NODES_MAX).expect("the number is small"),
+        None => swarm.shape.replicas,
+    };
+    let describe = |number| {
+        let role = if swarm.is_witness(ReplicaId(number)) { "+witness" } else { "" };
+        format!("{number}=localhost:{number}{role}")
+    };
+    let list = (1..=count).map(describe).collect::<Vec<_>>().join(",");
+    let nodes = NodeList::parse_peers(NodeId::hosting(id).0, &list).expect("the list is valid");
+    GroupConfig { nodes, tick_us: swarm.shape.tick, is_authenticated: false }
 }
 
 /// Returns the engine options for this run.

@@ -1,19 +1,18 @@
 //! Drives replica processes: starts them, delivers events, handles their output and crashes them.
 
-use strandline_engine::{Index, Skipped, Worked};
-use strandline_replication::{
-    Error, Event as ReplicaEvent, Outcome, ReplicaId, Role, decode, encode,
-};
+use strandline_engine::Worked;
+use strandline_replication::group::{Effects, GroupId, Input, NodeId, PeerMessage};
+use strandline_replication::{Error, Outcome, ReplicaId, Role};
 use strandline_wal::disk::simulated::Fault;
 
 use crate::checkers::promises::Promise;
 use crate::checkers::violation::{CheckResult, Checker, Violation};
+use crate::cluster::network::Delivery;
 use crate::cluster::node::{State, is_detection, is_state_file};
 use crate::cluster::time::{MILLISECOND, SECOND};
 use crate::faults::swarm::FaultClass;
 use crate::simulation::{Event, Phase, Simulation};
-use crate::workload::client::Reply;
-use crate::workload::machine::ApplyEvent;
+
 
 /// The number of error stops after which a replica on a corrupt disk is given up.
 const STOPS_MAX: u32 = 5;
@@ -22,8 +21,7 @@ const STOPS_MAX: u32 = 5;
 /// be the result of an injected I/O error.
 const REFUSALS_MAX: u32 = 3;
 
-/// The initial capacity of a message buffer. Most messages fit.
-const MESSAGE_LEN: usize = 256;
+
 
 /// The number of times that opening a replica tries a read before treating the data as unreadable.
 const READS: u64 = 2;
@@ -36,18 +34,18 @@ impl Simulation {
         }
         let is_joining = self.nodes[&id].is_joining;
         let members = if is_joining { Vec::new() } else { self.members.clone() };
-        let swarm = self.swarm.clone();
+        let (swarm, catalog) = (self.swarm.clone(), self.catalog.clone());
         let node = self.node(id);
         let faults = node.disk.counters().faults;
         let must_refuse = node.health.is_wiped && !node.may_create();
-        let opened = node.open(&swarm, &members);
+        let opened = node.open(&swarm, &members, catalog);
         let faults = node.disk.counters().faults - faults;
         let hit_fault = faults > 0;
-        self.trace(|| format!("{id} start_node: {:?}", opened.as_ref().map(|_| "up")));
+        self.trace(|| format!("{id} starts: {:?}", opened.as_ref().map(|_| "up")));
         match opened {
             Ok(()) if must_refuse => {
                 let reason =
-                    format!("replica {id} start_node an empty disk under its old identity");
+                    format!("replica {id} starts on an empty disk under its old identity");
                 Err(Violation::new(Checker::Identity, reason))
             }
             Ok(()) if faults < READS && self.has_lost_its_state(id) => {
@@ -66,7 +64,7 @@ impl Simulation {
                 self.queue.after(MILLISECOND, Event::Work { node: id, lifetime });
                 self.read_apply_events(id)?;
                 self.compare(id)?;
-                self.process(id, ReplicaEvent::LogMoved)
+                self.process(id, Input::Flush)
             }
             Err(error) => self.refused_to_open(id, &error, hit_fault),
         }
@@ -108,7 +106,8 @@ impl Simulation {
         }
         let tick = self.nodes[&id].clock.duration(self.swarm.shape.tick);
         self.queue.after(tick, Event::Tick { node: id, lifetime });
-        self.process(id, ReplicaEvent::Tick)
+        self.process(id, Input::Tick)?;
+self.run_active_expiry(id)
     }
 
     /// Runs one step of background work (flush, compaction or segment preallocation).
@@ -143,20 +142,23 @@ impl Simulation {
     }
 
     /// Decodes a message and delivers it to the replica.
-    pub(crate) fn on_message(&mut self, to: ReplicaId, bytes: &[u8]) -> CheckResult {
+    pub(crate) fn on_message(
+        &mut self,
+        from: ReplicaId,
+        to: ReplicaId,
+        bytes: Vec<u8>,
+    ) -> CheckResult {
         if !self.nodes[&to].is_up() {
             return Ok(());
         }
-        match decode(bytes) {
-            Ok(envelope) => {
-                self.promises.on_receive(&envelope, self.nodes[&to].lifetime);
-                self.process(to, ReplicaEvent::Received(envelope))
-            }
-            Err(_) => {
-                self.stats.messages_refused += 1;
-                Ok(())
-            }
+        let Ok((GroupId::FIRST, message)) = PeerMessage::decode(bytes) else {
+            self.stats.messages_refused += 1;
+            return Ok(());
+        };
+        if let PeerMessage::Raft(envelope) = &message {
+            self.promises.on_receive(envelope, self.nodes[&to].lifetime);
         }
+        self.process(to, Input::Received(NodeId::hosting(from), message))
     }
 
     /// Completes a durable write and notifies the replica.
@@ -174,63 +176,62 @@ impl Simulation {
         if node.disk.is_down() {
             return self.dies(id, "in a durable write");
         }
-        self.process(id, ReplicaEvent::LogMoved)
+        self.process(id, Input::Flush)
     }
 
-    /// Delivers one event to a replica and handles all of its output.
-    pub(crate) fn process(&mut self, id: ReplicaId, event: ReplicaEvent) -> CheckResult {
-        let mut output = std::mem::take(&mut self.output);
-        output.clear();
-        let now = self.queue.now();
-        let node = self.node(id);
-        if !node.is_up() {
-            self.output = output;
+    /// Delivers one input to a replica and handles all of its effects.
+    pub(crate) fn process(&mut self, id: ReplicaId, input: Input) -> CheckResult {
+        if !self.nodes[&id].is_up() {
             return Ok(());
         }
-        node.tell_time(now);
+        let (now, delays_apply) = (self.queue.now(), self.delays_apply());
+        let mut effects = Effects::default();
+        let node = self.node(id);
         let (syncs, by_lease) = (node.syncs(), node.lease_reads());
-        let stepped = node.step(event, &mut output);
+        let stepped = node.step(input, now, delays_apply, &mut effects);
         let syncs = node.syncs() - syncs;
         let by_lease = node.lease_reads() - by_lease;
         let is_down = node.disk.is_down();
         self.stats.lease_reads += by_lease;
         // Executed entries were committed even if the process crashed later in this step.
-        self.accepted(id, &output.outcomes);
         self.read_apply_events(id)?;
+        if is_down {
+            return self.dies(id, "in a step");
+        }
+        self.read_completions(id)?;
         match stepped {
-            _ if is_down => {
-                self.output = output;
-                return self.dies(id, "in a step");
-            }
             Err(Error::Message { reason, .. }) => {
                 self.trace(|| format!("{id} refuses a message: {reason}"));
                 self.stats.messages_refused += 1;
             }
-            Err(error) => {
-                self.output = output;
-                return self.stops(id, &error);
-            }
+            Err(error) => return self.stops(id, &error),
             Ok(()) => {}
         }
         self.mark_busy(id, syncs);
         self.split_if_changed(id);
-        for outcome in &output.outcomes {
+        if let Some(task) = effects.apply {
+            self.queue_apply(id, task);
+        }
+        for outcome in &effects.outcomes {
             self.outcome(id, outcome)?;
         }
-        let (ready_at, lifetime) = (self.nodes[&id].ready_at, self.nodes[&id].lifetime);
-        for envelope in &output.messages {
-            let mut bytes = Vec::with_capacity(MESSAGE_LEN);
-            encode(envelope, &mut bytes);
-            self.hash = self.hash.bytes(&bytes);
-            let (to, promise) = (envelope.to, Promise::of(envelope));
-            if syncs > 0 && ready_at > self.queue.now() {
-                let departs = Event::MessageDeparts { from: id, lifetime, to, bytes, promise };
-                self.queue.at(ready_at, departs);
-            } else {
-                self.send(id, to, bytes, promise)?;
+        for (token, result) in effects.results {
+            self.trace(|| format!("{id} answers request {token}: {result:?}"));
+            match result {
+                Ok(()) => self.readable(id, token)?,
+                Err(_) => self.refused(id, token),
             }
         }
-        self.output = output;
+        let (ready_at, lifetime) = (self.nodes[&id].ready_at, self.nodes[&id].lifetime);
+        for (to, message) in effects.messages {
+            let to = to.replica();
+            if syncs > 0 && ready_at > now {
+                let message = Box::new(message);
+                self.queue.at(ready_at, Event::MessageDeparts { from: id, lifetime, to, message });
+            } else {
+                self.send(id, to, &message)?;
+            }
+        }
         self.schedule_writes(id);
         Ok(())
     }
@@ -252,97 +253,41 @@ impl Simulation {
         &mut self,
         from: ReplicaId,
         to: ReplicaId,
-        bytes: Vec<u8>,
-        promise: Option<Promise>,
+        message: &PeerMessage,
     ) -> CheckResult {
-        if let Some(promise) = promise {
-            self.promises.on_send(from, self.nodes[&from].lifetime, promise)?;
+        let lifetime = self.nodes[&from].lifetime;
+        if let PeerMessage::Raft(envelope) = message
+            && let Some(promise) = Promise::of(envelope)
+        {
+            self.promises.on_send(from, lifetime, promise)?;
         }
-        if !self.nodes.contains_key(&to) {
-            return Ok(());
+        let Some(receiver) = self.nodes.get(&to) else { return Ok(()) };
+        if let PeerMessage::Forward { id, .. } = message {
+            self.stats.forwards += 1;
+            // The transport may already know that it has no connection.
+            if (!receiver.is_up() || self.network.is_cut(from, to)) && self.random.chance(500) {
+                self.queue.after(1, Event::ForwardNotSent { node: from, lifetime, forward: *id });
+                return Ok(());
+            }
         }
-        let now = self.queue.now();
-        for delivery in self.network.send(now, from, to, bytes) {
-            let bytes = delivery.bytes;
-            self.queue.at(delivery.at, Event::MessageArrives { from, to, bytes });
+        let (now, bytes) = (self.queue.now(), message.encode(GroupId::FIRST));
+        self.hash = self.hash.bytes(&bytes);
+        let deliveries = match message {
+            PeerMessage::Raft(_) => self.network.send(now, from, to, bytes),
+            _ => self.network.send_intact(now, from, to, bytes),
+        };
+        for Delivery { at, bytes } in deliveries {
+            self.queue.at(at, Event::MessageArrives { from, to, bytes });
         }
         Ok(())
     }
 
-    fn schedule_writes(&mut self, id: ReplicaId) {
+    /// Schedules the completion of the durable writes that the node has submitted.
+    pub(crate) fn schedule_writes(&mut self, id: ReplicaId) {
         let node = self.node(id);
         let lifetime = node.lifetime;
         for (write, duration) in node.new_writes() {
             self.queue.after(duration, Event::WriteCompletes { node: id, lifetime, write });
-        }
-    }
-
-    /// Checks the state machine's actions against the oracle and replies to waiting clients.
-    fn read_apply_events(&mut self, id: ReplicaId) -> CheckResult {
-        let apply_events = self.nodes[&id].apply_events();
-        if apply_events.is_empty() {
-            return Ok(());
-        }
-        let whose = format!("replica {id}");
-        for note in apply_events {
-            self.oracle.note(&whose, &note)?;
-            if let ApplyEvent::Executed { chain, .. } = note {
-                self.hash = self.hash.word(chain);
-            }
-            self.answer(id, &note);
-        }
-        let (now, last) = (self.queue.now(), self.oracle.last());
-        if self.executed.last().is_none_or(|(_, index)| *index < last) {
-            self.executed.push((now, last));
-        }
-        Ok(())
-    }
-
-    /// Replies to the clients that wait for the entry in this report.
-    fn answer(&mut self, id: ReplicaId, note: &ApplyEvent) {
-        let (index, term) = match note {
-            ApplyEvent::Restored { .. } => {
-                // A snapshot does not report the results of the entries that it covers.
-                if self.nodes[&id].is_up() {
-                    self.stats.snapshots += 1;
-                }
-                self.node(id).waiting.clear();
-                return;
-            }
-            ApplyEvent::Session { index, term }
-            | ApplyEvent::Skipped { index, term, .. }
-            | ApplyEvent::Executed { index, term, .. } => (*index, *term),
-        };
-        // A proposal accepted at this index in another term has been overwritten.
-        let at = (index, 0)..=(index, u64::MAX);
-        let waiting = self.nodes[&id].waiting.range(at).map(|(key, token)| (*key, *token));
-        for ((_, accepted_in), token) in waiting.collect::<Vec<_>>() {
-            let reply = match note {
-                _ if accepted_in != term => Reply::Refused { leader: None },
-                ApplyEvent::Session { .. } if self.openings.contains(&token) => {
-                    Reply::Opened(index.0)
-                }
-                ApplyEvent::Executed { answer, .. } => Reply::Executed(*answer),
-                // A retry gets the answer of the original request, which the oracle recorded.
-                ApplyEvent::Skipped { operation, reason: Skipped::Repeated, .. } => {
-                    let position = self.oracle.index_of(operation.client, operation.number);
-                    let executed = position.and_then(|position| self.oracle.at(position));
-                    executed.map_or(Reply::Expired, |executed| Reply::Executed(executed.answer))
-                }
-                ApplyEvent::Skipped { .. } => Reply::Expired,
-                ApplyEvent::Session { .. } | ApplyEvent::Restored { .. } => continue,
-            };
-            self.node(id).waiting.remove(&(index, accepted_in));
-            self.reply(token, reply);
-        }
-    }
-
-    /// Records the index of each accepted proposal. This must happen before the entry is executed.
-    fn accepted(&mut self, id: ReplicaId, outcomes: &[Outcome]) {
-        for outcome in outcomes {
-            if let Outcome::Accepted { token, first, term, .. } = outcome {
-                self.node(id).waiting.insert((*first, term.0), *token);
-            }
         }
     }
 
@@ -356,52 +301,14 @@ impl Simulation {
             Outcome::MinMatchIndex(index) => self.hash.word(2).word(index.0),
             _ => self.hash.bytes(format!("{outcome:?}").as_bytes()),
         };
-        match outcome {
-            Outcome::Refused { token, reason } => self.refused(id, *token, reason),
-            Outcome::Readable { token, .. } => return self.readable(id, *token),
-            Outcome::Overwritten { first, end, term } => {
-                self.overwritten(id, *first, *end, term.0);
-            }
-            Outcome::Unknown { first, end, term } => {
-                // The client gets no reply and retries after its timeout.
-                self.take_waiting(id, *first, *end, term.0);
-            }
-            Outcome::RoleChanged { role: Role::Leader, term, .. } => {
-                self.figure8_on_elected(id);
-                self.stale_leader_on_elected(id);
-                return self.leaders.elected(*term, id, self.nodes[&id].lifetime);
-            }
-            Outcome::Committed(index) => return self.committed(id, *index),
-            _ => {}
+        let Outcome::RoleChanged { role, term, leader } = outcome else { return Ok(()) };
+        self.node(id).leader = *leader;
+        if *role != Role::Leader {
+            return Ok(());
         }
-        Ok(())
-    }
-
-    fn overwritten(&mut self, id: ReplicaId, first: Index, end: Index, term: u64) {
-        for token in self.take_waiting(id, first, end, term) {
-            self.reply(token, Reply::Refused { leader: None });
-        }
-    }
-
-    /// Removes and returns the tokens of the proposals accepted in this index range and term.
-    fn take_waiting(&mut self, id: ReplicaId, first: Index, end: Index, term: u64) -> Vec<u64> {
-        let waiting = &mut self.node(id).waiting;
-        let there = waiting.range((first, 0)..(end, 0)).map(|(position, _)| *position);
-        let indexes: Vec<(Index, u64)> = there.filter(|(_, of)| *of == term).collect();
-        indexes.iter().filter_map(|position| waiting.remove(position)).collect()
-    }
-
-    /// Checks that no proposal at or below the applied index is still unanswered.
-    fn committed(&mut self, id: ReplicaId, index: Index) -> CheckResult {
-        while let Some(((at, term), token)) = self.nodes[&id].waiting.first_key_value() {
-            if *at > index {
-                break;
-            }
-            let (at, term, token) = (*at, *term, *token);
-            self.node(id).waiting.remove(&(at, term));
-            self.unanswered(id, at, token)?;
-        }
-        Ok(())
+        self.figure8_on_elected(id);
+        self.stale_leader_on_elected(id);
+        self.leaders.elected(*term, id, self.nodes[&id].lifetime)
     }
 
     /// Handles a replica that stops with an error, which is a violation unless a fault explains it.
@@ -410,6 +317,9 @@ impl Simulation {
         self.stats.stops += 1;
         if self.nodes[&id].disk.is_down() {
             return self.dies(id, "while it stopped");
+        }
+        if matches!(error, Error::Engine(strandline_engine::Error::ApplyPanicked { .. })) {
+            return Err(Violation::new(Checker::Panic, format!("on replica {id}: {error}")));
         }
         let is_corrupt = self.nodes[&id].health.is_corrupt;
         let is_excused = self.nodes[&id].hit_fault() || is_corrupt && is_detection(error);
@@ -446,7 +356,7 @@ impl Simulation {
     }
 
     /// Handles an injected crash that fired in the middle of a disk operation.
-    fn dies(&mut self, id: ReplicaId, when: &str) -> CheckResult {
+    pub(crate) fn dies(&mut self, id: ReplicaId, when: &str) -> CheckResult {
         self.trace(|| format!("{id} goes down {when}"));
         self.crash(id, Fault::Kill);
         Ok(())

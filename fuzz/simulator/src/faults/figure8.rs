@@ -10,6 +10,7 @@
 //! Random partitions produce this sequence only once in thousands of seeds. The replicas run real
 //! elections. A stage starts when a leader is elected, before its first message is sent.
 
+use strandline_replication::group::Input;
 use strandline_replication::{Event as ReplicaEvent, ReplicaId};
 
 use crate::checkers::violation::CheckResult;
@@ -100,7 +101,7 @@ impl Simulation {
                 let duration = 5 * MILLISECOND + self.random.below(20 * MILLISECOND);
                 self.queue.after(duration, Event::Figure8Advances);
                 if self.nodes[&first].ready_at <= self.queue.now() {
-                    return self.process(first, ReplicaEvent::Campaign);
+                    return self.process(first, Input::Replica(ReplicaEvent::Campaign));
                 }
             }
             Figure8::Restored { first, .. } => {

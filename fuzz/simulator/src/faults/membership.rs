@@ -4,6 +4,7 @@
 //! changes are not retried. The cluster keeps at least two voters and grows to at most five
 //! members.
 
+use strandline_replication::group::Input;
 use strandline_replication::{
     Event as ReplicaEvent, Member, MemberRole, MembershipChange, ReplicaId,
 };
@@ -17,7 +18,7 @@ use crate::simulation::{Event, Simulation};
 /// Larger clusters make runs slower without exposing more bugs.
 const MEMBERS_MAX: usize = 5;
 /// The limit on nodes created in one run, including removed ones.
-const NODES_MAX: usize = 10;
+pub(crate) const NODES_MAX: usize = 10;
 
 impl Simulation {
     /// Asks the leader for a random membership change.
@@ -51,7 +52,7 @@ impl Simulation {
         });
         self.removals.extend(removed);
         self.arm_joint_partition(leader, changes.len());
-        self.process(leader, ReplicaEvent::ChangeMembership { token, changes })
+        self.process(leader, Input::Replica(ReplicaEvent::ChangeMembership { token, changes }))
     }
 
     /// Chooses how to handle a permanently lost member: remove it, add a learner, or replace it.

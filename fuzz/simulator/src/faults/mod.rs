@@ -2,7 +2,7 @@
 
 pub(crate) mod figure8;
 pub(crate) mod joint_partition;
-mod membership;
+pub(crate) mod membership;
 mod nemesis;
 mod node_loss;
 pub mod profiles;

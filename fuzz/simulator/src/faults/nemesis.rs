@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use strandline_replication::group::{Input, NodeId};
 use strandline_replication::{Event as ReplicaEvent, RecoveryStatus, Replica, ReplicaId, Role};
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
@@ -164,10 +165,10 @@ impl Simulation {
             FaultClass::LostLinks => {
                 let leader = self.nodes[&id].replica().and_then(|replica| replica.status().leader);
                 if let Some(leader) = leader.filter(|leader| *leader != id) {
-                    return self.process_if_ready(id, ReplicaEvent::Lost(leader));
+                    return self.process_if_ready(id, Input::Disconnected(NodeId::hosting(leader)));
                 }
             }
-            FaultClass::Campaigns => return self.process_if_ready(id, ReplicaEvent::Campaign),
+            FaultClass::Campaigns => return self.process_if_ready(id, Input::Replica(ReplicaEvent::Campaign)),
             _ => {}
         }
         Ok(())
@@ -194,11 +195,11 @@ impl Simulation {
         }
     }
 
-    fn process_if_ready(&mut self, id: ReplicaId, event: ReplicaEvent) -> CheckResult {
+    fn process_if_ready(&mut self, id: ReplicaId, input: Input) -> CheckResult {
         if self.nodes[&id].ready_at > self.queue.now() {
             return Ok(());
         }
-        self.process(id, event)
+        self.process(id, input)
     }
 
     /// When leases are enabled, often isolates a paused node until shortly after it resumes. A
@@ -383,7 +384,7 @@ impl Simulation {
     fn transfer(&mut self) -> CheckResult {
         let Some(leader) = self.leader() else { return Ok(()) };
         let to = self.victim(FaultClass::Transfers);
-        self.process_if_ready(leader, ReplicaEvent::Transfer { to })
+        self.process_if_ready(leader, Input::Replica(ReplicaEvent::Transfer { to }))
     }
 
     /// Ends the fault phase: heals the network, clears disk faults and restarts stopped nodes.

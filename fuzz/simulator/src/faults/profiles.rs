@@ -89,6 +89,8 @@ pub const ALL: &[Profile] = &[
             (FaultClass::LostReplies, Bias::Free),
             (FaultClass::SmallMessages, Bias::Free),
             (FaultClass::StaleReads, Bias::Free),
+            (FaultClass::SlowApply, Bias::Free),
+            (FaultClass::Expiry, Bias::Free),
         ],
         shape: unchanged,
     },
@@ -143,6 +145,8 @@ pub const ALL: &[Profile] = &[
             (FaultClass::SlowDisks, Bias::Free),
             (FaultClass::Loss, Bias::Free),
             (FaultClass::SmallMessages, Bias::Strong),
+            (FaultClass::SlowApply, Bias::Free),
+            (FaultClass::Expiry, Bias::Free),
         ],
         shape: |shape| {
             shape.replicas = if shape.replicas < 5 { 3 } else { 5 };
@@ -161,6 +165,7 @@ pub const ALL: &[Profile] = &[
             (FaultClass::Delay, Bias::Free),
             (FaultClass::SlowDisks, Bias::Free),
             (FaultClass::Loss, Bias::Free),
+            (FaultClass::SlowApply, Bias::Free),
         ],
         shape: |shape| {
             shape.replicas = if shape.replicas < 5 { 3 } else { 5 };
@@ -182,6 +187,7 @@ pub const ALL: &[Profile] = &[
             (FaultClass::ClockRates, Bias::Free),
             (FaultClass::ClockJumps, Bias::Free),
             (FaultClass::StaleReads, Bias::Free),
+            (FaultClass::SlowApply, Bias::Free),
         ],
         shape: many_reads,
     },
@@ -193,6 +199,7 @@ pub const ALL: &[Profile] = &[
             (FaultClass::Figure8, Bias::Strong),
             (FaultClass::SlowDisks, Bias::On),
             (FaultClass::Delay, Bias::Free),
+            (FaultClass::SlowApply, Bias::Free),
         ],
         shape: many_reads,
     },
@@ -216,6 +223,7 @@ pub const ALL: &[Profile] = &[
             (FaultClass::Delay, Bias::Free),
             (FaultClass::Loss, Bias::Free),
             (FaultClass::StaleReads, Bias::Free),
+            (FaultClass::SlowApply, Bias::Free),
         ],
         shape: many_reads,
     },
@@ -318,6 +326,7 @@ pub const ALL: &[Profile] = &[
             (FaultClass::Partitions, Bias::Free),
             (FaultClass::Delay, Bias::Free),
             (FaultClass::SlowDisks, Bias::Free),
+            (FaultClass::SlowApply, Bias::Free),
         ],
         shape: |shape| {
             shape.replicas = shape.replicas.clamp(2, 3);

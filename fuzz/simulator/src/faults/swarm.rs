@@ -119,6 +119,10 @@ classes! {
     Departures "departures",
     /// Short values are also stored in value files, which are garbage collected eagerly.
     ValueFiles "value-files",
+    /// Entries are applied late, occasionally by seconds, while the replica keeps stepping.
+    SlowApply "slow-apply",
+    /// Some writes are pipelined with commands on keys that expire, and leaders run active expiry.
+    Expiry "expiry",
 }
 
 impl FaultClass {
@@ -254,14 +258,7 @@ impl Swarm {
 
     /// Returns the random stream of a fault class.
     pub fn class_stream(&self, class: FaultClass) -> Random {
-        // The stream is keyed by the class's name. Two classes were renamed and keep their
-        // original keys, so that recorded seeds replay.
-        let key: &[u8] = match class {
-            FaultClass::Figure8 => &[99, 111, 117, 112, 115],
-            FaultClass::StaleLeader => &[97, 119, 97, 107, 101, 110, 105, 110, 103, 115],
-            _ => class.name().as_bytes(),
-        };
-        Random::new(Hash::default().word(self.seed).bytes(key).get())
+        self.stream(class.name())
     }
 
     /// Returns an independent random stream for one named part of the run.

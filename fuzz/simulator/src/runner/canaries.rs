@@ -173,8 +173,20 @@ pub const CANARIES: &[Canary] = &[
         number: 29,
         name: "lease measured by the wall clock",
         seeds: 200,
-        profile: "leases",
-        by: &[Linearizability],
+        profile: "leases", by: &[Linearizability], },
+    Canary {
+        number: 48,
+        name: "a reply is matched to a proposal by its index alone",
+        seeds: 50,
+        profile: "figure8",
+        by: &[Checker::Replies],
+    },
+    Canary {
+        number: 49,
+        name: "a forwarded write is sent again although its outcome is unknown",
+        seeds: 200,
+        profile: "network",
+        by: &[Checker::ExactlyOnce],
     },
 ];
 

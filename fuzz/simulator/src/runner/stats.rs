@@ -71,6 +71,12 @@ stats! {
     snapshots,
     /// Rewrites of value files.
     rewrites,
+    /// Proposals forwarded to a leader.
+    forwards,
+    /// Apply tasks that ran while the replica kept stepping.
+    delayed_applies,
+    /// Proposals of active expiry.
+    sweeps,
     /// Sessions opened.
     sessions,
     /// Writes acknowledged.

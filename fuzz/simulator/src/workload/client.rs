@@ -1,11 +1,11 @@
 //! Simulated clients: their choice of operations, target nodes and retry delays.
 //!
-//! A client has one call in progress at a time. It sends the call to the node that it believes is
-//! the leader, and tries another node after a rejection or a timeout. After a write times out, a
-//! client with a session retries until it learns the outcome. A client without a session leaves the
-//! outcome unknown and continues under a new client ID.
+//! A client has one call in progress at a time. Half of the clients stay with any node, which
+//! forwards their writes, and the others move to the leader. A client tries another node after a
+//! rejection or a timeout. When the outcome of a write is unknown, a client with a session retries
+//! until it learns the outcome. A client without a session continues under a new client ID.
 
-use strandline_replication::{ReplicaId, Request};
+use strandline_replication::ReplicaId;
 use strandline_wal::disk::simulated::Random;
 
 use crate::faults::swarm::{FaultClass, Shape, Swarm};
@@ -16,13 +16,12 @@ use crate::workload::operation::{Action, Answer, Operation};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
     /// This attempt had no effect and never will.
-    Refused {
-        /// The current leader, if the node knows it.
-        leader: Option<ReplicaId>,
-    },
+    Refused,
+    /// This attempt may have been executed, or may still be.
+    Unknown,
     /// The write was executed.
     Executed(Answer),
-    /// The write was skipped, and the node no longer knows whether it was executed earlier.
+    /// The write was skipped, and the node no longer knows the answer to an earlier execution.
     Expired,
     /// The register's value.
     Found(u64),
@@ -64,8 +63,8 @@ pub(crate) struct Client {
     pub(crate) timeout: u64,
     /// The number of writes completed in the current settling phase.
     pub(crate) finished: u64,
-    /// The last value that this client saw in each register.
-    known: Vec<u64>,
+    /// True if the client moves to the leader that its node knows.
+    pub(crate) prefers_leader: bool,
     random: Random,
 }
 
@@ -83,7 +82,7 @@ impl Client {
             target: ReplicaId(1 + random.below(shape.replicas)),
             timeout: 200_000 + random.below(1_000_000),
             finished: 0,
-            known: vec![0; usize::from(shape.keys)],
+            prefers_leader: random.chance(500),
             random,
         }
     }
@@ -96,7 +95,7 @@ impl Client {
         writes_only: bool,
     ) -> (CallKind, u16) {
         let shape = &swarm.shape;
-        let at = self.random.index(self.known.len());
+        let at = self.random.index(usize::from(shape.keys));
         let key = u16::try_from(at).unwrap_or(0);
         let padding = self.padding(swarm);
         if !writes_only && self.random.chance(shape.reads) {
@@ -107,10 +106,10 @@ impl Client {
             };
         }
         if self.random.chance(shape.swaps) {
-            let expected = self.known[at];
-            return (CallKind::Write(Action::CompareAndSwap { key, expected, value }), padding);
+            return (CallKind::Write(Action::CompareAndSwap { key, expected: 0, value }), padding);
         }
-        let value = if self.random.chance(50) { 0 } else { value };
+        // A swap succeeds only on an absent register, so more swaps need more deletions.
+        let value = if self.random.chance(50 + shape.swaps / 2) { 0 } else { value };
         (CallKind::Write(Action::Put { key, value }), padding)
     }
 
@@ -119,23 +118,9 @@ impl Client {
         u16::try_from(self.random.below(most + 1)).unwrap_or(0)
     }
 
-    /// Returns the session and request number that let replicas recognize a retry.
-    pub(crate) fn request(&self, operation: &Operation) -> Option<Request> {
-        self.session.map(|session| Request { session, number: operation.number })
-    }
-
-    /// Records the value seen in a register.
-    pub(crate) fn learn(&mut self, key: u16, value: u64) {
-        self.known[usize::from(key)] = value;
-    }
-
-    /// Chooses the next target: usually the suggested leader, otherwise a random node.
-    pub(crate) fn choose_target(&mut self, hint: Option<ReplicaId>, nodes: &[ReplicaId]) {
-        let any = nodes[self.random.index(nodes.len())];
-        self.target = match hint {
-            Some(leader) if nodes.contains(&leader) && !self.random.chance(50) => leader,
-            _ => any,
-        };
+    /// Moves to a random node.
+    pub(crate) fn choose_target(&mut self, nodes: &[ReplicaId]) {
+        self.target = nodes[self.random.index(nodes.len())];
     }
 
     /// Returns the think time before the next operation, in microseconds.

@@ -1,180 +1,223 @@
-//! The state machine that every simulated replica runs.
+//! The state machine that every simulated replica runs: the server's [`RedisMachine`], wrapped so
+//! that the checkers can see what it does.
 //!
-//! It executes operations on registers. It also keeps a hash chain over the index, term and answer
-//! of every executed command, so two replicas with equal chains have executed the same commands in
-//! the same order. It reports its actions to the simulator through a [`ApplyLog`].
+//! The wrapper reports every command and its reply through an [`ApplyLog`]. For each operation on a
+//! register it also stores the answer in a keyspace of its own, and extends a hash chain over the
+//! index, term and answer. Two replicas with equal chains have executed the same operations in the
+//! same order.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use strandline_engine::{
-    Changes, Entry, EntryKind, Error, Index, KeyspaceId, Read, Result, Skipped, StateMachine,
-};
+use strandline_engine::{Changes, Entry, Error, Index, KeyspaceId, Result, Skipped};
+use strandline_redis::state::machine::{RedisMachine, Shared};
+use strandline_replication::group::{Machine, ReplyBuffer};
 
 use crate::hash::Hash;
-use crate::workload::operation::{
-    Action, Answer, Operation, read_register, register_key, register_value,
-};
+use crate::workload::operation::{Answer, Operation};
+use crate::workload::redis;
+
+/// The name of the keyspace that holds the answers to operations.
+pub(crate) const TRACES: &str = "traces";
+
+/// A summary of a command and its reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommandRecord {
+    /// The entry's term.
+    pub term: u64,
+    /// The hash of the command.
+    pub command: u64,
+    /// The hash of the reply.
+    pub reply: u64,
+    /// The length of the reply in bytes.
+    pub reply_len: usize,
+}
+
+impl CommandRecord {
+    /// Summarizes a command, without its entry header, and its reply.
+    pub fn new(term: u64, command: &[u8], reply: &[u8]) -> Self {
+        Self { term, command: fingerprint(command), reply: fingerprint(reply), reply_len: reply.len() }
+    }
+}
+
+/// Hashes a command or a reply.
+pub fn fingerprint(bytes: &[u8]) -> u64 {
+    Hash::default().bytes(bytes).get()
+}
 
 /// An action of the state machine, reported to the simulator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApplyEvent {
     /// The state machine was restored from a checkpoint.
     Restored {
-        /// The index of the last command in the checkpoint.
+        /// The index of the last operation in the checkpoint.
         index: Index,
-        /// The hash chain up to that command.
+        /// The hash chain up to that operation.
         chain: u64,
     },
-    /// A session entry was applied. It opens a session or carries a command, which is reported
-    /// next.
-    Session {
+    /// A command of any kind was applied. If it is an operation, it was also reported just before.
+    Applied {
         /// The entry's index.
         index: Index,
-        /// The entry's term.
-        term: u64,
+        /// The command and its reply.
+        record: CommandRecord,
     },
-    /// A command was skipped.
+    /// An operation with a session was skipped.
     Skipped {
         /// The entry's index.
         index: Index,
         /// The entry's term.
         term: u64,
-        /// The command.
+        /// The operation.
         operation: Operation,
         /// The reason for skipping it.
         reason: Skipped,
     },
-    /// A command was executed.
+    /// An operation was executed.
     Executed {
         /// The entry's index.
         index: Index,
         /// The entry's term.
         term: u64,
-        /// The command.
+        /// The operation.
         operation: Operation,
-        /// The command's result.
+        /// The operation's result.
         answer: Answer,
-        /// The hash chain including this command.
+        /// The hash chain including this operation.
         chain: u64,
     },
 }
 
 /// A queue of one state machine's actions that the simulator has not read yet.
 #[derive(Clone, Debug, Default)]
-pub struct ApplyLog(Arc<Mutex<Vec<ApplyEvent>>>);
+pub(crate) struct ApplyLog(Arc<Mutex<Vec<ApplyEvent>>>);
 
 impl ApplyLog {
     /// Removes and returns the queued actions.
-    pub fn take(&self) -> Vec<ApplyEvent> {
-        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn take(&self) -> Vec<ApplyEvent> {
+        std::mem::take(&mut *lock(&self.0))
     }
 
-    fn add(&self, note: ApplyEvent) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(note);
+    fn add(&self, event: ApplyEvent) {
+        lock(&self.0).push(event);
     }
 }
 
-/// A state machine of integer registers.
+/// Maps the hash of each proposed command to its operation and to whether it has a session. All
+/// machines of a run share one catalog, so that they need not parse commands.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Catalog(Arc<Mutex<BTreeMap<u64, (Operation, bool)>>>);
+
+impl Catalog {
+    /// Registers the command with this hash, before it is proposed.
+    pub(crate) fn add(&self, command: u64, operation: Operation, has_session: bool) {
+        lock(&self.0).insert(command, (operation, has_session));
+    }
+
+    fn find(&self, command: u64) -> Option<(Operation, bool)> {
+        lock(&self.0).get(&command).copied()
+    }
+}
+
+/// Locks a mutex. A run has one thread, and ends at the first panic.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs the Redis state machine and reports its actions.
 #[derive(Debug)]
-pub struct Registers {
-    /// The index of the last command executed.
+pub(crate) struct RecordingMachine {
+    redis: RedisMachine,
+    /// The keyspaces of the Redis machine, followed by [`TRACES`].
+    keyspaces: Vec<(&'static str, KeyspaceId)>,
+    traces: KeyspaceId,
+    /// The index of the last operation executed.
     index: Index,
-    /// The hash chain over all commands executed.
+    /// The hash chain over all operations executed.
     chain: u64,
+    catalog: Catalog,
     apply_log: ApplyLog,
 }
 
-impl Registers {
+impl RecordingMachine {
     /// Creates an empty state machine that reports to `apply_log`.
-    pub fn new(apply_log: ApplyLog) -> Self {
-        Self { index: Index(0), chain: 0, apply_log }
+    pub(crate) fn new(shared: Arc<Shared>, catalog: Catalog, apply_log: ApplyLog) -> Self {
+        let mut keyspaces = strandline_redis::state::apply::KEYSPACES.to_vec();
+        let traces = KeyspaceId(keyspaces.last().map_or(0, |(_, id)| id.0) + 1);
+        keyspaces.push((TRACES, traces));
+        let redis = RedisMachine::new(shared);
+        Self { redis, keyspaces, traces, index: Index(0), chain: 0, catalog, apply_log }
+    }
+
+    fn record_execution(
+        &mut self,
+        entry: &Entry<'_>,
+        operation: Operation,
+        reply: &[u8],
+        changes: &mut Changes<'_>,
+    ) -> Result<()> {
+        let answer = redis::parse_answer(operation.action, reply)
+            .ok_or_else(|| redis::unexpected_reply(reply))?;
+        changes.put(self.traces, &operation.trace_key(), &answer.bytes())?;
+        let (index, term) = (entry.index, entry.header.term);
+        let chain = link(self.chain, index, term, &operation, answer);
+        (self.index, self.chain) = (index, chain);
+        self.apply_log.add(ApplyEvent::Executed { index, term, operation, answer, chain });
+        Ok(())
     }
 }
 
-/// Extends the hash chain with one command.
-pub fn link(chain: u64, index: Index, term: u64, command: &[u8], answer: Answer) -> u64 {
+/// Extends the hash chain with one operation.
+pub fn link(chain: u64, index: Index, term: u64, operation: &Operation, answer: Answer) -> u64 {
     let hash = Hash::default().word(chain).word(index.0).word(term);
-    hash.bytes(command).bytes(&answer.bytes()).get()
+    hash.word(operation.client).word(operation.number).bytes(&answer.bytes()).get()
 }
 
-impl StateMachine for Registers {
-    fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
-        let Some(operation) = Operation::decode(entry.command) else {
-            return Err(malformed("entry", format!("index {} holds no operation", entry.index)));
-        };
-        let keyspace = KeyspaceId::DEFAULT;
-        let key = register_key(operation.action.key());
-        let value = match operation.action {
-            Action::Put { value, .. } => Ok(value),
-            Action::CompareAndSwap { expected, value, .. } => {
-                let found = match changes.get(keyspace, &key)? {
-                    None => 0,
-                    Some(bytes) => read_register(&bytes)
-                        .ok_or_else(|| malformed("register", format!("{} bytes", bytes.len())))?,
-                };
-                if found == expected { Ok(value) } else { Err(found) }
+impl Machine for RecordingMachine {
+    fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
+        &self.keyspaces
+    }
+
+    fn apply(
+        &mut self,
+        entry: &Entry<'_>,
+        changes: &mut Changes<'_>,
+        ReplyBuffer { bytes, format }: ReplyBuffer<'_>,
+    ) -> Result<()> {
+        let (reply_start, rows_before) = (bytes.len(), changes.written_rows());
+        self.redis.apply(entry, changes, ReplyBuffer { bytes, format })?;
+        let (index, term, reply) = (entry.index, entry.header.term, &bytes[reply_start..]);
+        let record = CommandRecord::new(term, entry.command, reply);
+        match self.catalog.find(record.command) {
+            // Executing a numbered request always writes a row, because its reply is cached.
+            Some((operation, true)) if changes.written_rows() == rows_before => {
+                let is_expired = redis::is_expired(reply);
+                let reason = if is_expired { Skipped::Expired } else { Skipped::Repeated };
+                self.apply_log.add(ApplyEvent::Skipped { index, term, operation, reason });
             }
-        };
-        let answer = match value {
-            Err(found) => Answer::Mismatch(found),
-            Ok(0) => {
-                changes.delete(keyspace, &key)?;
-                Answer::Done
-            }
-            Ok(value) => {
-                changes.put(keyspace, &key, &register_value(value, operation.padding))?;
-                Answer::Done
-            }
-        };
-        changes.put(keyspace, &operation.trace_key(), &answer.bytes())?;
-        let (index, term) = (entry.index, entry.header.term);
-        self.index = index;
-        self.chain = link(self.chain, index, term, entry.command, answer);
-        self.apply_log.add(ApplyEvent::Executed {
-            index,
-            term,
-            operation,
-            answer,
-            chain: self.chain,
-        });
+            Some((operation, _)) => self.record_execution(entry, operation, reply, changes)?,
+            None => {}
+        }
+        self.apply_log.add(ApplyEvent::Applied { index, record });
         Ok(())
     }
 
-    fn observe(&mut self, entry: &Entry<'_>) {
-        if entry.header.kind == EntryKind::SESSION {
-            let (index, term) = (entry.index, entry.header.term);
-            self.apply_log.add(ApplyEvent::Session { index, term });
-        }
-    }
-
-    fn skipped(&mut self, entry: &Entry<'_>, reason: Skipped) {
-        if let Some(operation) = Operation::decode(entry.command) {
-            let (index, term) = (entry.index, entry.header.term);
-            self.apply_log.add(ApplyEvent::Skipped { index, term, operation, reason });
-        }
+    fn published(&mut self, index: Index) {
+        self.redis.published(index);
     }
 
     fn state(&self) -> Vec<u8> {
-        let mut bytes = self.index.0.to_le_bytes().to_vec();
-        bytes.extend_from_slice(&self.chain.to_le_bytes());
-        bytes
+        [&self.index.0.to_le_bytes()[..], &self.chain.to_le_bytes(), &self.redis.state()].concat()
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<()> {
-        let (index, chain) = match state.len() {
-            0 => (0, 0),
-            16 => {
-                let (words, _) = state.as_chunks::<8>();
-                (u64::from_le_bytes(words[0]), u64::from_le_bytes(words[1]))
-            }
-            len => return Err(malformed("state machine checkpoint", format!("{len} bytes"))),
+        let [index, chain, ..] = state.as_chunks::<8>().0 else {
+            let reason = format!("{} bytes", state.len());
+            return Err(Error::Malformed { what: "state machine checkpoint", offset: 0, reason });
         };
-        (self.index, self.chain) = (Index(index), chain);
-        self.apply_log.add(ApplyEvent::Restored { index: self.index, chain });
+        self.redis.restore(&state[16..])?;
+        (self.index, self.chain) = (Index(u64::from_le_bytes(*index)), u64::from_le_bytes(*chain));
+        self.apply_log.add(ApplyEvent::Restored { index: self.index, chain: self.chain });
         Ok(())
     }
-}
-
-fn malformed(what: &'static str, reason: String) -> Error {
-    Error::Malformed { what, offset: 0, reason }
 }

@@ -1,4 +1,4 @@
-//! Operations on registers and their encoding in log entries.
+//! Operations on registers.
 //!
 //! A register is a key with an integer value, where 0 means absent. Values are unique within a run,
 //! so a read identifies the write that it observed. Values are padded to fill logs and memtables.
@@ -6,7 +6,7 @@
 //! Every executed operation also stores its answer under a trace key made of the client ID and the
 //! operation number. The state therefore shows which writes were executed.
 
-use strandline_engine::{EntryHeader, EntryKind};
+
 
 /// A change to a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,52 +51,7 @@ pub struct Operation {
     pub padding: u16,
 }
 
-const LEN: usize = 37;
-
 impl Operation {
-    /// Encodes the operation as a log entry with a header.
-    pub fn payload(&self, time_ms: u64) -> Vec<u8> {
-        let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
-        let mut bytes = header.encode().to_vec();
-        bytes.extend_from_slice(&self.command());
-        bytes
-    }
-
-    /// Encodes the operation without the entry header.
-    pub fn command(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(LEN);
-        let (tag, expected, value) = match self.action {
-            Action::Put { value, .. } => (1, 0, value),
-            Action::CompareAndSwap { expected, value, .. } => (2, expected, value),
-        };
-        bytes.push(tag);
-        bytes.extend_from_slice(&self.action.key().to_le_bytes());
-        bytes.extend_from_slice(&self.padding.to_le_bytes());
-        for word in [expected, value, self.client, self.number] {
-            bytes.extend_from_slice(&word.to_le_bytes());
-        }
-        bytes
-    }
-
-    /// Decodes an operation. Returns `None` if the command is malformed.
-    pub fn decode(command: &[u8]) -> Option<Operation> {
-        let bytes: &[u8; LEN] = command.try_into().ok()?;
-        let half = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
-        let word = |at: usize| {
-            let mut eight = [0; 8];
-            eight.copy_from_slice(&bytes[at..at + 8]);
-            u64::from_le_bytes(eight)
-        };
-        let (key, padding) = (half(1), half(3));
-        let (expected, value, client, number) = (word(5), word(13), word(21), word(29));
-        let action = match bytes[0] {
-            1 if expected == 0 => Action::Put { key, value },
-            2 => Action::CompareAndSwap { key, expected, value },
-            _ => return None,
-        };
-        Some(Operation { client, number, action, padding })
-    }
-
     /// Returns the key that stores this operation's answer.
     pub fn trace_key(&self) -> Vec<u8> {
         trace_key(self.client, self.number)
@@ -174,23 +129,6 @@ impl Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use strandline_engine::{Entry, Index};
-
-    #[test]
-    fn operations_are_decoded_as_they_were_encoded() {
-        let actions = [
-            Action::Put { key: 7, value: u64::MAX },
-            Action::CompareAndSwap { key: 65535, expected: 3, value: 4 },
-        ];
-        for action in actions {
-            let operation = Operation { client: 1 << 40, number: 9, action, padding: 300 };
-            let payload = operation.payload(5);
-            let entry = Entry::decode(Index(1), &payload).unwrap();
-            assert_eq!(entry.header.time_ms, 5);
-            assert_eq!(Operation::decode(entry.command), Some(operation));
-            assert_eq!(Operation::decode(&entry.command[1..]), None);
-        }
-    }
 
     #[test]
     fn keys_are_in_the_order_of_their_numbers_and_grow_with_them() {

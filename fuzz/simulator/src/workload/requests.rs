@@ -1,8 +1,10 @@
 //! The request path: clients send requests, nodes serve them, and replies enter the history.
 
-use strandline_engine::Index;
-use strandline_replication::{Event as ReplicaEvent, RejectReason, ReplicaId, open_session_entry};
+use strandline_engine::{ENTRY_HEADER_LEN, Index};
+use strandline_replication::group::{Failure, Input, Proposal, Tag, Waiter};
+use strandline_replication::{Event as ReplicaEvent, ReplicaId};
 
+use crate::checkers::replies;
 use crate::checkers::staleness::StaleRead;
 use crate::checkers::violation::{CheckResult, Checker, Violation};
 use crate::cluster::time::{MILLISECOND, Time};
@@ -10,7 +12,9 @@ use crate::faults::swarm::FaultClass;
 use crate::simulation::{Event, Phase, Simulation};
 use crate::workload::client::{PendingCall, Reply};
 use crate::workload::history::{CallKind, CallResult};
-use crate::workload::operation::{Action, Answer, Operation};
+use crate::workload::machine::{fingerprint, lock};
+use crate::workload::operation::{Answer, Operation};
+use crate::workload::redis;
 
 /// A request from a client to a node.
 #[derive(Clone, Copy, Debug)]
@@ -22,7 +26,18 @@ pub(crate) enum Request {
     /// Opens a session.
     Open,
     /// A write, with the session that identifies retries of it.
-    Write { operation: Operation, session: Option<strandline_replication::Request> },
+    Write { operation: Operation, session: Option<u64> },
+}
+
+/// The meaning of a proposal's first command.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Purpose {
+    /// It opens a session for a client.
+    Open,
+    /// It is a client's operation.
+    Write(Operation),
+    /// It belongs to active expiry, and no client waits for it.
+    Expiry,
 }
 
 impl Simulation {
@@ -76,7 +91,7 @@ impl Simulation {
             (Some((_, CallKind::Stale { key })), None) => Request::Stale { key },
             (Some((_, kind)), None) => Request::Read { key: kind.key() },
             (Some(_), Some(operation)) => {
-                Request::Write { operation, session: client.request(&operation) }
+                Request::Write { operation, session: client.session }
             }
         };
         client.pending = Some(pending);
@@ -97,26 +112,92 @@ impl Simulation {
         // A witness has no state and cannot serve clients.
         if !self.nodes[&id].is_up() || self.swarm.is_witness(id) {
             let latency = self.clients[client].latency();
-            let reply = Reply::Refused { leader: None };
+            let reply = Reply::Refused;
             self.queue.after(latency, Event::ReplyArrives { client, token, reply });
             return Ok(());
         }
-        let time_ms = self.nodes[&id].clock.wall_ms(self.queue.now());
-        let event = match request {
+        let leader = self.nodes[&id].leader.filter(|leader| self.nodes.contains_key(leader));
+        if let Some(leader) = leader.filter(|_| self.clients[client].prefers_leader) {
+            self.clients[client].target = leader;
+        }
+        match request {
             Request::Read { key } => {
                 self.node(id).reads.insert(token, key);
-                ReplicaEvent::Read { token }
+                self.process(id, Input::Read { token })
             }
-            Request::Stale { key } => return self.on_stale_read(id, client, token, key),
+            Request::Stale { key } => self.on_stale_read(id, client, token, key),
             Request::Open => {
-                self.openings.insert(token);
-                ReplicaEvent::Propose { token, entries: vec![open_session_entry()], session: None }
+                self.propose(id, token, Purpose::Open, vec![redis::open_session_entry()])
             }
             Request::Write { operation, session } => {
-                ReplicaEvent::Propose { token, entries: vec![operation.payload(time_ms)], session }
+                let mut entries = vec![redis::operation_entry(&operation, session)];
+                self.catalog.add(command_hash(&entries[0]), operation, session.is_some());
+                self.add_expiring_writes(&mut entries);
+                self.propose(id, token, Purpose::Write(operation), entries)
             }
-        };
-        self.process(id, event)
+        }
+    }
+
+    /// Extends some proposals to a pipeline that also writes keys that expire.
+    fn add_expiring_writes(&mut self, entries: &mut Vec<Vec<u8>>) {
+        let chance = self.swarm.chance(FaultClass::Expiry, 300);
+        let Some(random) = self.streams.get_mut(&FaultClass::Expiry) else { return };
+        if self.phase == Phase::Faults && random.chance(chance) {
+            entries.extend((0..=random.below(3)).map(|_| redis::expiring_entry(random)));
+        }
+    }
+
+    /// Proposes entries on a node, which need not be the leader.
+    pub(crate) fn propose(
+        &mut self,
+        id: ReplicaId,
+        token: u64,
+        purpose: Purpose,
+        entries: Vec<Vec<u8>>,
+    ) -> CheckResult {
+        let node = self.node(id);
+        let commands = entries.iter().map(|entry| command_hash(entry)).collect();
+        node.proposals.insert(token, (purpose, commands));
+        let tag = Tag { sequence: token, ..Tag::default() };
+        let waiter = Waiter { tag, format: 0, replies: Vec::new(), sink: node.completions.clone() };
+        self.process(id, Input::Propose(vec![Proposal { entries, waiter }]))
+    }
+
+    /// Checks the node's completed proposals and replies to their clients.
+    pub(crate) fn read_completions(&mut self, id: ReplicaId) -> CheckResult {
+        let completions = std::mem::take(&mut *lock(&self.nodes[&id].completions));
+        for completion in completions {
+            let token = completion.tag.sequence;
+            self.trace(|| {
+                let (last, failure) = (completion.last, &completion.failure);
+                format!("{id} completes proposal {token} at {last:?} with failure {failure:?}")
+            });
+            let violation = |what: &str| {
+                Violation::new(Checker::Replies, format!("proposal {token} on replica {id} {what}"))
+            };
+            let proposal = self.node(id).proposals.remove(&token);
+            let (purpose, commands) = proposal.ok_or_else(|| violation("is completed twice"))?;
+            let replies = replies::check(&self.oracle, &commands, &completion)?;
+            let reply = match (purpose, replies.first(), &completion.failure) {
+                (Purpose::Expiry, ..) => continue,
+                (_, None, Some(Failure::Refused(_))) => Some(Reply::Refused),
+                (_, None, _) => Some(Reply::Unknown),
+                (Purpose::Open, Some(reply), _) => redis::parse_session(reply).map(Reply::Opened),
+                (Purpose::Write(operation), Some(reply), _) => self.write_reply(&operation, reply),
+            };
+            self.reply(token, reply.ok_or_else(|| violation("gets a reply that it cannot have"))?);
+        }
+        Ok(())
+    }
+
+    /// Interprets the reply to an operation. A retry must get the answer of the first execution.
+    fn write_reply(&self, operation: &Operation, reply: &[u8]) -> Option<Reply> {
+        if redis::is_expired(reply) || redis::is_forgotten(reply) {
+            return Some(Reply::Expired);
+        }
+        let first = self.oracle.at(self.oracle.index_of(operation.client, operation.number)?)?;
+        let answer = redis::parse_answer(operation.action, reply)?;
+        (answer == first.answer).then_some(Reply::Executed(answer))
     }
 
     /// Sends a reply to the client, unless the reply is lost.
@@ -131,14 +212,11 @@ impl Simulation {
         self.queue.after(latency, Event::ReplyArrives { client, token, reply });
     }
 
-    pub(crate) fn refused(&mut self, id: ReplicaId, token: u64, reason: &RejectReason) {
+    /// Rejects a read that the replica could not confirm.
+    pub(crate) fn refused(&mut self, id: ReplicaId, token: u64) {
         self.node(id).reads.remove(&token);
         self.node(id).stale.remove(&token);
-        let leader = match reason {
-            RejectReason::NotLeader { leader } => *leader,
-            _ => None,
-        };
-        self.reply(token, Reply::Refused { leader });
+        self.reply(token, Reply::Refused);
     }
 
     /// Answers a read that the replica has confirmed.
@@ -154,7 +232,7 @@ impl Simulation {
             }
             Err(_) if self.has_corrupt_state(id) => {
                 self.node(id).stale.remove(&token);
-                self.reply(token, Reply::Refused { leader: None });
+                self.reply(token, Reply::Refused);
                 Ok(())
             }
             Err(error) => self.stops(id, &error),
@@ -165,12 +243,12 @@ impl Simulation {
     /// read otherwise.
     fn on_stale_read(&mut self, id: ReplicaId, client: usize, token: u64, key: u16) -> CheckResult {
         let age_us_max = self.swarm.age_max();
-        self.process(id, ReplicaEvent::KeepFresh { age_us_max })?;
+        self.process(id, Input::Replica(ReplicaEvent::KeepFresh { age_us_max }))?;
         let (now, who) = (self.queue.now(), self.clients[client].id);
         let node = &self.nodes[&id];
-        let Some(replica) = node.replica() else { return Ok(()) };
+        let Some(group) = node.group() else { return Ok(()) };
         let now_us = node.now_us(now);
-        let fresh_us = replica.fresh_us();
+        let fresh_us = group.fresh_us();
         let is_fresh =
             fresh_us.is_some_and(|fresh_us| now_us.saturating_sub(fresh_us) <= age_us_max);
         let bound = if is_fresh { node.clock.duration(age_us_max) + 5 } else { 0 };
@@ -185,7 +263,7 @@ impl Simulation {
             self.stats.stale_reads += 1;
             return self.readable(id, token);
         }
-        self.process(id, ReplicaEvent::Read { token })
+        self.process(id, Input::Read { token })
     }
 
     fn read_stale(&mut self, node: ReplicaId, client: u64, key: u16, value: u64, least: Index) {
@@ -199,22 +277,6 @@ impl Simulation {
         later.checked_sub(1).map_or(Index(0), |at| self.executed[at].1)
     }
 
-    /// Reports a violation for an accepted request that has no outcome although its index is
-    /// applied.
-    pub(crate) fn unanswered(&mut self, id: ReplicaId, at: Index, token: u64) -> CheckResult {
-        let Some(client) = self.attempts.get(&token) else { return Ok(()) };
-        let pending = self.clients[*client].pending.as_ref();
-        // The client has abandoned this attempt and would ignore the reply.
-        if pending.is_none_or(|pending| pending.token != token) {
-            return Ok(());
-        }
-        let reason = format!(
-            "replica {id} has applied everything up to index {at}, where a request was accepted, and \
-             it was neither executed nor skipped nor overwritten"
-        );
-        Err(Violation::new(Checker::Durability, reason))
-    }
-
     /// Handles a reply that arrives at a client.
     pub(crate) fn on_reply(&mut self, at: usize, token: u64, reply: Reply) -> CheckResult {
         let Some(pending) = self.clients[at].pending.clone() else { return Ok(()) };
@@ -222,11 +284,12 @@ impl Simulation {
             return Ok(());
         }
         match reply {
-            Reply::Refused { leader } => {
+            Reply::Unknown => return self.on_timeout(at, token),
+Reply::Refused => {
                 let nodes: Vec<ReplicaId> = self.nodes.keys().copied().collect();
                 let is_fault_phase = self.phase == Phase::Faults;
                 let client = &mut self.clients[at];
-                client.choose_target(leader, &nodes);
+                client.choose_target(&nodes);
                 if is_fault_phase
                     && !pending.is_unknown
                     && pending.call.is_some()
@@ -240,26 +303,11 @@ impl Simulation {
                     self.queue.after(pause, Event::ClientActs { client: at });
                 }
             }
-            Reply::Executed(Answer::Done) => {
-                if let Some((_, CallKind::Write(action))) = pending.call {
-                    let (Action::Put { key, value } | Action::CompareAndSwap { key, value, .. }) =
-                        action;
-                    self.clients[at].learn(key, value);
-                }
-                self.end(at, &pending, CallResult::Done);
-            }
+            Reply::Executed(Answer::Done) => self.end(at, &pending, CallResult::Done),
             Reply::Executed(Answer::Mismatch(found)) => {
-                if let Some((_, kind)) = pending.call {
-                    self.clients[at].learn(kind.key(), found);
-                }
                 self.end(at, &pending, CallResult::Mismatch(found));
             }
-            Reply::Found(value) => {
-                if let Some((_, kind)) = pending.call {
-                    self.clients[at].learn(kind.key(), value);
-                }
-                self.end(at, &pending, CallResult::Found(value));
-            }
+            Reply::Found(value) => self.end(at, &pending, CallResult::Found(value)),
             Reply::Opened(session) => {
                 self.stats.sessions += 1;
                 self.clients[at].session = Some(session);
@@ -280,7 +328,7 @@ impl Simulation {
         }
     }
 
-    /// Handles a request timeout.
+    /// Handles an attempt whose outcome is unknown, usually because it timed out.
     pub(crate) fn on_timeout(&mut self, at: usize, token: u64) -> CheckResult {
         let Some(pending) = self.clients[at].pending.clone() else { return Ok(()) };
         if pending.token != token {
@@ -288,7 +336,7 @@ impl Simulation {
         }
         let nodes: Vec<ReplicaId> = self.nodes.keys().copied().collect();
         let client = &mut self.clients[at];
-        client.choose_target(None, &nodes);
+        client.choose_target(&nodes);
         let pause = client.pause();
         let is_write = pending.operation.is_some();
         if is_write && client.session.is_none() {
@@ -329,4 +377,8 @@ impl Simulation {
         let think = client.think(&self.swarm.shape).max(MILLISECOND / 10);
         self.queue.after(think, Event::ClientActs { client: at });
     }
+}
+
+fn command_hash(entry: &[u8]) -> u64 {
+    fingerprint(&entry[ENTRY_HEADER_LEN..])
 }
