@@ -72,6 +72,7 @@ pub use replica::Replica;
 pub use replica::event::{Event, Outcome, Output, RejectReason, Request};
 pub use replica::open::{identity, prepare};
 pub use replica::status::{PeerState, PeerStatus, Role, Status, Transfer};
+pub use snapshot::staging::{Staging, Wrote};
 pub use state::applier::{Applied, ApplyTask};
 pub use state::membership::{Member, MemberRole, Membership, MembershipChange};
 pub use state::session::{SESSION_WINDOW, SESSIONS_MAX, Sessions, open_session_entry};

@@ -112,6 +112,8 @@ impl Group {
         let machine = Box::new(GroupMachine::new(Box::new(machine), shared.clone()));
         let db = Db::open_with(disk, dir, defaults.db, machine)?;
         log_recovery(&db);
+        // After a panic during replay, the state lacks acknowledged writes and must not be served.
+        db.check_running()?;
         db.log().fence()?;
         let applied_at_open = db.applied();
         let kind = Kind::Local(Local::start(&db, shared.clone(), &keyspaces)?);

@@ -22,7 +22,7 @@ use super::driver::{Driver, Network};
 use super::health::Health;
 use super::{ClusterStatus, join, lock, spawn};
 use crate::client::until;
-use crate::transport::peers::{PeerFault, Way};
+use crate::transport::peers::{Direction, PeerFault};
 use crate::transport::{Frame, Peers};
 use crate::{Error, GroupOptions, Result, clock};
 
@@ -314,10 +314,10 @@ fn connect(
     let inbox = Arc::new(move |from, frame| frames.receive_frame(from, frame));
     let (listener, security) = (network.listener.try_clone()?, network.security.clone());
     let (peers, thread) = Peers::start(NodeList::clone(nodes), listener, security, inbox)?;
-    peers.set_end_hook(Box::new(move |peer, way| {
-        ends.send(Request::Step(match way {
-            Way::To => Input::Disconnected(peer),
-            Way::From => Input::Interrupted(peer),
+    peers.set_end_hook(Box::new(move |peer, direction| {
+        ends.send(Request::Step(match direction {
+            Direction::To => Input::Disconnected(peer),
+            Direction::From => Input::Interrupted(peer),
         }));
     }));
     if let Some(addresses) = &network.addresses {

@@ -39,17 +39,19 @@ pub(crate) use frame::FRAME_COST;
 pub(crate) use frame::PIECE_LEN;
 pub use frame::{BODY_LEN_MAX, Frame, URGENT_LEN_MAX};
 use frame::{Opener, Sealer};
-use handshake::{ANSWER_LEN, HELLO_LEN, Hello, NONCE_LEN, PROOF_LEN, Role, Transcript, Verdict};
+use handshake::{
+    ANSWER_LEN, HELLO_LEN, Hello, HelloStatus, NONCE_LEN, PROOF_LEN, Role, Transcript,
+};
 pub(crate) use handshake::{Identity, VERSION};
 use stream::Stream;
 
 use crate::transport::peers::Outgoing;
 
 /// How often an end with nothing to say says that it lives.
-pub const BEAT_EVERY: Duration = Duration::from_secs(1);
+pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// After how many beats of silence the other end is given up. Counted one by one, so that a pause of
 /// this process, in which it could hear nothing, counts as one.
-pub const SILENT_BEATS_MAX: u32 = 5;
+pub const MISSED_KEEPALIVES_MAX: u32 = 5;
 /// How long each wait of a handshake may take: a round trip, and a machine that has more to do.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(3);
 /// Bodies up to this length are copied next to each other, to leave in one write.
@@ -86,7 +88,7 @@ impl Link {
     ) -> Result<Link> {
         stream.set_nodelay(true).map_err(io_error("set up the connection"))?;
         let mut stream = in_time("agree on TLS", Stream::dialled(stream, identity, called)).await?;
-        let own = identity.hello(Role::Dialer, called, Verdict::Welcome, nonce()?);
+        let own = identity.hello(Role::Dialer, called, HelloStatus::Accepted, nonce()?);
         let dialer = own.encode();
         write(&mut stream, &dialer, "send a hello").await?;
         let acceptor: [u8; HELLO_LEN] = read(&mut stream, "read a hello").await?;
@@ -96,8 +98,8 @@ impl Link {
         let proof = transcript.proof(secret, Role::Dialer);
         write(&mut stream, &proof, "send a proof").await?;
         let answer: [u8; ANSWER_LEN] = read(&mut stream, "read the answer to a proof").await?;
-        let (verdict, proof) = handshake::decode_answer(&answer)?;
-        verdict.check(identity.own)?;
+        let (status, proof) = handshake::decode_answer(&answer)?;
+        status.check(identity.own)?;
         transcript.verify(secret, Role::Acceptor, &proof)?;
         Ok(Link::new(stream, identity, called, Role::Dialer, &transcript))
     }
@@ -127,9 +129,9 @@ impl Link {
             Err(error @ (Error::Magic { .. } | Error::Hello { .. })) => return Err(error),
             checked => checked,
         };
-        let verdict = checked.as_ref().err().map_or(Verdict::Welcome, Verdict::of);
+        let status = checked.as_ref().err().map_or(HelloStatus::Accepted, HelloStatus::of);
         let called_by = checked.as_ref().ok().copied().or(*caller).unwrap_or_default();
-        let acceptor = identity.hello(Role::Acceptor, called_by, verdict, nonce()?).encode();
+        let acceptor = identity.hello(Role::Acceptor, called_by, status, nonce()?).encode();
         write(&mut stream, &acceptor, "send a hello").await?;
         let peer = checked?;
         let transcript = Transcript { dialer, acceptor };
@@ -139,9 +141,9 @@ impl Link {
         let answer = match &verified {
             Ok(()) => {
                 let proof = transcript.proof(secret, Role::Acceptor);
-                handshake::encode_answer(Verdict::Welcome, &proof)
+                handshake::encode_answer(HelloStatus::Accepted, &proof)
             }
-            Err(error) => handshake::encode_answer(Verdict::of(error), &[0; PROOF_LEN]),
+            Err(error) => handshake::encode_answer(HelloStatus::of(error), &[0; PROOF_LEN]),
         };
         write(&mut stream, &answer, "answer a proof").await?;
         verified?;
@@ -211,14 +213,16 @@ async fn send(
     let mut buffer = Vec::with_capacity(READ_LEN);
     loop {
         let frames = match outgoing {
-            Some(outgoing) => timeout(BEAT_EVERY, outgoing.take()).await.unwrap_or_default(),
+            Some(outgoing) => {
+                timeout(KEEPALIVE_INTERVAL, outgoing.take()).await.unwrap_or_default()
+            }
             None => {
-                tokio::time::sleep(BEAT_EVERY).await;
+                tokio::time::sleep(KEEPALIVE_INTERVAL).await;
                 Vec::new()
             }
         };
         if frames.is_empty() {
-            sealer.beat(&mut buffer);
+            sealer.keepalive(&mut buffer);
         }
         // What is counted in the queue until it has left.
         let mut leaving = 0;
@@ -321,19 +325,19 @@ async fn receive(
 ) -> Result<Infallible> {
     let mut buffer = Vec::new();
     let mut number = 0;
-    let mut silent_beats = 0;
+    let mut missed = 0;
     loop {
         // Grows by doubling: at the most twice what has come.
         buffer.reserve(READ_LEN);
-        match timeout(BEAT_EVERY, reader.read_buf(&mut buffer)).await {
-            Err(_) if silent_beats + 1 < SILENT_BEATS_MAX => {
-                silent_beats += 1;
+        match timeout(KEEPALIVE_INTERVAL, reader.read_buf(&mut buffer)).await {
+            Err(_) if missed + 1 < MISSED_KEEPALIVES_MAX => {
+                missed += 1;
                 continue;
             }
             Err(_) => return Err(Error::Idle),
             Ok(Err(source)) => return Err(io_error("receive frames")(source)),
             Ok(Ok(0)) => return Err(Error::Closed { operation: "receive frames" }),
-            Ok(Ok(_)) => silent_beats = 0,
+            Ok(Ok(_)) => missed = 0,
         }
         let mut at = 0;
         while let Some(opened) = opener.open(&buffer[at..])? {
@@ -373,7 +377,7 @@ async fn in_time<T>(
     step: impl Future<Output = io::Result<T>>,
 ) -> Result<T> {
     match timeout(HANDSHAKE_MAX, step).await {
-        Err(_) => Err(Error::Late { operation }),
+        Err(_) => Err(Error::Timeout { operation }),
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             Err(Error::Closed { operation })
         }

@@ -20,8 +20,8 @@
 //!
 //! Assumes that the inbox does not block: while it does, no link lives.
 
-mod answering;
-mod complaints;
+mod accept;
+mod failures;
 mod outgoing;
 
 use std::collections::BTreeMap;
@@ -40,9 +40,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::link::{Error, Frame, Identity, Link};
 use super::secret::Secret;
 use crate::clock::Randomness;
-use answering::Callers;
-pub(crate) use complaints::PeerFault;
-use complaints::{About, Complaints};
+use accept::Incoming;
+pub(crate) use failures::PeerFault;
+use failures::{FailureLog, Subject};
 pub(super) use outgoing::Outgoing;
 pub use outgoing::QUEUE_BYTES_MAX;
 use strandline_replication::group::addresses::PeerAddresses;
@@ -60,7 +60,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// How long accepting pauses when the process has run out of file descriptors.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(50);
 /// How often to look whether everything has left.
-const DRAIN_LOOK: Duration = Duration::from_millis(1);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Takes every frame that comes, with the node that it is from. Called on the thread of the links, so
 /// it must not block.
@@ -110,8 +110,8 @@ struct Shared {
     /// For each other node. Replaced as a whole, so that sending to one locks nothing of another.
     outgoing: RwLock<Arc<Queues>>,
     /// What each link begins with, if there is one.
-    book: RwLock<Option<PeerAddresses>>,
-    complaints: Complaints,
+    addresses: RwLock<Option<PeerAddresses>>,
+    failures: FailureLog,
     /// Told when a link has ended.
     ended: OnceLock<EndHook>,
     /// Told when the nodes have changed.
@@ -123,11 +123,11 @@ struct Shared {
 type Queues = BTreeMap<NodeId, Arc<Outgoing>>;
 
 /// Told that the link to a node, or from it, has ended.
-pub type EndHook = Box<dyn Fn(NodeId, Way) + Send + Sync>;
+pub type EndHook = Box<dyn Fn(NodeId, Direction) + Send + Sync>;
 
 /// Which of the two links between this node and another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     /// Over which this node sends. If it ends, the other node has most likely ended, too.
     To,
     /// Over which the other one does. What it sent last may not have come.
@@ -135,9 +135,9 @@ pub enum Way {
 }
 
 impl Shared {
-    fn has_ended(&self, peer: NodeId, way: Way) {
+    fn has_ended(&self, peer: NodeId, direction: Direction) {
         if let Some(ended) = self.ended.get() {
-            ended(peer, way);
+            ended(peer, direction);
         }
     }
 
@@ -145,9 +145,9 @@ impl Shared {
         self.outgoing.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn book(&self) -> Option<Frame> {
-        let book = self.book.read().unwrap_or_else(PoisonError::into_inner);
-        book.as_ref().map(|book| Frame::Addresses(book.encode()))
+    fn addresses(&self) -> Option<Frame> {
+        let addresses = self.addresses.read().unwrap_or_else(PoisonError::into_inner);
+        addresses.as_ref().map(|addresses| Frame::Addresses(addresses.encode()))
     }
 }
 
@@ -182,8 +182,8 @@ impl Peers {
         let shared = Arc::new(Shared {
             identity,
             outgoing: RwLock::new(Arc::new(nodes.others().map(queue).collect())),
-            book: RwLock::default(),
-            complaints: Complaints::default(),
+            addresses: RwLock::default(),
+            failures: FailureLog::default(),
             ended: OnceLock::new(),
             changed: Notify::new(),
             stopping: Notify::new(),
@@ -215,7 +215,7 @@ impl Peers {
         let began = std::time::Instant::now();
         let is_empty = || self.shared.queues().values().all(|outgoing| outgoing.is_drained());
         while !is_empty() && began.elapsed() < within {
-            std::thread::sleep(DRAIN_LOOK);
+            std::thread::sleep(DRAIN_POLL_INTERVAL);
         }
     }
 
@@ -238,12 +238,12 @@ impl Peers {
     /// A peer that rejects this node's connections because their settings differ, if there is one.
     pub(crate) fn fault(&self) -> Option<(NodeId, PeerFault)> {
         let queues = self.shared.queues();
-        queues.keys().find_map(|peer| Some((*peer, self.shared.complaints.fault(*peer)?)))
+        queues.keys().find_map(|peer| Some((*peer, self.shared.failures.fault(*peer)?)))
     }
 
     /// The nodes are these now, as this book says. Links to those that are gone end, links to those that
     /// are new or have moved begin, and all others are told.
-    pub fn update(&self, nodes: Arc<NodeList>, book: PeerAddresses) {
+    pub fn update(&self, nodes: Arc<NodeList>, addresses: PeerAddresses) {
         let before = self.shared.queues();
         let old = self.shared.identity.nodes.get();
         let queue = |node: &NodeInfo| {
@@ -251,12 +251,13 @@ impl Peers {
             let kept = before.get(&node.id).filter(|_| is_same).cloned();
             (node.id, kept.unwrap_or_default())
         };
-        let may_call = |node: &&NodeInfo| self.shared.identity.is_protected() || node.is_loopback();
-        let queues: Queues = nodes.others().filter(may_call).map(queue).collect();
-        let told = Frame::Addresses(book.encode());
-        *self.shared.book.write().unwrap_or_else(PoisonError::into_inner) = Some(book);
+        let may_connect =
+            |node: &&NodeInfo| self.shared.identity.is_protected() || node.is_loopback();
+        let queues: Queues = nodes.others().filter(may_connect).map(queue).collect();
+        let logged = Frame::Addresses(addresses.encode());
+        *self.shared.addresses.write().unwrap_or_else(PoisonError::into_inner) = Some(addresses);
         for outgoing in queues.values() {
-            outgoing.push(told.clone());
+            outgoing.push(logged.clone());
         }
         self.shared.identity.nodes.set(nodes);
         *self.shared.outgoing.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(queues);
@@ -287,16 +288,16 @@ async fn run(
     let listener = TcpListener::from_std(listener)?;
     let mut tasks = JoinSet::new();
     let mut calls = BTreeMap::new();
-    let callers = Arc::new(Callers::default());
-    call_all(shared, &mut tasks, &mut calls);
+    let incoming = Arc::new(Incoming::default());
+    dial_all(shared, &mut tasks, &mut calls);
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => {
-                    let number = callers.number();
+                    let number = incoming.number();
                     let (shared, inbox) = (shared.clone(), inbox.clone());
-                    let task = answering::answer(shared, callers.clone(), number, stream, inbox);
-                    callers.admit(number, tasks.spawn(task));
+                    let task = accept::answer(shared, incoming.clone(), number, stream, inbox);
+                    incoming.admit(number, tasks.spawn(task));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "a link could not be accepted");
@@ -305,9 +306,9 @@ async fn run(
             },
             Some(ended) = tasks.join_next() => pass_on_panic(ended),
             () = shared.changed.notified() => {
-                call_all(shared, &mut tasks, &mut calls);
+                dial_all(shared, &mut tasks, &mut calls);
                 let nodes = shared.identity.nodes.get();
-                callers.dismiss(|peer| !nodes.may_call(peer));
+                incoming.dismiss(|peer| !nodes.may_connect(peer));
             }
             () = shared.stopping.notified() => return Ok(()),
         }
@@ -318,14 +319,14 @@ async fn run(
 type Calls = BTreeMap<NodeId, (Arc<Outgoing>, AbortHandle)>;
 
 /// Begins a call for each queue that has none, and ends those whose queue is gone.
-fn call_all(shared: &Arc<Shared>, tasks: &mut JoinSet<()>, calls: &mut Calls) {
+fn dial_all(shared: &Arc<Shared>, tasks: &mut JoinSet<()>, calls: &mut Calls) {
     let queues = shared.queues();
     calls.retain(|peer, (queue, task)| {
         let is_kept = queues.get(peer).is_some_and(|kept| Arc::ptr_eq(kept, queue));
         if !is_kept {
             task.abort();
             queue.close();
-            shared.has_ended(*peer, Way::To);
+            shared.has_ended(*peer, Direction::To);
         }
         is_kept
     });
@@ -337,7 +338,7 @@ fn call_all(shared: &Arc<Shared>, tasks: &mut JoinSet<()>, calls: &mut Calls) {
         // A newer list may be without it already; then it is about to be told.
         let Some(node) = nodes.get(*peer).cloned() else { continue };
         let given = nodes.given_elsewhere(*peer).cloned();
-        let task = tasks.spawn(call(shared.clone(), node, given, queue.clone()));
+        let task = tasks.spawn(keep_connected(shared.clone(), node, given, queue.clone()));
         calls.insert(*peer, (queue.clone(), task));
     }
 }
@@ -353,13 +354,13 @@ fn pass_on_panic(ended: Result<(), JoinError>) {
 
 /// Keeps a link to one node, for ever. `given` is where the command line has it, if that is elsewhere: after most nodes have moved
 /// nobody leads who could change the book.
-async fn call(
+async fn keep_connected(
     shared: Arc<Shared>,
     known: NodeInfo,
     given: Option<NodeInfo>,
     outgoing: Arc<Outgoing>,
 ) {
-    let about = About::To(known.id);
+    let subject = Subject::To(known.id);
     let (mut node, mut other) = ((known, CONNECT_MAX), given.map(|given| (given, PAUSE_MAX)));
     let mut randomness = Randomness::new();
     let mut pause = PAUSE_MIN;
@@ -368,12 +369,12 @@ async fn call(
             Ok(link) => {
                 let node = &node.0;
                 tracing::info!(peer = %node.id, address = node.peer_address, "linked");
-                shared.complaints.settle(about);
+                shared.failures.clear(subject);
                 let began = Instant::now();
-                outgoing.open(|| shared.book());
+                outgoing.open(|| shared.addresses());
                 let error = link.send_from(&outgoing).await;
                 outgoing.close();
-                shared.has_ended(node.id, Way::To);
+                shared.has_ended(node.id, Direction::To);
                 // A link that ends at once ends the next time too: no reason to hurry.
                 if began.elapsed() > PAUSE_MAX {
                     pause = PAUSE_MIN;
@@ -387,7 +388,7 @@ async fn call(
                 error
             }
         };
-        shared.complaints.tell(about, &error);
+        shared.failures.report(subject, &error);
         sleep(jittered(pause, &mut randomness)).await;
         pause = (2 * pause).min(PAUSE_MAX);
     }
@@ -397,7 +398,7 @@ async fn connect(identity: &Identity, node: &NodeInfo, within: Duration) -> Resu
     let operation = "connect";
     let stream = timeout(within, TcpStream::connect(node.peer_address.as_str())).await;
     let stream = stream
-        .map_err(|_| Error::Late { operation })?
+        .map_err(|_| Error::Timeout { operation })?
         .map_err(|source| Error::Io { operation, source })?;
     // Where it cannot be limited, large values take slow links for themselves.
     let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_LEN_MAX);

@@ -339,7 +339,7 @@ fn without_a_secret_there_are_no_links_beyond_this_machine() {
     let nodes = NodeList::parse(1, "1=127.0.0.1:1@2,2=192.0.2.1:1@2").unwrap();
     let inbox: Inbox = Arc::new(|_, _| {});
     let refused = Peers::start(nodes, listener(), Security::default(), inbox).unwrap_err();
-    assert!(refused.to_string().contains("--cluster-secret-file"), "{refused}");
+    assert!(refused.to_string().contains("cluster secret"), "{refused}");
 }
 
 #[test]
@@ -374,24 +374,24 @@ fn a_node_that_joins_learns_the_book_and_one_that_is_removed_is_not_called_any_m
     one.send(TWO, &message("two are there"));
     assert_eq!(two.next(), (ONE, message("two are there")));
 
-    let book = PeerAddresses { index: 5, id_last: 3, list: before.list_with(Ok(&own)) };
-    let with = before.after(&book).unwrap();
-    one.peers.update(Arc::new(with.clone()), book.clone());
-    let told = Frame::Addresses(book.encode());
+    let addresses = PeerAddresses { index: 5, id_last: 3, list: before.list_with(Ok(&own)) };
+    let with = before.after(&addresses).unwrap();
+    one.peers.update(Arc::new(with.clone()), addresses.clone());
+    let told = Frame::Addresses(addresses.encode());
     assert_eq!(joins.next(), (ONE, told.clone()));
     assert_eq!(two.next(), (ONE, told.clone()));
-    joins.peers.update(Arc::new(alone.after(&book).unwrap()), book.clone());
+    joins.peers.update(Arc::new(alone.after(&addresses).unwrap()), addresses.clone());
     joins.send(TWO, &message("from who joined"));
     // Two knows nothing of three yet, but its number is higher than all that it knows.
     assert_eq!(two.next(), (THREE, told));
     assert_eq!(two.next(), (THREE, message("from who joined")));
 
-    let book = PeerAddresses { index: 9, id_last: 3, list: with.list_with(Err(TWO)) };
-    one.peers.update(Arc::new(with.after(&book).unwrap()), book.clone());
+    let addresses = PeerAddresses { index: 9, id_last: 3, list: with.list_with(Err(TWO)) };
+    one.peers.update(Arc::new(with.after(&addresses).unwrap()), addresses.clone());
     assert!(!one.peers.send(TWO, message("to who is gone")));
     wait_for(|| !two.peers.is_connected(ONE));
     one.send(THREE, &message("we are left"));
-    assert_eq!(joins.next(), (ONE, Frame::Addresses(book.encode())));
+    assert_eq!(joins.next(), (ONE, Frame::Addresses(addresses.encode())));
     assert_eq!(joins.next(), (ONE, message("we are left")));
     one.stop();
     two.stop();

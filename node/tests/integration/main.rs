@@ -1,3 +1,6 @@
-//! Integration tests that run nodes over real sockets.
+//! Integration tests that run nodes over real sockets and disks.
 
+mod cluster;
+mod errors;
 mod links;
+mod store;

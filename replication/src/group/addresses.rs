@@ -30,7 +30,7 @@ use strandline_wal::disk::{Disk, OpenMode, replace_file};
 /// The file in the node's directory.
 pub const FILE_NAME: &str = "nodes";
 /// The longest book: the longest names of the most nodes fit.
-pub const BOOK_LEN_MAX: usize = 64 << 10;
+pub const ADDRESSES_LEN_MAX: usize = 64 << 10;
 
 const MAGIC: [u8; 4] = *b"SLNB";
 const FORMAT: u16 = 2;
@@ -75,7 +75,7 @@ impl PeerAddresses {
             && header[FORMAT_AT..RESERVED] == FORMAT.to_le_bytes()
             && header[RESERVED..CHECKSUM] == [0; 2]
             && header[CHECKSUM..INDEX] == checksum(&bytes[INDEX..]);
-        if !is_ours || bytes.len() > BOOK_LEN_MAX {
+        if !is_ours || bytes.len() > ADDRESSES_LEN_MAX {
             return None;
         }
         let list = String::from_utf8(list.to_vec()).ok()?;
@@ -90,7 +90,7 @@ impl PeerAddresses {
     pub fn load(disk: &dyn Disk, dir: &Path) -> Option<PeerAddresses> {
         let path = dir.join(FILE_NAME);
         let file = disk.open(&path, OpenMode::Read).ok()?;
-        let len = usize::try_from(file.len().ok()?).ok().filter(|len| *len <= BOOK_LEN_MAX)?;
+        let len = usize::try_from(file.len().ok()?).ok().filter(|len| *len <= ADDRESSES_LEN_MAX)?;
         let mut bytes = vec![0; len];
         file.read_at(&mut bytes, 0).ok()?;
         PeerAddresses::decode(&bytes)
@@ -124,9 +124,10 @@ mod tests {
 
     #[test]
     fn a_book_comes_back_whole_or_not_at_all() {
-        let book = PeerAddresses { index: 1 << 40, id_last: 4, list: "1=a:1@2,4=b:1@2".into() };
-        let bytes = book.encode();
-        assert_eq!(PeerAddresses::decode(&bytes), Some(book.clone()));
+        let addresses =
+            PeerAddresses { index: 1 << 40, id_last: 4, list: "1=a:1@2,4=b:1@2".into() };
+        let bytes = addresses.encode();
+        assert_eq!(PeerAddresses::decode(&bytes), Some(addresses.clone()));
         for len in 0..bytes.len() {
             assert_eq!(PeerAddresses::decode(&bytes[..len]), None);
         }
@@ -139,7 +140,7 @@ mod tests {
         let dir = Path::new("/node");
         disk.create_dir_all(dir).unwrap();
         assert_eq!(PeerAddresses::load(&*disk, dir), None);
-        book.save(&*disk, dir).unwrap();
-        assert_eq!(PeerAddresses::load(&*disk, dir), Some(book));
+        addresses.save(&*disk, dir).unwrap();
+        assert_eq!(PeerAddresses::load(&*disk, dir), Some(addresses));
     }
 }

@@ -141,16 +141,16 @@ impl NodeList {
 
     /// These nodes after a newer book: its list, and this node as it was started. None if the book is
     /// not newer, or makes no sense.
-    pub fn after(&self, book: &PeerAddresses) -> Option<NodeList> {
-        if book.index <= self.index {
+    pub fn after(&self, addresses: &PeerAddresses) -> Option<NodeList> {
+        if addresses.index <= self.index {
             return None;
         }
-        let mut list = parse_list(&book.list, parse_either).ok()?;
+        let mut list = parse_list(&addresses.list, parse_either).ok()?;
         list.retain(|node| node.id != self.own);
         list.push(self.own().clone());
         list.sort_by_key(|node| node.id);
-        let id_last = book.id_last.max(self.own.0);
-        Some(NodeList { index: book.index, id_last, list, given: self.given.clone(), ..*self })
+        let id_last = addresses.id_last.max(self.own.0);
+        Some(NodeList { index: addresses.index, id_last, list, given: self.given.clone(), ..*self })
     }
 
     /// The node with this id as the command line has it, if that is another address than the book's.
@@ -170,7 +170,7 @@ impl NodeList {
 
     /// Whether a node of this id may call: it is in the list, or newer than what is known here. One that
     /// was removed is neither. A node that joins knows nobody but itself, and lets itself be called.
-    pub fn may_call(&self, id: NodeId) -> bool {
+    pub fn may_connect(&self, id: NodeId) -> bool {
         let joins = self.index == 0 && self.list.len() == 1;
         id != self.own && (joins || self.get(id).is_some() || id.0 > self.id_last)
     }
@@ -334,8 +334,8 @@ fn check_host(host: &str) -> Result<(), &'static str> {
     if host.len() > HOST_LEN_MAX {
         return Err("a host's name has at most 253 bytes");
     }
-    let is_sound = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-    if !host.bytes().all(is_sound) {
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+    if !host.bytes().all(is_valid) {
         return Err("the host is neither a name nor an address");
     }
     match host.parse::<IpAddr>() {
@@ -414,18 +414,20 @@ mod tests {
         let four = NodeInfo::parse("4=d:1@2").unwrap();
         let list = nodes.list_with(Ok(&four));
         assert_eq!(list, "1=a:1@2,2=b:1@2,3=c:1@2+witness,4=d:1@2");
-        let book = PeerAddresses { index: 7, id_last: 4, list };
-        let with = nodes.after(&book).unwrap();
+        let addresses = PeerAddresses { index: 7, id_last: 4, list };
+        let with = nodes.after(&addresses).unwrap();
         assert_eq!(with.get(NodeId(4)), Some(&four));
-        assert_eq!(with.after(&book), None, "it is not newer");
-        assert!(!nodes.may_call(NodeId(3)) && nodes.may_call(NodeId(4)));
+        assert_eq!(with.after(&addresses), None, "it is not newer");
+        assert!(!nodes.may_connect(NodeId(3)) && nodes.may_connect(NodeId(4)));
         let list = with.list_with(Err(NodeId(2)));
         let without = with.after(&PeerAddresses { index: 9, id_last: 4, list }).unwrap();
-        assert!(without.get(NodeId(2)).is_none() && !without.may_call(NodeId(2)));
-        assert!(without.may_call(NodeId(5)), "it may be in a newer book");
+        assert!(without.get(NodeId(2)).is_none() && !without.may_connect(NodeId(2)));
+        assert!(without.may_connect(NodeId(5)), "it may be in a newer addresses");
         // The others have moved, and nobody leads who could say so in the book.
-        let moved =
-            NodeList::parse(3, "1=a:1@2,2=new:1@2,3=c:1@2+witness").unwrap().after(&book).unwrap();
+        let moved = NodeList::parse(3, "1=a:1@2,2=new:1@2,3=c:1@2+witness")
+            .unwrap()
+            .after(&addresses)
+            .unwrap();
         assert_eq!(moved.get(NodeId(2)).unwrap().peer_address, "b:2");
         assert_eq!(moved.given_elsewhere(NodeId(2)).unwrap().peer_address, "new:2");
         assert!([1, 3, 4].iter().all(|id| moved.given_elsewhere(NodeId(*id)).is_none()));

@@ -506,7 +506,7 @@ impl Receiver {
                 self.abandon();
                 Ok(())
             }
-            cleared => cleared,
+            cleared => Ok(cleared?),
         }
     }
 

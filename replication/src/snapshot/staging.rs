@@ -18,11 +18,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crc32fast::Hasher;
-use strandline_wal::canary;
 use strandline_wal::disk::{Disk, File, OpenMode, replace_file};
+use strandline_wal::{Result, canary};
 
+use crate::Transfer;
 use crate::message::FileOffer;
-use crate::{Result, Transfer};
 
 /// Added to the name of a file that is not complete.
 const PART_SUFFIX: &str = ".part";
@@ -34,7 +34,7 @@ const NOTE_EVERY: u64 = 4 << 20;
 const CHECK_LEN: usize = 1 << 20;
 
 /// See the module's documentation.
-pub(crate) struct Staging {
+pub struct Staging {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     files: Vec<Staged>,
@@ -57,6 +57,7 @@ struct Staged {
     checksum: Hasher,
     /// The file that grows.
     part: Option<Arc<dyn File>>,
+    is_reserved: bool,
     is_complete: bool,
     /// How often it had to be thrown away.
     corrupt: u32,
@@ -64,7 +65,7 @@ struct Staged {
 
 /// What became of a part that was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wrote {
+pub enum Wrote {
     /// It belongs to the file.
     Part,
     /// The file is complete.
@@ -80,7 +81,7 @@ fn to_u64(len: usize) -> u64 {
 impl Staging {
     /// Prepares the directory for the files of an offer. `state` tells where this replica has files already, by the names
     /// of their content.
-    pub(crate) fn begin(
+    pub fn begin(
         disk: Arc<dyn Disk>,
         dir: &Path,
         offers: Vec<FileOffer>,
@@ -121,7 +122,7 @@ impl Staging {
                     Ok(()) => staged.is_complete = true,
                     // Of a corrupt state, or removed meanwhile: it is fetched.
                     Err(error) if error.is_not_found() => {}
-                    Err(error) => return Err(error.into()),
+                    Err(error) => return Err(error),
                 }
             }
             if staged.is_complete {
@@ -135,22 +136,41 @@ impl Staging {
         Ok(Self { disk, dir, files, progress, reused, note_every })
     }
 
-    pub(crate) fn is_complete(&self) -> bool {
+    /// Allocates the disk space for all missing files now, so that a transfer that cannot fit fails
+    /// before it starts.
+    ///
+    /// # Errors
+    ///
+    /// If the disk is full or fails.
+    pub fn reserve(&mut self) -> Result<()> {
+        for at in 0..self.files.len() {
+            if self.files[at].here == 0 && !self.files[at].is_complete {
+                self.disk
+                    .open(&self.part_path(at), OpenMode::Create)?
+                    .allocate(self.files[at].offer.len)?;
+                self.files[at].is_reserved = true;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether every file has been received and verified.
+    pub fn is_complete(&self) -> bool {
         self.files.iter().all(|file| file.is_complete)
     }
 
     /// The file at this place in the offer: its length, and how much of it is here.
-    pub(crate) fn extent(&self, at: usize) -> Option<(u64, u64)> {
+    pub fn extent(&self, at: usize) -> Option<(u64, u64)> {
         self.files.get(at).map(|file| (file.offer.len, file.here))
     }
 
     /// The first file at or after `at` that lacks something.
-    pub(crate) fn incomplete_from(&self, at: usize) -> Option<usize> {
+    pub fn incomplete_from(&self, at: usize) -> Option<usize> {
         (at..self.files.len()).find(|at| !self.files[*at].is_complete)
     }
 
     /// How far the transfer is.
-    pub(crate) fn transfer(&self) -> Transfer {
+    pub fn transfer(&self) -> Transfer {
         let len = |file: &Staged| file.offer.len;
         Transfer {
             files: to_u64(self.files.iter().filter(|file| file.is_complete).count()),
@@ -170,13 +190,17 @@ impl Staging {
     }
 
     /// Adds the next bytes of a file.
-    pub(crate) fn write(&mut self, at: usize, bytes: &[u8]) -> Result<Wrote> {
+    pub fn write(&mut self, at: usize, bytes: &[u8]) -> Result<Wrote> {
         let (path, part_path) = (self.path(at), self.part_path(at));
         let file = &mut self.files[at];
         let part = match &file.part {
             Some(part) => part,
             None => {
-                let mode = if file.here > 0 { OpenMode::Write } else { OpenMode::Create };
+                let mode = if file.here > 0 || file.is_reserved {
+                    OpenMode::Write
+                } else {
+                    OpenMode::Create
+                };
                 file.part.insert(self.disk.open(&part_path, mode)?)
             }
         };
@@ -216,7 +240,7 @@ impl Staging {
         let (progress, len) = &mut self.progress;
         progress.write_at(line.as_bytes(), *len)?;
         *len += to_u64(line.len());
-        Ok(progress.sync()?)
+        progress.sync()
     }
 
     fn discard(&mut self, at: usize) -> Result<()> {
@@ -248,8 +272,14 @@ impl Staging {
     }
 
     /// Makes the names of all files durable.
-    pub(crate) fn seal(&self) -> Result<()> {
-        Ok(self.disk.sync_dir(&self.dir)?)
+    pub fn seal(&self) -> Result<()> {
+        self.disk.sync_dir(&self.dir)
+    }
+}
+
+impl std::fmt::Debug for Staging {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Staging").field("dir", &self.dir).finish_non_exhaustive()
     }
 }
 
@@ -261,6 +291,7 @@ impl Staged {
             noted: 0,
             checksum: Hasher::new(),
             part: None,
+            is_reserved: false,
             is_complete: false,
             corrupt: 0,
         }
@@ -286,7 +317,7 @@ impl Staged {
             (self.here, self.noted, self.checksum) = (len, len, hasher);
             return Ok(());
         }
-        Ok(disk.remove(path)?)
+        disk.remove(path)
     }
 }
 
@@ -295,7 +326,7 @@ pub(crate) fn clear(disk: &dyn Disk, dir: &Path) -> Result<()> {
     for name in disk.list(dir)? {
         disk.remove(&dir.join(name))?;
     }
-    Ok(disk.sync_dir(dir)?)
+    disk.sync_dir(dir)
 }
 
 fn progress_line(file: &Staged) -> String {

@@ -123,7 +123,7 @@ fn log(log: &strandline_wal::Stats, out: &mut String) -> std::fmt::Result {
     let space = if log.is_full { "full" } else { "ok" };
     write!(
         out,
-        "wal_sync_method:{sync_method}\r\nlog_space:{space}\r\nlog_spares:{}\r\n",
+        "wal_sync_method:{sync_method}\r\nlog_space:{space}\r\nlog_preallocated_segments:{}\r\n",
         log.preallocated_segments
     )?;
     write!(out, "log_segments:{}\r\nlog_depth:{}\r\n", log.segments_in_use, log.depth)?;
@@ -219,23 +219,12 @@ fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
     let store = &server.store;
     let (engine, wal) = store.db().stats();
     let stopped = store.group().failure().unwrap_or("").replace(['\r', '\n'], " ");
-    write!(
-        out,
-        "durability:{:?}\r\nsync_method:{}\r\n",
-        store.group().durability(),
-        store.sync_method()
-    )?;
+    write!(out, "durability:{:?}\r\n", store.group().durability())?;
     write!(
         out,
         "applied_index:{}\r\ndurable_index:{}\r\n",
         store.db().applied(),
         store.db().durable()
-    )?;
-    write!(out, "log_groups:{}\r\nlog_syncs:{}\r\n", wal.groups, wal.syncs)?;
-    write!(
-        out,
-        "log_device_bytes:{}\r\nlog_payload_bytes:{}\r\n",
-        wal.device_bytes, wal.payload_bytes
     )?;
     let values = engine.values;
     write!(out, "stored_bytes:{}\r\n", engine.stored_bytes())?;

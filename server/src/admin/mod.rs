@@ -49,9 +49,9 @@ pub enum Next {
     /// Asks the cluster for something, and answers with what becomes of it.
     Command(strandline_node::AdminCommand),
     /// Follows another node, or none any more, and answers with what becomes of it.
-    Follow(crate::replicaof::role_change::Wish),
+    Follow(crate::replicaof::role_change::RoleChange),
     /// Replicas a backup over this connection, until it ends.
-    Feed(crate::replicaof::replicas::Request),
+    Stream(crate::replicaof::replicas::Request),
     /// Asks the server to stop.
     Shutdown,
 }

@@ -8,9 +8,9 @@ use strandline_engine::Index;
 use super::Next;
 use crate::connection::Context;
 use crate::replicaof::frame;
-use crate::replicaof::link::Link;
-use crate::replicaof::replicas::{Feed, Request};
-use crate::replicaof::role_change::Wish;
+use crate::replicaof::link_state::LinkState;
+use crate::replicaof::replicas::{ReplicaInfo, Request};
+use crate::replicaof::role_change::RoleChange;
 use crate::replicaof::state_file::Target;
 use crate::runtime::server::Server;
 use strandline_redis::error::{CommandError, Failure};
@@ -23,19 +23,19 @@ fn text(args: Args<'_>, at: usize) -> String {
 }
 
 /// What `REPLICAOF NO ONE` or `REPLICAOF host port [DISCARD]` wishes.
-pub(super) fn wish(args: Args<'_>) -> std::result::Result<Wish, CommandError> {
+pub(super) fn parse_role_change(args: Args<'_>) -> std::result::Result<RoleChange, CommandError> {
     if args.is(1, "no") && args.is(2, "one") && args.len() == 3 {
-        return Ok(Wish::Lead);
+        return Ok(RoleChange::Lead);
     }
     if args.len() > 4 || args.len() == 4 && !args.is(3, "discard") {
         return Err(CommandError::Syntax);
     }
     let target = Target::parse(&format!("{} {}", text(args, 1), text(args, 2)));
     let target = target.ok_or(CommandError::other("ERR Invalid master port"))?;
-    Ok(Wish::Follow { target, may_discard: args.len() == 4 })
+    Ok(RoleChange::Follow { target, may_discard: args.len() == 4 })
 }
 
-/// `FOLLOW HELLO version run-id`, `FOLLOW FROM version node port index generation` and `FOLLOW COPY version node`:
+/// `FOLLOW HELLO version run-id`, `FOLLOW FROM version node port index timeline` and `FOLLOW COPY version node`:
 /// what a backup says to its primary. See `docs/format/feed.md`.
 pub(super) fn follow(
     connection: &mut Context<'_>,
@@ -45,7 +45,7 @@ pub(super) fn follow(
     let server = connection.server;
     if !server.store.is_standalone() {
         return Err(CommandError::other(
-            "ERR this node is one of a cluster, which has no backups outside of it: add a node to it \
+            "ERR this node is one of a cluster, which has no replicas outside of it: add a node to it \
              instead",
         )
         .into());
@@ -62,12 +62,12 @@ pub(super) fn follow(
         path.extend(server.store.replication().path());
         path.truncate(PATH_LEN_MAX);
         let (first, last) = (db.log().first(), db.durable());
-        // Also the generation of one that has written nothing yet: the leave to discard goes by it.
+        // Also the timeline of one that has written nothing yet: the leave to discard goes by it.
         let known = last.max(Index(1));
-        let lineage = server.store.replication().lineage().until(known).to_text();
+        let history = server.store.replication().history().until(known).to_text();
         reply.bulk(
             format!(
-                "path:{}\r\nfirst:{first}\r\nlast:{last}\r\nlineage:{lineage}\r\n",
+                "path:{}\r\nfirst:{first}\r\nlast:{last}\r\nhistory:{history}\r\n",
                 path.join(",")
             )
             .as_bytes(),
@@ -78,21 +78,19 @@ pub(super) fn follow(
     if args.is(1, "from") && args.len() == 7 {
         let port = text(args, 4).parse().ok();
         let from = text(args, 5).parse().ok().map(Index);
-        let generation = u128::from_str_radix(&text(args, 6), 16).ok();
-        if let (Some(node), Some(port), Some(from), Some(generation)) =
-            (node, port, from, generation)
-        {
-            return Ok(Next::Feed(Request::Entries { node, port, from, generation }));
+        let timeline = u128::from_str_radix(&text(args, 6), 16).ok();
+        if let (Some(node), Some(port), Some(from), Some(timeline)) = (node, port, from, timeline) {
+            return Ok(Next::Stream(Request::Entries { node, port, from, timeline }));
         }
     }
     if args.is(1, "copy")
         && args.len() == 4
         && let Some(node) = node
     {
-        return Ok(Next::Feed(Request::Copy { node }));
+        return Ok(Next::Stream(Request::FullSync { node }));
     }
     Err(CommandError::other(
-        "ERR FOLLOW is what backups say; type REPLICAOF host port on the backup",
+        "ERR FOLLOW is what replicas say; type REPLICAOF host port on the replica",
     )
     .into())
 }
@@ -126,8 +124,8 @@ pub(super) fn failover(
                 at += 2;
             }
             _ if args.is(at, "force") => {
-                let text = "ERR FAILOVER FORCE is not here: it would leave acknowledged writes behind. On \
-                            the backup type REPLICAOF NO ONE";
+                let text = "ERR FAILOVER FORCE is not here: it would discard_for acknowledged writes behind. On \
+                            the replica type REPLICAOF NO ONE";
                 return Err(CommandError::other(text));
             }
             _ => return Err(CommandError::Syntax),
@@ -138,19 +136,19 @@ pub(super) fn failover(
 
 /// `ROLE`
 pub(super) fn role(server: &Server, reply: &mut Reply<'_>) -> Result {
-    let standing = server.store.replication();
+    let replication = server.store.replication();
     let applied = integer(server.store.db().applied().0);
-    let Some(target) = standing.follows() else {
-        let feeds = online(server);
+    let Some(target) = replication.follows() else {
+        let replicas = online(server);
         reply.array(3);
         reply.bulk(b"master");
         reply.integer(applied);
-        reply.array(feeds.len());
-        for feed in feeds {
+        reply.array(replicas.len());
+        for replica in replicas {
             reply.array(3);
-            reply.bulk(feed.host.as_bytes());
-            reply.bulk(feed.port.to_string().as_bytes());
-            reply.bulk(feed.durable.to_string().as_bytes());
+            reply.bulk(replica.host.as_bytes());
+            reply.bulk(replica.port.to_string().as_bytes());
+            reply.bulk(replica.durable.to_string().as_bytes());
         }
         return Ok(Next::Continue);
     };
@@ -158,19 +156,19 @@ pub(super) fn role(server: &Server, reply: &mut Reply<'_>) -> Result {
     reply.bulk(b"slave");
     reply.bulk(target.host.as_bytes());
     reply.integer(i64::from(target.port));
-    reply.bulk(match standing.link() {
-        Link::Down { .. } => b"connect",
-        Link::Copying(..) => b"sync",
-        Link::Up { .. } => b"connected",
+    reply.bulk(match replication.link() {
+        LinkState::Down { .. } => b"connect",
+        LinkState::Syncing(..) => b"sync",
+        LinkState::Up { .. } => b"connected",
     });
     reply.integer(applied);
     Ok(Next::Continue)
 }
 
-fn online(server: &Server) -> Vec<Feed> {
-    let mut feeds = server.store.replicas().all();
-    feeds.retain(Feed::is_online);
-    feeds
+fn online(server: &Server) -> Vec<ReplicaInfo> {
+    let mut replicas = server.store.replicas().all();
+    replicas.retain(ReplicaInfo::is_online);
+    replicas
 }
 
 fn integer(number: u64) -> i64 {
@@ -183,40 +181,40 @@ fn seconds(time: Duration) -> u64 {
 
 /// The section `replication` of `INFO`.
 pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
-    let (store, standing) = (&server.store, server.store.replication());
+    let (store, replication) = (&server.store, server.store.replication());
     let (applied, last) = (store.db().applied(), store.db().log().last());
-    match standing.follows() {
+    match replication.follows() {
         None => write!(out, "role:master\r\n")?,
         Some(target) => {
             write!(out, "role:slave\r\n")?;
             write!(out, "master_host:{}\r\nmaster_port:{}\r\n", target.host, target.port)?;
-            write_link(&standing.link(), applied, out)?;
+            write_link(&replication.link(), applied, out)?;
             write!(out, "slave_read_repl_offset:{applied}\r\nslave_repl_offset:{applied}\r\n")?;
             write!(out, "slave_priority:100\r\nslave_read_only:1\r\nreplica_announced:1\r\n")?;
         }
     }
-    let feeds = online(server);
-    write!(out, "connected_slaves:{}\r\n", feeds.len())?;
+    let replicas = online(server);
+    write!(out, "connected_slaves:{}\r\n", replicas.len())?;
     let (wanted, lag_s) = (&server.live.replicas_min, &server.live.replica_lag_s);
     let relaxed = std::sync::atomic::Ordering::Relaxed;
     if wanted.load(relaxed) > 0 {
-        let lively = store.replicas().lively(Duration::from_secs(lag_s.load(relaxed)));
-        write!(out, "min_slaves_good_slaves:{lively}\r\n")?;
+        let responsive = store.replicas().responsive(Duration::from_secs(lag_s.load(relaxed)));
+        write!(out, "min_slaves_good_slaves:{responsive}\r\n")?;
     }
-    for (number, feed) in feeds.iter().enumerate() {
-        let (host, port, durable) = (&feed.host, feed.port, feed.durable);
-        let lag = seconds(feed.heard.elapsed());
+    for (number, replica) in replicas.iter().enumerate() {
+        let (host, port, durable) = (&replica.host, replica.port, replica.durable);
+        let lag = seconds(replica.heard.elapsed());
         let lag_entries = last.0.saturating_sub(durable.0);
         write!(out, "slave{number}:ip={host},port={port},state=online,offset={durable},")?;
         write!(out, "lag={lag},lag_entries={lag_entries}\r\n")?;
     }
-    let state = match standing.catching_up.load(relaxed) {
+    let state = match replication.catching_up.load(relaxed) {
         true => "waiting-for-sync",
         false => "no-failover",
     };
     write!(out, "master_failover_state:{state}\r\n")?;
-    let lineage = standing.lineage();
-    let mut newest = lineage.list().iter().rev();
+    let history = replication.history();
+    let mut newest = history.list().iter().rev();
     let (own, before) = (newest.next(), newest.next());
     let id = |id: Option<u128>| format!("{:040x}", id.unwrap_or(0));
     write!(out, "master_replid:{}\r\n", id(own.map(|own| own.id)))?;
@@ -233,25 +231,25 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
         "repl_backlog_histlen:{}\r\n",
         (last.0 + 1).saturating_sub(store.db().log().first().0)
     )?;
-    write!(out, "node:{:032x}\r\n", standing.node().unwrap_or(0))?;
+    write!(out, "node:{:032x}\r\n", replication.node().unwrap_or(0))?;
     write!(out, "durable:{}\r\nlast:{last}\r\n", store.db().durable())
 }
 
-fn write_link(link: &Link, applied: Index, out: &mut String) -> std::fmt::Result {
+fn write_link(link: &LinkState, applied: Index, out: &mut String) -> std::fmt::Result {
     match link {
-        Link::Up { heard, durable } => {
+        LinkState::Up { heard, durable } => {
             write!(out, "master_link_status:up\r\n")?;
             write!(out, "master_last_io_seconds_ago:{}\r\n", seconds(heard.elapsed()))?;
             write!(out, "master_sync_in_progress:0\r\n")?;
             write!(out, "lag_entries:{}\r\n", durable.0.saturating_sub(applied.0))
         }
-        Link::Copying(received, len) => {
+        LinkState::Syncing(received, len) => {
             write!(out, "master_link_status:down\r\nmaster_last_io_seconds_ago:0\r\n")?;
             write!(out, "master_sync_in_progress:1\r\nmaster_sync_total_bytes:{len}\r\n")?;
             write!(out, "master_sync_read_bytes:{received}\r\n")?;
             write!(out, "master_sync_left_bytes:{}\r\n", len.saturating_sub(*received))
         }
-        Link::Down { since, reason, is_refused } => {
+        LinkState::Down { since, reason, is_refused } => {
             write!(out, "master_link_status:down\r\nmaster_last_io_seconds_ago:-1\r\n")?;
             write!(out, "master_sync_in_progress:0\r\n")?;
             write!(out, "master_link_down_since_seconds:{}\r\n", seconds(since.elapsed()))?;

@@ -8,7 +8,7 @@ use strandline_replication::{PeerStatus, RecoveryStatus, Role, Status};
 
 use super::{Next, member, numbers, replicaof};
 use crate::connection::Context;
-use crate::replicaof::role_change::Wish;
+use crate::replicaof::role_change::RoleChange;
 use crate::replicaof::state_file::Target;
 use crate::runtime::server::Server;
 use strandline_node::AdminCommand;
@@ -59,16 +59,16 @@ pub(super) fn replicaof(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    let wish = replicaof::wish(args)?;
+    let change = replicaof::parse_role_change(args)?;
     let Some(cluster) = connection.server.store.group().status().cluster else {
-        return Ok(Next::Follow(wish));
+        return Ok(Next::Follow(change));
     };
     let (leader, nodes, own) = (leader(&cluster), &cluster.nodes, cluster.nodes.own);
     let refusal = |text: String| Err(CommandError::Other(text.into()).into());
     let leads = leader.map_or("no node is known to lead".to_owned(), |node| {
         format!("node {} at {} leads", node.id, node.address)
     });
-    let Wish::Follow { target, .. } = wish else {
+    let RoleChange::Follow { target, .. } = change else {
         if leader.is_some_and(|leader| leader.id == own) {
             reply.simple("OK This node leads already");
             return Ok(Next::Continue);
@@ -127,7 +127,7 @@ pub(super) fn failover(
     }
     let (to, timeout) = replicaof::failover(args)?;
     let Some(cluster) = connection.server.store.group().status().cluster else {
-        return Ok(Next::Follow(Wish::TransferLeadership { to, timeout }));
+        return Ok(Next::Follow(RoleChange::TransferLeadership { to, timeout }));
     };
     let Some(to) = to else { return Ok(Next::Command(AdminCommand::StepDown)) };
     let node = cluster.nodes.all().find(|node| is_at(node, &to) && !node.is_witness);
@@ -160,7 +160,7 @@ pub(super) fn wait(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Rep
     let wanted = numbers::integer(args.at(1))?;
     let timeout_ms = timeout(args.at(2))?;
     let _ = reply;
-    refuse_backups(connection, "WAIT")?;
+    refuse_on_replica(connection, "WAIT")?;
     let wanted = usize::try_from(wanted).unwrap_or(0);
     Ok(Next::Replicas { wanted, local: None, timeout_ms })
 }
@@ -180,13 +180,16 @@ pub(super) fn waitaof(
     let wanted = numbers::integer(args.at(2))?;
     let timeout_ms = timeout(args.at(3))?;
     let _ = reply;
-    refuse_backups(connection, "WAITAOF")?;
+    refuse_on_replica(connection, "WAITAOF")?;
     let wanted = usize::try_from(wanted).unwrap_or(0);
     Ok(Next::Replicas { wanted, local: Some(local == 1), timeout_ms })
 }
 
 /// A backup takes no writes, so there is nothing to wait for.
-fn refuse_backups(connection: &Context<'_>, name: &str) -> std::result::Result<(), CommandError> {
+fn refuse_on_replica(
+    connection: &Context<'_>,
+    name: &str,
+) -> std::result::Result<(), CommandError> {
     if connection.server.store.replication().follows().is_none() {
         return Ok(());
     }

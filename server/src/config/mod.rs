@@ -305,7 +305,8 @@ impl Config {
         }
         let share_max = self.memory_budget() / 2;
         if self.bytes("cache-bytes") > share_max {
-            let reason = format!("it exceeds half of the budget, {share_max} bytes: raise maxmemory");
+            let reason =
+                format!("it exceeds half of the budget, {share_max} bytes: raise maxmemory");
             return Err(self.invalid("cache-bytes", reason));
         }
         Ok(())

@@ -10,7 +10,7 @@ use strandline_engine::BATCH_LEN_MAX;
 
 use super::{Connection, State};
 use crate::config;
-use crate::replicaof::state::gate;
+use crate::replicaof::state::admission_flags;
 use strandline_redis::commands::{Command, Handler};
 use strandline_redis::encoding::value::PAYLOAD_LEN_MAX;
 use strandline_redis::error::{CommandError, DISK_FULL};
@@ -61,14 +61,18 @@ impl Connection {
 pub(super) const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
 
 /// Why this command is refused now, if it is: nothing has been done.
-pub(super) fn refused_now(command: &Command, gate: u8) -> Option<&'static str> {
+pub(super) fn refused_now(command: &Command, admission_flags: u8) -> Option<&'static str> {
     match command.handler {
-        Handler::Write { .. } if gate & gate::READ_ONLY != 0 => Some(READ_ONLY),
-        Handler::Write { .. } if gate & gate::NOT_BEGUN != 0 => Some(DISK_FULL),
-        Handler::Write { .. } if gate & gate::NO_REPLICAS != 0 => {
+        Handler::Write { .. } if admission_flags & admission_flags::READ_ONLY != 0 => {
+            Some(READ_ONLY)
+        }
+        Handler::Write { .. } if admission_flags & admission_flags::NO_TIMELINE != 0 => {
+            Some(DISK_FULL)
+        }
+        Handler::Write { .. } if admission_flags & admission_flags::NO_REPLICAS != 0 => {
             Some("NOREPLICAS Not enough good replicas to write.")
         }
-        Handler::Read(_) if gate & gate::STALE != 0 => {
+        Handler::Read(_) if admission_flags & admission_flags::STALE != 0 => {
             Some("MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.")
         }
         _ => None,

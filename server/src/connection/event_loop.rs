@@ -46,14 +46,14 @@ const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 /// How other threads reach a thread of sessions.
 #[derive(Debug, Default)]
-pub struct Post {
+pub struct Inbox {
     /// Finished runs; its notification is for connections as well.
     pub mailbox: Arc<Mailbox>,
     /// New connections.
     connections: Mutex<Vec<(Accepted, Arc<Client>)>>,
 }
 
-impl Post {
+impl Inbox {
     /// Hands a connection over.
     pub fn connect(&self, stream: Accepted, client: Arc<Client>) {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner).push((stream, client));
@@ -109,14 +109,14 @@ impl Slot {
 }
 
 /// Submits what was appended and is due, if anything was.
-fn submit_wanted(server: &Server, mailbox: &Mailbox) {
+fn flush_if_requested(server: &Server, mailbox: &Mailbox) {
     if mailbox.take_flush_request() {
         server.store.group().flush();
     }
 }
 
 /// A session of this thread.
-struct Seat {
+struct Task {
     slot: Rc<Slot>,
     client: Arc<Client>,
     abort: Option<AbortHandle>,
@@ -127,10 +127,10 @@ pub struct EventLoop {
     /// What all share.
     pub server: Arc<Server>,
     /// How others reach this thread.
-    pub post: Arc<Post>,
-    sessions: RefCell<HashMap<u64, Seat>>,
+    pub inbox: Arc<Inbox>,
+    connections: RefCell<HashMap<u64, Task>>,
     /// Tells that something has become durable.
-    bell: Option<AsyncFd<OwnedFd>>,
+    completion_fd: Option<AsyncFd<OwnedFd>>,
 }
 
 impl EventLoop {
@@ -140,18 +140,22 @@ impl EventLoop {
     /// # Errors
     ///
     /// If the system has no resources for a loop.
-    pub fn run(server: Arc<Server>, post: Arc<Post>, bell: Option<OwnedFd>) -> std::io::Result<()> {
-        let (parking, mailbox) = (server.clone(), post.mailbox.clone());
+    pub fn run(
+        server: Arc<Server>,
+        inbox: Arc<Inbox>,
+        completion_fd: Option<OwnedFd>,
+    ) -> std::io::Result<()> {
+        let (parking, mailbox) = (server.clone(), inbox.mailbox.clone());
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
-            .on_thread_park(move || submit_wanted(&parking, &mailbox))
+            .on_thread_park(move || flush_if_requested(&parking, &mailbox))
             .build()?;
-        let bell = {
+        let completion_fd = {
             let _entered = runtime.enter();
-            bell.map(watch).transpose()?
+            completion_fd.map(watch).transpose()?
         };
-        let sessions = RefCell::new(HashMap::new());
-        let event_loop = Rc::new(EventLoop { server, post, sessions, bell });
+        let connections = RefCell::new(HashMap::new());
+        let event_loop = Rc::new(EventLoop { server, inbox, connections, completion_fd });
         let (busy, tasks) = (event_loop.clone(), LocalSet::new());
         let mut serving = std::pin::pin!(tasks.run_until(event_loop.serve()));
         let mut turns = 0_u32;
@@ -159,7 +163,7 @@ impl EventLoop {
         runtime.block_on(std::future::poll_fn(|context| {
             turns = turns.wrapping_add(1);
             if turns.is_multiple_of(TURNS_MAX) {
-                submit_wanted(&busy.server, &busy.post.mailbox);
+                flush_if_requested(&busy.server, &busy.inbox.mailbox);
             }
             serving.as_mut().poll(context)
         }));
@@ -174,7 +178,7 @@ impl EventLoop {
         loop {
             tokio::select! {
                 biased;
-                () = self.told() => self.take_post(),
+                () = self.woken() => self.take_inbox(),
                 _ = tick.tick() => self.end_idle(),
                 () = &mut asked => break,
             }
@@ -184,46 +188,48 @@ impl EventLoop {
 
     /// Waits until something has been delivered, or the bell has sync method. Then what has become durable is
     /// applied, which delivers.
-    async fn told(&self) {
-        let Some(bell) = &self.bell else { return self.post.mailbox.notify.notified().await };
+    async fn woken(&self) {
+        let Some(completion_fd) = &self.completion_fd else {
+            return self.inbox.mailbox.notify.notified().await;
+        };
         tokio::select! {
             biased;
-            ready = bell.readable() => match ready {
+            ready = completion_fd.readable() => match ready {
                 Ok(mut ready) => {
                     ready.clear_ready();
                     self.poll_completions();
                 }
                 // Only while the runtime is shut down.
-                Err(error) => tracing::debug!(%error, "the bell is gone"),
+                Err(error) => tracing::debug!(%error, "the completion_fd is gone"),
             },
-            () = self.post.mailbox.notify.notified() => {}
+            () = self.inbox.mailbox.notify.notified() => {}
         }
     }
 
     fn poll_completions(&self) {
         // The caller takes the completions next, so they need no wake-up.
-        self.post.mailbox.stay_awake();
+        self.inbox.mailbox.stay_awake();
         if self.server.store.group().poll_completions() {
-            self.post.mailbox.request_flush();
+            self.inbox.mailbox.request_flush();
         }
     }
 
     /// Takes what has been delivered.
-    fn take_post(self: &Rc<Self>) {
+    fn take_inbox(self: &Rc<Self>) {
         let mut runs = Vec::new();
-        self.post.mailbox.take(&mut runs);
+        self.inbox.mailbox.take(&mut runs);
         {
-            let sessions = self.sessions.borrow();
+            let connections = self.connections.borrow();
             for run in runs {
                 let cost = usize::try_from(run.tag.cost).expect("u32 fits");
                 self.server.in_flight.add_permits(cost);
-                if let Some(seat) = sessions.get(&run.tag.client) {
-                    seat.slot.deliver(run);
+                if let Some(task) = connections.get(&run.tag.client) {
+                    task.slot.deliver(run);
                 }
             }
         }
         let connections = {
-            let mut waiting = self.post.connections.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = self.inbox.connections.lock().unwrap_or_else(PoisonError::into_inner);
             std::mem::take(&mut *waiting)
         };
         for (stream, client) in connections {
@@ -233,14 +239,14 @@ impl EventLoop {
 
     fn begin(self: &Rc<Self>, stream: Accepted, client: Arc<Client>) {
         let slot = Rc::new(Slot::default());
-        let seat = Seat { slot: slot.clone(), client: client.clone(), abort: None };
-        self.sessions.borrow_mut().insert(client.id, seat);
-        let presence = Presence { event_loop: self.clone(), id: client.id };
-        let (server, mailbox) = (self.server.clone(), self.post.mailbox.clone());
-        let task = tokio::task::spawn_local({
+        let task = Task { slot: slot.clone(), client: client.clone(), abort: None };
+        self.connections.borrow_mut().insert(client.id, task);
+        let registration = Registration { event_loop: self.clone(), id: client.id };
+        let (server, mailbox) = (self.server.clone(), self.inbox.mailbox.clone());
+        let handle = tokio::task::spawn_local({
             let client = client.clone();
             async move {
-                let _presence = presence;
+                let _registration = registration;
                 // A shutdown does not wait for a TLS handshake.
                 slot.idle.set(true);
                 match stream.establish().await {
@@ -251,9 +257,9 @@ impl EventLoop {
                 }
             }
         });
-        client.set_abort(task.abort_handle());
-        if let Some(seat) = self.sessions.borrow_mut().get_mut(&client.id) {
-            seat.abort = Some(task.abort_handle());
+        client.set_abort(handle.abort_handle());
+        if let Some(task) = self.connections.borrow_mut().get_mut(&client.id) {
+            task.abort = Some(handle.abort_handle());
         }
     }
 
@@ -264,10 +270,10 @@ impl EventLoop {
             return;
         }
         let now_ms = clock::now_ms();
-        for seat in self.sessions.borrow().values() {
-            let idle_ms = now_ms.saturating_sub(seat.client.active_ms.load(Ordering::Relaxed));
-            if seat.slot.idle.get() && idle_ms > timeout_s.saturating_mul(1000) {
-                seat.client.kill();
+        for task in self.connections.borrow().values() {
+            let idle_ms = now_ms.saturating_sub(task.client.active_ms.load(Ordering::Relaxed));
+            if task.slot.idle.get() && idle_ms > timeout_s.saturating_mul(1000) {
+                task.client.kill();
             }
         }
     }
@@ -277,22 +283,22 @@ impl EventLoop {
         let deadline = Instant::now() + DRAIN_MAX;
         loop {
             let is_late = Instant::now() > deadline;
-            for seat in self.sessions.borrow().values() {
-                if (seat.slot.idle.get() || is_late)
-                    && let Some(abort) = &seat.abort
+            for task in self.connections.borrow().values() {
+                if (task.slot.idle.get() || is_late)
+                    && let Some(abort) = &task.abort
                 {
                     abort.abort();
                 }
             }
-            if self.sessions.borrow().is_empty() {
+            if self.connections.borrow().is_empty() {
                 return;
             }
             tokio::select! {
-                () = self.told() => self.take_post(),
+                () = self.woken() => self.take_inbox(),
                 () = tokio::time::sleep(Duration::from_millis(5)) => {
                     // The thread that watches the bell may have ended.
                     self.poll_completions();
-                    self.take_post();
+                    self.take_inbox();
                 }
             }
         }
@@ -304,19 +310,19 @@ impl EventLoop {
     deprecated,
     reason = "its successor is unsafe, and an owned descriptor is what that demands"
 )]
-fn watch(bell: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
-    AsyncFd::with_interest(bell, Interest::READABLE)
+fn watch(completion_fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
+    AsyncFd::with_interest(completion_fd, Interest::READABLE)
 }
 
 /// Removes a session from the lists when it ends, however it ends.
-struct Presence {
+struct Registration {
     event_loop: Rc<EventLoop>,
     id: u64,
 }
 
-impl Drop for Presence {
+impl Drop for Registration {
     fn drop(&mut self) {
-        self.event_loop.sessions.borrow_mut().remove(&self.id);
+        self.event_loop.connections.borrow_mut().remove(&self.id);
         self.event_loop.server.clients.remove(self.id);
     }
 }

@@ -17,9 +17,9 @@ use crate::runtime::stats::{SlowCommand, SlowLog};
 /// So many bytes of requests are taken from a client that does not read its replies yet.
 const UNREAD_LEN_MAX: usize = 256 << 20;
 /// How often to look what all clients hold.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// So long a client may go on sending after the last reply.
-const PARTING_MAX: Duration = Duration::from_secs(5);
+const LINGER_MAX: Duration = Duration::from_secs(5);
 
 /// The number of bytes that one step of [`Connection::transfer`] moved, and their direction.
 enum Transfer {
@@ -50,7 +50,7 @@ impl Connection {
         // A client that is slow keeps no old state alive, and what it asks next sees the state of then.
         self.view = None;
         self.send().await?;
-        behind_the_others().await;
+        yield_to_others().await;
         self.forget_state();
         // A client that goes on asking may keep the batch from ending.
         if 2 * self.taken > self.input.len() {
@@ -67,16 +67,16 @@ impl Connection {
         let (mut sent, mut has_ended) = (0, !self.state.is_authenticated);
         // A client that takes no replies, and asks only now and then, is gone, too.
         let (mut moved, mut deadline) = (0, Instant::now() + stalled);
-        let mut holding = Holding::new(&self.server);
+        let mut held = HeldMemory::new(&self.server);
         while sent < self.output.len() || self.stream.needs_flush() {
             if !self.client.no_evict.load(Ordering::Relaxed) {
-                holding.set(self.output.capacity() + self.input.capacity())?;
+                held.set(self.output.capacity() + self.input.capacity())?;
             }
             let reads = !has_ended && self.input.len() - self.taken < UNREAD_LEN_MAX;
             if moved >= READ_LEN {
                 (moved, deadline) = (0, Instant::now() + stalled);
             }
-            let look = deadline.min(Instant::now() + LOOK);
+            let look = deadline.min(Instant::now() + POLL_INTERVAL);
             match tokio::time::timeout_at(look, self.transfer(sent, reads)).await {
                 Ok(Ok(Transfer::Sent(len))) => (sent, moved) = (sent + len, READ_LEN),
                 Ok(Ok(Transfer::Received(len))) => {
@@ -133,7 +133,7 @@ impl Connection {
             while self.stream.read(&mut dropped).await.is_ok_and(|len| len > 0) {}
         };
         // Who goes on for longer is none that waits for a reply.
-        let _ = tokio::time::timeout(PARTING_MAX, is_over).await;
+        let _ = tokio::time::timeout(LINGER_MAX, is_over).await;
     }
 
     /// Sends the replies that the socket takes at once. What fails here fails again when the rest is sent.
@@ -174,7 +174,7 @@ pub(super) async fn write_all(
 /// Replies of many sessions then leave in one go. A client that waits for several of them, on another core,
 /// is woken once and finds most of them there; woken for each, it costs this thread more than
 /// all else that a read of memory needs.
-pub(super) async fn behind_the_others() {
+pub(super) async fn yield_to_others() {
     let mut has_waited = false;
     std::future::poll_fn(|context| {
         if std::mem::replace(&mut has_waited, true) {
@@ -258,12 +258,12 @@ impl Connection {
 const SMALL_LEN: u64 = 1 << 20;
 
 /// One client's part.
-pub(super) struct Holding {
+pub(super) struct HeldMemory {
     server: Arc<Server>,
     len: u64,
 }
 
-impl Holding {
+impl HeldMemory {
     pub(super) fn new(server: &Arc<Server>) -> Self {
         server.stats.holders.fetch_add(1, Ordering::Relaxed);
         Self { server: server.clone(), len: 0 }
@@ -298,7 +298,7 @@ impl Holding {
     }
 }
 
-impl Drop for Holding {
+impl Drop for HeldMemory {
     fn drop(&mut self) {
         self.server.stats.held_bytes.fetch_sub(self.len, Ordering::Relaxed);
         self.server.stats.holders.fetch_sub(1, Ordering::Relaxed);

@@ -42,8 +42,8 @@ use crate::connection::client::Client;
 use crate::connection::event_loop::Slot;
 use crate::connection::mailbox::Mailbox;
 use crate::runtime::server::Server;
-use io::behind_the_others;
-use proposal::Collected;
+use io::yield_to_others;
+use proposal::ProposalBatch;
 use strandline_node::LogId;
 use strandline_node::clock::{self, Randomness};
 use strandline_redis::commands::{Handler, ReadHandler, table};
@@ -57,7 +57,7 @@ const OUTPUT_LEN_MAX: usize = 256 << 10;
 /// Buffers above this are given back when they are empty.
 const KEPT_LEN_MAX: usize = 256 << 10;
 /// What takes so long makes the time be looked at again.
-const NOTED: Duration = Duration::from_millis(1);
+const CLOCK_REFRESH_INTERVAL: Duration = Duration::from_millis(1);
 /// How long a paused command sleeps before it looks again.
 const PAUSE_SLICE: Duration = Duration::from_millis(5);
 
@@ -106,13 +106,13 @@ enum Step {
     /// It is answered, or collected.
     Done,
     /// It must be taken again after the run is answered.
-    RunFirst,
+    CommitFirst,
     /// It is collected, and the run is to be proposed.
-    DoneThenRun,
+    DoneThenCommit,
     /// It must be taken again after a pause.
     Paused,
     /// It must be taken again when it is known whether the state may be read.
-    AskFirst,
+    ConfirmFirst,
     /// There is more to do, whose answer the client wants or not.
     Next { next: Next, is_muted: bool },
 }
@@ -133,11 +133,11 @@ pub struct Connection {
     has_more: bool,
     /// Replies that are not sent yet.
     output: Vec<u8>,
-    collected: Collected,
+    batch: ProposalBatch,
     /// Where the last write stands that was answered.
-    mark: LogId,
+    last_write: LogId,
     /// The number of the last run.
-    run_number: u64,
+    batch_number: u64,
     /// In a cluster, whether reads may be answered, once that was asked; dropped with the view.
     readable: Option<std::result::Result<(), String>>,
     /// Taken by the first read of a batch, dropped before a run or a wait and at the end of the batch: it keeps old data on the disk.
@@ -147,7 +147,7 @@ pub struct Connection {
     /// The time, as it was looked at last in this batch,
     now_ms: u64,
     /// and how long commands have taken since.
-    unseen: Duration,
+    since_clock_read: Duration,
     randomness: Randomness,
     scratch: Vec<u8>,
 }
@@ -175,14 +175,14 @@ impl Connection {
             taken: 0,
             has_more: false,
             output: Vec::new(),
-            collected: Collected::default(),
-            mark: LogId::default(),
-            run_number: 0,
+            batch: ProposalBatch::default(),
+            last_write: LogId::default(),
+            batch_number: 0,
             readable: None,
             view: None,
             moves: 0,
             now_ms: 0,
-            unseen: Duration::ZERO,
+            since_clock_read: Duration::ZERO,
             randomness: Randomness::new(),
             scratch: Vec::new(),
         }
@@ -203,12 +203,12 @@ impl Connection {
                 }
                 self.slot.idle.set(false);
             }
-            let goes_on = self.take_batch().await;
-            behind_the_others().await;
+            let stays_open = self.execute_requests().await;
+            yield_to_others().await;
             if self.send().await.is_err() || self.server.shutdown.is_asked() {
                 return;
             }
-            if !goes_on {
+            if !stays_open {
                 return self.part().await;
             }
             self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
@@ -216,11 +216,11 @@ impl Connection {
     }
 
     /// Executes every complete request that has been received; false to close the connection.
-    async fn take_batch(&mut self) -> bool {
+    async fn execute_requests(&mut self) -> bool {
         self.now_ms = self.server.store.now_ms();
         self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
-        let (mut goes_on, mut requests) = (true, 0);
-        while goes_on {
+        let (mut stays_open, mut requests) = (true, 0);
+        while stays_open {
             if self.output.len() > OUTPUT_LEN_MAX && self.send_in_between().await.is_err() {
                 return false;
             }
@@ -238,20 +238,20 @@ impl Connection {
                 }
                 Ok(Parsed::Request(len)) => len,
                 Err(error) => {
-                    self.finish_run().await;
+                    self.commit_batch().await;
                     self.answer_error(&format!("ERR Protocol error: {error}"));
-                    goes_on = false;
+                    stays_open = false;
                     break;
                 }
             };
             let step = self.step();
             match step {
-                Step::RunFirst => {
-                    self.finish_run().await;
+                Step::CommitFirst => {
+                    self.commit_batch().await;
                     continue;
                 }
                 Step::Paused => {
-                    self.finish_run().await;
+                    self.commit_batch().await;
                     // What a client has given up must not be done behind what it has written since.
                     if self.send().await.is_err() || self.has_closed().await {
                         return false;
@@ -260,21 +260,21 @@ impl Connection {
                     self.forget_state();
                     continue;
                 }
-                Step::AskFirst => {
+                Step::ConfirmFirst => {
                     self.send_what_fits();
                     // What was read before the question may be old.
                     self.view = None;
-                    self.readable = Some(self.ask_readable().await);
+                    self.readable = Some(self.confirm_read().await);
                     self.now_ms = self.server.store.now_ms();
                     continue;
                 }
                 Step::Done => {}
-                Step::DoneThenRun => self.finish_run().await,
+                Step::DoneThenCommit => self.commit_batch().await,
                 Step::Next { next, is_muted } => {
                     self.send_what_fits();
                     let before = self.output.len();
                     self.view = None;
-                    goes_on = self.go_on(next).await;
+                    stays_open = self.perform(next).await;
                     if is_muted {
                         self.output.truncate(before);
                     }
@@ -285,10 +285,10 @@ impl Connection {
             requests += 1;
             self.parser.reset();
         }
-        self.finish_run().await;
+        self.commit_batch().await;
         self.forget_state();
         self.drop_taken(requests);
-        goes_on
+        stays_open
     }
 
     /// The next read sees the state of then, and in a cluster asks again whether it may: what this client has
@@ -308,10 +308,10 @@ impl Connection {
             return step;
         }
         let args = self.parser.args(&self.input[self.taken..]);
-        let is_collecting = !self.collected.ends.is_empty();
+        let is_collecting = !self.batch.ends.is_empty();
         let Some(place) = table::place_of(args.at(0)) else {
             if is_collecting {
-                return Step::RunFirst;
+                return Step::CommitFirst;
             }
             if admission::is_http(args) {
                 return Step::Next { next: Next::Close, is_muted: true };
@@ -324,21 +324,21 @@ impl Connection {
         };
         let command = &table::COMMANDS[place];
         if is_collecting && !command.is_write() {
-            return Step::RunFirst;
+            return Step::CommitFirst;
         }
         if let Err(refusal) = admission::admit(command, args, &self.state) {
             if is_collecting {
-                return Step::RunFirst;
+                return Step::CommitFirst;
             }
             self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
             return self.refuse(&refusal.to_string());
         }
-        let gate = self.server.store.replication().gate();
-        if gate != 0
-            && let Some(text) = admission::refused_now(command, gate)
+        let admission_flags = self.server.store.replication().admission_flags();
+        if admission_flags != 0
+            && let Some(text) = admission::refused_now(command, admission_flags)
         {
             if is_collecting {
-                return Step::RunFirst;
+                return Step::CommitFirst;
             }
             self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
             return self.refuse(text);
@@ -352,7 +352,7 @@ impl Connection {
             Handler::Write { opcode, .. } => self.collect(opcode, command),
             Handler::Read(_) => match self.readable.take() {
                 None if self.is_readable() => self.execute(place),
-                None => Step::AskFirst,
+                None => Step::ConfirmFirst,
                 Some(Ok(())) => {
                     self.readable = Some(Ok(()));
                     self.execute(place)
@@ -386,7 +386,7 @@ impl Connection {
                 let mut reply = Reply::new(&mut self.output, state.protocol);
                 handler(&mut Context { server, client: &self.client, state }, args, &mut reply)
             }
-            Handler::Write { .. } => unreachable!("writes are collected"),
+            Handler::Write { .. } => unreachable!("writes are batch"),
         };
         let next = match done {
             Ok(next) => next,
@@ -415,9 +415,9 @@ impl Connection {
         }
         let elapsed = started.elapsed();
         self.count(place, elapsed);
-        self.unseen += elapsed;
-        if self.unseen >= NOTED {
-            (self.now_ms, self.unseen) = (self.server.store.now_ms(), Duration::ZERO);
+        self.since_clock_read += elapsed;
+        if self.since_clock_read >= CLOCK_REFRESH_INTERVAL {
+            (self.now_ms, self.since_clock_read) = (self.server.store.now_ms(), Duration::ZERO);
         }
         match next {
             Next::Continue => Step::Done,

@@ -6,8 +6,8 @@ use strandline_engine::{EntryHeader, EntryKind};
 use tokio::time::Instant;
 
 use super::admission::READ_ONLY;
-use super::{Connection, KEPT_LEN_MAX, NOTED, ReplyMode, Step};
-use crate::replicaof::state::gate;
+use super::{CLOCK_REFRESH_INTERVAL, Connection, KEPT_LEN_MAX, ReplyMode, Step};
+use crate::replicaof::state::admission_flags;
 use crate::runtime::server::PERMIT_LEN;
 use strandline_node::transport::link::BODY_LEN_MAX;
 use strandline_node::{Completion, Failure, Refusal, Tag, Waiter};
@@ -24,19 +24,19 @@ const WAIT_PARTS: u32 = 16;
 const WAIT_PARTS_MIN: u32 = 6;
 
 /// A run is proposed when it has so many writes, or so many bytes.
-const RUN_COUNT_MAX: usize = 1024;
-const RUN_LEN_MAX: usize = 1 << 20;
+const BATCH_WRITES_MAX: usize = 1024;
+const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Or so many that answer a value, which may be of the largest size: its replies are held until the last write is
 /// answered, and a node that has forwarded it gets them in one frame.
-const RUN_VALUES_MAX: usize = 3;
-const _: () = assert!(RUN_VALUES_MAX * PAYLOAD_LEN_MAX + RUN_COUNT_MAX * 512 < BODY_LEN_MAX);
+const BATCH_VALUES_MAX: usize = 3;
+const _: () = assert!(BATCH_VALUES_MAX * PAYLOAD_LEN_MAX + BATCH_WRITES_MAX * 512 < BODY_LEN_MAX);
 
 /// The reply to a write whose outcome is unknown. Client libraries do not retry on this code.
 const UNKNOWN: &str = "UNKNOWN the outcome of this write is not known: read before writing again";
 
 /// Writes that are collected to be proposed together.
 #[derive(Debug, Default)]
-pub(super) struct Collected {
+pub(super) struct ProposalBatch {
     /// Their entries, one after the other.
     pub(super) entries: Vec<u8>,
     /// Where each ends.
@@ -60,24 +60,24 @@ impl Connection {
             seed: self.randomness.draw(),
             term: 0,
         };
-        entry::encode(&mut self.collected.entries, &header, opcode, args.from(1));
-        self.collected.ends.push(self.collected.entries.len());
-        self.collected.values += usize::from(command.answers_value(args));
-        let is_full = self.collected.ends.len() >= RUN_COUNT_MAX
-            || self.collected.values >= RUN_VALUES_MAX
-            || self.collected.entries.len() >= RUN_LEN_MAX
+        entry::encode(&mut self.batch.entries, &header, opcode, args.from(1));
+        self.batch.ends.push(self.batch.entries.len());
+        self.batch.values += usize::from(command.answers_value(args));
+        let is_full = self.batch.ends.len() >= BATCH_WRITES_MAX
+            || self.batch.values >= BATCH_VALUES_MAX
+            || self.batch.entries.len() >= BATCH_BYTES_MAX
             || self.state.reply_mode == ReplyMode::SkipNext;
-        if is_full { Step::DoneThenRun } else { Step::Done }
+        if is_full { Step::DoneThenCommit } else { Step::Done }
     }
 
     /// Proposes what is collected, waits for it, and takes its replies.
-    pub(super) async fn finish_run(&mut self) {
-        if self.collected.ends.is_empty() {
+    pub(super) async fn commit_batch(&mut self) {
+        if self.batch.ends.is_empty() {
             return;
         }
         self.forget_state();
         self.send_what_fits();
-        let count = self.collected.ends.len();
+        let count = self.batch.ends.len();
         let mut replies = self.propose().await;
         if self.state.reply_mode != ReplyMode::On {
             replies.clear();
@@ -93,43 +93,43 @@ impl Connection {
         }
         replies.clear();
         if replies.capacity() <= KEPT_LEN_MAX {
-            self.collected.replies = replies;
+            self.batch.replies = replies;
         }
-        self.collected.entries.clear();
-        if self.collected.entries.capacity() > KEPT_LEN_MAX {
-            self.collected.entries = Vec::new();
+        self.batch.entries.clear();
+        if self.batch.entries.capacity() > KEPT_LEN_MAX {
+            self.batch.entries = Vec::new();
         }
-        self.collected.ends.clear();
-        self.collected.values = 0;
+        self.batch.ends.clear();
+        self.batch.values = 0;
         self.now_ms = self.server.store.now_ms();
     }
 
     /// Proposes what is collected and returns the replies, one for each write.
     async fn propose(&mut self) -> Vec<u8> {
-        let count = self.collected.ends.len();
-        let kibibytes = self.collected.entries.len().div_ceil(PERMIT_LEN);
+        let count = self.batch.ends.len();
+        let kibibytes = self.batch.entries.len().div_ceil(PERMIT_LEN);
         // A single write may be larger than all the room there is: it waits for all of it.
         let room = self.server.permits();
         let cost = u32::try_from(kibibytes.min(room)).unwrap_or(u32::MAX);
         // Half of the time is for room: a write that finds none is refused, and one that is late is unknown.
         let (began, timeout) = (Instant::now(), self.server.write_timeout());
-        if !self.take_room(cost, began + timeout / 2).await {
-            let replies = std::mem::take(&mut self.collected.replies);
+        if !self.acquire_permits(cost, began + timeout / 2).await {
+            let replies = std::mem::take(&mut self.batch.replies);
             return self.refusals(replies, THROTTLED, count);
         }
-        if began.elapsed() >= NOTED {
-            self.stamp_anew();
+        if began.elapsed() >= CLOCK_REFRESH_INTERVAL {
+            self.restamp();
         }
         // Whoever has shut the gate has had all permits since: no write is appended behind its back.
-        if self.server.store.replication().gate() & gate::READ_ONLY != 0 {
+        if self.server.store.replication().admission_flags() & admission_flags::READ_ONLY != 0 {
             self.server.in_flight.add_permits(usize::try_from(cost).expect("u32 fits"));
-            let replies = std::mem::take(&mut self.collected.replies);
+            let replies = std::mem::take(&mut self.batch.replies);
             return self.refusals(replies, READ_ONLY, count);
         }
         self.submit(cost);
         let (replies, left, failure) = match self.finished(began + timeout).await {
             Some(Completion { replies, executed, last, failure, .. }) => {
-                self.mark = self.mark.max(last);
+                self.last_write = self.last_write.max(last);
                 (replies, count - usize::try_from(executed).expect("it is at most count"), failure)
             }
             None => {
@@ -153,15 +153,15 @@ impl Connection {
     /// Hands the collected writes to the group. The event loop returns the `cost` permits when the
     /// completion arrives, even if this connection has stopped waiting.
     fn submit(&mut self, cost: u32) {
-        self.run_number += 1;
-        self.slot.expect(self.run_number);
+        self.batch_number += 1;
+        self.slot.expect(self.batch_number);
         let waiter = Waiter {
-            tag: Tag { client: self.client.id, sequence: self.run_number, cost },
+            tag: Tag { client: self.client.id, sequence: self.batch_number, cost },
             format: self.state.protocol.format(),
-            replies: std::mem::take(&mut self.collected.replies),
+            replies: std::mem::take(&mut self.batch.replies),
             sink: self.mailbox.clone(),
         };
-        let Collected { entries, ends, .. } = &self.collected;
+        let ProposalBatch { entries, ends, .. } = &self.batch;
         let mut start = 0;
         let entries: Vec<&[u8]> =
             ends.iter().map(|end| &entries[std::mem::replace(&mut start, *end)..*end]).collect();
@@ -188,18 +188,18 @@ impl Connection {
     }
 
     /// The writes that are collected happen now, not when their requests were read.
-    fn stamp_anew(&mut self) {
+    fn restamp(&mut self) {
         self.now_ms = self.server.store.now_ms();
         let mut start = 0;
-        for end in &self.collected.ends {
-            let entry = &mut self.collected.entries[std::mem::replace(&mut start, *end)..*end];
+        for end in &self.batch.ends {
+            let entry = &mut self.batch.entries[std::mem::replace(&mut start, *end)..*end];
             EntryHeader::stamp_time(entry, self.now_ms).expect("entries have a header");
         }
     }
 
     /// Takes room among the writes in flight; whether there was any before `deadline`. Writes whose outcome is unknown
     /// keep theirs until it is known, on a disk that stands still for ever.
-    async fn take_room(&self, cost: u32, deadline: Instant) -> bool {
+    async fn acquire_permits(&self, cost: u32, deadline: Instant) -> bool {
         let in_flight = &self.server.in_flight;
         let permits = match in_flight.try_acquire_many(cost) {
             Ok(permits) => Ok(permits),

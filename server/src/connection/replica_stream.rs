@@ -13,17 +13,18 @@ use tokio::io::AsyncReadExt;
 
 use super::Connection;
 use super::io::write_all;
-use crate::replicaof::frame::{self, CopyFile, Frame};
+use crate::replicaof::frame::{self, Frame};
 use crate::replicaof::replicas::{Replicas, Request};
 use crate::runtime::server::Server;
 use crate::runtime::store::Store;
 use strandline_node::clock;
 use strandline_redis::resp::Reply;
+use strandline_replication::FileOffer;
 
 /// How often a backup hears from its primary, at least.
-const BEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT: Duration = Duration::from_secs(1);
 /// How often to look whether what was acknowledged from memory has come to the disk: nobody tells.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// About how many bytes are read from the log before they are sent.
 const PIECE_LEN: usize = 1 << 20;
 /// How many bytes of a copy go at once.
@@ -35,9 +36,9 @@ const INPUT_LEN_MAX: usize = 4096;
 type Ended = Box<dyn std::error::Error>;
 
 /// Forgets the feed when it ends, however it ends.
-struct Presence<'a>(&'a Replicas, u64);
+struct Registration<'a>(&'a Replicas, u64);
 
-impl Drop for Presence<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
         self.0.end(self.1);
     }
@@ -45,17 +46,17 @@ impl Drop for Presence<'_> {
 
 impl Connection {
     /// Replicas a backup until the connection ends.
-    pub(super) async fn feed(&mut self, request: Request) {
+    pub(super) async fn stream_to_replica(&mut self, request: Request) {
         // A feed holds up no stop, and is not idle in the sense of `timeout`.
         self.slot.idle.set(true);
         let ended = match request {
-            Request::Entries { node, port, from, generation } => {
-                self.feed_entries(node, port, from, generation).await
+            Request::Entries { node, port, from, timeline } => {
+                self.stream_entries(node, port, from, timeline).await
             }
-            Request::Copy { node } => self.feed_copy(node).await,
+            Request::FullSync { node } => self.stream_checkpoint(node).await,
         };
         if let Err(reason) = ended {
-            tracing::info!(client = %self.client.address, %reason, "a backup is not fed any more");
+            tracing::info!(client = %self.client.address, %reason, "a replica is not fed any more");
         }
     }
 
@@ -64,34 +65,34 @@ impl Connection {
         self.send().await
     }
 
-    async fn feed_entries(
+    async fn stream_entries(
         &mut self,
         node: u128,
         port: u16,
         from: Index,
-        generation: u128,
+        timeline: u128,
     ) -> Result<(), Ended> {
         let server = self.server.clone();
         let store = &server.store;
         let before = Index(from.0.saturating_sub(1));
-        let known = store.replication().lineage().at(before).map_or(0, |one| one.id);
+        let known = store.replication().history().at(before).map_or(0, |one| one.id);
         let is_ours = from.0 > 0 && before <= store.db().durable();
-        if !is_ours || before > Index(0) && known != generation {
+        if !is_ours || before > Index(0) && known != timeline {
             self.answer_error("ERR the log has changed meanwhile: ask again");
             self.send().await?;
             return Ok(());
         }
-        self.accept("FEED").await?;
-        let feeds = store.replicas();
+        self.accept("STREAM").await?;
+        let replicas = store.replicas();
         let host = self.client.address.ip().to_canonical().to_string();
-        feeds.begin(self.client.id, node, host, port, before, store.db().durable());
-        let _presence = Presence(feeds, self.client.id);
-        server.refresh_gate();
-        tracing::info!(client = %self.client.address, port, %from, "feeding a backup");
+        replicas.begin(self.client.id, node, host, port, before, store.db().durable());
+        let _registration = Registration(replicas, self.client.id);
+        server.refresh_admission();
+        tracing::info!(client = %self.client.address, port, %from, "feeding a replica");
         let client = self.client.clone();
         let heard = |durable| {
             client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
-            feeds.heard(client.id, durable)
+            replicas.heard(client.id, durable)
         };
         let (input, output) = tokio::io::split(&mut self.stream);
         tokio::select! {
@@ -100,29 +101,32 @@ impl Connection {
         }
     }
 
-    async fn feed_copy(&mut self, node: u128) -> Result<(), Ended> {
-        self.accept("COPY").await?;
+    async fn stream_checkpoint(&mut self, node: u128) -> Result<(), Ended> {
+        self.accept("FULLSYNC").await?;
         let server = self.server.clone();
         let db = server.store.db().clone();
         // What is in no table comes only later, by the log, and the backup has nothing else meanwhile. A full disk takes no tables:
         // then it has to do without.
         let mut flushing = tokio::task::spawn_blocking(move || db.flush());
-        while tokio::time::timeout(BEAT, &mut flushing).await.is_err() {
+        while tokio::time::timeout(HEARTBEAT, &mut flushing).await.is_err() {
             let mut beat = Vec::new();
-            Frame::Beat { durable: server.store.db().durable() }.encode(&mut beat);
+            Frame::Heartbeat { durable: server.store.db().durable() }.encode(&mut beat);
             write_all(&mut self.stream, &beat, server.stall_timeout()).await?;
         }
         let checkpoint = checkpoint_for(&server.store, node);
         let index = checkpoint.index();
-        let lineage = server.store.replication().lineage().until(index);
+        let history = server.store.replication().history().until(index);
         // A state that is in no table yet is all in the log.
         let files = if index > Index(0) { checkpoint.files() } else { Vec::new() };
         let lens: Vec<u64> = files.iter().map(|file| file.len).collect();
-        let named =
-            |file: strandline_engine::CheckpointFile| CopyFile { name: file.name, len: file.len };
+        let named = |file: strandline_engine::CheckpointFile| FileOffer {
+            name: file.name,
+            len: file.len,
+            checksum: file.checksum,
+        };
         let files = files.into_iter().map(named).collect();
         let mut bytes = Vec::new();
-        Frame::Copy { index, lineage, files }.encode(&mut bytes);
+        Frame::FullSync { index, history, files }.encode(&mut bytes);
         tracing::info!(client = %self.client.address, %index, "sending a copy of the whole state");
         let stalled = server.stall_timeout();
         for (file, len) in lens.into_iter().enumerate() {
@@ -142,7 +146,7 @@ impl Connection {
                 }
             }
         }
-        Frame::Copied.encode(&mut bytes);
+        Frame::FullSyncEnd.encode(&mut bytes);
         write_all(&mut self.stream, &bytes, stalled).await?;
         // The backup ends the connection when it has everything.
         while self.stream.read(&mut [0; 64]).await? > 0 {}
@@ -153,12 +157,12 @@ impl Connection {
 /// The state as far as it is in tables. The log behind it is kept for `node` from now on: what is written while
 /// the copy travels is what it asks for next.
 fn checkpoint_for(store: &Store, node: u128) -> Checkpoint {
-    let (db, feeds) = (store.db(), store.replicas());
+    let (db, replicas) = (store.db(), store.replicas());
     loop {
         let checkpoint = db.checkpoint();
         let index = checkpoint.index();
-        feeds.expect(node, index);
-        db.keep_from(feeds.needed());
+        replicas.expect(node, index);
+        db.keep_from(replicas.needed());
         // Else a flush has let go of it just before.
         if db.log().first().0 <= index.0 + 1 {
             return checkpoint;
@@ -189,7 +193,7 @@ async fn send_entries(
         }
         let has_more = bytes.len() >= PIECE_LEN;
         if bytes.is_empty() {
-            Frame::Beat { durable: db.durable() }.encode(&mut bytes);
+            Frame::Heartbeat { durable: db.durable() }.encode(&mut bytes);
         }
         write_all(&mut output, &bytes, stalled).await?;
         if has_more {
@@ -203,10 +207,10 @@ async fn send_entries(
 
 /// How long to wait for somebody who tells that there is more.
 fn pause(db: &Db) -> Duration {
-    if db.durable() < db.applied() { LOOK } else { BEAT }
+    if db.durable() < db.applied() { POLL_INTERVAL } else { HEARTBEAT }
 }
 
-/// Appends records as frames, each generation announced where it begins.
+/// Appends records as frames, each timeline announced where it begins.
 fn encode_records(
     server: &Server,
     records: &strandline_wal::Records,
@@ -217,13 +221,13 @@ fn encode_records(
         let (lsn, record) = record.map_err(|refusal| refusal.to_string())?;
         list.push((Index(lsn.0), record.payload));
     }
-    let lineage = server.store.replication().lineage();
+    let history = server.store.replication().history();
     let mut rest = &list[..];
     while let Some((first, _)) = rest.first() {
-        if let Some(generation) = lineage.at(*first).filter(|one| one.first == *first) {
-            Frame::Timeline(generation).encode(bytes);
+        if let Some(timeline) = history.at(*first).filter(|one| one.first == *first) {
+            Frame::Timeline(timeline).encode(bytes);
         }
-        let end = lineage.next_after(*first).map_or(u64::MAX, |next| next.first.0);
+        let end = history.next_after(*first).map_or(u64::MAX, |next| next.first.0);
         let mut len = 0;
         let fits = |(index, payload): &&(Index, &[u8])| {
             len += payload.len();
@@ -258,7 +262,7 @@ async fn receive(
                 return Err("a frame that does not belong here".into());
             };
             if !heard(index) {
-                return Err("another connection feeds it".into());
+                return Err("another connection replicas it".into());
             }
             bytes.drain(..len);
         }
@@ -280,13 +284,13 @@ mod tests {
         let disk = SimulatedDisk::new(1);
         let store = Store::open_on(disk, Path::new("/node"), DbOptions::default()).unwrap();
         let db = store.db();
-        assert_eq!(pause(db), BEAT);
+        assert_eq!(pause(db), HEARTBEAT);
         let mut batch = Batch::new();
         batch.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
         let index = db.write(&batch, Durability::Memory).unwrap();
-        assert_eq!(pause(db), LOOK);
+        assert_eq!(pause(db), POLL_INTERVAL);
         store.group().wait_durable(index).unwrap();
-        assert_eq!(pause(db), BEAT);
+        assert_eq!(pause(db), HEARTBEAT);
         store.close().unwrap();
     }
 }

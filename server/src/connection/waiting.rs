@@ -19,21 +19,21 @@ const UNCONFIRMED: &str =
     "CLUSTERDOWN no majority of the nodes answers in time: not read; try again";
 
 /// The answer to how many have a write, where who leads is not known or does not answer.
-const NOBODY_TELLS: &str =
+const NO_LEADER: &str =
     "CLUSTERDOWN no node that leads can be asked how many others have it: try again";
 
 /// How long an operator's command to the cluster may take: a disk that hangs may hold up the replica's thread.
 const COMMAND_MAX: Duration = Duration::from_secs(30);
 
 /// The answer if it takes longer.
-const UNTOLD: &str = "UNKNOWN this node's replica has not said in 30 s what became of that: see 'strandline cluster status', and look at this node's disk";
+const COMMAND_TIMED_OUT: &str = "UNKNOWN this node's replica has not said in 30 s what became of that: see 'strandline cluster status', and look at this node's disk";
 
 /// How often to look whether replicas have caught up.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Connection {
     /// What a session command asked for beyond its reply.
-    pub(super) async fn go_on(&mut self, next: Next) -> bool {
+    pub(super) async fn perform(&mut self, next: Next) -> bool {
         match next {
             Next::Continue => true,
             Next::Close => false,
@@ -53,15 +53,15 @@ impl Connection {
             }
             Next::Replicas { wanted, local, timeout_ms } => {
                 match self.wait_for_replicas(wanted, local == Some(true), timeout_ms).await {
-                    Some(spread) => {
+                    Some(copies) => {
                         let mut reply = Reply::new(&mut self.output, self.state.protocol);
                         if local.is_some() {
                             reply.array(2);
-                            reply.integer(i64::from(spread.on_leader));
+                            reply.integer(i64::from(copies.on_leader));
                         }
-                        reply.count(spread.replicas);
+                        reply.count(copies.replicas);
                     }
-                    None => self.answer_error(NOBODY_TELLS),
+                    None => self.answer_error(NO_LEADER),
                 }
                 true
             }
@@ -72,8 +72,8 @@ impl Connection {
                 }
                 true
             }
-            Next::Follow(wish) => {
-                match role_change::obey(&self.server, wish).await {
+            Next::Follow(change) => {
+                match role_change::change_role(&self.server, change).await {
                     Ok(text) => {
                         Reply::new(&mut self.output, self.state.protocol).simple(&text);
                     }
@@ -81,8 +81,8 @@ impl Connection {
                 }
                 true
             }
-            Next::Feed(request) => {
-                self.feed(request).await;
+            Next::Stream(request) => {
+                self.stream_to_replica(request).await;
                 false
             }
             Next::Shutdown => {
@@ -111,7 +111,7 @@ impl Connection {
     }
 
     /// Whether reads that arrived by now may be answered from this node's state: once for a batch.
-    pub(super) async fn ask_readable(&self) -> std::result::Result<(), String> {
+    pub(super) async fn confirm_read(&self) -> std::result::Result<(), String> {
         let confirmed = self.server.store.group().confirm_read();
         match timeout(self.server.write_timeout(), confirmed).await {
             Ok(result) => result.map_err(|refusal| refusal_text(&refusal)),
@@ -130,7 +130,8 @@ impl Connection {
 
     async fn run_admin_command(&self, command: AdminCommand) -> std::result::Result<(), String> {
         let group = self.server.store.group();
-        let result = timeout(COMMAND_MAX, group.admin(command)).await.map_err(|_| UNTOLD)?;
+        let result =
+            timeout(COMMAND_MAX, group.admin(command)).await.map_err(|_| COMMAND_TIMED_OUT)?;
         result.map_err(|refusal| match (&refusal, group.status().cluster) {
             (Refusal::NotLeader(id), Some(cluster)) => match cluster.nodes.get(*id) {
                 Some(node) => format!("READONLY node {id} leads: ask {}", node.address),
@@ -152,19 +153,19 @@ impl Connection {
         let store = &self.server.store;
         // Backups are sent what is on disk.
         store.group().drive();
-        let mark = self.mark.max(LogId { index: store.db().applied(), term: 0 });
+        let last_write = self.last_write.max(LogId { index: store.db().applied(), term: 0 });
         let mut deadline =
             (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
         let mut known = None;
         loop {
-            known = self.spread(mark).await.or(known);
+            known = self.copies(last_write).await.or(known);
             let has_come =
-                |spread: Copies| spread.replicas >= wanted && (spread.on_leader || !on_leader);
+                |copies: Copies| copies.replicas >= wanted && (copies.on_leader || !on_leader);
             let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
             if known.is_some_and(has_come) || is_late || self.server.shutdown.is_asked() {
                 return known;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             // Who has closed his end is gone, or has nothing more to ask and takes this answer yet.
             let last = Instant::now() + self.server.write_timeout();
             if deadline.is_none_or(|deadline| deadline > last) && self.has_closed().await {
@@ -185,10 +186,10 @@ impl Connection {
     }
 
     /// Who has everything up to `mark`; none if nobody can tell now.
-    async fn spread(&self, mark: LogId) -> Option<Copies> {
+    async fn copies(&self, last_write: LogId) -> Option<Copies> {
         let store = &self.server.store;
-        let mut copies = store.group().copies(mark).await?;
-        copies.replicas += store.replicas().having(mark.index);
+        let mut copies = store.group().copies(last_write).await?;
+        copies.replicas += store.replicas().having(last_write.index);
         Some(copies)
     }
 }

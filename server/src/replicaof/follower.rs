@@ -18,8 +18,8 @@ use strandline_engine::{Durability, Entry, EntryKind, Error, Index};
 
 use super::frame::{self, Frame};
 use super::full_sync::{self, Incoming};
-use super::link::Link;
-use super::state::Order;
+use super::link_state::LinkState;
+use super::state::Assignment;
 use super::state_file::Target;
 use super::timeline::{Relation, TimelineHistory};
 use super::upstream::{self, Hello, Upstream};
@@ -41,7 +41,7 @@ pub enum Ended {
     /// This node's store.
     Store(Error),
     /// What came of this primary's state is not right.
-    Copy(Target, Error),
+    FullSync(Target, Error),
     /// It would have to discard, or it makes no sense.
     Refused(String),
     /// Something else is wanted now.
@@ -53,7 +53,7 @@ impl std::fmt::Display for Ended {
         match self {
             Ended::Link(error) => error.fmt(out),
             Ended::Store(error) => write!(out, "this node's store: {error}"),
-            Ended::Copy(target, error) => write!(
+            Ended::FullSync(target, error) => write!(
                 out,
                 "the state that the primary at {target} has sent is corrupt: {error}; look at the primary's directory with \
                  strandline verify"
@@ -82,7 +82,7 @@ pub enum Plan {
     /// Take the entries from this one on.
     Entries(Index),
     /// Take a copy of the whole state, as of a later entry than this: what is here is a part of it.
-    Copy {
+    FullSync {
         /// The last entry here.
         last: Index,
     },
@@ -96,7 +96,7 @@ pub enum FollowError {
     /// It follows this node, or is it.
     Circle(String),
     /// This node would have to discard.
-    Apart(String),
+    Diverged(String),
 }
 
 /// Whether any database has a key.
@@ -131,12 +131,14 @@ pub fn plan(
         }));
     }
     let last = Index(server.store.db().log().last().0);
-    let standing = server.store.replication();
-    match standing.lineage().relation(last, &hello.lineage, hello.last) {
+    let replication = server.store.replication();
+    match replication.history().relation(last, &hello.history, hello.last) {
         Relation::Prefix if last.0 + 1 >= hello.first.0 => Ok(Plan::Entries(Index(last.0 + 1))),
-        Relation::Prefix => Ok(Plan::Copy { last }),
-        Relation::Apart { .. } if may_discard || !has_keys(server) => Ok(Plan::Discard),
-        Relation::Apart { common } => Err(FollowError::Apart(refusal(target, common, last, hello))),
+        Relation::Prefix => Ok(Plan::FullSync { last }),
+        Relation::Diverged { .. } if may_discard || !has_keys(server) => Ok(Plan::Discard),
+        Relation::Diverged { common } => {
+            Err(FollowError::Diverged(refusal(target, common, last, hello)))
+        }
     }
 }
 
@@ -162,8 +164,8 @@ fn refusal(target: &Target, common: Index, last: Index, hello: &Hello) -> String
 }
 
 /// How long to wait until the next try, after one that `took` so long and had waited for `before`.
-fn next_pause(before: Duration, took: Duration, was_copying: bool) -> Duration {
-    match was_copying {
+fn next_pause(before: Duration, took: Duration, was_syncing: bool) -> Duration {
+    match was_syncing {
         true => (2 * before).clamp(PAUSE_MAX, PAUSE_COPY_MAX),
         false if took > PAUSE_MAX => PAUSE_MIN,
         false => (2 * before).clamp(PAUSE_MIN, PAUSE_MAX),
@@ -171,10 +173,10 @@ fn next_pause(before: Duration, took: Duration, was_copying: bool) -> Duration {
 }
 
 /// Why a copy came to nothing. Frames have checksums: what is corrupt has been so before it came.
-fn failed_copy(target: &Target, error: Error) -> Ended {
+fn full_sync_failed(target: &Target, error: Error) -> Ended {
     match error {
         Error::Malformed { .. } | Error::Wal(strandline_wal::Error::Corruption { .. }) => {
-            Ended::Copy(target.clone(), error)
+            Ended::FullSync(target.clone(), error)
         }
         _ => Ended::Store(error),
     }
@@ -182,75 +184,76 @@ fn failed_copy(target: &Target, error: Error) -> Ended {
 
 /// Follows whom it is told to, until the node stops.
 pub fn run(server: &Arc<Server>) {
-    let standing = server.store.replication();
+    let replication = server.store.replication();
     let (mut pause, mut epoch) = (Duration::ZERO, u64::MAX);
-    while let Some(order) = standing.wait_for_order() {
-        if epoch != order.epoch {
-            (epoch, pause) = (order.epoch, Duration::ZERO);
+    while let Some(assignment) = replication.wait_for_assignment() {
+        if epoch != assignment.epoch {
+            (epoch, pause) = (assignment.epoch, Duration::ZERO);
         }
         let began = Instant::now();
-        let ended = match follow(server, &order) {
+        let ended = match follow(server, &assignment) {
             Ok(never) => match never {},
             Err(ended) => ended,
         };
         if matches!(ended, Ended::Changed) {
             continue;
         }
-        let was_copying = matches!(standing.link(), Link::Copying(..));
+        let was_syncing = matches!(replication.link(), LinkState::Syncing(..));
         let is_refused = matches!(ended, Ended::Refused(_));
-        if standing.set_down(order.epoch, &ended.to_string(), is_refused) {
-            tracing::warn!(primary = %order.target, "not following: {ended}");
+        if replication.set_down(assignment.epoch, &ended.to_string(), is_refused) {
+            tracing::warn!(primary = %assignment.target, "not following: {ended}");
         }
-        server.refresh_gate();
-        pause = next_pause(pause, began.elapsed(), was_copying);
-        standing.pause(order.epoch, pause);
+        server.refresh_admission();
+        pause = next_pause(pause, began.elapsed(), was_syncing);
+        replication.pause(assignment.epoch, pause);
     }
 }
 
 /// Nothing follows from following: it ends only for a reason.
 enum Never {}
 
-fn follow(server: &Arc<Server>, order: &Order) -> Result<Never, Ended> {
-    let (standing, db) = (server.store.replication(), server.store.db());
-    let mut upstream = Upstream::connect(&order.target, &order.password)?;
+fn follow(server: &Arc<Server>, assignment: &Assignment) -> Result<Never, Ended> {
+    let (replication, db) = (server.store.replication(), server.store.db());
+    let mut upstream = Upstream::connect(&assignment.target, &assignment.password)?;
     let hello = upstream.hello(&server.run_id)?;
     let handle = upstream.handle().map_err(upstream::Error::Lost)?;
-    if !standing.connected(order.epoch, handle, &hello.path) {
+    if !replication.connected(assignment.epoch, handle, &hello.path) {
         return Err(Ended::Changed);
     }
     // Only what is durable is compared and acknowledged.
     let last = Index(db.log().last().0);
     server.store.group().wait_durable(last)?;
-    let has = |leave| hello.lineage.list().iter().any(|generation| generation.id == leave);
-    let plan = plan(server, &order.target, &hello, order.leave.is_some_and(has));
-    let plan = plan
-        .map_err(|(FollowError::Circle(text) | FollowError::Apart(text))| Ended::Refused(text))?;
-    if plan != Plan::Discard && !standing.end_leave(order.epoch, last)? {
+    let has = |discard_for| hello.history.list().iter().any(|timeline| timeline.id == discard_for);
+    let plan = plan(server, &assignment.target, &hello, assignment.discard_for.is_some_and(has));
+    let plan = plan.map_err(|(FollowError::Circle(text) | FollowError::Diverged(text))| {
+        Ended::Refused(text)
+    })?;
+    if plan != Plan::Discard && !replication.confirm_prefix(assignment.epoch, last)? {
         return Err(Ended::Changed);
     }
     match plan {
-        Plan::Entries(from) => take_entries(server, order, &mut upstream, &hello, from),
-        Plan::Copy { last } => take_copy(server, order, &mut upstream, last),
+        Plan::Entries(from) => take_entries(server, assignment, &mut upstream, &hello, from),
+        Plan::FullSync { last } => full_sync_with(server, assignment, &mut upstream, last),
         Plan::Discard => {
             if has_keys(server) {
-                tracing::warn!(primary = %order.target, "discarding this node's data, as told");
+                tracing::warn!(primary = %assignment.target, "discarding this node's data, as told");
             }
-            take_copy(server, order, &mut upstream, Index(0))
+            full_sync_with(server, assignment, &mut upstream, Index(0))
         }
     }
 }
 
 fn take_entries(
     server: &Arc<Server>,
-    order: &Order,
+    assignment: &Assignment,
     upstream: &mut Upstream,
     hello: &Hello,
     from: Index,
 ) -> Result<Never, Ended> {
-    let standing = server.store.replication();
+    let replication = server.store.replication();
     let before = Index(from.0 - 1);
-    let generation = standing.lineage().at(before).map_or(0, |generation| generation.id);
-    let node = standing.node().unwrap_or(0);
+    let timeline = replication.history().at(before).map_or(0, |timeline| timeline.id);
+    let node = replication.node().unwrap_or(0);
     let port = server.addresses().first().map_or(0, std::net::SocketAddr::port);
     upstream.ask(&[
         "FOLLOW",
@@ -259,14 +262,14 @@ fn take_entries(
         &format!("{node:032x}"),
         &port.to_string(),
         &from.to_string(),
-        &format!("{generation:032x}"),
+        &format!("{timeline:032x}"),
     ])?;
-    tracing::info!(primary = %order.target, %from, "following");
-    standing.heard(order.epoch, hello.last);
-    server.refresh_gate();
+    tracing::info!(primary = %assignment.target, %from, "following");
+    replication.heard(assignment.epoch, hello.last);
+    server.refresh_admission();
     let mut ended = None;
     let result = upstream.take_frames(|stream, frame, more| {
-        match take_frame(server, order, stream, frame, more) {
+        match take_frame(server, assignment, stream, frame, more) {
             Ok(()) => Ok(None),
             Err(Ended::Link(error)) => Err(error),
             Err(other) => {
@@ -279,31 +282,31 @@ fn take_entries(
     server.store.group().drive();
     match (ended, result) {
         (Some(ended), _) => Err(ended),
-        (None, Err(error)) if standing.is_current(order.epoch) => Err(error.into()),
+        (None, Err(error)) if replication.is_current(assignment.epoch) => Err(error.into()),
         (None, _) => Err(Ended::Changed),
     }
 }
 
 fn take_frame(
     server: &Arc<Server>,
-    order: &Order,
+    assignment: &Assignment,
     stream: &mut TcpStream,
     frame: Frame<'_>,
     more: bool,
 ) -> Result<(), Ended> {
-    let (standing, db) = (server.store.replication(), server.store.db());
+    let (replication, db) = (server.store.replication(), server.store.db());
     let malformed = |reason| Ended::Link(upstream::Error::Malformed(reason));
     match frame {
-        Frame::Beat { durable } => standing.heard(order.epoch, durable),
-        Frame::Timeline(generation) => {
-            let _appending = standing.appending();
-            if !standing.is_current(order.epoch) {
+        Frame::Heartbeat { durable } => replication.heard(assignment.epoch, durable),
+        Frame::Timeline(timeline) => {
+            let _appending = replication.appending();
+            if !replication.is_current(assignment.epoch) {
                 return Err(Ended::Changed);
             }
-            if generation.first.0 != db.log().last().0 + 1 {
-                return Err(malformed("a generation that does not begin here"));
+            if timeline.first.0 != db.log().last().0 + 1 {
+                return Err(malformed("a timeline that does not begin here"));
             }
-            standing.begin_generation(generation)?;
+            replication.begin_timeline(timeline)?;
         }
         Frame::Entries { first, payloads } => {
             for (payload, at) in payloads.iter().zip(first.0..) {
@@ -314,8 +317,8 @@ fn take_frame(
                     return Err(malformed("an entry of a kind that only a cluster has"));
                 }
             }
-            let _appending = standing.appending();
-            if !standing.is_current(order.epoch) {
+            let _appending = replication.appending();
+            if !replication.is_current(assignment.epoch) {
                 return Err(Ended::Changed);
             }
             if first.0 != db.log().last().0 + 1 {
@@ -323,9 +326,9 @@ fn take_frame(
             }
             let last = db.append(&payloads, Durability::Disk)?;
             let count = u64::try_from(payloads.len()).unwrap_or(u64::MAX);
-            assert_eq!(last.0 + 1, first.0 + count, "on a backup this thread alone appends");
+            assert_eq!(last.0 + 1, first.0 + count, "on a replica this thread alone appends");
             server.store.group().drive();
-            standing.heard(order.epoch, last);
+            replication.heard(assignment.epoch, last);
         }
         _ => return Err(malformed("a frame that does not belong here")),
     }
@@ -339,9 +342,9 @@ fn take_frame(
     Ok(())
 }
 
-fn take_copy(
+fn full_sync_with(
     server: &Arc<Server>,
-    order: &Order,
+    assignment: &Assignment,
     upstream: &mut Upstream,
     last: Index,
 ) -> Result<Never, Ended> {
@@ -349,14 +352,15 @@ fn take_copy(
     server.store.replication().settle()?;
     let (disk, dir) = server.store.location();
     let discard = || full_sync::discard(&**disk, &strandline_engine::group_dir(dir));
-    let received = receive_copy(server, order, upstream, last);
-    let (index, lineage) = received.inspect_err(|_| discard())?;
+    let received = receive_checkpoint(server, assignment, upstream, last);
+    let (index, history) = received.inspect_err(|_| discard())?;
     // If this fails, the order to take it over may stand on the disk all the same.
-    let staged = server.store.replication().stage(order.epoch, index, lineage).inspect_err(|_| {
-        if server.store.replication().is_sure() {
-            discard();
-        }
-    });
+    let staged =
+        server.store.replication().stage(assignment.epoch, index, history).inspect_err(|_| {
+            if server.store.replication().is_saved() {
+                discard();
+            }
+        });
     if staged? {
         tracing::info!(%index, "a whole state has come: opening again with it");
         server.shutdown.ask_restart();
@@ -367,36 +371,36 @@ fn take_copy(
 }
 
 /// Receives a whole state beside this node's own, and checks it.
-fn receive_copy(
+fn receive_checkpoint(
     server: &Arc<Server>,
-    order: &Order,
+    assignment: &Assignment,
     upstream: &mut Upstream,
     last: Index,
 ) -> Result<(Index, TimelineHistory), Ended> {
-    let (standing, db) = (server.store.replication(), server.store.db());
+    let (replication, db) = (server.store.replication(), server.store.db());
     let (disk, dir) = server.store.location();
-    let node = format!("{:032x}", standing.node().unwrap_or(0));
+    let node = format!("{:032x}", replication.node().unwrap_or(0));
     upstream.ask(&["FOLLOW", "COPY", &frame::VERSION.to_string(), &node])?;
-    tracing::info!(primary = %order.target, "taking over a whole state");
-    standing.set_link(order.epoch, Link::Copying(0, 0));
+    tracing::info!(primary = %assignment.target, "taking over a whole state");
+    replication.set_link(assignment.epoch, LinkState::Syncing(0, 0));
     let mut incoming: Option<Incoming> = None;
     let mut failed = None;
     let result = upstream.take_frames(|_, frame, _| {
         let done = match (frame, &mut incoming) {
-            (Frame::Copy { index, lineage, files }, None) => {
+            (Frame::FullSync { index, history, files }, None) => {
                 let group_dir = strandline_engine::group_dir(dir);
-                Incoming::begin(disk.clone(), &group_dir, index, lineage, files)
+                Incoming::begin(disk.clone(), &group_dir, index, history, files)
                     .map(|begun| incoming = Some(begun))
                     .map(|()| false)
             }
             (Frame::Part { file, offset, bytes }, Some(incoming)) => {
                 let written = incoming.write(file, offset, bytes);
-                let link = Link::Copying(incoming.received, incoming.len());
-                standing.set_link(order.epoch, link);
+                let link = LinkState::Syncing(incoming.received, incoming.len());
+                replication.set_link(assignment.epoch, link);
                 written.map(|()| false)
             }
-            (Frame::Copied, Some(_)) => Ok(true),
-            (Frame::Beat { .. }, _) => Ok(false),
+            (Frame::FullSyncEnd, Some(_)) => Ok(true),
+            (Frame::Heartbeat { .. }, _) => Ok(false),
             _ => {
                 return Err(upstream::Error::Malformed("a frame that does not belong in a copy"));
             }
@@ -409,25 +413,25 @@ fn receive_copy(
             }
         }
     });
-    if !standing.is_current(order.epoch) {
+    if !replication.is_current(assignment.epoch) {
         return Err(Ended::Changed);
     }
     result?;
     if let Some(error) = failed {
-        return Err(failed_copy(&order.target, error));
+        return Err(full_sync_failed(&assignment.target, error));
     }
     let Some(incoming) = incoming else {
         return Err(upstream::Error::Malformed("the end of a copy that never began").into());
     };
-    let finished = incoming.finish(db, || standing.is_current(order.epoch));
-    if !standing.is_current(order.epoch) {
+    let finished = incoming.finish(db, || replication.is_current(assignment.epoch));
+    if !replication.is_current(assignment.epoch) {
         return Err(Ended::Changed);
     }
-    let (index, lineage) = finished.map_err(|error| failed_copy(&order.target, error))?;
+    let (index, history) = finished.map_err(|error| full_sync_failed(&assignment.target, error))?;
     if last > Index(0) && index <= last {
         return Err(upstream::Error::Malformed("a copy that is older than what is here").into());
     }
-    Ok((index, lineage))
+    Ok((index, history))
 }
 
 #[cfg(test)]
@@ -459,7 +463,9 @@ mod tests {
             found: "another".into(),
         };
         let full = strandline_wal::Error::Full { path: "/node".into() };
-        assert!(failed_copy(&target, corrupt.into()).to_string().contains("primary at far:7"));
-        assert!(failed_copy(&target, full.into()).to_string().starts_with("this node's store"));
+        assert!(full_sync_failed(&target, corrupt.into()).to_string().contains("primary at far:7"));
+        assert!(
+            full_sync_failed(&target, full.into()).to_string().starts_with("this node's store")
+        );
     }
 }

@@ -8,6 +8,7 @@
 //! ```
 
 use strandline_engine::Index;
+use strandline_replication::FileOffer;
 
 use super::timeline::{Timeline, TimelineHistory};
 
@@ -16,36 +17,27 @@ pub const HEADER_LEN: usize = 12;
 /// The longest body: an entry goes whole, and is below this by far.
 pub const BODY_LEN_MAX: usize = 97 << 20;
 /// The version of all of this; both ends must speak the same.
-pub const VERSION: u64 = 1;
+pub const VERSION: u64 = 2;
 /// The most files of a copy.
 const FILES_MAX: usize = 1 << 20;
 
-const BEAT: u8 = 1;
-const GENERATION: u8 = 2;
+const HEARTBEAT: u8 = 1;
+const TIMELINE: u8 = 2;
 const ENTRIES: u8 = 3;
 const COPY: u8 = 4;
 const PART: u8 = 5;
-const COPIED: u8 = 6;
+const FULL_SYNC_END: u8 = 6;
 const DURABLE: u8 = 16;
-
-/// A file of a copy.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CopyFile {
-    /// Its name where it is taken over.
-    pub name: String,
-    /// Its length in bytes.
-    pub len: u64,
-}
 
 /// One frame, as it is read.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Frame<'a> {
     /// The primary lives; everything up to here is durable there.
-    Beat {
+    Heartbeat {
         /// The last durable entry.
         durable: Index,
     },
-    /// A generation begins.
+    /// A timeline begins.
     Timeline(Timeline),
     /// Consecutive entries.
     Entries {
@@ -55,13 +47,13 @@ pub enum Frame<'a> {
         payloads: Vec<&'a [u8]>,
     },
     /// A whole state follows.
-    Copy {
+    FullSync {
         /// As of this entry.
         index: Index,
         /// Up to that entry.
-        lineage: TimelineHistory,
+        history: TimelineHistory,
         /// Its files, the manifest first.
-        files: Vec<CopyFile>,
+        files: Vec<FileOffer>,
     },
     /// A part of a file of it.
     Part {
@@ -73,7 +65,7 @@ pub enum Frame<'a> {
         bytes: &'a [u8],
     },
     /// That was all of it.
-    Copied,
+    FullSyncEnd,
     /// From a backup: everything up to here is durable here.
     Durable(Index),
 }
@@ -142,26 +134,27 @@ impl Frame<'_> {
     /// Appends the frame.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = match self {
-            Frame::Beat { durable } => {
-                let start = begin(out, BEAT);
+            Frame::Heartbeat { durable } => {
+                let start = begin(out, HEARTBEAT);
                 out.extend_from_slice(&durable.0.to_le_bytes());
                 start
             }
-            Frame::Timeline(generation) => {
-                let start = begin(out, GENERATION);
-                out.extend_from_slice(&generation.id.to_le_bytes());
-                out.extend_from_slice(&generation.first.0.to_le_bytes());
+            Frame::Timeline(timeline) => {
+                let start = begin(out, TIMELINE);
+                out.extend_from_slice(&timeline.id.to_le_bytes());
+                out.extend_from_slice(&timeline.first.0.to_le_bytes());
                 start
             }
             Frame::Entries { first, payloads } => {
                 return encode_entries(out, *first, payloads.iter().copied());
             }
-            Frame::Copy { index, lineage, files } => {
+            Frame::FullSync { index, history, files } => {
                 let start = begin(out, COPY);
                 out.extend_from_slice(&index.0.to_le_bytes());
-                put(out, lineage.to_text().as_bytes());
+                put(out, history.to_text().as_bytes());
                 for file in files {
                     out.extend_from_slice(&file.len.to_le_bytes());
+                    out.extend_from_slice(&file.checksum.to_le_bytes());
                     put(out, file.name.as_bytes());
                 }
                 start
@@ -174,7 +167,7 @@ impl Frame<'_> {
                 out.extend_from_slice(bytes);
                 start
             }
-            Frame::Copied => begin(out, COPIED),
+            Frame::FullSyncEnd => begin(out, FULL_SYNC_END),
             Frame::Durable(index) => {
                 let start = begin(out, DURABLE);
                 out.extend_from_slice(&index.0.to_le_bytes());
@@ -201,8 +194,8 @@ pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
     }
     let mut rest = &frame[HEADER_LEN..];
     let decoded = match header[4] {
-        BEAT => Frame::Beat { durable: index(&mut rest)? },
-        GENERATION => {
+        HEARTBEAT => Frame::Heartbeat { durable: index(&mut rest)? },
+        TIMELINE => {
             let id = u128::from(word(&mut rest)?) | u128::from(word(&mut rest)?) << 64;
             Frame::Timeline(Timeline { id, first: index(&mut rest)? })
         }
@@ -216,26 +209,25 @@ pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
         }
         COPY => {
             let index = index(&mut rest)?;
-            let lineage = text(&mut rest)?;
-            let lineage = TimelineHistory::from_text(lineage).ok_or("a lineage that is none")?;
+            let history = text(&mut rest)?;
+            let history = TimelineHistory::from_text(history).ok_or("a history that is none")?;
             let mut files = Vec::new();
             while !rest.is_empty() {
                 let len = word(&mut rest)?;
-                files.push(CopyFile { name: text(&mut rest)?.to_owned(), len });
+                let checksum = half_word(&mut rest)?;
+                files.push(FileOffer { name: text(&mut rest)?.to_owned(), len, checksum });
             }
             if files.len() > FILES_MAX {
                 return Err("a copy of too many files");
             }
-            Frame::Copy { index, lineage, files }
+            Frame::FullSync { index, history, files }
         }
         PART => {
-            let (file, after) = rest.split_first_chunk::<4>().ok_or(SHORT)?;
-            rest = after;
-            let file = usize::try_from(u32::from_le_bytes(*file)).map_err(|_| SHORT)?;
+            let file = usize::try_from(half_word(&mut rest)?).map_err(|_| SHORT)?;
             let offset = word(&mut rest)?;
             Frame::Part { file, offset, bytes: std::mem::take(&mut rest) }
         }
-        COPIED => Frame::Copied,
+        FULL_SYNC_END => Frame::FullSyncEnd,
         DURABLE => Frame::Durable(index(&mut rest)?),
         _ => return Err("a frame of an unknown kind"),
     };
@@ -248,6 +240,12 @@ fn word(rest: &mut &[u8]) -> Result<u64, Reason> {
     let (word, after) = rest.split_first_chunk::<8>().ok_or(SHORT)?;
     *rest = after;
     Ok(u64::from_le_bytes(*word))
+}
+
+fn half_word(rest: &mut &[u8]) -> Result<u32, Reason> {
+    let (bytes, after) = rest.split_first_chunk().ok_or(SHORT)?;
+    *rest = after;
+    Ok(u32::from_le_bytes(*bytes))
 }
 
 fn index(rest: &mut &[u8]) -> Result<Index, Reason> {
@@ -272,19 +270,19 @@ mod tests {
 
     #[test]
     fn the_golden_frames_are_read_and_written() {
-        let generation = Timeline { id: 7, first: Index(4) };
-        let lineage = TimelineHistory::from_list(vec![generation]).unwrap();
-        let files = vec![CopyFile { name: "manifest".into(), len: 77 }];
+        let timeline = Timeline { id: 7, first: Index(4) };
+        let history = TimelineHistory::from_list(vec![timeline]).unwrap();
+        let files = vec![FileOffer { name: "manifest".into(), len: 77, checksum: 5 }];
         let frames = [
-            Frame::Beat { durable: Index(9) },
-            Frame::Timeline(generation),
+            Frame::Heartbeat { durable: Index(9) },
+            Frame::Timeline(timeline),
             Frame::Entries { first: Index(4), payloads: vec![b"one", b"two"] },
-            Frame::Copy { index: Index(8), lineage, files },
+            Frame::FullSync { index: Index(8), history, files },
             Frame::Part { file: 1, offset: 5, bytes: b"part" },
-            Frame::Copied,
+            Frame::FullSyncEnd,
             Frame::Durable(Index(9)),
         ];
-        let golden = include_str!("../../testdata/format/v1/feed.txt");
+        let golden = include_str!("../../testdata/format/v2/replication-stream.txt");
         let lines: Vec<&str> = golden.lines().filter(|line| !line.starts_with('#')).collect();
         assert_eq!(lines.len(), frames.len());
         for (line, frame) in lines.into_iter().zip(frames) {
@@ -299,19 +297,19 @@ mod tests {
 
     #[test]
     fn frames_come_back_and_corrupt_ones_do_not() {
-        let generation = Timeline { id: 1 << 90 | 3, first: Index(5) };
-        let lineage = TimelineHistory::from_list(vec![generation]).unwrap();
+        let timeline = Timeline { id: 1 << 90 | 3, first: Index(5) };
+        let history = TimelineHistory::from_list(vec![timeline]).unwrap();
         let files = vec![
-            CopyFile { name: "manifest".into(), len: 77 },
-            CopyFile { name: "0000000000000001.table".into(), len: 1 << 40 },
+            FileOffer { name: "manifest".into(), len: 77, checksum: 5 },
+            FileOffer { name: "0000000000000001.table".into(), len: 1 << 40, checksum: 6 },
         ];
         let frames = [
-            Frame::Beat { durable: Index(9) },
-            Frame::Timeline(generation),
+            Frame::Heartbeat { durable: Index(9) },
+            Frame::Timeline(timeline),
             Frame::Entries { first: Index(4), payloads: vec![b"one", b"", b"three"] },
-            Frame::Copy { index: Index(8), lineage, files },
+            Frame::FullSync { index: Index(8), history, files },
             Frame::Part { file: 1, offset: 1 << 33, bytes: b"part" },
-            Frame::Copied,
+            Frame::FullSyncEnd,
             Frame::Durable(Index(u64::MAX)),
         ];
         for frame in frames {

@@ -5,16 +5,16 @@
 //! [standing file](super::state_file) says so, and the node opens anew: it drops log and state, takes
 //! over the copy, and only then says that it has. A crash on the way begins that again from the copy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_engine::{
     CheckpointInstall, Db, Error, Index, InstallProgress, Result, log_dir, state_dir,
 };
-use strandline_wal::disk::{Disk, File, OpenMode};
+use strandline_replication::{FileOffer, Staging, Wrote};
+use strandline_wal::disk::Disk;
 
-use super::frame::CopyFile;
 use super::state_file::{Content, StateFile};
 use super::timeline::TimelineHistory;
 
@@ -26,15 +26,13 @@ const LOST_AND_FOUND: &str = "lost+found";
 /// A copy that is being received.
 #[derive(Debug)]
 pub struct Incoming {
-    disk: Arc<dyn Disk>,
+    staging: Staging,
     dir: PathBuf,
     /// As of this entry.
     pub index: Index,
     /// Up to that entry.
-    pub lineage: TimelineHistory,
-    files: Vec<CopyFile>,
-    /// The file that is being written, its place, and how much of it is there.
-    open: Option<(usize, Arc<dyn File>, u64)>,
+    pub history: TimelineHistory,
+    len: u64,
     /// Bytes that have come.
     pub received: u64,
 }
@@ -76,31 +74,31 @@ impl Incoming {
         disk: Arc<dyn Disk>,
         group_dir: &Path,
         index: Index,
-        lineage: TimelineHistory,
-        files: Vec<CopyFile>,
+        history: TimelineHistory,
+        files: Vec<FileOffer>,
     ) -> Result<Self> {
         if files.iter().enumerate().any(|(place, file)| !is_ours(place, &file.name)) {
             return Err(malformed("a file that is not one of a copy"));
         }
-        if files.is_empty() != (index == Index(0)) || lineage.until(index) != lineage {
+        if files.is_empty() != (index == Index(0)) || history.until(index) != history {
             return Err(malformed("it does not say as of when it is"));
         }
         let dir = group_dir.join(INCOMING_DIR);
         clear(&*disk, &dir)?;
-        for file in &files {
-            disk.open(&dir.join(&file.name), OpenMode::Create)?.allocate(file.len)?;
-        }
-        Ok(Self { disk, dir, index, lineage, files, open: None, received: 0 })
+        let len = files.iter().fold(0, |sum: u64, file| sum.saturating_add(file.len));
+        let mut staging = Staging::begin(disk, &dir, files, &BTreeMap::new())?;
+        staging.reserve()?;
+        Ok(Self { staging, dir, index, history, len, received: 0 })
     }
 
     /// Its length in bytes.
     pub fn len(&self) -> u64 {
-        self.files.iter().fold(0, |sum, file| sum.saturating_add(file.len))
+        self.len
     }
 
     /// Whether it has no bytes: the primary has none.
     pub fn is_empty(&self) -> bool {
-        self.files.is_empty()
+        self.index == Index(0)
     }
 
     /// Writes the next part: files come one after the other, each from its beginning.
@@ -109,26 +107,18 @@ impl Incoming {
     ///
     /// If it is not the next part, or what the disk refuses.
     pub fn write(&mut self, place: usize, offset: u64, bytes: &[u8]) -> Result<()> {
-        let next = match &self.open {
-            Some((at, _, len)) if *len < self.files[*at].len => (*at, *len),
-            Some((at, ..)) => (at + 1, 0),
-            None => (0, 0),
-        };
         let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
-        let file = self.files.get(place).filter(|_| (place, offset) == next);
-        let fits = |file: &&CopyFile| offset.saturating_add(len) <= file.len && len > 0;
-        let Some(file) = file.filter(fits) else {
-            return Err(malformed("a part that is not the next one"));
-        };
-        if offset == 0 {
-            let file = self.disk.open(&self.dir.join(&file.name), OpenMode::Write)?;
-            if let Some((_, before, _)) = self.open.replace((place, file, 0)) {
-                before.sync()?;
-            }
+        let follows = |(total, here)| here == offset && (1..=total - here).contains(&len);
+        let is_next_file = self.staging.incomplete_from(place) == Some(place)
+            && place
+                .checked_sub(1)
+                .is_none_or(|last| self.staging.incomplete_from(last) == Some(place));
+        if !is_next_file || !self.staging.extent(place).is_some_and(follows) {
+            return Err(malformed("a part is out of assignment"));
         }
-        let (_, file, written) = self.open.as_mut().expect("it was opened with its first part");
-        file.write_at(bytes, offset)?;
-        *written += len;
+        if self.staging.write(place, bytes)? == Wrote::Mismatch {
+            return Err(malformed("a file has the wrong checksum"));
+        }
         self.received += len;
         Ok(())
     }
@@ -139,21 +129,17 @@ impl Incoming {
     ///
     /// If something is missing or corrupt, or what the disk refuses.
     pub fn finish(self, db: &Db, is_wanted: impl Fn() -> bool) -> Result<(Index, TimelineHistory)> {
-        let is_whole = self.received == self.len();
-        if !is_whole {
-            return Err(malformed("it ended too early"));
+        if !self.staging.is_complete() {
+            return Err(malformed("it is incomplete"));
         }
-        if let Some((_, file, _)) = &self.open {
-            file.sync()?;
-        }
-        self.disk.sync_dir(&self.dir)?;
+        self.staging.seal()?;
         if !self.is_empty() {
             // The names that this gives go again at once.
             if adopt(db, &self.dir, is_wanted)?.index() != self.index {
                 return Err(malformed("it is not as of when it says"));
             }
         }
-        Ok((self.index, self.lineage))
+        Ok((self.index, self.history))
     }
 }
 
@@ -188,7 +174,7 @@ pub fn discard(disk: &dyn Disk, group_dir: &Path) {
 /// # Errors
 ///
 /// If another process has the store open, or what the disk refuses.
-pub fn make_room(file: &StateFile, dir: &Path) -> Result<()> {
+pub fn remove_replaced_store(file: &StateFile, dir: &Path) -> Result<()> {
     if file.get().copy.is_none() {
         return Ok(());
     }
@@ -202,7 +188,7 @@ pub fn make_room(file: &StateFile, dir: &Path) -> Result<()> {
 /// # Errors
 ///
 /// If it is corrupt, or what the disk refuses: opening again begins anew.
-pub fn take_over(file: &mut StateFile, db: &Db) -> Result<()> {
+pub fn install_staged(file: &mut StateFile, db: &Db) -> Result<()> {
     let Some(index) = file.get().copy else {
         discard(&**file.disk(), file.dir());
         return Ok(());
@@ -251,9 +237,9 @@ mod tests {
     /// As a store is opened.
     fn open(disk: &Arc<SimulatedDisk>) -> Result<(Db, StateFile)> {
         let mut file = StateFile::open(disk.clone(), Path::new(DIR), 7)?;
-        make_room(&file, Path::new(DIR))?;
+        remove_replaced_store(&file, Path::new(DIR))?;
         let db = open_db(disk)?;
-        take_over(&mut file, &db)?;
+        install_staged(&mut file, &db)?;
         Ok((db, file))
     }
 
@@ -266,7 +252,7 @@ mod tests {
         }
     }
 
-    fn lineage() -> TimelineHistory {
+    fn history() -> TimelineHistory {
         TimelineHistory::from_list(vec![Timeline { id: 9, first: Index(1) }]).unwrap()
     }
 
@@ -279,11 +265,15 @@ mod tests {
         put(&db, "own, in the log", 9);
         let checkpoint = source.checkpoint();
         let files = checkpoint.files();
-        let named = files.iter().map(|file| CopyFile { name: file.name.clone(), len: file.len });
+        let named = files.iter().map(|file| FileOffer {
+            name: file.name.clone(),
+            len: file.len,
+            checksum: file.checksum,
+        });
         let group = group_dir(Path::new(DIR));
         let index = checkpoint.index();
         let mut incoming =
-            Incoming::begin(disk.clone(), &group, index, lineage(), named.collect())?;
+            Incoming::begin(disk.clone(), &group, index, history(), named.collect())?;
         for (place, file) in files.iter().enumerate() {
             let mut offset = 0;
             while offset < file.len {
@@ -296,8 +286,8 @@ mod tests {
                 offset += 1000;
             }
         }
-        let (index, lineage) = incoming.finish(&db, || true)?;
-        let content = Content { copy: Some(index), lineage, ..file.get().clone() };
+        let (index, history) = incoming.finish(&db, || true)?;
+        let content = Content { copy: Some(index), history, ..file.get().clone() };
         file.save(content)?;
         db.close()?;
         Ok(disk)
@@ -338,7 +328,7 @@ mod tests {
                 assert_eq!((db.applied(), file.get().copy), (Index(60), None));
                 let left = disk.list(&group_dir(Path::new(DIR)).join(INCOMING_DIR)).unwrap();
                 assert!(left.is_empty(), "{fault:?} at {at} leaves {left:?}");
-                assert_eq!(file.get().lineage, lineage());
+                assert_eq!(file.get().history, history());
                 put(&db, "after", 1);
                 assert_eq!(db.applied(), Index(61));
                 drop((db, file));
@@ -368,9 +358,9 @@ mod tests {
         let disk = SimulatedDisk::new(5);
         disk.set_capacity(Some(1 << 20));
         let files = [("manifest", 5), ("0000000000000001.table", 2 << 20)];
-        let files = files.map(|(name, len)| CopyFile { name: name.into(), len });
+        let files = files.map(|(name, len)| FileOffer { name: name.into(), len, checksum: 0 });
         let group = group_dir(Path::new(DIR));
-        let begun = Incoming::begin(disk.clone(), &group, Index(5), lineage(), files.to_vec());
+        let begun = Incoming::begin(disk.clone(), &group, Index(5), history(), files.to_vec());
         assert!(begun.unwrap_err().is_full());
     }
 
@@ -379,10 +369,13 @@ mod tests {
         let disk = SimulatedDisk::new(4);
         let (db, _) = open(&disk).unwrap();
         let begin = |index, files: &[(&str, u64)]| {
-            let files =
-                files.iter().map(|(name, len)| CopyFile { name: (*name).into(), len: *len });
+            let files = files.iter().map(|(name, len)| FileOffer {
+                name: (*name).into(),
+                len: *len,
+                checksum: crc32fast::hash(b"12345"),
+            });
             let group = group_dir(Path::new(DIR));
-            Incoming::begin(disk.clone(), &group, Index(index), lineage(), files.collect())
+            Incoming::begin(disk.clone(), &group, Index(index), history(), files.collect())
         };
         let table = "0000000000000001.table";
         for (index, files) in [
@@ -403,6 +396,8 @@ mod tests {
         assert!(incoming.finish(&db, || true).is_err(), "it is not whole");
         let mut incoming = begin(5, &[("manifest", 5)]).unwrap();
         incoming.write(0, 0, b"12345").unwrap();
-        assert!(incoming.finish(&db, || true).is_err(), "it is none");
+        assert!(incoming.finish(&db, || true).is_err(), "it is not a manifest");
+        let mut incoming = begin(5, &[("manifest", 5)]).unwrap();
+        assert!(incoming.write(0, 0, b"12346").is_err(), "the checksum is wrong");
     }
 }

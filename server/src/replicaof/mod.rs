@@ -11,12 +11,12 @@
 //!            <--- its log's first, last, lineage
 //!   decides: may it follow without discarding?
 //!            ---- FOLLOW FROM index -------------> the session becomes a feed
-//!            <--- generations, entries, beats
+//!            <--- timelines, entries, beats
 //!            ---- acknowledgements --------------> feeds: WAIT, INFO, how much log is kept
 //! ```
 //!
-//! Everything rests on the [`lineage`]: which generation wrote which part of a log. A generation is one
-//! life of one primary, named at random, so equal generation and index mean equal entries, and a node
+//! Everything rests on the [`lineage`]: which timeline wrote which part of a log. A timeline is one
+//! life of one primary, named at random, so equal timeline and index mean equal entries, and a node
 //! that comes back empty, from a copy, or short of a torn tail has a lineage that says so. A node whose
 //! own log is no prefix of the other's does not follow: it stays readable and says why. Only
 //! `REPLICAOF host port DISCARD` gives it leave.
@@ -31,7 +31,7 @@
 pub mod follower;
 pub mod frame;
 pub mod full_sync;
-pub mod link;
+pub mod link_state;
 pub mod replicas;
 pub mod role_change;
 pub mod state;

@@ -11,14 +11,14 @@ use strandline_engine::Index;
 
 /// How many backups are remembered at the most; when one more comes, the one that has been away longest
 /// is forgotten.
-pub const FEEDS_MAX: usize = 64;
+pub const REPLICAS_MAX: usize = 64;
 
 /// A backup that was heard within this time is there.
-const LIVELY: Duration = Duration::from_secs(5);
+const RESPONSIVE_WITHIN: Duration = Duration::from_secs(5);
 
 /// A node that follows this one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Feed {
+pub struct ReplicaInfo {
     /// Which node.
     pub node: u128,
     /// Where it comes from.
@@ -35,7 +35,7 @@ pub struct Feed {
     connection: Option<u64>,
 }
 
-impl Feed {
+impl ReplicaInfo {
     /// Whether it is connected.
     pub fn is_online(&self) -> bool {
         self.connection.is_some()
@@ -43,7 +43,7 @@ impl Feed {
 
     /// Whether it is, and was heard within this time at `now`. In whole seconds, as in Redis: a backup speaks once a second
     /// while there is nothing new, and a little later than that.
-    fn is_lively(&self, now: Instant, lag_max: Duration) -> bool {
+    fn is_responsive(&self, now: Instant, lag_max: Duration) -> bool {
         let silence = now.saturating_duration_since(self.heard);
         self.is_online() && silence.as_secs() <= lag_max.as_secs()
     }
@@ -60,11 +60,11 @@ pub enum Request {
         port: u16,
         /// The first one that it lacks.
         from: Index,
-        /// The generation of the entry before.
-        generation: u128,
+        /// The timeline of the entry before.
+        timeline: u128,
     },
     /// A copy of the whole state.
-    Copy {
+    FullSync {
         /// Which node it is.
         node: u128,
     },
@@ -73,19 +73,19 @@ pub enum Request {
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct Replicas {
-    list: Mutex<Vec<Feed>>,
+    list: Mutex<Vec<ReplicaInfo>>,
     /// Whether it was told that two have one identity.
-    is_told: AtomicBool,
+    has_warned: AtomicBool,
 }
 
 impl Replicas {
-    fn lock(&self) -> MutexGuard<'_, Vec<Feed>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<ReplicaInfo>> {
         // What this lock guards is whole at every step.
         self.list.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// All that are remembered, in the order in which they first came.
-    pub fn all(&self) -> Vec<Feed> {
+    pub fn all(&self) -> Vec<ReplicaInfo> {
         self.lock().clone()
     }
 
@@ -100,44 +100,63 @@ impl Replicas {
         durable: Index,
         last: Index,
     ) {
-        let is_other = |feed: &&Feed| {
-            let is_elsewhere = (&feed.host, feed.port) != (&host, port);
-            feed.node == node && is_elsewhere && feed.is_lively(Instant::now(), LIVELY)
+        let is_other = |replica: &&ReplicaInfo| {
+            let is_elsewhere = (&replica.host, replica.port) != (&host, port);
+            replica.node == node
+                && is_elsewhere
+                && replica.is_responsive(Instant::now(), RESPONSIVE_WITHIN)
         };
-        let is_same = |feed: &&Feed| feed.node == node;
-        let goal = self.lock().iter().find(is_same).map_or(Index(0), |feed| feed.goal.min(last));
+        let is_same = |replica: &&ReplicaInfo| replica.node == node;
+        let goal =
+            self.lock().iter().find(is_same).map_or(Index(0), |replica| replica.goal.min(last));
         if let Some(other) = self.lock().iter().find(is_other)
-            && !self.is_told.swap(true, Ordering::Relaxed)
+            && !self.has_warned.swap(true, Ordering::Relaxed)
         {
             tracing::warn!(
-                "the backups at {}:{} and {host}:{port} have one identity, and take each other's place: if one was made from a \
+                "the replicas at {}:{} and {host}:{port} have one identity, and take each other's place: if one was made from a \
                  copy of the other's directory, start it with an empty one",
                 other.host,
                 other.port
             );
         }
         let connection = Some(connection);
-        self.put(Feed { node, host, port, durable, heard: Instant::now(), goal, connection });
+        self.put(ReplicaInfo {
+            node,
+            host,
+            port,
+            durable,
+            heard: Instant::now(),
+            goal,
+            connection,
+        });
     }
 
     /// A node is sent the state as of this entry, and will ask for those behind it: until then it is one that is
     /// away.
     pub fn expect(&self, node: u128, durable: Index) {
         let (host, port, goal) = (String::new(), 0, Index(u64::MAX));
-        self.put(Feed { node, host, port, durable, heard: Instant::now(), goal, connection: None });
+        self.put(ReplicaInfo {
+            node,
+            host,
+            port,
+            durable,
+            heard: Instant::now(),
+            goal,
+            connection: None,
+        });
     }
 
-    fn put(&self, feed: Feed) {
+    fn put(&self, replica: ReplicaInfo) {
         let mut list = self.lock();
-        match list.iter_mut().find(|other| other.node == feed.node) {
-            Some(other) => *other = feed,
+        match list.iter_mut().find(|other| other.node == replica.node) {
+            Some(other) => *other = replica,
             None => {
-                if list.len() >= FEEDS_MAX
+                if list.len() >= REPLICAS_MAX
                     && let Some(oldest) = away_longest(&list)
                 {
                     list.remove(oldest);
                 }
-                list.push(feed);
+                list.push(replica);
             }
         }
     }
@@ -145,157 +164,158 @@ impl Replicas {
     /// What a backup has acknowledged; false if another connection has taken its place.
     pub fn heard(&self, connection: u64, durable: Index) -> bool {
         let mut list = self.lock();
-        let Some(feed) = list.iter_mut().find(|feed| feed.connection == Some(connection)) else {
+        let Some(replica) = list.iter_mut().find(|replica| replica.connection == Some(connection))
+        else {
             return false;
         };
-        feed.durable = feed.durable.max(durable);
-        feed.heard = Instant::now();
+        replica.durable = replica.durable.max(durable);
+        replica.heard = Instant::now();
         true
     }
 
     /// The connection has ended.
     pub fn end(&self, connection: u64) {
         let mut list = self.lock();
-        for feed in list.iter_mut().filter(|feed| feed.connection == Some(connection)) {
-            feed.connection = None;
+        for replica in list.iter_mut().filter(|replica| replica.connection == Some(connection)) {
+            replica.connection = None;
         }
     }
 
     /// Whether somebody is sent the state, or lacks still what was written meanwhile.
-    pub fn is_copying(&self) -> bool {
-        self.lock().iter().any(|feed| feed.durable < feed.goal)
+    pub fn is_syncing(&self) -> bool {
+        self.lock().iter().any(|replica| replica.durable < replica.goal)
     }
 
     /// Forgets those that are away.
     pub fn forget_absent(&self) {
-        self.lock().retain(Feed::is_online);
+        self.lock().retain(ReplicaInfo::is_online);
     }
 
     /// How many have everything up to `index` on their disks.
     pub fn having(&self, index: Index) -> usize {
-        self.lock().iter().filter(|feed| feed.is_online() && feed.durable >= index).count()
+        self.lock().iter().filter(|replica| replica.is_online() && replica.durable >= index).count()
     }
 
     /// How many are connected and were heard within `lag_max`.
-    pub fn lively(&self, lag_max: Duration) -> usize {
+    pub fn responsive(&self, lag_max: Duration) -> usize {
         let now = Instant::now();
-        self.lock().iter().filter(|feed| feed.is_lively(now, lag_max)).count()
+        self.lock().iter().filter(|replica| replica.is_responsive(now, lag_max)).count()
     }
 
     /// The one that lacks least, of those that are there: a connection stays for a while when its other end has lost power.
-    pub fn nearest(&self) -> Option<Feed> {
+    pub fn nearest(&self) -> Option<ReplicaInfo> {
         let (list, now) = (self.lock(), Instant::now());
-        let there = list.iter().filter(|feed| feed.is_lively(now, LIVELY));
-        there.max_by_key(|feed| feed.durable).cloned()
+        let there = list.iter().filter(|replica| replica.is_responsive(now, RESPONSIVE_WITHIN));
+        there.max_by_key(|replica| replica.durable).cloned()
     }
 
     /// The first entry that one of them lacks; none if nobody is remembered.
     pub fn needed(&self) -> Option<Index> {
-        self.lock().iter().map(|feed| Index(feed.durable.0 + 1)).min()
+        self.lock().iter().map(|replica| Index(replica.durable.0 + 1)).min()
     }
 }
 
 /// The place of the one that has been away longest; none if all are here.
-fn away_longest(list: &[Feed]) -> Option<usize> {
-    let away = list.iter().enumerate().filter(|(_, feed)| !feed.is_online());
-    away.min_by_key(|(_, feed)| feed.heard).map(|(place, _)| place)
+fn away_longest(list: &[ReplicaInfo]) -> Option<usize> {
+    let away = list.iter().enumerate().filter(|(_, replica)| !replica.is_online());
+    away.min_by_key(|(_, replica)| replica.heard).map(|(place, _)| place)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn begin(feeds: &Replicas, connection: u64, node: u128, durable: u64) {
-        feeds.begin(connection, node, "h".into(), 1, Index(durable), Index(100));
+    fn begin(replicas: &Replicas, connection: u64, node: u128, durable: u64) {
+        replicas.begin(connection, node, "h".into(), 1, Index(durable), Index(100));
     }
 
     #[test]
     fn who_is_away_does_not_count_and_is_waited_for() {
-        let feeds = Replicas::default();
-        assert_eq!(feeds.needed(), None);
-        begin(&feeds, 1, 100, 5);
-        begin(&feeds, 2, 200, 9);
-        assert_eq!((feeds.having(Index(5)), feeds.having(Index(6))), (2, 1));
-        assert!(feeds.heard(1, Index(7)));
-        assert_eq!(feeds.needed(), Some(Index(8)));
-        feeds.end(1);
-        assert_eq!(feeds.having(Index(1)), 1);
-        assert_eq!(feeds.needed(), Some(Index(8)), "its place is kept");
+        let replicas = Replicas::default();
+        assert_eq!(replicas.needed(), None);
+        begin(&replicas, 1, 100, 5);
+        begin(&replicas, 2, 200, 9);
+        assert_eq!((replicas.having(Index(5)), replicas.having(Index(6))), (2, 1));
+        assert!(replicas.heard(1, Index(7)));
+        assert_eq!(replicas.needed(), Some(Index(8)));
+        replicas.end(1);
+        assert_eq!(replicas.having(Index(1)), 1);
+        assert_eq!(replicas.needed(), Some(Index(8)), "its place is kept");
         // It comes back over another connection; the old one does not speak for it any more.
-        begin(&feeds, 3, 100, 7);
-        begin(&feeds, 4, 100, 8);
-        assert!(!feeds.heard(3, Index(50)));
-        feeds.end(3);
-        assert_eq!(feeds.having(Index(8)), 2);
-        assert_eq!(feeds.lively(Duration::from_secs(60)), 2);
-        feeds.end(4);
-        feeds.forget_absent();
-        assert_eq!(feeds.all().len(), 1);
+        begin(&replicas, 3, 100, 7);
+        begin(&replicas, 4, 100, 8);
+        assert!(!replicas.heard(3, Index(50)));
+        replicas.end(3);
+        assert_eq!(replicas.having(Index(8)), 2);
+        assert_eq!(replicas.responsive(Duration::from_secs(60)), 2);
+        replicas.end(4);
+        replicas.forget_absent();
+        assert_eq!(replicas.all().len(), 1);
         // One that is sent a copy does not count either, and needs what comes behind it.
-        feeds.expect(300, Index(2));
-        assert_eq!((feeds.having(Index(1)), feeds.needed()), (1, Some(Index(3))));
-        begin(&feeds, 5, 300, 2);
-        assert_eq!(feeds.having(Index(1)), 2);
+        replicas.expect(300, Index(2));
+        assert_eq!((replicas.having(Index(1)), replicas.needed()), (1, Some(Index(3))));
+        begin(&replicas, 5, 300, 2);
+        assert_eq!(replicas.having(Index(1)), 2);
     }
 
     /// The log was cut down to what is kept for others as soon as the backup asked for what follows its copy: another copy
     /// had to come, and another.
     #[test]
     fn a_copy_lasts_until_what_was_written_meanwhile_has_come() {
-        let feeds = Replicas::default();
-        begin(&feeds, 1, 100, 5);
-        assert!(!feeds.is_copying(), "it lags, but has no copy to lose");
-        feeds.expect(100, Index(50));
-        assert!(feeds.is_copying());
-        begin(&feeds, 2, 100, 50);
-        assert!(feeds.heard(2, Index(99)) && feeds.is_copying());
+        let replicas = Replicas::default();
+        begin(&replicas, 1, 100, 5);
+        assert!(!replicas.is_syncing(), "it lags, but has no copy to lose");
+        replicas.expect(100, Index(50));
+        assert!(replicas.is_syncing());
+        begin(&replicas, 2, 100, 50);
+        assert!(replicas.heard(2, Index(99)) && replicas.is_syncing());
         // The link breaks: it is to have what there was at first, not what there is now.
-        feeds.end(2);
-        feeds.begin(3, 100, "h".into(), 1, Index(99), Index(200));
-        assert!(feeds.is_copying());
-        assert!(feeds.heard(3, Index(100)) && !feeds.is_copying());
-        feeds.end(3);
-        feeds.begin(4, 100, "h".into(), 1, Index(100), Index(300));
-        assert!(!feeds.is_copying());
+        replicas.end(2);
+        replicas.begin(3, 100, "h".into(), 1, Index(99), Index(200));
+        assert!(replicas.is_syncing());
+        assert!(replicas.heard(3, Index(100)) && !replicas.is_syncing());
+        replicas.end(3);
+        replicas.begin(4, 100, "h".into(), 1, Index(100), Index(300));
+        assert!(!replicas.is_syncing());
     }
 
     /// With `min-replicas-max-lag 1` writes were refused now and then.
     #[test]
     fn who_speaks_once_a_second_lags_by_one() {
-        let feeds = Replicas::default();
-        begin(&feeds, 1, 100, 5);
-        let feed = feeds.all().remove(0);
+        let replicas = Replicas::default();
+        begin(&replicas, 1, 100, 5);
+        let replica = replicas.all().remove(0);
         let lag_max = Duration::from_secs(1);
-        assert!(feed.is_lively(feed.heard + Duration::from_millis(1900), lag_max));
-        assert!(!feed.is_lively(feed.heard + Duration::from_millis(2000), lag_max));
+        assert!(replica.is_responsive(replica.heard + Duration::from_millis(1900), lag_max));
+        assert!(!replica.is_responsive(replica.heard + Duration::from_millis(2000), lag_max));
     }
 
     /// `FAILOVER` chose a backup that had lost power, and waited for it in vain.
     #[test]
     fn who_is_silent_is_not_the_nearest() {
-        let feeds = Replicas::default();
-        begin(&feeds, 1, 100, 9);
-        begin(&feeds, 2, 200, 5);
-        let node = |feeds: &Replicas| feeds.nearest().map(|feed| feed.node);
-        assert_eq!(node(&feeds), Some(100));
-        let long_ago = Instant::now().checked_sub(2 * LIVELY).unwrap();
-        feeds.lock()[0].heard = long_ago;
-        assert_eq!(node(&feeds), Some(200));
-        feeds.lock()[1].heard = long_ago;
-        assert_eq!(node(&feeds), None);
+        let replicas = Replicas::default();
+        begin(&replicas, 1, 100, 9);
+        begin(&replicas, 2, 200, 5);
+        let node = |replicas: &Replicas| replicas.nearest().map(|replica| replica.node);
+        assert_eq!(node(&replicas), Some(100));
+        let long_ago = Instant::now().checked_sub(2 * RESPONSIVE_WITHIN).unwrap();
+        replicas.lock()[0].heard = long_ago;
+        assert_eq!(node(&replicas), Some(200));
+        replicas.lock()[1].heard = long_ago;
+        assert_eq!(node(&replicas), None);
     }
 
     #[test]
     fn room_is_made_by_who_has_been_away_longest() {
-        let feeds = Replicas::default();
-        for number in 0..FEEDS_MAX {
+        let replicas = Replicas::default();
+        for number in 0..REPLICAS_MAX {
             let number = u64::try_from(number).unwrap();
-            begin(&feeds, number, u128::from(number) + 1, number);
-            feeds.end(number);
+            begin(&replicas, number, u128::from(number) + 1, number);
+            replicas.end(number);
         }
-        begin(&feeds, 1000, 1000, 0);
-        let all = feeds.all();
-        assert_eq!(all.len(), FEEDS_MAX);
-        assert!(all.iter().all(|feed| feed.node != 1));
+        begin(&replicas, 1000, 1000, 0);
+        let all = replicas.all();
+        assert_eq!(all.len(), REPLICAS_MAX);
+        assert!(all.iter().all(|replica| replica.node != 1));
     }
 }

@@ -14,9 +14,9 @@ use strandline_engine::Index;
 use tokio::sync::oneshot;
 
 use super::follower::{self, FollowError};
-use super::link::Link;
-use super::replicas::Feed;
-use super::state::gate;
+use super::link_state::LinkState;
+use super::replicas::ReplicaInfo;
+use super::state::admission_flags;
 use super::state_file::Target;
 use super::timeline::Relation;
 use super::upstream::{Error, Hello, Upstream};
@@ -24,7 +24,7 @@ use crate::runtime::server::Server;
 
 /// What is typed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum RoleChange {
     /// Follow this node.
     Follow {
         /// Which.
@@ -44,49 +44,51 @@ pub enum Wish {
 }
 
 /// How often to look whether a backup has caught up.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Why the lead was not handed over.
 const ABORTED: &str = "FAILOVER ABORT was typed";
 /// The longest password that is kept beside the log.
 const PASSWORD_LEN_MAX: usize = 4096;
 
 /// Takes the answer to who typed an order, and knows whether he still waits.
-type Asker = oneshot::Sender<Result<String, String>>;
+type Requester = oneshot::Sender<Result<String, String>>;
 
 /// Does what is wished, and returns what to answer.
 ///
 /// # Errors
 ///
 /// The answer if it is not done: then nothing has changed.
-pub async fn obey(server: &Arc<Server>, wish: Wish) -> Result<String, String> {
-    let (asker, answer) = oneshot::channel();
+pub async fn change_role(server: &Arc<Server>, change: RoleChange) -> Result<String, String> {
+    let (requester, answer) = oneshot::channel();
     let server = server.clone();
     // In a task of its own: `CLIENT KILL` ends the session that waits at any point, and half an order would leave
     // the gate shut.
     tokio::task::spawn_local(async move {
-        let _one = server.store.replication().orders.lock().await;
-        if asker.is_closed() {
+        let _one = server.store.replication().role_changes.lock().await;
+        if requester.is_closed() {
             return;
         }
-        let done = match wish {
-            Wish::Lead => lead(&server).await,
-            Wish::TransferLeadership { to, timeout } => {
-                transfer_leadership(&server, to, timeout, &asker).await
+        let done = match change {
+            RoleChange::Lead => lead(&server).await,
+            RoleChange::TransferLeadership { to, timeout } => {
+                transfer_leadership(&server, to, timeout, &requester).await
             }
-            Wish::Follow { target, may_discard } => follow(&server, target, may_discard).await,
+            RoleChange::Follow { target, may_discard } => {
+                follow(&server, target, may_discard).await
+            }
         };
         // Nobody may wait any more.
-        let _ = asker.send(done);
+        let _ = requester.send(done);
     });
     answer.await.unwrap_or_else(|_| Err(FAILED.to_owned()))
 }
 
 async fn lead(server: &Arc<Server>) -> Result<String, String> {
-    let standing = server.store.replication();
-    if standing.follows().is_none() {
+    let replication = server.store.replication();
+    if replication.follows().is_none() {
         // It is shut still if the lead was handed over and this node could not follow.
-        standing.set(gate::READ_ONLY, false);
-        server.refresh_gate();
+        replication.set(admission_flags::READ_ONLY, false);
+        server.refresh_admission();
         return Ok("OK".into());
     }
     let on = server.clone();
@@ -98,19 +100,19 @@ async fn lead(server: &Arc<Server>) -> Result<String, String> {
             Ok(last)
         })
     });
-    led.await?.map_err(|error| format!("ERR {error}: this node stays a backup"))?;
-    server.refresh_gate();
+    led.await?.map_err(|error| format!("ERR {error}: this node stays a replica"))?;
+    server.refresh_admission();
     tracing::info!("this node is a primary now");
     Ok("OK".into())
 }
 
 async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Result<String, String> {
-    let standing = server.store.replication();
-    let follows = standing.follows();
-    let is_down = matches!(standing.link(), Link::Down { .. });
+    let replication = server.store.replication();
+    let follows = replication.follows();
+    let is_down = matches!(replication.link(), LinkState::Down { .. });
     if follows.as_ref() == Some(&target) && !(may_discard && is_down) {
         // If not, it is tried now: the next try may be minutes away.
-        standing.go();
+        replication.go();
         return Ok("OK Already connected to specified master".into());
     }
     let typed = server.config().get("masterauth").to_owned();
@@ -118,7 +120,7 @@ async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Resu
         return Err(format!("ERR masterauth has more than {PASSWORD_LEN_MAX} bytes"));
     }
     // What was given for an earlier primary may be good for the next one too.
-    let password = if typed.is_empty() { standing.password() } else { typed };
+    let password = if typed.is_empty() { replication.password() } else { typed };
     let (on, asked, given) = (server.clone(), target.clone(), password.clone());
     let hello = blocking(move || {
         Upstream::connect(&asked, &given).and_then(|mut upstream| upstream.hello(&on.run_id))
@@ -127,19 +129,20 @@ async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Resu
         Ok(hello) => (Some(hello), None),
         Err(error @ (Error::Foreign(_) | Error::Refused(_))) => return Err(format!("ERR {error}")),
         // Without a password, say, it cannot be asked; but who follows this node is known here, too.
-        Err(_) if backup_at(server, target.clone()).await?.is_some() => {
+        Err(_) if replica_at(server, target.clone()).await?.is_some() => {
             return Err(format!("ERR {}", follower::follows_here(&target)));
         }
         Err(error) => (None, Some(error.to_string())),
     };
-    let was_shut = standing.gate() & gate::READ_ONLY != 0;
-    let kept = shut_and_decide(server, &target, hello.as_ref(), may_discard, &password).await;
+    let was_shut = replication.admission_flags() & admission_flags::READ_ONLY != 0;
+    let kept =
+        block_writes_and_follow(server, &target, hello.as_ref(), may_discard, &password).await;
     if kept.is_err() {
-        standing.set(gate::READ_ONLY, was_shut);
+        replication.set(admission_flags::READ_ONLY, was_shut);
     }
-    server.refresh_gate();
+    server.refresh_admission();
     kept?;
-    tracing::info!(primary = %target, "this node is a backup now");
+    tracing::info!(primary = %target, "this node is a replica now");
     Ok(match trouble {
         None => "OK".into(),
         Some(trouble) => {
@@ -151,39 +154,40 @@ async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Resu
 }
 
 /// Refuses writes, waits for those under way, and then decides by a log that is at rest.
-async fn shut_and_decide(
+async fn block_writes_and_follow(
     server: &Arc<Server>,
     target: &Target,
     hello: Option<&Hello>,
     may_discard: bool,
     password: &str,
 ) -> Result<(), String> {
-    shut(server).await?;
+    block_writes(server).await?;
     let on = server.clone();
     let (target, hello, password) = (target.clone(), hello.cloned(), password.to_owned());
     blocking(move || {
-        let generation = |hello: &Hello| hello.lineage.at(hello.last).or(hello.lineage.newest());
-        let leave = hello.as_ref().and_then(generation).filter(|_| may_discard).map(|one| one.id);
+        let timeline = |hello: &Hello| hello.history.at(hello.last).or(hello.history.newest());
+        let discard_for =
+            hello.as_ref().and_then(timeline).filter(|_| may_discard).map(|one| one.id);
         if let Some(hello) = hello {
-            let plan = follower::plan(&on, &target, &hello, leave.is_some());
+            let plan = follower::plan(&on, &target, &hello, discard_for.is_some());
             plan.map_err(|refusal| match refusal {
                 FollowError::Circle(text) => format!("ERR {text}"),
-                FollowError::Apart(text) => format!("DIVERGED {text}"),
+                FollowError::Diverged(text) => format!("DIVERGED {text}"),
             })?;
         }
-        let kept = on.store.replication().follow(target, &password, leave);
+        let kept = on.store.replication().follow(target, &password, discard_for);
         kept.map_err(|error| format!("ERR {error}: nothing has changed"))
     })
     .await?
 }
 
 /// Shuts the gate and waits until no write is on its way, of a client or of the server itself.
-async fn shut(server: &Arc<Server>) -> Result<(), String> {
-    let standing = server.store.replication();
-    if standing.gate() & gate::READ_ONLY != 0 {
+async fn block_writes(server: &Arc<Server>) -> Result<(), String> {
+    let replication = server.store.replication();
+    if replication.admission_flags() & admission_flags::READ_ONLY != 0 {
         return Ok(());
     }
-    standing.set(gate::READ_ONLY, true);
+    replication.set(admission_flags::READ_ONLY, true);
     let all = u32::try_from(server.permits()).unwrap_or(u32::MAX);
     let quiet = server.in_flight.acquire_many(all);
     let quiet = tokio::time::timeout(server.write_timeout(), quiet).await;
@@ -202,19 +206,19 @@ async fn transfer_leadership(
     server: &Arc<Server>,
     to: Option<Target>,
     timeout: Duration,
-    asker: &Asker,
+    requester: &Requester,
 ) -> Result<String, String> {
-    let standing = server.store.replication();
-    if standing.follows().is_some() {
+    let replication = server.store.replication();
+    if replication.follows().is_some() {
         return Err("ERR FAILOVER is not valid when server is a replica.".into());
     }
     let (node, target) = choose(server, to).await?;
     let (on, password) = (server.clone(), handing_password(server));
     let next = target.clone();
-    standing.catching_up.store(true, Ordering::Release);
-    let caught_up = catch_up(server, node, &target, timeout, asker).await;
+    replication.catching_up.store(true, Ordering::Release);
+    let caught_up = catch_up(server, node, &target, timeout, requester).await;
     // From now on `FAILOVER ABORT` comes too late.
-    let is_wanted = standing.catching_up.swap(false, Ordering::AcqRel);
+    let is_wanted = replication.catching_up.swap(false, Ordering::AcqRel);
     let kept = match caught_up {
         Ok(()) if !is_wanted => Err(ABORTED.to_owned()),
         // First of all it is written down here: whatever fails then, or ends this node, two never lead.
@@ -225,14 +229,14 @@ async fn transfer_leadership(
         Err(text) => Err(text),
     };
     if let Err(text) = kept {
-        standing.set(gate::READ_ONLY, false);
-        server.refresh_gate();
+        replication.set(admission_flags::READ_ONLY, false);
+        server.refresh_admission();
         return Err(format!("ERR {text}: nothing has changed, this node leads"));
     }
-    if let Err(text) = tell(server, target.clone()).await {
+    if let Err(text) = promote(server, target.clone()).await {
         let on = server.clone();
         let stayed = blocking(move || on.store.replication().stay()).await?;
-        server.refresh_gate();
+        server.refresh_admission();
         return Err(match stayed {
             Ok(()) => format!("ERR {text}: nothing has changed, this node leads"),
             Err(error) => {
@@ -242,8 +246,8 @@ async fn transfer_leadership(
             }
         });
     }
-    standing.go();
-    server.refresh_gate();
+    replication.go();
+    server.refresh_admission();
     tracing::info!(primary = %target, "the lead was handed over");
     Ok("OK".into())
 }
@@ -257,28 +261,30 @@ fn handing_password(server: &Server) -> String {
 
 /// The backup that is meant, and where its clients reach it.
 async fn choose(server: &Arc<Server>, to: Option<Target>) -> Result<(u128, Target), String> {
-    let target = |feed: &Feed| Target { host: feed.host.clone(), port: feed.port };
+    let target = |replica: &ReplicaInfo| Target { host: replica.host.clone(), port: replica.port };
     let Some(to) = to else {
         let nearest = server.store.replicas().nearest();
         return nearest
-            .map(|feed| (feed.node, target(&feed)))
+            .map(|replica| (replica.node, target(&replica)))
             .ok_or_else(|| "ERR FAILOVER requires connected replicas.".to_owned());
     };
-    backup_at(server, to)
+    replica_at(server, to)
         .await?
-        .map(|feed| (feed.node, target(&feed)))
+        .map(|replica| (replica.node, target(&replica)))
         .ok_or_else(|| "ERR FAILOVER target HOST and PORT is not a replica.".to_owned())
 }
 
 /// The connected backup whose clients reach it there.
-async fn backup_at(server: &Arc<Server>, target: Target) -> Result<Option<Feed>, String> {
-    let mut feeds = server.store.replicas().all();
-    feeds.retain(Feed::is_online);
+async fn replica_at(server: &Arc<Server>, target: Target) -> Result<Option<ReplicaInfo>, String> {
+    let mut replicas = server.store.replicas().all();
+    replicas.retain(ReplicaInfo::is_online);
     blocking(move || {
         let named = (target.host.as_str(), target.port).to_socket_addrs();
         let named: Vec<String> =
             named.into_iter().flatten().map(|at| at.ip().to_canonical().to_string()).collect();
-        feeds.into_iter().find(|feed| feed.port == target.port && named.contains(&feed.host))
+        replicas
+            .into_iter()
+            .find(|replica| replica.port == target.port && named.contains(&replica.host))
     })
     .await
 }
@@ -289,51 +295,51 @@ async fn catch_up(
     node: u128,
     target: &Target,
     timeout: Duration,
-    asker: &Asker,
+    requester: &Requester,
 ) -> Result<(), String> {
     let began = Instant::now();
-    shut(server).await.map_err(|text| text.trim_start_matches("ERR ").to_owned())?;
+    block_writes(server).await.map_err(|text| text.trim_start_matches("ERR ").to_owned())?;
     let store = &server.store;
     store.group().drive();
     loop {
         let last = Index(store.db().log().last().0);
-        let feeds = store.replicas().all();
-        let feed = feeds.iter().find(|feed| feed.node == node && feed.is_online());
-        let feed = feed.ok_or_else(|| format!("the backup at {target} has gone"))?;
-        if feed.durable >= last {
+        let replicas = store.replicas().all();
+        let replica = replicas.iter().find(|replica| replica.node == node && replica.is_online());
+        let replica = replica.ok_or_else(|| format!("the replica at {target} has gone"))?;
+        if replica.durable >= last {
             return Ok(());
         }
-        if asker.is_closed() {
+        if requester.is_closed() {
             return Err("who asked for it has gone".into());
         }
         if !store.replication().catching_up.load(Ordering::Acquire) {
             return Err(ABORTED.into());
         }
         if began.elapsed() >= timeout {
-            return Err(format!("the backup at {target} lacks entries after {}", feed.durable));
+            return Err(format!("the replica at {target} lacks entries after {}", replica.durable));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Tells a backup to lead. An error says that it does not.
-async fn tell(server: &Arc<Server>, target: Target) -> Result<(), String> {
+async fn promote(server: &Arc<Server>, target: Target) -> Result<(), String> {
     let (server, password) = (server.clone(), handing_password(server));
     blocking(move || {
-        let mut backup =
+        let mut replica =
             Upstream::connect(&target, &password).map_err(|error| error.to_string())?;
         // Another node than the one that was waited for may be reached there.
-        let found = backup.hello(&server.run_id).map_err(|error| error.to_string())?;
+        let found = replica.hello(&server.run_id).map_err(|error| error.to_string())?;
         let last = Index(server.store.db().log().last().0);
-        let lineage = server.store.replication().lineage();
+        let history = server.store.replication().history();
         let follows = found.path.get(1) == Some(&server.run_id);
-        if !follows || lineage.relation(last, &found.lineage, found.last) != Relation::Prefix {
+        if !follows || history.relation(last, &found.history, found.last) != Relation::Prefix {
             return Err(format!(
                 "the node at {target} does not follow this one, or lacks what it has"
             ));
         }
-        match backup.ask(&["REPLICAOF", "NO", "ONE"]) {
-            Err(Error::Refused(text)) => Err(format!("the backup at {target} refuses: {text}")),
+        match replica.ask(&["REPLICAOF", "NO", "ONE"]) {
+            Err(Error::Refused(text)) => Err(format!("the replica at {target} refuses: {text}")),
             // It leads, or nobody knows: then it must be taken for one that does.
             Ok(_) | Err(_) => Ok(()),
         }

@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::{Error, Index, Result};
 
-use super::link::Link;
+use super::link_state::LinkState;
 use super::state_file::{Content, StateFile, Target};
 use super::timeline::{Timeline, TimelineHistory};
 
 mod begin;
 
 /// Bits of the gate.
-pub mod gate {
+pub mod admission_flags {
     /// A backup: clients' writes are refused.
     pub const READ_ONLY: u8 = 1;
     /// Too few backups are near: writes are refused.
@@ -28,20 +28,20 @@ pub mod gate {
     /// A backup without its primary that is not to serve what may be old: reads are refused.
     pub const STALE: u8 = 4;
     /// A primary could not write down yet that it begins, for its disk is full: writes are refused.
-    pub const NOT_BEGUN: u8 = 8;
+    pub const NO_TIMELINE: u8 = 8;
 }
 
 /// What the backup's thread is to do.
 #[derive(Clone, Debug)]
-pub struct Order {
+pub struct Assignment {
     /// Names the order: another one has another epoch.
     pub epoch: u64,
     /// Whom to follow.
     pub target: Target,
     /// With which password; empty for none.
     pub password: String,
-    /// The generation of its primary for which it may discard what it has itself.
-    pub leave: Option<u128>,
+    /// The timeline of its primary for which it may discard what it has itself.
+    pub discard_for: Option<u128>,
 }
 
 #[derive(Debug)]
@@ -50,11 +50,11 @@ struct Inner {
     file: Option<StateFile>,
     /// What is to be written there as soon as the disk has room: a primary has not begun before.
     unsaved: Option<Content>,
-    lineage: Arc<TimelineHistory>,
+    history: Arc<TimelineHistory>,
     /// See [`Order::leave`]: what was typed holds for the data that was there then, and not for who comes back without it.
-    leave: Option<u128>,
+    discard_for: Option<u128>,
     epoch: u64,
-    link: Link,
+    link: LinkState,
     /// The processes from the primary upwards, as it said.
     path: Vec<String>,
     /// The backup's connection.
@@ -65,20 +65,20 @@ struct Inner {
 /// See the module's documentation.
 #[derive(Debug)]
 pub struct ReplicationState {
-    gate: AtomicU8,
+    admission_flags: AtomicU8,
     inner: Mutex<Inner>,
     /// Wakes the backup's thread.
     changed: Condvar,
     /// Held while the server itself appends: as a backup, or to keep house.
     appending: Mutex<()>,
     /// Held while an order is obeyed: two at once would open the gate for each other.
-    pub orders: tokio::sync::Mutex<()>,
+    pub role_changes: tokio::sync::Mutex<()>,
     /// Whether `FAILOVER` waits for a backup that lacks something. Whoever takes it away decides whether that goes on.
     pub catching_up: AtomicBool,
 }
 
-/// A name that nothing else has, for a node or a generation.
-pub fn draw() -> u128 {
+/// A name that nothing else has, for a node or a timeline.
+pub fn random_id() -> u128 {
     let mut bytes = [0; 16];
     let mut drawn = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
     while drawn != Ok(bytes.len()) {
@@ -91,25 +91,25 @@ pub fn draw() -> u128 {
 impl ReplicationState {
     /// As this file says; none in a cluster.
     pub fn new(file: Option<StateFile>) -> Self {
-        let lineage =
-            file.as_ref().map_or(TimelineHistory::default(), |file| file.get().lineage.clone());
+        let history =
+            file.as_ref().map_or(TimelineHistory::default(), |file| file.get().history.clone());
         let inner = Inner {
             file,
             unsaved: None,
-            lineage: Arc::new(lineage),
-            leave: None,
+            history: Arc::new(history),
+            discard_for: None,
             epoch: 0,
-            link: Link::down("not tried yet", false),
+            link: LinkState::down("not tried yet", false),
             path: Vec::new(),
             stream: None,
             is_stopping: false,
         };
         Self {
-            gate: AtomicU8::new(0),
+            admission_flags: AtomicU8::new(0),
             inner: Mutex::new(inner),
             changed: Condvar::new(),
             appending: Mutex::default(),
-            orders: tokio::sync::Mutex::default(),
+            role_changes: tokio::sync::Mutex::default(),
             catching_up: AtomicBool::new(false),
         }
     }
@@ -125,16 +125,16 @@ impl ReplicationState {
     }
 
     /// What is refused now; see [`gate`].
-    pub fn gate(&self) -> u8 {
-        self.gate.load(Ordering::Acquire)
+    pub fn admission_flags(&self) -> u8 {
+        self.admission_flags.load(Ordering::Acquire)
     }
 
     /// Refuses something, or does not.
     pub fn set(&self, bit: u8, is_on: bool) {
         if is_on {
-            self.gate.fetch_or(bit, Ordering::AcqRel);
+            self.admission_flags.fetch_or(bit, Ordering::AcqRel);
         } else {
-            self.gate.fetch_and(!bit, Ordering::AcqRel);
+            self.admission_flags.fetch_and(!bit, Ordering::AcqRel);
         }
     }
 
@@ -154,12 +154,12 @@ impl ReplicationState {
     }
 
     /// Who wrote the log.
-    pub fn lineage(&self) -> Arc<TimelineHistory> {
-        self.lock().lineage.clone()
+    pub fn history(&self) -> Arc<TimelineHistory> {
+        self.lock().history.clone()
     }
 
     /// How the link to the primary is.
-    pub fn link(&self) -> Link {
+    pub fn link(&self) -> LinkState {
         self.lock().link.clone()
     }
 
@@ -174,8 +174,8 @@ impl ReplicationState {
     /// # Errors
     ///
     /// If that cannot be kept: then nothing has changed.
-    pub fn follow(&self, target: Target, password: &str, leave: Option<u128>) -> Result<()> {
-        self.keep(target, password, leave)?;
+    pub fn follow(&self, target: Target, password: &str, discard_for: Option<u128>) -> Result<()> {
+        self.keep(target, password, discard_for)?;
         self.go();
         Ok(())
     }
@@ -185,8 +185,8 @@ impl ReplicationState {
     /// # Errors
     ///
     /// If that cannot be kept: then nothing has changed.
-    pub fn keep(&self, target: Target, password: &str, leave: Option<u128>) -> Result<()> {
-        self.begin_late()?;
+    pub fn keep(&self, target: Target, password: &str, discard_for: Option<u128>) -> Result<()> {
+        self.save_deferred()?;
         let _appending = self.appending();
         let mut inner = self.lock();
         inner.check()?;
@@ -197,9 +197,9 @@ impl ReplicationState {
         }
         content.follows = Some(target);
         inner.save(content)?;
-        inner.leave = leave;
+        inner.discard_for = discard_for;
         inner.end_epoch("not tried yet");
-        self.set(gate::READ_ONLY, true);
+        self.set(admission_flags::READ_ONLY, true);
         Ok(())
     }
 
@@ -209,8 +209,8 @@ impl ReplicationState {
     }
 
     /// Whether the file holds what this node goes by, and nothing else.
-    pub fn is_sure(&self) -> bool {
-        self.lock().file.as_ref().is_none_or(StateFile::is_sure)
+    pub fn is_saved(&self) -> bool {
+        self.lock().file.as_ref().is_none_or(StateFile::is_saved)
     }
 
     /// Has the file hold what this node goes by, if a save has failed: it may hold what that one wanted.
@@ -220,14 +220,14 @@ impl ReplicationState {
     /// What the disk refuses.
     pub fn settle(&self) -> Result<()> {
         let mut inner = self.lock();
-        match inner.file.as_ref().filter(|file| !file.is_sure()).map(|file| file.get().clone()) {
+        match inner.file.as_ref().filter(|file| !file.is_saved()).map(|file| file.get().clone()) {
             Some(content) => inner.save(content),
             None => Ok(()),
         }
     }
 
     /// Takes back what was [kept](ReplicationState::keep) and has not begun: nothing was appended here or elsewhere since, so the
-    /// generation goes on.
+    /// timeline goes on.
     ///
     /// # Errors
     ///
@@ -238,29 +238,29 @@ impl ReplicationState {
         let content = Content { follows: None, ..file.get().clone() };
         inner.save(content)?;
         inner.end_epoch("this node follows nobody");
-        self.set(gate::READ_ONLY, false);
+        self.set(admission_flags::READ_ONLY, false);
         Ok(())
     }
 
-    /// Follows nobody from now on, durably: a generation of its own begins after `last()`, which is asked
+    /// Follows nobody from now on, durably: a timeline of its own begins after `last()`, which is asked
     /// when nothing more is appended.
     ///
     /// # Errors
     ///
     /// If that cannot be kept: then nothing has changed.
     pub fn lead(&self, last: impl FnOnce() -> Result<Index>) -> Result<()> {
-        self.begin_late()?;
+        self.save_deferred()?;
         let _appending = self.appending();
         let last = last()?;
         let mut inner = self.lock();
         inner.check()?;
         let Some(file) = &inner.file else { return Ok(()) };
         let mut content = Content { follows: None, ..file.get().clone() };
-        content.lineage.keep_until(last);
-        content.lineage.begin_behind(last, draw);
+        content.history.keep_until(last);
+        content.history.begin_after(last, random_id);
         inner.save(content)?;
         inner.end_epoch("this node follows nobody");
-        self.set(gate::READ_ONLY | gate::STALE, false);
+        self.set(admission_flags::READ_ONLY | admission_flags::STALE, false);
         self.changed.notify_all();
         Ok(())
     }
@@ -283,7 +283,7 @@ impl ReplicationState {
     }
 
     /// For the backup's thread: waits for an order; none when the node stops.
-    pub fn wait_for_order(&self) -> Option<Order> {
+    pub fn wait_for_assignment(&self) -> Option<Assignment> {
         let mut inner = self.lock();
         loop {
             if inner.is_stopping || inner.is_staged() {
@@ -292,11 +292,11 @@ impl ReplicationState {
             if let Some(file) = &inner.file
                 && let Some(target) = &file.get().follows
             {
-                return Some(Order {
+                return Some(Assignment {
                     epoch: inner.epoch,
                     target: target.clone(),
                     password: file.get().password.clone(),
-                    leave: inner.leave,
+                    discard_for: inner.discard_for,
                 });
             }
             inner = self.changed.wait(inner).unwrap_or_else(PoisonError::into_inner);
@@ -328,7 +328,7 @@ impl ReplicationState {
     }
 
     /// Says how the link is.
-    pub fn set_link(&self, epoch: u64, link: Link) {
+    pub fn set_link(&self, epoch: u64, link: LinkState) {
         let mut inner = self.lock();
         if inner.epoch == epoch {
             inner.link = link;
@@ -339,10 +339,10 @@ impl ReplicationState {
     pub fn heard(&self, epoch: u64, durable: Index) {
         let mut inner = self.lock();
         let known = match inner.link {
-            Link::Up { durable, .. } => durable,
+            LinkState::Up { durable, .. } => durable,
             _ => Index(0),
         };
-        let link = Link::Up { heard: Instant::now(), durable: known.max(durable) };
+        let link = LinkState::Up { heard: Instant::now(), durable: known.max(durable) };
         if inner.epoch == epoch {
             inner.link = link;
         }
@@ -355,42 +355,42 @@ impl ReplicationState {
             return false;
         }
         inner.stream = None;
-        if let Link::Down { reason: old, is_refused: was_refused, .. } = &mut inner.link {
+        if let LinkState::Down { reason: old, is_refused: was_refused, .. } = &mut inner.link {
             let is_news = old != reason;
             reason.clone_into(old);
             *was_refused = is_refused;
             return is_news;
         }
-        inner.link = Link::down(reason, is_refused);
+        inner.link = LinkState::down(reason, is_refused);
         true
     }
 
-    /// For the backup's thread: writes down that a generation begins, before its first entry is appended.
+    /// For the backup's thread: writes down that a timeline begins, before its first entry is appended.
     ///
     /// # Errors
     ///
     /// If that cannot be kept.
-    pub fn begin_generation(&self, generation: Timeline) -> Result<()> {
+    pub fn begin_timeline(&self, timeline: Timeline) -> Result<()> {
         let mut inner = self.lock();
         let Some(file) = &inner.file else { return Ok(()) };
         let mut content = file.get().clone();
-        content.lineage.begin(generation);
+        content.history.begin(timeline);
         inner.save(content)
     }
 
     /// For the backup's thread: it can follow without discarding anything, and the leave to discard ends. It was not
-    /// given for what the primary may lose later. A generation that began behind `last`, the end of this log, never had an
+    /// given for what the primary may lose later. A timeline that began behind `last`, the end of this log, never had an
     /// entry: what the primary sends is none of it. False if that is not wanted any more.
     ///
     /// # Errors
     ///
     /// If that cannot be kept.
-    pub fn end_leave(&self, epoch: u64, last: Index) -> Result<bool> {
+    pub fn confirm_prefix(&self, epoch: u64, last: Index) -> Result<bool> {
         let mut inner = self.lock();
         let Some(content) = inner.content(epoch) else { return Ok(false) };
-        let lineage = content.lineage.until(last);
-        inner.save(Content { lineage, ..content })?;
-        inner.leave = None;
+        let history = content.history.until(last);
+        inner.save(Content { history, ..content })?;
+        inner.discard_for = None;
         Ok(true)
     }
 
@@ -400,11 +400,11 @@ impl ReplicationState {
     /// # Errors
     ///
     /// If that cannot be kept.
-    pub fn stage(&self, epoch: u64, index: Index, lineage: TimelineHistory) -> Result<bool> {
+    pub fn stage(&self, epoch: u64, index: Index, history: TimelineHistory) -> Result<bool> {
         let _appending = self.appending();
         let mut inner = self.lock();
         let Some(content) = inner.content(epoch) else { return Ok(false) };
-        let content = Content { copy: Some(index), lineage, ..content };
+        let content = Content { copy: Some(index), history, ..content };
         // Replicas still send the old log, by the old lineage, until the node opens again.
         let Some(file) = &mut inner.file else { return Ok(false) };
         file.save(content)?;
@@ -433,12 +433,12 @@ impl Inner {
 
     fn save(&mut self, content: Content) -> Result<()> {
         let Some(file) = &mut self.file else { return Ok(()) };
-        if *file.get() == content && file.is_sure() {
+        if *file.get() == content && file.is_saved() {
             return Ok(());
         }
         file.save(content)?;
-        if *self.lineage != file.get().lineage {
-            self.lineage = Arc::new(file.get().lineage.clone());
+        if *self.history != file.get().history {
+            self.history = Arc::new(file.get().history.clone());
         }
         Ok(())
     }
@@ -460,7 +460,7 @@ impl Inner {
     /// What was ordered counts no more.
     fn end_epoch(&mut self, reason: &str) {
         self.epoch += 1;
-        self.link = Link::down(reason, false);
+        self.link = LinkState::down(reason, false);
         self.path.clear();
         if let Some(stream) = self.stream.take() {
             // It may have ended by itself.

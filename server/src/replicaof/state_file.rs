@@ -14,7 +14,7 @@ use super::timeline::{TIMELINES_MAX, Timeline, TimelineHistory};
 use crate::cli::shell::quoted;
 
 /// The file's name in the directory of the group.
-pub const STATE_FILE: &str = "standing";
+pub const STATE_FILE: &str = "replication-state";
 
 const MAGIC: [u8; 4] = *b"SLST";
 const VERSION: u16 = 1;
@@ -25,12 +25,12 @@ const TEXT_LEN_MAX: usize = 4096;
 const FILE_LEN_MAX: u64 = 64 << 10;
 
 /// What somebody writes who has lost the file: the node follows nobody.
-const BY_HAND: &[u8] = b"primary";
+const OPERATOR_OVERRIDE: &[u8] = b"primary";
 
 const FOLLOWS: u8 = 1;
 /// Earlier builds kept a leave to discard here.
 const UNUSED: u8 = 2;
-const HAS_COPY: u8 = 4;
+const HAS_FULL_SYNC: u8 = 4;
 
 /// The content of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub struct Content {
     /// The password of the primary.
     pub password: String,
     /// Of the log; with a copy: of the copy.
-    pub lineage: TimelineHistory,
+    pub history: TimelineHistory,
 }
 
 /// Why there is no content.
@@ -62,7 +62,7 @@ pub struct StateFile {
     /// Whether there was one when this was opened.
     is_there: bool,
     /// Whether a save has failed since the last one that did not: the file may hold what that one wanted.
-    is_unsure: bool,
+    save_failed: bool,
 }
 
 /// What is in the file `path`.
@@ -75,7 +75,7 @@ pub fn read(disk: &dyn Disk, path: &Path) -> Result<Content, Refused> {
     let len = file.len()?.min(FILE_LEN_MAX);
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
     let count = file.read_at(&mut bytes, 0)?;
-    if bytes[..count].trim_ascii() == BY_HAND {
+    if bytes[..count].trim_ascii() == OPERATOR_OVERRIDE {
         return Ok(Content::default());
     }
     decode(&bytes[..count]).map_err(|(offset, reason)| refused(path, offset, &reason))
@@ -96,12 +96,12 @@ fn refused(path: &Path, offset: usize, reason: &str) -> Refused {
     let advice = match path.ends_with(group_dir(Path::new("")).join(STATE_FILE)) {
         true => remedy(path),
         false => {
-            "this is no standing file, or a corrupt copy: a store's own is DIR/groups/1/standing"
+            "this is not a replication state file, or a corrupt copy of DIR/groups/1/replication-state"
                 .into()
         }
     };
     let reason = format!("{}: {reason}; {advice}", path.display());
-    Refused::Malformed { what: "standing file", offset, reason }
+    Refused::Malformed { what: "replication state file", offset, reason }
 }
 
 /// The file `path` as text, for people. The password is not shown.
@@ -119,8 +119,8 @@ pub fn inspect(disk: &dyn Disk, path: &Path) -> Result<String, Refused> {
     if let Some(index) = content.copy {
         text.push_str(&format!("copy         as of {index}, takes the place of log and state\n"));
     }
-    for generation in content.lineage.list() {
-        text.push_str(&format!("generation   {:032x} from {}\n", generation.id, generation.first));
+    for timeline in content.history.list() {
+        text.push_str(&format!("timeline   {:032x} from {}\n", timeline.id, timeline.first));
     }
     Ok(text)
 }
@@ -144,7 +144,7 @@ impl StateFile {
         if content.node == 0 {
             content.node = node;
         }
-        Ok(Self { disk, path, content, is_there, is_unsure: false })
+        Ok(Self { disk, path, content, is_there, save_failed: false })
     }
 
     /// Sees whether the file is there, which it is before the first entry is.
@@ -157,8 +157,8 @@ impl StateFile {
     }
 
     /// Whether the file is known to hold what [`get`](StateFile::get) says.
-    pub fn is_sure(&self) -> bool {
-        !self.is_unsure
+    pub fn is_saved(&self) -> bool {
+        !self.save_failed
     }
 
     /// What is in it.
@@ -192,14 +192,14 @@ impl StateFile {
             let reason = format!("a password has at most {TEXT_LEN_MAX} bytes");
             return Err(Refused::Malformed { what: "password", offset: 0, reason });
         }
-        self.is_unsure = true;
+        self.save_failed = true;
         if let Err(error) = replace_file(&*self.disk, &self.path, &encode(&content)) {
             // A full disk takes no new file, and mostly has the old one.
             let is_old = || self.disk.sync_dir(self.dir()).is_ok() && self.is_there();
-            self.is_unsure = !(error.is_full() && is_old());
+            self.save_failed = !(error.is_full() && is_old());
             return Err(error.into());
         }
-        (self.content, self.is_unsure) = (content, false);
+        (self.content, self.save_failed) = (content, false);
         Ok(())
     }
 }
@@ -207,14 +207,15 @@ impl StateFile {
 /// ```text
 /// 0       4         6       7          8       12     16     32     36    44
 /// +-------+---------+-------+----------+-------+------+------+------+------+----------
-/// | magic | version | flags | reserved | crc   | port | node | generations ...
+/// | magic | version | flags | reserved | crc   | port | node | timelines ...
 /// ```
 fn encode(content: &Content) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_LEN];
     bytes[0..4].copy_from_slice(&MAGIC);
     bytes[4..6].copy_from_slice(&VERSION.to_le_bytes());
     let flag = |is_on: bool, flag: u8| if is_on { flag } else { 0 };
-    bytes[6] = flag(content.follows.is_some(), FOLLOWS) | flag(content.copy.is_some(), HAS_COPY);
+    bytes[6] =
+        flag(content.follows.is_some(), FOLLOWS) | flag(content.copy.is_some(), HAS_FULL_SYNC);
     let port = content.follows.as_ref().map_or(0, |target| target.port);
     bytes[12..14].copy_from_slice(&port.to_le_bytes());
     bytes[16..32].copy_from_slice(&content.node.to_le_bytes());
@@ -225,11 +226,11 @@ fn encode(content: &Content) -> Vec<u8> {
         bytes.extend_from_slice(&len.to_le_bytes());
         bytes.extend_from_slice(text.as_bytes());
     }
-    let count = u32::try_from(content.lineage.list().len()).expect("generations are bounded");
+    let count = u32::try_from(content.history.list().len()).expect("timelines are bounded");
     bytes.extend_from_slice(&count.to_le_bytes());
-    for generation in content.lineage.list() {
-        bytes.extend_from_slice(&generation.id.to_le_bytes());
-        bytes.extend_from_slice(&generation.first.0.to_le_bytes());
+    for timeline in content.history.list() {
+        bytes.extend_from_slice(&timeline.id.to_le_bytes());
+        bytes.extend_from_slice(&timeline.first.0.to_le_bytes());
     }
     let checksum = crc32fast::hash(&bytes);
     bytes[8..12].copy_from_slice(&checksum.to_le_bytes());
@@ -256,7 +257,7 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     }
     let flags = header[6];
     let is_reserved = header[7] == 0 && header[14..16] == [0, 0];
-    if flags & !(FOLLOWS | UNUSED | HAS_COPY) != 0 || !is_reserved {
+    if flags & !(FOLLOWS | UNUSED | HAS_FULL_SYNC) != 0 || !is_reserved {
         return Err((6, "an unknown flag, or a reserved byte that is not zero".into()));
     }
     let mut rest = Rest { bytes, at: HEADER_LEN };
@@ -264,7 +265,7 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     let (host, setting, password) = (rest.text()?, rest.text()?, rest.text()?);
     let count = usize::try_from(rest.number(4)?).unwrap_or(usize::MAX);
     if count > TIMELINES_MAX {
-        return Err((rest.at, format!("{count} generations")));
+        return Err((rest.at, format!("{count} timelines")));
     }
     let mut list = Vec::with_capacity(count);
     for _ in 0..count {
@@ -274,13 +275,13 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     if rest.at != bytes.len() {
         return Err((rest.at, "bytes behind the end".into()));
     }
-    let lineage = TimelineHistory::from_list(list)
-        .ok_or((rest.at, "generations are out of order".to_owned()))?;
+    let history = TimelineHistory::from_list(list)
+        .ok_or((rest.at, "timelines are out of assignment".to_owned()))?;
     let port = u16::from_le_bytes([header[12], header[13]]);
     let node = u128::from_le_bytes(*header[16..].first_chunk().expect("the header is as long"));
     let follows = (flags & FOLLOWS != 0).then_some(Target { host, port });
-    let copy = (flags & HAS_COPY != 0).then_some(copy);
-    Ok(Content { node, follows, copy, setting, password, lineage })
+    let copy = (flags & HAS_FULL_SYNC != 0).then_some(copy);
+    Ok(Content { node, follows, copy, setting, password, history })
 }
 
 fn number(bytes: &[u8]) -> u64 {
@@ -324,8 +325,8 @@ mod tests {
 
     const DIR: &str = "/node";
 
-    fn content(generations: u64) -> Content {
-        let list = (1..=generations)
+    fn content(timelines: u64) -> Content {
+        let list = (1..=timelines)
             .map(|number| Timeline { id: u128::from(number) << 70 | 5, first: Index(number * 10) })
             .collect();
         Content {
@@ -334,7 +335,7 @@ mod tests {
             copy: Some(Index(77)),
             setting: "db.example 6379".into(),
             password: "tide".into(),
-            lineage: TimelineHistory::from_list(list).unwrap(),
+            history: TimelineHistory::from_list(list).unwrap(),
         }
     }
 
@@ -362,10 +363,10 @@ mod tests {
                 disk.power_cut();
             }
             let found = StateFile::open(disk.clone(), Path::new(DIR), 7).unwrap();
-            let generations = u64::try_from(found.get().lineage.list().len()).unwrap();
-            assert!(generations == saved || generations == saved + 1, "{at}: {generations}");
-            if generations > 0 {
-                assert_eq!(found.get(), &content(generations));
+            let timelines = u64::try_from(found.get().history.list().len()).unwrap();
+            assert!(timelines == saved || timelines == saved + 1, "{at}: {timelines}");
+            if timelines > 0 {
+                assert_eq!(found.get(), &content(timelines));
             }
         }
     }
@@ -395,7 +396,7 @@ mod tests {
 
     #[test]
     fn the_golden_file_is_read_and_written() {
-        let golden = include_str!("../../testdata/format/v1/standing.txt");
+        let golden = include_str!("../../testdata/format/v1/replication-state.txt");
         let mut bytes = Vec::new();
         for line in golden.lines().filter(|line| line.starts_with(' ')) {
             let digits = line.split_whitespace().last().unwrap();
@@ -407,7 +408,10 @@ mod tests {
         // It has the flag that is not used any more, and so another checksum.
         let written = encode(&content(2));
         assert_eq!((&written[..6], &written[12..]), (&bytes[..6], &bytes[12..]));
-        assert_eq!((written[6], bytes[6]), (FOLLOWS | HAS_COPY, FOLLOWS | UNUSED | HAS_COPY));
+        assert_eq!(
+            (written[6], bytes[6]),
+            (FOLLOWS | HAS_FULL_SYNC, FOLLOWS | UNUSED | HAS_FULL_SYNC)
+        );
     }
 
     #[test]
@@ -425,7 +429,10 @@ mod tests {
         // It said so of any file: who did it to a segment had no log any more.
         let other = Path::new("/node/groups/1/log/1.segment");
         let refused = super::refused(other, 0, "magic bytes are wrong").to_string();
-        assert!(refused.contains("no standing file") && !refused.contains("echo"), "{refused}");
+        assert!(
+            refused.contains("not a replication state file") && !refused.contains("echo"),
+            "{refused}"
+        );
     }
 
     /// A backup that had lost it opened as a primary, and took writes.

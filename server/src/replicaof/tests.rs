@@ -35,7 +35,7 @@ impl StateMachine for NoCommands {
 struct Node {
     disk: Arc<SimulatedDisk>,
     db: Db,
-    standing: ReplicationState,
+    replication: ReplicationState,
 }
 
 impl Node {
@@ -46,9 +46,9 @@ impl Node {
         options.wal.group_size_max = 16 << 10;
         let file = StateFile::open(process.clone(), Path::new(DIR), 7).unwrap();
         let db = Db::open_with(process, Path::new(DIR), options, Box::new(NoCommands)).unwrap();
-        let standing = ReplicationState::new(Some(file));
-        standing.begin(Index(db.log().last().0), "", "").unwrap();
-        Self { disk, db, standing }
+        let replication = ReplicationState::new(Some(file));
+        replication.begin(Index(db.log().last().0), "", "").unwrap();
+        Self { disk, db, replication }
     }
 
     fn last(&self) -> Index {
@@ -80,18 +80,18 @@ impl Node {
 
     fn relation(&self, other: &Node) -> Relation {
         let (last, end) = (self.db.durable(), other.db.durable());
-        self.standing.lineage().relation(last, &other.standing.lineage().until(end), end)
+        self.replication.history().relation(last, &other.replication.history().until(end), end)
     }
 
     /// What a feed of `primary` brings in one go, `count` entries at the most.
     fn take_from(&self, primary: &Node, count: usize, is_waited_for: bool) {
         let entries = primary.entries();
-        let lineage = primary.standing.lineage();
+        let history = primary.replication.history();
         let start = usize::try_from(self.last().0).unwrap();
         for (at, payload) in entries.iter().enumerate().skip(start).take(count) {
             let index = Index(u64::try_from(at).unwrap() + 1);
-            if let Some(generation) = lineage.at(index).filter(|one| one.first == index) {
-                self.standing.begin_generation(generation).unwrap();
+            if let Some(timeline) = history.at(index).filter(|one| one.first == index) {
+                self.replication.begin_timeline(timeline).unwrap();
             }
             self.db.append(&[payload], Durability::Disk).unwrap();
         }
@@ -102,7 +102,7 @@ impl Node {
 }
 
 fn check(nodes: &[Node], context: &str) -> (usize, usize) {
-    let (mut prefixes, mut apart) = (0, 0);
+    let (mut prefixes, mut diverged) = (0, 0);
     let entries: Vec<_> = nodes.iter().map(Node::entries).collect();
     for (own, node) in nodes.iter().enumerate() {
         for (other, _) in nodes.iter().enumerate().filter(|(other, _)| *other != own) {
@@ -112,8 +112,8 @@ fn check(nodes: &[Node], context: &str) -> (usize, usize) {
                     prefixes += usize::from(!mine.is_empty());
                     assert!(theirs.starts_with(mine), "{context}: {own} is no prefix of {other}");
                 }
-                Relation::Apart { common } => {
-                    apart += 1;
+                Relation::Diverged { common } => {
+                    diverged += 1;
                     let common = usize::try_from(common.0).unwrap();
                     assert!(common <= mine.len() && common <= theirs.len(), "{context}");
                     assert_eq!(mine[..common], theirs[..common], "{context}: {own} and {other}");
@@ -121,7 +121,7 @@ fn check(nodes: &[Node], context: &str) -> (usize, usize) {
             }
         }
     }
-    (prefixes, apart)
+    (prefixes, diverged)
 }
 
 fn run(seed: u64) -> (usize, usize) {
@@ -137,7 +137,7 @@ fn run(seed: u64) -> (usize, usize) {
         let waits = random.chance(700);
         let action = random.below(100);
         let node = &nodes[at];
-        match (action, node.standing.follows()) {
+        match (action, node.replication.follows()) {
             // A client's write, at a primary.
             (0..30, None) => {
                 written += 1;
@@ -156,7 +156,7 @@ fn run(seed: u64) -> (usize, usize) {
                 node.settle();
                 if node.relation(&nodes[other]) == Relation::Prefix {
                     let target = Target { host: "node".into(), port };
-                    node.standing.follow(target, "", None).unwrap();
+                    node.replication.follow(target, "", None).unwrap();
                 }
             }
             (65..75, Some(_)) => {
@@ -164,7 +164,7 @@ fn run(seed: u64) -> (usize, usize) {
                     node.settle();
                     Ok(node.last())
                 };
-                node.standing.lead(last).unwrap();
+                node.replication.lead(last).unwrap();
             }
             (65..75, None) => copies.push((at, node.disk.fork(random.next_u64()))),
             // The power goes, or the disk, or an older copy of the directory is put in its place.
@@ -183,8 +183,8 @@ fn run(seed: u64) -> (usize, usize) {
                 }
             }
         }
-        let (prefixes, apart) = check(&nodes, &format!("seed {seed}, step {step}"));
-        seen = (seen.0 + prefixes, seen.1 + apart);
+        let (prefixes, diverged) = check(&nodes, &format!("seed {seed}, step {step}"));
+        seen = (seen.0 + prefixes, seen.1 + diverged);
     }
     seen
 }
@@ -195,31 +195,34 @@ fn what_is_called_a_prefix_is_one() {
         std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
     };
     let from = number("STRANDLINE_SEED", 1);
-    let (mut prefixes, mut apart) = (0, 0);
+    let (mut prefixes, mut diverged) = (0, 0);
     for seed in from..from + number("STRANDLINE_SEEDS", 60) {
         let seen = run(seed);
-        (prefixes, apart) = (prefixes + seen.0, apart + seen.1);
+        (prefixes, diverged) = (prefixes + seen.0, diverged + seen.1);
     }
-    assert!(prefixes > 0 && apart > 0, "{prefixes} prefixes, {apart} apart: nothing was tried");
+    assert!(
+        prefixes > 0 && diverged > 0,
+        "{prefixes} prefixes, {diverged} diverged: nothing was tried"
+    );
 }
 
-/// What the model must find: a lineage that goes on with the generation it had.
+/// What the model must find: a lineage that goes on with the timeline it had.
 #[test]
-fn a_generation_that_is_used_again_is_found() {
+fn a_timeline_that_is_used_again_is_found() {
     let disk = SimulatedDisk::new(5);
     let primary = Node::open(disk.clone());
     primary.write(1, true);
     let copy = disk.fork(6);
-    let backup = Node::open(SimulatedDisk::new(7));
+    let replica = Node::open(SimulatedDisk::new(7));
     primary.write(2, true);
-    backup.take_from(&primary, 9, true);
+    replica.take_from(&primary, 9, true);
     let restored = Node::open(copy);
     // As if it had not begun anew when it was opened.
-    let before = primary.standing.lineage().newest().map(|one| one.id).unwrap();
+    let before = primary.replication.history().newest().map(|one| one.id).unwrap();
     let again = Timeline { id: before, first: Index(1) };
-    restored.standing.begin_generation(again).unwrap();
+    restored.replication.begin_timeline(again).unwrap();
     restored.write(3, true);
-    let nodes = [backup, restored];
+    let nodes = [replica, restored];
     let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| check(&nodes, "")));
-    assert!(found.is_err(), "two entries of one generation at one index");
+    assert!(found.is_err(), "two entries of one timeline at one index");
 }

@@ -19,10 +19,10 @@ const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// How long the primary may take to answer, or to say anything at all: it beats once a second.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// How often a reader that hears nothing looks whether it should go on.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The longest line of a reply.
 const LINE_LEN_MAX: usize = 64 << 10;
-/// The longest reply: a lineage has at most 1024 generations.
+/// The longest reply: a lineage has at most 1024 timelines.
 const REPLY_LEN_MAX: usize = 1 << 20;
 
 /// Why there is no link.
@@ -87,7 +87,7 @@ pub struct Hello {
     /// The last one that is durable.
     pub last: Index,
     /// Who wrote its log.
-    pub lineage: TimelineHistory,
+    pub history: TimelineHistory,
 }
 
 /// See the module's documentation.
@@ -114,7 +114,7 @@ impl Upstream {
                 Ok(stream) => {
                     let settings = stream
                         .set_nodelay(true)
-                        .and_then(|()| stream.set_read_timeout(Some(LOOK)))
+                        .and_then(|()| stream.set_read_timeout(Some(POLL_INTERVAL)))
                         .and_then(|()| stream.set_write_timeout(Some(SILENCE_MAX)));
                     settings.map_err(unreachable)?;
                     let mut upstream = Self { stream, input: Vec::new(), taken: 0 };
@@ -172,12 +172,12 @@ impl Upstream {
         let number = |name| {
             field(name)?.parse().map(Index).map_err(|_| Error::Malformed("a number that is none"))
         };
-        let lineage = TimelineHistory::from_text(field("lineage")?);
+        let history = TimelineHistory::from_text(field("history")?);
         Ok(Hello {
             path: field("path")?.split(',').map(str::to_owned).collect(),
             first: number("first")?,
             last: number("last")?,
-            lineage: lineage.ok_or(Error::Malformed("a lineage that is none"))?,
+            history: history.ok_or(Error::Malformed("a history that is none"))?,
         })
     }
 

@@ -33,8 +33,8 @@ const SYNC_PERIOD: Duration = Duration::from_secs(1);
 
 /// What was written goes into tables when nothing has been written for so long, if it is as much: deleted data keeps its
 /// space until then, and the log its own.
-const REST: Duration = Duration::from_secs(60);
-const REST_BYTES_MIN: u64 = 1 << 20;
+const IDLE_FLUSH_AFTER: Duration = Duration::from_secs(60);
+const IDLE_FLUSH_BYTES_MIN: u64 = 1 << 20;
 
 /// What is in memory goes into tables also when the log has grown by so many bytes since the last flush: writes that come to
 /// nothing, such as `SET NX` of a key that is there, take room in the log only.
@@ -51,13 +51,13 @@ struct Writes {
 }
 
 impl Writes {
-    fn look(&mut self, db: &Db, log_bytes: u64) {
+    fn check(&mut self, db: &Db, log_bytes: u64) {
         let (applied, flushed) = (db.applied(), db.flushed());
         if applied != self.applied {
             (self.applied, self.since) = (applied, Instant::now());
-        } else if self.since.elapsed() > REST {
+        } else if self.since.elapsed() > IDLE_FLUSH_AFTER {
             self.since = Instant::now();
-            if db.stats().0.active_bytes >= REST_BYTES_MIN {
+            if db.stats().0.active_bytes >= IDLE_FLUSH_BYTES_MIN {
                 db.request_flush();
             }
         }
@@ -72,7 +72,7 @@ impl Writes {
 }
 
 /// Tells in the server's log when there is no room for writes any more, and when there is again.
-fn tell_of_space(space: Space, before: &mut Space) {
+fn log_space_change(space: Space, before: &mut Space) {
     if std::mem::replace(before, space) == space {
         return;
     }
@@ -88,7 +88,7 @@ fn tell_of_space(space: Space, before: &mut Space) {
 
 /// Keeps house until the server is asked to stop.
 pub fn run(server: &Arc<Server>) {
-    let mut places = Places::default();
+    let mut cleanup = Cleanup::default();
     let (mut is_log_short, mut watch) = (false, Watch::default());
     let (mut full, mut synced) = (Instant::now(), Instant::now());
     let mut asked = Index(u64::MAX);
@@ -99,22 +99,22 @@ pub fn run(server: &Arc<Server>) {
     let mut rest = PERIOD;
     while !server.shutdown.is_asked() {
         std::thread::sleep(rest);
-        server.refresh_gate();
+        server.refresh_admission();
         if let Err(error) = server.store.replication().settle() {
             tracing::debug!(%error, "what this node goes by could not be written down again");
         }
         match server.store.group().status().cluster {
-            Some(cluster) => watch.look(server, &cluster),
-            None => keep_log(server, &mut is_log_short),
+            Some(cluster) => watch.check(server, &cluster),
+            None => retain_log(server, &mut is_log_short),
         }
-        rate.look(server);
+        rate.check(server);
         let db = server.store.db();
         let log = db.log().stats();
-        writes.look(db, log.device_bytes);
-        tell_of_space(log.space, &mut space);
+        writes.check(db, log.device_bytes);
+        log_space_change(log.space, &mut space);
         if full.elapsed() > FULL_PERIOD {
             full = Instant::now();
-            places.expiry.rewind();
+            cleanup.expiry.rewind();
         }
         // Whatever the level is now: what was acknowledged from memory before it changed waits as well.
         if synced.elapsed() > SYNC_PERIOD && db.durable() < db.applied() {
@@ -125,7 +125,7 @@ pub fn run(server: &Arc<Server>) {
             server.store.group().drive();
         }
         let begun = Instant::now();
-        rest = match places.work(server) {
+        rest = match cleanup.work(server) {
             // Clients have the log and the processor for as long as the slice had them.
             Ok(true) => begun.elapsed().min(PERIOD),
             Ok(false) => PERIOD,
@@ -140,17 +140,17 @@ pub fn run(server: &Arc<Server>) {
 
 /// While a backup is sent a copy, which takes the longer the more there is, and until it has what was written meanwhile, so
 /// many times as much log is kept: else the next copy would be in vain, too.
-const KEPT_WHILE_COPYING: u64 = 4;
+const FULL_SYNC_RETENTION_FACTOR: u64 = 4;
 
 /// Keeps the part of the log that backups still need, within bounds: the disk must not fill because one is gone, which gets
 /// a copy of the whole state then, and on a full one nobody is kept from writing for its sake. `is_short` is whether they need
 /// more, which is told once.
-fn keep_log(server: &Server, is_short: &mut bool) {
-    let (feeds, db) = (server.store.replicas(), server.store.db());
-    let Some(needed) = feeds.needed() else { return db.keep_from(None) };
+fn retain_log(server: &Server, is_short: &mut bool) {
+    let (replicas, db) = (server.store.replicas(), server.store.db());
+    let Some(needed) = replicas.needed() else { return db.keep_from(None) };
     let stats = db.log().stats();
     let segments = u64::try_from(stats.segments_in_use).unwrap_or(u64::MAX);
-    let times = if feeds.is_copying() { KEPT_WHILE_COPYING } else { 1 };
+    let times = if replicas.is_syncing() { FULL_SYNC_RETENTION_FACTOR } else { 1 };
     let kept_max = server.live.retention_bytes_max.load(Ordering::Relaxed).saturating_mul(times);
     let is_long = segments.saturating_mul(db.log().segment_size()) > kept_max;
     let lacks_room = matches!(stats.space, Space::Full | Space::Capped) && needed <= db.flushed();
@@ -166,21 +166,21 @@ fn keep_log(server: &Server, is_short: &mut bool) {
              again and again, raise retention-bytes-max, or make room"
         );
     }
-    feeds.forget_absent();
+    replicas.forget_absent();
     // Those that are there may need less. For want of room only those are given up that are gone.
-    db.keep_from(feeds.needed().filter(|left| !is_long || *left > needed));
+    db.keep_from(replicas.needed().filter(|left| !is_long || *left > needed));
 }
 
 /// Where the last slices began: nothing is left before.
 #[derive(Default)]
-struct Places {
+struct Cleanup {
     expiry: ActiveExpiry,
     /// How many keys had been swept when that was counted last, and whether this node has it done.
     swept: u64,
     sweeps: bool,
 }
 
-impl Places {
+impl Cleanup {
     /// Deletes a slice of what has expired, and one of what is dead; false if there is neither.
     fn work(&mut self, server: &Server) -> Result<bool> {
         let expires = server.live.active_expire.load(Ordering::Relaxed);
@@ -194,7 +194,7 @@ impl Places {
         let store = &server.store;
         let entry = self.expiry.next_sweep(store.db(), store.redis(), clock::now_ms())?;
         let Some(entry) = entry else { return Ok(false) };
-        self.sweeps = store.keep_house(&entry);
+        self.sweeps = store.propose_housekeeping(&entry);
         self.count(server);
         Ok(self.sweeps)
     }
@@ -212,7 +212,7 @@ impl Places {
     fn reclaim(&mut self, server: &Server) -> Result<bool> {
         let store = &server.store;
         let entry = self.expiry.next_reclaim(store.db(), store.redis(), clock::now_ms())?;
-        Ok(entry.is_some_and(|entry| store.keep_house(&entry)))
+        Ok(entry.is_some_and(|entry| store.propose_housekeeping(&entry)))
     }
 }
 
@@ -224,7 +224,7 @@ struct Rate {
 }
 
 impl Rate {
-    fn look(&mut self, server: &Server) {
+    fn check(&mut self, server: &Server) {
         let elapsed = self.since.elapsed();
         if elapsed < Duration::from_secs(1) {
             return;
@@ -262,31 +262,31 @@ mod tests {
         options.wal.group_size_max = 16 << 10;
         let store = Store::open_on(disk.clone(), Path::new("/node"), options).unwrap();
         let server = Server::new(store, Config::default());
-        let (db, feeds) = (server.store.db(), server.store.replicas());
+        let (db, replicas) = (server.store.db(), server.store.replicas());
         let write = || {
             let mut batch = Batch::new();
             let data_key = [&key::space_prefix(0)[..], b"hash, slot: key"].concat();
             batch.put(DATA, &data_key, &[0; 10 << 10]).unwrap();
             db.write(&batch, Durability::Disk)
         };
-        feeds.expect(1, Index(1));
+        replicas.expect(1, Index(1));
         let mut is_short = false;
-        keep_log(&server, &mut is_short);
+        retain_log(&server, &mut is_short);
         for _ in 0..100 {
             write().unwrap();
         }
         let there = db.applied();
-        feeds.begin(1, 2, "h".into(), 1, there, Index(0));
+        replicas.begin(1, 2, "h".into(), 1, there, Index(0));
         for _ in 0..100 {
             write().unwrap();
         }
         db.flush().unwrap();
-        keep_log(&server, &mut is_short);
+        retain_log(&server, &mut is_short);
         assert!(!is_short && db.log().first().0 <= 2);
         disk.set_full(true);
         while write().is_ok() {}
-        keep_log(&server, &mut is_short);
-        assert_eq!((is_short, feeds.needed()), (true, Some(Index(there.0 + 1))));
+        retain_log(&server, &mut is_short);
+        assert_eq!((is_short, replicas.needed()), (true, Some(Index(there.0 + 1))));
         while write().is_err() {
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -309,13 +309,13 @@ mod tests {
         }
         store.db().write(&batch, Durability::Disk).unwrap();
         let server = Server::new(store, Config::default());
-        let mut places = Places::default();
+        let mut cleanup = Cleanup::default();
         let left = || server.store.view().range(DATA, Range::all()).count();
         for slice in 1..=3 {
-            assert!(places.work(&server).unwrap());
+            assert!(cleanup.work(&server).unwrap());
             assert_eq!(left(), count.saturating_sub(slice * SLICE_KEYS_MAX));
         }
-        assert!(!places.work(&server).unwrap());
+        assert!(!cleanup.work(&server).unwrap());
         server.store.close().unwrap();
     }
 }

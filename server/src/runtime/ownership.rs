@@ -13,7 +13,7 @@ use crate::replicaof::state_file::STATE_FILE;
 /// # Errors
 ///
 /// If it is one, or that cannot be told.
-pub fn refuse_replicas(disk: &dyn Disk, dir: &Path) -> Result<()> {
+pub fn refuse_cluster_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
     let refused = |reason: String| Error::Malformed { what: "directory", offset: 0, reason };
     match strandline_replication::identity(disk, dir) {
         Ok(None) => Ok(()),
@@ -31,7 +31,7 @@ pub fn refuse_replicas(disk: &dyn Disk, dir: &Path) -> Result<()> {
 /// # Errors
 ///
 /// If it is one.
-pub fn refuse_alone(
+pub fn refuse_standalone_directory(
     disk: &dyn Disk,
     dir: &Path,
 ) -> std::result::Result<(), strandline_replication::Error> {
@@ -68,10 +68,10 @@ mod tests {
         let options = Options { segment_size: 1 << 20, ..Options::default() };
         let (wal, _) = Wal::open(disk.clone(), &log_dir(dir), options).unwrap();
         replace_file(&*disk, &group_dir(dir).join(STATE_FILE), b"primary").unwrap();
-        refuse_alone(&*disk, dir).unwrap();
+        refuse_standalone_directory(&*disk, dir).unwrap();
         wal.wait(wal.append(b"record").unwrap()).unwrap();
         wal.close().unwrap();
-        let refused = refuse_alone(&*disk, dir).unwrap_err().to_string();
+        let refused = refuse_standalone_directory(&*disk, dir).unwrap_err().to_string();
         assert!(refused.contains("without --cluster"), "{refused}");
     }
 }

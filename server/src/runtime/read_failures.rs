@@ -19,12 +19,12 @@ const FILES_MAX: usize = 16;
 #[derive(Debug, Default)]
 pub struct ReadFailures {
     /// The files that were told of; an error that names none counts as one without a name.
-    told: Mutex<BTreeSet<PathBuf>>,
+    reported: Mutex<BTreeSet<PathBuf>>,
 }
 
 impl ReadFailures {
     /// Tells of an error that a client has met in the store in `dir`, if it is the first one of its file.
-    pub fn tell(&self, error: &Error, dir: &Path) {
+    pub fn report(&self, error: &Error, dir: &Path) {
         if self.is_new(error) {
             tracing::error!(
                 "a client was refused what cannot be read: {error}; copy out what can still be read, for the store \
@@ -43,8 +43,8 @@ impl ReadFailures {
             ) => path.clone(),
             _ => PathBuf::new(),
         };
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        told.len() < FILES_MAX && told.insert(path)
+        let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        reported.len() < FILES_MAX && reported.insert(path)
     }
 }
 
@@ -65,7 +65,7 @@ mod tests {
         };
         assert!(failures.is_new(&of(0)));
         assert!(!failures.is_new(&of(0)));
-        let told = (0..100).filter(|number| failures.is_new(&of(*number))).count();
-        assert_eq!(told, FILES_MAX - 1);
+        let reported = (0..100).filter(|number| failures.is_new(&of(*number))).count();
+        assert_eq!(reported, FILES_MAX - 1);
     }
 }

@@ -12,8 +12,8 @@ use crate::config::{Config, ConfigError, Origin};
 use crate::connection::auth::Password;
 use crate::connection::client::Clients;
 use crate::connection::listener;
-use crate::replicaof::link::Link;
-use crate::replicaof::state::gate;
+use crate::replicaof::link_state::LinkState;
+use crate::replicaof::state::admission_flags;
 use crate::runtime::read_failures::ReadFailures;
 use crate::runtime::shutdown::Shutdown;
 use crate::runtime::stats::Stats;
@@ -160,33 +160,33 @@ impl Server {
         *current = changed;
         self.take_effect(&current);
         drop(current);
-        self.refresh_gate();
+        self.refresh_admission();
         Ok(())
     }
 
     /// Refuses, or does not, what depends on how near the other nodes are. Asked for whenever that may
     /// have changed, and several times a second.
-    pub fn refresh_gate(&self) {
+    pub fn refresh_admission(&self) {
         if !self.store.is_standalone() {
             return;
         }
-        let standing = self.store.replication();
+        let replication = self.store.replication();
         // The disk may still be full.
-        let _ = standing.begin_late();
+        let _ = replication.save_deferred();
         let wanted = self.live.replicas_min.load(Ordering::Relaxed);
         let lag_s = self.live.replica_lag_s.load(Ordering::Relaxed);
-        let is_backup = standing.gate() & gate::READ_ONLY != 0;
-        let feeds = self.store.replicas();
-        let is_alone = !is_backup
+        let is_replica = replication.admission_flags() & admission_flags::READ_ONLY != 0;
+        let replicas = self.store.replicas();
+        let is_alone = !is_replica
             && wanted > 0
             && lag_s > 0
-            && feeds.lively(Duration::from_secs(lag_s)) < wanted;
-        standing.set(gate::NO_REPLICAS, is_alone);
+            && replicas.responsive(Duration::from_secs(lag_s)) < wanted;
+        replication.set(admission_flags::NO_REPLICAS, is_alone);
         // A primary that hands over is shut, too, and serves what is its own.
-        let is_stale = standing.follows().is_some()
+        let is_stale = replication.follows().is_some()
             && !self.live.serves_stale.load(Ordering::Relaxed)
-            && !matches!(standing.link(), Link::Up { .. });
-        standing.set(gate::STALE, is_stale);
+            && !matches!(replication.link(), LinkState::Up { .. });
+        replication.set(admission_flags::STALE, is_stale);
     }
 
     /// Copies the settings that are looked at often.
@@ -230,7 +230,7 @@ impl Server {
     /// The answer to a client who has met this error of the store; the log tells of it as well.
     pub fn read_failed(&self, error: &strandline_engine::Error) -> String {
         if self.store.is_standalone() {
-            self.read_failures.tell(error, self.store.location().1);
+            self.read_failures.report(error, self.store.location().1);
         }
         format!("ERR the store cannot be read: {error}")
     }
@@ -285,15 +285,15 @@ mod tests {
         let disk = SimulatedDisk::new(1);
         let store = Store::open_on(disk.clone(), Path::new("/node"), DbOptions::default()).unwrap();
         let server = Server::new(store, Config::default());
-        let standing = server.store.replication();
-        standing.follow(Target { host: "far".into(), port: 7 }, "old", None).unwrap();
+        let replication = server.store.replication();
+        replication.follow(Target { host: "far".into(), port: 7 }, "old", None).unwrap();
         let change = [("masterauth".to_owned(), "new".to_owned())];
         disk.set_full(true);
         assert!(server.change_config(&change).is_err());
-        assert_eq!((server.config().get("masterauth"), &*standing.password()), ("", "old"));
+        assert_eq!((server.config().get("masterauth"), &*replication.password()), ("", "old"));
         disk.set_full(false);
         server.change_config(&change).unwrap();
-        assert_eq!((server.config().get("masterauth"), &*standing.password()), ("new", "new"));
+        assert_eq!((server.config().get("masterauth"), &*replication.password()), ("new", "new"));
         server.store.close().unwrap();
     }
 }

@@ -14,7 +14,7 @@ use strandline_node::{GroupOptions, NodeList, NodeOptions};
 use strandline_wal::disk::SyncMethod;
 
 use crate::config::{Config, ConfigError};
-use crate::connection::event_loop::{EventLoop, Post};
+use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
 use crate::replicaof::follower;
 use crate::runtime::housekeeping;
@@ -49,7 +49,7 @@ pub enum Error {
     #[error("--cluster: {0}")]
     Cluster(strandline_replication::group::nodes::Error),
     /// `node-id` is set without `cluster`.
-    #[error("node-id is set but no nodes are listed: set cluster too, or leave node-id out")]
+    #[error("node-id is set but no nodes are named: set cluster too, or leave node-id out")]
     NoCluster,
     /// The nodes are reachable from other machines, but have neither a secret nor TLS.
     #[error(
@@ -229,7 +229,7 @@ fn start_listening(
     };
     let began = store.replication().begin(last, config.get("replicaof"), config.get("masterauth"));
     let server = Arc::new(Server::new(store, config));
-    server.refresh_gate();
+    server.refresh_admission();
     let bound = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
     server.set_addresses(bound);
     let mut node = Node {
@@ -259,20 +259,21 @@ fn parse_sync_method(name: &str) -> Option<SyncMethod> {
 
 impl Node {
     fn spawn(&mut self, listeners: Vec<Listener>, threads: usize) -> std::io::Result<()> {
-        let posts: Vec<Arc<Post>> = (0..threads).map(|_| Arc::default()).collect();
-        for (number, post) in posts.iter().enumerate() {
-            let (server, post) = (self.server.clone(), post.clone());
-            let bell = if number == 0 { server.store.group().completion_fd()? } else { None };
-            let thread = std::thread::Builder::new().name(format!("sessions-{number}"));
-            self.serving.push(thread.spawn(move || EventLoop::run(server, post, bell))?);
+        let inboxes: Vec<Arc<Inbox>> = (0..threads).map(|_| Arc::default()).collect();
+        for (number, inbox) in inboxes.iter().enumerate() {
+            let (server, inbox) = (self.server.clone(), inbox.clone());
+            let completion_fd =
+                if number == 0 { server.store.group().completion_fd()? } else { None };
+            let thread = std::thread::Builder::new().name(format!("connections-{number}"));
+            self.serving.push(thread.spawn(move || EventLoop::run(server, inbox, completion_fd))?);
         }
         for listener in listeners {
             self.listeners.push(listener.try_clone()?);
-            let (server, posts) = (self.server.clone(), posts.clone());
+            let (server, inboxes) = (self.server.clone(), inboxes.clone());
             let thread = std::thread::Builder::new().name("listener".into());
             self.serving.push(thread.spawn(move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-                runtime.block_on(listener::accept(server, listener, posts))
+                runtime.block_on(listener::accept(server, listener, inboxes))
             })?);
         }
         let server = self.server.clone();

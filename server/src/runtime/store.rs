@@ -10,7 +10,7 @@ use strandline_redis::state::machine::{RedisMachine, Shared};
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::replicaof::replicas::Replicas;
-use crate::replicaof::state::gate;
+use crate::replicaof::state::admission_flags;
 use crate::replicaof::state_file::StateFile;
 use crate::replicaof::{ReplicationState, full_sync, state};
 use crate::runtime::ownership;
@@ -48,13 +48,13 @@ impl Store {
     ///
     /// As for [`open`](Store::open).
     pub fn open_on(disk: Arc<dyn Disk>, dir: &Path, options: DbOptions) -> Result<Store> {
-        ownership::refuse_replicas(&*disk, dir)?;
-        let mut file = StateFile::open(disk.clone(), dir, state::draw())?;
-        full_sync::make_room(&file, dir)?;
+        ownership::refuse_cluster_directory(&*disk, dir)?;
+        let mut file = StateFile::open(disk.clone(), dir, state::random_id())?;
+        full_sync::remove_replaced_store(&file, dir)?;
         let redis = Arc::new(Shared::default());
         let group =
             Group::open_local(disk.clone(), dir, options, RedisMachine::new(redis.clone()))?;
-        full_sync::take_over(&mut file, group.db())?;
+        full_sync::install_staged(&mut file, group.db())?;
         if group.db().log().last().0 > 0 {
             file.must_exist()?;
         }
@@ -74,7 +74,7 @@ impl Store {
     ) -> strandline_node::Result<Store> {
         let disk = RealDisk::open(dir, options.db.sync_method);
         let disk = Arc::new(disk.map_err(strandline_engine::Error::from)?);
-        ownership::refuse_alone(&*disk, dir)?;
+        ownership::refuse_standalone_directory(&*disk, dir)?;
         let redis = Arc::new(Shared::default());
         let group = node.group_with(options, RedisMachine::new(redis.clone()))?;
         let (replication, replicas) = (ReplicationState::new(None), Replicas::default());
@@ -134,14 +134,16 @@ impl Store {
 
     /// Proposes a housekeeping entry and waits for it. Returns false if it was not applied, or if
     /// another node is responsible for housekeeping.
-    pub fn keep_house(&self, entry: &[u8]) -> bool {
+    pub fn propose_housekeeping(&self, entry: &[u8]) -> bool {
         let proposed = {
             let _appending = self.replication.appending();
             // A restarted primary can still become a replica of its successor as long as it has
             // appended nothing, so it leaves the first entry of its timeline to a client.
-            let newest = self.replication.lineage().newest();
+            let newest = self.replication.history().newest();
             let is_unused = newest.is_some_and(|newest| newest.first.0 > self.db().log().last().0);
-            let is_blocked = self.replication.gate() & (gate::READ_ONLY | gate::NOT_BEGUN) != 0;
+            let is_blocked = self.replication.admission_flags()
+                & (admission_flags::READ_ONLY | admission_flags::NO_TIMELINE)
+                != 0;
             if is_unused || is_blocked || !self.group.status().is_leader {
                 return false;
             }

@@ -23,7 +23,7 @@ pub struct Watch {
 impl Watch {
     /// Has the node opened again if its replica has stopped: if that fails, it ends. Says once when a witness cannot keep
     /// what a node lacks.
-    pub fn look(&mut self, server: &Server, cluster: &ClusterStatus) {
+    pub fn check(&mut self, server: &Server, cluster: &ClusterStatus) {
         if cluster.has_stopped
             && self.stopped.get_or_insert_with(Instant::now).elapsed() > REOPENED_AFTER
         {

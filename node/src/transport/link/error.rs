@@ -19,7 +19,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The other end took too long.
-    Late {
+    Timeout {
         /// For what it was waited.
         operation: &'static str,
     },
@@ -41,7 +41,7 @@ pub enum Error {
         found: u16,
     },
     /// The other end is of another cluster.
-    Group {
+    Cluster {
         /// Its group.
         found: u64,
         /// Ours.
@@ -55,7 +55,7 @@ pub enum Error {
         expected: NodeId,
     },
     /// The caller is not in the list of nodes, and was once or should be.
-    Stranger {
+    UnknownPeer {
         /// Which it says it is.
         found: NodeId,
     },
@@ -97,7 +97,10 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Error {
     /// Whether it happens when a node stops or the network fails, and repairs itself.
     pub fn is_ordinary(&self) -> bool {
-        matches!(self, Error::Io { .. } | Error::Late { .. } | Error::Closed { .. } | Error::Idle)
+        matches!(
+            self,
+            Error::Io { .. } | Error::Timeout { .. } | Error::Closed { .. } | Error::Idle
+        )
     }
 }
 
@@ -105,7 +108,7 @@ impl fmt::Display for Error {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::Io { operation, source } => write!(out, "cannot {operation}: {source}"),
-            Error::Late { operation } => write!(out, "took too long to {operation}"),
+            Error::Timeout { operation } => write!(out, "took too long to {operation}"),
             Error::Closed { operation } => {
                 write!(out, "the connection was closed before it could {operation}")
             }
@@ -124,7 +127,7 @@ impl fmt::Display for Error {
                 "it speaks version {found} of links, this node version {}; run the same release on both",
                 super::VERSION
             ),
-            Error::Group { found, expected } => write!(
+            Error::Cluster { found, expected } => write!(
                 out,
                 "it belongs to cluster {found}, this node to cluster {expected}: check --cluster and --cluster-id \
                  on both"
@@ -134,7 +137,7 @@ impl fmt::Display for Error {
                 "node {found} answers at the address of node {expected}; --cluster and --node-id must \
                  agree on all nodes"
             ),
-            Error::Stranger { found } => write!(
+            Error::UnknownPeer { found } => write!(
                 out,
                 "node {found} calls, or is called, and the other does not know it: it was removed from the \
                  cluster, or --cluster is not the same on all nodes"

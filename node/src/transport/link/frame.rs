@@ -19,7 +19,7 @@ use sha2::Sha256;
 
 use super::error::{Error, Result};
 use crate::transport::secret;
-use strandline_replication::group::addresses::BOOK_LEN_MAX;
+use strandline_replication::group::addresses::ADDRESSES_LEN_MAX;
 
 /// Bytes before the body.
 pub(crate) const HEADER_LEN: usize = RESERVED + 3;
@@ -38,7 +38,7 @@ pub(crate) const FRAME_COST: usize = 64;
 const KIND: usize = 4;
 const RESERVED: usize = KIND + 1;
 
-const BEAT: u8 = 0;
+const KEEPALIVE: u8 = 0;
 const DATA: u8 = 1;
 const REPLY: u8 = 2;
 const URGENT: u8 = 3;
@@ -122,9 +122,9 @@ fn has_pieces(kind: u8) -> bool {
 /// The longest body of this kind. Unknown kinds are refused whatever their length.
 fn len_max(kind: u8) -> usize {
     match kind {
-        BEAT => 0,
+        KEEPALIVE => 0,
         URGENT => URGENT_LEN_MAX,
-        ADDRESSES => BOOK_LEN_MAX,
+        ADDRESSES => ADDRESSES_LEN_MAX,
         PIECE => PIECE_LEN,
         _ => BODY_LEN_MAX,
     }
@@ -190,8 +190,8 @@ impl Sealer {
     }
 
     /// Appends a frame that says only that this end lives.
-    pub(crate) fn beat(&mut self, out: &mut Vec<u8>) {
-        let sealed = self.seal_body(BEAT, &[]);
+    pub(crate) fn keepalive(&mut self, out: &mut Vec<u8>) {
+        let sealed = self.seal_body(KEEPALIVE, &[]);
         out.extend_from_slice(&sealed.header);
         out.extend_from_slice(sealed.tag());
     }
@@ -307,10 +307,10 @@ mod tests {
                 let len = bytes.len();
                 bytes.extend_from_slice(b"the next");
                 assert_eq!(opener.open(&bytes).unwrap(), Some(Opened { len, frame: Some(frame) }));
-                let mut beat = Vec::new();
-                sealer.beat(&mut beat);
-                let opened = opener.open(&beat).unwrap();
-                assert_eq!(opened, Some(Opened { len: beat.len(), frame: None }));
+                let mut keepalive = Vec::new();
+                sealer.keepalive(&mut keepalive);
+                let opened = opener.open(&keepalive).unwrap();
+                assert_eq!(opened, Some(Opened { len: keepalive.len(), frame: None }));
             }
         }
     }
@@ -339,12 +339,12 @@ mod tests {
     #[test]
     fn every_flipped_bit_is_found() {
         let frame = Frame::Data(b"some entries".to_vec());
-        let sound = bytes_of(&mut Sealer::new(KEYS[1]), &frame);
-        for at in 0..8 * sound.len() {
-            let mut bytes = sound.clone();
+        let valid = bytes_of(&mut Sealer::new(KEYS[1]), &frame);
+        for at in 0..8 * valid.len() {
+            let mut bytes = valid.clone();
             bytes[at / 8] ^= 1 << (at % 8);
             // A length that has grown waits for bytes that belong to the next frame.
-            bytes.resize(sound.len() + BODY_LEN_MAX.min(1 << 16), 0);
+            bytes.resize(valid.len() + BODY_LEN_MAX.min(1 << 16), 0);
             match Opener::new(KEYS[1]).open(&bytes) {
                 Err(Error::Altered { number: 0 } | Error::Frame { number: 0, .. }) | Ok(None) => {}
                 other => panic!("bit {at}: {other:?}"),

@@ -40,8 +40,8 @@ const ROLE: usize = VERSION_AT + 2;
 const PROTECTION: usize = ROLE + 1;
 const VERDICT: usize = PROTECTION + 1;
 const RESERVED: usize = VERDICT + 1;
-const GROUP: usize = RESERVED + 7;
-const FROM: usize = GROUP + 8;
+const CLUSTER: usize = RESERVED + 7;
+const FROM: usize = CLUSTER + 8;
 const TO: usize = FROM + 8;
 const NONCE: usize = TO + 8;
 
@@ -55,9 +55,9 @@ pub(crate) struct Identity {
     /// Its id.
     pub(crate) own: NodeId,
     /// Its group.
-    pub(crate) group: u64,
+    pub(crate) cluster: u64,
     /// The nodes, as far as they are known now.
-    pub(crate) nodes: Known,
+    pub(crate) nodes: SharedNodes,
     /// What it shares with them.
     pub(crate) secret: Option<Secret>,
     /// What it shows, and by what it judges what others show.
@@ -67,11 +67,11 @@ pub(crate) struct Identity {
 
 /// The nodes, shared by all links: they change while links live.
 #[derive(Clone, Debug)]
-pub(crate) struct Known(Arc<RwLock<Arc<NodeList>>>);
+pub(crate) struct SharedNodes(Arc<RwLock<Arc<NodeList>>>);
 
-impl Known {
-    pub(crate) fn new(nodes: NodeList) -> Known {
-        Known(Arc::new(RwLock::new(Arc::new(nodes))))
+impl SharedNodes {
+    pub(crate) fn new(nodes: NodeList) -> SharedNodes {
+        SharedNodes(Arc::new(RwLock::new(Arc::new(nodes))))
     }
 
     pub(crate) fn get(&self) -> Arc<NodeList> {
@@ -94,61 +94,61 @@ pub(crate) enum Role {
 
 /// What the acceptor says to the dialer. Unproven: it only helps whoever reads the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Welcome,
+pub(crate) enum HelloStatus {
+    Accepted,
     Version,
-    Group,
+    Cluster,
     Node,
-    Stranger,
+    UnknownPeer,
     Protection,
     Secret,
     Certificate,
 }
 
-const VERDICTS: [Verdict; 8] = [
-    Verdict::Welcome,
-    Verdict::Version,
-    Verdict::Group,
-    Verdict::Node,
-    Verdict::Stranger,
-    Verdict::Protection,
-    Verdict::Secret,
-    Verdict::Certificate,
+const STATUSES: [HelloStatus; 8] = [
+    HelloStatus::Accepted,
+    HelloStatus::Version,
+    HelloStatus::Cluster,
+    HelloStatus::Node,
+    HelloStatus::UnknownPeer,
+    HelloStatus::Protection,
+    HelloStatus::Secret,
+    HelloStatus::Certificate,
 ];
 
-impl Verdict {
+impl HelloStatus {
     fn number(self) -> u8 {
-        let place = VERDICTS.iter().position(|verdict| *verdict == self);
+        let place = STATUSES.iter().position(|status| *status == self);
         place.and_then(|place| u8::try_from(place).ok()).expect("all of them are in the table")
     }
 
     /// What is said to a dialer that is refused for this reason.
-    pub(crate) fn of(error: &Error) -> Verdict {
+    pub(crate) fn of(error: &Error) -> HelloStatus {
         match error {
-            Error::Version { .. } => Verdict::Version,
-            Error::Group { .. } => Verdict::Group,
-            Error::Node { .. } => Verdict::Node,
-            Error::Protection { .. } => Verdict::Protection,
-            Error::Secret => Verdict::Secret,
-            Error::Certificate { .. } => Verdict::Certificate,
-            _ => Verdict::Stranger,
+            Error::Version { .. } => HelloStatus::Version,
+            Error::Cluster { .. } => HelloStatus::Cluster,
+            Error::Node { .. } => HelloStatus::Node,
+            Error::Protection { .. } => HelloStatus::Protection,
+            Error::Secret => HelloStatus::Secret,
+            Error::Certificate { .. } => HelloStatus::Certificate,
+            _ => HelloStatus::UnknownPeer,
         }
     }
 
     /// What a dialer makes of it that has compared both hellos itself.
     pub(crate) fn check(self, own: NodeId) -> Result<()> {
         match self {
-            Verdict::Welcome => Ok(()),
-            Verdict::Stranger => Err(Error::Stranger { found: own }),
-            Verdict::Secret => Err(Error::Secret),
-            Verdict::Certificate => Err(Error::Certificate { claimed: own }),
+            HelloStatus::Accepted => Ok(()),
+            HelloStatus::UnknownPeer => Err(Error::UnknownPeer { found: own }),
+            HelloStatus::Secret => Err(Error::Secret),
+            HelloStatus::Certificate => Err(Error::Certificate { claimed: own }),
             _ => Err(Error::Hello { reason: "it refuses us for a reason that is not to be seen" }),
         }
     }
 
-    fn from_number(number: u8) -> Result<Verdict> {
-        let verdict = VERDICTS.get(usize::from(number)).copied();
-        verdict.ok_or(Error::Hello { reason: "the verdict is unknown" })
+    fn from_number(number: u8) -> Result<HelloStatus> {
+        let status = STATUSES.get(usize::from(number)).copied();
+        status.ok_or(Error::Hello { reason: "the status is unknown" })
     }
 }
 
@@ -158,8 +158,8 @@ pub(crate) struct Hello {
     pub(crate) version: u16,
     pub(crate) role: Role,
     pub(crate) is_protected: bool,
-    pub(crate) verdict: Verdict,
-    pub(crate) group: u64,
+    pub(crate) status: HelloStatus,
+    pub(crate) cluster: u64,
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
     pub(crate) nonce: [u8; NONCE_LEN],
@@ -175,8 +175,8 @@ impl Hello {
             Role::Acceptor => 2,
         };
         bytes[PROTECTION] = u8::from(self.is_protected);
-        bytes[VERDICT] = self.verdict.number();
-        bytes[GROUP..FROM].copy_from_slice(&self.group.to_le_bytes());
+        bytes[VERDICT] = self.status.number();
+        bytes[CLUSTER..FROM].copy_from_slice(&self.cluster.to_le_bytes());
         bytes[FROM..TO].copy_from_slice(&self.from.0.to_le_bytes());
         bytes[TO..NONCE].copy_from_slice(&self.to.0.to_le_bytes());
         bytes[NONCE..].copy_from_slice(&self.nonce);
@@ -207,19 +207,19 @@ impl Hello {
             1 => true,
             _ => return Err(Error::Hello { reason: "the protection is unknown" }),
         };
-        if bytes[RESERVED..GROUP].iter().any(|byte| *byte != 0) {
+        if bytes[RESERVED..CLUSTER].iter().any(|byte| *byte != 0) {
             return Err(Error::Hello { reason: "a reserved byte is not zero" });
         }
-        let verdict = Verdict::from_number(bytes[VERDICT])?;
+        let status = HelloStatus::from_number(bytes[VERDICT])?;
         let from = NodeId(number_at(bytes, FROM));
         let to = NodeId(number_at(bytes, TO));
         // Who refuses may not know whom: only ends that welcome each other have names.
-        if verdict == Verdict::Welcome && (from.0 == 0 || to.0 == 0) {
+        if status == HelloStatus::Accepted && (from.0 == 0 || to.0 == 0) {
             return Err(Error::Hello { reason: "no node has the id 0" });
         }
-        let group = number_at(bytes, GROUP);
+        let cluster = number_at(bytes, CLUSTER);
         let nonce = array_at(bytes, NONCE);
-        Ok(Hello { version, role, is_protected, verdict, group, from, to, nonce })
+        Ok(Hello { version, role, is_protected, status, cluster, from, to, nonce })
     }
 }
 
@@ -228,8 +228,8 @@ impl Identity {
     pub(crate) fn new(nodes: &NodeList, security: Security) -> Identity {
         Identity {
             own: nodes.own,
-            group: nodes.cluster.0,
-            nodes: Known::new(nodes.clone()),
+            cluster: nodes.cluster.0,
+            nodes: SharedNodes::new(nodes.clone()),
             secret: security.secret,
             #[cfg(feature = "tls")]
             tls: security.tls,
@@ -250,15 +250,15 @@ impl Identity {
         &self,
         role: Role,
         to: NodeId,
-        verdict: Verdict,
+        status: HelloStatus,
         nonce: [u8; NONCE_LEN],
     ) -> Hello {
         Hello {
             version: VERSION,
             role,
             is_protected: self.secret.is_some(),
-            verdict,
-            group: self.group,
+            status,
+            cluster: self.cluster,
             from: self.own,
             to,
             nonce,
@@ -267,14 +267,14 @@ impl Identity {
 
     /// Whether the dialer's hello is for this node and from one that it speaks with.
     pub(crate) fn check_dialer(&self, hello: &Hello) -> Result<()> {
-        if hello.group != self.group {
-            return Err(Error::Group { found: hello.group, expected: self.group });
+        if hello.cluster != self.cluster {
+            return Err(Error::Cluster { found: hello.cluster, expected: self.cluster });
         }
         if hello.to != self.own {
             return Err(Error::Node { found: self.own, expected: hello.to });
         }
-        if !self.nodes.get().may_call(hello.from) {
-            return Err(Error::Stranger { found: hello.from });
+        if !self.nodes.get().may_connect(hello.from) {
+            return Err(Error::UnknownPeer { found: hello.from });
         }
         if hello.is_protected != self.secret.is_some() {
             return Err(Error::Protection { is_ours: self.secret.is_some() });
@@ -285,8 +285,8 @@ impl Identity {
     /// Whether the acceptor's hello is from the node that was called and is to be spoken with. What
     /// this end sees for itself counts before what it is told.
     pub(crate) fn check_acceptor(&self, hello: &Hello, called: NodeId) -> Result<()> {
-        if hello.group != self.group {
-            return Err(Error::Group { found: hello.group, expected: self.group });
+        if hello.cluster != self.cluster {
+            return Err(Error::Cluster { found: hello.cluster, expected: self.cluster });
         }
         if hello.from != called {
             return Err(Error::Node { found: hello.from, expected: called });
@@ -294,7 +294,7 @@ impl Identity {
         if hello.is_protected != self.secret.is_some() {
             return Err(Error::Protection { is_ours: self.secret.is_some() });
         }
-        hello.verdict.check(self.own)?;
+        hello.status.check(self.own)?;
         if hello.to != self.own {
             return Err(Error::Hello { reason: "it is for another node" });
         }
@@ -365,9 +365,9 @@ fn proof_label(role: Role) -> &'static [u8; LABEL_LEN] {
 }
 
 /// The acceptor's answer to a proof.
-pub(crate) fn encode_answer(verdict: Verdict, proof: &[u8; PROOF_LEN]) -> [u8; ANSWER_LEN] {
+pub(crate) fn encode_answer(status: HelloStatus, proof: &[u8; PROOF_LEN]) -> [u8; ANSWER_LEN] {
     let mut bytes = [0; ANSWER_LEN];
-    bytes[ANSWER_VERDICT] = verdict.number();
+    bytes[ANSWER_VERDICT] = status.number();
     bytes[ANSWER_PROOF..].copy_from_slice(proof);
     bytes
 }
@@ -377,11 +377,11 @@ pub(crate) fn encode_answer(verdict: Verdict, proof: &[u8; PROOF_LEN]) -> [u8; A
 /// # Errors
 ///
 /// [`Error::Hello`] if it is none.
-pub(crate) fn decode_answer(bytes: &[u8; ANSWER_LEN]) -> Result<(Verdict, [u8; PROOF_LEN])> {
+pub(crate) fn decode_answer(bytes: &[u8; ANSWER_LEN]) -> Result<(HelloStatus, [u8; PROOF_LEN])> {
     if bytes[ANSWER_RESERVED..ANSWER_PROOF].iter().any(|byte| *byte != 0) {
         return Err(Error::Hello { reason: "a reserved byte of the answer is not zero" });
     }
-    Ok((Verdict::from_number(bytes[ANSWER_VERDICT])?, array_at(bytes, ANSWER_PROOF)))
+    Ok((HelloStatus::from_number(bytes[ANSWER_VERDICT])?, array_at(bytes, ANSWER_PROOF)))
 }
 
 fn number_at(bytes: &[u8], at: usize) -> u64 {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tokio::net::TcpListener;
 
-use super::handshake::{Known, decode_answer, encode_answer};
+use super::handshake::{SharedNodes, decode_answer, encode_answer};
 use super::*;
 use crate::transport::secret::Secret;
 use strandline_replication::group::nodes::NodeList;
@@ -17,8 +17,8 @@ fn identity(own: u64, secret: Option<&[u8]>) -> Identity {
     let list: Vec<String> = ids.map(|id| format!("{id}=n{id}:1@2")).collect();
     Identity {
         own: NodeId(own),
-        group: 1,
-        nodes: Known::new(NodeList::parse(own, &list.join(",")).unwrap()),
+        cluster: 1,
+        nodes: SharedNodes::new(NodeList::parse(own, &list.join(",")).unwrap()),
         secret: secret.map(|secret| Secret::new(secret).unwrap()),
         #[cfg(feature = "tls")]
         tls: None,
@@ -106,20 +106,20 @@ fn both_ends_see_why_they_do_not_agree() {
     );
     assert_refused!(
         meet(&identity(4, Some(SECRET)), 2, &two),
-        Error::Stranger { found: NodeId(4) },
-        Error::Stranger { found: NodeId(4) }
+        Error::UnknownPeer { found: NodeId(4) },
+        Error::UnknownPeer { found: NodeId(4) }
     );
     // A node that was started with the id of the one that it calls.
     assert_refused!(
         meet(&two, 2, &two),
-        Error::Stranger { found: NodeId(2) },
-        Error::Stranger { found: NodeId(2) }
+        Error::UnknownPeer { found: NodeId(2) },
+        Error::UnknownPeer { found: NodeId(2) }
     );
-    let elsewhere = Identity { group: 7, ..two };
+    let elsewhere = Identity { cluster: 7, ..two };
     assert_refused!(
         meet(&one, 2, &elsewhere),
-        Error::Group { found: 7, expected: 1 },
-        Error::Group { found: 1, expected: 7 }
+        Error::Cluster { found: 7, expected: 1 },
+        Error::Cluster { found: 1, expected: 7 }
     );
 }
 
@@ -129,7 +129,7 @@ fn who_speaks_something_else_is_told_nothing() {
         &identity(1, Some(SECRET)),
         Role::Acceptor,
         NodeId(2),
-        Verdict::Welcome,
+        HelloStatus::Accepted,
         [0; NONCE_LEN],
     );
     let request = [&b"GET / HTTP/1.1\r\n"[..], &[b'x'; HELLO_LEN]].concat();
@@ -146,8 +146,8 @@ fn who_speaks_something_else_is_told_nothing() {
     wrong_role.version = VERSION + 1;
     let (error, said) = accept_bytes(&wrong_role.encode());
     assert!(matches!(error, Error::Version { found } if found == VERSION + 1), "{error:?}");
-    let told = Hello::decode(said.as_slice().try_into().unwrap(), Role::Acceptor).unwrap();
-    assert_eq!((told.version, told.verdict), (VERSION, Verdict::Version));
+    let logged = Hello::decode(said.as_slice().try_into().unwrap(), Role::Acceptor).unwrap();
+    assert_eq!((logged.version, logged.status), (VERSION, HelloStatus::Version));
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn silence_is_given_up() {
         let (_dialled, accepted) = pair().await;
         let mut caller = None;
         let error = Link::accept(accepted, &identity(2, None), &mut caller).await.err().unwrap();
-        assert!(matches!(error, Error::Late { .. }), "{error:?}");
+        assert!(matches!(error, Error::Timeout { .. }), "{error:?}");
     });
     block_on(async {
         let (dialled, accepted) = pair().await;
@@ -183,12 +183,12 @@ fn what_a_node_says_does_not_prove_the_same_to_itself() {
         if is_hello_repaired {
             let two = identity(2, Some(SECRET));
             let nonce = Hello::decode(&hello, Role::Dialer).unwrap().nonce;
-            hello = two.hello(Role::Acceptor, NodeId(1), Verdict::Welcome, nonce).encode();
+            hello = two.hello(Role::Acceptor, NodeId(1), HelloStatus::Accepted, nonce).encode();
         }
         stream.write_all(&hello).await.unwrap();
         if is_hello_repaired {
             let proof: [u8; PROOF_LEN] = read(&mut stream, "proof").await.unwrap();
-            stream.write_all(&encode_answer(Verdict::Welcome, &proof)).await.unwrap();
+            stream.write_all(&encode_answer(HelloStatus::Accepted, &proof)).await.unwrap();
         }
     };
     for is_hello_repaired in [false, true] {
@@ -215,14 +215,14 @@ fn a_recorded_handshake_is_good_for_nothing() {
         let record = async {
             let dialer: [u8; HELLO_LEN] = read(&mut accepted, "hello").await.unwrap();
             let two = identity(2, Some(SECRET));
-            let own = two.hello(Role::Acceptor, NodeId(1), Verdict::Welcome, [9; NONCE_LEN]);
+            let own = two.hello(Role::Acceptor, NodeId(1), HelloStatus::Accepted, [9; NONCE_LEN]);
             accepted.write_all(&own.encode()).await.unwrap();
             let proof: [u8; PROOF_LEN] = read(&mut accepted, "proof").await.unwrap();
             let transcript = Transcript { dialer, acceptor: own.encode() };
             let secret = two.secret.as_ref();
             transcript.verify(secret, Role::Dialer, &proof).unwrap();
             let answer = transcript.proof(secret, Role::Acceptor);
-            accepted.write_all(&encode_answer(Verdict::Welcome, &answer)).await.unwrap();
+            accepted.write_all(&encode_answer(HelloStatus::Accepted, &answer)).await.unwrap();
             [&dialer[..], &proof].concat()
         };
         let (dialled, recorded) = tokio::join!(Link::dial(dialled, &one, NodeId(2)), record);
@@ -232,7 +232,7 @@ fn a_recorded_handshake_is_good_for_nothing() {
     let (error, said) = accept_bytes(&recorded);
     assert!(matches!(error, Error::Secret), "{error:?}");
     let answer = decode_answer(said[HELLO_LEN..].try_into().unwrap()).unwrap();
-    assert_eq!(answer, (Verdict::Secret, [0; PROOF_LEN]));
+    assert_eq!(answer, (HelloStatus::Secret, [0; PROOF_LEN]));
 }
 
 /// The sections of the golden file, by their titles.
@@ -260,8 +260,8 @@ fn the_bytes_are_those_of_the_golden_file() {
     let golden = golden();
     let (one, two) = (identity(1, Some(SECRET)), identity(2, Some(SECRET)));
     let nonce = |first: u8| std::array::from_fn(|at| first + u8::try_from(at).unwrap());
-    let dialer = one.hello(Role::Dialer, NodeId(2), Verdict::Welcome, nonce(0));
-    let acceptor = two.hello(Role::Acceptor, NodeId(1), Verdict::Welcome, nonce(32));
+    let dialer = one.hello(Role::Dialer, NodeId(2), HelloStatus::Accepted, nonce(0));
+    let acceptor = two.hello(Role::Acceptor, NodeId(1), HelloStatus::Accepted, nonce(32));
     assert_eq!(dialer.encode()[..], golden["dialer's hello"]);
     assert_eq!(acceptor.encode()[..], golden["acceptor's hello"]);
     assert_eq!(Hello::decode(&dialer.encode(), Role::Dialer).unwrap(), dialer);
@@ -272,9 +272,9 @@ fn the_bytes_are_those_of_the_golden_file() {
     let proof = transcript.proof(secret, Role::Dialer);
     assert_eq!(proof[..], golden["dialer's proof"]);
     let proof = transcript.proof(secret, Role::Acceptor);
-    let answer = encode_answer(Verdict::Welcome, &proof);
+    let answer = encode_answer(HelloStatus::Accepted, &proof);
     assert_eq!(answer[..], golden["acceptor's answer"]);
-    assert_eq!(decode_answer(&answer).unwrap(), (Verdict::Welcome, proof));
+    assert_eq!(decode_answer(&answer).unwrap(), (HelloStatus::Accepted, proof));
     let dialer_key = transcript.key(secret, Role::Dialer).unwrap();
     let acceptor_key = transcript.key(secret, Role::Acceptor).unwrap();
     assert_eq!(dialer_key[..], golden["dialer's key, never sent"]);
@@ -291,10 +291,10 @@ fn the_bytes_are_those_of_the_golden_file() {
         assert_eq!([&sealed.header[..], frame.body(), sealed.tag()].concat(), golden[title]);
     }
     let (mut dialers, mut acceptors) = (Vec::new(), Vec::new());
-    sealer.beat(&mut dialers);
-    assert_eq!(dialers, golden["dialer's frame 4: beat"]);
-    Sealer::new(Some(acceptor_key)).beat(&mut acceptors);
-    assert_eq!(acceptors, golden["acceptor's frame 0: beat"]);
+    sealer.keepalive(&mut dialers);
+    assert_eq!(dialers, golden["dialer's frame 4: keepalive"]);
+    Sealer::new(Some(acceptor_key)).keepalive(&mut acceptors);
+    assert_eq!(acceptors, golden["acceptor's frame 0: keepalive"]);
 }
 
 #[cfg(feature = "tls")]
@@ -314,13 +314,13 @@ mod with_tls {
         Identity { tls: Some(tls), ..identity(own, None) }
     }
 
-    fn sound(own: u64) -> Identity {
+    fn valid(own: u64) -> Identity {
         certified(own, &format!("node-{own}"), "authority.pem")
     }
 
     #[test]
     fn both_ends_know_who_is_there() {
-        let (dialled, accepted) = meet(&sound(1), 2, &sound(2));
+        let (dialled, accepted) = meet(&valid(1), 2, &valid(2));
         assert_eq!(dialled.unwrap().peer, NodeId(2));
         let accepted = accepted.unwrap();
         assert_eq!(accepted.peer, NodeId(1));
@@ -332,27 +332,27 @@ mod with_tls {
         let posing = certified(1, "node-3", "authority.pem");
         let one = NodeId(1);
         assert_refused!(
-            meet(&posing, 2, &sound(2)),
+            meet(&posing, 2, &valid(2)),
             Error::Certificate { claimed } if claimed == one,
             Error::Certificate { claimed } if claimed == one
         );
         let posing = certified(2, "node-3", "authority.pem");
-        assert_refused!(meet(&sound(1), 2, &posing), Error::Io { .. }, Error::Io { .. });
+        assert_refused!(meet(&valid(1), 2, &posing), Error::Io { .. }, Error::Io { .. });
         let elsewhere = certified(1, "other-node-1", "other-authority.pem");
-        assert_refused!(meet(&elsewhere, 2, &sound(2)), Error::Io { .. }, _);
+        assert_refused!(meet(&elsewhere, 2, &valid(2)), Error::Io { .. }, _);
         // It trusts us, and we do not trust it.
         let elsewhere = certified(1, "other-node-1", "authority.pem");
-        let (_, accepted) = meet(&elsewhere, 2, &sound(2));
+        let (_, accepted) = meet(&elsewhere, 2, &valid(2));
         assert!(matches!(accepted.err().unwrap(), Error::Io { .. }));
     }
 
     #[test]
     fn who_has_none_is_told_so() {
-        let (dialled, accepted) = meet(&sound(1), 2, &identity(2, None));
+        let (dialled, accepted) = meet(&valid(1), 2, &identity(2, None));
         let (dialled, accepted) = (dialled.err().unwrap(), accepted.err().unwrap());
         assert!(accepted.to_string().contains("speaks TLS"), "{accepted}");
         assert!(dialled.is_ordinary(), "{dialled}");
-        let (dialled, accepted) = meet(&identity(1, None), 2, &sound(2));
+        let (dialled, accepted) = meet(&identity(1, None), 2, &valid(2));
         assert!(dialled.is_err() && accepted.is_err());
     }
 }

@@ -160,7 +160,7 @@ mod tests {
     #[test]
     fn nobody_is_faster_than_what_a_connection_begins_with() {
         let outgoing = Outgoing::default();
-        let [book, message] = [Frame::Addresses(vec![1]), Frame::Data(vec![2])];
+        let [addresses, message] = [Frame::Addresses(vec![1]), Frame::Data(vec![2])];
         std::thread::scope(|scope| {
             outgoing.open(|| {
                 let (sends, begins) = std::sync::mpsc::channel();
@@ -170,10 +170,10 @@ mod tests {
                     assert!(outgoing.push(message));
                 });
                 begins.recv().unwrap();
-                Some(book.clone())
+                Some(addresses.clone())
             });
         });
-        assert_eq!(taken(&outgoing), [book, message]);
+        assert_eq!(taken(&outgoing), [addresses, message]);
     }
 
     #[test]

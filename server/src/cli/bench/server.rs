@@ -107,7 +107,7 @@ fn counted(address: SocketAddr) -> std::io::Result<Option<Counted>> {
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
         value.trim().parse().ok()
     };
-    let pair = number("log_syncs").zip(number("log_device_bytes"));
+    let pair = number("log_syncs").zip(number("log_written"));
     Ok(pair.map(|(syncs, device_bytes)| Counted { syncs, device_bytes }))
 }
 

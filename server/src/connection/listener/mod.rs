@@ -16,7 +16,7 @@ use socket2::{Domain, SockAddr, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, UnixListener};
 
 use super::descriptors::clients_at_most;
-use super::event_loop::Post;
+use super::event_loop::Inbox;
 use super::socket::{Accepted, Address};
 use crate::config::Config;
 use crate::runtime::server::Server;
@@ -198,7 +198,7 @@ impl Acceptor {
 pub async fn accept(
     server: Arc<Server>,
     listener: Listener,
-    threads: Vec<Arc<Post>>,
+    threads: Vec<Arc<Inbox>>,
 ) -> io::Result<()> {
     let acceptor = Acceptor::new(listener)?;
     let mut threads = threads.iter().cycle();

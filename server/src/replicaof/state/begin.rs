@@ -1,14 +1,14 @@
-//! How a node begins: as a backup, or as a primary with a generation of its own.
+//! How a node begins: as a backup, or as a primary with a timeline of its own.
 //!
-//! The generation is durable before its first entry. With a full disk it cannot be written down: then the node serves
+//! The timeline is durable before its first entry. With a full disk it cannot be written down: then the node serves
 //! reads, refuses writes, and begins when there is room.
 
 use strandline_engine::{Index, Result};
 
-use super::{ReplicationState, Target, draw, gate};
+use super::{ReplicationState, Target, admission_flags, random_id};
 
 impl ReplicationState {
-    /// Begins with a log that ends at `last`: a primary begins a generation. `setting` is what
+    /// Begins with a log that ends at `last`: a primary begins a timeline. `setting` is what
     /// `replicaof` says in the settings; it counts if it has changed since it was last looked at, else
     /// what was typed last does.
     ///
@@ -26,9 +26,9 @@ impl ReplicationState {
         if !password.is_empty() {
             password.clone_into(&mut content.password);
         }
-        content.lineage.keep_until(last);
+        content.history.keep_until(last);
         if content.follows.is_none() {
-            content.lineage.begin_behind(last, draw);
+            content.history.begin_after(last, random_id);
         }
         // Who is a backup by the file stays one until that is changed.
         let leads = content.follows.is_none() && inner.follows().is_none();
@@ -36,13 +36,13 @@ impl ReplicationState {
             Err(error) if leads && error.is_full() => {
                 tracing::warn!("the disk is full: reads are served, and writes when there is room");
                 inner.unsaved = Some(content);
-                self.set(gate::NOT_BEGUN, true);
+                self.set(admission_flags::NO_TIMELINE, true);
             }
             saved => saved?,
         }
-        self.set(gate::READ_ONLY, inner.follows().is_some());
+        self.set(admission_flags::READ_ONLY, inner.follows().is_some());
         if let Some(target) = inner.follows() {
-            tracing::info!(primary = %target, "this node is a backup");
+            tracing::info!(primary = %target, "this node is a replica");
         }
         Ok(())
     }
@@ -52,8 +52,8 @@ impl ReplicationState {
     /// # Errors
     ///
     /// If that cannot be kept yet.
-    pub fn begin_late(&self) -> Result<()> {
-        if self.gate() & gate::NOT_BEGUN == 0 {
+    pub fn save_deferred(&self) -> Result<()> {
+        if self.admission_flags() & admission_flags::NO_TIMELINE == 0 {
             return Ok(());
         }
         let mut inner = self.lock();
@@ -62,7 +62,7 @@ impl ReplicationState {
             inner.unsaved = None;
             tracing::info!("the disk has room again: writes are taken");
         }
-        self.set(gate::NOT_BEGUN, false);
+        self.set(admission_flags::NO_TIMELINE, false);
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use strandline_engine::Index;
 
 /// How a backup's link to its primary is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Link {
+pub enum LinkState {
     /// It is not connected; why, once that is known.
     Down {
         /// Since when.
@@ -17,7 +17,7 @@ pub enum Link {
         is_refused: bool,
     },
     /// A whole state is being taken over: bytes that have come, and in all.
-    Copying(u64, u64),
+    Syncing(u64, u64),
     /// Entries come.
     Up {
         /// When the primary was last heard.
@@ -27,9 +27,9 @@ pub enum Link {
     },
 }
 
-impl Link {
+impl LinkState {
     /// It ends now, or has not begun.
     pub fn down(reason: impl Into<String>, is_refused: bool) -> Self {
-        Link::Down { since: Instant::now(), reason: reason.into(), is_refused }
+        LinkState::Down { since: Instant::now(), reason: reason.into(), is_refused }
     }
 }

@@ -15,7 +15,7 @@ use crate::transport::link::Error;
 
 /// Which connection: the one that we make, or the one that is made to us. None: from a stranger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum About {
+pub(super) enum Subject {
     To(NodeId),
     From(Option<NodeId>),
 }
@@ -30,19 +30,19 @@ pub(crate) enum PeerFault {
 
 /// What has been said.
 #[derive(Debug, Default)]
-pub(super) struct Complaints {
+pub(super) struct FailureLog {
     /// Invariant: no kind twice, so each list is as short as there are kinds.
-    told: Mutex<BTreeMap<About, Vec<Discriminant<Error>>>>,
+    logged: Mutex<BTreeMap<Subject, Vec<Discriminant<Error>>>>,
     /// The last handshake failure with each peer that has no connection.
     faults: Mutex<BTreeMap<NodeId, PeerFault>>,
 }
 
-impl Complaints {
+impl FailureLog {
     /// Whether this is to be said: it has not been since there was a link.
-    pub(super) fn is_new(&self, about: About, error: &Error) -> bool {
+    pub(super) fn is_new(&self, subject: Subject, error: &Error) -> bool {
         let kind = discriminant(error);
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let kinds = told.entry(about).or_default();
+        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let kinds = logged.entry(subject).or_default();
         let is_new = !kinds.contains(&kind);
         if is_new {
             kinds.push(kind);
@@ -51,9 +51,9 @@ impl Complaints {
     }
 
     /// Says why there is no link, if it has not been said.
-    pub(super) fn tell(&self, about: About, error: &Error) {
-        let is_new = self.is_new(about, error);
-        if let About::To(peer) = about
+    pub(super) fn report(&self, subject: Subject, error: &Error) {
+        let is_new = self.is_new(subject, error);
+        if let Subject::To(peer) = subject
             && !error.is_ordinary()
         {
             let fault = match error {
@@ -62,24 +62,24 @@ impl Complaints {
             };
             lock(&self.faults).insert(peer, fault);
         }
-        match about {
-            About::To(peer) if is_new => tracing::warn!(%peer, "no link to the node: {error}"),
-            About::To(peer) => tracing::debug!(%peer, "no link to the node: {error}"),
+        match subject {
+            Subject::To(peer) if is_new => tracing::warn!(%peer, "no link to the node: {error}"),
+            Subject::To(peer) => tracing::debug!(%peer, "no link to the node: {error}"),
             // The other direction says it, in the same words.
-            About::From(Some(peer)) if is_new && !error.is_ordinary() => {
+            Subject::From(Some(peer)) if is_new && !error.is_ordinary() => {
                 tracing::warn!(%peer, "a link from the node was refused: {error}");
             }
-            About::From(None) if is_new && !error.is_ordinary() => {
-                tracing::warn!("a link from a stranger was refused: {error}");
+            Subject::From(None) if is_new && !error.is_ordinary() => {
+                tracing::warn!("a link from a unknown was refused: {error}");
             }
-            About::From(peer) => tracing::debug!(?peer, "a link was refused: {error}"),
+            Subject::From(peer) => tracing::debug!(?peer, "a link was refused: {error}"),
         }
     }
 
     /// There is a link: what fails next is said again.
-    pub(super) fn settle(&self, about: About) {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner).remove(&about);
-        if let About::To(peer) = about {
+    pub(super) fn clear(&self, subject: Subject) {
+        self.logged.lock().unwrap_or_else(PoisonError::into_inner).remove(&subject);
+        if let Subject::To(peer) = subject {
             lock(&self.faults).remove(&peer);
         }
     }
@@ -95,15 +95,15 @@ mod tests {
 
     #[test]
     fn each_kind_is_said_once_for_each_node_until_there_is_a_link() {
-        let complaints = Complaints::default();
-        let (two, stranger) = (About::To(NodeId(2)), About::From(None));
-        assert!(complaints.is_new(two, &Error::Secret));
-        assert!(!complaints.is_new(two, &Error::Secret));
-        assert!(complaints.is_new(two, &Error::Idle), "another kind");
-        assert!(!complaints.is_new(two, &Error::Secret), "though another was said since");
-        assert!(complaints.is_new(stranger, &Error::Secret), "another node");
-        complaints.settle(two);
-        assert!(complaints.is_new(two, &Error::Secret), "there was a link");
-        assert!(!complaints.is_new(stranger, &Error::Secret));
+        let failures = FailureLog::default();
+        let (two, unknown) = (Subject::To(NodeId(2)), Subject::From(None));
+        assert!(failures.is_new(two, &Error::Secret));
+        assert!(!failures.is_new(two, &Error::Secret));
+        assert!(failures.is_new(two, &Error::Idle), "another kind");
+        assert!(!failures.is_new(two, &Error::Secret), "though another was said since");
+        assert!(failures.is_new(unknown, &Error::Secret), "another node");
+        failures.clear(two);
+        assert!(failures.is_new(two, &Error::Secret), "there was a link");
+        assert!(!failures.is_new(unknown, &Error::Secret));
     }
 }

@@ -1,0 +1,81 @@
+//! Mistakes produce typed errors and change nothing.
+
+use std::time::Duration;
+
+use strandline_node::{Batch, Error, KeyspaceId, Node, NodeId, NodeOptions, Secret};
+
+use crate::cluster::{Cluster, batch, get, wait_for};
+
+#[test]
+fn a_malformed_or_unprotected_list_of_nodes_is_rejected() {
+    for peers in ["", "1=host", "1=host:1@2", "2=host:1", "1=a:1,1=b:1"] {
+        assert!(matches!(NodeOptions::new(1, peers), Err(Error::PeerList(_))), "{peers}");
+    }
+    let public = NodeOptions::new(1, "1=10.0.0.1:7101").unwrap();
+    assert!(matches!(Node::open("unused", public.clone()), Err(Error::Unauthenticated)));
+    assert!(matches!(Node::open("unused", public.secret_file("/missing")), Err(Error::Secret(_))));
+}
+
+#[test]
+fn a_wrong_secret_is_named_as_the_reason_for_having_no_leader() {
+    let mut cluster = Cluster::new(2);
+    cluster.options.request_timeout = Duration::from_millis(100);
+    cluster.start_all(|id, options| {
+        options.secret(Secret::new(format!("the secret of node {id}").as_bytes()).unwrap())
+    });
+    wait_for(|| match cluster.groups[0].write(&batch("key", b"value")) {
+        Err(Error::WrongSecret { peer: NodeId(2) }) => Some(()),
+        Ok(_) => panic!("the write succeeded"),
+        Err(_) => None,
+    });
+}
+
+#[test]
+fn a_peer_of_another_cluster_is_named_as_the_reason_for_having_no_leader() {
+    let mut cluster = Cluster::new(2);
+    cluster.options.request_timeout = Duration::from_millis(100);
+    cluster.start_all(|id, options| options.cluster_id(id));
+    let reason = wait_for(|| match cluster.groups[0].read() {
+        Err(Error::WrongPeer { peer: NodeId(2), reason }) => Some(reason),
+        _ => None,
+    });
+    assert!(reason.contains("cluster 2"), "{reason}");
+}
+
+#[test]
+fn the_directory_of_another_cluster_is_rejected_and_left_intact() {
+    let mut cluster = Cluster::start(1);
+    cluster.groups.remove(0).write(&batch("key", b"value")).unwrap();
+    let error = cluster.open(1, cluster.node_options(1).cluster_id(7)).unwrap_err();
+    assert!(matches!(error, Error::WrongDirectory { .. }), "{error}");
+    cluster.start_all(|_, options| options);
+    assert_eq!(get(&cluster.groups[0], "key"), Some(b"value".to_vec()));
+}
+
+#[test]
+fn oversized_and_misdirected_writes_are_rejected() {
+    let cluster = Cluster::start(1);
+    let group = &cluster.groups[0];
+    let Err(Error::TooLarge { max, .. }) = group.write(&batch("key", &vec![0; 2 << 20])) else {
+        panic!("the write was not rejected as too large");
+    };
+    let request = group.open_session().unwrap().next_request();
+    assert!(matches!(group.execute(&vec![0; max + 1]), Err(Error::TooLarge { .. })));
+    assert_eq!(group.execute_once(request, &vec![0; max]).unwrap(), [1]);
+    // Keyspace 1 holds the group's cached replies.
+    let mut misdirected = Batch::new();
+    misdirected.put(KeyspaceId(1), b"key", b"value").unwrap();
+    assert!(matches!(group.write(&misdirected), Err(Error::InvalidInput(_))));
+    assert_eq!(get(group, "key"), None);
+}
+
+#[test]
+fn a_write_that_times_out_has_an_unknown_outcome_and_may_still_be_applied() {
+    let mut cluster = Cluster::new(1);
+    cluster.options.request_timeout = Duration::from_millis(500);
+    cluster.start_all(|_, options| options);
+    let group = &cluster.groups[0];
+    wait_for(|| group.write(&batch("key", b"value")).ok());
+    assert!(matches!(group.execute(b"slow"), Err(Error::Unknown)));
+    wait_for(|| group.db().get(KeyspaceId::DEFAULT, b"count").unwrap());
+}

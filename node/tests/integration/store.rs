@@ -1,0 +1,171 @@
+//! The embedded store in normal operation and during failover.
+
+use std::time::Duration;
+
+use strandline_node::{
+    Error, Group, Index, KeyspaceId, NodeId, NodeOptions, Payload, Read, Refusal, Request,
+};
+
+use crate::cluster::{Cluster, PATIENCE, batch, get, wait_for};
+
+fn id(position: usize) -> NodeId {
+    NodeId(u64::try_from(position).expect("it is small") + 1)
+}
+
+fn term(group: &Group) -> u64 {
+    group.status().cluster.expect("the group is replicated").replica.term.0
+}
+
+#[test]
+fn every_node_writes_and_reads_and_the_data_survives_a_restart() {
+    let mut cluster = Cluster::start(3);
+    for (number, group) in (0_u8..).zip(&cluster.groups) {
+        group.write(&batch("key", &[number])).unwrap();
+        for other in &cluster.groups {
+            assert_eq!(get(other, "key"), Some(vec![number]));
+        }
+    }
+    let request = cluster.groups[0].open_session().unwrap().next_request();
+    assert_eq!(cluster.groups[0].execute_once(request, b"count").unwrap(), [1]);
+    cluster.groups.iter().for_each(|group| group.db().flush().unwrap());
+    cluster.start_all(|_, options| options);
+    assert_eq!(get(&cluster.groups[0], "key"), Some(vec![2]));
+    assert_eq!(cluster.groups[1].execute_once(request, b"count").unwrap(), [1]);
+}
+
+#[test]
+fn async_writes_run_concurrently_on_a_runtime_without_timers() {
+    let cluster = Cluster::start(3);
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let execute = |group: &Group| {
+        let group = group.clone();
+        runtime.spawn(async move { group.execute_async(b"count").await.unwrap()[0] })
+    };
+    let tasks: Vec<_> = cluster.groups.iter().cycle().take(60).map(execute).collect();
+    let mut counts: Vec<u8> =
+        tasks.into_iter().map(|task| runtime.block_on(task).unwrap()).collect();
+    counts.sort_unstable();
+    assert_eq!(counts, (1..=60).collect::<Vec<u8>>());
+}
+
+#[test]
+fn a_numbered_request_is_executed_once_across_nodes_and_leaders() {
+    let mut cluster = Cluster::start(3);
+    let mut session = cluster.groups[0].open_session().unwrap();
+    let (command, write) = (session.next_request(), session.next_request());
+    assert_eq!(cluster.groups[0].execute_once(command, b"count").unwrap(), [1]);
+    cluster.groups[1].write_once(write, &batch("key", b"first")).unwrap();
+    let leader = cluster.groups.remove(cluster.leader());
+    leader.close().unwrap();
+    assert!(matches!(leader.execute(b"count"), Err(Error::Refused(Refusal::Closed))));
+
+    let group = &cluster.groups[0];
+    group.write(&batch("key", b"second")).unwrap();
+    group.write_once(write, &batch("key", b"first")).unwrap();
+    assert_eq!(get(group, "key"), Some(b"second".to_vec()));
+    assert_eq!(group.execute_once(command, b"count").unwrap(), [1]);
+    assert!(matches!(group.execute_once(command, b"other"), Err(Error::InvalidInput(_))));
+    let unknown = Request { session: 1 << 40, number: 1 };
+    assert!(matches!(group.execute_once(unknown, b"count"), Err(Error::SessionExpired)));
+    assert_eq!(group.execute(b"count").unwrap(), [2]);
+}
+
+#[test]
+fn a_command_that_outlasts_the_election_timeout_causes_no_election() {
+    let cluster = Cluster::start(3);
+    cluster.groups.iter().for_each(|group| drop(group.execute(b"count").unwrap()));
+    let before: Vec<u64> = cluster.groups.iter().map(term).collect();
+    for group in &cluster.groups[..2] {
+        group.execute(b"slow").unwrap();
+    }
+    assert!(cluster.groups.iter().all(|group| get(group, "count") == Some(vec![5])));
+    assert_eq!(cluster.groups.iter().map(term).collect::<Vec<_>>(), before);
+}
+
+#[test]
+fn a_follower_serves_bounded_stale_reads_by_itself() {
+    let cluster = Cluster::start(3);
+    let follower = &cluster.groups[(cluster.leader() + 1) % 3];
+    follower.write(&batch("key", b"value")).unwrap();
+    wait_for(|| {
+        let view = follower.read_stale(Duration::from_secs(5)).unwrap();
+        let is_local = follower.status().cluster.unwrap().stale_reads > 0;
+        view.get(KeyspaceId::DEFAULT, b"key").unwrap().filter(|_| is_local)
+    });
+}
+
+#[test]
+fn subscribers_on_all_nodes_see_the_same_writes_in_order() {
+    let cluster = Cluster::start(3);
+    let first = cluster.groups[0].write(&batch("key", b"value")).unwrap();
+    let mut subscriptions: Vec<_> =
+        cluster.groups.iter().map(|it| it.subscribe(Index(1))).collect();
+    let request = cluster.groups[1].open_session().unwrap().next_request();
+    cluster.groups[1].execute_once(request, b"count").unwrap();
+    for subscription in &mut subscriptions {
+        let entry = subscription.recv_timeout(PATIENCE).unwrap().unwrap();
+        let Payload::Batch(written) = entry.payload else { panic!("{entry:?}") };
+        assert_eq!((entry.index, written.encoded()), (first, batch("key", b"value").encoded()));
+        let entry = subscription.recv_timeout(PATIENCE).unwrap().unwrap();
+        assert!(matches!(&entry.payload, Payload::Command(command) if command == b"count"));
+        assert_eq!(entry.request, Some(request));
+        assert!(subscription.recv_timeout(Duration::from_millis(10)).unwrap().is_none());
+    }
+    cluster.groups[0].close().unwrap();
+    assert!(matches!(
+        subscriptions[0].recv_timeout(PATIENCE),
+        Err(Error::Refused(Refusal::Closed))
+    ));
+}
+
+#[test]
+fn a_subscription_to_a_trimmed_log_says_where_the_log_starts() {
+    let cluster = Cluster::start(1);
+    let group = &cluster.groups[0];
+    wait_for(|| {
+        group.write(&batch("key", &[7; 200_000])).unwrap();
+        group.db().flush().unwrap();
+        (group.db().log().first().0 > 1).then_some(())
+    });
+    let error = group.subscribe(Index(1)).recv_timeout(PATIENCE).unwrap_err();
+    assert!(matches!(error, Error::Trimmed { first } if first > Index(1)), "{error}");
+}
+
+#[test]
+fn a_node_is_added_takes_over_leadership_and_removes_another() {
+    let cluster = Cluster::start(3);
+    cluster.groups[0].write(&batch("key", b"value")).unwrap();
+    let position = cluster.leader();
+    let (leader, follower) = (&cluster.groups[position], &cluster.groups[(position + 1) % 3]);
+    let new = cluster.open(4, NodeOptions::new(4, &cluster.peers[3]).unwrap().join(true)).unwrap();
+    get(follower, "key");
+    let refused = follower.add_node(&cluster.peers[3]);
+    assert!(matches!(refused, Err(Error::Refused(Refusal::NotLeader(at))) if at == id(position)));
+
+    leader.add_node(&cluster.peers[3]).unwrap();
+    assert_eq!(get(&new, "key"), Some(b"value".to_vec()));
+    leader.transfer_leadership(NodeId(4)).unwrap();
+    wait_for(|| new.status().is_leader.then_some(()));
+    new.write(&batch("key", b"new")).unwrap();
+    wait_for(|| match new.remove_node(id(position)) {
+        Err(Error::Refused(Refusal::TooFewNodes(_))) => None,
+        result => Some(result.unwrap()),
+    });
+    assert_eq!(new.status().cluster.unwrap().nodes.all().count(), 3);
+    assert_eq!(get(follower, "key"), Some(b"new".to_vec()));
+}
+
+#[cfg(feature = "tls")]
+#[test]
+fn nodes_replicate_over_tls() {
+    let mut cluster = Cluster::new(3);
+    let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/tls");
+    cluster.start_all(|id, options| {
+        let [certificate, key] = ["pem", "key"].map(|kind| dir.join(format!("node-{id}.{kind}")));
+        options.tls(
+            strandline_node::Tls::load(&certificate, &key, &dir.join("authority.pem")).unwrap(),
+        )
+    });
+    cluster.groups[0].write(&batch("key", b"value")).unwrap();
+    assert_eq!(get(&cluster.groups[2], "key"), Some(b"value".to_vec()));
+}
