@@ -130,7 +130,7 @@ fn display_name(peer: &str) -> &str {
         "rocksdb" => "RocksDB",
         "lmdb" => "LMDB",
         "disk" => "raw disk",
-        "strandline-alone" => "single node",
+        "strandline-alone" => "ours, 1 node",
         "direct-fdatasync" => "direct",
         "buffered-fdatasync" => "buffered",
         other => other,

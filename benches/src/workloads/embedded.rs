@@ -28,6 +28,8 @@ const HOT_KEYS: u64 = 100;
 const OVERWRITES: u64 = 3_000;
 const QUEUE_LEN: u64 = 100;
 const QUEUE_ROUNDS: u64 = 10_000;
+/// The time limit of the queue workload, as a multiple of [`Settings::duration`].
+const QUEUE_TIME_FACTOR: u32 = 5;
 const LARGE_VALUE_LEN: usize = 512 << 10;
 /// The time that a store gets to reclaim space, as a multiple of [`Settings::duration`].
 const RECLAIM_WAIT_FACTOR: u32 = 20;
@@ -178,14 +180,15 @@ fn overwrite_and_scan(
 
 /// Uses the store as a queue: appends an entry, reads the first one and deletes it, without syncs.
 ///
-/// The number of rounds is fixed, because a store that scans its tombstones slows down over time.
-fn queue(opener: MapOpener, dir: &Path, _: Settings) -> Result<Vec<Turn>, StoreError> {
+/// A store that scans its tombstones slows down with every round, so the number of rounds is fixed.
+/// A time limit stops the slowest stores early, which overstates their rate.
+fn queue(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>, StoreError> {
     let map = (opener.open)(dir)?;
     let mut values = Load::new(1, VALUE_LEN);
     let mut append =
         |number| map.write(&[(&ordered_key(number), Some(values.next_pair().1))], false);
     (0..QUEUE_LEN).try_for_each(&mut append)?;
-    let rounds = measure(QUEUE_ROUNDS, Duration::MAX, |number| {
+    let rounds = measure(QUEUE_ROUNDS, settings.duration * QUEUE_TIME_FACTOR, |number| {
         append(QUEUE_LEN + number)?;
         let head = ordered_key(number);
         let mut is_head = false;
@@ -376,7 +379,8 @@ mod tests {
             name: "broken",
             open: |_| Ok(Box::new(Memory { ignores_deletes: true, ..Memory::default() })),
         };
-        let error = queue(opener, Path::new("."), SETTINGS).unwrap_err();
+        let settings = Settings { duration: Duration::from_secs(60), ..SETTINGS };
+        let error = queue(opener, Path::new("."), settings).unwrap_err();
         assert!(error.to_string().contains("head of the queue"), "{error}");
     }
 }

@@ -23,7 +23,7 @@ pub(crate) trait Client: Sized + 'static {
     async fn new(stream: TcpStream) -> Result<Self, StoreError>;
 
     /// Returns true if the server is the leader and accepts writes.
-    async fn is_leader(self) -> Result<bool, StoreError>;
+    async fn check_leader(self) -> Result<bool, StoreError>;
 
     /// Writes a pair and waits for the acknowledgement.
     async fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError>;

@@ -63,7 +63,7 @@ impl Cluster {
         let mut last_error = String::new();
         while start.elapsed() < ELECTION_TIMEOUT {
             for &leader in addresses {
-                let query = async { network::connect::<C>(leader).await?.is_leader().await };
+                let query = async { network::connect::<C>(leader).await?.check_leader().await };
                 match network::block_on(QUERY_TIMEOUT, query) {
                     Ok(true) => {
                         let run = network::run::<C>;
@@ -175,7 +175,7 @@ impl Client for Resp {
         Ok(Resp { stream: BufReader::new(stream), request: Vec::new(), line: String::new() })
     }
 
-    async fn is_leader(mut self) -> Result<bool, StoreError> {
+    async fn check_leader(mut self) -> Result<bool, StoreError> {
         self.put(b"ready", b"yes").await?;
         self.send(&[b"ROLE"]).await?;
         // Skip the array's length and the length of its first element.

@@ -68,7 +68,7 @@ impl Client for Etcd {
         Ok(Etcd { sender, put: Uri::from_static("http://localhost/etcdserverpb.KV/Put") })
     }
 
-    async fn is_leader(mut self) -> Result<bool, StoreError> {
+    async fn check_leader(mut self) -> Result<bool, StoreError> {
         let method = Uri::from_static("http://localhost/etcdserverpb.Maintenance/Status");
         reports_itself_as_leader(&self.call(method, &[]).await?)
     }
