@@ -1,7 +1,8 @@
-//! Deliberate bugs that the tests must find, compiled in only with debug assertions or the feature `canary`.
+//! Deliberate bugs that the tests must detect. They are compiled in only with debug assertions or
+//! the `canary` feature.
 //!
-//! A canary has the number of its row in `docs/internals/canaries.md`. It is switched on for the whole process
-//! with `switch_on`. In a release [`is_on`] is a constant `false` and costs nothing.
+//! Each constant is the number of a row in `docs/internals/canaries.md`. `switch_on` enables one
+//! for the whole process. In a release build, [`is_on`] is the constant `false` and costs nothing.
 
 /// Whether canaries are compiled in. The server refuses to be built for release when they are.
 pub const COMPILED: bool = cfg!(any(feature = "canary", debug_assertions));
@@ -30,21 +31,21 @@ pub const OLD_TERM_COMMITTED_BY_COUNTING: u8 = 10;
 pub const APPLIED_BEFORE_COMMITTED: u8 = 11;
 /// A snapshot is installed without a sync.
 pub const SNAPSHOT_NOT_SYNCED: u8 = 12;
-/// A snapshot says that it is newer than its data.
+/// A snapshot's index is newer than its data.
 pub const SNAPSHOT_NEWER_THAN_DATA: u8 = 13;
 /// The log is trimmed beyond the durable checkpoint.
 pub const LOG_TRIMMED_TOO_FAR: u8 = 14;
-/// A deposed leader reads.
+/// A deposed leader serves reads.
 pub const STALE_READ_ON_DEPOSED_LEADER: u8 = 15;
 /// A leader reads before the first commit of its term.
 pub const READ_BEFORE_FIRST_COMMIT: u8 = 16;
-/// A read is answered before the state is applied that far.
+/// A read is answered before its read index has been applied.
 pub const READ_BEFORE_APPLY: u8 = 17;
-/// Corruption taken for a torn tail.
+/// Corruption is taken for a torn tail.
 pub const CORRUPTION_TAKEN_FOR_TORN_TAIL: u8 = 18;
 /// A sync error is ignored.
 pub const SYNC_ERROR_IGNORED: u8 = 19;
-/// A failed sync is retried and believed.
+/// A failed sync is retried and the result is trusted.
 pub const SYNC_RETRIED_AND_BELIEVED: u8 = 20;
 /// Recovery trusts the page cache.
 pub const RECOVERY_TRUSTS_PAGE_CACHE: u8 = 21;
@@ -68,29 +69,30 @@ pub const LEASE_BY_WALL_CLOCK: u8 = 29;
 pub const COMPACTION_DROPS_NEEDED: u8 = 30;
 /// The checksum does not cover the position.
 pub const POSITION_NOT_COVERED: u8 = 31;
-/// A batch half written when the disk was full becomes visible.
+/// Part of a batch becomes visible when the disk is full.
 pub const HALF_BATCH_VISIBLE: u8 = 32;
 /// A rewrite of value files drops a value that a table points at.
 pub const REWRITE_DROPS_LIVE_VALUE: u8 = 33;
 /// The durable watermark does not advance.
 pub const WATERMARK_STANDS_STILL: u8 = 34;
-/// Who was told to lead and came too late lies down where nobody is told alone.
-pub const HEIR_LIES_IN_BUNK: u8 = 35;
-/// Nobody is told to reap when the thread that did it leaves.
+/// A thread that was woken to lead too late parks where it cannot be woken alone.
+pub const LEADER_PARKS_ON_SHARED_WAITER: u8 = 35;
+/// No thread takes over reaping when the reaping thread leaves.
 pub const REAPER_NOT_REPLACED: u8 = 36;
-/// An append returns the log's last position, which may be another one's by then.
-pub const PLACE_READ_LATE: u8 = 37;
-/// A segment begins while writes to the one before it are in flight.
+/// An append returns the log's last LSN, which may belong to another append by then.
+pub const LSN_READ_LATE: u8 = 37;
+/// A segment is started while writes to the previous one are in flight.
 pub const SEGMENT_BEGINS_EARLY: u8 = 38;
-/// What has become durable behind a gap is acknowledged.
+/// A group is acknowledged although an earlier one is not durable.
 pub const GAP_ACKNOWLEDGED: u8 = 39;
-/// What is committed is given to repair a log whose entry before the corruption was never committed.
+/// Committed entries are supplied to repair a log whose entry before the corruption was never
+/// committed.
 pub const REPAIRED_BEHIND_ANOTHER_TERM: u8 = 43;
-/// A leader of long ago is believed by who has lost its disk since, and has heard nobody else.
+/// A replica that has lost its disk trusts a stale leader without hearing from any other replica.
 pub const LEADER_BELIEVED_ALONE: u8 = 44;
-/// A recovery point says that all was durable that had only been taken.
-pub const POINT_AHEAD_OF_DISK: u8 = 45;
-/// A restart forgets the newest change of members.
+/// A tail hint declares records durable that have only been accepted.
+pub const TAIL_HINT_AHEAD_OF_DISK: u8 = 45;
+/// A restart forgets the newest membership change.
 pub const MEMBERS_FORGOTTEN: u8 = 46;
 /// A directory is locked while writes of an earlier process are under way in it.
 pub const LATE_WRITES_NOT_AWAITED: u8 = 47;

@@ -1,6 +1,5 @@
-//! What can go wrong in a log, in words that a person on call can act on.
+//! The errors of a log or a disk. Each message says what happened and what to do next.
 
-use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
@@ -9,142 +8,201 @@ use rustix::io::Errno;
 /// The result of an operation on a log or a disk.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// What went wrong. Cheap to clone only through [`Error::duplicate`].
-#[derive(Debug)]
+/// The remedy for data that is corrupt or unreadable.
+const REPAIR_ADVICE: &str = "make a copy of the directory, then run `strandline repair` on it to see \
+                             what can be repaired and what would be lost";
+
+/// An error of a log or a disk. [`Error::duplicate`] takes the place of `Clone`.
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The operating system refused an operation.
+    /// A system call failed.
+    #[error("{operation} of {} at offset {offset} failed: {source}{}", path.display(), self.io_advice())]
     Io {
-        /// What was being done, such as `write` or `sync`.
+        /// The operation, such as `write` or `sync`.
         operation: &'static str,
-        /// To which file or directory.
+        /// The file or directory.
         path: PathBuf,
-        /// At which byte offset; 0 where none applies.
+        /// The offset in bytes, or 0 if the operation has none.
         offset: u64,
-        /// Why.
+        /// The error of the operating system.
         source: io::Error,
     },
-    /// Bytes that were durable are not what was written.
+    /// Data that was durable no longer matches what was written.
+    #[error(
+        "{} is corrupt at offset {offset}: expected {expected}, found {found}; {REPAIR_ADVICE}",
+        path.display()
+    )]
     Corruption {
         /// The corrupt file.
         path: PathBuf,
-        /// Offset in bytes of the corrupt structure.
+        /// The offset of the corrupt structure, in bytes.
         offset: u64,
-        /// What should stand there.
+        /// A description of the expected content.
         expected: String,
-        /// What stands there.
+        /// A description of the actual content.
         found: String,
     },
-    /// A file was written by a newer format version than this program knows.
+    /// A file has a newer format than this program supports.
+    #[error(
+        "{} has format version {found}, but this program reads only up to version {known}; \
+         use a newer program",
+        path.display()
+    )]
     FormatVersion {
         /// The file.
         path: PathBuf,
-        /// The newest format version known here.
+        /// The newest supported format version.
         known: u16,
-        /// The one found.
+        /// The format version of the file.
         found: u16,
     },
-    /// Something behind a right checksum that this program does not know: it was written on purpose,
-    /// by another program. Nothing was changed.
+    /// A structure has a valid checksum but an unknown value, so another program wrote it on purpose.
+    /// Nothing was changed.
+    #[error(
+        "{} has an unknown value at offset {offset}: expected {expected}, found {found}; \
+         the file is not corrupt, so open it with the program that wrote it",
+        path.display()
+    )]
     Unknown {
         /// The file.
         path: PathBuf,
-        /// Offset in bytes of what is not known.
+        /// The offset of the unknown value, in bytes.
         offset: u64,
-        /// What this program knows there.
+        /// A description of the supported values.
         expected: String,
-        /// What stands there.
+        /// The actual value.
         found: String,
     },
-    /// Not a file of ours, or one of another log.
+    /// A file belongs to another log or another program.
+    #[error(
+        "{} does not belong here: expected {expected}, found {found}; it may be part of another \
+         store, so check the settings and the mounts",
+        path.display()
+    )]
     Foreign {
         /// The file.
         path: PathBuf,
-        /// What should stand there.
+        /// A description of the expected file.
         expected: String,
-        /// What stands there.
+        /// A description of the actual file.
         found: String,
     },
     /// The log uses a feature that this version no longer supports. Nothing was changed.
+    #[error(
+        "{} belongs to a log that uses {feature}, which this version no longer supports; \
+         nothing was changed, so copy the data out with the version that wrote it",
+        path.display()
+    )]
     RemovedFeature {
         /// The file that shows the use of the feature.
         path: PathBuf,
         /// The name of the feature.
         feature: &'static str,
     },
-    /// Another process, or another handle in this one, uses the directory.
+    /// Another process, or another open log in this process, uses the directory.
+    #[error(
+        "{} is locked: another process uses this directory; stop it or choose another directory",
+        path.display()
+    )]
     Locked {
         /// The lock file.
         path: PathBuf,
     },
     /// An open segment no longer has its path, because the file or a directory above it was
     /// removed, renamed or replaced. The log stops, because recovery would not find its writes.
+    #[error(
+        "{} was removed, renamed or replaced while in use; put the data directory back or \
+         restore it from a backup, then restart",
+        path.display()
+    )]
     Vanished {
         /// The path that the segment should have.
         path: PathBuf,
     },
-    /// No room for the write: it was refused before anything changed. Appends resume by themselves
-    /// when there is room.
+    /// The disk is full. The write was refused before anything changed, and appends succeed again as
+    /// soon as there is space.
+    #[error(
+        "no space for the log in {}: the write was refused; writes resume when space is freed",
+        path.display()
+    )]
     Full {
         /// The directory of the log.
         path: PathBuf,
     },
-    /// The log is as large as it may be: the write was refused before anything changed. Appends resume
-    /// by themselves when it is trimmed.
+    /// The log has reached [`Options::log_size_max`](crate::Options::log_size_max). The write was
+    /// refused before anything changed, and appends succeed again after a trim.
+    #[error(
+        "the log in {} has reached its size limit of {size_max} bytes: it holds positions {first} \
+         to {last} and {held} trimmed segments; writes resume when the oldest records are trimmed",
+        path.display()
+    )]
     Capped {
         /// The directory of the log.
         path: PathBuf,
-        /// How large it may be, in bytes.
+        /// The limit, in bytes.
         size_max: u64,
-        /// The first position held.
+        /// The first LSN in the log.
         first: u64,
-        /// The last one.
+        /// The last LSN in the log.
         last: u64,
-        /// Segments that were trimmed and that readers may hold.
+        /// The number of trimmed segments that cannot be recycled yet.
         held: usize,
     },
-    /// A sync failed and the group could not be saved elsewhere, or the log was found unable to go
-    /// on: every append returns this until the log is opened again.
+    /// A write failed and could not be repeated in another segment. Every append returns this error
+    /// until the log is reopened.
+    #[error(
+        "the log stopped after a failed write ({reason}); no later write was acknowledged; \
+         check the disk, then reopen the log"
+    )]
     Poisoned {
-        /// The first error, as text.
+        /// The message of the original error.
         reason: String,
     },
-    /// A record is larger than the log takes.
+    /// A record is too large.
+    #[error("a record of {size} bytes is over the limit of {size_max} bytes")]
     TooLarge {
-        /// The size in bytes.
+        /// The size of the payload, in bytes.
         size: usize,
-        /// The largest allowed.
+        /// The largest allowed size, in bytes.
         size_max: usize,
     },
-    /// A position that the log does not hold (any more, or yet).
+    /// An LSN has been trimmed or has not been written yet.
+    #[error("position {lsn} is not in the log, which holds {first} to {last}")]
     OutOfRange {
-        /// The position asked for.
+        /// The requested LSN.
         lsn: u64,
-        /// The first position held.
+        /// The first LSN in the log.
         first: u64,
-        /// The last position held.
+        /// The last LSN in the log.
         last: u64,
     },
-    /// Records offered for a repair are not those that stood there: nothing was changed.
+    /// The records supplied for a repair differ from the original ones. Nothing was changed.
+    #[error(
+        "the record supplied for position {lsn} differs from the original: expected {expected}, \
+         found {found}; repair from another copy"
+    )]
     Mismatch {
-        /// The position of the first one that cannot be right.
+        /// The LSN of the first record that cannot be correct.
         lsn: u64,
-        /// What is known of what stood there.
+        /// A description of what is known about the original.
         expected: String,
-        /// What was offered.
+        /// A description of what was supplied.
         found: String,
     },
-    /// A setting that cannot work.
+    /// A setting is out of range or contradicts another.
+    #[error("invalid option: {reason}")]
     InvalidOption {
-        /// Which, and why.
+        /// The setting and the rule that it breaks.
         reason: String,
     },
-    /// The log was closed.
+    /// The log has been closed.
+    #[error("the log is closed")]
     Closed,
 }
 
 impl Error {
-    /// The same error again, for a second recipient. The `io::Error` inside keeps its kind and text.
+    /// Copies the error. An inner `io::Error` keeps its kind and message.
     pub fn duplicate(&self) -> Error {
         match self {
             Error::Io { operation, path, offset, source } => Error::Io {
@@ -204,7 +262,7 @@ impl Error {
         }
     }
 
-    /// Whether there was no room: on the disk, or in a log that is as large as it may be.
+    /// Whether the disk is full or the log has reached its size limit.
     pub fn is_full(&self) -> bool {
         match self {
             Error::Full { .. } | Error::Capped { .. } => true,
@@ -215,8 +273,8 @@ impl Error {
         }
     }
 
-    /// Whether something that is stored could not be read: a bad sector, or a file system that has lost
-    /// its way to it. A write that failed is none.
+    /// Whether stored data could not be read, because of a bad sector or a corrupt file system. A
+    /// failed write does not count.
     pub fn is_unreadable(&self) -> bool {
         let Error::Io { operation, source, .. } = self else { return false };
         matches!(*operation, "open" | "stat" | "map" | "read")
@@ -231,106 +289,15 @@ impl Error {
             })
     }
 
-    /// Whether a file or directory was not there.
+    /// Whether a file or directory does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
-}
 
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Io { operation, path, offset, source } => {
-                let path = path.display();
-                write!(out, "{operation} of {path} at offset {offset} failed: {source}")?;
-                match self.is_unreadable() {
-                    true => out.write_str(
-                        "; what is stored there cannot be read: copy the directory away, then run \
-                         `strandline repair` on it, which says what can be repaired, and what that costs",
-                    ),
-                    false => Ok(()),
-                }
-            }
-            Error::Corruption { path, offset, expected, found } => write!(
-                out,
-                "{} is corrupt at offset {offset}: expected {expected}, found {found}; copy the \
-                 directory away, then run `strandline repair` on it, which says what can be repaired, and what \
-                 that costs",
-                path.display()
-            ),
-            Error::FormatVersion { path, known, found } => write!(
-                out,
-                "{} has format version {found}; this program reads up to {known}: use a newer one",
-                path.display()
-            ),
-            Error::Unknown { path, offset, expected, found } => write!(
-                out,
-                "{} has something unknown at offset {offset}: expected {expected}, found {found}; \
-                 it is not corrupt: use the program that wrote it",
-                path.display()
-            ),
-            Error::Foreign { path, expected, found } => write!(
-                out,
-                "{} does not belong here: expected {expected}, found {found}; are the \
-                 settings right, and the mounts? It may be another store's",
-                path.display()
-            ),
-            Error::RemovedFeature { path, feature } => write!(
-                out,
-                "{} belongs to a log that uses {feature}, which this version no longer supports; \
-                 nothing was changed: copy the data out with the version that wrote it",
-                path.display()
-            ),
-            Error::Locked { path } => write!(
-                out,
-                "{} is locked: another process uses this directory; stop it or choose another",
-                path.display()
-            ),
-            Error::Vanished { path } => write!(
-                out,
-                "{} was removed, renamed or replaced while in use; put the data directory back or \
-                 restore it from a backup, then restart",
-                path.display()
-            ),
-            Error::Full { path } => write!(
-                out,
-                "no space for the log in {}: the write was refused; free space and writes resume",
-                path.display()
-            ),
-            Error::Capped { path, size_max, first, last, held } => write!(
-                out,
-                "the log in {} has reached its largest size of {size_max} bytes: it holds the positions \
-                 {first} to {last} and {held} trimmed segments; it goes on when whoever needs the oldest \
-                 ones lets them be trimmed",
-                path.display()
-            ),
-            Error::Poisoned { reason } => write!(
-                out,
-                "the log stopped after a failed write ({reason}): nothing after it was \
-                 acknowledged; check the disk, then open the log again"
-            ),
-            Error::TooLarge { size, size_max } => {
-                write!(out, "a record of {size} bytes is over the limit of {size_max} bytes")
-            }
-            Error::OutOfRange { lsn, first, last } => {
-                write!(out, "position {lsn} is not in the log, which holds {first} to {last}")
-            }
-            Error::Mismatch { lsn, expected, found } => write!(
-                out,
-                "what was offered for position {lsn} is not what stood there: expected {expected}, \
-                 found {found}; take it from another source"
-            ),
-            Error::InvalidOption { reason } => write!(out, "invalid option: {reason}"),
-            Error::Closed => write!(out, "the log is closed"),
-        }
-    }
-}
-
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Error::Io { source, .. } => Some(source),
-            _ => None,
+    fn io_advice(&self) -> String {
+        match self.is_unreadable() {
+            true => format!("; the data there cannot be read, so {REPAIR_ADVICE}"),
+            false => String::new(),
         }
     }
 }

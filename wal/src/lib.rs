@@ -1,6 +1,7 @@
-//! An ordered, durable, checksummed sequence of records on one disk.
+//! A write-ahead log: an ordered, durable, checksummed sequence of records on one disk.
 //!
-//! [`Wal`] is the log. What was waited for is there whatever happens, and is read from the beginning after a start:
+//! [`Wal::append`] assigns a record its log sequence number ([`Lsn`]), and [`Wal::wait`] returns once
+//! the record will survive a crash or a power cut. Concurrent writers share fsyncs (group commit).
 //!
 //! ```
 //! use strandline_wal::{Options, Wal, disk::RealDisk};
@@ -9,24 +10,25 @@
 //! # let options = Options { segment_size: 1 << 20, ..Options::default() };
 //! let (wal, _) = Wal::open(disk, &dir, options)?;
 //! let last = wal.append(b"a record")?;
-//! wal.wait(last)?; // on disk: all up to this one
+//! wal.wait(last)?; // this record and all earlier ones are durable
 //!
 //! let mut reader = wal.reader(wal.first());
 //! while let Some(records) = reader.next_records()? {
 //!     for record in records.iter() {
-//!         let (position, record) = record.map_err(|refusal| refusal.to_string())?;
+//!         let (position, record) = record.map_err(|error| error.to_string())?;
 //!         assert_eq!((position, record.payload), (last, &b"a record"[..]));
 //!     }
 //! }
-//! wal.trim(last); // not needed any more: its files are used again
-//! wal.close()?; // so does dropping the last handle, which keeps errors to itself
+//! wal.trim(last); // allows whole segments up to here to be recycled
+//! wal.close()?; // dropping the last handle also closes, but ignores errors
 //! # std::fs::remove_dir_all(&dir)?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! On a full disk [`append`](Wal::append) refuses before anything has changed, and takes records again when there is room.
+//! On a full disk, `append` fails before anything has changed, and succeeds again once there is space.
 //!
-//! Who does not want to hold a thread until a record is durable [`submit`](Wal::submit)s it, and polls or is called back:
+//! To append without blocking a thread until the record is durable, call [`submit`](Wal::submit) and
+//! await the ticket:
 //!
 //! ```
 //! use strandline_wal::{Options, Wal, disk::RealDisk};
@@ -48,9 +50,9 @@
 //! # let disk = Arc::new(RealDisk::open(&dir, None)?);
 //! # let (wal, _) = Wal::open(disk, &dir, Options { segment_size: 1 << 20, ..Options::default() })?;
 //! let work = async {
-//!     let first = wal.submit(&[b"a record"])?; // taken, with its place; not durable yet
+//!     let first = wal.submit(&[b"a record"])?; // has its LSN, but is not durable yet
 //!     let second = wal.submit(&[b"another"])?;
-//!     second.await?; // both are on disk: durability has no gaps
+//!     second.await?; // records become durable in order
 //!     assert!(first.is_durable());
 //!     strandline_wal::Result::Ok(())
 //! };
@@ -60,17 +62,33 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! An event loop opens the log with [`Options::events`] and drives it by [`Wal::pump`] whenever
+//! An event loop opens the log with [`Options::events`] and calls [`Wal::pump`] whenever
 //! [`Wal::completion_fd`] is readable. `examples/futures.rs` runs a thousand writers on one thread.
 //!
-//! A process with many logs opens them on one [`SharedDisk`](disk::SharedDisk): they share the
-//! background thread.
+//! A process with many logs can open them on one [`SharedDisk`](disk::SharedDisk), so that they share
+//! one background thread.
+//!
+//! # Source layout
+//!
+//! Each folder uses only those below it.
+//!
+//! | folder | contents |
+//! |---|---|
+//! | `wal` | the public API |
+//! | `repair` | scrubbing, repair from another copy, offline check and salvage |
+//! | `read` | readers |
+//! | `driver` | the threads that commit, and the background worker |
+//! | `write` | the state machine of the write path, without I/O |
+//! | `recovery` | opening a log after a crash |
+//! | `segments` | creating, sizing, recycling and removing segment files |
+//! | `format` | encoding and decoding |
+//! | [`disk`] | the disk interface, with a real and a simulated implementation |
 
 pub mod canary;
 pub mod disk;
+mod driver;
 mod error;
 mod format;
-mod maintenance;
 mod options;
 mod read;
 mod recovery;
@@ -81,39 +99,39 @@ mod sync;
 mod wal;
 mod write;
 
+pub use driver::DurableHook;
+pub use driver::scrub_state::Corruption;
 pub use error::{Error, Result};
 pub use format::segment::{SegmentHeader, SegmentId};
 pub use format::{frame, parts, record};
-pub use maintenance::preallocation::Space;
-use maintenance::worker::BackgroundWorker;
 pub use options::Options;
 pub use read::reader::{Reader, Records};
 pub use recovery::{Recovery, Tail};
 pub use repair::dump::inspect_segment;
 pub use repair::online::Repaired;
 pub use repair::salvage::{Positions, Salvage};
-pub use repair::scrub::{Corruption, Scrub};
+pub use repair::scrub::Scrub;
 pub use repair::verify::{Verification, verify};
 pub use segments::removal::remove;
-pub use stats::Stats;
 pub use stats::histogram::Histogram;
+pub use stats::{Space, Stats};
+pub use wal::Wal;
 pub use wal::ticket::Ticket;
-pub use wal::{DurableHook, Wal};
 
-/// A place in the local log: the number of a record, dense, counted from 1. 0 is before the first.
+/// A log sequence number: the position of a record in the local log. Records are numbered from 1
+/// without gaps, and 0 means "before the first record".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lsn(pub u64);
 
 impl Lsn {
-    /// Positions after this one are never given, and are refused where they are read: so that
-    /// counting on from one that was read cannot overflow.
+    /// The highest LSN. Decoders refuse higher values, so that arithmetic on LSNs cannot overflow.
     pub(crate) const MAX: Lsn = Lsn(u64::MAX / 2);
 
-    /// The position after this one.
+    /// The next LSN.
     ///
     /// # Panics
     ///
-    /// At the end of all numbers, which a log does not reach in any lifetime.
+    /// If the value is `u64::MAX`, which no log reaches.
     #[must_use]
     pub fn next(self) -> Lsn {
         Lsn(self.0.checked_add(1).expect("2^64 records are never written"))

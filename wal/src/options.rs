@@ -1,60 +1,68 @@
-//! Settings of a log.
+//! The settings of a log.
 
 use std::hash::{BuildHasher, RandomState};
 
 use crate::format::frame::BLOCK_LEN;
 use crate::format::parts;
 use crate::format::record::{PAYLOAD_LEN_MAX, RECORD_HEADER_LEN};
-use crate::format::segment::segment_room;
+use crate::format::segment::{SEGMENT_LEN_MIN, segment_capacity};
 use crate::{Error, Result};
 
-/// Settings of a log. The defaults suit a server with an NVMe disk.
+/// The settings of a log. The defaults suit both a small embedded store and a busy server.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Bytes of one segment file; a multiple of 4096, from 64 KiB to 4 GiB. Default 64 MiB.
+    /// The largest size of a segment file, in bytes: a multiple of 4096, from 64 KiB to 4 GiB. It also
+    /// limits the size of a record. The default is 64 MiB.
     pub segment_size: u64,
-    /// How many spare segments are kept ready beside the one reserved for a failing disk. Default 2.
+    /// The size of the first segments, in bytes. Segments grow towards `segment_size` with the write
+    /// rate, and shrink back when the log is idle. All segments have the size `segment_size` if this
+    /// value is not smaller, or if `log_size_max` is set. The default is 256 KiB.
+    pub segment_size_min: u64,
+    /// How many segments are kept preallocated, from 1 to 64. One more is reserved for recovering from
+    /// a failed write. The default is 2.
     pub preallocated_segments: usize,
-    /// How many durable writes are in flight at the most; 0 takes the disk's own bound, and the bound
-    /// is never exceeded. Default 0.
+    /// The most durable writes in flight. The disk's own limit always applies. The default, 0, adds no
+    /// further limit.
     pub depth_max: usize,
-    /// How many are in flight while enough waits. 0 lets the log find the number at which most bytes are
-    /// acknowledged per second, while it runs; another one is kept to, within the bound. Default 0.
+    /// A fixed number of durable writes to keep in flight under load, within `depth_max`. With the
+    /// default, 0, the log searches for the depth with the highest throughput while it runs.
     pub depth: usize,
-    /// A group of this many bytes is sealed, in bytes. Default 1 MiB.
+    /// The size at which a group is sealed, in bytes, from 4 KiB to 256 MiB. The default is 1 MiB.
     pub group_size_max: usize,
-    /// Bytes of records that may wait for the disk; appends wait beyond that. Default 64 MiB.
+    /// How many bytes of records may wait for the disk before appends block. The default is 64 MiB.
     pub pending_size_max: usize,
-    /// How far apart recovery points are in the segment that is written, in bytes: opening the log after a crash reads
-    /// two or three times as much of it, and each is a write of one block more. Behind groups of 512 KiB and more they are
-    /// eight times as far apart, and opening reads up to ten times as much. At most 4 GiB. 0 for none: then opening
-    /// reads that segment whole, and meets any corruption in it. Default 4 MiB.
+    /// The distance between tail hints in the active segment, in bytes, at most 4 GiB. The default is
+    /// 4 MiB.
+    ///
+    /// Each hint costs one extra block write. Recovery then reads two or three times this distance, or
+    /// up to ten times after groups of 512 KiB or more. With 0 there are no hints, and recovery reads
+    /// the whole newest segment and detects any corruption in it.
     pub tail_hint_interval: u64,
-    /// Whether a suspect tail is left as it was found until [`Wal::fence`](crate::Wal::fence) is called, or the first append,
-    /// for who has to note elsewhere what may be missing before it is voided. Default false.
+    /// Leave a [suspect tail](crate::Tail::Suspect) untouched until [`Wal::fence`](crate::Wal::fence)
+    /// or the first append. A replica uses this to record first that it may have lost entries. The
+    /// default is `false`.
     pub keep_suspect_tail: bool,
-    /// Whether a log whose newest segment is corrupt is opened all the same, for who can get from elsewhere what is missing:
-    /// the corruption is like that in an older segment, and [`Wal::repair`](crate::Wal::repair) repairs it. Where nothing sound
-    /// follows it the log is not opened. Default false.
+    /// Open the log even if its newest segment is corrupt, so that [`Wal::repair`](crate::Wal::repair)
+    /// can restore it from another copy. Opening still fails if no valid group follows the corruption.
+    /// The default is `false`.
     pub allow_corrupt_tail: bool,
-    /// Whether there is a log already, as whoever builds on it may know: if its files are gone that is an error, and no new log
-    /// is begun. Default false.
+    /// Fail instead of creating a new log if the directory holds none. The default is `false`.
     pub must_exist: bool,
-    /// Whether the log runs a thread of its own that prepares spares and marks an idle tail. Without
-    /// it the caller does that with [`Wal::prepare`](crate::Wal::prepare). Default true.
+    /// Run a background thread that preallocates segments and marks an idle tail. Without it, the
+    /// caller must call [`Wal::prepare`](crate::Wal::prepare). The default is `true`.
     pub background: bool,
-    /// Whether durable writes are never made by the threads that wait but complete by themselves and
-    /// are announced at [`Wal::completion_fd`](crate::Wal::completion_fd): for an event loop that
-    /// drives the log by [`Wal::pump`](crate::Wal::pump). Default false.
+    /// Perform all writes asynchronously and signal their completion on
+    /// [`Wal::completion_fd`](crate::Wal::completion_fd). This is for an event loop that calls
+    /// [`Wal::pump`](crate::Wal::pump). The default is `false`.
     pub events: bool,
-    /// Bytes that the log's files may have together; 0 for no bound. At the bound appends are refused with
-    /// [`Error::Capped`] until the log is trimmed. Default 0.
+    /// The limit on the total size of the log's files, in bytes. At the limit, appends fail with
+    /// [`Error::Capped`] until the log is trimmed. The default, 0, means no limit.
     pub log_size_max: u64,
-    /// Whether groups are compressed (LZ4) where that saves a block and an eighth at least. It is done
-    /// by whoever submits a group, while the log is locked: it costs processor time to save bytes on the disk. A
-    /// log is read whatever this says. Default false.
+    /// Compress a group with LZ4 if that saves at least one block and an eighth of its size. This
+    /// costs processor time under the log's lock. Compressed groups can be read regardless of this
+    /// setting. The default is `false`.
     pub compress: bool,
-    /// The identity given to a log that is created; drawn anew by default.
+    /// The id of the log, if a new one is created. The default is random.
     pub new_log_id: u64,
 }
 
@@ -62,6 +70,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             segment_size: 64 << 20,
+            segment_size_min: 256 << 10,
             preallocated_segments: 2,
             depth_max: 0,
             depth: 0,
@@ -81,56 +90,50 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Checks that the settings can work together.
+    /// Checks that the settings are within their limits and consistent.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidOption`] that names the setting and its bounds.
+    /// [`Error::InvalidOption`], which names the setting and its limits.
     pub fn validate(&self) -> Result<()> {
-        let refuse = |reason: String| Err(Error::InvalidOption { reason });
-        if !(64 << 10..=4 << 30).contains(&self.segment_size) {
-            return refuse(format!("segment_size {} is not 64 KiB to 4 GiB", self.segment_size));
+        let require = |is_valid: bool, name: &str, value: &dyn std::fmt::Display, rule: &str| {
+            let reason = || format!("{name} is {value}, but must be {rule}");
+            is_valid.then_some(()).ok_or_else(|| Error::InvalidOption { reason: reason() })
+        };
+        for (name, size) in
+            [("segment_size", self.segment_size), ("segment_size_min", self.segment_size_min)]
+        {
+            let is_valid =
+                (SEGMENT_LEN_MIN..=4 << 30).contains(&size) && size.is_multiple_of(BLOCK_LEN);
+            require(is_valid, name, &size, "a multiple of 4096 from 64 KiB to 4 GiB")?;
         }
-        if !self.segment_size.is_multiple_of(BLOCK_LEN) {
-            return refuse(format!("segment_size {} is no multiple of 4096", self.segment_size));
-        }
-        if self.tail_hint_interval > 4 << 30 {
-            return refuse(format!(
-                "tail_hint_interval {} is not 0 to 4 GiB",
-                self.tail_hint_interval
-            ));
-        }
-        if self.preallocated_segments == 0 || self.preallocated_segments > 64 {
-            return refuse(format!(
-                "preallocated_segments {} is not 1 to 64",
-                self.preallocated_segments
-            ));
-        }
-        if !(4096..=256 << 20).contains(&self.group_size_max) {
-            return refuse(format!(
-                "group_size_max {} is not 4 KiB to 256 MiB",
-                self.group_size_max
-            ));
-        }
-        if self.pending_size_max < self.group_size_max {
-            return refuse("pending_size_max is under group_size_max".into());
-        }
-        // The active segment, the spares, the one kept for a failing write, and one to be trimmed.
-        let files = u64::try_from(self.preallocated_segments + 3).unwrap_or(u64::MAX);
-        if self.log_size_max > 0 && self.log_size_max / self.segment_size < files {
-            let size_max = self.log_size_max;
-            return refuse(format!("log_size_max {size_max} has no room for {files} segments"));
-        }
-        Ok(())
+        let interval = self.tail_hint_interval;
+        require(interval <= 4 << 30, "tail_hint_interval", &interval, "at most 4 GiB")?;
+        let count = self.preallocated_segments;
+        require((1..=64).contains(&count), "preallocated_segments", &count, "from 1 to 64")?;
+        let group = self.group_size_max;
+        let is_valid = (4096..=256 << 20).contains(&group);
+        require(is_valid, "group_size_max", &group, "from 4 KiB to 256 MiB")?;
+        let pending = self.pending_size_max;
+        require(pending >= group, "pending_size_max", &pending, "at least group_size_max")?;
+        // The preallocated segments, the reserve, the active segment and one to be trimmed.
+        let files = u64::try_from(count + 3).unwrap_or(u64::MAX);
+        let is_valid = self.log_size_max == 0 || self.log_size_max / self.segment_size >= files;
+        require(is_valid, "log_size_max", &self.log_size_max, &format!("at least {files} segments"))
     }
 
-    /// The largest payload that fits into a segment of this size, in bytes.
+    /// The smallest and the largest size of a new segment.
+    pub(crate) fn segment_size_bounds(&self) -> (u64, u64) {
+        // A resize holds segments of two sizes at once, for which a size limit leaves no room.
+        let min = if self.log_size_max > 0 { self.segment_size } else { self.segment_size_min };
+        (min.min(self.segment_size), self.segment_size)
+    }
+
+    /// The largest payload of one record, in bytes.
     pub fn payload_len_max(&self) -> usize {
-        // What stands before a group's records, and the padding behind them.
-        let room = segment_room(self.segment_size) - BLOCK_LEN;
-        let room = usize::try_from(room).unwrap_or(usize::MAX);
-        // A payload in parts has their checksums behind it.
-        let room = room - RECORD_HEADER_LEN;
+        // One block is set aside for the group's header and padding.
+        let room = segment_capacity(self.segment_size) - BLOCK_LEN;
+        let room = usize::try_from(room).unwrap_or(usize::MAX) - RECORD_HEADER_LEN;
         PAYLOAD_LEN_MAX.min(room - parts::table_len(room))
     }
 }

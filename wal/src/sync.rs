@@ -1,5 +1,5 @@
-//! What threads of the log meet at. The models in `wal/models/`, which compile this crate once more, put the
-//! types of loom in its place, which takes the threads through every order.
+//! Synchronization primitives. The models in `wal/models/` compile this crate with loom's types in
+//! their place, to explore every interleaving of threads.
 
 #[cfg(not(models))]
 mod system {

@@ -48,7 +48,7 @@ const CANARIES: [(u8, u64, Checker, &str); 12] = [
     (canary::POSITION_NOT_COVERED, 1000, misdirected_write, "no error was reported"),
     (canary::HALF_BATCH_VISIBLE, 200, simulation, "leaves nothing behind"),
     (canary::WATERMARK_STANDS_STILL, 50, simulation, "hangs"),
-    (canary::POINT_AHEAD_OF_DISK, 200, simulation, ""),
+    (canary::TAIL_HINT_AHEAD_OF_DISK, 200, simulation, ""),
     (canary::LATE_WRITES_NOT_AWAITED, 200, orphaned_writes, ""),
 ];
 

@@ -40,8 +40,7 @@ pub(crate) fn trim_log(core: &mut Core, sender: &mut Sender) {
         core.applier.request_flush();
     }
     let stats = core.db().log().stats();
-    let segments = u64::try_from(stats.segments_in_use).expect("a count fits 64 bits");
-    let len = segments.saturating_mul(core.options.db.wal.segment_size);
+    let len = stats.live_bytes;
     let mut len_max = core.options.retention_bytes_max;
     let lacks_room = lacks_room(&stats) && !core.options.is_witness;
     if lacks_room {

@@ -149,10 +149,9 @@ fn retain_log(server: &Server, is_short: &mut bool) {
     let (replicas, db) = (server.store.replicas(), server.store.db());
     let Some(needed) = replicas.needed() else { return db.keep_from(None) };
     let stats = db.log().stats();
-    let segments = u64::try_from(stats.segments_in_use).unwrap_or(u64::MAX);
     let times = if replicas.is_syncing() { FULL_SYNC_RETENTION_FACTOR } else { 1 };
     let kept_max = server.live.retention_bytes_max.load(Ordering::Relaxed).saturating_mul(times);
-    let is_long = segments.saturating_mul(db.log().segment_size()) > kept_max;
+    let is_long = stats.live_bytes > kept_max;
     let lacks_room = matches!(stats.space, Space::Full | Space::Capped) && needed <= db.flushed();
     if !is_long && !lacks_room {
         *is_short = false;

@@ -90,7 +90,7 @@ const MODELS: &[Model] = &[
         pending_size_max: 1 << 20,
         work: commit_or_ask,
         // The futex of the models spins, so a lost wakeup exceeds loom's branch limit.
-        canaries: &[(canary::HEIR_LIES_IN_BUNK, "maximum number of branches")],
+        canaries: &[(canary::LEADER_PARKS_ON_SHARED_WAITER, "maximum number of branches")],
     },
     Model {
         name: "reservation: batches",
@@ -101,7 +101,7 @@ const MODELS: &[Model] = &[
         fails: NONE,
         pending_size_max: 1 << 20,
         work: reserve,
-        canaries: &[(canary::PLACE_READ_LATE, "another record")],
+        canaries: &[(canary::LSN_READ_LATE, "another record")],
     },
     Model {
         name: "reservation: no room for a second batch",

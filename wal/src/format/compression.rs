@@ -1,6 +1,6 @@
-//! How the records of a group stand in its body: as they are, or compressed.
+//! Compressed group bodies.
 //!
-//! A group that says [`FLAG_LZ4`] has a body of a *preamble* and one LZ4 block:
+//! The body of a group with [`FLAG_LZ4`] consists of a *preamble* and one LZ4 block:
 //!
 //! ```text
 //! 0         4         8          12      16
@@ -9,11 +9,12 @@
 //! +---------+---------+----------+-------+-----------+
 //! ```
 //!
-//! The group's own checksum covers all of it, as it stands on the disk: who only checks needs to
-//! decode nothing. The preamble has a checksum of its own, so that it still says what the records
-//! were where the block behind it is corrupt: a repair is judged by it, whichever compressor made the
-//! block. A group is compressed when it is given its place, by whoever submits it, and only if that saves
-//! a block and an eighth: otherwise it is written as it is. See `docs/format/log.md`.
+//! The group's checksum covers the compressed body, so verifying it needs no decompression. The
+//! preamble has its own checksum. It still identifies the records if the block is corrupt, so a
+//! repair can be verified regardless of which compressor produced the block.
+//!
+//! A group is compressed when it is submitted, and only if that saves at least one block and an
+//! eighth of its size. See `docs/format/log.md`.
 
 use std::borrow::Cow;
 
@@ -25,23 +26,22 @@ use crate::format::frame::{
     len_on_disk, u32_at,
 };
 
-/// Bytes before the block.
+/// The size of the preamble, in bytes.
 pub(crate) const PREAMBLE_LEN: usize = 16;
 
-/// No group has more bytes of records than this, and none that says so is decoded: 256 MiB, the largest
-/// group that can be asked for.
+/// The largest uncompressed size that is accepted. It equals the upper limit of `group_size_max`.
 pub(crate) const RAW_LEN_MAX: usize = 256 << 20;
 
-/// One byte of an LZ4 block stands for so many at the most. A block that is shorter than this says of
-/// its length cannot be one, and nothing is allocated for it.
+/// The highest compression ratio of LZ4. A preamble that claims more is refused before memory is
+/// allocated.
 const EXPANSION_MAX: usize = 255;
 
-/// What the records of an encoded group were.
+/// Identifies the records of a compressed group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Preamble {
-    /// Their bytes.
+    /// Their uncompressed size, in bytes.
     pub raw_len: u32,
-    /// The checksum of those bytes.
+    /// The checksum of the uncompressed bytes.
     pub raw_crc: u32,
 }
 
@@ -55,7 +55,7 @@ impl Preamble {
         bytes
     }
 
-    /// The preamble at the start of a body, if it is whole.
+    /// Decodes the preamble at the start of a body. Returns `None` if it is corrupt.
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let bytes = body.first_chunk::<PREAMBLE_LEN>()?;
         let is_whole = crc32fast::hash(&bytes[..12]) == u32_at(bytes, 12) && bytes[8..12] == [0; 4];
@@ -63,10 +63,11 @@ impl Preamble {
     }
 }
 
-/// Compresses `records` into `buffer` behind room for a group's header and `front` bytes more, if that is worth it.
+/// Compresses `records` into `buffer`, after space for the group header. Returns `None` if that
+/// saves too little.
 pub(crate) fn compress(records: &[u8], raw_crc: u32, mut buffer: Buffer) -> Option<Buffer> {
     let raw_len = u32::try_from(records.len()).ok()?;
-    // A group takes a block at least.
+    // No group is smaller than one block.
     if len_on_disk(raw_len) <= BLOCK_LEN || records.len() > RAW_LEN_MAX {
         return None;
     }
@@ -75,7 +76,7 @@ pub(crate) fn compress(records: &[u8], raw_crc: u32, mut buffer: Buffer) -> Opti
     buffer.clear();
     buffer.resize(start + get_maximum_output_size(records.len()));
     let written = compress_into(records, &mut buffer.as_mut_slice()[start..]);
-    let body_len = PREAMBLE_LEN + written.expect("the room that it asked for is there");
+    let body_len = PREAMBLE_LEN + written.expect("the buffer has the maximum output size");
     let is_less = u32::try_from(body_len).is_ok_and(|len| len_on_disk(len) < len_on_disk(raw_len));
     if !is_less || body_len > records.len() - records.len() / 8 {
         return None;
@@ -92,17 +93,17 @@ impl GroupHeader {
         self.flags & FLAG_ENCRYPTED != 0
     }
 
-    /// Whether its records stand compressed in its body.
+    /// Whether the body is compressed.
     pub fn is_compressed(&self) -> bool {
         self.flags & FLAG_LZ4 != 0
     }
 
-    /// The records' bytes from a body whose checksum is right.
+    /// Returns the records of a body whose checksum has been verified.
     ///
     /// # Errors
     ///
-    /// [`GroupDecodeError::Encoding`] if it is not one that this program writes; [`GroupDecodeError::Encrypted`] if
-    /// it is encrypted.
+    /// [`GroupDecodeError::Encoding`] if a compressed body is invalid, or
+    /// [`GroupDecodeError::Encrypted`].
     pub fn decode_body<'a>(&self, body: &'a [u8]) -> Result<Cow<'a, [u8]>, GroupDecodeError> {
         if self.is_encrypted() {
             return Err(GroupDecodeError::Encrypted);
@@ -114,16 +115,16 @@ impl GroupHeader {
     }
 }
 
-/// The records of a preamble and a block.
+/// Decompresses a body and verifies it against its preamble.
 pub(crate) fn decompress(body: &[u8]) -> Result<Vec<u8>, GroupDecodeError> {
     let refuse = |reason| Err(GroupDecodeError::Encoding(reason));
     let Some(preamble) = Preamble::decode(body) else {
-        return refuse("a preamble that does not check");
+        return refuse("a corrupt preamble");
     };
     let block = &body[PREAMBLE_LEN..];
     let raw_len = usize::try_from(preamble.raw_len).unwrap_or(usize::MAX);
     if raw_len > RAW_LEN_MAX.min(block.len().saturating_mul(EXPANSION_MAX)) {
-        return refuse("a length of records that never comes of such a block");
+        return refuse("an uncompressed length that is impossible for its block");
     }
     let mut records = vec![0; raw_len];
     match decompress_into(block, &mut records) {
@@ -132,7 +133,7 @@ pub(crate) fn decompress(body: &[u8]) -> Result<Vec<u8>, GroupDecodeError> {
     }
     match crc32fast::hash(&records) == preamble.raw_crc {
         true => Ok(records),
-        false => refuse("records whose checksum is not that of the preamble"),
+        false => refuse("records that do not match the preamble's checksum"),
     }
 }
 
@@ -165,14 +166,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_compressed_is_decoded() {
+    fn compression_round_trips() {
         let body = compressed(&records()).unwrap();
         assert!(body.len() < records().len());
         assert_eq!(header(&body).decode_body(&body).unwrap(), records());
     }
 
     #[test]
-    fn what_saves_little_is_left_as_it_is() {
+    fn a_group_is_not_compressed_if_that_saves_little() {
         assert!(compressed(&[7; 4000]).is_none(), "it takes one block already");
         assert!(compressed(&[7; 4033]).is_some());
         let mut noise = vec![0; 20_000];
@@ -182,7 +183,7 @@ mod tests {
         assert!(compressed(&noise).is_none(), "under an eighth");
     }
 
-    /// Also behind a right checksum: what is corrupt is told, and nothing panics.
+    /// Corruption is reported without a panic, even if the group's checksum is valid.
     #[test]
     fn every_flipped_bit_and_every_cut_is_refused_or_means_the_same() {
         let body = compressed(&records()).unwrap();
@@ -199,15 +200,15 @@ mod tests {
         }
     }
 
-    /// 4 GiB were asked for by a body of 40 bytes.
+    /// Regression: a body of 40 bytes caused an allocation of 4 GiB.
     #[test]
-    fn lengths_are_bounded_before_memory_is_asked_for() {
+    fn lengths_are_checked_before_allocating() {
         for raw_len in [u32::MAX, 256 << 20, 24 * 255 + 1] {
             let preamble = Preamble { raw_len, raw_crc: 0 }.encode();
             let body = [&preamble[..], &[0; 24]].concat();
-            let refusal = header(&body).decode_body(&body).unwrap_err();
+            let error = header(&body).decode_body(&body).unwrap_err();
             assert!(
-                matches!(refusal, GroupDecodeError::Encoding(reason) if reason.contains("length"))
+                matches!(error, GroupDecodeError::Encoding(reason) if reason.contains("length"))
             );
         }
     }

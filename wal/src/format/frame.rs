@@ -1,10 +1,10 @@
-//! Group framing: what is written and made durable together.
+//! The header of a group, which is the unit that is written and made durable at once.
 //!
-//! A group starts at a multiple of `BLOCK_LEN` in its segment: a header of [`GROUP_HEADER_LEN`]
-//! bytes, then its records, then zeros up to the next block. The header says where it stands
-//! (`sequence`, `offset`), which records it brings (`first`, `count`), what was durable when it
-//! was sealed (`durable`), and which groups came before it (`chain`), so that a stale group of a
-//! recycled segment, a misdirected write and a gap are all refused. See `docs/format/log.md`.
+//! A group starts at a block boundary. It consists of a header of [`GROUP_HEADER_LEN`] bytes, the
+//! records, and zeros up to the next block. The header records the group's location (`sequence`,
+//! `offset`), its records (`first`, `count`), the durable LSN when it was sealed (`durable`) and a
+//! hash of all earlier groups (`chain`). Together they expose stale groups in a recycled segment,
+//! misdirected writes and gaps. See `docs/format/log.md`.
 
 use std::path::Path;
 
@@ -15,117 +15,140 @@ use crate::{Error, Lsn, disk::ALIGNMENT_MAX};
 pub(crate) const BLOCK_LEN: u64 = 4096;
 const _: () = assert!(ALIGNMENT_MAX == 4096, "a block is what any disk writes aligned");
 
-/// Bytes before a group's records.
+/// The size of a group header, in bytes.
 pub const GROUP_HEADER_LEN: usize = 64;
 
-/// First bytes of every group.
+/// The first bytes of every group.
 const MAGIC: u32 = u32::from_le_bytes(*b"SLGR");
 
-/// The format version written here.
+/// The format version that this program writes.
 pub(crate) const FORMAT_VERSION: u16 = 1;
 
-/// Set in the marker that ends a log that was closed in order.
+/// Set on the marker that ends a cleanly closed log.
 pub(crate) const FLAG_CLOSED: u16 = 1;
 
-/// Set in a group whose records are compressed: see [`encoding`](crate::format::compression).
+/// Set on a group whose body is [compressed](super::compression).
 pub(crate) const FLAG_LZ4: u16 = 2;
 
 /// Reserved. Earlier versions set this flag on encrypted groups, which are now refused.
 pub(crate) const FLAG_ENCRYPTED: u16 = 4;
 
-/// What stands in front of a group's records. A group without records is a *marker*: it only says
-/// what was durable.
+/// The header of a group. A group without records is a *marker*, which only records the durable
+/// LSN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupHeader {
-    /// 1 in the marker of an orderly close; in groups with records 2 where they are compressed, and 4 where
-    /// the body is encrypted; else 0.
+    /// 1 on the marker of a clean close, 2 on a compressed group, otherwise 0. The value 4 is
+    /// reserved.
     pub flags: u16,
-    /// The sequence of the segment it was written to.
+    /// The sequence number of the segment that the group was written to.
     pub sequence: u64,
-    /// Where it starts in the segment, in bytes.
+    /// The offset of the group in the segment, in bytes.
     pub offset: u64,
-    /// Its first record's position; the next one's, in a marker.
+    /// The LSN of the first record. In a marker, the next LSN to be assigned.
     pub first: Lsn,
-    /// How many records it has.
+    /// The number of records.
     pub count: u32,
-    /// How many bytes its body takes on disk: those of its records, unless they are compressed or encrypted.
+    /// The size of the body on disk, in bytes, without padding.
     pub body_len: u32,
-    /// All up to here was durable when the group was sealed.
+    /// All records up to this LSN were durable when the group was sealed.
     pub durable: Lsn,
-    /// Hash over the groups before it.
+    /// The hash over all earlier groups.
     pub chain: u64,
-    /// CRC-32 of the body as it stands on disk.
+    /// The CRC-32 of the body as stored on disk.
     pub body_crc: u32,
 }
 
-/// Why bytes are not the group that belongs there.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The reason why some bytes are not the expected group.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GroupDecodeError {
-    /// No group header: wrong magic, or zeros.
+    /// The magic bytes are missing.
+    #[error("no group header")]
     NotAGroup,
-    /// The header's own checksum does not match.
+    /// The checksum of the header does not match.
+    #[error("header checksum {found:#010x} instead of {expected:#010x}")]
     HeaderChecksum {
-        /// As stored.
+        /// The stored checksum.
         expected: u32,
-        /// As computed.
+        /// The computed checksum.
         found: u32,
     },
-    /// Written by a newer program.
+    /// The group has a newer format version.
+    #[error("format version {0}")]
     FormatVersion(u16),
-    /// A right checksum over something that this program does not know.
+    /// The checksum is valid, but a field has an unknown value.
+    #[error("{found} at byte {offset} instead of {expected}")]
     Unknown {
-        /// Offset in bytes within the group.
+        /// The offset of the field in the group, in bytes.
         offset: u64,
-        /// What this program knows there.
+        /// A description of the supported values.
         expected: &'static str,
-        /// What stands there.
+        /// The actual value.
         found: String,
     },
-    /// A field has a value that is never written.
+    /// A field has a value that no writer produces.
+    #[error("{0}")]
     Impossible(&'static str),
-    /// A group of another sequence: old bytes of a recycled segment.
+    /// The group has another sequence number, so it is old data in a recycled segment.
+    #[error("a group of sequence {0}")]
     Stale(u64),
-    /// A valid header that was written for another place.
+    /// The header is valid but was written for another offset.
+    #[error("a group that belongs at offset {offset}")]
     Misplaced {
-        /// The place it names, in bytes.
+        /// The offset that it names, in bytes.
         offset: u64,
     },
-    /// The body does not fit behind the header.
+    /// The body's length does not fit the segment or its records.
+    #[error("a body of {0} bytes")]
     Length(u32),
-    /// The body's checksum does not match.
+    /// The checksum of the body does not match.
+    #[error("body checksum {found:#010x} instead of {expected:#010x}")]
     BodyChecksum {
-        /// As stored.
+        /// The stored checksum.
         expected: u32,
-        /// As computed.
+        /// The computed checksum.
         found: u32,
     },
-    /// Nor do those of parts of a large payload in it.
+    /// The body is corrupt within a large payload, whose part checksums locate the corruption.
+    #[error("in position {lsn}, {part}{}", other_parts(*others))]
     Part {
-        /// The position of the record.
+        /// The LSN of the record.
         lsn: Lsn,
-        /// The first of them.
+        /// The error for the first corrupt part.
         part: crate::format::record::DecodeError,
-        /// How many others of this record there are.
+        /// The number of further corrupt parts in this record.
         others: usize,
     },
-    /// The body's checksum matches, and yet its records cannot be had from it.
+    /// The checksum of the body matches, but the body cannot be decompressed.
+    #[error("a body with {0}")]
     Encoding(&'static str),
     /// The body is encrypted, which is no longer supported.
+    #[error("an encrypted body")]
     Encrypted,
-    /// It does not follow the group before it.
+    /// The group's first LSN does not follow the previous group.
+    #[error("first position {found} instead of {expected}")]
     OutOfSequence {
-        /// The position that belongs here.
+        /// The expected LSN.
         expected: Lsn,
-        /// The position it names.
+        /// The LSN in the header.
         found: Lsn,
     },
-    /// The hash chain over the groups before it does not match.
+    /// The hash chain does not match the earlier groups.
+    #[error("a hash chain that does not match")]
     Chain,
 }
 
+fn other_parts(count: usize) -> String {
+    if count == 0 {
+        String::new()
+    } else {
+        format!(", and {count} others of its parts are corrupt")
+    }
+}
+
 impl GroupDecodeError {
-    /// The error, if the group at `offset` of `path` is whole and only not understood.
-    pub(crate) fn not_understood(&self, path: &Path, offset: u64) -> Option<Error> {
+    /// Converts this into an [`Error`] if the group at `offset` of `path` is intact but
+    /// unsupported.
+    pub(crate) fn unsupported(&self, path: &Path, offset: u64) -> Option<Error> {
         let path = path.to_path_buf();
         match self {
             GroupDecodeError::FormatVersion(found) => {
@@ -145,44 +168,8 @@ impl GroupDecodeError {
     }
 }
 
-impl std::fmt::Display for GroupDecodeError {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            GroupDecodeError::NotAGroup => write!(out, "no group header"),
-            GroupDecodeError::HeaderChecksum { expected, found } => {
-                write!(out, "header checksum {found:#010x}, stored is {expected:#010x}")
-            }
-            GroupDecodeError::FormatVersion(version) => write!(out, "format version {version}"),
-            GroupDecodeError::Unknown { offset, expected, found } => {
-                write!(out, "{found} at byte {offset}, expected {expected}")
-            }
-            GroupDecodeError::Impossible(field) => write!(out, "{field} that is never written"),
-            GroupDecodeError::Stale(sequence) => write!(out, "a group of sequence {sequence}"),
-            GroupDecodeError::Misplaced { offset } => {
-                write!(out, "a group that belongs at offset {offset}")
-            }
-            GroupDecodeError::Length(len) => write!(out, "a body of {len} bytes"),
-            GroupDecodeError::BodyChecksum { expected, found } => {
-                write!(out, "body checksum {found:#010x}, stored is {expected:#010x}")
-            }
-            GroupDecodeError::Part { lsn, part, others: 0 } => {
-                write!(out, "in position {lsn}, {part}")
-            }
-            GroupDecodeError::Part { lsn, part, others } => {
-                write!(out, "in position {lsn}, {part}, and {others} others of its parts corrupt")
-            }
-            GroupDecodeError::Encoding(reason) => write!(out, "a body with {reason}"),
-            GroupDecodeError::Encrypted => write!(out, "an encrypted body"),
-            GroupDecodeError::OutOfSequence { expected, found } => {
-                write!(out, "first position {found} where {expected} belongs")
-            }
-            GroupDecodeError::Chain => write!(out, "a hash chain that does not match"),
-        }
-    }
-}
-
 impl GroupHeader {
-    /// The header's bytes.
+    /// Encodes the header. The checksum also covers `log_id`.
     pub fn encode(&self, log_id: u64) -> [u8; GROUP_HEADER_LEN] {
         let mut bytes = [0; GROUP_HEADER_LEN];
         bytes[0..4].copy_from_slice(&MAGIC.to_le_bytes());
@@ -201,11 +188,11 @@ impl GroupHeader {
         bytes
     }
 
-    /// Decodes a header that should stand at `offset` of a segment with this sequence.
+    /// Decodes the header expected at `offset` in the segment with this sequence number.
     ///
     /// # Errors
     ///
-    /// The first reason why it does not.
+    /// The first check that fails.
     pub fn decode(
         bytes: &[u8],
         log_id: u64,
@@ -245,8 +232,11 @@ impl GroupHeader {
         }
         header.check_known(version)?;
         let impossible = [
-            (header.first == Lsn(0) || header.first > Lsn::MAX, "a first position"),
-            (header.durable >= header.first, "a claim of what is not before it"),
+            (
+                header.first == Lsn(0) || header.first > Lsn::MAX,
+                "a first position that is out of range",
+            ),
+            (header.durable >= header.first, "a durable position that is not before the group"),
         ];
         match impossible.iter().find(|(is_so, _)| *is_so) {
             Some((_, field)) => Err(GroupDecodeError::Impossible(field)),
@@ -254,8 +244,8 @@ impl GroupHeader {
         }
     }
 
-    /// Checks that the fields hold what this version writes. Only for a header whose checksum is right:
-    /// then other values are no corruption.
+    /// Checks the version and the flags. The checksum must have been verified, so that an unknown
+    /// value cannot be corruption.
     fn check_known(&self, version: u16) -> Result<(), GroupDecodeError> {
         let unknown = |offset, expected, found: u16| {
             Err(GroupDecodeError::Unknown { offset, expected, found: found.to_string() })
@@ -271,20 +261,19 @@ impl GroupHeader {
             (FLAG_ENCRYPTED | LZ4_ENCRYPTED, 0) => {
                 unknown(6, "the flag of encryption on a group with records only", self.flags)
             }
-            (FLAG_CLOSED, _) => unknown(6, "the flag of an orderly close on a marker only", 1),
+            (FLAG_CLOSED, _) => unknown(6, "the flag of a clean close on a marker only", 1),
             (flags, _) => {
-                let known =
-                    "the flags 0, 1 (closed in order), 2 (compressed), 4 (encrypted) or 6 (both)";
+                let known = "the flags 0, 1 (closed cleanly) or 2 (compressed)";
                 unknown(6, known, flags)
             }
         }
     }
 
-    /// Checks the body, as it stands on disk, against the header.
+    /// Verifies the checksum of the body as stored on disk.
     ///
     /// # Errors
     ///
-    /// [`GroupDecodeError::BodyChecksum`] if they are not those that were written.
+    /// [`GroupDecodeError::BodyChecksum`] if it does not match.
     pub fn check_body(&self, body: &[u8]) -> Result<(), GroupDecodeError> {
         let found = crc32fast::hash(body);
         if found != self.body_crc && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
@@ -293,7 +282,7 @@ impl GroupHeader {
         Ok(())
     }
 
-    /// Checks that the group follows one that ended before `next` with this chain.
+    /// Checks that the group starts at the LSN `next` and continues the hash chain `chain`.
     ///
     /// # Errors
     ///
@@ -313,43 +302,44 @@ impl GroupHeader {
         Ok(())
     }
 
-    /// Decodes a header that stands anywhere, which a group that went astray does; none if it is not one
-    /// of this log.
-    pub(crate) fn decode_astray(bytes: &[u8], log_id: u64) -> Option<Self> {
+    /// Decodes a header regardless of where it was found, as after a misdirected write. Returns
+    /// `None` unless it belongs to this log.
+    pub(crate) fn decode_anywhere(bytes: &[u8], log_id: u64) -> Option<Self> {
         let bytes: &[u8; GROUP_HEADER_LEN] = bytes.first_chunk()?;
         Self::decode(bytes, log_id, u64_at(bytes, 8), u64_at(bytes, 16)).ok()
     }
 
-    /// Whether bytes look like the group at `offset`, if perhaps a corrupt one: for the case that
-    /// nothing else tells what a file was.
+    /// Whether the bytes resemble a possibly corrupt group at `offset`. Used when the log id is
+    /// unknown.
     pub(crate) fn is_likely(bytes: &[u8; GROUP_HEADER_LEN], offset: u64) -> bool {
         u32_at(bytes, 0) == MAGIC || (u64_at(bytes, 16) == offset && u64_at(bytes, 24) > 0)
     }
 
-    /// The position after the group's last record.
+    /// The LSN after the group's last record.
     pub fn end(&self) -> Lsn {
         Lsn(self.first.0.saturating_add(u64::from(self.count)))
     }
 
-    /// How many bytes the group takes in the segment: whole blocks.
+    /// The size of the group on disk, including padding to whole blocks.
     pub fn len_on_disk(&self) -> u64 {
         len_on_disk(self.body_len)
     }
 
-    /// The chain for the group after this one.
+    /// The hash chain for the next group.
     pub fn chain_after(&self) -> u64 {
         let mixed = self.chain.rotate_left(23)
             ^ (u64::from(self.body_crc) << 32)
             ^ self.first.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)
             ^ u64::from(self.count);
-        // The finalizer of MurmurHash3 (Appleby, public domain): every input bit reaches every output bit.
+        // The finalizer of MurmurHash3 (Appleby, public domain). Every input bit affects every
+        // output bit.
         let mixed = (mixed ^ (mixed >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
         let mixed = (mixed ^ (mixed >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53);
         mixed ^ (mixed >> 33)
     }
 }
 
-/// How many bytes a group with such a body takes in the segment.
+/// The size on disk of a group whose body has `body_len` bytes.
 pub(crate) fn len_on_disk(body_len: u32) -> u64 {
     let header_len = u64::try_from(GROUP_HEADER_LEN).expect("a small constant");
     (header_len + u64::from(body_len)).next_multiple_of(BLOCK_LEN)
@@ -391,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn decodes_only_at_its_own_place() {
+    fn a_header_decodes_only_at_its_own_location() {
         let bytes = header().encode(5);
         assert_eq!(GroupHeader::decode(&bytes, 5, 3, 8192), Ok(header()));
         assert_eq!(GroupHeader::decode(&bytes, 5, 4, 8192), Err(GroupDecodeError::Stale(3)));
@@ -402,10 +392,10 @@ mod tests {
         assert!(GroupHeader::decode(&bytes, 6, 3, 8192).is_err(), "a group of another log");
     }
 
-    /// Positions that cannot be were taken as they came.
+    /// Regression: impossible LSNs were accepted.
     #[test]
-    fn what_was_never_written_is_refused_behind_a_right_checksum() {
-        // First position and claim.
+    fn invalid_values_with_a_valid_checksum_are_refused() {
+        // Corrupt the first LSN and the durable LSN.
         for (at, byte) in [(24, 0), (31, 0x80), (40, 17)] {
             let mut bytes = header().encode(5);
             bytes[at] = byte;
@@ -417,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_flags_behind_a_right_checksum_are_named() {
+    fn unknown_flags_with_a_valid_checksum_are_reported() {
         let refused = |header: GroupHeader| match GroupHeader::decode(&header.encode(5), 5, 3, 8192)
         {
             Err(GroupDecodeError::Unknown { offset, found, .. }) => (offset, found),
@@ -434,8 +424,8 @@ mod tests {
         bytes[4] = 0;
         let crc = header_crc(&bytes, 5);
         bytes[60..].copy_from_slice(&crc.to_le_bytes());
-        let refusal = GroupHeader::decode(&bytes, 5, 3, 8192).unwrap_err();
-        assert!(matches!(refusal, GroupDecodeError::Unknown { offset: 4, .. }), "{refusal}");
+        let error = GroupHeader::decode(&bytes, 5, 3, 8192).unwrap_err();
+        assert!(matches!(error, GroupDecodeError::Unknown { offset: 4, .. }), "{error}");
     }
 
     #[test]

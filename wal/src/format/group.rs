@@ -1,4 +1,4 @@
-//! The group being filled, and groups that have been sealed.
+//! Builds groups from records, and decodes the records of a group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,23 +15,24 @@ use crate::format::record::{
     encode_header_before, encode_header_with,
 };
 
-/// A record on its way into a group: its header, made before any lock is taken, and its payload.
-pub(crate) struct Framed<'a> {
-    /// [`encode_header`] of the payload.
+/// A record whose header and checksums have been computed, so that no lock is held for that.
+pub(crate) struct FramedRecord<'a> {
+    /// The encoded record header.
     pub header: [u8; RECORD_HEADER_LEN],
     /// The payload.
     pub payload: &'a [u8],
-    /// Checksum of a large payload alone, so that it is read once for its record and its group.
+    /// The checksum of a large payload alone. It is combined into the checksums of both the record
+    /// and the group, so the payload is read only once.
     crc: Option<crc32fast::Hasher>,
-    /// Checksums of its parts, which follow it; empty if it is in one.
+    /// The checksums of the payload's parts. Empty if it has only one part.
     table: Vec<u8>,
 }
 
-/// From this length on joining two checksums costs less than reading the payload once more.
+/// From this length on, combining two checksums is cheaper than reading the payload again.
 const CHECKSUMMED_ONCE_LEN_MIN: usize = 16 << 10;
 
-impl<'a> Framed<'a> {
-    /// A record of this kind.
+impl<'a> FramedRecord<'a> {
+    /// Frames `payload` as a record of this kind.
     pub(crate) fn new(kind: Kind, payload: &'a [u8]) -> Self {
         if payload.len() < CHECKSUMMED_ONCE_LEN_MIN {
             let header = encode_header(kind, payload);
@@ -45,32 +46,33 @@ impl<'a> Framed<'a> {
         Self { header, payload, crc: Some(crc), table }
     }
 
-    /// Bytes in the group's body.
+    /// The size of the record in a group's body, in bytes.
     pub(crate) fn len(&self) -> usize {
         RECORD_HEADER_LEN + self.payload.len() + self.table.len()
     }
 }
 
-/// A group that has not been given its place on disk yet.
-pub(crate) struct Pending {
-    /// Room for the header, then the records.
+/// A group that has no location on disk yet.
+pub(crate) struct PendingGroup {
+    /// Space for the header, followed by the records.
     buffer: Buffer,
-    /// Checksum of the records so far.
+    /// The running checksum of the records.
     crc: crc32fast::Hasher,
-    /// Position of the first record.
+    /// The LSN of the first record.
     pub first: Lsn,
-    /// How many records.
+    /// The number of records.
     pub count: u32,
-    /// Whether it opens a new segment.
+    /// Whether the group starts a new segment.
     pub new_segment: bool,
-    /// When somebody began to wait for it.
+    /// The time at which a caller began to wait for it.
     pub wanted_at: Option<Duration>,
-    /// Its header when its write failed, if it did. It is written in the same form again, and takes the same room.
+    /// The header of an earlier, failed write of this group. The rewrite has the same form and
+    /// size.
     pub failed: Option<GroupHeader>,
 }
 
-impl Pending {
-    /// An empty group in `buffer`, whose first record will have the position `first`.
+impl PendingGroup {
+    /// Creates an empty group in `buffer`. Its first record will have the LSN `first`.
     pub(crate) fn new(mut buffer: Buffer, first: Lsn, new_segment: bool) -> Self {
         buffer.clear();
         buffer.resize(GROUP_HEADER_LEN);
@@ -86,7 +88,7 @@ impl Pending {
     }
 
     /// Adds a record.
-    pub(crate) fn push(&mut self, record: &Framed<'_>) {
+    pub(crate) fn push(&mut self, record: &FramedRecord<'_>) {
         let start = self.buffer.len();
         self.buffer.extend(&record.header);
         self.buffer.extend(record.payload);
@@ -102,11 +104,11 @@ impl Pending {
         self.count = self.count.checked_add(1).expect("a group's size bounds its count");
     }
 
-    /// Adds the record of a payload. The checksums of a large one are those of the copy, part by part, while the
-    /// processor still has it at hand.
+    /// Frames and adds a payload. A large one is checksummed part by part as it is copied, while
+    /// each part is still in the processor's cache.
     pub(crate) fn push_payload(&mut self, kind: Kind, payload: &[u8]) {
         if payload.len() <= PART_LEN {
-            return self.push(&Framed::new(kind, payload));
+            return self.push(&FramedRecord::new(kind, payload));
         }
         let start = self.buffer.len();
         self.buffer.extend(&[0; RECORD_HEADER_LEN]);
@@ -125,18 +127,17 @@ impl Pending {
         self.count += 1;
     }
 
-    /// Bytes of the records so far.
+    /// The size of the records, in bytes.
     pub(crate) fn records_len(&self) -> usize {
         self.buffer.len() - GROUP_HEADER_LEN
     }
 
-    /// Bytes so far, header included, without padding.
+    /// The size including the header but without padding, in bytes.
     pub(crate) fn len(&self) -> usize {
         self.buffer.len()
     }
 
-    /// Bytes that it takes on the disk: as many as before, or else as if it were not compressed, with so many `more` in
-    /// its body.
+    /// The most space that the group takes on disk, in bytes.
     pub(crate) fn len_on_disk(&self) -> u64 {
         if let Some(failed) = &self.failed {
             return failed.len_on_disk();
@@ -145,24 +146,29 @@ impl Pending {
         len_on_disk(u32::try_from(body_len).expect("a group fits into a segment"))
     }
 
-    /// Gives the group its place: fills in the header and pads to whole blocks.
-    pub(crate) fn seal(mut self, log_id: u64, place: Place) -> Group {
+    /// Assigns the group its location, fills in the header and pads it to whole blocks.
+    pub(crate) fn seal(mut self, log_id: u64, location: GroupLocation) -> Group {
         let records_len = self.records_len();
-        let header = self.header(&place, self.buffer.len(), self.crc.clone().finalize());
+        let header = self.header(&location, self.buffer.len(), self.crc.clone().finalize());
         finish(&mut self.buffer, &header, log_id);
         Group { header, records_len, bytes: Arc::new(self.buffer), encoded: None }
     }
 
-    /// The same, compressed into `buffer` if that is worth it.
-    pub(crate) fn seal_compressed(self, log_id: u64, place: Place, buffer: Buffer) -> Group {
+    /// Like [`seal`](Self::seal), but compresses the records into `buffer` if that saves enough.
+    pub(crate) fn seal_compressed(
+        self,
+        log_id: u64,
+        location: GroupLocation,
+        buffer: Buffer,
+    ) -> Group {
         let raw_crc = self.crc.clone().finalize();
         let records = &self.buffer[GROUP_HEADER_LEN..];
         let Some(mut buffer) = compression::compress(records, raw_crc, buffer) else {
-            return self.seal(log_id, place);
+            return self.seal(log_id, location);
         };
         let body_crc = crc32fast::hash(&buffer[GROUP_HEADER_LEN..]);
-        let place = Place { flags: place.flags | FLAG_LZ4, ..place };
-        let header = self.header(&place, buffer.len(), body_crc);
+        let location = GroupLocation { flags: location.flags | FLAG_LZ4, ..location };
+        let header = self.header(&location, buffer.len(), body_crc);
         finish(&mut buffer, &header, log_id);
         Group {
             header,
@@ -172,17 +178,17 @@ impl Pending {
         }
     }
 
-    /// The header in front of a body that ends at `len`.
-    fn header(&self, place: &Place, len: usize, body_crc: u32) -> GroupHeader {
+    /// Builds the header for a group of `len` bytes, including the header itself.
+    fn header(&self, location: &GroupLocation, len: usize, body_crc: u32) -> GroupHeader {
         GroupHeader {
-            flags: place.flags,
-            sequence: place.sequence,
-            offset: place.offset,
+            flags: location.flags,
+            sequence: location.sequence,
+            offset: location.offset,
             first: self.first,
             count: self.count,
             body_len: u32::try_from(len - GROUP_HEADER_LEN).expect("a group fits into a segment"),
-            durable: place.durable,
-            chain: place.chain,
+            durable: location.durable,
+            chain: location.chain,
             body_crc,
         }
     }
@@ -194,8 +200,8 @@ fn finish(buffer: &mut Buffer, header: &GroupHeader, log_id: u64) {
     buffer.pad_to(ALIGNMENT_MAX);
 }
 
-/// Where a group goes, and what stands before it.
-pub(crate) struct Place {
+/// The header fields that are known only when a group is submitted.
+pub(crate) struct GroupLocation {
     pub flags: u16,
     pub sequence: u64,
     pub offset: u64,
@@ -203,42 +209,43 @@ pub(crate) struct Place {
     pub chain: u64,
 }
 
-/// A group with its place, on its way to the disk or there.
+/// A sealed group, which is either being written or durable.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
-    /// Its header, as it stands on the disk.
+    /// The header as stored on disk.
     pub header: GroupHeader,
-    /// Bytes of its records.
+    /// The uncompressed size of the records, in bytes.
     records_len: usize,
-    /// Room for the header, then the records; unless they are encoded, the whole group, padded.
+    /// Space for the header, followed by the records. Unless the group is compressed, this is the
+    /// complete padded group.
     pub bytes: Arc<Buffer>,
-    /// The whole group, padded, if its records are compressed or encrypted and it is on its way to the disk.
+    /// The complete padded group, while a compressed group is being written.
     pub encoded: Option<Arc<Buffer>>,
 }
 
 impl Group {
-    /// The records' bytes.
+    /// The uncompressed records.
     pub(crate) fn body(&self) -> &[u8] {
         &self.bytes[GROUP_HEADER_LEN..GROUP_HEADER_LEN + self.records_len]
     }
 
-    /// Bytes of its records.
+    /// The uncompressed size of the records, in bytes.
     pub(crate) fn records_len(&self) -> u64 {
         u64::try_from(self.records_len).expect("it is in memory")
     }
 
-    /// What it takes in memory, roughly, in bytes: its buffer is of whole blocks.
+    /// The approximate memory use, in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.bytes.len().next_multiple_of(ALIGNMENT_MAX)
     }
 
-    /// What is to be written.
+    /// The bytes to write.
     pub(crate) fn on_disk(&self) -> &Arc<Buffer> {
         self.encoded.as_ref().unwrap_or(&self.bytes)
     }
 
-    /// The same records as a group without a place, to be written elsewhere.
-    pub(crate) fn unseal(self, new_segment: bool) -> Pending {
+    /// Turns the group back into a pending one, so that it can be written elsewhere.
+    pub(crate) fn unseal(self, new_segment: bool) -> PendingGroup {
         let len = GROUP_HEADER_LEN + self.body().len();
         let mut crc = crc32fast::Hasher::new();
         crc.update(self.body());
@@ -250,15 +257,16 @@ impl Group {
         buffer.resize(len);
         let GroupHeader { first, count, .. } = self.header;
         let failed = Some(self.header);
-        Pending { buffer, crc, first, count, new_segment, wanted_at: None, failed }
+        PendingGroup { buffer, crc, first, count, new_segment, wanted_at: None, failed }
     }
 }
 
-/// Checks that a body whose checksum is right holds this many records and nothing else.
+/// Checks that a body with a valid checksum consists of exactly `count` records.
 ///
 /// # Errors
 ///
-/// [`GroupDecodeError::Length`], or [`GroupDecodeError::Unknown`] for a record of another make.
+/// [`GroupDecodeError::Length`], or [`GroupDecodeError::Unknown`] for a record in an unknown
+/// format.
 pub(crate) fn check_records(body: &[u8], count: u32) -> Result<(), GroupDecodeError> {
     let mut at = 0;
     let mut found = 0;
@@ -268,7 +276,7 @@ pub(crate) fn check_records(body: &[u8], count: u32) -> Result<(), GroupDecodeEr
             Err(DecodeError::Reserved) => {
                 let offset = GROUP_HEADER_LEN + at + FORM_AT;
                 let offset = u64::try_from(offset).expect("it lies in memory");
-                let found = "others".into();
+                let found = "other values".into();
                 let expected = "the form of a record and its reserved bytes, all zero";
                 return Err(GroupDecodeError::Unknown { offset, expected, found });
             }
@@ -282,22 +290,20 @@ pub(crate) fn check_records(body: &[u8], count: u32) -> Result<(), GroupDecodeEr
     }
 }
 
-/// Checks the body of a group as it stands on disk. What is corrupt is named as closely as it is known: the
-/// first part of a large payload that is not what it was.
+/// Verifies the checksum of a body as stored on disk. If a large payload is corrupt, the error
+/// names the first corrupt part.
 ///
 /// # Errors
 ///
-/// [`GroupDecodeError::BodyChecksum`], or [`GroupDecodeError::Part`].
+/// [`GroupDecodeError::BodyChecksum`] or [`GroupDecodeError::Part`].
 pub(crate) fn check_body(header: &GroupHeader, body: &[u8]) -> Result<(), GroupDecodeError> {
-    header.check_body(body).map_err(|refusal| {
-        match header.is_compressed() || header.is_encrypted() {
-            false => corrupt_part(header, body).unwrap_or(refusal),
-            true => refusal,
-        }
+    header.check_body(body).map_err(|error| match header.is_compressed() || header.is_encrypted() {
+        false => corrupt_part(header, body).unwrap_or(error),
+        true => error,
     })
 }
 
-/// The first corrupt part in a corrupt body, as far as the records before it are whole.
+/// Finds the first corrupt part in a corrupt body, provided that the records before it are intact.
 fn corrupt_part(header: &GroupHeader, body: &[u8]) -> Option<GroupDecodeError> {
     let mut rest = body;
     let mut lsn = header.first;
@@ -313,8 +319,8 @@ fn corrupt_part(header: &GroupHeader, body: &[u8]) -> Option<GroupDecodeError> {
     None
 }
 
-/// The records in the body of a group of `count`, with their positions; ends after the first refusal. A body of
-/// another number of records is one.
+/// Iterates over the records of a body and their LSNs, and stops after the first error. It is an
+/// error if the body does not have exactly `count` records.
 pub(crate) fn records(
     body: &[u8],
     first: Lsn,
@@ -337,9 +343,9 @@ pub(crate) fn records(
                 found += 1;
                 Ok((at, record))
             }
-            Err(refusal) => {
+            Err(error) => {
                 (rest, found) = (&[], count);
-                Err(refusal)
+                Err(error)
             }
         })
     })
@@ -349,19 +355,20 @@ pub(crate) fn records(
 mod tests {
     use super::*;
 
-    /// Sealed, taken apart and sealed elsewhere, a group holds the same records; its memory may be shared.
+    /// The original buffer may still be shared when the group is sealed again.
     #[test]
-    fn a_group_that_is_written_once_more_holds_the_same_records() {
+    fn a_resealed_group_holds_the_same_records() {
         let large = vec![3; CHECKSUMMED_ONCE_LEN_MIN];
         let payloads = [&b"one"[..], b"", &[7; 5000], &large, &large[1..], b"last"];
-        let mut pending = Pending::new(Buffer::with_capacity(64), Lsn(5), false);
+        let mut pending = PendingGroup::new(Buffer::with_capacity(64), Lsn(5), false);
         for (number, payload) in payloads.into_iter().enumerate() {
             match number % 2 {
                 0 => pending.push_payload(Kind::ENTRY, payload),
-                _ => pending.push(&Framed::new(Kind::ENTRY, payload)),
+                _ => pending.push(&FramedRecord::new(Kind::ENTRY, payload)),
             }
         }
-        let place = |offset| Place { flags: 0, sequence: 3, offset, durable: Lsn(4), chain: 9 };
+        let place =
+            |offset| GroupLocation { flags: 0, sequence: 3, offset, durable: Lsn(4), chain: 9 };
         let first = pending.seal(7, place(4096));
         let shared = first.bytes.clone();
         let second = first.unseal(true).seal(7, place(8192));
@@ -383,7 +390,7 @@ mod tests {
                 let mut wrong = records(body, header.first, count);
                 let read = wrong.by_ref().take_while(Result::is_ok).count();
                 assert_eq!(u32::try_from(read).unwrap(), count.min(6));
-                assert!(wrong.next().is_none(), "nothing follows a refusal");
+                assert!(wrong.next().is_none(), "the iteration ends after an error");
             }
         }
     }

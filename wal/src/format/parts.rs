@@ -1,8 +1,8 @@
-//! Checksums of the parts of a large payload.
+//! Checksums for the parts of a large payload.
 //!
-//! A payload of more than [`PART_LEN`] bytes is followed by a table with one checksum for each part of that
-//! many bytes; the checksum in the record's header covers the table in its place. So it can be said which part is
-//! corrupt, a part can be checked without the others, and no checksum stands for more bytes than it is good for.
+//! A payload of more than [`PART_LEN`] bytes is followed by a table with one checksum per part. The
+//! checksum in the record header then covers the table instead of the payload. This locates
+//! corruption within the payload, and keeps each CRC-32 to a length at which it is effective.
 //!
 //! ```text
 //! +----------------------+---------+---------+-----+---------+--------------------+
@@ -10,19 +10,20 @@
 //! +----------------------+---------+---------+-----+---------+--------------------+
 //! ```
 //!
-//! The payload stays in one piece, and shorter ones know nothing of all this. See `docs/format/log.md`.
+//! The payload itself stays contiguous, and shorter payloads have no table. See
+//! `docs/format/log.md`.
 
 use crate::format::frame::u32_at;
 use crate::format::record::DecodeError;
 
-/// Bytes of a part; the last one may have fewer. 64 KiB: large enough that the table and joining the
-/// checksums cost nothing that can be measured beside them.
+/// The size of a part, in bytes. The last part may be shorter. At this size the cost of the table
+/// is not measurable.
 pub const PART_LEN: usize = 64 << 10;
 
-/// Bytes of a part's checksum.
+/// The size of one checksum, in bytes.
 const CRC_LEN: usize = 4;
 
-/// Bytes of the table behind a payload of this many bytes; 0 if it is in one part.
+/// The size of the table for a payload of this length, in bytes. 0 if it has only one part.
 pub(crate) fn table_len(payload_len: usize) -> usize {
     match payload_len > PART_LEN {
         true => payload_len.div_ceil(PART_LEN) * CRC_LEN,
@@ -30,17 +31,17 @@ pub(crate) fn table_len(payload_len: usize) -> usize {
     }
 }
 
-/// The checksums of a payload that is seen part by part.
+/// Accumulates the checksums of a payload, one part at a time.
 #[derive(Default)]
 pub(crate) struct Checksums {
-    /// Of what was seen so far.
+    /// The checksum of all parts so far.
     pub whole: crc32fast::Hasher,
-    /// Of each part.
+    /// The encoded checksum of each part.
     pub table: Vec<u8>,
 }
 
 impl Checksums {
-    /// The next part: all have [`PART_LEN`] bytes but for the last one.
+    /// Adds the next part. Every part except the last must have [`PART_LEN`] bytes.
     pub(crate) fn add(&mut self, part: &[u8]) {
         let mut crc = crc32fast::Hasher::new();
         crc.update(part);
@@ -49,7 +50,7 @@ impl Checksums {
     }
 }
 
-/// The checksum of a payload as a whole, and its table; empty if it is in one part.
+/// Returns the checksum of the whole payload, and its table. The table is empty for a single part.
 pub(crate) fn checksum(payload: &[u8]) -> (crc32fast::Hasher, Vec<u8>) {
     let mut whole = crc32fast::Hasher::new();
     if payload.len() <= PART_LEN {
@@ -61,7 +62,7 @@ pub(crate) fn checksum(payload: &[u8]) -> (crc32fast::Hasher, Vec<u8>) {
     (checksums.whole, checksums.table)
 }
 
-/// The parts of a payload that are not what their table says: a refusal for each.
+/// Yields an error for each part that does not match the table.
 pub(crate) fn corrupt<'a>(
     payload: &'a [u8],
     table: &'a [u8],
@@ -81,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_whole_is_what_its_parts_are_together() {
+    fn the_combined_part_checksums_equal_the_whole_checksum() {
         for len in [0, 1, PART_LEN, PART_LEN + 1, 3 * PART_LEN, 3 * PART_LEN + 17] {
             let payload: Vec<u8> = (0..len).map(|at| at.to_le_bytes()[0] ^ 0x5a).collect();
             let (whole, table) = checksum(&payload);

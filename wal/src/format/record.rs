@@ -1,4 +1,4 @@
-//! Record framing: the unit that the log and the manifest share.
+//! The record format, which the log and the manifest share.
 //!
 //! ```text
 //! 0        4        8      9      10      12
@@ -7,28 +7,28 @@
 //! +--------+--------+------+------+-------+---------------+ - - - - - - - +
 //! ```
 //!
-//! `length` counts payload bytes. The checksum (CRC-32, IEEE) covers length, kind, form, the reserved
-//! bytes and the payload, in that order. In the form that large payloads have in the log it covers a table of
-//! checksums in place of the payload: see `parts`, and `docs/format/log.md`.
+//! `length` is the size of the payload. The checksum (CRC-32, IEEE) covers the length, the kind,
+//! the form, the reserved bytes and the payload, in that order. For a large payload in the log, it
+//! covers a [table of checksums](super::parts) instead of the payload. See `docs/format/log.md`.
 
 use crate::format::parts::{self, PART_LEN};
 
-/// Bytes before the payload.
+/// The size of a record header, in bytes.
 pub const RECORD_HEADER_LEN: usize = 12;
 
-/// Where the form stands, and then two bytes of zero.
+/// The offset of the form byte. Two reserved zero bytes follow it.
 pub(crate) const FORM_AT: usize = 9;
 
-/// The payload is covered by the record's checksum.
+/// The form in which the record's checksum covers the payload.
 const WHOLE: u8 = 0;
-/// It is covered by a table of checksums behind it.
+/// The form in which a table of checksums follows the payload.
 const IN_PARTS: u8 = 1;
 
-/// The largest payload of one record, in bytes. 64 MiB: larger than any value the server takes, and
-/// small enough that a corrupt length cannot make a reader allocate without bound.
+/// The largest payload of one record, in bytes. It exceeds every value that the server accepts, and
+/// bounds the allocation that a corrupt length can cause.
 pub const PAYLOAD_LEN_MAX: usize = 64 << 20;
 
-/// What a record is; the numbers are part of the format.
+/// The type of a record. The values are part of the format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Kind(pub u8);
 
@@ -39,86 +39,69 @@ impl Kind {
     pub const EDIT: Kind = Kind(2);
 }
 
-/// One decoded record.
+/// A decoded record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// What it is.
+    /// The type of the record.
     pub kind: Kind,
-    /// What it says.
+    /// The content of the record.
     pub payload: &'a [u8],
 }
 
-/// Why bytes are not a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The reason why some bytes are not a valid record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// Fewer bytes than the header, or than it announces.
+    /// The input ends before the header or the record does.
+    #[error("{found} bytes instead of {needed}")]
     Short {
-        /// How many bytes are needed.
+        /// The number of bytes needed.
         needed: usize,
-        /// How many there are.
+        /// The number of bytes available.
         found: usize,
     },
-    /// The length is over [`PAYLOAD_LEN_MAX`].
+    /// The length exceeds [`PAYLOAD_LEN_MAX`].
+    #[error("a length of {0} bytes")]
     Length(u32),
-    /// A form that is not known, or that such a payload never has, or a reserved byte that is not zero.
+    /// The form is unknown or invalid for this length, or a reserved byte is not zero.
+    #[error("an unknown form or a reserved byte that is not zero")]
     Reserved,
     /// The checksum does not match.
+    #[error("checksum {found:#010x} instead of {expected:#010x}")]
     Checksum {
-        /// As stored.
+        /// The stored checksum.
         expected: u32,
-        /// As computed.
+        /// The computed checksum.
         found: u32,
     },
-    /// A group holds another number of records than its header says.
+    /// A group does not hold the number of records that its header states.
+    #[error("a record count other than the {expected} in the group header, after reading {found}")]
     Count {
-        /// As its header says.
+        /// The number in the header.
         expected: u32,
-        /// How many were read; there may be more.
+        /// The number of records read. More may follow.
         found: u32,
     },
-    /// The checksum of a part of the payload does not match.
+    /// The checksum of one part of the payload does not match.
+    #[error("part {number} of {of} ({PART_LEN} bytes from offset {}) with checksum {found:#010x} \
+         instead of {expected:#010x}", number * PART_LEN)]
     Part {
-        /// Which one, counted from 0. It holds the [`PART_LEN`] bytes from that many times its number on.
+        /// The index of the part, which starts at `number * PART_LEN`.
         number: usize,
-        /// How many there are.
+        /// The number of parts.
         of: usize,
-        /// As stored.
+        /// The stored checksum.
         expected: u32,
-        /// As computed.
+        /// The computed checksum.
         found: u32,
     },
 }
 
-impl std::fmt::Display for DecodeError {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            DecodeError::Short { needed, found } => {
-                write!(out, "{found} bytes where {needed} belong")
-            }
-            DecodeError::Length(length) => write!(out, "a length of {length} bytes"),
-            DecodeError::Count { expected, found } => {
-                write!(out, "not {expected} records as the group says: it differs behind {found}")
-            }
-            DecodeError::Reserved => write!(out, "a form or a reserved byte that is never written"),
-            DecodeError::Part { number, of, expected, found } => write!(
-                out,
-                "part {number} of {of} ({PART_LEN} bytes from {} on) with checksum {found:#010x} where \
-                 {expected:#010x} is stored",
-                number * PART_LEN
-            ),
-            DecodeError::Checksum { expected, found } => {
-                write!(out, "checksum {found:#010x} where {expected:#010x} is stored")
-            }
-        }
-    }
-}
-
-/// Bytes of the record of a payload of this many bytes, in the log.
+/// The size in the log of a record with this payload length, in bytes.
 pub(crate) fn len(payload_len: usize) -> usize {
     RECORD_HEADER_LEN + payload_len + parts::table_len(payload_len)
 }
 
-/// The twelve bytes that precede `payload`, whatever its length, if it is not in parts.
+/// Encodes the header of a record whose checksum covers the whole `payload`, of any length.
 ///
 /// # Panics
 ///
@@ -130,7 +113,7 @@ pub fn encode_header(kind: Kind, payload: &[u8]) -> [u8; RECORD_HEADER_LEN] {
     finish_header(header, crc)
 }
 
-/// The same before a payload of which the length and the checksum are known.
+/// Like [`encode_header`], for a payload whose checksum is already known.
 pub(crate) fn encode_header_before(
     kind: Kind,
     payload_len: usize,
@@ -142,17 +125,17 @@ pub(crate) fn encode_header_before(
     finish_header(header, crc)
 }
 
-/// The twelve bytes that precede a payload of more than [`PART_LEN`] bytes, and the table that follows it.
+/// Encodes the header and the checksum table for a payload of more than [`PART_LEN`] bytes.
 ///
 /// # Panics
 ///
-/// If `payload` is shorter, or longer than [`PAYLOAD_LEN_MAX`].
+/// If `payload` is not that long, or is longer than [`PAYLOAD_LEN_MAX`].
 pub fn encode_in_parts(kind: Kind, payload: &[u8]) -> ([u8; RECORD_HEADER_LEN], Vec<u8>) {
     let (_, table) = parts::checksum(payload);
     (encode_header_with(kind, payload.len(), &table), table)
 }
 
-/// The same if the table is known.
+/// Encodes the header for a payload in parts whose table is already known.
 pub(crate) fn encode_header_with(
     kind: Kind,
     payload_len: usize,
@@ -189,11 +172,11 @@ fn finish_header(
     header
 }
 
-/// Decodes the record at the start of `bytes`; returns it and the count of bytes it takes.
+/// Decodes the record at the start of `bytes`. Returns it and its encoded length.
 ///
 /// # Errors
 ///
-/// The first reason why there is no valid record.
+/// The first check that fails.
 pub fn decode(bytes: &[u8]) -> Result<(Record<'_>, usize), DecodeError> {
     let framed = Framing::decode(bytes)?;
     match framed.corrupt_parts().next() {
@@ -202,13 +185,13 @@ pub fn decode(bytes: &[u8]) -> Result<(Record<'_>, usize), DecodeError> {
     }
 }
 
-/// A record whose own checksum is right. If its payload is in parts, that says nothing of the payload yet.
+/// A record whose header checksum is valid. If its payload is in parts, those are not verified yet.
 pub(crate) struct Framing<'a> {
     kind: Kind,
     payload: &'a [u8],
-    /// One checksum for each part; empty if it is not in parts.
+    /// One checksum per part. Empty if the payload is not in parts.
     table: &'a [u8],
-    /// Bytes of all of it.
+    /// The encoded length of the record, in bytes.
     pub len: usize,
 }
 
@@ -242,7 +225,7 @@ impl<'a> Framing<'a> {
         Ok(Self { kind: Kind(header[8]), payload, table, len: RECORD_HEADER_LEN + body_len })
     }
 
-    /// A refusal for each part of the payload that is not what its checksum says.
+    /// Yields an error for each part that does not match its checksum.
     pub(crate) fn corrupt_parts(&self) -> impl Iterator<Item = DecodeError> + 'a {
         parts::corrupt(self.payload, self.table)
     }
@@ -255,7 +238,7 @@ fn checksum(header: &[u8; RECORD_HEADER_LEN], covered: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// All of a header but the checksum itself.
+/// Hashes the header without its checksum field.
 fn update_with_header(hasher: &mut crc32fast::Hasher, header: &[u8; RECORD_HEADER_LEN]) {
     hasher.update(&header[0..4]);
     hasher.update(&header[8..12]);
@@ -272,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_is_decoded() {
+    fn records_round_trip() {
         for payload in [&b""[..], b"a", &[7; 300]] {
             let bytes = encoded(payload);
             let (record, taken) = decode(&bytes).unwrap();
@@ -323,9 +306,9 @@ mod tests {
         }
     }
 
-    /// One payload has one form in the log: nothing else is taken for it.
+    /// The form and the reserved bytes of a short payload have only one valid value.
     #[test]
-    fn a_table_behind_a_short_payload_is_never_written() {
+    fn a_short_payload_with_a_table_is_refused() {
         for (at, byte) in [(FORM_AT, IN_PARTS), (FORM_AT, 2), (FORM_AT + 1, 1), (FORM_AT + 2, 1)] {
             let mut bytes = encoded(b"strandline");
             bytes[at] = byte;

@@ -1,11 +1,12 @@
-//! One file of the log: its name, and the header that says which part of the log it holds.
+//! Segment files: their names and their header.
 //!
-//! A segment file is made once, written full with zeros, and then put to use again and again. Each
-//! use has a new *sequence*, a number that rises over the whole log. The header is written anew at
-//! each use; groups name the sequence they belong to, so old groups are never taken for new.
-//! What a segment holds ends where the next use begins: the header of the segment with the next
-//! sequence names the first position *there*, and whatever stands here from that position on
-//! (a torn tail, a truncated suffix) is void. That is how a tail is fenced without overwriting it.
+//! A segment file is filled with zeros once and then used repeatedly. Each use gets the next
+//! *sequence number* of the log and rewrites the header. Groups carry the sequence number too, so
+//! groups from an earlier use are never mistaken for new ones.
+//!
+//! The header of the next segment defines where a segment ends. Any records from that header's
+//! first LSN on are invalid in the older segment. This fences a torn tail or a truncated suffix
+//! without overwriting it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,34 +15,35 @@ use crate::disk::{Buffer, Disk, File, OpenMode};
 use crate::format::frame::{BLOCK_LEN, FORMAT_VERSION, u32_at, u64_at};
 use crate::{Error, Lsn, Result};
 
-/// Offset of the first group.
+/// The smallest size of a segment, in bytes.
+pub(crate) const SEGMENT_LEN_MIN: u64 = 64 << 10;
+/// The offset of the first group.
 pub(crate) const GROUPS_START: u64 = BLOCK_LEN;
-/// Bytes at the end of a segment that are kept free for its [footer](crate::format::footer).
+/// The bytes at the end of a segment that are reserved for its [footer](super::footer).
 pub(crate) const FOOTER_LEN: u64 = BLOCK_LEN;
 
-/// Where the room for groups ends in a segment of `len` bytes.
+/// The offset at which the space for groups ends in a segment of `len` bytes.
 pub(crate) fn groups_end(len: u64) -> u64 {
     len.saturating_sub(FOOTER_LEN)
 }
 
-/// Bytes of room for groups in a segment of `len` bytes.
-pub(crate) fn segment_room(len: u64) -> u64 {
+/// The space for groups in a segment of `len` bytes.
+pub(crate) fn segment_capacity(len: u64) -> u64 {
     groups_end(len) - GROUPS_START
 }
 
-/// The extension of a segment's file until it is a spare.
+/// The extension of a segment file while it is being preallocated.
 pub(crate) const UNFINISHED: &str = "unfinished";
-/// That of a file in which a segment is written anew.
+/// The extension of a file that will replace a segment.
 pub(crate) const REPLACEMENT: &str = "replacement";
 
-/// Whether a file is what was left of a spare that was being made, or of a segment that was being written anew, when
-/// the process was killed.
-pub(crate) fn is_left_over(name: &str) -> bool {
+/// Whether the file is an incomplete segment or replacement that a killed process left behind.
+pub(crate) fn is_temporary(name: &str) -> bool {
     let is_one = |extension| SegmentId::from_file_name_with(name, extension).is_some();
     unfinished(name).is_some() || is_one(REPLACEMENT)
 }
 
-/// The number of the spare that was being made when the process was killed, if this file is one.
+/// The id of the file, if it is an incomplete segment.
 pub(crate) fn unfinished(name: &str) -> Option<SegmentId> {
     SegmentId::from_file_name_with(name, UNFINISHED)
 }
@@ -57,65 +59,66 @@ pub(crate) fn refuse_failover_directory(dir: &Path, names: &[String]) -> Result<
     Ok(())
 }
 
-/// How many bytes of the header block carry something.
+/// The number of meaningful bytes in the header block.
 pub(crate) const HEADER_LEN: usize = 64;
-/// First bytes of every segment.
+/// The first bytes of every segment.
 const MAGIC: u32 = u32::from_le_bytes(*b"SLSG");
 
-/// Sequences above this are never given, so that counting on cannot overflow.
+/// The highest sequence number. Higher ones are refused, so that incrementing cannot overflow.
 const SEQUENCE_MAX: u64 = u64::MAX / 2;
 
-const STATE_SPARE: u16 = 1;
+const STATE_FREE: u16 = 1;
 const STATE_IN_USE: u16 = 2;
 
-/// Names a segment file.
+/// The number in a segment's file name. It says nothing about the order of segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentId(pub u64);
 
 impl SegmentId {
-    /// The file's name in the log's directory.
+    /// The name of the file in the log's directory.
     pub fn file_name(self) -> String {
         format!("{:016}.segment", self.0)
     }
 
-    /// The segment that a file name stands for, if it is one of ours.
+    /// Parses the name of a segment file.
     pub fn from_file_name(name: &str) -> Option<Self> {
         Self::from_file_name_with(name, "segment")
     }
 
-    /// The segment of a file whose name has another extension.
+    /// Parses a file name with the given extension.
     fn from_file_name_with(name: &str, extension: &str) -> Option<Self> {
         let digits = name.strip_suffix(extension)?.strip_suffix('.')?;
         (digits.len() == 16).then(|| digits.parse().ok().map(Self)).flatten()
     }
 }
 
-/// What a segment was put to use for.
+/// The header of a segment, which describes the current use of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// Whether it holds a part of the log; else it is a spare.
+    /// Whether the segment has been started. Otherwise it is only preallocated.
     pub in_use: bool,
-    /// The log it belongs to.
+    /// The id of the log.
     pub log_id: u64,
-    /// Which use this is, counted over the whole log from 1; 0 in a spare never used.
+    /// The sequence number of this use, counted from 1 across the log. 0 in a file that was never
+    /// used.
     pub sequence: u64,
-    /// Position of its first record.
+    /// The LSN of the first record.
     pub first: Lsn,
-    /// The chain at its start.
+    /// The hash chain at the start of the segment.
     pub chain: u64,
-    /// Length of the file in bytes.
+    /// The length of the file, in bytes.
     pub len: u64,
-    /// Everything up to here had been trimmed when it was put to use.
+    /// The last LSN that had been trimmed when the segment was started.
     pub trimmed: Lsn,
-    /// Sequence of the segment that it continues; 0 if nothing before it was held.
+    /// The sequence number of the preceding segment, or 0 if there is none.
     pub previous: u64,
 }
 
 impl SegmentHeader {
-    /// The header's bytes: one block.
+    /// Encodes the header as one block.
     pub(crate) fn encode(&self) -> Buffer {
         let mut bytes = [0; HEADER_LEN];
-        let state = if self.in_use { STATE_IN_USE } else { STATE_SPARE };
+        let state = if self.in_use { STATE_IN_USE } else { STATE_FREE };
         bytes[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         bytes[4..6].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
         bytes[6..8].copy_from_slice(&state.to_le_bytes());
@@ -136,13 +139,13 @@ impl SegmentHeader {
         block
     }
 
-    /// Decodes the header of the segment file `path`; `None` if the block is all zeros, as in a file
-    /// whose preparation was cut off.
+    /// Decodes the header of the segment file `path`. Returns `None` if it is all zeros, as in a
+    /// file whose preallocation was interrupted.
     ///
     /// # Errors
     ///
-    /// [`Error::FormatVersion`], [`Error::Corruption`] naming what is wrong, or [`Error::Unknown`] for
-    /// a version or a state that no version known here writes.
+    /// [`Error::FormatVersion`], [`Error::Corruption`], or [`Error::Unknown`] for an unknown
+    /// version or state.
     pub fn decode(bytes: &[u8], path: &Path) -> Result<Option<Self>> {
         let corruption = |offset, expected: String, found: String| {
             Err(Error::Corruption { path: path.to_path_buf(), offset, expected, found })
@@ -180,9 +183,9 @@ impl SegmentHeader {
             return unknown(4, "a format version from 1 on", "0".into());
         }
         let in_use = match u16::from_le_bytes([bytes[6], bytes[7]]) {
-            STATE_SPARE => false,
+            STATE_FREE => false,
             STATE_IN_USE => true,
-            state => return unknown(6, "the state 1 (spare) or 2 (in use)", state.to_string()),
+            state => return unknown(6, "the state 1 (free) or 2 (in use)", state.to_string()),
         };
         let sequence = u64_at(bytes, 16);
         let back = u64::from(u32_at(bytes, 56));
@@ -196,32 +199,33 @@ impl SegmentHeader {
             trimmed: Lsn(u64_at(bytes, 48)),
             previous: if back == 0 { 0 } else { sequence.saturating_sub(back) },
         };
-        // A spare has no place in the log yet, but what it says can be said of a log.
+        // A free segment has no position in the log, but its predecessor must still be possible.
         let is_placed = header.trimmed < header.first
             && header.first <= Lsn::MAX
             && (1..=SEQUENCE_MAX).contains(&header.sequence);
         let goes_back = back == 0 || header.previous > 0;
         if !goes_back || header.in_use && !is_placed {
-            let expected = "a first position after what was trimmed, and sequences".into();
+            let expected =
+                "valid sequence numbers and a first position after the trimmed one".into();
             return corruption(0, expected, format!("{header:?}"));
         }
         Ok(Some(header))
     }
 }
 
-/// A block's length in memory.
+/// The block size as a `usize`.
 const ALIGNED_BLOCK: usize = crate::disk::ALIGNMENT_MAX;
 
 /// An open segment file.
 #[derive(Clone, Debug)]
 pub(crate) struct Segment {
-    /// Which file.
+    /// The number in the file name.
     pub id: SegmentId,
-    /// Its path.
+    /// The path of the file.
     pub path: PathBuf,
-    /// For durable writes, and for reading while it is active.
+    /// The handle for durable writes, and for reads while the segment is active.
     pub file: Arc<dyn File>,
-    /// Its length in bytes; all of it has been written before use.
+    /// The length in bytes. Every byte has been written before the first use.
     pub len: u64,
 }
 
@@ -234,7 +238,7 @@ impl Segment {
         Ok(Self { id, path, file, len })
     }
 
-    /// Where the room for groups ends.
+    /// The offset at which the space for groups ends.
     pub(crate) fn groups_end(&self) -> u64 {
         groups_end(self.len)
     }
@@ -251,9 +255,10 @@ impl Segment {
 mod tests {
     use super::*;
 
-    /// A segment in a state without a meaning was taken for a spare, and would have been put to use.
+    /// Regression: a segment in an unknown state was taken for a free one and would have been
+    /// overwritten.
     #[test]
-    fn what_was_never_written_is_refused_behind_a_right_checksum() {
+    fn invalid_values_with_a_valid_checksum_are_refused() {
         let header = SegmentHeader {
             in_use: true,
             log_id: 7,
@@ -265,8 +270,7 @@ mod tests {
             previous: 1,
         };
         let version_and_state = [(4, 0), (6, 0), (6, 3), (7, 1)];
-        // Sequence, first position, a trimmed one that is not before it, an sequence before the
-        // first one.
+        // Corrupt the sequence number, the first LSN, the trimmed LSN and the predecessor.
         let numbers = [(16, 0), (23, 0x80), (24, 0), (31, 0x80), (48, 100), (56, 3), (59, 1)];
         for (at, byte) in version_and_state.iter().chain(&numbers) {
             let mut bytes = header.encode().to_vec();
@@ -279,10 +283,10 @@ mod tests {
         }
     }
 
-    /// A spare that goes back behind the first sequence was taken for one that does not go back.
+    /// Regression: a predecessor before sequence number 1 was taken for no predecessor.
     #[test]
-    fn a_spare_that_goes_back_too_far_is_refused() {
-        let spare = SegmentHeader {
+    fn a_free_segment_with_an_impossible_predecessor_is_refused() {
+        let free = SegmentHeader {
             in_use: false,
             log_id: 7,
             sequence: 3,
@@ -292,7 +296,7 @@ mod tests {
             trimmed: Lsn(0),
             previous: 1,
         };
-        let mut bytes = spare.encode().to_vec();
+        let mut bytes = free.encode().to_vec();
         bytes[56] = 3;
         let crc = crc32fast::hash(&bytes[..HEADER_LEN - 4]);
         bytes[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
@@ -301,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn header_comes_back_and_every_flipped_bit_is_refused() {
+    fn header_round_trips_and_every_flipped_bit_is_refused() {
         let header = SegmentHeader {
             in_use: true,
             log_id: 7,
@@ -323,10 +327,10 @@ mod tests {
         assert_eq!(SegmentHeader::decode(&[0; 4096], path).unwrap(), None);
     }
 
-    /// A right checksum says that somebody meant what stands there: it is no corruption, and a segment
-    /// that is not understood must be no spare either.
+    /// A valid checksum means that the value was written on purpose. The segment is neither corrupt
+    /// nor free.
     #[test]
-    fn unknown_states_and_versions_are_named() {
+    fn unknown_states_and_versions_are_reported() {
         let header = SegmentHeader {
             in_use: true,
             log_id: 7,
@@ -353,13 +357,13 @@ mod tests {
     }
 
     #[test]
-    fn names_are_read_back() {
+    fn file_names_round_trip() {
         let name = |extension| SegmentId(12).file_name().replace("segment", extension);
-        assert!(is_left_over(&name("unfinished")) && is_left_over(&name("replacement")));
+        assert!(is_temporary(&name("unfinished")) && is_temporary(&name("replacement")));
         for other in ["segment", "aside-1", "unfinished-1"] {
-            assert!(!is_left_over(&name(other)));
+            assert!(!is_temporary(&name(other)));
         }
-        assert!(!is_left_over("SPARE.replacement"));
+        assert!(!is_temporary("SPARE.replacement"));
         assert_eq!(SegmentId::from_file_name(&SegmentId(12).file_name()), Some(SegmentId(12)));
         assert_eq!(SegmentId::from_file_name("x.segment"), None);
     }

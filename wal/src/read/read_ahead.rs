@@ -1,11 +1,11 @@
-//! Reading ahead in the active segment.
+//! Read-ahead for the active segment.
 //!
-//! The active segment is never mapped, and its file is often opened past the system's cache, so each
-//! read is a transfer of the disk. Small groups would cost two each. So a reader that goes from group to
-//! group takes in a stretch of the file at once, twice as long each time up to [`LEN_MAX`].
+//! The active segment is never mapped, and its file usually bypasses the page cache. Each small
+//! group would cost two disk reads. A sequential reader therefore reads a larger range at once, and
+//! doubles it each time up to [`LEN_MAX`].
 //!
-//! The segment grows while it is read: a stretch is only good for groups that were durable *before* it
-//! was taken in. What lies behind may have been half written then.
+//! The segment grows while it is read. A buffer is valid only for groups that were durable *before*
+//! it was filled, because later ones may have been half written at that time.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,33 +15,33 @@ use crate::disk::File;
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::segment::SegmentHeader;
 
-/// How much is taken in first, in bytes: a reader of one record should not pay for many.
+/// The size of the first read, in bytes. It is small, so that reading one record stays cheap.
 const LEN_MIN: usize = 16 << 10;
-/// How much is taken in at the most, in bytes: most groups fit, as they are sealed at this size.
+/// The size of the largest read, in bytes. Most groups fit, because they are sealed at this size.
 const LEN_MAX: usize = 1 << 20;
 
-/// A stretch of the active segment.
+/// A buffered range of the active segment.
 #[derive(Debug)]
-pub(crate) struct Ahead {
-    /// Of which use of the segment file it is.
+pub(crate) struct ReadAhead {
+    /// The sequence number of the segment.
     sequence: u64,
-    /// Offset of `bytes` in the segment.
+    /// The offset of `bytes` in the segment.
     start: u64,
     bytes: Arc<Vec<u8>>,
-    /// What was durable before it was taken in.
+    /// The durable LSN before the range was read.
     durable: Lsn,
 }
 
-impl Ahead {
-    /// A stretch that begins at `offset`, longer than the one before if there is one. None if it
-    /// cannot be read as a whole: then each group is read by itself.
+impl ReadAhead {
+    /// Reads a range that starts at `offset` and is longer than the previous one. Returns `None` on
+    /// a read error, after which the caller reads each group separately.
     pub(crate) fn read(
-        before: Option<Ahead>,
+        before: Option<ReadAhead>,
         file: &dyn File,
         header: &SegmentHeader,
         offset: u64,
         durable: Lsn,
-    ) -> Option<Ahead> {
+    ) -> Option<ReadAhead> {
         let before = before.filter(|before| before.sequence == header.sequence);
         let len = before.map_or(LEN_MIN, |before| (2 * before.bytes.len()).min(LEN_MAX));
         let left = usize::try_from(header.len.saturating_sub(offset)).unwrap_or(LEN_MAX);
@@ -49,11 +49,12 @@ impl Ahead {
         let count = file.read_at(&mut bytes, offset).ok()?;
         bytes.truncate(count);
         let bytes = Arc::new(bytes);
-        Some(Ahead { sequence: header.sequence, start: offset, bytes, durable })
+        Some(ReadAhead { sequence: header.sequence, start: offset, bytes, durable })
     }
 
-    /// The group at `offset`, which was durable if `next` was: its header, and where its body lies.
-    /// None if it does not lie here as a whole and valid; reading it by itself tells why.
+    /// Returns the header and the body range of the group at `offset`, which holds or precedes the
+    /// LSN `next`. Returns `None` unless the group is completely buffered and valid. A separate
+    /// read then finds the reason.
     pub(crate) fn group(
         &self,
         header: &SegmentHeader,
@@ -73,7 +74,7 @@ impl Ahead {
         Some((group, from..from + body_len))
     }
 
-    /// The memory that bodies lie in.
+    /// The buffer, which contains the group bodies.
     pub(crate) fn bytes(&self) -> Arc<Vec<u8>> {
         self.bytes.clone()
     }
@@ -102,7 +103,7 @@ mod tests {
         }
     }
 
-    /// Groups of one byte each, one a block, from the second block on.
+    /// A file with `count` one-byte groups, one per block from the second block on.
     fn file(count: u64) -> Arc<dyn File> {
         let disk = SimulatedDisk::new(1);
         let file = disk.open(Path::new("/segment"), OpenMode::Create).unwrap();
@@ -127,30 +128,30 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_durable_before_is_given() {
-        let ahead = Ahead::read(None, &*file(3), &header(1), 4096, Lsn(2)).unwrap();
+    fn only_groups_that_were_durable_before_the_read_are_returned() {
+        let ahead = ReadAhead::read(None, &*file(3), &header(1), 4096, Lsn(2)).unwrap();
         let first = ahead.group(&header(1), 4096, Lsn(1)).unwrap();
         assert_eq!((first.0.first, first.1), (Lsn(1), GROUP_HEADER_LEN..GROUP_HEADER_LEN + 1));
         let second = ahead.group(&header(1), 2 * 4096, Lsn(2)).unwrap();
         assert_eq!(ahead.bytes()[second.1], [7]);
-        assert_eq!(ahead.group(&header(1), 3 * 4096, Lsn(3)), None, "not known to be whole");
+        assert_eq!(ahead.group(&header(1), 3 * 4096, Lsn(3)), None, "not durable before the read");
         assert_eq!(ahead.group(&header(2), 4096, Lsn(1)), None, "another use of the file");
-        assert_eq!(ahead.group(&header(1), 0, Lsn(1)), None, "before it");
-        assert_eq!(ahead.group(&header(1), 1 << 19, Lsn(1)), None, "behind it");
+        assert_eq!(ahead.group(&header(1), 0, Lsn(1)), None, "before the range");
+        assert_eq!(ahead.group(&header(1), 1 << 19, Lsn(1)), None, "after the range");
     }
 
     #[test]
-    fn it_grows_while_reading_goes_on_and_starts_small_again() {
+    fn the_range_grows_within_a_segment_and_restarts_in_the_next() {
         let file = file(1);
         let mut ahead = None;
         for len in [16, 32, 64, 128, 256, 512, 1024, 1024].map(|kib| kib << 10) {
-            ahead = Ahead::read(ahead, &*file, &header(1), 4096, Lsn(1));
+            ahead = ReadAhead::read(ahead, &*file, &header(1), 4096, Lsn(1));
             assert_eq!(ahead.as_ref().unwrap().bytes().len(), len);
         }
-        ahead = Ahead::read(ahead, &*file, &header(2), 4096, Lsn(1));
+        ahead = ReadAhead::read(ahead, &*file, &header(2), 4096, Lsn(1));
         assert_eq!(ahead.unwrap().bytes().len(), LEN_MIN);
         let end = (4 << 20) - 4096;
-        let ahead = Ahead::read(None, &*file, &header(1), end, Lsn(1)).unwrap();
+        let ahead = ReadAhead::read(None, &*file, &header(1), end, Lsn(1)).unwrap();
         assert_eq!(ahead.bytes().len(), BLOCK, "the file ends there");
     }
 }

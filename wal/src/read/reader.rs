@@ -1,65 +1,67 @@
-//! Reading records in order from a position on, up to what is durable, and then on as it grows.
+//! Reads durable records in order, and follows the log as it grows.
 //!
-//! Nothing is copied where it can be helped: recent groups are read from the buffers they were
-//! written from, sealed segments from their mapping. Only older groups of the active segment, which is
-//! never mapped, are read from its file, a stretch at a time (see [`crate::read::read_ahead`]). Groups that are compressed
-//! on the disk are decompressed into memory of their own, and encrypted ones decrypted.
+//! Records are not copied if that can be avoided. Recent groups are read from the buffers that they
+//! were written from, and sealed segments through a memory map. Only older groups of the active
+//! segment are read from the file, with [read-ahead](super::read_ahead). Compressed groups are
+//! decompressed into new memory.
 
 use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
 use crate::disk::{Buffer, File, twice};
+use crate::driver::Shared;
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group;
 use crate::format::record::Record;
 use crate::format::segment::{GROUPS_START, SegmentHeader};
 use crate::read::mapped_segment::MappedSegment;
-use crate::read::read_ahead::Ahead;
-use crate::recovery::scan::read_loose_group;
+use crate::read::read_ahead::ReadAhead;
+use crate::recovery::scan::read_unchained_group;
 use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
-use crate::wal::Shared;
-use crate::write::core::{Core, InUse};
+use crate::segments::LiveSegment;
+use crate::write::Core;
 use crate::{Error, Lsn, Result, canary};
 
-/// How much is read at once to find what stands behind corruption, in bytes.
-const BEHIND_CORRUPTION_LEN: usize = 256 << 10;
+/// The size of a read while searching for a valid group after corruption, in bytes.
+const RESYNC_READ_LEN: usize = 256 << 10;
 
-/// Reads a log in order. A reader that is behind keeps the segment it reads from being recycled.
+/// Reads a log in LSN order. The segment that a reader is in cannot be recycled.
 pub struct Reader {
     shared: Arc<Shared>,
     next: Lsn,
     /// The sealed segment being read.
     sealed: Option<MappedSegment>,
-    /// What was read of the active segment beyond what was asked for.
-    ahead: Option<Ahead>,
+    /// Data read ahead from the active segment.
+    ahead: Option<ReadAhead>,
 }
 
-/// Some consecutive records, sharing the memory of the log. They stay as they are while they are held, also when the log
-/// is closed and opened again; only another process that opens it then does not know of them.
+/// Consecutive records that share the log's memory.
+///
+/// They stay valid while they are held, even if this process closes and reopens the log. Another
+/// process that opens the log does not know about them and may overwrite them.
 #[derive(Clone)]
 pub struct Records {
     owner: Arc<dyn AsRef<[u8]> + Send + Sync>,
     body: Range<usize>,
-    /// Position of the first record in the body.
+    /// The LSN of the first record in the body.
     body_first: Lsn,
-    /// How many records the body holds.
+    /// The number of records in the body.
     body_count: u32,
-    /// Records before this one are left out.
+    /// Records before this LSN are skipped.
     first: Lsn,
-    /// Records from this one on are left out.
+    /// Records from this LSN on are skipped.
     end: Lsn,
 }
 
 impl Records {
-    /// The records with their positions.
+    /// Iterates over the records and their LSNs.
     ///
     /// # Errors
     ///
-    /// An item is a refusal if memory no longer holds what was checked when it was read, which
-    /// happens if a mapped file is changed from outside, or if the log was written by another program whose
-    /// checksums are right and whose records are not.
+    /// An item is an error if a mapped file was modified after it was checked, or if another
+    /// program wrote a group with a valid checksum and invalid records.
     pub fn iter(
         &self,
     ) -> impl Iterator<Item = std::result::Result<(Lsn, Record<'_>), crate::format::record::DecodeError>>
@@ -72,35 +74,35 @@ impl Records {
         })
     }
 
-    /// Position of the first record.
+    /// The LSN of the first record.
     pub fn first(&self) -> Lsn {
         self.first
     }
 
-    /// The position after the last record.
+    /// The LSN after the last record.
     pub fn end(&self) -> Lsn {
         self.end
     }
 }
 
-/// The memory in which the records lie, headers and all: what an iteration yields are parts of it. For
-/// who hands payloads on without copying them.
+/// The memory that contains the records and their headers. Every payload is a slice of it, so
+/// payloads can be passed on without copying.
 impl AsRef<[u8]> for Records {
     fn as_ref(&self) -> &[u8] {
         &(*self.owner).as_ref()[self.body.clone()]
     }
 }
 
-/// Where a group is to be read from.
+/// The place to read a group from.
 enum Source {
     Recent(group::Group),
-    Sealed(Arc<InUse>),
+    Sealed(Arc<LiveSegment>),
     Active {
         file: Arc<dyn File>,
         header: SegmentHeader,
         offset: u64,
-        /// Whether the offset may have been told by a recovery point.
-        is_told: bool,
+        /// Whether the offset may come from a tail hint.
+        is_hinted: bool,
         path: std::path::PathBuf,
     },
 }
@@ -110,33 +112,34 @@ impl Reader {
         Self { shared, next: from.max(Lsn(1)), sealed: None, ahead: None }
     }
 
-    /// The position that is read next.
+    /// The LSN of the next record to read.
     pub fn next_lsn(&self) -> Lsn {
         self.next
     }
 
-    /// Leaves out what is before this position. One that is behind the reader changes nothing.
+    /// Skips the records before `lsn`. The reader never moves backwards.
     pub fn skip_to(&mut self, lsn: Lsn) {
         self.next = self.next.max(lsn);
     }
 
-    /// The next records, as many as lie together; none when all that is durable has been read.
+    /// Returns the remaining records of the next group, or `None` if all durable records have been
+    /// read.
     ///
     /// # Errors
     ///
-    /// [`Error::OutOfRange`] if the position has been trimmed, [`Error::Corruption`] if what stands
-    /// there is corrupt, [`Error::Io`] if it cannot be read, [`Error::RemovedFeature`] if it
-    /// cannot be decrypted, [`Error::Closed`] if the log was closed and it would have to be read from a segment that
-    /// this reader is not in yet.
+    /// - [`Error::OutOfRange`] if the next LSN has been trimmed.
+    /// - [`Error::Corruption`] or [`Error::Io`] if the group is corrupt or unreadable.
+    /// - [`Error::RemovedFeature`] if an earlier version encrypted it.
+    /// - [`Error::Closed`] if the log is closed and the reader would have to map another segment.
     pub fn next_records(&mut self) -> Result<Option<Records>> {
         let (source, durable) = {
             let state = self.shared.lock();
             let core = &state.core;
-            let is_there = self.next <= core.durable();
-            (is_there.then(|| self.find(core)).transpose()?, core.durable())
+            let is_durable = self.next <= core.durable();
+            (is_durable.then(|| self.find(core)).transpose()?, core.durable())
         };
         if !matches!(source, Some(Source::Sealed(_))) {
-            // What it has of another segment would keep that from being used again.
+            // Release the previous segment so that it can be recycled.
             self.sealed = None;
         }
         let Some(source) = source else { return Ok(None) };
@@ -150,11 +153,11 @@ impl Reader {
                 self.records(BufferOwner(group.bytes), body, &group.header)
             }
             Source::Sealed(in_use) => self.read_sealed(in_use)?,
-            Source::Active { file, header, offset, is_told, path } => {
+            Source::Active { file, header, offset, is_hinted, path } => {
                 match self.walk_active(&*file, &header, offset, durable, &path) {
                     Ok(records) if records.first <= self.next => records,
-                    // The place may be told by a recovery point, which decides as little as a footer.
-                    _ if is_told && offset > GROUPS_START => {
+                    // Like a footer, a tail hint is only advisory. Fall back to the first group.
+                    _ if is_hinted && offset > GROUPS_START => {
                         self.walk_active(&*file, &header, GROUPS_START, durable, &path)?
                     }
                     records => records?,
@@ -179,30 +182,27 @@ impl Reader {
         if self.next < core.first() {
             return Err(core.out_of_range(self.next));
         }
-        let recent = core.recent.iter().rev();
-        let mut recent = recent.skip_while(|group| group.header.first > self.next);
-        if let Some(group) = recent.next()
-            && group.header.end() > self.next
-        {
+        if let Some(group) = core.recent_group(self.next) {
             return Ok(Source::Recent(group.clone()));
         }
-        if core.active.header.first <= self.next {
+        if core.segments().active().header.first <= self.next {
             return Ok(Source::Active {
-                file: core.active.segment.file.clone(),
-                header: core.active.header,
-                offset: core.active.offset_of(self.next),
-                is_told: core.options.tail_hint_interval > 0,
-                path: core.active.segment.path.clone(),
+                file: core.segments().active().segment.file.clone(),
+                header: core.segments().active().header,
+                offset: core.segments().active().offset_of(self.next),
+                is_hinted: core.options().tail_hint_interval > 0,
+                path: core.segments().active().segment.path.clone(),
             });
         }
-        let at = core.sealed.partition_point(|in_use| in_use.header.first <= self.next);
-        match at.checked_sub(1).and_then(|at| core.sealed.get(at)) {
+        let at =
+            core.segments().sealed().partition_point(|in_use| in_use.header.first <= self.next);
+        match at.checked_sub(1).and_then(|at| core.segments().sealed().get(at)) {
             Some(in_use) => Ok(Source::Sealed(in_use.clone())),
             None => Err(core.out_of_range(self.next)),
         }
     }
 
-    /// The next records of the active segment, from the group at `offset` on. All up to `durable` is durable.
+    /// Finds the next records in the active segment, starting with the group at `offset`.
     fn walk_active(
         &mut self,
         file: &dyn File,
@@ -215,13 +215,12 @@ impl Reader {
             let (group, bytes, body) = self.read_active(file, header, offset, durable, path)?;
             offset += group.len_on_disk();
             if group.end() > self.next {
-                return self.decoded(StretchOwner(bytes), body, &group, path);
+                return self.decoded(ReadAheadOwner(bytes), body, &group, path);
             }
         }
     }
 
-    /// The group at `offset` of the active segment: from what was read ahead, or from the file. All
-    /// up to `durable` is durable.
+    /// Reads the group at `offset` of the active segment, from the read-ahead buffer if possible.
     fn read_active(
         &mut self,
         file: &dyn File,
@@ -230,7 +229,7 @@ impl Reader {
         durable: Lsn,
         path: &std::path::Path,
     ) -> Result<(GroupHeader, Arc<Vec<u8>>, Range<usize>)> {
-        let found = |ahead: &Option<Ahead>| {
+        let found = |ahead: &Option<ReadAhead>| {
             let ahead = ahead.as_ref()?;
             let (group, body) = ahead.group(header, offset, self.next)?;
             Some((group, ahead.bytes(), body))
@@ -238,60 +237,61 @@ impl Reader {
         if let Some(found) = found(&self.ahead) {
             return Ok(found);
         }
-        self.ahead = Ahead::read(self.ahead.take(), file, header, offset, durable);
+        self.ahead = ReadAhead::read(self.ahead.take(), file, header, offset, durable);
         if let Some(found) = found(&self.ahead) {
             return Ok(found);
         }
-        // Larger than what is read ahead, or corrupt: read by itself, it says which.
+        // The group is larger than the buffer or corrupt. A separate read shows which.
         let loaded = twice(|| load(file, header, offset, path));
         let (group, bytes) = loaded.map_err(|error| self.trimmed_or(error))?;
         let body = 0..bytes.len();
         Ok((group, Arc::new(bytes), body))
     }
 
-    /// Corruption in front of the records hides them only as long as nobody looks behind it.
-    fn read_sealed(&mut self, in_use: Arc<InUse>) -> Result<Records> {
-        let found = self.read_on(in_use.clone());
+    /// Reads the next records from a sealed segment, and skips corruption that lies before them.
+    fn read_sealed(&mut self, in_use: Arc<LiveSegment>) -> Result<Records> {
+        let found = self.read_from_cursor(in_use.clone());
         let is_corruption =
             |error: &Error| matches!(error, Error::Corruption { .. } | Error::Io { .. });
         if found.as_ref().map_or_else(is_corruption, |records| records.first > self.next)
-            && !self.shared.scrubber().is_lost(self.next)
+            && !self.shared.scrub_state().is_lost(self.next)
             && let Some(mapped) = self.sealed.as_mut().filter(|mapped| mapped.is_of(&in_use))
-            && let Some(offset) = behind_corruption(&in_use, self.next)
+            && let Some(offset) = find_after_corruption(&in_use, self.next)
         {
-            mapped.go_to(offset);
+            mapped.seek(offset);
             return self.walk_sealed();
         }
         found
     }
 
-    /// The next records, from where this reader is or where they are said to be.
-    fn read_on(&mut self, in_use: Arc<InUse>) -> Result<Records> {
-        let told = in_use.offset_of(self.next);
-        let is_on_its_way = self.sealed.as_ref().is_some_and(|mapped| mapped.is_of(&in_use));
-        if !is_on_its_way {
+    /// Reads the next records, starting at the cursor or at the nearest index entry.
+    fn read_from_cursor(&mut self, in_use: Arc<LiveSegment>) -> Result<Records> {
+        let hinted = in_use.offset_of(self.next);
+        let was_mapped = self.sealed.as_ref().is_some_and(|mapped| mapped.is_of(&in_use));
+        if !was_mapped {
             let mut mapped = self.map(in_use)?;
-            mapped.go_to(told);
+            mapped.seek(hinted);
             self.sealed = Some(mapped);
         }
         let found = self.walk_sealed();
         if found.as_ref().is_ok_and(|records| records.first <= self.next) {
             return found;
         }
-        // The place may be told by a footer, which decides nothing: who does not find the records there walks from the
-        // first group. Who came from there and met corruption goes on where they are said to be: it may have been a marker.
+        // The index comes from a footer and is only advisory. If it led nowhere, start at the first
+        // group. If the cursor ran into corruption, which may be only a marker, try the index
+        // entry.
         let mapped = self.sealed.as_mut().expect("it was set above");
-        let other = if is_on_its_way { told.max(mapped.offset()) } else { GROUPS_START };
+        let other = if was_mapped { hinted.max(mapped.offset()) } else { GROUPS_START };
         if other == mapped.offset() {
             return found;
         }
-        mapped.go_to(other);
-        self.walk_sealed().or_else(|error| if is_on_its_way { found } else { Err(error) })
+        mapped.seek(other);
+        self.walk_sealed().or_else(|error| if was_mapped { found } else { Err(error) })
     }
 
-    /// Maps a segment while the log is open: who opens it next asks which files are mapped before it uses one again,
-    /// and not later.
-    fn map(&self, in_use: Arc<InUse>) -> Result<MappedSegment> {
+    /// Maps a segment, provided that the log is still open afterwards. The next instance of the log
+    /// checks only once, during recovery, which files are mapped.
+    fn map(&self, in_use: Arc<LiveSegment>) -> Result<MappedSegment> {
         let mapped = MappedSegment::open(&*self.shared.disk, in_use);
         match self.shared.lock().core.failure() {
             Some(Error::Closed) => Err(Error::Closed),
@@ -299,21 +299,21 @@ impl Reader {
         }
     }
 
-    /// The next records, from where this reader is in the segment on.
+    /// Reads the next records from the cursor of the mapped segment.
     fn walk_sealed(&mut self) -> Result<Records> {
-        let mut mapped = self.sealed.take().expect("who reads has mapped it");
+        let mut mapped = self.sealed.take().expect("the segment has been mapped");
         let records = self.walk(&mut mapped);
         self.sealed = Some(mapped);
         records
     }
 
     fn walk(&self, mapped: &mut MappedSegment) -> Result<Records> {
-        let (group, body) = mapped.group_behind(self.next)?;
+        let (group, body) = mapped.group_containing(self.next)?;
         let in_use = mapped.in_use().clone();
         let path = &in_use.segment.path;
         let mut records = self.decoded(mapped.memory(), body, &group, path)?;
-        // Only now: who gives the key that was missing reads on from here.
-        mapped.go_to(group.offset + group.len_on_disk());
+        // Advance only after decoding has succeeded, so that a retry reports the same error.
+        mapped.seek(group.offset + group.len_on_disk());
         records.end = records.end.min(in_use.end.unwrap_or(records.end));
         if records.end <= self.next {
             return Err(Error::Corruption {
@@ -326,8 +326,7 @@ impl Reader {
         Ok(records)
     }
 
-    /// The records of a body as it stands on disk: parts of it, or memory of their own if they are compressed or
-    /// encrypted.
+    /// Wraps a group body from disk as records, and decompresses it if necessary.
     fn decoded(
         &self,
         owner: impl AsRef<[u8]> + Send + Sync + 'static,
@@ -339,9 +338,9 @@ impl Reader {
         let decoded = match header.decode_body(bytes) {
             Ok(Cow::Borrowed(_)) => None,
             Ok(Cow::Owned(records)) => Some(records),
-            Err(refusal) => {
-                let error = refusal.not_understood(path, header.offset);
-                return Err(error.unwrap_or_else(|| corrupt(path, header.offset, &refusal)));
+            Err(error) => {
+                let unsupported = error.unsupported(path, header.offset);
+                return Err(unsupported.unwrap_or_else(|| corrupt(path, header.offset, &error)));
             }
         };
         Ok(match decoded {
@@ -369,7 +368,8 @@ impl Reader {
         }
     }
 
-    /// A segment that was trimmed while it was being read is not corrupt.
+    /// Replaces `error` if the segment was trimmed while it was being read, which is not
+    /// corruption.
     fn trimmed_or(&self, error: Error) -> Error {
         let state = self.shared.lock();
         match self.next < state.core.first() {
@@ -379,33 +379,35 @@ impl Reader {
     }
 }
 
-/// Where the sound group with this position stands, if there is corruption between it and the place that leads there.
-fn behind_corruption(in_use: &InUse, lsn: Lsn) -> Option<u64> {
+/// The offset of the valid group that contains `lsn`, if corruption separates it from the nearest
+/// index entry.
+fn find_after_corruption(in_use: &LiveSegment, lsn: Lsn) -> Option<u64> {
     let (segment, header) = (&in_use.segment, &in_use.header);
-    let mut window = Window::of_len(BEHIND_CORRUPTION_LEN);
+    let mut window = Window::of_len(RESYNC_READ_LEN);
     let offset = in_use.offset_of(lsn);
-    // Any sound group says what belongs there; if it is not sound the next one does.
-    let group = read_loose_group(segment, header, offset, &mut window).ok();
+    // A valid group provides its own LSN and chain. Otherwise the walk resumes at the next valid
+    // one.
+    let group = read_unchained_group(segment, header, offset, &mut window).ok();
     let mut walk = match group {
         Some(group) => Walk { offset, next: group.first, chain: group.chain },
         None => Walk { offset, ..Walk::new(header) },
     };
     let end = in_use.end.unwrap_or(Lsn::MAX);
-    let mut is_behind = false;
+    let mut is_after_gap = false;
     while walk.next <= lsn {
         let offset = walk.offset;
         match walk.step(segment, header, end, &mut window)? {
-            Step::Group(group) if group.end() > lsn => return is_behind.then_some(offset),
+            Step::Group(group) if group.end() > lsn => return is_after_gap.then_some(offset),
             Step::Group(_) => {}
-            Step::Gap(_) => is_behind = true,
+            Step::Gap(_) => is_after_gap = true,
         }
     }
     None
 }
 
-struct StretchOwner(Arc<Vec<u8>>);
+struct ReadAheadOwner(Arc<Vec<u8>>);
 
-impl AsRef<[u8]> for StretchOwner {
+impl AsRef<[u8]> for ReadAheadOwner {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
@@ -419,7 +421,7 @@ impl AsRef<[u8]> for BufferOwner {
     }
 }
 
-/// Reads the group at `offset` of the active segment's file.
+/// Reads the group at `offset` from the file of the active segment.
 fn load(
     file: &dyn File,
     header: &SegmentHeader,
@@ -429,7 +431,7 @@ fn load(
     let mut bytes = [0; GROUP_HEADER_LEN];
     file.read_at(&mut bytes, offset)?;
     let group = GroupHeader::decode(&bytes, header.log_id, header.sequence, offset)
-        .map_err(|refusal| corrupt(path, offset, &refusal))?;
+        .map_err(|error| corrupt(path, offset, &error))?;
     let body_len = usize::try_from(group.body_len).unwrap_or(usize::MAX);
     if u64::from(group.body_len) > header.len {
         return Err(corrupt(path, offset, &"a body longer than the segment"));
@@ -438,11 +440,11 @@ fn load(
     let header_len = u64::try_from(GROUP_HEADER_LEN).expect("a small constant");
     let count = file.read_at(&mut body, offset + header_len)?;
     body.truncate(count);
-    group::check_body(&group, &body).map_err(|refusal| corrupt(path, offset, &refusal))?;
+    group::check_body(&group, &body).map_err(|error| corrupt(path, offset, &error))?;
     Ok((group, body))
 }
 
-/// The error for what stands in the place of a group that was durable.
+/// The error for invalid data where a durable group should be.
 pub(crate) fn corrupt(path: &std::path::Path, offset: u64, found: &dyn std::fmt::Display) -> Error {
     Error::Corruption {
         path: path.to_path_buf(),

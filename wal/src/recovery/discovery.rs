@@ -1,14 +1,17 @@
-//! The segment files of a log at rest: which of them make up the log, and which are free.
+//! Finds the segment files of a log and decides which hold records and which are free.
 //!
-//! What is corrupt here is told from what a crash leaves behind. A crash leaves spares whose first
-//! header write was cut off: they have no header, and no group that is newer than all others. A segment that
-//! was put to use had its header and its length, durably, before it took a group. The write of a header
-//! may also have gone astray and left an old one, whole: so the first group of every segment
-//! is looked at, and must not be newer than the newest header; nor as new, where that one stands in another
-//! file. The write that went astray may as well be that of a group, and have landed on the header.
+//! Discovery must distinguish corruption from the normal effects of a crash. A crash can tear the
+//! header of a free segment that was being started. Such a file has no valid header, but also no
+//! group that is newer than all headers, because a segment's header and length are durable before
+//! its first group is written.
 //!
-//! The headers of a segment and of its first group come with one read. With its footer that is all that opening
-//! reads of a sealed segment. Several files are read at once, where the disk gains from it.
+//! A misdirected write can leave an old but valid header in place, or put a group where the header
+//! belongs. The first group of every file is therefore checked too. It must not be newer than the
+//! newest header, and it must not belong to that header if the header is in another file.
+//!
+//! One read returns the segment header and the header of the first group. Apart from the footer,
+//! recovery reads nothing else of a sealed segment. Files are read in parallel if the disk benefits
+//! from that.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -21,33 +24,33 @@ use crate::format::segment::{
     FOOTER_LEN, GROUPS_START, HEADER_LEN, Segment, SegmentHeader, SegmentId,
 };
 use crate::recovery::window::Window;
-use crate::write::core::InUse;
+use crate::segments::LiveSegment;
 use crate::{Error, Lsn, Result};
 
-/// Bytes that are read of the front of each file: the block of its header, and the header of its first group.
+/// The bytes read from the start of each file: the header block and the header of the first group.
 const FRONT_LEN: usize = ALIGNMENT_MAX + GROUP_HEADER_LEN;
 const _: () = assert!(
     GROUPS_START == 4096 && ALIGNMENT_MAX == 4096,
-    "the first group is behind the header's block"
+    "the first group follows the header block"
 );
 
-/// The segment files of a directory.
-pub(crate) struct Survey {
-    /// Those in use, by ascending sequence.
+/// The segment files in a directory.
+pub(crate) struct Discovery {
+    /// The segments whose header says "in use", by ascending sequence number.
     pub in_use: Vec<(Segment, SegmentHeader)>,
-    /// The others.
-    pub spares: Vec<Segment>,
-    /// Bytes that were read.
+    /// The remaining segments.
+    pub free: Vec<Segment>,
+    /// The bytes read so far.
     pub bytes_read: u64,
-    /// Whether the segment before the newest one has no footer that says that it ended: a crash may have kept it from being
-    /// written, and nothing else would tell if the newest one were lost.
+    /// Whether the segment before the newest one lacks its final footer. A crash may have prevented
+    /// the write, and without the footer the loss of the newest segment would go unnoticed.
     pub lacks_footer: bool,
 }
 
 /// Opens every segment file and reads its header.
-pub(crate) fn survey(disk: &dyn Disk, dir: &Path) -> Result<Survey> {
+pub(crate) fn discover(disk: &dyn Disk, dir: &Path) -> Result<Discovery> {
     let mut in_use: Vec<(Segment, SegmentHeader)> = Vec::new();
-    let mut spares = Vec::new();
+    let mut free = Vec::new();
     let mut corrupt = Vec::new();
     let mut fronts = BTreeMap::new();
     let mut bytes_read = 0;
@@ -66,7 +69,7 @@ pub(crate) fn survey(disk: &dyn Disk, dir: &Path) -> Result<Survey> {
         fronts.insert(id, front.get(ALIGNMENT_MAX..).map(<[u8]>::to_vec));
         match header {
             Ok(Some(header)) if header.in_use => in_use.push((segment, header)),
-            Ok(Some(_)) => spares.push(segment),
+            Ok(Some(_)) => free.push(segment),
             Ok(None) => corrupt.push((segment, None)),
             Err(error @ Error::Corruption { .. }) => corrupt.push((segment, Some(error))),
             Err(error) => return Err(error),
@@ -84,54 +87,54 @@ pub(crate) fn survey(disk: &dyn Disk, dir: &Path) -> Result<Survey> {
     }
     check_sequences(&in_use)?;
     let newest = in_use.last().map(|(segment, header)| (segment.id, *header));
-    for segment in spares.iter().chain(in_use.iter().map(|(segment, _)| segment)) {
+    for segment in free.iter().chain(in_use.iter().map(|(segment, _)| segment)) {
         if let Some(Some(group)) = fronts.get(&segment.id) {
             check_block(segment, GROUPS_START, group, newest, &mut None)?;
             continue;
         }
-        // It did not come with the header. One block: opening reads as much as there are segments, not as
-        // they are long.
+        // The first read did not include the group header. Read only one block, so that the cost of
+        // recovery depends on the number of segments and not on their size.
         let mut window = Window::of_len(ALIGNMENT_MAX);
         let group = window.bytes(segment, GROUPS_START, GROUP_HEADER_LEN);
         check_block(segment, GROUPS_START, group, newest, &mut None)?;
         bytes_read += window.bytes_read;
     }
     for (segment, mut error) in corrupt {
-        bytes_read += check_unheaded(&segment, newest, &mut error)?;
-        spares.push(segment);
+        bytes_read += check_headerless(&segment, newest, &mut error)?;
+        free.push(segment);
     }
-    Ok(Survey { in_use, spares, bytes_read, lacks_footer: false })
+    Ok(Discovery { in_use, free, bytes_read, lacks_footer: false })
 }
 
-/// The front of a file, or what there is of it.
+/// Reads the start of a file, or as much of it as exists.
 fn read_front(segment: &Segment) -> Result<Vec<u8>> {
     let mut bytes = vec![0; FRONT_LEN];
     let count = match segment.file.read_at(&mut bytes, 0) {
         Ok(count) => count,
-        // If it is the first group that cannot be read, that hides no header.
+        // An unreadable first group must not hide the segment header.
         Err(_) => segment.file.read_at(&mut bytes[..HEADER_LEN], 0)?,
     };
     bytes.truncate(count);
     Ok(bytes)
 }
 
-/// An sequence is given once. A file that has it twice is a copy, or a header that went astray.
+/// Checks that sequence numbers are unique. A duplicate is a copied file or a misdirected header.
 fn check_sequences(in_use: &[(Segment, SegmentHeader)]) -> Result<()> {
     let twice = in_use.windows(2).find(|pair| pair[0].1.sequence == pair[1].1.sequence);
     let Some([(_, header), (segment, _)]) = twice else { return Ok(()) };
     Err(Error::Corruption {
         path: segment.path.clone(),
         offset: 0,
-        expected: "an sequence that no other segment has".into(),
-        found: format!("sequence {} for the second time", header.sequence),
+        expected: "a sequence number that no other segment has".into(),
+        found: format!("a second segment with sequence {}", header.sequence),
     })
 }
 
-/// A segment without a valid header is a spare that was being put to use, or old and reused by
-/// nobody, unless it holds a group that is newer than all others: then its header was lost. Every
-/// block is looked at, for what took the header may have taken the first groups with it. Returns how
-/// many bytes were read.
-fn check_unheaded(
+/// Checks that a file without a valid header is free, and returns the number of bytes read.
+///
+/// If it contains a group that is newer than all headers, its header was lost. Every block is
+/// checked, because the same fault may have destroyed the first groups too.
+fn check_headerless(
     segment: &Segment,
     newest: Option<(SegmentId, SegmentHeader)>,
     error: &mut Option<Error>,
@@ -146,9 +149,11 @@ fn check_unheaded(
     Ok(window.bytes_read)
 }
 
-/// A block that holds a group newer than the newest header, or of that one in another file, proves that a header
-/// was lost: groups are written only when the header of their segment is durable. Then `error` is the reason, if
-/// there is one.
+/// Fails if the block proves that a segment header was lost.
+///
+/// Groups are written only after their segment's header is durable. A group must therefore not be
+/// newer than the newest header, nor belong to that header while being in another file. `error` is
+/// the decoding error of this file's header, if any, and is preferred as the result.
 fn check_block(
     segment: &Segment,
     offset: u64,
@@ -163,9 +168,10 @@ fn check_block(
             let is_its_own = id == segment.id && sequence == header.sequence;
             sequence >= header.sequence
                 && !is_its_own
-                && GroupHeader::decode_astray(bytes, header.log_id).is_some()
+                && GroupHeader::decode_anywhere(bytes, header.log_id).is_some()
         }
-        // Nothing else tells whether this was the log: when in doubt it was.
+        // No header is left to compare with, so assume that anything like a group belonged to the
+        // log.
         None => GroupHeader::is_likely(bytes, offset),
     };
     if !is_needed {
@@ -175,11 +181,11 @@ fn check_block(
         path: segment.path.clone(),
         offset: 0,
         expected: format!("the header of a segment of sequence {sequence}"),
-        found: "none, or an older one".into(),
+        found: "no header, or an older one".into(),
     }))
 }
 
-/// A segment has its length, durably, before it is put to use.
+/// Checks the file's length, which was durable before the segment was started.
 fn check_len(segment: &Segment, header: &SegmentHeader) -> Result<()> {
     if segment.len == header.len {
         return Ok(());
@@ -192,22 +198,23 @@ fn check_len(segment: &Segment, header: &SegmentHeader) -> Result<()> {
     })
 }
 
-/// Which segments make up the log, oldest first; and which are free again. Each header names the segment
-/// that it continues: one that is missing between two others is missed. Where their groups stand is
-/// taken from their footers.
+/// Returns the sealed segments, oldest first, and the free ones.
+///
+/// Each header names its predecessor, so a missing segment is detected. The group indexes come from
+/// the footers.
 pub(crate) fn arrange(
     disk: &dyn Disk,
-    survey: &mut Survey,
+    found: &mut Discovery,
     newest: SegmentHeader,
-) -> Result<(VecDeque<Arc<InUse>>, Vec<Segment>)> {
-    // Each with the header of the one behind it, newest first.
+) -> Result<(VecDeque<Arc<LiveSegment>>, Vec<Segment>)> {
+    // Each segment with its own header and that of its successor, newest first.
     let mut continued = Vec::new();
-    let mut free = survey.spares.clone();
+    let mut free = found.free.clone();
     let mut next = newest;
-    if let Some((active, header)) = survey.in_use.last() {
+    if let Some((active, header)) = found.in_use.last() {
         check_len(active, header)?;
     }
-    for (segment, header) in survey.in_use.iter().rev().skip(1) {
+    for (segment, header) in found.in_use.iter().rev().skip(1) {
         let is_trimmed = next.first.0 <= newest.trimmed.0 + 1;
         let is_continued = header.sequence == next.previous && header.first < next.first;
         if is_trimmed || !is_continued {
@@ -220,12 +227,12 @@ pub(crate) fn arrange(
     }
     let SegmentHeader { first: end, previous, .. } = next;
     if end.0 > newest.trimmed.0 + 1 {
-        let path = survey.in_use.last().map(|(segment, _)| segment.path.clone());
+        let path = found.in_use.last().map(|(segment, _)| segment.path.clone());
         return Err(Error::Corruption {
             path: path.unwrap_or_default(),
             offset: 0,
             expected: format!(
-                "the segment of sequence {previous} with the positions up to {}, behind the trimmed \
+                "the segment of sequence {previous} with the positions up to {}, after the trimmed \
                  position {}",
                 end.0 - 1,
                 newest.trimmed
@@ -234,29 +241,29 @@ pub(crate) fn arrange(
         });
     }
     let footers = parallel_map(&continued, disk.readers_max(), |(segment, header, next)| {
-        places(segment, header, next)
+        read_index(segment, header, next)
     });
-    survey.lacks_footer = footers.first().is_some_and(|(_, has_ended)| !has_ended);
+    found.lacks_footer = footers.first().is_some_and(|(_, has_ended)| !has_ended);
     let mut sealed = VecDeque::new();
     for ((segment, header, next), (offsets, _)) in continued.into_iter().zip(footers) {
-        survey.bytes_read += FOOTER_LEN;
-        sealed.push_front(Arc::new(InUse::new(segment, header, offsets, Some(next.first))));
+        found.bytes_read += FOOTER_LEN;
+        sealed.push_front(Arc::new(LiveSegment::new(segment, header, offsets, Some(next.first))));
     }
     Ok((sealed, free))
 }
 
-/// Where groups stand in a segment that `next` continues, as far as its footer says; only those that count. And whether that says
-/// that the segment ended.
-fn places(
+/// Reads the group index from the footer of a segment that `next` continues, without the entries of
+/// truncated groups. Also returns whether the footer is a final one and not a tail hint.
+fn read_index(
     segment: &Segment,
     header: &SegmentHeader,
     next: &SegmentHeader,
 ) -> (Vec<(Lsn, u64)>, bool) {
     let footer = segment.read_footer().filter(|footer| footer.is_of(header, next));
-    let has_ended = footer.as_ref().is_some_and(|footer| footer.reach == 0);
-    let mut places = footer.map(|footer| footer.places).unwrap_or_default();
-    places.retain(|(first, offset)| *first < next.first && *offset < segment.groups_end());
-    (places, has_ended)
+    let has_ended = footer.as_ref().is_some_and(|footer| footer.scan_limit == 0);
+    let mut index = footer.map(|footer| footer.index).unwrap_or_default();
+    index.retain(|(first, offset)| *first < next.first && *offset < segment.groups_end());
+    (index, has_ended)
 }
 
 #[cfg(test)]
@@ -272,8 +279,8 @@ mod tests {
         Ok(Wal::open(Arc::clone(disk) as _, Path::new(DIR), options)?.0)
     }
 
-    /// A closed log of two segments, of which the second voids the end of the first; and the path of
-    /// the second.
+    /// Creates a closed log whose second segment truncates the first. Returns the path of the
+    /// second.
     fn truncated() -> (Arc<SimulatedDisk>, std::path::PathBuf) {
         let disk = SimulatedDisk::new(1);
         let wal = open(&disk).unwrap();
@@ -288,15 +295,16 @@ mod tests {
         }
         wal.close().unwrap();
         drop(wal);
-        let survey = survey(&*disk, Path::new(DIR)).unwrap();
-        let (newest, _) = survey.in_use.last().unwrap();
+        let found = discover(&*disk, Path::new(DIR)).unwrap();
+        let (newest, _) = found.in_use.last().unwrap();
         (disk, newest.path.clone())
     }
 
-    /// Corruption to the first 8 KiB of the newest segment took its header and its first group. The log
-    /// opened without a word: acknowledged records were gone, and truncated ones were back.
+    /// Regression: corruption of the first 8 KiB of the newest segment destroyed its header and
+    /// first group. The log opened without an error, with acknowledged records missing and
+    /// truncated ones back.
     #[test]
-    fn a_header_that_was_lost_with_the_first_group_is_missed() {
+    fn a_header_lost_together_with_the_first_group_is_detected() {
         let (disk, path) = truncated();
         disk.corrupt(&path, 0, &[0; 4096]);
         let cut_off = disk.fork(1);
@@ -306,15 +314,18 @@ mod tests {
         cut_off.remove(&path).unwrap();
         let file = cut_off.open(&path, OpenMode::Create).unwrap();
         file.write_at(&content[..4200], 0).unwrap();
-        assert!(matches!(open(&cut_off), Err(Error::Corruption { .. })), "and cut off");
+        assert!(
+            matches!(open(&cut_off), Err(Error::Corruption { .. })),
+            "the file is also cut off"
+        );
         let alone = SimulatedDisk::new(1);
         alone.create_dir_all(Path::new(DIR)).unwrap();
         let file = alone.open(&path, OpenMode::Create).unwrap();
         file.write_at(&disk.visible_content(&path).unwrap(), 0).unwrap();
-        assert!(matches!(open(&alone), Err(Error::Corruption { .. })), "no other segment is there");
+        assert!(matches!(open(&alone), Err(Error::Corruption { .. })), "it is the only segment");
     }
 
-    /// A segment that was cut off between two groups read as the end of the log.
+    /// Regression: a file that was cut off between two groups was taken for the end of the log.
     #[test]
     fn a_segment_that_was_cut_off_is_corrupt() {
         let (disk, path) = truncated();

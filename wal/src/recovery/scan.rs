@@ -1,9 +1,10 @@
-//! What stands in a segment: its groups from the first to the last that is valid, and what is behind them.
+//! Scans a segment up to its last valid group and examines what follows.
 //!
-//! The newest segment need not be read whole where it has a [recovery point](crate::format::footer): from the last group that this names
-//! on, up to its reach. What lies before was durable, as in a sealed segment. If the groups do not lead on from there as it
-//! says, it is no guide, and the segment is read whole. If they lead beyond the reach, the next recovery point was lost: then
-//! all that is behind is looked at, as it is before anything is taken for a torn tail.
+//! If the newest segment has a [tail hint](crate::format::footer), the scan covers only the range
+//! from the last group that the hint names to its scan limit. Everything before that was durable.
+//! If the groups do not match the hint, the whole segment is scanned. If they extend beyond the
+//! limit, the next hint was lost and the rest of the segment is examined. The rest is also examined
+//! before a tail is declared torn.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -19,89 +20,92 @@ use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
 use crate::{Error, Lsn};
 
-/// What stands in one segment.
+/// The result of scanning one segment.
 pub(crate) struct Scan {
-    /// Position and offset of each group with records; before the first one that was read, as far as they are known.
+    /// The first LSN and the offset of each group with records. For the part that was skipped,
+    /// these are the entries of the tail hint.
     pub offsets: Vec<(Lsn, u64)>,
     /// The last group with records.
     pub last: Option<GroupHeader>,
-    /// The position after the last valid record.
+    /// The LSN after the last valid record.
     pub next: Lsn,
-    /// Where the next group would stand.
+    /// The offset after the last valid group.
     pub end_offset: u64,
-    /// Chain there.
+    /// The hash chain at that offset.
     pub chain: u64,
-    /// The highest durable position that a group claims.
-    pub claimed: Lsn,
-    /// Where the first group stands that nothing claims.
-    pub unclaimed_offset: u64,
-    /// What was read from there up to `end_offset`, if it is little, and all of it could be read.
-    pub unclaimed: Option<Buffer>,
-    /// Whether the last group is the marker of an orderly close.
+    /// The highest LSN that a group or the tail hint proves durable.
+    pub recorded: Lsn,
+    /// The offset of the first group that nothing proves durable.
+    pub unproven_offset: u64,
+    /// The bytes from there to `end_offset`, if they are few and were all readable.
+    pub unproven: Option<Buffer>,
+    /// Whether the last group is the marker of a clean close.
     pub closed: bool,
-    /// Why there is no valid group at `end_offset`; none at the end of the segment.
-    pub refusal: Option<GroupDecodeError>,
-    /// Whether something of this sequence stands at or behind `end_offset`.
-    pub residue: bool,
-    /// Something behind `end_offset` that claims what is missing there, a group or the recovery point: its offset and claim.
-    pub claim: Option<(u64, Lsn)>,
-    /// A group behind `end_offset` that is whole but not understood.
+    /// The reason why there is no valid group at `end_offset`. `None` at the end of the segment.
+    pub error: Option<GroupDecodeError>,
+    /// Whether data from this use of the file exists at or after `end_offset`.
+    pub has_residue: bool,
+    /// A later group or tail hint that proves the missing records durable: its offset and its
+    /// durable LSN.
+    pub evidence: Option<(u64, Lsn)>,
+    /// A later group that has a valid checksum but an unsupported format.
     unknown: Option<(u64, GroupDecodeError)>,
-    /// The position that the next segment begins with, if the footer says that there was one.
+    /// The first LSN of the next segment, if the footer shows that one existed.
     continued: Option<Lsn>,
-    /// The position after the last one of all groups that stand here and belong elsewhere.
-    astray: Lsn,
-    /// Whether it goes on behind corruption: what stands further behind has been looked at.
+    /// The highest end LSN among the groups that were found at a wrong offset.
+    misdirected: Lsn,
+    /// Whether this scan resumes after corruption, so that the rest of the file has been examined
+    /// before.
     is_rest: bool,
 }
 
 impl Scan {
-    /// The error, if what ends the groups, or stands behind their end, is whole but not understood:
-    /// then nothing here may be taken for torn, voided or reused.
-    pub(crate) fn not_understood(&self, path: &Path) -> Option<Error> {
-        let end = self.refusal.as_ref().map(|refusal| (self.end_offset, refusal));
-        let behind = self.unknown.as_ref().map(|(offset, refusal)| (*offset, refusal));
-        end.into_iter().chain(behind).find_map(|(at, refusal)| refusal.not_understood(path, at))
+    /// The error if the scan found an intact group in an unsupported format. Such data must not be
+    /// treated as torn, fenced or recycled.
+    pub(crate) fn unsupported(&self, path: &Path) -> Option<Error> {
+        let end = self.error.as_ref().map(|error| (self.end_offset, error));
+        let behind = self.unknown.as_ref().map(|(offset, error)| (*offset, error));
+        end.into_iter().chain(behind).find_map(|(at, error)| error.unsupported(path, at))
     }
 
-    /// The error, if something behind the end claims what is missing there.
+    /// The error if later data proves that the missing records were durable.
     pub(crate) fn corruption(&self, path: &Path) -> Option<Error> {
-        let (offset, claim) = self.claim?;
-        let found = self.refusal.as_ref().map(ToString::to_string);
+        let (offset, proven) = self.evidence?;
+        let found = self.error.as_ref().map(ToString::to_string);
         Some(Error::Corruption {
             path: path.to_path_buf(),
             offset: self.end_offset,
             expected: format!(
-                "the group of position {}: what stands at offset {offset} says that all up to \
-                 position {claim} was durable",
+                "the group of position {}: the data at offset {offset} proves that all records up to \
+                 position {proven} were durable",
                 self.next
             ),
-            found: found.unwrap_or("the segment's end".into()),
+            found: found.unwrap_or("the end of the segment".into()),
         })
     }
 
-    /// The error, if this was the newest segment that is there, and its footer says that another one continued it:
-    /// no footer is written before the header of the next segment is durable.
-    pub(crate) fn lacks_next(&self, segment: &Segment) -> Option<Error> {
+    /// The error if this is the newest existing segment although its footer shows that it had a
+    /// successor. A footer is written only after the successor's header is durable.
+    pub(crate) fn missing_successor(&self, segment: &Segment) -> Option<Error> {
         self.continued.map(|first| Error::Corruption {
             path: segment.path.clone(),
             offset: segment.groups_end(),
             expected: format!(
-                "a newer segment, with the positions from {first} on: the footer says that one was begun"
+                "a newer segment from position {first} on, which the footer shows was started"
             ),
             found: "no such file in its directory, or an old copy of it".into(),
         })
     }
 
-    /// Whether the groups of the newest segment lead up to where its file was cut off: no crash shortens a file, so
-    /// what stood behind may have been durable.
-    pub(crate) fn leads_to_cut(&self, segment: &Segment, header: &SegmentHeader) -> bool {
+    /// Whether the file is too short and its groups run up to its end. A crash never shortens a
+    /// file, so the missing part may have held durable records.
+    pub(crate) fn ends_at_truncation(&self, segment: &Segment, header: &SegmentHeader) -> bool {
         let is_cut = segment.len < header.len;
-        is_cut && (self.residue || self.end_offset + BLOCK_LEN > segment.groups_end())
+        is_cut && (self.has_residue || self.end_offset + BLOCK_LEN > segment.groups_end())
     }
 }
 
-/// Reads a segment from its first group on, up to position `end` where one is known.
+/// Scans a segment from its first group, up to the LSN `end` if that is known.
 pub(crate) fn scan(
     segment: &Segment,
     header: &SegmentHeader,
@@ -111,75 +115,79 @@ pub(crate) fn scan(
     let mut scan = Scan::begin(Walk::new(header));
     scan.follow(segment, header, end, window);
     if end.is_none() {
-        scan.look_behind(segment, header, window);
+        scan.scan_after_end(segment, header, window);
     }
     scan
 }
 
-/// Goes on behind the corruption at which `scan` of the newest segment ended, and behind any other, up to its last group; none if
-/// nothing sound leads up to all that was durable.
+/// Continues a scan of the newest segment past every corrupt range. Returns `None` if the valid
+/// groups do not extend to the last durable record.
 pub(crate) fn scan_over_corruption(
     mut scan: Scan,
     segment: &Segment,
     header: &SegmentHeader,
     window: &mut Window,
 ) -> Option<Scan> {
-    while let Some((_, claim)) = scan.claim {
+    while let Some((_, proven)) = scan.evidence {
         let mut walk = Walk { offset: scan.end_offset, next: scan.next, chain: scan.chain };
         if let Step::Gap(gap) = walk.step(segment, header, Lsn::MAX, window)? {
             gap.chain_after?;
         }
         let mut rest = Scan::begin(walk);
-        (rest.offsets, rest.claimed) = (scan.offsets, scan.claimed.max(claim));
-        (rest.astray, rest.is_rest) = (scan.astray, true);
-        // Only what cannot be read at the end makes that uncertain.
+        (rest.offsets, rest.recorded) = (scan.offsets, scan.recorded.max(proven));
+        (rest.misdirected, rest.is_rest) = (scan.misdirected, true);
+        // Only unreadable blocks after the last corrupt range make the tail uncertain.
         window.forget();
         rest.follow(segment, header, None, window);
-        rest.look_behind(segment, header, window);
+        rest.scan_after_end(segment, header, window);
         scan = rest;
     }
-    // What corrupt the segment may be its last group, which went astray: its own place looks like one never written.
-    scan.residue |= scan.astray > scan.next;
-    (scan.next > scan.claimed).then_some(scan)
+    // The corruption may have been caused by a misdirected write of the last group, whose own place
+    // then looks unwritten.
+    scan.has_residue |= scan.misdirected > scan.next;
+    (scan.next > scan.recorded).then_some(scan)
 }
 
-/// Reads the newest segment from where its recovery point says, up to where; none if that leads nowhere.
+/// Scans the part of the newest segment that its tail hint describes. Returns `None` if the groups
+/// do not match the hint.
 pub(crate) fn scan_from(
     segment: &Segment,
     header: &SegmentHeader,
-    point: &Footer,
+    hint: &Footer,
     window: &mut Window,
 ) -> Option<Scan> {
-    let start = point.start();
+    let start = Walk::from_hint(hint);
     let mut scan = Scan::begin(start);
-    scan.claimed = Lsn(point.end.0 - 1);
-    scan.offsets.extend(point.places.iter().filter(|(first, _)| *first < start.next));
+    scan.recorded = Lsn(hint.end.0 - 1);
+    scan.offsets.extend(hint.index.iter().filter(|(first, _)| *first < start.next));
     scan.follow(segment, header, None, window);
-    if scan.next < point.end {
+    if scan.next < hint.end {
         return None;
     }
-    if scan.end_offset <= point.reach {
-        look_on(segment, header, point.reach.min(segment.len), &mut scan, window);
+    if scan.end_offset <= hint.scan_limit {
+        scan_remainder(segment, header, hint.scan_limit.min(segment.len), &mut scan, window);
     }
-    // Before anything is voided all is looked at: what claims it may stand behind the reach.
-    if scan.end_offset > point.reach || (scan.residue && scan.claim.is_none()) {
-        look_on(segment, header, segment.len, &mut scan, window);
+    // Examine the whole segment before declaring the tail torn. The proof that it was durable may
+    // lie beyond the scan limit.
+    if scan.end_offset > hint.scan_limit || (scan.has_residue && scan.evidence.is_none()) {
+        scan_remainder(segment, header, segment.len, &mut scan, window);
     }
     Some(scan)
 }
 
 impl Scan {
-    /// Looks for what claims more than was read, or says that the log went on elsewhere.
-    fn look_behind(&mut self, segment: &Segment, header: &SegmentHeader, window: &mut Window) {
-        look_on(segment, header, segment.len, self, window);
-        let footer = segment.footer_of_use(header, window);
+    /// Searches the rest of the segment and its footer for proof of later records or a later
+    /// segment.
+    fn scan_after_end(&mut self, segment: &Segment, header: &SegmentHeader, window: &mut Window) {
+        scan_remainder(segment, header, segment.len, self, window);
+        let footer = window.current_footer(segment, header);
         if let Some(footer) = footer.as_ref().filter(|footer| footer.end > self.next) {
-            self.claim.get_or_insert((segment.groups_end(), Lsn(footer.end.0 - 1)));
+            self.evidence.get_or_insert((segment.groups_end(), Lsn(footer.end.0 - 1)));
         }
-        self.continued = footer.filter(|footer| footer.reach == 0).map(|footer| footer.end);
+        self.continued = footer.filter(|footer| footer.scan_limit == 0).map(|footer| footer.end);
     }
 
-    /// Nothing has been read yet.
+    /// Starts a scan at `at`.
     fn begin(at: Walk) -> Self {
         Self {
             offsets: Vec::new(),
@@ -187,21 +195,21 @@ impl Scan {
             next: at.next,
             end_offset: at.offset,
             chain: at.chain,
-            claimed: Lsn(0),
-            unclaimed_offset: at.offset,
-            unclaimed: None,
+            recorded: Lsn(0),
+            unproven_offset: at.offset,
+            unproven: None,
             closed: false,
-            refusal: None,
-            residue: false,
-            claim: None,
+            error: None,
+            has_residue: false,
+            evidence: None,
             unknown: None,
             continued: None,
-            astray: Lsn(0),
+            misdirected: Lsn(0),
             is_rest: false,
         }
     }
 
-    /// Reads group after group, up to position `end` where one is known.
+    /// Reads consecutive valid groups, up to the LSN `end` if that is known.
     fn follow(
         &mut self,
         segment: &Segment,
@@ -209,7 +217,7 @@ impl Scan {
         end: Option<Lsn>,
         window: &mut Window,
     ) {
-        // Those that nothing claims yet.
+        // The groups that nothing proves durable yet.
         let mut groups = VecDeque::new();
         while self.end_offset + BLOCK_LEN <= segment.groups_end()
             && end.is_none_or(|end| self.next < end)
@@ -222,35 +230,36 @@ impl Scan {
                         self.last = Some(group);
                     }
                     groups.push_back((group, self.end_offset));
-                    self.claimed = self.claimed.max(group.durable);
-                    let is_claimed =
-                        |one: &&(GroupHeader, u64)| one.0.end().0 <= self.claimed.0 + 1;
-                    while let Some((group, offset)) = groups.front().filter(is_claimed).copied() {
+                    self.recorded = self.recorded.max(group.durable);
+                    let is_proven =
+                        |one: &&(GroupHeader, u64)| one.0.end().0 <= self.recorded.0 + 1;
+                    while let Some((group, offset)) = groups.front().filter(is_proven).copied() {
                         groups.pop_front();
-                        // Markers have no position of their own: one is proven by the claimed group behind it.
+                        // A marker has no LSN of its own. It is proved durable by the next group
+                        // with records.
                         if group.count > 0 {
-                            self.unclaimed_offset = offset + group.len_on_disk();
+                            self.unproven_offset = offset + group.len_on_disk();
                         }
                     }
-                    window.keep_back_to(self.unclaimed_offset);
+                    window.keep_back_to(self.unproven_offset);
                     self.closed = group.flags & FLAG_CLOSED != 0;
                     self.chain = group.chain_after();
                     self.end_offset += group.len_on_disk();
                     self.next = group.end();
                 }
-                Err(refusal) => {
-                    self.refusal = Some(refusal);
+                Err(error) => {
+                    self.error = Some(error);
                     break;
                 }
             }
         }
         if end.is_none() {
-            self.unclaimed = window.held(segment, self.unclaimed_offset..self.end_offset);
+            self.unproven = window.held(segment, self.unproven_offset..self.end_offset);
         }
     }
 }
 
-/// The group that belongs at `at`.
+/// Reads and validates the group that must follow at `at`.
 pub(crate) fn read_group(
     segment: &Segment,
     header: &SegmentHeader,
@@ -263,8 +272,8 @@ pub(crate) fn read_group(
     read_body(segment, at.offset, group, window)
 }
 
-/// The group at `offset`, whatever stands before it.
-pub(crate) fn read_loose_group(
+/// Reads and validates the group at `offset`, without checking that it follows its predecessor.
+pub(crate) fn read_unchained_group(
     segment: &Segment,
     header: &SegmentHeader,
     offset: u64,
@@ -292,57 +301,60 @@ fn read_body(
     Ok(group)
 }
 
-/// Looks behind the last valid group for others of this sequence, up to offset `end`.
-fn look_on(
+/// Searches from the last valid group to the offset `end` for data from this use of the file.
+fn scan_remainder(
     segment: &Segment,
     header: &SegmentHeader,
     end: u64,
     scan: &mut Scan,
     window: &mut Window,
 ) {
-    scan.residue = match &scan.refusal {
+    scan.has_residue = match &scan.error {
         None | Some(GroupDecodeError::Stale(_)) => false,
         Some(GroupDecodeError::NotAGroup) => {
-            // The place that a header names, or a block that could not be read: a header was here.
+            // A header was here if its sequence number and offset survive. An unreadable block may
+            // hide one.
             let bytes = window.bytes(segment, scan.end_offset, GROUP_HEADER_LEN);
             let mut place = [0; 16];
             place[..8].copy_from_slice(&header.sequence.to_le_bytes());
             place[8..].copy_from_slice(&scan.end_offset.to_le_bytes());
             let is_headed = bytes.get(8..24) == Some(&place);
             let is_ones = bytes.iter().all(|byte| *byte == u8::MAX);
-            // Ones that could be read are what an earlier use of the file left.
+            // A block of ones that was readable is only old data.
             let was_headed = is_headed || (is_ones && window.unreadable > 0);
-            // A recovery point or the segment's header belongs elsewhere: its write went astray, and may have taken
-            // a group. An old point stands in its place then, and what claims that group may lie behind its reach.
+            // A tail hint or the segment header at this offset is a misdirected write, which may
+            // have destroyed a group. The hint at the end of the file may then be outdated, and the
+            // proof for that group may lie beyond its scan limit.
             was_headed || {
                 let block = window.bytes(segment, scan.end_offset, ALIGNMENT_MAX);
                 let found = SegmentHeader::decode(block, &segment.path).ok().flatten();
-                Footer::decode(block).is_some_and(|point| point.is_of_use(header))
+                Footer::decode(block).is_some_and(|hint| hint.matches_header(header))
                     || found.is_some_and(|found| found == *header)
             }
         }
         Some(_) => true,
     };
     let mut offset = scan.end_offset;
-    while offset + BLOCK_LEN <= end && !(scan.is_rest && scan.claim.is_some()) {
+    while offset + BLOCK_LEN <= end && !(scan.is_rest && scan.evidence.is_some()) {
         let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN);
         match GroupHeader::decode(bytes, header.log_id, header.sequence, offset) {
             Ok(group) => {
-                scan.residue = true;
+                scan.has_residue = true;
                 if offset > scan.end_offset && group.durable >= scan.next {
-                    scan.claim.get_or_insert((offset, group.durable));
+                    scan.evidence.get_or_insert((offset, group.durable));
                 }
             }
             Err(
-                refusal @ (GroupDecodeError::Unknown { .. } | GroupDecodeError::FormatVersion(_)),
+                error @ (GroupDecodeError::Unknown { .. } | GroupDecodeError::FormatVersion(_)),
             ) => {
-                scan.unknown.get_or_insert((offset, refusal));
+                scan.unknown.get_or_insert((offset, error));
             }
-            // What is missing at its own place stands here: case 5 of module `recovery`.
+            // A misdirected group that is missing from its own place: case 5 in the parent module.
             Err(GroupDecodeError::Misplaced { .. }) => {
-                let astray = GroupHeader::decode_astray(bytes, header.log_id);
-                scan.astray = scan.astray.max(astray.map_or(Lsn(0), |group| group.end()));
-                scan.residue |= scan.astray > scan.next;
+                let misdirected = GroupHeader::decode_anywhere(bytes, header.log_id);
+                scan.misdirected =
+                    scan.misdirected.max(misdirected.map_or(Lsn(0), |group| group.end()));
+                scan.has_residue |= scan.misdirected > scan.next;
             }
             Err(_) => {}
         }
@@ -357,10 +369,10 @@ mod tests {
     use crate::format::record::{Kind, encode_header};
     use crate::format::segment::{GROUPS_START, SegmentId};
 
-    /// Bytes behind the last record of a group were not seen when the log was opened, and were an
-    /// error when it was read.
+    /// Regression: extra bytes after a group's last record passed recovery and then failed when
+    /// read.
     #[test]
-    fn a_group_is_filled_by_its_records() {
+    fn a_group_with_bytes_after_its_last_record_is_invalid() {
         for (junk, count) in [(&b""[..], 1), (b"junk", 0)] {
             let body = [&encode_header(Kind::ENTRY, b"one")[..], b"one", junk].concat();
             let group = GroupHeader {
@@ -394,7 +406,7 @@ mod tests {
             let scan = scan(&segment, &header, None, &mut Window::new());
             assert_eq!(scan.next, Lsn(1 + count));
             assert_eq!(
-                scan.refusal.is_some_and(|refusal| refusal != GroupDecodeError::NotAGroup),
+                scan.error.is_some_and(|error| error != GroupDecodeError::NotAGroup),
                 count == 0
             );
         }

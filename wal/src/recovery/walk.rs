@@ -1,78 +1,84 @@
-//! Going through a segment from group to group, over corruption and on.
+//! Iterates over the groups of a segment, and continues past corruption.
 //!
-//! Opening a log stops at the first place where no valid group stands: nothing behind it can be used.
-//! Whoever wants to know all that is wrong, or to repair it, goes on: what is missing between two sound
-//! groups is a [`Gap`].
+//! Recovery stops at the first invalid group. Scrubbing and repair need to know everything that is
+//! wrong, so the walk reports the range between two valid groups as a [`Gap`] and continues.
 
 use std::path::Path;
 
 use crate::format::compression::{PREAMBLE_LEN, Preamble};
+use crate::format::footer::Footer;
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
-use crate::recovery::scan::{read_group, read_loose_group};
+use crate::recovery::scan::{read_group, read_unchained_group};
 use crate::recovery::window::Window;
 use crate::{Error, Lsn};
 
-/// Where one is in a segment.
+/// A position in a segment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Walk {
-    /// Of the next group, in bytes.
+    /// The offset of the next group, in bytes.
     pub offset: u64,
-    /// The position that belongs there.
+    /// The LSN expected there.
     pub next: Lsn,
-    /// The chain that belongs there.
+    /// The hash chain expected there.
     pub chain: u64,
 }
 
-/// What was met.
+/// The result of one step.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// A sound group.
+    /// A valid group.
     Group(GroupHeader),
-    /// Corruption.
+    /// A corrupt range.
     Gap(Gap),
 }
 
-/// A stretch of a segment in which no sound group stands.
+/// A range of a segment that contains no valid group.
 #[derive(Clone, Debug)]
 pub(crate) struct Gap {
-    /// Where it begins, in bytes.
+    /// The offset at which it starts, in bytes.
     pub offset: u64,
-    /// The first position that is missing.
+    /// The first missing LSN.
     pub first: Lsn,
-    /// The position after the last one that is missing.
+    /// The LSN after the last missing one.
     pub end: Lsn,
-    /// The header of the group that stood there, if it is whole: then its body is corrupt.
+    /// The header of the group, if only its body is corrupt.
     pub group: Option<GroupHeader>,
-    /// What the records of that group were, if they were compressed, not encrypted, and that is whole.
+    /// The preamble of that group, if it was compressed and the preamble is intact.
     pub preamble: Option<Preamble>,
-    /// The chain behind it, if something sound stands there.
+    /// The hash chain after the gap, if it is known.
     pub chain_after: Option<u64>,
-    /// Why there is no group.
-    pub refusal: GroupDecodeError,
+    /// The reason why the first block is not a valid group.
+    pub error: GroupDecodeError,
 }
 
 impl Gap {
-    /// As an error that names every position that is missing.
+    /// Converts the gap into an error that names all missing LSNs.
     pub(crate) fn error(&self, path: &Path) -> Error {
         let expected = match self.end.0 - self.first.0 {
             0 => format!("a marker before position {}", self.first),
             1 => format!("the group of position {}", self.first),
-            _ => format!("the groups of the positions {} to {}", self.first, self.end.0 - 1),
+            _ => format!("the groups of positions {} to {}", self.first, self.end.0 - 1),
         };
         let (path, offset) = (path.to_path_buf(), self.offset);
-        Error::Corruption { path, offset, expected, found: self.refusal.to_string() }
+        Error::Corruption { path, offset, expected, found: self.error.to_string() }
     }
 }
 
 impl Walk {
-    /// At the first group.
+    /// Starts at the first group.
     pub(crate) fn new(header: &SegmentHeader) -> Self {
         Self { offset: GROUPS_START, next: header.first, chain: header.chain }
     }
 
-    /// Goes to the next group, or over what is corrupt up to it; none at position `end`, before which
-    /// everything was durable.
+    /// Starts at the last group that a tail hint names.
+    pub(crate) fn from_hint(hint: &Footer) -> Self {
+        let (next, offset) = hint.index.last().copied().unwrap_or((hint.first, GROUPS_START));
+        Self { offset, next, chain: hint.chain }
+    }
+
+    /// Advances over one group or one corrupt range. Returns `None` at the LSN `end`. All records
+    /// before `end` must have been durable.
     pub(crate) fn step(
         &mut self,
         segment: &Segment,
@@ -83,17 +89,17 @@ impl Walk {
         if self.next >= end {
             return None;
         }
-        let refusal = match self.offset + BLOCK_LEN <= segment.groups_end() {
+        let error = match self.offset + BLOCK_LEN <= segment.groups_end() {
             true => match read_group(segment, header, self, window) {
                 Ok(group) => {
                     self.pass(&group);
                     return Some(Step::Group(group));
                 }
-                Err(refusal) => refusal,
+                Err(error) => error,
             },
             false => GroupDecodeError::NotAGroup,
         };
-        let gap = self.gap(segment, header, end, window, refusal);
+        let gap = self.gap(segment, header, end, window, error);
         Some(Step::Gap(gap))
     }
 
@@ -103,14 +109,14 @@ impl Walk {
         self.chain = group.chain_after();
     }
 
-    /// Goes on behind what is corrupt here.
+    /// Skips the corruption at the current offset.
     fn gap(
         &mut self,
         segment: &Segment,
         header: &SegmentHeader,
         end: Lsn,
         window: &mut Window,
-        refusal: GroupDecodeError,
+        error: GroupDecodeError,
     ) -> Gap {
         let before = *self;
         let mut gap = Gap {
@@ -120,10 +126,10 @@ impl Walk {
             group: None,
             preamble: None,
             chain_after: None,
-            refusal,
+            error,
         };
-        // A header that is whole says what its corrupt body was.
-        if let Some(group) = self.headed(segment, header, window) {
+        // An intact header says how long the corrupt body is.
+        if let Some(group) = self.intact_header(segment, header, window) {
             self.pass(&group);
             gap.end = self.next.min(end);
             gap.chain_after = Some(self.chain);
@@ -133,7 +139,7 @@ impl Walk {
         }
         let mut offset = before.offset + BLOCK_LEN;
         while offset + BLOCK_LEN <= segment.groups_end() {
-            if let Ok(group) = read_loose_group(segment, header, offset, window)
+            if let Ok(group) = read_unchained_group(segment, header, offset, window)
                 && group.first >= before.next
                 && group.first < end
             {
@@ -148,8 +154,8 @@ impl Walk {
         gap
     }
 
-    /// The header here, if it is whole and in its place.
-    fn headed(
+    /// The group header at the current offset, if it is intact and follows its predecessor.
+    fn intact_header(
         &self,
         segment: &Segment,
         header: &SegmentHeader,
@@ -163,7 +169,7 @@ impl Walk {
     }
 }
 
-/// What the records of a compressed group were, if that can be read.
+/// The preamble of a compressed group, if it is intact.
 fn preamble(segment: &Segment, group: &GroupHeader, window: &mut Window) -> Option<Preamble> {
     let bytes = window.bytes(segment, group.offset, GROUP_HEADER_LEN + PREAMBLE_LEN);
     let body =

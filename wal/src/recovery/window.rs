@@ -1,31 +1,33 @@
-//! Reading a segment from front to back in large slices.
+//! A read-ahead buffer for scanning a segment sequentially.
 
 use std::ops::Range;
 
-use crate::disk::Buffer;
+use crate::disk::{ALIGNMENT_MAX, Buffer};
+use crate::format::footer::Footer;
 use crate::format::frame::BLOCK_LEN;
-use crate::format::segment::Segment;
+use crate::format::segment::{Segment, SegmentHeader};
 
-/// How much is read at once, in bytes: so much that the time between two reads does not matter.
+/// The default size of a read, in bytes. It is large enough that the pause between reads is
+/// negligible.
 const WINDOW_LEN: usize = 4 << 20;
-/// How much of what was passed stays at the most, in bytes, if somebody asks for it.
+/// The most bytes before the current offset that can be retained.
 const KEPT_LEN: u64 = 1 << 20;
 
-/// A slice of a segment, read ahead. Blocks that the disk cannot read look like corruption (all ones).
+/// A buffered range of a segment. Unreadable blocks are filled with ones, so they look corrupt.
 pub(crate) struct Window {
-    /// Offset of `bytes` in the segment.
+    /// The offset of `bytes` in the segment.
     start: u64,
-    /// Aligned, so that direct reads need no copy.
+    /// The data. It is aligned, so that direct reads need no copy.
     bytes: Buffer,
-    /// Which segment `bytes` are from.
+    /// The segment that `bytes` belongs to.
     of: Option<crate::format::segment::SegmentId>,
-    /// How much is read at once.
+    /// The size of a read, in bytes.
     len: usize,
-    /// From where on what was passed is to stay.
+    /// The offset from which data is retained when the window advances.
     keep: u64,
-    /// How much was read in all.
+    /// The total number of bytes read.
     pub bytes_read: u64,
-    /// How many blocks could not be read.
+    /// The number of blocks that could not be read.
     pub unreadable: u64,
 }
 
@@ -34,7 +36,7 @@ impl Window {
         Self::of_len(WINDOW_LEN)
     }
 
-    /// One that reads so many bytes at once.
+    /// Creates a window that reads `len` bytes at a time.
     pub(crate) fn of_len(len: usize) -> Self {
         Self {
             start: 0,
@@ -47,7 +49,8 @@ impl Window {
         }
     }
 
-    /// `len` bytes at `offset`, a multiple of the block length; fewer at the end of the segment.
+    /// Returns `len` bytes at `offset`, or fewer at the end of the segment. `offset` must be a
+    /// multiple of the block size.
     pub(crate) fn bytes(&mut self, segment: &Segment, offset: u64, len: usize) -> &[u8] {
         let within = self.of == Some(segment.id)
             && offset >= self.start
@@ -61,22 +64,32 @@ impl Window {
         &self.bytes[from.min(to)..to]
     }
 
-    /// What was read is read again if it is asked for, and what cannot be read counted anew.
+    /// The footer or tail hint that was written during the current use of the file, if any.
+    pub(crate) fn current_footer(
+        &mut self,
+        segment: &Segment,
+        header: &SegmentHeader,
+    ) -> Option<Footer> {
+        let footer = Footer::decode(self.bytes(segment, segment.groups_end(), ALIGNMENT_MAX));
+        footer.filter(|footer| footer.matches_header(header))
+    }
+
+    /// Discards the buffered data and resets the count of unreadable blocks.
     pub(crate) fn forget(&mut self) {
         (self.of, self.unreadable) = (None, 0);
     }
 
-    /// From now on what lies here from `offset` on stays while it goes on, as far as that is not too much.
+    /// Retains the data from `offset` on when the window advances, up to [`KEPT_LEN`] bytes.
     pub(crate) fn keep_back_to(&mut self, offset: u64) {
         self.keep = offset;
     }
 
-    /// A copy of a stretch of the segment, if it is all here and could all be read.
+    /// Copies `range` if it is completely buffered and no block was unreadable.
     pub(crate) fn held(&self, segment: &Segment, range: Range<u64>) -> Option<Buffer> {
         let place = |offset: u64| usize::try_from(offset.checked_sub(self.start)?).ok();
-        let is_sound = self.of == Some(segment.id) && self.unreadable == 0;
+        let is_valid = self.of == Some(segment.id) && self.unreadable == 0;
         let held = self.bytes.get(place(range.start)?..place(range.end)?);
-        let held = held.filter(|_| is_sound)?;
+        let held = held.filter(|_| is_valid)?;
         let mut copy = Buffer::with_capacity(held.len());
         copy.extend(held);
         Some(copy)
@@ -87,7 +100,7 @@ impl Window {
             && (self.start..offset).contains(&self.keep)
             && offset - self.keep <= KEPT_LEN;
         let start = if stays { self.keep } else { offset };
-        let len = len + usize::try_from(offset - start).expect("little stays");
+        let len = len + usize::try_from(offset - start).expect("little is retained");
         let left = usize::try_from(segment.len.saturating_sub(start)).unwrap_or(usize::MAX);
         let kept = self.keep_from(segment, start).min(left);
         self.of = Some(segment.id);
@@ -106,7 +119,7 @@ impl Window {
         self.bytes_read += u64::try_from(count).expect("it is in memory");
     }
 
-    /// Moves what is here of the segment from `offset` on to the front; how many bytes that are.
+    /// Moves the buffered data from `offset` on to the front, and returns its length.
     fn keep_from(&mut self, segment: &Segment, offset: u64) -> usize {
         let from = match self.of == Some(segment.id) {
             true => offset.checked_sub(self.start).and_then(|from| usize::try_from(from).ok()),
@@ -119,13 +132,14 @@ impl Window {
     }
 }
 
-/// One unreadable sector must not hide its neighbours. Returns how many blocks could not be read.
+/// Reads each block separately, so that one bad sector does not hide its neighbours. Returns the
+/// number of unreadable blocks.
 fn fill_block_by_block(segment: &Segment, bytes: &mut [u8], offset: u64) -> u64 {
     let block_len = usize::try_from(BLOCK_LEN).expect("a small constant");
     let mut at = offset;
     let mut unreadable = 0;
     for block in bytes.chunks_mut(block_len) {
-        // Once more, because what is taken for corruption here is not asked for again.
+        // Retry once, because a block that fails here is treated as corrupt for good.
         let read = segment.file.read_at(block, at).or_else(|_| segment.file.read_at(block, at));
         block[*read.as_ref().unwrap_or(&0)..].fill(u8::MAX);
         unreadable += u64::from(read.is_err());
@@ -153,9 +167,9 @@ mod tests {
         Segment { id: SegmentId(id), path, file, len: LEN as u64 }
     }
 
-    /// Whatever was read before, the bytes are those of the segment; what is there is not read twice.
+    /// The window returns the segment's bytes regardless of earlier reads, and reads nothing twice.
     #[test]
-    fn every_stretch_is_what_the_segment_holds() {
+    fn every_range_matches_the_segment() {
         let disk = SimulatedDisk::new(1);
         let segments = [segment(&disk, 1, 0), segment(&disk, 2, 7)];
         let mut window = Window::of_len(3 * 4096);
@@ -168,7 +182,7 @@ mod tests {
             let count = segments[of].file.read_at(&mut expected, offset as u64).unwrap();
             assert_eq!(found, expected[..count], "{len} bytes at {offset} of segment {of}");
         }
-        // The same, and what was passed stays where that is asked for.
+        // The same holds when earlier data is retained.
         for _ in 0..100 {
             let mut window = Window::of_len(3 * 4096);
             let (mut offset, mut keep) = (0, 0);
@@ -181,7 +195,10 @@ mod tests {
                 let range = keep as u64..(offset + len) as u64;
                 let held = window.held(&segments[0], range).map(|held| held.to_vec());
                 assert_eq!(held, Some(expected), "{offset}");
-                assert!(window.held(&segments[1], 0..0).is_none(), "of another segment");
+                assert!(
+                    window.held(&segments[1], 0..0).is_none(),
+                    "the range is in another segment"
+                );
                 offset += len.next_multiple_of(4096);
                 keep = keep.max(offset.min(LEN) - random.index(offset.min(LEN) - keep + 1));
             }

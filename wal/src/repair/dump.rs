@@ -1,4 +1,4 @@
-//! A segment as annotated text, as far as it can be read.
+//! Describes a segment file as text.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -10,16 +10,15 @@ use crate::format::frame::{
     BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, u32_at, u64_at,
 };
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader, SegmentId};
-use crate::recovery::scan::{read_loose_group, scan};
+use crate::recovery::scan::{read_unchained_group, scan};
 use crate::recovery::window::Window;
 
-/// Describes the segment file `path`: its header, each group, and what stands where the groups end.
-/// No key is needed: of encrypted groups it says which one they have. Reads only; a corrupt file is described as far as possible. So are the mark of a spare
-/// directory and what a probe found.
+/// Describes the segment file at `path`: its header, each group, and whatever follows the groups.
+/// The file is only read. A corrupt file is described as far as possible.
 ///
 /// # Errors
 ///
-/// If the file cannot be opened or read at all.
+/// If the file cannot be opened.
 pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
     let file = disk.open(path, OpenMode::Read)?;
     let len = file.len()?;
@@ -35,7 +34,7 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
     let header = match segment.read_header() {
         Ok(Some(header)) => header,
         Ok(None) => {
-            line("0: zeros where the segment header belongs: never put to use".into());
+            line("0: zeros instead of a segment header; the file has never been used".into());
             return Ok(text);
         }
         Err(error) => {
@@ -47,7 +46,7 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
     line(format!(
         "0: {} of log {:016x}, sequence {} after {}, first position {}, trimmed up to {}, \
          chain {:016x}",
-        if header.in_use { "in use" } else { "spare" },
+        if header.in_use { "in use" } else { "free" },
         header.log_id,
         header.sequence,
         header.previous,
@@ -69,26 +68,26 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
         line(describe(&group));
         offset += group.len_on_disk();
     }
-    match (&found.refusal, found.claim) {
-        (_, Some((at, claim))) => line(format!(
-            "{}: CORRUPT: position {} belongs here; what stands at {at} says that all up to \
-             {claim} was durable",
+    match (&found.error, found.evidence) {
+        (_, Some((at, proven))) => line(format!(
+            "{}: CORRUPT: expected position {}; the data at {at} proves that all records up to \
+             {proven} were durable",
             found.end_offset, found.next
         )),
-        (Some(refusal), None) => line(format!("{}: the groups end: {refusal}", found.end_offset)),
-        (None, None) => line(format!("{}: the room for groups ends", found.end_offset)),
+        (Some(error), None) => line(format!("{}: the groups end: {error}", found.end_offset)),
+        (None, None) => line(format!("{}: the segment is full", found.end_offset)),
     }
-    // What is sound behind that, each by itself.
+    // List any valid groups after the end as well.
     let mut offset = found.end_offset + BLOCK_LEN;
-    while found.refusal.is_some() && offset + BLOCK_LEN <= segment.groups_end() {
-        match read_loose_group(&segment, &header, offset, &mut window) {
+    while found.error.is_some() && offset + BLOCK_LEN <= segment.groups_end() {
+        match read_unchained_group(&segment, &header, offset, &mut window) {
             Ok(group) => {
                 line(describe(&group));
                 offset += group.len_on_disk();
             }
             Err(GroupDecodeError::NotAGroup | GroupDecodeError::Stale(_)) => offset += BLOCK_LEN,
-            Err(refusal) => {
-                line(format!("{offset}: {refusal}"));
+            Err(error) => {
+                line(format!("{offset}: {error}"));
                 offset += BLOCK_LEN;
             }
         }
@@ -100,37 +99,37 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
 }
 
 fn describe_footer(footer: &Footer, segment: &Segment, header: &SegmentHeader) -> String {
-    let is_own = footer.is_of_use(header);
-    if footer.reach > 0 {
+    let is_own = footer.matches_header(header);
+    if footer.scan_limit > 0 {
         return format!(
-            "{}: {}recovery point of sequence {}, positions {} to {} durable, places of {} groups, none \
-             ends behind {}",
+            "{}: {}tail hint of sequence {}, positions {} to {} durable, index of {} groups, \
+             scan limit {}",
             segment.groups_end(),
             if is_own { "" } else { "old " },
             footer.sequence,
             footer.first,
             footer.end.0 - 1,
-            footer.places.len(),
-            footer.reach
+            footer.index.len(),
+            footer.scan_limit
         );
     }
     format!(
-        "{}: {}footer of sequence {}, positions {} to {}, places of {} groups, chain {:016x} behind",
+        "{}: {}footer of sequence {}, positions {} to {}, index of {} groups, next chain {:016x}",
         segment.groups_end(),
         if is_own { "" } else { "old " },
         footer.sequence,
         footer.first,
         footer.end.0 - 1,
-        footer.places.len(),
+        footer.index.len(),
         footer.chain
     )
 }
 
 fn describe(group: &GroupHeader) -> String {
     let mut text = format!("{}: ", group.offset);
-    // Writing to a string does not fail.
+    // Writing to a string cannot fail.
     let _ = match group.count {
-        0 if group.flags & FLAG_CLOSED != 0 => write!(text, "marker, closed in order"),
+        0 if group.flags & FLAG_CLOSED != 0 => write!(text, "marker, closed cleanly"),
         0 => write!(text, "marker"),
         count => {
             write!(text, "positions {} to {}, {count} records", group.first, group.end().0 - 1)
@@ -148,8 +147,8 @@ fn describe(group: &GroupHeader) -> String {
     text
 }
 
-/// What can be said of a segment whose own header is lost: what its groups say of themselves. Which log
-/// they are of, which their checksums cover, is not known, so nothing of it is certain.
+/// Describes the groups of a segment whose header is lost. Their checksums cover the unknown log
+/// id, so none of this can be verified.
 fn headless_groups(segment: &Segment) -> Vec<String> {
     let mut window = Window::new();
     let mut lines = Vec::new();
@@ -160,7 +159,7 @@ fn headless_groups(segment: &Segment) -> Vec<String> {
             && bytes.starts_with(b"SLGR")
         {
             lines.push(format!(
-                "{offset}: like a group of sequence {}, from position {} on, {} records, {} bytes; not \
+                "{offset}: looks like a group of sequence {}, from position {} on, {} records, {} bytes; not \
                  checked without the segment's header",
                 u64_at(bytes, 8),
                 u64_at(bytes, 24),
@@ -171,7 +170,7 @@ fn headless_groups(segment: &Segment) -> Vec<String> {
         offset += BLOCK_LEN;
     }
     if lines.is_empty() {
-        lines.push(format!("{GROUPS_START}: no block begins like a group"));
+        lines.push(format!("{GROUPS_START}: no block looks like a group"));
     }
     lines
 }

@@ -1,33 +1,31 @@
-//! Whether records that are offered for a repair are those that belong there.
+//! Verifies that the records supplied for a repair match the originals.
 //!
-//! A sound group holds its records. Of a corrupt one what is left of its header and envelope tells, or the
-//! chain behind it. Of an encrypted group the checksum is that of what stands on the disk, so judging it takes its
-//! envelope and its key.
+//! A valid group is compared record by record. A corrupt group is checked against its header, its
+//! preamble or the hash chain that follows it.
 
-use super::online::Offer;
+use super::online::Supplied;
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
-use crate::format::group::Place;
+use crate::format::group::GroupLocation;
 use crate::format::record;
 use crate::recovery::walk::Gap;
 use crate::recovery::window::Window;
-use crate::write::core::InUse;
+use crate::segments::LiveSegment;
 use crate::{Error, Lsn, Result};
 
-/// Holds what is offered against a sound group.
+/// Compares the supplied records with a valid group.
 ///
 /// # Errors
 ///
-/// [`Error::Mismatch`] if the group holds other records, [`Error::RemovedFeature`] if that takes a key that is not
-/// there.
-pub(super) fn agrees(
+/// [`Error::Mismatch`] if the group holds different records.
+pub(super) fn verify_group(
     group: &GroupHeader,
-    offer: &Offer<'_>,
-    in_use: &InUse,
+    supplied: &Supplied<'_>,
+    in_use: &LiveSegment,
     window: &mut Window,
 ) -> Result<()> {
-    // What was truncated may stand at the end of the last group: the positions are others' now.
+    // The last group may end with truncated records, whose LSNs have been reassigned.
     let end = in_use.end.map_or(group.end(), |end| end.min(group.end()));
-    let common = group.first.0.max(offer.first.0)..end.0.min(offer.end().0);
+    let common = group.first.0.max(supplied.first.0)..end.0.min(supplied.end().0);
     if common.is_empty() {
         return Ok(());
     }
@@ -42,40 +40,46 @@ pub(super) fn agrees(
     let bytes = window.bytes(segment, group.offset, GROUP_HEADER_LEN + len);
     let body = bytes.get(GROUP_HEADER_LEN..).unwrap_or(&[]);
     let body = group.decode_body(body);
-    let body = body.map_err(|refusal| {
-        let not_understood = refusal.not_understood(&segment.path, group.offset);
-        not_understood.unwrap_or_else(|| corrupt(&refusal))
+    let body = body.map_err(|error| {
+        let unsupported = error.unsupported(&segment.path, group.offset);
+        unsupported.unwrap_or_else(|| corrupt(&error))
     })?;
     let mut rest = &body[..];
     for lsn in group.first.0..common.end {
-        let (there, len) = record::decode(rest).map_err(|refusal| corrupt(&refusal))?;
+        let (stored, len) = record::decode(rest).map_err(|error| corrupt(&error))?;
         rest = &rest[len..];
-        if lsn >= common.start && offer.record(Lsn(lsn)) != &there {
+        if lsn >= common.start && supplied.record(Lsn(lsn)) != &stored {
             return Err(Error::Mismatch {
                 lsn,
-                expected: "the record that stands there whole".to_owned(),
-                found: "another one".to_owned(),
+                expected: "the intact record in the log".to_owned(),
+                found: "a different record".to_owned(),
             });
         }
     }
     Ok(())
 }
 
-/// Whether what is offered is proven to be what stood in the gap, which followed a group with this
-/// chain.
+/// Returns whether the supplied records are proved identical to those in `gap`. `chain` is the hash
+/// chain before the gap.
 ///
 /// # Errors
 ///
-/// [`Error::Mismatch`] if it is proven not to be, [`Error::RemovedFeature`] if that takes a key that is not there.
-pub(super) fn judge(gap: &Gap, chain: u64, offer: &Offer<'_>, in_use: &InUse) -> Result<bool> {
+/// [`Error::Mismatch`] if they are proved to be different.
+pub(super) fn verify_gap(
+    gap: &Gap,
+    chain: u64,
+    supplied: &Supplied<'_>,
+    in_use: &LiveSegment,
+) -> Result<bool> {
     let sealed = |compress| {
-        let place = Place { flags: 0, sequence: 0, offset: gap.offset, durable: Lsn(0), chain };
+        let place =
+            GroupLocation { flags: 0, sequence: 0, offset: gap.offset, durable: Lsn(0), chain };
         let log_id = in_use.header.log_id;
-        offer.group((gap.first, gap.end), log_id, place, compress).header
+        supplied.group((gap.first, gap.end), log_id, place, compress).header
     };
     let raw = sealed(false);
     let Some(group) = &gap.group else {
-        // One group, and perhaps a marker behind it or before it: then the chain tells.
+        // The chain can confirm a single group, possibly with a marker before or after it.
         let marker = |chain| GroupHeader { first: gap.end, count: 0, body_crc: 0, chain, ..raw };
         let before = GroupHeader { first: gap.first, count: 0, body_crc: 0, ..raw };
         let is_after = |sealed: GroupHeader| {
@@ -88,17 +92,19 @@ pub(super) fn judge(gap: &Gap, chain: u64, offer: &Offer<'_>, in_use: &InUse) ->
         };
         return Ok(is_after(raw) || is_after(sealed(true)));
     };
-    // Of a group whose end is void, not all records are asked for.
+    // The end of this group was truncated, so its checksum covers records that were not supplied.
     if group.end() > gap.end {
         return Ok(false);
     }
-    // Another compressor may make another block of the same records: the preamble tells, if it is whole.
+    // Another compressor may produce different bytes from the same records, so prefer the preamble.
     let expected = match (group.is_compressed(), gap.preamble) {
         (false, _) => (group.body_len, group.body_crc),
         (true, Some(preamble)) => (preamble.raw_len, preamble.raw_crc),
         (true, None) => {
-            let again = sealed(true);
-            return Ok((again.body_len, again.body_crc) == (group.body_len, group.body_crc));
+            let compressed = sealed(true);
+            return Ok(
+                (compressed.body_len, compressed.body_crc) == (group.body_len, group.body_crc)
+            );
         }
     };
     if expected == (raw.body_len, raw.body_crc) {

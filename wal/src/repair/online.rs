@@ -1,100 +1,83 @@
-//! Repairing a corrupt segment of an open log with records from elsewhere.
+//! Repairs a corrupt segment of an open log with records from a peer or a backup.
 //!
-//! The records come from whoever has them: a peer, a backup. What is still known of the place says
-//! whether they are right (`judge.rs`): a group's header that is whole has the checksum of its body; where the
-//! header is gone too, the next group's chain covers what stood there, if it was one group. Where several
-//! groups are gone with their headers nothing here can judge, and the caller is trusted, as long as what is
-//! offered for the sound groups around is what they hold.
+//! The supplied records are [verified](super::judge) against whatever survives. An intact group
+//! header has the checksum of its body. If the header is lost too, the hash chain of the next group
+//! covers a single missing group. If several groups are lost with their headers, the caller is
+//! trusted, provided that its records match the valid groups around them.
 //!
-//! Nothing is written over what is there. The segment is written anew beside the old file, synced, and
-//! takes its name; a crash leaves the one or the other. Readers that hold the old one finish with it.
+//! Nothing is overwritten. A new file is written beside the old one, synced and renamed over it, so
+//! a crash leaves one or the other. Existing readers finish with the old file.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
-use super::judge::{agrees, judge};
+use super::judge::{verify_gap, verify_group};
 use crate::disk::{Buffer, Disk, File, OpenMode};
-use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
-use crate::format::group::{Framed, Group, Pending, Place};
+use crate::driver::Shared;
+use crate::format::frame::{GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
+use crate::format::group::{FramedRecord, Group, GroupLocation, PendingGroup};
 use crate::format::record::Record;
 use crate::format::segment::{GROUPS_START, REPLACEMENT, Segment};
 use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
+use crate::segments::LiveSegment;
 use crate::segments::create;
-use crate::wal::{Shared, Wal};
-use crate::write::core::{Core, InUse};
+use crate::write::Core;
 use crate::{Error, Lsn, Result};
 
-/// What a repair did.
+/// The result of a repair.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Repaired {
-    /// Corrupt places that are whole again.
+    /// The number of corrupt ranges that were repaired.
     pub places: u64,
-    /// Records that were put back.
+    /// The number of records that were restored.
     pub records: u64,
-    /// How many of them were proven to be those that had been there. The others are taken on trust.
+    /// How many of them were proved identical to the originals. The rest were taken on trust.
     pub proven: u64,
 }
 
-/// What a segment is to hold, in order.
+/// One group of the repaired segment.
 enum Piece {
-    /// A sound group, as it is.
-    Sound(GroupHeader),
-    /// The records of positions `first` to before `end`.
+    /// A valid group that is copied.
+    Valid(GroupHeader),
+    /// A new group with the supplied records `first..end`.
     New { first: Lsn, end: Lsn, compress: bool },
 }
 
-impl Wal {
-    /// Repairs the log with `records`, which belong at the positions from `first` on. They must cover each
-    /// [`Corruption`](crate::Corruption) that they touch and all others in its segment; those that are not corrupt are
-    /// left. If they reach into the segment that is being written, or nothing was appended since a truncation, the next one is
-    /// begun first.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Mismatch`] if they cannot be what was there, or are not what is there, [`Error::OutOfRange`] if
-    /// they reach beyond what is durable or cover a corruption in part, [`Error::RemovedFeature`] if that cannot be
-    /// told: nothing has changed. [`Error::Full`], [`Error::Io`], [`Error::Closed`]: what was repaired before the
-    /// error stays repaired.
-    pub fn repair(&self, first: Lsn, records: &[Record<'_>]) -> Result<Repaired> {
-        self.shared.repair(first, records)
-    }
-}
-
-/// Records offered, and where they belong.
-pub(super) struct Offer<'a> {
+/// The records supplied for a repair.
+pub(super) struct Supplied<'a> {
     pub first: Lsn,
     records: &'a [Record<'a>],
 }
 
-impl Offer<'_> {
+impl Supplied<'_> {
     pub(super) fn end(&self) -> Lsn {
         Lsn(self.first.0 + u64::try_from(self.records.len()).expect("they are in memory"))
     }
 
-    /// The record that is offered for this position, which must lie within.
+    /// The supplied record for `lsn`, which must be in range.
     pub(super) fn record(&self, lsn: Lsn) -> &Record<'_> {
         &self.records[usize::try_from(lsn.0 - self.first.0).expect("they are in memory")]
     }
 
-    /// The records from `first` to before `end`, framed as they stand on disk.
-    fn framed(&self, first: Lsn, end: Lsn) -> Vec<Framed<'_>> {
+    /// The records `first..end` with their on-disk framing.
+    fn framed(&self, first: Lsn, end: Lsn) -> Vec<FramedRecord<'_>> {
         let from = usize::try_from(first.0 - self.first.0).expect("they are in memory");
         let to = usize::try_from(end.0 - self.first.0).expect("they are in memory");
         let records = self.records[from..to].iter();
-        records.map(|record| Framed::new(record.kind, record.payload)).collect()
+        records.map(|record| FramedRecord::new(record.kind, record.payload)).collect()
     }
 
-    /// The same records as a group. It claims nothing: that is always true.
+    /// Builds a group from the records `first..end`.
     pub(super) fn group(
         &self,
         (first, end): (Lsn, Lsn),
         log_id: u64,
-        place: Place,
+        place: GroupLocation,
         compress: bool,
     ) -> Group {
-        let mut pending = Pending::new(Buffer::with_capacity(1 << 16), first, false);
+        let mut pending = PendingGroup::new(Buffer::with_capacity(1 << 16), first, false);
         self.framed(first, end).iter().for_each(|record| pending.push(record));
         let buffer = Buffer::with_capacity(0);
         match compress {
@@ -104,141 +87,145 @@ impl Offer<'_> {
     }
 }
 
-impl Shared {
-    fn repair(self: &Arc<Self>, first: Lsn, records: &[Record<'_>]) -> Result<Repaired> {
-        let _layout = self.layout.lock().unwrap_or_else(PoisonError::into_inner);
-        let offer = Offer { first, records };
-        let mut done = Repaired::default();
-        self.seal_before(offer.end())?;
-        let compress;
-        let sealed: Vec<Arc<InUse>> = {
-            let state = self.lock();
-            if let Some(Error::Closed) = state.core.failure() {
-                return Err(Error::Closed);
-            }
-            compress = state.core.options.compress;
-            let active = state.core.active.header.first;
-            if first < state.core.first() || offer.end() > active {
-                return Err(Error::OutOfRange {
-                    lsn: if first < state.core.first() { first.0 } else { offer.end().0 - 1 },
-                    first: state.core.first().0,
-                    last: active.0 - 1,
-                });
-            }
-            let touches = |in_use: &&Arc<InUse>| {
-                let end = in_use.end.expect("a sealed segment has an end");
-                in_use.header.first <= offer.end() && end >= first
-            };
-            state.core.sealed.iter().filter(touches).cloned().collect()
+/// Implements [`Wal::repair`](crate::Wal::repair).
+pub(crate) fn repair(shared: &Shared, first: Lsn, records: &[Record<'_>]) -> Result<Repaired> {
+    let mut pinned = shared.lock_layout();
+    let supplied = Supplied { first, records };
+    let mut done = Repaired::default();
+    seal_before(shared, supplied.end())?;
+    let compress;
+    let sealed: Vec<Arc<LiveSegment>> = {
+        let state = shared.lock();
+        if let Some(Error::Closed) = state.core.failure() {
+            return Err(Error::Closed);
+        }
+        compress = state.core.options().compress;
+        let active = state.core.segments().active().header.first;
+        if first < state.core.first() || supplied.end() > active {
+            return Err(Error::OutOfRange {
+                lsn: if first < state.core.first() { first.0 } else { supplied.end().0 - 1 },
+                first: state.core.first().0,
+                last: active.0 - 1,
+            });
+        }
+        let touches = |in_use: &&Arc<LiveSegment>| {
+            let end = in_use.sealed_end();
+            in_use.header.first <= supplied.end() && end >= first
         };
-        let mut plans = Vec::new();
-        for in_use in &sealed {
-            plans.push(plan(in_use, &offer, compress, &mut done)?);
-        }
-        for (in_use, pieces) in sealed.iter().zip(plans) {
-            if let Some(pieces) = pieces {
-                self.replace(in_use, &pieces, &offer)?;
-            }
-        }
-        self.scrubber().forget(first, offer.end());
-        Ok(done)
+        state.core.segments().sealed().iter().filter(touches).cloned().collect()
+    };
+    let mut plans = Vec::new();
+    for in_use in &sealed {
+        plans.push(plan(in_use, &supplied, compress, &mut done)?);
     }
-
-    /// Ends the active segment if it holds positions before `end`: what is written to is not replaced. And makes a truncation
-    /// durable: a segment that is written anew lacks what was dropped.
-    fn seal_before(self: &Arc<Self>, end: Lsn) -> Result<()> {
-        let holds = |core: &Core| core.active.header.first < end && end <= core.durable().next();
-        match self.seal_while(|core| holds(core) || core.truncated.is_some()) {
-            // What was sealed before it stopped can be repaired.
-            Err(Error::Poisoned { .. }) if self.lock().core.truncated.is_none() => Ok(()),
-            sealed => sealed,
+    for (in_use, pieces) in sealed.iter().zip(plans) {
+        if let Some(pieces) = pieces {
+            replace(shared, &mut pinned, in_use, &pieces, &supplied)?;
         }
     }
+    shared.scrub_state().forget(first, supplied.end());
+    Ok(done)
+}
 
-    /// Writes the segment anew and lets it take the place of the old one.
-    fn replace(&self, in_use: &Arc<InUse>, pieces: &[Piece], offer: &Offer<'_>) -> Result<()> {
-        let old = &in_use.segment;
-        let write = |path: &Path| self.write_anew(path, in_use, pieces, offer);
-        let (new, offsets) = write_and_rename(&*self.disk, &old.path, write)?;
-        // From here on the name may stand for either file, and a power cut may bring the old one back:
-        // neither must be put to use for something else before the name is durable.
-        if let Err(error) = self.disk.sync_dir(old.path.parent().unwrap_or(&self.dir)) {
-            self.unsure.lock().unwrap_or_else(PoisonError::into_inner).push(in_use.clone());
-            return Err(error);
+/// Seals the active segment if it holds records before `end`, because only sealed segments are
+/// replaced. This also makes a pending truncation durable, since the new file will lack the
+/// dropped records.
+fn seal_before(shared: &Shared, end: Lsn) -> Result<()> {
+    let holds =
+        |core: &Core| core.segments().active().header.first < end && end <= core.durable().next();
+    match shared.seal_while(|core| holds(core) || core.segments().is_truncation_pending()) {
+        // Segments that were sealed before the log stopped can still be repaired.
+        Err(Error::Poisoned { .. }) if !shared.lock().core.segments().is_truncation_pending() => {
+            Ok(())
         }
-        // Its file is open already: nothing may fail between the name and this.
-        let mut state = self.lock();
-        state.core.exchange(&Segment { path: old.path.clone(), ..new }, &offsets);
-        state.tell_what_is_due();
-        Ok(())
-    }
-
-    /// Writes a segment that holds the pieces; returns it, and where its groups stand.
-    fn write_anew(
-        &self,
-        path: &Path,
-        in_use: &InUse,
-        pieces: &[Piece],
-        offer: &Offer<'_>,
-    ) -> Result<(Segment, Vec<(Lsn, u64)>)> {
-        let header = in_use.header;
-        let (old, log_id) = (&in_use.segment, header.log_id);
-        let created = self.disk.open(path, OpenMode::CreateLog);
-        let new = created
-            .and_then(|file| create::fill(file, path, old.id, old.len, log_id))
-            .map_err(|error| self.or_full(error))?;
-        let mut window = Window::new();
-        let mut offsets = Vec::new();
-        let (mut offset, mut chain) = (GROUPS_START, header.chain);
-        for piece in pieces {
-            let (group, bytes) = match piece {
-                Piece::Sound(group) => again(old, *group, log_id, offset, chain, &mut window)?,
-                Piece::New { first, end, compress } => {
-                    let sequence = header.sequence;
-                    let place = Place { flags: 0, sequence, offset, durable: Lsn(0), chain };
-                    let range = (*first, *end);
-                    let group = offer.group(range, log_id, place, *compress);
-                    (group.header, group.on_disk().to_vec())
-                }
-            };
-            if offset + group.len_on_disk() > new.groups_end() {
-                return Err(Error::Mismatch {
-                    lsn: group.first.0,
-                    expected: format!("records that fit into a segment of {} bytes", new.len),
-                    found: format!("{} bytes at {offset}", group.len_on_disk()),
-                });
-            }
-            write_aligned(&*new.file, &bytes, offset)?;
-            if group.count > 0 {
-                offsets.push((group.first, offset));
-            }
-            chain = group.chain_after();
-            offset += group.len_on_disk();
-        }
-        new.file.write_at(&header.encode(), 0)?;
-        new.file.sync()?;
-        Ok((new, offsets))
-    }
-
-    fn or_full(&self, error: Error) -> Error {
-        match error.is_full() {
-            true => Error::Full { path: self.dir.clone() },
-            false => error,
-        }
+        sealed => sealed,
     }
 }
 
-/// What a segment is to hold when it is repaired with what is offered; none if nothing in it is corrupt. What
-/// is put back is compressed if the log is, or what stands there: it has to fit again. It is encrypted if what stood
-/// there was, or where that is not known, if the log is, or what stands before it.
+/// Writes a replacement for the segment and switches to it. If the new name may not be durable,
+/// the old segment is added to `pinned`.
+fn replace(
+    shared: &Shared,
+    pinned: &mut Vec<Arc<LiveSegment>>,
+    in_use: &Arc<LiveSegment>,
+    pieces: &[Piece],
+    supplied: &Supplied<'_>,
+) -> Result<()> {
+    let old = &in_use.segment;
+    let write = |path: &Path| write_replacement(shared, path, in_use, pieces, supplied);
+    let (new, offsets) = write_and_rename(&*shared.disk, &old.path, write)?;
+    // A power cut may still bring the old file back under this name. Neither file may be
+    // recycled until the rename is durable.
+    if let Err(error) = shared.disk.sync_dir(old.path.parent().unwrap_or(&shared.dir)) {
+        pinned.push(in_use.clone());
+        return Err(error);
+    }
+    // The new file is already open, because nothing may fail between the rename and the switch.
+    let mut state = shared.lock();
+    state.core.replace_segment(&Segment { path: old.path.clone(), ..new }, &offsets);
+    state.notify_worker_if_due();
+    Ok(())
+}
+
+/// Writes a segment that consists of `pieces`. Returns it together with its group index.
+fn write_replacement(
+    shared: &Shared,
+    path: &Path,
+    in_use: &LiveSegment,
+    pieces: &[Piece],
+    supplied: &Supplied<'_>,
+) -> Result<(Segment, Vec<(Lsn, u64)>)> {
+    let header = in_use.header;
+    let (old, log_id) = (&in_use.segment, header.log_id);
+    let created = shared.disk.open(path, OpenMode::CreateLog);
+    let new = created
+        .and_then(|file| create::fill(file, path, old.id, old.len, log_id))
+        .map_err(|error| shared.space_error(error))?;
+    let mut window = Window::new();
+    let mut offsets = Vec::new();
+    let (mut offset, mut chain) = (GROUPS_START, header.chain);
+    for piece in pieces {
+        let (group, bytes) = match piece {
+            Piece::Valid(group) => relocate(old, *group, log_id, offset, chain, &mut window)?,
+            Piece::New { first, end, compress } => {
+                let sequence = header.sequence;
+                let place = GroupLocation { flags: 0, sequence, offset, durable: Lsn(0), chain };
+                let range = (*first, *end);
+                let group = supplied.group(range, log_id, place, *compress);
+                (group.header, group.on_disk().to_vec())
+            }
+        };
+        if offset + group.len_on_disk() > new.groups_end() {
+            return Err(Error::Mismatch {
+                lsn: group.first.0,
+                expected: format!("records that fit into a segment of {} bytes", new.len),
+                found: format!("{} bytes at {offset}", group.len_on_disk()),
+            });
+        }
+        write_aligned(&*new.file, &bytes, offset)?;
+        if group.count > 0 {
+            offsets.push((group.first, offset));
+        }
+        chain = group.chain_after();
+        offset += group.len_on_disk();
+    }
+    new.file.write_at(&header.encode(), 0)?;
+    new.file.sync()?;
+    Ok((new, offsets))
+}
+
+/// Plans the content of the repaired segment. Returns `None` if there is nothing to repair.
+///
+/// Restored records are compressed if the log or the existing groups use compression, because they
+/// might not fit otherwise.
 fn plan(
-    in_use: &InUse,
-    offer: &Offer<'_>,
+    in_use: &LiveSegment,
+    supplied: &Supplied<'_>,
     mut compress: bool,
     done: &mut Repaired,
 ) -> Result<Option<Vec<Piece>>> {
     let (segment, header) = (&in_use.segment, &in_use.header);
-    let end = in_use.end.expect("a sealed segment has an end");
+    let end = in_use.sealed_end();
     let mut window = Window::new();
     let mut walk = Walk::new(header);
     let mut pieces = Vec::new();
@@ -248,29 +235,30 @@ fn plan(
     while let Some(step) = walk.step(segment, header, end, &mut window) {
         match step {
             Step::Group(group) => {
-                agrees(&group, offer, in_use, &mut window)?;
+                verify_group(&group, supplied, in_use, &mut window)?;
                 compress |= group.is_compressed();
-                pieces.push(Piece::Sound(group));
+                pieces.push(Piece::Valid(group));
             }
             Step::Gap(gap) => {
-                if gap.refusal == crate::format::frame::GroupDecodeError::Encrypted {
+                if gap.error == GroupDecodeError::Encrypted {
                     let path = segment.path.clone();
                     return Err(Error::RemovedFeature { path, feature: "encryption" });
                 }
                 let (first, behind) = (gap.first, gap.end);
-                if first < offer.first || behind > offer.end() {
-                    let lsn = if first < offer.first { first.0 } else { behind.0 - 1 };
-                    let last = offer.end().0.saturating_sub(1);
-                    let error = Error::OutOfRange { lsn, first: offer.first.0, last };
-                    if first < offer.end() && behind > offer.first {
+                if first < supplied.first || behind > supplied.end() {
+                    let lsn = if first < supplied.first { first.0 } else { behind.0 - 1 };
+                    let last = supplied.end().0.saturating_sub(1);
+                    let error = Error::OutOfRange { lsn, first: supplied.first.0, last };
+                    if first < supplied.end() && behind > supplied.first {
                         return Err(error);
                     }
-                    // None of it is offered: it stays, unless its segment is to be written anew.
+                    // None of these records were supplied. That is an error only if the segment
+                    // must be rewritten.
                     left = left.or(Some(error));
                     chain = walk.chain;
                     continue;
                 }
-                let proven = judge(&gap, chain, offer, in_use)?;
+                let proven = verify_gap(&gap, chain, supplied, in_use)?;
                 is_corrupt = true;
                 done.places += 1;
                 done.records += behind.0 - first.0;
@@ -290,12 +278,12 @@ fn plan(
     }
 }
 
-/// A sound group at another place: its header and its bytes, padded.
+/// Re-encodes a valid group for another offset and chain. Returns its header and its padded bytes.
 ///
 /// # Errors
 ///
-/// [`Error::Corruption`] if it is not sound any more: a sector may fail between two reads.
-pub(crate) fn again(
+/// [`Error::Corruption`] if the group is no longer valid. A sector may fail between two reads.
+pub(crate) fn relocate(
     segment: &Segment,
     group: GroupHeader,
     log_id: u64,
@@ -308,18 +296,21 @@ pub(crate) fn again(
     bytes.resize(len, 0);
     let body_len = usize::try_from(group.body_len).expect("a group was in memory");
     let body = &bytes[GROUP_HEADER_LEN..GROUP_HEADER_LEN + body_len];
-    group.check_body(body).map_err(|refusal| Error::Corruption {
+    group.check_body(body).map_err(|error| Error::Corruption {
         path: segment.path.clone(),
         offset: group.offset,
-        expected: format!("the group of position {}, which was sound a moment ago", group.first),
-        found: refusal.to_string(),
+        expected: format!(
+            "the group of position {}, which was valid at the start of the repair",
+            group.first
+        ),
+        found: error.to_string(),
     })?;
     let moved = GroupHeader { offset, chain, ..group };
     bytes[..GROUP_HEADER_LEN].copy_from_slice(&moved.encode(log_id));
     Ok((moved, bytes))
 }
 
-/// Writes whole blocks from aligned memory, as files for durable writes ask for.
+/// Writes whole blocks from aligned memory, as direct I/O requires.
 pub(crate) fn write_aligned(file: &dyn File, bytes: &[u8], offset: u64) -> Result<()> {
     let mut buffer = Buffer::with_capacity(bytes.len());
     buffer.extend(bytes);
@@ -330,8 +321,11 @@ fn replacement_of(path: &Path) -> PathBuf {
     path.with_extension(REPLACEMENT)
 }
 
-/// Has `write` make a durable file under another name, which then becomes `name`; to sync the directory is left to the caller. What an
-/// earlier attempt left is removed, and so is what this one leaves if it fails: it would keep a full disk full.
+/// Lets `write` create a durable file under a temporary name, and renames it to `name`. The caller
+/// syncs the directory.
+///
+/// The temporary file of an earlier attempt is removed first. It is also removed after a failure,
+/// so that it does not keep a full disk full.
 pub(crate) fn write_and_rename<T>(
     disk: &dyn Disk,
     name: &Path,
@@ -343,22 +337,8 @@ pub(crate) fn write_and_rename<T>(
         _ => {}
     }
     let written = write(&path).and_then(|written| disk.rename(&path, name).map(|()| written));
-    // If that fails, too, it is removed when the log is opened.
+    // If the removal fails too, recovery removes the file.
     written.inspect_err(|_| drop(disk.remove(&path)))
-}
-
-impl Core {
-    /// A segment has been written anew: from now on the new file is used.
-    fn exchange(&mut self, segment: &Segment, offsets: &[(Lsn, u64)]) {
-        let exchanged =
-            |in_use: &Arc<InUse>| Arc::new(in_use.in_file(segment.clone(), offsets.to_vec()));
-        for in_use in self.sealed.iter_mut().chain(&mut self.held).chain(&mut self.dropped) {
-            if in_use.segment.id == segment.id {
-                *in_use = exchanged(in_use);
-            }
-        }
-        self.lacks_footer_anew(segment.id);
-    }
 }
 
 #[cfg(test)]
@@ -367,24 +347,26 @@ mod tests {
     use crate::disk::SimulatedDisk;
     use crate::{Options, Wal};
 
-    /// A sector failed between two reads: ones stood in the segment that was written anew, in place of a sound record.
+    /// Regression: a sector failed between two reads, and the repaired segment got ones in place of
+    /// a valid record.
     #[test]
-    fn what_is_not_sound_any_more_is_not_written_anew() {
+    fn a_group_that_has_become_unreadable_is_not_copied() {
         let disk = SimulatedDisk::new(1);
         let dir = Path::new("/log");
         let (wal, _) = Wal::open(disk.clone(), dir, Options::default()).unwrap();
         let lsn = wal.append(&[7; 9000]).unwrap();
         wal.wait(lsn).unwrap();
         let state = wal.shared.lock();
-        let (segment, header) = (&state.core.active.segment, &state.core.active.header);
+        let active = state.core.segments().active();
+        let (segment, header) = (&active.segment, &active.header);
         let Some(Step::Group(group)) =
             Walk::new(header).step(segment, header, lsn.next(), &mut Window::new())
         else {
-            panic!("it is sound")
+            panic!("the group is valid")
         };
-        let again = || again(segment, group, header.log_id, 8192, 5, &mut Window::new());
-        assert_eq!(again().unwrap().0.offset, 8192);
+        let copy = || relocate(segment, group, header.log_id, 8192, 5, &mut Window::new());
+        assert_eq!(copy().unwrap().0.offset, 8192);
         disk.make_unreadable(&segment.path, GROUPS_START + 4096);
-        assert!(matches!(again(), Err(Error::Corruption { .. })));
+        assert!(matches!(copy(), Err(Error::Corruption { .. })));
     }
 }

@@ -1,40 +1,41 @@
-//! Reading every checksum of a log that is not open.
+//! Verifies every checksum of a log that is not open.
 
 use std::path::Path;
 
 use crate::disk::Disk;
 use crate::recovery::Tail;
-use crate::repair::check::{Part, examine};
+use crate::repair::check::{Part, check};
 use crate::{Error, Lsn, Result};
 
-/// What a verification found.
+/// The result of [`verify`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Verification {
-    /// Segments that make up the log.
+    /// The number of segments that make up the log.
     pub segments: usize,
-    /// Groups with records, all of whose checksums are right.
+    /// The number of valid groups with records.
     pub groups: usize,
-    /// Sealed segments whose footer is whole and agrees with their groups. A log needs none.
+    /// The number of sealed segments with a valid footer that matches their groups. Footers are
+    /// optional.
     pub footers: usize,
-    /// First position held; 0 in an empty directory.
+    /// The first LSN in the log, or 0 if there is no log.
     pub first: Lsn,
-    /// Last position that can be read.
+    /// The last readable LSN.
     pub last: Lsn,
-    /// Everything that is corrupt.
+    /// All corruption that was found.
     pub damages: Vec<Error>,
-    /// The end of the log. A suspect one is no corruption: it is what a crash leaves behind, and the
-    /// log opens with it.
+    /// The state of the end of the log. A suspect tail is normal after a crash and does not prevent
+    /// opening.
     pub tail: Tail,
 }
 
-/// Reads the log in `dir` from front to back without opening or changing it. Nothing ends it early: behind
-/// a segment that is gone or a header that is corrupt it goes on with what is there.
+/// Reads the whole log in `dir` without changing it. The check continues past missing segments and
+/// corrupt headers.
 ///
 /// # Errors
 ///
-/// If the directory cannot be read, or holds something that another program wrote. Corruption is not an
-/// error but a finding.
+/// If the directory cannot be read or has an unsupported format. Corruption is returned as a
+/// finding and not as an error.
 pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Verification> {
     let mut report = Verification {
         segments: 0,
@@ -45,11 +46,11 @@ pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Verification> {
         damages: Vec::new(),
         tail: Tail::Clean,
     };
-    let Some(found) = examine(disk, dir)? else { return Ok(report) };
+    let Some(found) = check(disk, dir)? else { return Ok(report) };
     report.segments = found.parts.len();
     report.groups = found.groups;
     report.footers = found.footers;
-    // What was trimmed may be there yet; whoever opens the log does without it.
+    // Trimmed segments may still exist, but recovery ignores them.
     let is_held = |part: &&Part| part.end.0 > found.trimmed.0 + 1;
     let newest = found.parts.last();
     if let (Some(oldest), Some(newest)) = (found.parts.iter().find(is_held).or(newest), newest) {

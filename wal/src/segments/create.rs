@@ -1,30 +1,33 @@
-//! Spare segments: made, written full, synced and named durably before they are put to use.
+//! Creates preallocated segments.
 //!
-//! Reserving blocks is not enough: the first write of each block would still cost a journal commit
-//! of the file system. So every byte is written once here, away from the commit path, and a full disk
-//! is met here and only here.
+//! Reserving blocks with `fallocate` is not enough, because the first write to each block would still
+//! cost a journal commit in the file system. Every byte is therefore written once here, away from the
+//! commit path. This is also the only place where the log can find the disk full.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::{Buffer, Disk, File, OpenMode, io_error};
+use crate::disk::{Buffer, Disk, File, OpenMode, SyncMethod, io_error};
 use crate::format::segment::{Segment, SegmentHeader, SegmentId, UNFINISHED};
-use crate::maintenance::throttle::SLICE_LEN_MAX;
 use crate::{Lsn, Result, canary};
 
-/// Says how long the next slice of zeros is, and waits before if it is to go later; an error if no spare is needed any
-/// more. It is told how many bytes are left.
-pub(crate) type Pace<'a> = &'a dyn Fn(u64) -> Result<usize>;
+/// The largest single write of zeros, in bytes.
+pub(crate) const SLICE_LEN_MAX: usize = 1 << 20;
 
-/// For a spare that somebody waits for.
-pub(crate) fn at_once(_: u64) -> Result<usize> {
+/// Controls how fast a segment is filled. It receives the number of bytes left, may wait, and returns
+/// the length of the next write. An error abandons the segment.
+pub(crate) type Pace<'a> = &'a mut dyn FnMut(u64) -> Result<usize>;
+
+/// The [`Pace`] for a segment that is needed at once.
+pub(crate) fn unthrottled(_left: u64) -> Result<usize> {
     Ok(SLICE_LEN_MAX)
 }
 
-/// Makes the spare segment `id`, under [a name of its own](UNFINISHED) until it is whole: a process that is
-/// killed meanwhile leaves nothing that opening would have to look through. Whatever was made of it is
-/// removed again if that fails; a file that had the name already is left alone.
-pub(crate) fn make(
+/// Creates the free segment `id` of `len` bytes. Its content and name are durable on return.
+///
+/// The file has the extension [`UNFINISHED`] until it is complete, so recovery never has to examine a
+/// partial segment. On failure the new file is removed. An existing file is never overwritten.
+pub(crate) fn create_segment(
     disk: &dyn Disk,
     dir: &Path,
     id: SegmentId,
@@ -33,32 +36,36 @@ pub(crate) fn make(
     pace: Pace<'_>,
 ) -> Result<Segment> {
     let path = dir.join(id.file_name());
-    // It never has: numbers are given once. But renaming would take its content.
+    // Ids are never reused, but the rename below would silently destroy such a file.
     if disk.exists(&path)? {
         let source = std::io::ErrorKind::AlreadyExists.into();
         return Err(io_error("create", &path, 0, source));
     }
+    let is_buffered = matches!(
+        disk.profile().sync_method,
+        SyncMethod::BufferedFdatasync | SyncMethod::PortableFsync
+    );
     let unfinished = path.with_extension(UNFINISHED);
     let file = disk.open(&unfinished, OpenMode::CreateLog)?;
     let mut name = &unfinished;
-    let made = fill_at(pace, file, &unfinished, id, len, log_id).and_then(|segment| {
+    let created = write_free_segment(&*file, len, log_id, is_buffered, pace).and_then(|()| {
         disk.rename(&unfinished, &path)?;
         name = &path;
-        // Opened anew, it is called by its name where an error names it.
+        // Reopen the file so that later errors report its final name.
         let file = disk.open(&path, OpenMode::Log)?;
         if !canary::is_on(canary::NO_DIRECTORY_SYNC_AFTER_CREATE) {
             disk.sync_dir(dir)?;
         }
-        Ok(Segment { file, path: path.clone(), ..segment })
+        Ok(Segment { id, path: path.clone(), file, len })
     });
-    if made.is_err() {
-        // Best effort: a left-over is recognised and removed when the log is opened.
+    if created.is_err() {
+        // If this fails too, recovery removes the file.
         let _ = disk.remove(name);
     }
-    made
+    created
 }
 
-/// Makes of the new file `path` a spare, whose name is not durable yet.
+/// Turns the new file at `path` into a free segment. The caller makes its name durable.
 pub(crate) fn fill(
     file: Arc<dyn File>,
     path: &Path,
@@ -66,27 +73,36 @@ pub(crate) fn fill(
     len: u64,
     log_id: u64,
 ) -> Result<Segment> {
-    fill_at(&at_once, file, path, id, len, log_id)
+    write_free_segment(&*file, len, log_id, false, &mut unthrottled)?;
+    Ok(Segment { id, path: path.to_path_buf(), file, len })
 }
 
-fn fill_at(
-    pace: Pace<'_>,
-    file: Arc<dyn File>,
-    path: &Path,
-    id: SegmentId,
+/// Writes zeros and the header of a free segment, and syncs the file.
+///
+/// If writes go through the page cache (`is_buffered`), the zeros are synced as they are written.
+/// Otherwise they would reach the disk in one burst at the end, and commits would queue behind it.
+fn write_free_segment(
+    file: &dyn File,
     len: u64,
     log_id: u64,
-) -> Result<Segment> {
+    is_buffered: bool,
+    pace: Pace<'_>,
+) -> Result<()> {
     file.allocate(len)?;
     let slice_len = usize::try_from(len).unwrap_or(SLICE_LEN_MAX).min(SLICE_LEN_MAX);
     let mut zeros = Buffer::with_capacity(slice_len);
     zeros.resize(slice_len);
-    let mut offset = 0;
+    let (mut offset, mut unsynced) = (0, 0);
     while offset < len {
+        if is_buffered && unsynced >= SLICE_LEN_MAX {
+            file.sync()?;
+            unsynced = 0;
+        }
         let left = len - offset;
         let slice = usize::try_from(left).unwrap_or(slice_len).min(pace(left)?).min(slice_len);
         file.write_at(&zeros[..slice], offset)?;
         offset += u64::try_from(slice).expect("a slice is small");
+        unsynced += slice;
     }
     let header = SegmentHeader {
         in_use: false,
@@ -99,8 +115,7 @@ fn fill_at(
         previous: 0,
     };
     file.write_at(&header.encode(), 0)?;
-    file.sync()?;
-    Ok(Segment { id, path: path.to_path_buf(), file, len })
+    file.sync()
 }
 
 #[cfg(test)]
@@ -108,15 +123,25 @@ mod tests {
     use super::*;
     use crate::disk::SimulatedDisk;
 
-    /// Whoever had the name first keeps his file.
     #[test]
-    fn a_name_that_is_taken_is_left_alone() {
+    fn an_existing_file_is_not_overwritten() {
         let disk = SimulatedDisk::new(1);
         let dir = Path::new("/log");
         disk.create_dir_all(dir).unwrap();
-        make(&*disk, dir, SegmentId(3), 64 << 10, 7, &at_once).unwrap();
-        assert!(make(&*disk, dir, SegmentId(3), 64 << 10, 7, &at_once).is_err());
+        create_segment(&*disk, dir, SegmentId(3), 64 << 10, 7, &mut unthrottled).unwrap();
+        assert!(create_segment(&*disk, dir, SegmentId(3), 64 << 10, 7, &mut unthrottled).is_err());
         let names = disk.list(dir).unwrap();
         assert_eq!(names, [SegmentId(3).file_name()]);
+    }
+
+    #[test]
+    fn buffered_zeros_are_synced_as_they_are_written() {
+        let operations = |is_buffered| {
+            let disk = SimulatedDisk::new(1);
+            let file = disk.open(Path::new("/segment"), OpenMode::CreateLog).unwrap();
+            write_free_segment(&*file, 4 << 20, 7, is_buffered, &mut unthrottled).unwrap();
+            disk.operations()
+        };
+        assert_eq!(operations(true), operations(false) + 3, "one sync between megabytes");
     }
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::Result;
 use crate::disk::{Disk, Lock};
-use crate::wal::LOCK_FILE;
+use crate::segments::LOCK_FILE;
 
 /// Present when the log's directory is the root of a file system. It is not ours to remove.
 const LOST_AND_FOUND: &str = "lost+found";

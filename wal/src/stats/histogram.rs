@@ -1,15 +1,15 @@
-//! How often which value was seen, in buckets that are known beforehand.
+//! A histogram with fixed logarithmic buckets.
 
-/// Buckets of each power of two: a value is off by an eighth at the most.
+/// The buckets per power of two. The middle of a bucket is within an eighth of its values.
 const PARTS: usize = 4;
 const PARTS_LOG2: u32 = 2;
 
-/// Powers of two told apart: values from 2^36 on share the last bucket.
+/// The number of powers of two that are covered. Values from 2^36 on share the last bucket.
 const POWERS: usize = 36;
 
 const BUCKETS: usize = POWERS * PARTS;
 
-/// Counts of values, by size. It has a fixed size, allocates nothing and is cheap to copy.
+/// A histogram of `u64` values. It has a fixed size, never allocates and is cheap to copy.
 ///
 /// ```
 /// let mut histogram = strandline_wal::Histogram::default();
@@ -32,7 +32,7 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Counts a value.
+    /// Adds a value.
     pub fn record(&mut self, value: u64) {
         self.buckets[bucket_of(value)] += 1;
         self.count += 1;
@@ -40,25 +40,25 @@ impl Histogram {
         self.max = self.max.max(value);
     }
 
-    /// How many values.
+    /// The number of values.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// The mean; 0 without values.
+    /// The mean, or 0 if the histogram is empty.
     pub fn mean(&self) -> u64 {
         self.sum.checked_div(self.count).unwrap_or(0)
     }
 
-    /// The greatest value.
+    /// The largest value.
     pub fn max(&self) -> u64 {
         self.max
     }
 
-    /// A value that about `percent` percent of all do not exceed; 0 without values.
+    /// An approximation of the given percentile, or 0 if the histogram is empty.
     pub fn percentile(&self, percent: f64) -> u64 {
         let thousandths = (percent.clamp(0.0, 100.0) * 1000.0).round();
-        // A whole number from 0 to 100,000: the conversion is exact.
+        // The value is an integer from 0 to 100,000, so the conversion is exact.
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "see above")]
         let thousandths = thousandths as u128;
         let rank = (u128::from(self.count) * thousandths).div_ceil(100_000).max(1);
@@ -72,7 +72,7 @@ impl Histogram {
         self.max
     }
 
-    /// Takes in the values of another one.
+    /// Adds all values of another histogram.
     pub fn merge(&mut self, other: &Histogram) {
         for (mine, theirs) in self.buckets.iter_mut().zip(&other.buckets) {
             *mine += theirs;
@@ -82,7 +82,7 @@ impl Histogram {
         self.max = self.max.max(other.max);
     }
 
-    /// The buckets that are not empty: the greatest value of each, and how many.
+    /// The upper bound and the count of every bucket that is not empty.
     pub fn buckets(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         let all = self.buckets.iter().enumerate();
         all.filter(|(_, count)| **count > 0).map(|(bucket, count)| (upper_of(bucket), *count))
@@ -100,7 +100,8 @@ impl std::fmt::Debug for Histogram {
     }
 }
 
-/// Values below `PARTS` have a bucket each; above, the highest bits decide.
+/// The bucket of `value`. Values below `PARTS` have one bucket each. Larger ones are bucketed by
+/// their highest bits.
 fn bucket_of(value: u64) -> usize {
     let Some(power) = value.checked_ilog2().filter(|power| *power >= PARTS_LOG2) else {
         return usize::try_from(value).expect("a small value");
@@ -110,7 +111,7 @@ fn bucket_of(value: u64) -> usize {
     (power * PARTS + part).min(BUCKETS - 1)
 }
 
-/// The greatest value of a bucket.
+/// The upper bound of a bucket.
 fn upper_of(bucket: usize) -> u64 {
     let number = |count: usize| u64::try_from(count).expect("a small number");
     match bucket / PARTS {
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_near_and_never_beyond_the_greatest() {
+    fn percentiles_are_close_and_never_exceed_the_maximum() {
         let mut histogram = Histogram::default();
         assert_eq!((histogram.percentile(99.0), histogram.mean()), (0, 0));
         for value in 1..=10_000 {

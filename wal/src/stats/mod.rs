@@ -1,81 +1,87 @@
-//! What a log counts.
+//! Counters and gauges of a log.
 
 pub(crate) mod histogram;
 
 use crate::disk::SyncMethod;
-use crate::write::depth_tuner::Why;
-use crate::{Histogram, Lsn, Space};
+use crate::{Histogram, Lsn};
 
-/// Counters since the log was opened, and its present state.
+/// Whether the log can get more disk space.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Space {
+    /// Space is available.
+    #[default]
+    Normal,
+    /// The disk is full. Appends continue while preallocated segments last, and resume when space is
+    /// freed.
+    Full,
+    /// The log has reached [`Options::log_size_max`](crate::Options::log_size_max). Appends continue
+    /// while preallocated segments last, and resume when trimmed segments can be recycled.
+    Capped,
+    /// The log has stopped after a write error: see [`Error::Poisoned`](crate::Error::Poisoned).
+    Poisoned,
+}
+
+/// Counters since the log was opened, and its current state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stats {
-    /// Groups written, markers included.
+    /// Groups written, including markers.
     pub groups: u64,
-    /// Durable writes completed: groups, segment headers and recovery points.
+    /// Durable writes completed: groups, segment headers and tail hints.
     pub syncs: u64,
-    /// Bytes of groups handed to the disk, padding included.
+    /// Bytes of groups submitted to the disk, including padding.
     pub device_bytes: u64,
-    /// Bytes of records, their headers included, before they are compressed.
+    /// Bytes of records before compression, including their headers.
     pub payload_bytes: u64,
-    /// Segments put to use.
+    /// Segments started.
     pub segments: u64,
-    /// Footers of sealed segments written.
+    /// Footers written.
     pub footers: u64,
-    /// Recovery points written.
+    /// Tail hints written.
     pub tail_hints: u64,
-    /// How often a failed group was written once more elsewhere.
+    /// How often the log moved to a new segment because a write had failed.
     pub rewrites: u64,
-    /// Most durable writes that were in flight at once.
+    /// The most durable writes that were in flight at once.
     pub depth_max: usize,
-    /// How many durable writes may be in flight now, as found while the log runs.
+    /// The current limit on durable writes in flight, as tuned by the log.
     pub depth: usize,
     /// Groups submitted because nothing was in flight.
     pub submitted_idle: u64,
     /// Groups submitted because they had reached their target size.
     pub submitted_size: u64,
-    /// Groups submitted because they had waited for long enough.
+    /// Groups submitted because they had waited long enough.
     pub submitted_age: u64,
-    /// How long durable writes took, in microseconds.
+    /// The latency of durable writes, in microseconds.
     pub sync_micros: Histogram,
-    /// Sizes of groups on disk, in bytes.
+    /// The size of groups on disk, in bytes.
     pub group_bytes: Histogram,
-    /// Bytes of records that wait to be submitted now.
+    /// Bytes of records that are waiting to be submitted.
     pub pending_bytes: usize,
-    /// How durable writes are made; `None` before the log is open.
+    /// How writes are made durable. `None` only in the default value.
     pub sync_method: Option<SyncMethod>,
-    /// Spare segments ready now.
+    /// Preallocated segments that are ready for use, including the reserve.
     pub preallocated_segments: usize,
-    /// Segments that hold a part of the log now.
+    /// The size of each preallocated segment, in bytes. It follows the write rate.
+    pub segment_size: u64,
+    /// Segments that hold part of the log.
     pub segments_in_use: usize,
-    /// Whether the log has room.
+    /// The total size of the segments in use, in bytes.
+    pub live_bytes: u64,
+    /// Whether the log can get more disk space.
     pub space: Space,
-    /// The first position held: what it holds back lies from here on.
+    /// The first LSN in the log.
     pub first: Lsn,
-    /// Everything up to here may go: whoever trims has said so, or no later.
+    /// The last LSN that has been trimmed.
     pub trimmed: Lsn,
-    /// Segments that were trimmed and cannot be used again yet: readers hold them, or no header says
-    /// yet that they were trimmed.
+    /// Trimmed segments that cannot be recycled or removed yet, because readers hold them or no
+    /// durable header records the trim.
     pub segments_held: usize,
-    /// Those of them that readers hold.
+    /// How many of those segments are held by readers.
     pub segments_read: usize,
-    /// Whether the last attempt to make room for the log failed for lack of space.
+    /// Whether the last attempt to preallocate a segment failed because the disk was full.
     pub is_full: bool,
-    /// Whether it failed for another reason: the disk takes no writes. The log itself may be sound then, and
-    /// appends wait for segments that nobody can make.
+    /// Whether it failed for another reason. The log may be intact, but the disk refuses writes, and
+    /// appends will wait for segments that cannot be created.
     pub is_failing: bool,
-}
-
-/// Counters kept by the core.
-pub(crate) type Counters = Stats;
-
-impl Stats {
-    /// A group was submitted.
-    pub(crate) fn submitted_for(&mut self, why: Why) {
-        match why {
-            Why::Idle => self.submitted_idle += 1,
-            Why::Size => self.submitted_size += 1,
-            Why::Age => self.submitted_age += 1,
-        }
-    }
 }

@@ -1,39 +1,23 @@
-//! The log: open, append, wait, read, truncate, trim, close.
-//!
-//! ```text
-//! append -> group being filled --+                       +-> durable prefix -> hook -> waiters
-//!                                +-> sealed -> disk ---->+
-//! (the next group fills meanwhile)    (several in flight)
-//! ```
+//! The public API of a log.
 
-pub(crate) mod nonblocking;
 pub(crate) mod ticket;
 
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, AtomicU64};
-use std::sync::{Arc, PoisonError};
+use std::os::fd::BorrowedFd;
+use std::path::Path;
+use std::sync::Arc;
 
-use crate::disk::{ALIGNMENT_MAX, Buffer, Disk, Lock, WriteQueue};
+use crate::disk::{ALIGNMENT_MAX, Buffer, Disk};
+use crate::driver::Shared;
 use crate::format::frame::GROUP_HEADER_LEN;
-use crate::format::group::{Framed, Pending};
-use crate::format::record::{self, Kind};
-use crate::format::segment::{SegmentId, unfinished};
-use crate::read::reader::Reader;
-use crate::recovery::{self, Recovery};
-use crate::repair::scrub::Scrubber;
-use crate::sync::{Mutex, MutexGuard};
-use crate::write::core::{Append, Bounds, Core, InUse, Refused};
-use crate::write::waiters::Waiters;
-use crate::{Error, Lsn, Options, Result, Stats, canary};
+use crate::format::group::{FramedRecord, PendingGroup};
+use crate::format::record::{self, Kind, Record};
+use crate::write::Append;
+use crate::{
+    Corruption, DurableHook, Error, Lsn, Options, Reader, Recovery, Repaired, Result, Scrub, Stats,
+    Ticket, repair,
+};
 
-/// The file whose lock a log holds.
-pub(crate) const LOCK_FILE: &str = "LOCK";
-
-/// Called with the durable position whenever it has grown, before those who wait for it are woken.
-/// Several threads may call it at once.
-pub type DurableHook = Box<dyn Fn(Lsn) + Send + Sync>;
-
-/// A durable log in one directory. A cheap handle: clones share the log.
+/// A write-ahead log in one directory. Cloning the handle is cheap, and clones share the log.
 ///
 /// ```
 /// use strandline_wal::{Options, Wal, disk::RealDisk};
@@ -45,7 +29,7 @@ pub type DurableHook = Box<dyn Fn(Lsn) + Send + Sync>;
 /// let options = Options { segment_size: 1 << 20, ..Options::default() };
 /// let (wal, _recovery) = Wal::open(disk, &dir, options)?;
 /// let lsn = wal.append(b"never lost")?;
-/// wal.wait(lsn)?; // it is on disk now
+/// wal.wait(lsn)?; // the record is durable now
 /// let records = wal.reader(lsn).next_records()?.expect("it is durable");
 /// for record in records.iter() {
 ///     assert_eq!(record.expect("checked when read").1.payload, b"never lost");
@@ -57,162 +41,64 @@ pub type DurableHook = Box<dyn Fn(Lsn) + Send + Sync>;
 #[derive(Clone)]
 pub struct Wal {
     pub(crate) shared: Arc<Shared>,
-    /// Ends the housekeeping when the last handle is gone.
-    _last_handle: Arc<LastHandle>,
+    _close_on_drop: Arc<CloseOnDrop>,
 }
 
-/// What all handles, readers and drivers of a log share.
-pub(crate) struct Shared {
-    state: Mutex<State>,
-    pub(crate) queue: Box<dyn WriteQueue>,
-    pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) dir: PathBuf,
-    /// Called when the durable position has grown.
-    pub(crate) hook: std::sync::OnceLock<DurableHook>,
-    /// The number of the next segment file.
-    pub(crate) next_segment: AtomicU64,
-    /// Held while spares are made in the log's own directory. Those that an earlier life did not finish are removed first.
-    pub(crate) making: Mutex<Vec<PathBuf>>,
-    /// How many wait for a spare.
-    pub(crate) spares_awaited: AtomicU32,
-    /// Held while segments are replaced, or the log is truncated or begun anew.
-    pub(crate) layout: Mutex<()>,
-    /// Where a verification of the open log is, and what it has found.
-    pub(crate) scrubber: Mutex<Scrubber>,
-    /// Replaced segments whose new file may lose its name: never used for anything else.
-    pub(crate) unsure: Mutex<Vec<Arc<InUse>>>,
-    /// The directory lock, released when the log is closed.
-    pub(crate) dir_lock: Mutex<Option<Box<dyn Lock>>>,
-    bounds: Bounds,
-}
+/// Closes the log when its last handle is dropped.
+struct CloseOnDrop(Arc<Shared>);
 
-/// What the lock protects.
-pub(crate) struct State {
-    pub core: Core,
-    pub waiters: Waiters,
-    /// Whether futures or callbacks have been used, and threads started for them.
-    pub has_tasks: bool,
-    /// Whether one could not be made for another reason.
-    pub is_failing: bool,
-    /// Whether an event loop was refused for want of a segment, and waits to be told of one.
-    pub loop_waits: bool,
-    /// Whether housekeeping has been told that there is something to do, and whether it looks at the tail by itself, soon.
-    pub housekeeping_told: bool,
-    pub background_worker_watches: bool,
-    /// The thread that prepares spares and marks an idle tail.
-    pub background_worker: Option<std::thread::Thread>,
-}
-
-struct LastHandle(Arc<Shared>);
-
-impl Drop for LastHandle {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        // Whoever wanted to know of errors called `close`.
+        // A caller that cares about errors calls `close` itself.
         let _ = self.0.close();
     }
 }
 
-impl Shared {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic elsewhere while the lock was held broke an invariant there; the core asserts its own.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
+/// Opening, appending and reading.
 impl Wal {
-    /// Opens the log in `dir`, which is created if it is missing.
+    /// Opens the log in `dir` and recovers it after a crash. Creates the directory and an empty log if
+    /// they do not exist.
     ///
     /// # Errors
     ///
-    /// [`Error::Locked`] if it is in use, [`Error::Corruption`] if records at its end are corrupt that were
-    /// acknowledged (of others whoever reads them is told), [`Error::FormatVersion`] or [`Error::Foreign`] if it is not ours to read,
-    /// [`Error::RemovedFeature`], and [`Error::Io`].
+    /// - [`Error::Locked`] if the log is already open.
+    /// - [`Error::Corruption`] if acknowledged records at the end of the log are corrupt. Corruption
+    ///   in older records is reported when they are read.
+    /// - [`Error::FormatVersion`], [`Error::Unknown`], [`Error::Foreign`] or
+    ///   [`Error::RemovedFeature`] if this program cannot read the log.
+    /// - [`Error::InvalidOption`] or [`Error::Io`].
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Wal, Recovery)> {
-        options.validate()?;
-        disk.create_dir_all(dir)?;
-        let dir_lock = disk.lock(&dir.join(LOCK_FILE))?;
-        let queue = if options.events { disk.event_queue()? } else { disk.write_queue()? };
-        let (start, recovery) = recovery::recover(&*disk, &*queue, dir, &options)?;
-        let mut next_segment = 1;
-        let mut left_over = Vec::new();
-        for name in disk.list(dir)? {
-            let unfinished = unfinished(&name);
-            left_over.extend(unfinished.map(|_| dir.join(&name)));
-            if let Some(id) = SegmentId::from_file_name(&name).or(unfinished) {
-                next_segment = next_segment.max(id.0 + 1);
-            }
-        }
-        let mut depth_max = disk.profile().depth_max.max(1);
-        if options.depth_max > 0 {
-            depth_max = depth_max.min(options.depth_max);
-        }
-        let background = options.background;
-        let bounds = Bounds::new(&options);
-        let core = Core::new(options, depth_max, start);
-        let shared = Arc::new(Shared {
-            state: Mutex::new(State {
-                core,
-                waiters: Waiters::new(recovery.last),
-                has_tasks: false,
-                is_failing: false,
-                housekeeping_told: false,
-                background_worker_watches: false,
-                background_worker: None,
-                loop_waits: false,
-            }),
-            queue,
-            disk,
-            dir: dir.to_path_buf(),
-            hook: std::sync::OnceLock::new(),
-            next_segment: AtomicU64::new(next_segment),
-            making: Mutex::new(left_over),
-            spares_awaited: AtomicU32::new(0),
-            layout: Mutex::new(()),
-            scrubber: Mutex::new(Scrubber::new()),
-            unsure: Mutex::new(Vec::new()),
-            dir_lock: Mutex::new(Some(dir_lock)),
-            bounds,
-        });
-        let last_handle = Arc::new(LastHandle(shared.clone()));
-        let wal = Wal { shared, _last_handle: last_handle };
-        let shared = &wal.shared;
-        // Before anybody is told what is there, and before the background worker comes.
-        if !shared.lock().core.keeps_tail {
-            shared.fence()?;
-        }
-        shared.prepare_at_opening(background)?;
-        if background {
-            let worker =
-                shared.disk.background_worker().map(|slot| slot.get::<crate::BackgroundWorker>());
-            worker.unwrap_or_default().keep(shared)?;
-        }
+        let (shared, recovery) = Shared::recover(disk, dir, options)?;
+        let wal = Wal { _close_on_drop: Arc::new(CloseOnDrop(shared.clone())), shared };
+        wal.shared.start()?;
         Ok((wal, recovery))
     }
 
-    /// Has `hook` called whenever the durable position has grown. At most once per log.
+    /// Registers a function that is called whenever the durable LSN advances.
     ///
-    /// It must not hold a handle of the log, which would never be the last one then, nor call what waits for the log: that
-    /// waits for the hook.
+    /// The hook must not own a handle of the log, or the log is never dropped. It must not wait for
+    /// the log either, because the log waits for the hook.
     ///
     /// # Panics
     ///
-    /// If there is a hook already.
+    /// If the log already has a hook.
     pub fn set_hook(&self, hook: DurableHook) {
-        assert!(self.shared.hook.set(hook).is_ok(), "a log has one hook");
+        assert!(self.shared.hook.set(hook).is_ok(), "a log has only one hook");
     }
 
-    /// Takes an entry; it is not durable yet. Returns its position.
+    /// Appends a record and returns its LSN. The record is not durable yet.
+    ///
+    /// Blocks while too much data waits for the disk, or until a segment has been preallocated.
     ///
     /// # Errors
     ///
-    /// [`Error::TooLarge`], [`Error::Full`], [`Error::Poisoned`] or [`Error::Closed`]; nothing has
-    /// changed then.
+    /// [`Error::TooLarge`], [`Error::Full`], [`Error::Capped`], [`Error::Poisoned`], [`Error::Closed`],
+    /// or [`Error::Io`] if a segment cannot be created. The log is unchanged after an error.
     pub fn append(&self, payload: &[u8]) -> Result<Lsn> {
         self.append_all(&[payload])
     }
 
-    /// Takes entries, all or none, at consecutive positions. Returns the last one's. Waits if too
-    /// much is waiting for the disk.
+    /// Appends all of the records at consecutive LSNs, or none of them. Returns the last LSN.
     ///
     /// # Errors
     ///
@@ -220,150 +106,243 @@ impl Wal {
     ///
     /// # Panics
     ///
-    /// If there is no payload.
+    /// If `payloads` is empty.
     pub fn append_all(&self, payloads: &[&[u8]]) -> Result<Lsn> {
         self.append_then(payloads, |_| ())
     }
 
-    /// As [`append_all`](Wal::append_all), and calls `then` with the last position before anybody
-    /// else can append or learn that the entries are durable. It must not call the log, which is locked meanwhile.
+    /// Like [`append_all`](Wal::append_all), and calls `then` with the last LSN before any other thread
+    /// can append or see the records become durable. `then` runs under the log's lock and must not call
+    /// the log.
     ///
     /// # Errors
     ///
-    /// As for [`append`](Wal::append); `then` is not called.
+    /// As for [`append`](Wal::append). `then` is not called after an error.
     ///
     /// # Panics
     ///
-    /// If there is no payload.
+    /// If `payloads` is empty.
     pub fn append_then(&self, payloads: &[&[u8]], then: impl FnOnce(Lsn)) -> Result<Lsn> {
-        assert!(!payloads.is_empty(), "an append has at least one record");
-        let mut append = self.prepare_append(payloads)?;
-        let mut is_refused = false;
-        loop {
-            let refused = {
-                let mut state = self.shared.lock();
-                match state.core.append(&mut append) {
-                    Ok(lsn) => {
-                        then(lsn);
-                        drop(state);
-                        let is_late = canary::is_on(canary::PLACE_READ_LATE);
-                        return Ok(if is_late { self.last() } else { lsn });
-                    }
-                    Err(refused) => refused,
-                }
-            };
-            match refused {
-                Refused::Error(error) => return Err(error),
-                Refused::Pending => self.shared.drain_some()?,
-                Refused::NoSpare => match self.shared.prepare() {
-                    Ok(()) => {}
-                    // Where there is no more room the last spare may do: see `Core::spares_kept`.
-                    Err(error) if error.is_full() && !is_refused => is_refused = true,
-                    Err(error) => return Err(self.shared.refusal(error)),
-                },
-            }
-        }
+        self.shared.append(self.frame(payloads)?, then)
     }
 
-    /// All that can be done of an append before the log is locked.
-    pub(crate) fn prepare_append<'a>(&self, payloads: &[&'a [u8]]) -> Result<Append<'a>> {
-        let bounds = self.shared.bounds;
-        let size_max = bounds.payload_len_max;
+    /// Does the part of an append that needs no lock: checks the sizes and computes the checksums.
+    fn frame<'a>(&self, payloads: &[&'a [u8]]) -> Result<Append<'a>> {
+        assert!(!payloads.is_empty(), "an append has at least one record");
+        let limits = self.shared.limits;
+        let size_max = limits.payload_len_max;
         if let Some(payload) = payloads.iter().find(|payload| payload.len() > size_max) {
             return Err(Error::TooLarge { size: payload.len(), size_max });
         }
         let len = payloads.iter().map(|payload| record::len(payload.len())).sum();
-        if !bounds.is_whole(payloads.len(), len) {
-            let framed = payloads.iter().map(|payload| Framed::new(Kind::ENTRY, payload));
+        if !limits.is_whole(payloads.len(), len) {
+            let framed = payloads.iter().map(|payload| FramedRecord::new(Kind::ENTRY, payload));
             return Ok(Append::Shared(framed.collect()));
         }
         let len = (GROUP_HEADER_LEN + len).next_multiple_of(ALIGNMENT_MAX);
-        let buffer = self.shared.lock().core.spare_buffer(len);
+        let buffer = self.shared.lock().core.pooled_buffer(len);
         let buffer = buffer.unwrap_or_else(|| Buffer::with_capacity(len));
-        let mut group = Pending::new(buffer, Lsn(0), false);
+        let mut group = PendingGroup::new(buffer, Lsn(0), false);
         payloads.iter().for_each(|payload| group.push_payload(Kind::ENTRY, payload));
         Ok(Append::Whole(Some(group)))
     }
 
-    /// Waits until everything up to `lsn` is durable; the calling thread does the write itself if
-    /// nobody else is about to.
+    /// Waits until all records up to `lsn` are durable. The calling thread performs the write itself
+    /// unless another thread is about to.
     ///
     /// # Errors
     ///
-    /// [`Error::Poisoned`] if it cannot be made durable any more, [`Error::Closed`] if the log was closed before it was.
+    /// [`Error::Poisoned`] or [`Error::Closed`] if the log stopped first, and [`Error::OutOfRange`] if
+    /// `lsn` has not been appended.
     pub fn wait(&self, lsn: Lsn) -> Result<()> {
         self.shared.wait(lsn)
     }
 
-    /// Waits until everything appended so far is durable.
+    /// Waits until all records appended so far are durable.
     ///
     /// # Errors
     ///
     /// As for [`wait`](Wal::wait).
     pub fn sync(&self) -> Result<()> {
-        let last = self.shared.lock().core.last();
-        self.shared.wait(last)
+        self.shared.drain()
     }
 
-    /// Asks for everything up to `lsn` to be made durable, without waiting: a thread that is in
-    /// [`lead`](Wal::lead) does it.
-    pub fn request(&self, lsn: Lsn) {
-        self.shared.request(lsn);
-    }
-
-    /// Drives the log until it is closed or poisoned: for threads that commit on behalf of others.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Poisoned`] when the log has stopped.
-    pub fn lead(&self) -> Result<()> {
-        self.shared.lead()
-    }
-
-    /// Position of the last record, durable or not.
+    /// The LSN of the last record, whether or not it is durable.
     pub fn last(&self) -> Lsn {
         self.shared.lock().core.last()
     }
 
-    /// Everything up to here is durable.
+    /// The LSN up to which all records are durable.
     pub fn durable(&self) -> Lsn {
         self.shared.lock().core.durable()
     }
 
-    /// The first position that is still held.
+    /// The first LSN that is still in the log.
     pub fn first(&self) -> Lsn {
         self.shared.lock().core.first()
     }
 
-    /// How many bytes each segment takes on the disk.
-    pub fn segment_size(&self) -> u64 {
-        self.shared.lock().core.options.segment_size
-    }
-
-    /// A reader that starts at `from`.
+    /// Returns a reader that starts at `from`.
     pub fn reader(&self, from: Lsn) -> Reader {
         Reader::new(self.shared.clone(), from)
     }
 
-    /// Drops the records after `last` (a conflicting suffix), once everything appended is durable.
-    /// Positions after `last` are given anew. Readers must not have passed `last`. Until the first
-    /// append after this is durable, opening the log again may bring the dropped records back.
+    /// The counters and the current state of the log.
+    pub fn stats(&self) -> Stats {
+        let sync_method = Some(self.shared.disk.profile().sync_method);
+        Stats { sync_method, ..self.shared.lock().core.stats() }
+    }
+
+    /// Makes all records durable, marks the log as cleanly closed and unlocks the directory. Every
+    /// handle returns [`Error::Closed`] afterwards. Closing twice is harmless.
     ///
     /// # Errors
     ///
-    /// [`Error::OutOfRange`] if `last` has been trimmed, [`Error::Poisoned`], [`Error::Closed`].
+    /// [`Error::Poisoned`] if some records could not be made durable. The log is closed anyway.
+    pub fn close(&self) -> Result<()> {
+        self.shared.close()
+    }
+}
+
+/// Futures, event loops and dedicated commit threads.
+impl Wal {
+    /// Like [`append_all`](Wal::append_all), but returns a [`Ticket`] that can be awaited.
+    ///
+    /// # Errors
+    ///
+    /// As for [`append`](Wal::append).
+    ///
+    /// # Panics
+    ///
+    /// If `payloads` is empty.
+    pub fn submit(&self, payloads: &[&[u8]]) -> Result<Ticket> {
+        Ok(Ticket::new(self.clone(), self.append_all(payloads)?))
+    }
+
+    /// Like [`try_append_all`](Wal::try_append_all), but returns a [`Ticket`] that can be awaited.
+    ///
+    /// # Errors
+    ///
+    /// As for [`append`](Wal::append).
+    ///
+    /// # Panics
+    ///
+    /// If `payloads` is empty.
+    pub fn try_submit(&self, payloads: &[&[u8]]) -> Result<Option<Ticket>> {
+        Ok(self.try_append_all(payloads)?.map(|lsn| Ticket::new(self.clone(), lsn)))
+    }
+
+    /// Like [`append_all`](Wal::append_all), but returns `None` instead of blocking.
+    ///
+    /// `None` means that [too much data](Options::pending_size_max) waits for the disk, or that the
+    /// worker is still preallocating a segment. Nothing has changed. Try again when
+    /// [`completion_fd`](Wal::completion_fd) is readable or, without [`Options::events`], when the
+    /// [hook](Wal::set_hook) is called.
+    ///
+    /// # Errors
+    ///
+    /// As for [`append`](Wal::append).
+    ///
+    /// # Panics
+    ///
+    /// If `payloads` is empty.
+    pub fn try_append_all(&self, payloads: &[&[u8]]) -> Result<Option<Lsn>> {
+        self.shared.try_append(self.frame(payloads)?)
+    }
+
+    /// Whether [`try_append_all`](Wal::try_append_all) would find segments for `count` records of `len`
+    /// bytes in total. This lets a caller hold a request back before it commits to appending it.
+    ///
+    /// If not, preallocation starts and the caller is woken as for `try_append_all`. The result is
+    /// also `true` if the append would fail with an error. Other threads may use up the space.
+    pub fn reserve(&self, count: usize, len: usize) -> bool {
+        // A generous allowance for checksum tables and for the padding of groups.
+        let framed = len + len / 64 + count * record::RECORD_HEADER_LEN + ALIGNMENT_MAX;
+        self.shared.reserve(framed.min(record::len(self.shared.limits.payload_len_max)))
+    }
+
+    /// Asks for all records up to `lsn` to be made durable, without waiting. A thread that is in
+    /// [`lead`](Wal::lead) performs the write.
+    pub fn request(&self, lsn: Lsn) {
+        self.shared.request(lsn);
+    }
+
+    /// Commits on behalf of other threads until the log is closed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Poisoned`] if the log has stopped.
+    pub fn lead(&self) -> Result<()> {
+        self.shared.lead()
+    }
+
+    /// Processes completed writes and submits all pending records, for a log driven by one thread.
+    ///
+    /// With [`Options::events`] this never waits for the disk. Call it when
+    /// [`completion_fd`](Wal::completion_fd) is readable and after appending. Otherwise the write may
+    /// run in the calling thread, and the records are then durable on return. In both cases the hook is
+    /// called from here, and waiting threads are woken.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Poisoned`] if the log has stopped.
+    pub fn pump(&self) -> Result<()> {
+        self.shared.pump()
+    }
+
+    /// The first half of [`pump`](Wal::pump): processes completed writes and calls the hook.
+    pub fn poll_completions(&self) {
+        self.shared.poll();
+    }
+
+    /// The second half of [`pump`](Wal::pump): submits every write that is due, with one system call if
+    /// the sync method allows it. An event loop calls this after the last append of an iteration.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Poisoned`] if the log has stopped.
+    pub fn submit_due(&self) -> Result<()> {
+        self.shared.submit_due()
+    }
+
+    /// A descriptor that is readable when [`pump`](Wal::pump) should be called. It works with level-
+    /// and edge-triggered polling. It is `None` without [`Options::events`] and on the simulated disk.
+    pub fn completion_fd(&self) -> Option<BorrowedFd<'_>> {
+        self.shared.completion_fd()
+    }
+}
+
+/// Dropping records, maintenance and repair.
+impl Wal {
+    /// Declares that the records up to `lsn` are no longer needed. Only whole segments are dropped.
+    /// Their files are recycled or removed once no reader holds them.
+    pub fn trim(&self, lsn: Lsn) {
+        let mut state = self.shared.lock();
+        state.core.trim(lsn);
+        state.notify_worker();
+    }
+
+    /// Waits for pending writes and then drops the records after `last`, whose LSNs are assigned again.
+    ///
+    /// No reader may have passed `last`. The truncation becomes durable with the next append. Until
+    /// then, reopening the log may bring the dropped records back.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::OutOfRange`] if `last` has been trimmed, [`Error::Poisoned`] or [`Error::Closed`].
     pub fn truncate(&self, last: Lsn) -> Result<()> {
         self.shared.truncate(last)
     }
 
-    /// Drops everything: the next record gets position `first`. For a replica whose state was replaced
-    /// by a snapshot. Durable when it returns; a crash leaves the log as it was or as it is to be.
-    /// Readers must be made anew.
+    /// Drops all records, so that the next record gets the LSN `first`. A replica does this after it
+    /// has installed a snapshot.
+    ///
+    /// The reset is atomic, and durable on return. Existing readers must be discarded.
     ///
     /// # Errors
     ///
-    /// [`Error::Full`] if there is no segment to begin anew in, [`Error::Poisoned`],
-    /// [`Error::Closed`]. If the write failed the log may be either way when it is opened again.
+    /// [`Error::Full`] if no segment is available, [`Error::Poisoned`] or [`Error::Closed`]. After a
+    /// failed write, reopening may find either the old log or the reset one.
     ///
     /// # Panics
     ///
@@ -372,80 +351,67 @@ impl Wal {
         self.shared.reset(first)
     }
 
-    /// Says that the records up to `lsn` are not needed any more. Whole segments are dropped and
-    /// reused when no reader holds them.
-    pub fn trim(&self, lsn: Lsn) {
-        let mut state = self.shared.lock();
-        state.core.trim(lsn);
-        state.tell_background_worker();
-    }
-
-    /// Does the background work that is due: writes the footers of sealed segments, makes spare segments,
-    /// drops trimmed ones, and marks the tail if `idle`. For logs opened without a thread of their own.
+    /// Discards a [suspect tail](crate::Tail::Suspect) for good, by starting a new segment.
+    ///
+    /// A failed write can be on the disk but not in the page cache, and then appears only after a power
+    /// cut. After the fence, nothing beyond the last record can become part of the log. Opening does
+    /// this unless [`Options::keep_suspect_tail`] is set. It is left to the next append if the disk is
+    /// full, or if a sector of the tail was unreadable and may become readable again.
     ///
     /// # Errors
     ///
-    /// The first error; [`Error::is_full`] tells a full disk.
+    /// [`Error::Io`], [`Error::Poisoned`] or [`Error::Closed`].
+    pub fn fence(&self) -> Result<()> {
+        self.shared.fence()
+    }
+
+    /// Does the background work of a log that was opened without [`Options::background`].
+    ///
+    /// It writes footers and tail hints, and preallocates, recycles and resizes segments. If `idle` is
+    /// set, it also writes a marker after the last group and gives back unused disk space.
+    ///
+    /// # Errors
+    ///
+    /// The first error that occurs. [`Error::is_full`] identifies a full disk.
     pub fn prepare(&self, idle: bool) -> Result<()> {
-        self.shared.write_footers();
-        self.shared.write_recovery_point();
-        self.shared.prepare()?;
-        if idle {
-            self.shared.mark(false)?;
-        }
-        Ok(())
+        self.shared.maintain(idle)
     }
 
-    /// Counters and state.
-    pub fn stats(&self) -> Stats {
-        let state = self.shared.lock();
-        Stats {
-            preallocated_segments: state.core.spares(),
-            segments_in_use: state.core.sealed.len() + 1,
-            space: state.space(),
-            is_full: state.core.is_full,
-            is_failing: state.is_failing,
-            first: state.core.first(),
-            trimmed: state.core.trimmed,
-            segments_held: state.core.held.len(),
-            segments_read: state.core.segments_read(),
-            depth: state.core.depth(),
-            pending_bytes: state.core.pending_size(),
-            sync_method: Some(self.shared.disk.profile().sync_method),
-            ..state.core.counters
-        }
-    }
-
-    /// Makes everything durable, marks the log as closed and gives the directory free. Every handle
-    /// gets [`Error::Closed`] from then on. Closing twice is harmless.
+    /// Verifies about `bytes` bytes of groups on disk, and at least one group. Each call continues
+    /// where the previous one stopped.
     ///
     /// # Errors
     ///
-    /// [`Error::Poisoned`] if not everything could be made durable; the log is closed all the same.
-    pub fn close(&self) -> Result<()> {
-        self.shared.close()
-    }
-}
-
-impl State {
-    /// Wakes the background worker if something is due that it would not see by itself. While the log is busy it
-    /// is not woken for the tail: it looks whether that is idle, every so often.
-    pub(crate) fn tell_what_is_due(&mut self) {
-        let will_be_unproven = self.core.is_unproven() || self.core.in_flight() > 0;
-        let unseen = will_be_unproven && !self.background_worker_watches;
-        let core = &self.core;
-        let is_due = core.is_footer_due() || core.is_recovery_point_due();
-        if core.spares_missing() > 0 || is_due || unseen {
-            self.tell_background_worker();
-        }
+    /// [`Error::Closed`]. Corruption is returned as a finding and not as an error.
+    pub fn scrub(&self, bytes: u64) -> Result<Scrub> {
+        repair::scrub::scrub(&self.shared, bytes)
     }
 
-    /// Wakes the background worker, once until it has looked.
-    pub(crate) fn tell_background_worker(&mut self) {
-        if let Some(background_worker) = &self.background_worker
-            && !std::mem::replace(&mut self.housekeeping_told, true)
-        {
-            background_worker.unpark();
-        }
+    /// The corruption that [`scrub`](Wal::scrub) has found and that has not been repaired or trimmed,
+    /// in LSN order.
+    pub fn damages(&self) -> Vec<Corruption> {
+        let first = self.first();
+        self.shared.scrub_state().corruptions_from(first)
+    }
+
+    /// The LSN after the last durable record of the segment that contains `lsn`, if there is one.
+    pub fn segment_end(&self, lsn: Lsn) -> Option<Lsn> {
+        repair::scrub::ScrubRange::at(&self.shared.lock().core, lsn).map(|range| range.end)
+    }
+
+    /// Repairs corruption with `records` from another copy of the log, which start at the LSN `first`.
+    ///
+    /// If the records touch a [`Corruption`], they must cover it and all others in the same segment.
+    /// Valid records are kept. The active segment is sealed first if the records reach into it, or if a
+    /// truncation is not durable yet.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Mismatch`] if the records differ from the originals. Nothing has changed.
+    /// - [`Error::OutOfRange`] if they extend beyond the durable LSN or cover only part of the
+    ///   corruption. Nothing has changed.
+    /// - [`Error::Full`], [`Error::Io`] or [`Error::Closed`]. Segments repaired so far stay repaired.
+    pub fn repair(&self, first: Lsn, records: &[Record<'_>]) -> Result<Repaired> {
+        repair::online::repair(&self.shared, first, records)
     }
 }

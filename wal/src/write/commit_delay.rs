@@ -1,43 +1,44 @@
-//! A group waits, for a moment, for those who were just answered.
+//! Delays a group briefly, so that the writers that were just acknowledged can join it.
 //!
-//! Threads that write, wait and write again fall into two halves: while the records of one are made durable, the
-//! other half waits, and goes as soon as the disk is free, just before the first half is back. So each waits for two
-//! writes. If the group that would go at once waits until the others are back, which takes a fraction of a write, all
-//! go together and wait for one.
+//! Threads that commit in a loop tend to split into two halves. While one half is being written,
+//! the other waits, and is submitted just before the first half returns. Every commit then waits
+//! for two writes. Delaying the group by a fraction of a write merges the halves, and every commit
+//! waits for one.
 //!
 //! ```text
-//! at once   | 4 records | 4 others  | 4 records | 4 others  |
-//! gathered  | 8 records | . | 8 records | . | 8 records | .
+//! no delay  | 4 records | 4 others  | 4 records | 4 others  |
+//! delay     | 8 records | . | 8 records | . | 8 records | .
 //! ```
 //!
-//! Who was answered may as well not come back. Then the wait was in vain, and the next groups go at once: the more
-//! of them the more often that happened in a row. All is a function of what it is told: time is passed in.
+//! If the acknowledged writers do not return, the delay was wasted and the next groups skip it,
+//! with exponential backoff. The caller passes the time in.
 
 use std::time::Duration;
 
-/// How long is waited at the most: this part of what the last write took, and never longer than this.
+/// The delay is at most `1 / PART` of the last write's latency, and at most `WAIT_MAX`.
 const PART: u32 = 2;
 const WAIT_MAX: Duration = Duration::from_micros(250);
 
-/// Groups that go at once after a wait in vain: doubled with each one in a row.
+/// The most groups that skip the delay after a wasted one.
 const PAUSE_MAX: u32 = 256;
 
-/// See the module's documentation.
+/// The current delay and its backoff.
 #[derive(Debug, Default)]
-pub(crate) struct Gathering {
-    /// How many records the group comes to with those of who was just answered; 0 if nobody is waited for.
+pub(crate) struct CommitDelay {
+    /// The number of records that the group will have if all acknowledged writers return. 0 if
+    /// there is no delay.
     awaited: u32,
     until: Duration,
-    /// Whether anybody waited.
+    /// Whether a thread has actually waited.
     has_begun: bool,
-    /// Groups that go at once now, and after the next wait in vain.
+    /// How many groups skip the delay now, and how many did after the last wasted delay.
     pause: u32,
     pause_next: u32,
 }
 
-impl Gathering {
-    /// The last write in flight has ended, and took `took`: who had written `answered` records is free to go on, and
-    /// `pending` wait.
+impl CommitDelay {
+    /// Records that the last write in flight has completed after `took`. It acknowledged `answered`
+    /// records, and `pending` records are waiting.
     pub(crate) fn completed(&mut self, now: Duration, took: Duration, answered: u32, pending: u32) {
         self.awaited = 0;
         if answered == 0 || pending == 0 {
@@ -51,29 +52,29 @@ impl Gathering {
         self.until = now + (took / PART).min(WAIT_MAX);
     }
 
-    /// Until when a group of `pending` records waits for more, if it does.
+    /// The end of the delay for a group of `pending` records, if it is being delayed.
     pub(crate) fn until(&self, now: Duration, pending: u32) -> Option<Duration> {
         (pending < self.awaited && now < self.until).then_some(self.until)
     }
 
-    /// Somebody waits.
+    /// Records that a thread waits out the delay.
     pub(crate) fn begin(&mut self) {
         self.has_begun = true;
     }
 
-    /// Nobody is waited for any more.
+    /// Cancels the delay.
     pub(crate) fn end(&mut self) {
         self.awaited = 0;
     }
 
-    /// A group of so many records goes.
+    /// Records that a group of `records` records is submitted.
     pub(crate) fn submitted(&mut self, records: u32) {
         let awaited = std::mem::take(&mut self.awaited);
         let has_waited = std::mem::take(&mut self.has_begun);
         if awaited == 0 || !has_waited {
             return;
         }
-        // A few may be late: it was worth while all the same.
+        // The delay paid off even if a few writers were late.
         if records >= awaited - awaited / 4 {
             self.pause_next = 0;
         } else {
@@ -95,54 +96,55 @@ mod tests {
         Duration::from_micros(count)
     }
 
-    fn is_on(gathering: &Gathering, now: u64, pending: u32) -> bool {
-        gathering.until(micros(now), pending).is_some()
+    fn is_on(delay: &CommitDelay, now: u64, pending: u32) -> bool {
+        delay.until(micros(now), pending).is_some()
     }
 
     #[test]
-    fn a_group_waits_until_those_who_were_answered_are_back() {
-        let mut gathering = Gathering::default();
-        assert!(!is_on(&gathering, 0, 1), "nobody was answered");
-        gathering.completed(micros(100), micros(100), 4, 3);
-        assert!(is_on(&gathering, 101, 6));
-        assert!(!is_on(&gathering, 101, 7), "all are there");
-        assert!(!is_on(&gathering, 150, 3), "half of a write has passed");
-        gathering.completed(micros(100), Duration::from_secs(1), 4, 3);
-        assert!(!is_on(&gathering, 350, 3));
+    fn a_group_waits_for_the_acknowledged_writers() {
+        let mut delay = CommitDelay::default();
+        assert!(!is_on(&delay, 0, 1), "no writer was acknowledged");
+        delay.completed(micros(100), micros(100), 4, 3);
+        assert!(is_on(&delay, 101, 6));
+        assert!(!is_on(&delay, 101, 7), "all writers have returned");
+        assert!(!is_on(&delay, 150, 3), "half of a write has passed");
+        delay.completed(micros(100), Duration::from_secs(1), 4, 3);
+        assert!(!is_on(&delay, 350, 3));
     }
 
     #[test]
-    fn who_writes_alone_is_never_kept() {
-        let mut gathering = Gathering::default();
-        gathering.completed(micros(100), micros(100), 1, 0);
-        assert!(!is_on(&gathering, 101, 1));
+    fn a_single_writer_is_never_delayed() {
+        let mut delay = CommitDelay::default();
+        delay.completed(micros(100), micros(100), 1, 0);
+        assert!(!is_on(&delay, 101, 1));
     }
 
-    /// Nobody comes back: after 1,000 writes a dozen groups have waited.
+    /// If no writer returns, only about a dozen of 1,000 groups are delayed.
     #[test]
-    fn what_is_in_vain_is_done_ever_more_seldom() {
-        let mut gathering = Gathering::default();
+    fn wasted_delays_back_off() {
+        let mut delay = CommitDelay::default();
         let mut waited = 0_u32;
-        let mut wait = |gathering: &mut Gathering, count: u32, comes: u32| {
+        let mut wait = |delay: &mut CommitDelay, count: u32, comes: u32| {
             for _ in 0..count {
-                gathering.completed(micros(100), micros(100), 4, 4);
-                waited += u32::from(is_on(gathering, 101, 4));
-                gathering.begin();
-                gathering.submitted(comes);
+                delay.completed(micros(100), micros(100), 4, 4);
+                waited += u32::from(is_on(delay, 101, 4));
+                delay.begin();
+                delay.submitted(comes);
             }
             std::mem::take(&mut waited)
         };
-        assert!((5..20).contains(&wait(&mut gathering, 1000, 4)));
-        // They do again: the first time that it is tried is enough.
-        wait(&mut gathering, 256, 8);
-        assert_eq!(wait(&mut gathering, 100, 8), 100);
+        assert!((5..20).contains(&wait(&mut delay, 1000, 4)));
+        // Once the writers return again, one successful delay ends the backoff.
+        wait(&mut delay, 256, 8);
+        assert_eq!(wait(&mut delay, 100, 8), 100);
     }
 
-    /// Two threads append in turn, and one of them was just answered. Nothing joins a large group, so it goes at once.
+    /// Two threads append in turn, and one was just acknowledged. No record can join a large group.
     #[test]
-    fn a_large_group_waits_for_nobody() {
+    fn a_large_group_is_not_delayed() {
         for (len, waits) in [(100, true), (600 << 10, false)] {
-            let options = Options { background: false, ..Options::default() };
+            let options =
+                Options { background: false, segment_size_min: 4 << 20, ..Options::default() };
             let (wal, _) = Wal::open(SimulatedDisk::new(1), Path::new("/log"), options).unwrap();
             wal.prepare(false).unwrap();
             wal.wait(wal.append(b"first").unwrap()).unwrap();
@@ -157,7 +159,7 @@ mod tests {
             core.want(core.last());
             core.tick(micros(1_000_000));
             core.completed(write.id, Ok(()));
-            assert_eq!(core.gathers_until().is_some(), waits, "{len} bytes");
+            assert_eq!(core.delay_until().is_some(), waits, "{len} bytes");
         }
     }
 }

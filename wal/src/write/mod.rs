@@ -1,8 +1,17 @@
-//! The write path: group commit and the threads that drive it.
+//! The write path as a state machine. It performs no I/O, reads no clock and starts no threads.
+//!
+//! [`Core`] combines the parts in this folder. The [driver](crate::driver) performs its writes.
 
-pub(crate) mod commit_delay;
-pub(crate) mod core;
-pub(crate) mod depth_tuner;
-pub(crate) mod driver;
-pub(crate) mod plan;
-pub(crate) mod waiters;
+mod append;
+mod cache;
+mod commit_delay;
+mod core;
+mod depth_tuner;
+mod in_flight;
+mod pending;
+mod plan;
+mod retry;
+mod tail_hints;
+
+pub(crate) use self::core::Core;
+pub(crate) use append::{Append, AppendLimits, Refused};

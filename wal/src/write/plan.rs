@@ -1,50 +1,55 @@
-//! Where the next record goes: into the group being filled, a new group, or a new segment.
+//! Decides whether a record joins the current group, starts a group or starts a segment.
 //!
-//! The plan runs ahead of the disk, so that an append is refused for lack of space before it is
-//! accepted, and never after. It is a few numbers, cheap to copy: a batch is tried on a copy first.
+//! The plan runs ahead of the disk, so that lack of space is detected before an append is accepted.
+//! It consists of a few numbers, and a batch is first tried on a copy.
+//!
+//! The plan never uses more of the active segment than an empty segment of the pool can hold. The
+//! active segment may be larger than that, but after a failed write its groups must fit the reserve.
 
-use crate::Options;
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN};
+
+const HEADER_LEN: u64 = GROUP_HEADER_LEN as u64;
 
 /// Where a record goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Placement {
+pub(super) enum Placement {
     /// Into the group being filled.
     Extend,
-    /// It opens a group in the same segment.
+    /// Into a new group in the same segment.
     NewGroup,
-    /// It opens a group that opens a segment.
+    /// Into a new group at the start of a new segment.
     NewSegment,
 }
 
-/// See the module's documentation.
+/// The position after the last accepted record. All sizes are in bytes.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
-    /// Bytes of the group being filled, with its header; 0 if there is none.
+pub(super) struct Plan {
+    /// The size of the group being filled, including its header, or 0 if there is none.
     group_len: u64,
-    /// Bytes left in the segment behind that group, whole blocks.
+    /// The space left in the segment after that group, in whole blocks.
     room: u64,
-    /// Groups do not grow beyond this.
+    /// The size beyond which a group does not grow.
     group_size_max: u64,
-    /// Room of an empty segment.
-    segment_room: u64,
-    /// Bytes of a group before its records.
-    head_len: u64,
+    /// The space for groups in an empty segment of the pool.
+    capacity: u64,
 }
 
 impl Plan {
-    /// No group yet, `room` bytes left in the segment. No more of them are planned than an empty one has: the log may
-    /// have been opened with shorter segments, and what fails here is laid out anew in one of those.
-    pub(crate) fn new(room: u64, options: &Options, segment_room: u64) -> Self {
-        let group_size_max = u64::try_from(options.group_size_max).unwrap_or(u64::MAX);
-        let head_len = GROUP_HEADER_LEN;
-        let head_len = u64::try_from(head_len).expect("small constants");
-        let room = (room - room % BLOCK_LEN).min(segment_room);
-        Self { group_len: 0, room, group_size_max, segment_room, head_len }
+    /// Starts with `room` bytes left in the active segment.
+    pub(super) fn new(room: u64, group_size_max: usize, capacity: u64) -> Self {
+        let group_size_max = u64::try_from(group_size_max).unwrap_or(u64::MAX);
+        let mut plan = Self { group_len: 0, room: 0, group_size_max, capacity };
+        plan.restart(room, 0);
+        plan
     }
 
-    /// Decides where a record of `len` bytes (with its header) goes.
-    pub(crate) fn place(&mut self, len: usize) -> Placement {
+    /// Whether an empty segment can hold a record of `len` bytes.
+    pub(super) fn fits(&self, len: usize) -> bool {
+        u64::try_from(len).is_ok_and(|len| HEADER_LEN + len <= self.capacity)
+    }
+
+    /// Places a record of `len` bytes, including its header.
+    pub(super) fn place(&mut self, len: usize) -> Placement {
         let len = u64::try_from(len).expect("it is in memory");
         if self.group_len > 0 && self.group_len + len <= self.group_size_max {
             let grown = self.group_len + len;
@@ -56,66 +61,68 @@ impl Plan {
                 return Placement::Extend;
             }
         }
-        let placement = self.place_group((self.head_len + len).next_multiple_of(BLOCK_LEN));
-        self.group_len = self.head_len + len;
+        let placement = self.place_group((HEADER_LEN + len).next_multiple_of(BLOCK_LEN));
+        self.group_len = HEADER_LEN + len;
         placement
     }
 
-    /// Decides where a group of `size` bytes goes, whole blocks, that does not grow any more.
-    pub(crate) fn place_group(&mut self, size: u64) -> Placement {
+    /// Places a finished group of `size` bytes, a multiple of the block size.
+    pub(super) fn place_group(&mut self, size: u64) -> Placement {
         self.group_len = 0;
         if size <= self.room {
             self.room -= size;
             return Placement::NewGroup;
         }
-        assert!(size <= self.segment_room, "a record's size is bounded by the segment's");
-        self.room = self.segment_room - size;
+        assert!(size <= self.capacity, "a group fits into an empty segment");
+        self.room = self.capacity - size;
         Placement::NewSegment
     }
 
-    /// The next record opens a group.
-    pub(crate) fn close_group(&mut self) {
+    /// Makes the next record start a group.
+    pub(super) fn close_group(&mut self) {
         self.group_len = 0;
     }
 
-    /// An empty segment has been opened.
-    pub(crate) fn begin_segment(&mut self) {
-        self.group_len = 0;
-        self.room = self.segment_room;
+    /// Continues at the start of an empty segment.
+    pub(super) fn begin_segment(&mut self) {
+        self.restart(self.capacity, 0);
     }
 
-    /// As many bytes, whole blocks, are free after all.
-    pub(crate) fn give_back(&mut self, len: u64) {
+    /// Makes the next record start a segment.
+    pub(super) fn end_segment(&mut self) {
+        self.restart(0, 0);
+    }
+
+    /// Continues with `room` bytes left in a segment that has `in_flight` bytes not yet durable.
+    pub(super) fn restart(&mut self, room: u64, in_flight: u64) {
+        self.group_len = 0;
+        self.room = (room - room % BLOCK_LEN).min(self.capacity.saturating_sub(in_flight));
+    }
+
+    /// Changes the capacity of future segments.
+    pub(super) fn set_capacity(&mut self, capacity: u64) {
+        self.capacity = capacity;
+        self.room = self.room.min(capacity);
+    }
+
+    /// Takes back planned space that was not needed.
+    pub(super) fn return_room(&mut self, len: u64) {
         debug_assert!(len.is_multiple_of(BLOCK_LEN), "groups take whole blocks");
         self.room += len;
     }
 
-    /// Nothing is planned yet, and `room` bytes are left in the segment; as in [`new`](Self::new), where also so many
-    /// bytes count that are `in_flight`.
-    pub(crate) fn begin_at(&mut self, room: u64, in_flight: u64) {
-        self.group_len = 0;
-        self.room = (room - room % BLOCK_LEN).min(self.segment_room.saturating_sub(in_flight));
-    }
-
-    /// The next record opens a segment.
-    pub(crate) fn end_segment(&mut self) {
-        self.group_len = 0;
-        self.room = 0;
-    }
-
-    /// Takes a block for a marker, if there is one.
-    pub(crate) fn place_marker(&mut self) -> bool {
+    /// Takes a block for a marker. Returns `false` if the segment has none left.
+    pub(super) fn place_marker(&mut self) -> bool {
         assert_eq!(self.group_len, 0, "markers are written when nothing is pending");
-        let fits = self.has_room(BLOCK_LEN);
+        let fits = self.has_room_for_marker();
         if fits {
             self.room -= BLOCK_LEN;
         }
         fits
     }
 
-    /// Whether this many bytes are left in the segment.
-    pub(crate) fn has_room(&self, len: u64) -> bool {
-        self.room >= len
+    pub(super) fn has_room_for_marker(&self) -> bool {
+        self.room >= BLOCK_LEN
     }
 }
 
@@ -125,16 +132,15 @@ mod tests {
 
     #[test]
     fn fills_groups_then_segments() {
-        let options = Options { group_size_max: 4096, ..Options::default() };
-        let mut plan = Plan::new(8192, &options, 16384);
+        let mut plan = Plan::new(8192, 4096, 16384);
         assert_eq!(plan.place(1000), Placement::NewGroup);
         assert_eq!(plan.place(1000), Placement::Extend);
-        assert_eq!(plan.place(3000), Placement::NewGroup, "over the group's size");
+        assert_eq!(plan.place(3000), Placement::NewGroup, "the group would exceed its size");
         assert_eq!(plan.place(2000), Placement::NewSegment);
         plan.close_group();
         assert!(plan.place_marker());
         plan.end_segment();
-        assert!(!plan.has_room(1));
+        assert!(!plan.has_room_for_marker());
         assert_eq!(plan.place(10), Placement::NewSegment);
     }
 }

@@ -211,7 +211,8 @@ impl Disk for SimulatedDisk {
     }
 
     fn now(&self) -> Duration {
-        EVENT_TIME * lock_state(&self.state).events
+        let state = lock_state(&self.state);
+        EVENT_TIME * state.events + state.idle_time
     }
 
     fn profile(&self) -> Profile {

@@ -249,6 +249,11 @@ impl SimulatedDisk {
         lock_state(&self.state).survival
     }
 
+    /// Advances the simulated clock, which otherwise moves only with I/O.
+    pub fn advance_clock(&self, by: std::time::Duration) {
+        lock_state(&self.state).idle_time += by;
+    }
+
     /// Sets whether the disk is full. On a full disk files cannot grow, but can be overwritten.
     pub fn set_full(&self, full: bool) {
         lock_state(&self.state).full = full;

@@ -89,6 +89,8 @@ pub(super) struct State {
     hash: u64,
     /// The number of events so far, which drives the simulated clock.
     pub(super) events: u32,
+    /// The time by which the simulated clock has been advanced explicitly.
+    pub(super) idle_time: std::time::Duration,
 }
 
 impl State {
@@ -120,6 +122,7 @@ impl State {
             counters: Counters::default(),
             hash: seed,
             events: 0,
+            idle_time: std::time::Duration::ZERO,
         }
     }
 

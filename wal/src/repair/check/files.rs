@@ -1,44 +1,45 @@
-//! The files of a log at rest: which have a header, and which can be given theirs back.
+//! Classifies the segment files of a closed log, and rebuilds lost segment headers.
 
 use std::path::Path;
 
-use super::Examination;
+use super::Check;
 use crate::disk::{ALIGNMENT_MAX, Disk};
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupHeader};
-use crate::format::segment::{GROUPS_START, Segment, SegmentHeader, SegmentId};
+use crate::format::segment::{GROUPS_START, SEGMENT_LEN_MIN, Segment, SegmentHeader, SegmentId};
 use crate::recovery::scan::{read_group, scan};
 use crate::recovery::walk::Walk;
 use crate::recovery::window::Window;
 use crate::{Error, Lsn, Result};
 
-/// The files of a directory, by what their headers say.
+/// The files of a directory, grouped by their headers.
 #[derive(Default)]
 pub(super) struct Files {
-    /// In use, by ascending sequence; whether the header was given back.
+    /// The segments in use, by ascending sequence number, and whether each header was rebuilt.
     pub headed: Vec<(Segment, SegmentHeader, bool)>,
-    pub spares: Vec<Segment>,
-    /// Those whose header says nothing: why, and whether it is that of another file.
-    pub unheaded: Vec<(Segment, Option<Error>, bool)>,
+    pub free: Vec<Segment>,
+    /// The files without a usable header: the reason, and whether the header belongs to another
+    /// file.
+    pub headerless: Vec<(Segment, Option<Error>, bool)>,
 }
 
 impl Files {
-    pub(super) fn read(disk: &dyn Disk, dir: &Path, found: &mut Examination) -> Result<Files> {
+    pub(super) fn read(disk: &dyn Disk, dir: &Path, found: &mut Check) -> Result<Files> {
         let mut files = Files::default();
         for name in disk.list(dir)? {
             let Some(id) = SegmentId::from_file_name(&name) else { continue };
             found.id_max = found.id_max.max(id.0);
             let segment = Segment::open(disk, dir, id)?;
-            // Once more: what fails for a moment is no corruption.
+            // Retry once, because a transient read error is not corruption.
             let header = match segment.read_header() {
                 Err(Error::Io { .. }) => segment.read_header(),
                 header => header,
             };
             match header {
                 Ok(Some(header)) if header.in_use => files.headed.push((segment, header, false)),
-                Ok(Some(_)) => files.spares.push(segment),
-                Ok(None) => files.unheaded.push((segment, None, false)),
+                Ok(Some(_)) => files.free.push(segment),
+                Ok(None) => files.headerless.push((segment, None, false)),
                 Err(error @ (Error::Corruption { .. } | Error::Io { .. })) => {
-                    files.unheaded.push((segment, Some(error), false));
+                    files.headerless.push((segment, Some(error), false));
                 }
                 Err(error) => return Err(error),
             }
@@ -48,8 +49,9 @@ impl Files {
         Ok(files)
     }
 
-    /// Of files with one sequence the one counts whose first group agrees with its header.
-    pub(super) fn part_twins(&mut self, found: &mut Examination, window: &mut Window) {
+    /// Among files with the same sequence number, keeps the one whose first group matches its
+    /// header.
+    pub(super) fn resolve_duplicates(&mut self, found: &mut Check, window: &mut Window) {
         let mut at = 0;
         while at + 1 < self.headed.len() {
             let (one, other) = (&self.headed[at], &self.headed[at + 1]);
@@ -57,10 +59,10 @@ impl Files {
                 at += 1;
                 continue;
             }
-            let mut agrees = |at: &(Segment, SegmentHeader, bool)| {
+            let mut matches = |at: &(Segment, SegmentHeader, bool)| {
                 read_group(&at.0, &at.1, &Walk::new(&at.1), window).is_ok()
             };
-            let (first, second) = (agrees(one), agrees(other));
+            let (first, second) = (matches(one), matches(other));
             if first == second {
                 found.unclear = Some(format!(
                     "{} and {} claim to be the same segment: move one of them away",
@@ -72,23 +74,25 @@ impl Files {
             let error = Error::Corruption {
                 path: segment.path.clone(),
                 offset: 0,
-                expected: "an sequence that no other segment has".into(),
-                found: format!("sequence {} for the second time", header.sequence),
+                expected: "a sequence number that no other segment has".into(),
+                found: format!("a second segment with sequence {}", header.sequence),
             };
-            self.unheaded.push((segment, Some(error), true));
+            self.headerless.push((segment, Some(error), true));
         }
     }
 
-    /// A file whose first group is newer than all headers has an old header, which landed there or was
-    /// never replaced. So has one whose first group is of the newest header, which stands in another file: it is taken
-    /// for a twin of that one.
-    pub(super) fn set_aside_old_headers(&mut self, newest: SegmentHeader, found: &mut Examination) {
+    /// Detects stale headers, which a lost or misdirected write leaves behind.
+    ///
+    /// A header is stale if the file's first group is newer than all headers. It is also stale if
+    /// that group belongs to the newest header, which is in another file. Such a file is treated as
+    /// a duplicate of the other one.
+    pub(super) fn reject_stale_headers(&mut self, newest: SegmentHeader, found: &mut Check) {
         let sequence_in = |segment: &Segment| {
-            let group = GroupHeader::decode_astray(&first_group(segment), newest.log_id);
+            let group = GroupHeader::decode_anywhere(&first_group(segment), newest.log_id);
             group.map_or(0, |group| group.sequence)
         };
         let is_old = |segment: &Segment| sequence_in(segment) >= newest.sequence;
-        let mut old = self.spares.extract_if(.., |segment| is_old(segment)).collect::<Vec<_>>();
+        let mut old = self.free.extract_if(.., |segment| is_old(segment)).collect::<Vec<_>>();
         let others = self.headed.extract_if(.., |(segment, header, _)| {
             header.sequence != newest.sequence && is_old(segment)
         });
@@ -98,40 +102,41 @@ impl Files {
             found.sequence = found.sequence.max(sequence);
             match sequence == newest.sequence {
                 true => self.headed.push((segment, newest, true)),
-                false => self.unheaded.push((segment, None, false)),
+                false => self.headerless.push((segment, None, false)),
             }
         }
     }
 
-    /// Gives files their headers back that are needed: those newer than all others, and those that
-    /// others continue.
-    pub(super) fn give_back_headers(
+    /// Rebuilds the headers of files that the log needs: those newer than all others, and those
+    /// that another segment continues.
+    pub(super) fn rebuild_headers(
         &mut self,
         newest: SegmentHeader,
-        found: &mut Examination,
+        found: &mut Check,
         window: &mut Window,
     ) {
-        let mut lost: Vec<_> = std::mem::take(&mut self.unheaded)
+        let mut lost: Vec<_> = std::mem::take(&mut self.headerless)
             .into_iter()
-            .map(|(segment, error, is_twin)| {
-                let groups = loose_groups(&segment, newest.log_id, window);
-                (segment, error, is_twin, groups)
+            .map(|(segment, error, is_duplicate)| {
+                let groups = find_group_headers(&segment, newest.log_id, window);
+                (segment, error, is_duplicate, groups)
             })
             .collect();
         lost.sort_by_key(|(.., groups)| groups.iter().map(|group| group.sequence).max());
-        for (segment, error, is_twin, groups) in lost {
+        for (segment, error, is_duplicate, groups) in lost {
             let sequence = groups.iter().map(|group| group.sequence).max().unwrap_or(0);
             found.sequence = found.sequence.max(sequence);
-            // A header that is newer and names one that is older passes it by: it was truncated.
-            let is_passed_by = self.headed.iter().any(|(_, header, is_given_back)| {
-                header.sequence > sequence && header.previous < sequence && !is_given_back
+            // If a newer header names an older predecessor, this segment was truncated away.
+            let is_truncated = self.headed.iter().any(|(_, header, is_rebuilt)| {
+                header.sequence > sequence && header.previous < sequence && !is_rebuilt
             });
-            let is_there = self.headed.iter().any(|one| one.1.sequence == sequence);
+            let is_known = self.headed.iter().any(|one| one.1.sequence == sequence);
             let is_trimmed = groups.iter().all(|group| group.end().0 <= newest.trimmed.0 + 1);
-            if sequence == 0 || is_there || is_trimmed || is_passed_by {
-                // What cannot be read stands in the way, and so does a header that is another one's.
-                let is_in_the_way = is_twin || matches!(error, Some(Error::Io { .. }));
-                if is_in_the_way {
+            if sequence == 0 || is_known || is_trimmed || is_truncated {
+                // An unreadable or duplicate header keeps the log from opening, so the file must be
+                // moved away.
+                let blocks_recovery = is_duplicate || matches!(error, Some(Error::Io { .. }));
+                if blocks_recovery {
                     found.damages.extend(error);
                     found.away.push(segment);
                 }
@@ -141,9 +146,9 @@ impl Files {
                 path: segment.path.clone(),
                 offset: 0,
                 expected: format!("the header of a segment of sequence {sequence}"),
-                found: "none, or an older one".into(),
+                found: "no header, or an older one".into(),
             }));
-            match self.header_of(&segment, sequence, newest, window) {
+            match self.rebuild_header(&segment, sequence, newest, window) {
                 Some(header) => {
                     let at = self.headed.partition_point(|one| one.1.sequence < sequence);
                     self.headed.insert(at, (segment, header, true));
@@ -158,8 +163,8 @@ impl Files {
         }
     }
 
-    /// The header that a file had, if its first group is there to say so.
-    fn header_of(
+    /// Derives a file's header from its first group, if that group is intact.
+    fn rebuild_header(
         &self,
         segment: &Segment,
         sequence: u64,
@@ -172,7 +177,11 @@ impl Files {
         if first.0 <= newest.trimmed.0 && sequence > newest.sequence {
             return None;
         }
-        let len = segment.len.max(newest.len);
+        // Segments differ in size, so an older file is believed unless its length is impossible. Records
+        // that were cut off from it still show as a hole. For the newest file nothing would show that.
+        let is_plausible = segment.len >= SEGMENT_LEN_MIN && segment.len.is_multiple_of(BLOCK_LEN);
+        let is_believed = is_plausible && sequence < newest.sequence;
+        let len = if is_believed { segment.len } else { segment.len.max(newest.len) };
         let trimmed = newest.trimmed.min(Lsn(first.0 - 1));
         let mut header = SegmentHeader {
             in_use: true,
@@ -195,14 +204,14 @@ impl Files {
     }
 }
 
-/// What stands where the header of the first group belongs. One block is read for it.
+/// Reads the bytes at the position of the first group header. This reads one block.
 pub(super) fn first_group(segment: &Segment) -> Vec<u8> {
     Window::of_len(ALIGNMENT_MAX).bytes(segment, GROUPS_START, GROUP_HEADER_LEN).to_vec()
 }
 
-/// The headers of the groups of this log that a file holds, whatever stands around them, and whichever
-/// place they name.
-pub(super) fn loose_groups(
+/// Finds all group headers of this log in a file, regardless of their position and their
+/// neighbours.
+pub(super) fn find_group_headers(
     segment: &Segment,
     log_id: u64,
     window: &mut Window,
@@ -211,7 +220,7 @@ pub(super) fn loose_groups(
     let mut offset = 0;
     while offset < segment.len {
         let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN);
-        groups.extend(GroupHeader::decode_astray(bytes, log_id));
+        groups.extend(GroupHeader::decode_anywhere(bytes, log_id));
         offset += BLOCK_LEN;
     }
     groups

@@ -1,15 +1,16 @@
-//! All that can be said of a log at rest, over every corruption and on.
+//! The offline check: finds everything that is wrong with a log that is not open.
 //!
-//! Opening stops at the first thing that is wrong: nothing may be built on it. Whoever verifies or
-//! repairs wants to know the rest as well. So here nothing ends the look but a directory that cannot be listed:
+//! Recovery stops at the first problem. Verification and salvage need all of them, so the check
+//! continues:
 //!
-//! - a segment whose header is gone gets it back from its first group, which names the sequence, the
-//!   first position and the chain; what it continues is the segment that ends with this chain;
-//! - of two headers with one sequence the one counts whose groups agree with it;
-//! - where a file is missing, the next older one is taken, and what lies between is a [`Hole`];
-//! - every group of every segment is read, and where none is sound there is a hole.
+//! - A lost segment header is rebuilt from the first group, which has the sequence number, the
+//!   first LSN and the hash chain. The predecessor is the segment that ends with that chain.
+//! - Of two headers with the same sequence number, the one that matches its groups is used.
+//! - A missing file becomes a [`Hole`], and the check continues with the next older segment.
+//! - Every group of every segment is read, and each invalid range becomes a hole.
 //!
-//! Nothing is written. What is whole but not understood is no corruption: then the answer is that error.
+//! Nothing is written. Intact data in an unsupported format is not corruption, and ends the check
+//! with an error.
 
 mod files;
 
@@ -24,85 +25,88 @@ use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
 use crate::{Error, Lsn, Result};
 
-use files::{Files, first_group, loose_groups};
+use files::{Files, find_group_headers, first_group};
 
-/// See the module's documentation.
+/// The findings of the offline check.
 #[derive(Debug)]
-pub(crate) struct Examination {
-    /// The segments that make up the log, as far as they are there, oldest first.
+pub(crate) struct Check {
+    /// The existing segments of the log, oldest first.
     pub parts: Vec<Part>,
-    /// The positions that are missing, ascending.
+    /// The missing ranges, in LSN order.
     pub holes: Vec<Hole>,
-    /// Files that hold a part of the log, and of which it is not known which: their headers and first
-    /// groups are gone. Each with the sequence of its groups.
+    /// Files that hold an unknown part of the log because their header and first group are lost,
+    /// with the sequence number of their groups.
     pub unplaced: Vec<(u64, Segment)>,
-    /// Files that nothing needs, and that keep the log from opening.
+    /// Files that are not needed and that keep the log from opening.
     pub away: Vec<Segment>,
-    /// Everything that is wrong.
+    /// All corruption that was found.
     pub damages: Vec<Error>,
-    /// The end of the log.
+    /// The state of the end of the log.
     pub tail: Tail,
-    /// Why nobody but a person can say what belongs to the log, if that is so.
+    /// Set if an operator must decide which files belong to the log, with the reason.
     pub unclear: Option<String>,
-    /// Everything up to here was trimmed.
+    /// The last trimmed LSN.
     pub trimmed: Lsn,
-    /// Sound groups with records.
+    /// The number of valid groups with records.
     pub groups: usize,
-    /// Sealed segments whose footer agrees with their groups.
+    /// The number of sealed segments whose footer matches their groups.
     pub footers: usize,
-    /// The highest sequence that anything names.
+    /// The highest sequence number found anywhere.
     pub sequence: u64,
-    /// The highest number of a file.
+    /// The highest file id.
     pub id_max: u64,
-    /// The position after the last one that a sound group holds, wherever it stands; after the highest there can be if
-    /// the newest segment is gone or was cut off, for then nobody knows.
+    /// The LSN after the last record in any valid group. It is beyond [`Lsn::MAX`] if the newest
+    /// segment is missing or cut off, because the end is then unknown.
     pub seen: Lsn,
 }
 
-/// A segment of the log.
+/// One segment of the log.
 #[derive(Debug)]
 pub(crate) struct Part {
     pub segment: Segment,
     pub header: SegmentHeader,
-    /// The position after the last one that counts here; for the newest, after the last that is sound.
+    /// The LSN after its last record. In the newest segment, the LSN after the last valid record.
     pub end: Lsn,
-    /// Where the next group would stand in the newest segment, in bytes; 0 in the others.
+    /// The offset after the last valid group of the newest segment, in bytes. 0 for other segments.
     pub end_offset: u64,
-    /// The chain there.
+    /// The hash chain after its last group.
     pub chain: u64,
-    /// Whether the file's own header is gone or names a wrong one, or its length is not what it was.
-    pub is_wrong: bool,
-    /// Whether the one behind it names it.
+    /// Whether the file must be rewritten because its header or length is wrong, or blocks are
+    /// unreadable.
+    pub needs_rewrite: bool,
+    /// Whether the next segment names this one as its predecessor.
     pub is_continued: bool,
 }
 
-/// Positions that are missing.
+/// A range of missing records.
 #[derive(Clone, Debug)]
 pub(crate) struct Hole {
-    /// The first one.
+    /// The first missing LSN.
     pub first: Lsn,
-    /// The position after the last one, as far as that is known: the same as `first` for a marker.
+    /// The LSN after the last one known to be missing. It equals `first` if only a marker is
+    /// missing.
     pub end: Lsn,
-    /// The chain before them.
+    /// The hash chain before the range.
     pub chain: u64,
-    /// In which of the parts.
+    /// The index of the affected segment in `parts`.
     pub part: usize,
-    /// Whether the log does not open because of them.
+    /// Whether the hole keeps the log from opening.
     pub is_blocking: bool,
-    /// Whether something sound says that they were durable.
+    /// Whether valid data proves that the records were durable.
     pub is_certain: bool,
 }
 
-/// Examines the log in `dir`; none if there is none.
+/// Checks the log in `dir`. Returns `None` if there is no log.
 ///
 /// # Errors
 ///
-/// If the directory cannot be listed, a file not be opened, or something is whole but not understood.
-pub(crate) fn examine(disk: &dyn Disk, dir: &Path) -> Result<Option<Examination>> {
+/// If the directory cannot be listed, a file cannot be opened, or intact data has an unsupported
+/// format.
+pub(crate) fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<Check>> {
     if !disk.exists(dir)? {
         return Ok(None);
     }
-    let mut found = Examination {
+    let mut found = Check {
         parts: Vec::new(),
         holes: Vec::new(),
         unplaced: Vec::new(),
@@ -118,12 +122,12 @@ pub(crate) fn examine(disk: &dyn Disk, dir: &Path) -> Result<Option<Examination>
         seen: Lsn(1),
     };
     crate::format::segment::refuse_failover_directory(dir, &disk.list(dir)?)?;
-    examine_segments(disk, dir, &mut found)?;
+    check_segments(disk, dir, &mut found)?;
     let is_empty = found.parts.is_empty() && found.damages.is_empty();
     Ok((!is_empty).then_some(found))
 }
 
-fn examine_segments(disk: &dyn Disk, dir: &Path, found: &mut Examination) -> Result<()> {
+fn check_segments(disk: &dyn Disk, dir: &Path, found: &mut Check) -> Result<()> {
     let mut window = Window::new();
     let mut files = Files::read(disk, dir, found)?;
     let Some((_, newest, _)) = files.headed.last() else {
@@ -136,29 +140,30 @@ fn examine_segments(disk: &dyn Disk, dir: &Path, found: &mut Examination) -> Res
         files.headed.iter().find(|(_, other, _)| other.log_id != newest.log_id)
     {
         let (path, expected) = (segment.path.clone(), format!("log {:016x}", newest.log_id));
-        found.unclear = Some("segments of two logs: move away what does not belong here".into());
+        found.unclear =
+            Some("the directory holds segments of two logs; move the foreign ones away".into());
         let other = format!("a segment of log {:016x}", other.log_id);
         found.damages.push(Error::Foreign { path, expected, found: other });
         return Ok(());
     }
-    files.set_aside_old_headers(newest, found);
-    files.part_twins(found, &mut window);
-    files.give_back_headers(newest, found, &mut window);
+    files.reject_stale_headers(newest, found);
+    files.resolve_duplicates(found, &mut window);
+    files.rebuild_headers(newest, found, &mut window);
     found.arrange(&files);
     found.walk(&mut window)
 }
 
-impl Examination {
-    /// What is missing in one of the parts.
+impl Check {
+    /// The holes in one segment.
     pub(crate) fn holes_of(&self, part: usize) -> impl Iterator<Item = &Hole> {
         self.holes.iter().filter(move |hole| hole.part == part)
     }
 
-    /// What can be said without a single header.
+    /// Reports on a directory in which no segment has a valid "in use" header.
     fn without_headers(&mut self, files: &Files) {
-        let spares = files.spares.iter().map(|segment| (segment, &None));
-        let unheaded = files.unheaded.iter().map(|(segment, error, _)| (segment, error));
-        for (segment, error) in unheaded.chain(spares) {
+        let free = files.free.iter().map(|segment| (segment, &None));
+        let headerless = files.headerless.iter().map(|(segment, error, _)| (segment, error));
+        for (segment, error) in headerless.chain(free) {
             let is_group = first_group(segment)
                 .first_chunk()
                 .is_some_and(|bytes| GroupHeader::is_likely(bytes, GROUPS_START));
@@ -171,26 +176,28 @@ impl Examination {
                     path: segment.path.clone(),
                     offset: 0,
                     expected: "the header of a segment".into(),
-                    found: "zeros or that of a spare, before something like a group".into(),
+                    found:
+                        "zeros or the header of a free segment, followed by what looks like a group"
+                            .into(),
                 },
             });
             self.unplaced.push((0, segment.clone()));
         }
         if !self.damages.is_empty() {
             self.unclear = Some(
-                "no header of any segment is left to say which log it was, and those of spare segments do not \
-                 say it: restore the whole directory from one backup, never single files"
+                "no segment header is left to identify the log; restore the whole directory from \
+                 one backup, never single files"
                     .into(),
             );
         }
     }
 
-    /// Puts the segments in order, from the newest back.
+    /// Links the segments, from the newest backwards.
     fn arrange(&mut self, files: &Files) {
         let mut rest: Vec<_> = files.headed.iter().collect();
         let mut end = None;
         let mut is_continued = true;
-        while let Some((segment, header, was_given_back)) = rest.pop() {
+        while let Some((segment, header, was_rebuilt)) = rest.pop() {
             let is_cut = segment.len != header.len;
             if is_cut {
                 self.damages.push(Error::Corruption {
@@ -206,7 +213,7 @@ impl Examination {
                 end: end.unwrap_or(Lsn(0)),
                 end_offset: 0,
                 chain: header.chain,
-                is_wrong: is_cut || *was_given_back,
+                needs_rewrite: is_cut || *was_rebuilt,
                 is_continued,
             });
             end = Some(header.first);
@@ -236,7 +243,7 @@ impl Examination {
         self.parts.reverse();
     }
 
-    /// Reads every group.
+    /// Reads every group of every segment.
     fn walk(&mut self, window: &mut Window) -> Result<()> {
         let newest = self.parts.len() - 1;
         for at in 0..newest {
@@ -244,7 +251,7 @@ impl Examination {
         }
         let (segment, header) = (self.parts[newest].segment.clone(), self.parts[newest].header);
         let found = scan(&segment, &header, None, window);
-        if let Some(error) = found.not_understood(&segment.path) {
+        if let Some(error) = found.unsupported(&segment.path) {
             return Err(error);
         }
         self.groups += found.offsets.len();
@@ -256,22 +263,26 @@ impl Examination {
             path: segment.path.clone(),
             offset: found.end_offset,
             expected: format!(
-                "the group of position {}: {} goes on",
+                "the group of position {}, because the log continues in {}",
                 found.next,
                 newer.path.display()
             ),
-            found: found.refusal.as_ref().map_or("the segment's end".into(), ToString::to_string),
+            found: found
+                .error
+                .as_ref()
+                .map_or("the end of the segment".into(), ToString::to_string),
         });
-        // Of a file that is gone nobody knows how much it held; of one that was cut off not even whether it held more.
+        // The amount of data in a missing file is unknown. A file that was cut off may or may not
+        // have held more.
         let is_counted = newer.is_some();
-        let newer = newer.or_else(|| found.lacks_next(&segment));
-        let is_cut_off = found.leads_to_cut(&segment, &header);
-        if found.residue && found.claim.is_none() && newer.is_none() && !is_cut_off {
+        let newer = newer.or_else(|| found.missing_successor(&segment));
+        let is_cut_off = found.ends_at_truncation(&segment, &header);
+        if found.has_residue && found.evidence.is_none() && newer.is_none() && !is_cut_off {
             let (path, offset) = (segment.path.clone(), found.end_offset);
             self.tail = Tail::Suspect { path, offset, first: found.next };
         }
-        if let Some((offset, claim)) = found.claim {
-            self.walk_claimed(offset, claim, window);
+        if let Some((offset, proven)) = found.evidence {
+            self.walk_after_corruption(offset, proven, window);
         }
         if newer.is_some() || is_cut_off {
             if !is_counted {
@@ -292,24 +303,24 @@ impl Examination {
         Ok(())
     }
 
-    /// Goes on in the newest segment behind the first corruption, of which a group at `offset`, or the recovery point, says
-    /// that all up to `claim` was durable.
-    fn walk_claimed(&mut self, offset: u64, claim: Lsn, window: &mut Window) {
+    /// Continues in the newest segment after its first corruption. The group or tail hint at
+    /// `offset` proves that all records up to `proven` were durable.
+    fn walk_after_corruption(&mut self, offset: u64, proven: Lsn, window: &mut Window) {
         let newest = self.parts.len() - 1;
         let Part { segment, header, end, end_offset, chain, .. } = &self.parts[newest];
         let (segment, header) = (segment.clone(), *header);
         let mut walk = Walk { offset: *end_offset, next: *end, chain: *chain };
-        let behind = loose_groups(&segment, header.log_id, window).into_iter();
+        let behind = find_group_headers(&segment, header.log_id, window).into_iter();
         let behind = behind.filter(|group| group.sequence == header.sequence);
         let ends = behind.filter(|group| group.offset >= walk.offset).map(|group| group.end());
-        let end = ends.max().unwrap_or(walk.next).max(claim.next());
-        let mut claimed = Vec::new();
+        let end = ends.max().unwrap_or(walk.next).max(proven.next());
+        let mut recorded = Vec::new();
         loop {
             let before = walk;
             match walk.step(&segment, &header, end, window) {
                 None => break,
                 Some(Step::Group(group)) => {
-                    claimed.push(group.durable);
+                    recorded.push(group.durable);
                     self.count(&group);
                 }
                 Some(Step::Gap(gap)) => {
@@ -325,13 +336,13 @@ impl Examination {
                 }
             }
         }
-        let claim = claimed.into_iter().max().unwrap_or(claim).max(claim);
+        let proven = recorded.into_iter().max().unwrap_or(proven).max(proven);
         for hole in self.holes.iter_mut().filter(|hole| hole.part == newest) {
-            hole.is_certain = hole.first <= claim;
+            hole.is_certain = hole.first <= proven;
         }
         if let Some(Error::Corruption { expected, .. }) = self.damages.last_mut() {
             *expected += &format!(
-                "; what stands at offset {offset} says that all up to position {claim} was durable"
+                "; the data at offset {offset} proves that all records up to position {proven} were durable"
             );
         }
         let part = &mut self.parts[newest];
@@ -352,9 +363,9 @@ impl Examination {
         let unreadable = window.unreadable;
         let next = self.parts[at + 1].header;
         let footer = segment.read_footer();
-        let footer = footer.filter(|footer| footer.reach == 0 && footer.is_of(&header, &next));
-        let mut places = footer.iter().flat_map(|footer| &footer.places);
-        let mut place = places.next();
+        let footer = footer.filter(|footer| footer.scan_limit == 0 && footer.is_of(&header, &next));
+        let mut index = footer.iter().flat_map(|footer| &footer.index);
+        let mut place = index.next();
         loop {
             let before = walk;
             match walk.step(&segment, &header, end, window) {
@@ -362,11 +373,11 @@ impl Examination {
                 Some(Step::Group(group)) => {
                     self.count(&group);
                     if place == Some(&(group.first, group.offset)) && group.count > 0 {
-                        place = places.next();
+                        place = index.next();
                     }
                 }
                 Some(Step::Gap(gap)) => {
-                    if let Some(error) = gap.refusal.not_understood(&segment.path, gap.offset) {
+                    if let Some(error) = gap.error.unsupported(&segment.path, gap.offset) {
                         return Err(error);
                     }
                     let is_blocking = gap.end == end && !is_followed;
@@ -389,33 +400,34 @@ impl Examination {
         let part = &mut self.parts[at];
         part.chain = walk.chain;
         if window.unreadable > unreadable {
-            // It is read by its map, and a map of what cannot be read is of no use.
-            part.is_wrong = true;
+            // Sealed segments are read through a memory map, which does not work with unreadable
+            // blocks.
+            part.needs_rewrite = true;
             self.damages.push(Error::Corruption {
                 path: segment.path.clone(),
                 offset: 0,
-                expected: "blocks that can be read".into(),
-                found: format!("{} that the disk refuses", window.unreadable - unreadable),
+                expected: "readable blocks".into(),
+                found: format!("{} unreadable blocks", window.unreadable - unreadable),
             });
         }
         self.seen = self.seen.max(end);
-        // It ends where the next one begins: that one only names another.
+        // This segment ends exactly where the next begins, so only the next header's link is wrong.
         if !is_followed && is_whole {
             let next = &mut self.parts[at + 1];
             next.header.previous = header.sequence;
-            next.is_wrong = true;
+            next.needs_rewrite = true;
         }
         Ok(())
     }
 }
 
-/// A segment is not there that another one continues.
+/// The error for a segment whose predecessor is missing.
 fn missing(segment: &Segment, header: &SegmentHeader, trimmed: Lsn) -> Error {
     Error::Corruption {
         path: segment.path.clone(),
         offset: 0,
         expected: format!(
-            "the segment of sequence {} with the positions up to {}, behind the trimmed position {}",
+            "the segment of sequence {} with the positions up to {}, after the trimmed position {}",
             header.previous,
             header.first.0 - 1,
             trimmed

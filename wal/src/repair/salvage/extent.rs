@@ -1,42 +1,43 @@
-//! What remains of a corrupt log: from where to where, and in which segments.
+//! Computes which LSNs and segments of a corrupt log survive a salvage.
 
 use crate::Lsn;
 use crate::format::segment::SegmentHeader;
-use crate::repair::check::{Examination, Hole, Part};
+use crate::repair::check::{Check, Hole, Part};
 
-/// See the module's documentation.
+/// The part of the log that survives.
 pub(super) struct Extent<'a> {
-    found: &'a Examination,
-    /// The missing positions that the log ends at; none if it is not cut.
+    found: &'a Check,
+    /// The hole at which the log is cut, if any.
     pub hole: Option<&'a Hole>,
-    /// The position after the last one that remains.
+    /// The LSN after the last surviving record.
     pub end: Lsn,
-    /// Everything up to here is let go in front, or had been trimmed.
+    /// The last LSN that was trimmed before or is discarded now.
     pub trimmed: Lsn,
-    /// The segment behind which the log goes on; none if it begins anew.
+    /// The index of the last surviving segment. `None` if the log restarts empty.
     pub base: Option<usize>,
 }
 
-/// Whether positions are missing, and not a marker only.
-pub(super) fn is_real(hole: &Hole) -> bool {
+/// Whether the hole contains records and not only a marker.
+pub(super) fn has_records(hole: &Hole) -> bool {
     hole.first < hole.end
 }
 
 impl<'a> Extent<'a> {
-    /// Of a log of which the positions from `needed` on are needed.
-    pub(super) fn new(found: &'a Examination, needed: Lsn) -> Self {
+    /// Computes the extent for a caller that needs the records from `needed` on.
+    pub(super) fn new(found: &'a Check, needed: Lsn) -> Self {
         let newest = &found.parts[found.parts.len() - 1];
-        let real = || found.holes.iter().filter(|hole| is_real(hole));
+        let real = || found.holes.iter().filter(|hole| has_records(hole));
         let hole = real().find(|hole| hole.end > needed);
-        // Corruption in front of what is needed there goes, too: over that in its newest segment no log opens alone, and in
-        // others every reader has to look behind it.
+        // Corruption before the needed records is trimmed away if it is in their segment, because
+        // every reader would have to skip it. The same applies in the newest segment, where it
+        // prevents opening.
         let blocking = real().filter(|hole| {
             let is_before =
                 found.parts[hole.part].end > needed || hole.part + 1 == found.parts.len();
             hole.end <= needed && (hole.is_blocking || is_before)
         });
         let trimmed = blocking.map(|hole| Lsn(hole.end.0 - 1)).max().unwrap_or(found.trimmed);
-        // A log that ends before what the state holds begins anew behind that.
+        // A log that ends before `needed` restarts there.
         let is_short = newest.end < needed;
         let end = hole.map_or(newest.end.max(needed), |hole| hole.first.max(needed));
         let mut extent = Self { found, hole, end, trimmed, base: None };
@@ -50,7 +51,7 @@ impl<'a> Extent<'a> {
         extent
     }
 
-    /// Whether the log goes on in a fresh segment.
+    /// Whether the log continues in a new segment.
     pub(super) fn is_new(&self) -> bool {
         self.hole.is_some() || self.trimmed > self.found.trimmed
     }
@@ -60,23 +61,23 @@ impl<'a> Extent<'a> {
         part.header.first < self.end && part.end.0 > self.trimmed.0 + 1
     }
 
-    /// Whether a segment remains a part of the log.
+    /// Whether a segment stays in the log.
     pub(super) fn keeps(&self, part: usize) -> bool {
         self.base.is_some_and(|base| part <= base) && self.reaches(part)
     }
 
-    /// Whether what remains of this segment begins later than it does.
+    /// Whether the start of this segment is discarded.
     pub(super) fn begins_later(&self, part: &Part) -> bool {
         self.trimmed > self.found.trimmed && part.header.first <= self.trimmed
     }
 
-    /// What is missing within a segment where it is kept.
+    /// The holes in the surviving range of a segment.
     pub(super) fn holes_in(&self, part: usize) -> impl Iterator<Item = &'a Hole> {
         let (trimmed, end) = (self.trimmed, self.end);
         self.found.holes_of(part).filter(move |hole| hole.first > trimmed && hole.first < end)
     }
 
-    /// The header of the segment that the log goes on in.
+    /// The header of the new segment.
     pub(super) fn header(&self) -> SegmentHeader {
         let newest = &self.found.parts[self.found.parts.len() - 1].header;
         let base = self.base.map(|base| (base, &self.found.parts[base]));

@@ -1,21 +1,20 @@
-//! Making a corrupt log at rest open again, where no other copy is left to repair it from.
+//! Makes a corrupt log open again when no other copy is available for a repair.
 //!
-//! What can be given back without loss is given back: a segment's header, its length, a marker. Where
-//! positions are missing that somebody needs the log is *cut*: it goes on behind the last position
-//! before them. That is what fencing a torn tail does, and it is done in the same way, by the header of a
-//! fresh segment that names the first position that is void; so there is one step after which the log is
-//! the new one, the rename of that segment, and before it everything is as it was.
+//! Segment headers, file lengths and markers are restored without loss. If needed records are
+//! missing, the log is *cut* before them. This works like fencing a torn tail: the header of a new
+//! segment names the first discarded LSN. The rename of that segment is therefore the single step
+//! that commits the cut.
 //!
-//! ```text
-//! 1  copies of every file that will hold less than before, under names of their own    synced
-//! 2  files with wrong headers or lengths, written anew and renamed over the old ones   synced, each whole
-//! 3  the segment that cuts                                                             synced, then named
-//! ```
+//! 1. Copy every file that will lose content to a backup name, and sync the copy.
+//! 2. Rewrite the files with a wrong header or length, sync them, and rename them over the old
+//!    ones.
+//! 3. Write the segment that cuts the log, sync it, and rename it into place.
 //!
-//! A crash leaves a log that is corrupt as before, or in parts less so; the same again finishes it. Nothing is
-//! ever removed but what an earlier attempt left half written. Positions that the state above the log
-//! already holds are not needed: corruption among them costs nothing, and where the log does not open
-//! because of it they are let go in front, as by a trim.
+//! A crash leaves the log no more corrupt than before, and running the salvage again completes it.
+//! Only temporary files of an earlier attempt are ever removed.
+//!
+//! Records that the state above the log already contains are not needed. Corruption among them
+//! loses nothing. If it keeps the log from opening, those records are trimmed.
 
 mod extent;
 mod rewrite;
@@ -25,89 +24,90 @@ use std::path::{Path, PathBuf};
 use crate::disk::{Disk, OpenMode};
 use crate::format::segment::{Segment, SegmentHeader, SegmentId};
 use crate::recovery::Tail;
-use crate::repair::check::{Examination, examine};
+use crate::repair::check::{Check, check};
 use crate::repair::online::write_and_rename;
+use crate::segments::LOCK_FILE;
 use crate::segments::create;
-use crate::wal::LOCK_FILE;
 use crate::{Error, Lsn, Result};
 
-use extent::{Extent, is_real};
+use extent::{Extent, has_records};
 use rewrite::Rewrite;
 
-/// How the name of a file ends that holds what stood in a segment before a salvage; a number follows.
+/// The extension of the backup copy of a segment. A number follows it.
 const ASIDE: &str = "aside";
 
-/// Consecutive positions.
+/// A range of LSNs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Positions {
-    /// The first one.
+    /// The first LSN.
     pub first: Lsn,
-    /// The last one; the highest there can be where nobody knows: see [`is_open`](Positions::is_open).
+    /// The last LSN, or the highest possible one if the range [is open](Positions::is_open).
     pub last: Lsn,
 }
 
 impl Positions {
-    /// Whether nobody knows how many they are: what held the end of the log is gone.
+    /// Whether the end of the range is unknown, because the file with the end of the log is lost.
     pub fn is_open(&self) -> bool {
         self.last == Lsn::MAX
     }
 }
 
-/// What is wrong with a log at rest, and what it takes to make it open again.
+/// The problems of a log that is not open, and a plan that makes it open again.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Salvage {
-    /// Everything that is wrong.
+    /// All corruption that was found.
     pub damages: Vec<Error>,
-    /// The end of the log.
+    /// The state of the end of the log.
     pub tail: Tail,
-    /// Positions that are needed, that something sound says were durable, and that cannot be read.
+    /// Needed records that are unreadable and were provably durable.
     pub lost: Vec<Positions>,
-    /// Positions that were perhaps never acknowledged, and that cannot be read.
+    /// Unreadable records that may never have been acknowledged.
     pub suspect: Vec<Positions>,
-    /// What the log ends without: the lost and the suspect positions, and all behind them.
+    /// The records that the salvage cuts off: the lost and suspect ones, and everything after them.
     pub cut: Option<Positions>,
-    /// What is let go in front: nobody needs it.
+    /// The records that are discarded from the start of the log because they are not needed.
     pub let_go: Option<Positions>,
-    /// What cannot be read, is not needed and stays as it is: a copy of it can repair it yet.
+    /// Unreadable records that are not needed and are left in place. Another copy could still
+    /// repair them.
     pub unreadable: Vec<Positions>,
-    /// What remains in front of a segment that is gone. If the log was ever truncated there, as those of
-    /// replicas are, this may be what was truncated: only the segment that is gone knew.
+    /// The surviving records just before a missing segment. If the log was ever truncated there, as
+    /// a replica's log can be, they may be truncated records. Only the missing segment recorded
+    /// that.
     pub doubtful: Option<Positions>,
-    /// What the log will hold, if anything.
+    /// The records that the log will hold afterwards, if any.
     pub remains: Option<Positions>,
-    /// Files that will hold less than before, or something else, or nothing, and the names under which
-    /// what they held is kept.
+    /// The files that will change or leave the log, each with the name of its backup copy.
     pub aside: Vec<(PathBuf, PathBuf)>,
-    /// Files that get their header, their length or a marker back; and a mark of a spare directory.
+    /// The files whose header, length or marker will be restored.
     pub given_back: Vec<PathBuf>,
-    /// Why only a person can go on, if that is so.
+    /// Set if an operator must intervene before anything can be done, with the reason.
     pub unclear: Option<String>,
-    /// Whether it has been done.
+    /// Whether the plan has been carried out.
     pub is_applied: bool,
     steps: Steps,
 }
 
-/// What is to be done, in order.
+/// The steps of the plan, in order.
 #[derive(Debug, Default)]
 struct Steps {
-    /// Files that get another name, and nothing in their place: the old and the new one.
+    /// The files that are moved out of the log, with their old and new names.
     away: Vec<(PathBuf, PathBuf)>,
     rewrites: Vec<Rewrite>,
-    /// The segment that cuts, and whether the chain is that of the last rewrite.
+    /// The segment that cuts the log, and whether it takes its hash chain from the last rewrite.
     cut: Option<(SegmentId, SegmentHeader, bool)>,
 }
 
 impl Salvage {
-    /// Examines the log in `dir` and says what it takes. Changes nothing. The state above the log needs the
-    /// positions from `needed` on.
+    /// Checks the log in `dir` and plans a salvage, without changing anything. The caller needs the
+    /// records from `needed` on.
     ///
     /// # Errors
     ///
-    /// If the directory cannot be read, or holds something that another program wrote.
+    /// If the directory cannot be read or has an unsupported format.
     pub fn plan(disk: &dyn Disk, dir: &Path, needed: Lsn) -> Result<Salvage> {
         let mut salvage = Salvage::none();
-        let Some(mut found) = examine(disk, dir)? else { return Ok(salvage) };
+        let Some(mut found) = check(disk, dir)? else { return Ok(salvage) };
         salvage.damages = std::mem::take(&mut found.damages);
         salvage.tail = found.tail.clone();
         salvage.unclear = found.unclear.take();
@@ -119,20 +119,21 @@ impl Salvage {
             if !salvage.is_needed() {
                 salvage.aside.clear();
             }
-            salvage.name_copies(disk, dir)?;
+            salvage.name_backup_copies(disk, dir)?;
         }
         Ok(salvage)
     }
 
-    /// Plans and does it: afterwards the log opens. `lose_from` is the consent to lose positions: the
-    /// first one that may be given up, as an earlier plan's [`Salvage::cut`] named it. Without it, where
-    /// more would be lost by now, and where something is unclear, nothing is changed and
-    /// [`Salvage::is_applied`] is false.
+    /// Plans a salvage and carries it out, after which the log opens.
+    ///
+    /// `lose_from` is the consent to lose records: the first LSN of [`Salvage::cut`] in an earlier
+    /// plan. Nothing is changed, and [`Salvage::is_applied`] is `false`, if consent is missing, if
+    /// more would be lost by now, or if an operator must intervene.
     ///
     /// # Errors
     ///
-    /// As for [`plan`](Salvage::plan); [`Error::Locked`] if somebody has it open; what the disk
-    /// refuses, a full one above all: then the same again goes on.
+    /// As for [`plan`](Salvage::plan), [`Error::Locked`] if the log is open, or an I/O error such
+    /// as a full disk. Calling this again continues the salvage.
     pub fn apply(
         disk: &dyn Disk,
         dir: &Path,
@@ -140,7 +141,7 @@ impl Salvage {
         lose_from: Option<Lsn>,
     ) -> Result<Salvage> {
         let _lock = disk.lock(&dir.join(LOCK_FILE))?;
-        // What an attempt that was killed has renamed may be so in the cache only.
+        // The renames of an interrupted attempt may be only in the page cache.
         disk.sync_dir(dir)?;
         let mut salvage = Salvage::plan(disk, dir, needed)?;
         let consents = |cut: Positions| lose_from.is_some_and(|from| cut.first >= from);
@@ -170,12 +171,12 @@ impl Salvage {
         Ok(salvage)
     }
 
-    /// Whether there is anything to do.
+    /// Whether the plan changes anything.
     pub fn is_needed(&self) -> bool {
         !self.steps.away.is_empty() || !self.steps.rewrites.is_empty() || self.steps.cut.is_some()
     }
 
-    /// The same corruption, and nothing that is to be done: only a person can go on, for this reason.
+    /// Keeps the findings but drops the plan, because an operator must intervene for this `reason`.
     #[must_use]
     pub fn refused(self, reason: String) -> Salvage {
         let Salvage { damages, tail, .. } = self;
@@ -201,38 +202,38 @@ impl Salvage {
         }
     }
 
-    /// Where the log is cut, in front and at its end, and what that takes.
-    fn decide(&mut self, found: &Examination, needed: Lsn) {
+    /// Decides where the log is cut at both ends, and plans the steps.
+    fn decide(&mut self, found: &Check, needed: Lsn) {
         let extent = Extent::new(found, needed);
         for (at, part) in found.parts.iter().enumerate() {
             match extent.keeps(at) {
                 true => self.keep(found, &extent, at),
-                false if extent.is_new() => self.put_aside(&part.segment),
+                false if extent.is_new() => self.keep_copy(&part.segment),
                 false => {}
             }
         }
         let away = found.away.iter().map(|segment| (segment.path.clone(), PathBuf::new()));
         self.steps.away.extend(away);
-        found.unplaced.iter().for_each(|(_, segment)| self.put_aside(segment));
+        found.unplaced.iter().for_each(|(_, segment)| self.keep_copy(segment));
         if extent.is_new() {
             let base = extent.base.map(|base| found.parts[base].segment.id);
-            let last = self.steps.rewrites.last().filter(|rewrite| rewrite.is_relaid);
+            let last = self.steps.rewrites.last().filter(|rewrite| rewrite.is_repacked);
             let is_behind = last.is_some_and(|rewrite| Some(rewrite.segment.id) == base);
             self.steps.cut = Some((SegmentId(found.id_max + 1), extent.header(), is_behind));
         }
-        self.say(found, &extent, needed);
+        self.describe(found, &extent, needed);
     }
 
-    /// A segment that remains: as it is, or written anew.
-    fn keep(&mut self, found: &Examination, extent: &Extent<'_>, at: usize) {
+    /// Plans a surviving segment, which is either kept unchanged or rewritten.
+    fn keep(&mut self, found: &Check, extent: &Extent<'_>, at: usize) {
         let part = &found.parts[at];
         let is_newest = at + 1 == found.parts.len();
         let begins_later = extent.begins_later(part);
-        let has_marker = extent.holes_in(at).any(|hole| !is_real(hole));
-        let is_relaid = begins_later || (has_marker && !extent.holes_in(at).any(is_real));
-        // What was read of the newest one may be in the cache only, and is nowhere written again when
-        // the log goes on behind it.
-        if part.is_wrong || is_relaid || (is_newest && extent.is_new()) {
+        let has_marker = extent.holes_in(at).any(|hole| !has_records(hole));
+        let is_repacked = begins_later || (has_marker && !extent.holes_in(at).any(has_records));
+        // The newest segment may be only in the page cache, and recovery will not rewrite it once a
+        // newer segment exists.
+        if part.needs_rewrite || is_repacked || (is_newest && extent.is_new()) {
             let header = match begins_later {
                 true => SegmentHeader { first: extent.trimmed.next(), previous: 0, ..part.header },
                 false => part.header,
@@ -242,35 +243,35 @@ impl Salvage {
                 header,
                 old: part.header,
                 end: extent.end.min(part.end),
-                is_relaid,
+                is_repacked,
                 holes: found.holes_of(at).map(|hole| (hole.first, hole.end)).collect(),
             });
-            self.put_aside(&part.segment);
-            if part.is_wrong || has_marker {
+            self.keep_copy(&part.segment);
+            if part.needs_rewrite || has_marker {
                 self.given_back.push(part.segment.path.clone());
             }
         } else if Some(at) == extent.base && extent.is_new() && extent.end < part.end {
-            // What stands behind the cut is void, and goes when the segment is put to use again.
-            self.put_aside(&part.segment);
+            // The records after the cut will be overwritten when the segment is recycled.
+            self.keep_copy(&part.segment);
         }
     }
 
-    fn put_aside(&mut self, segment: &Segment) {
+    fn keep_copy(&mut self, segment: &Segment) {
         self.aside.push((segment.path.clone(), PathBuf::new()));
     }
 
-    /// Fills in what the plan comes to.
-    fn say(&mut self, found: &Examination, extent: &Extent<'_>, needed: Lsn) {
+    /// Fills in the ranges that describe the outcome of the plan.
+    fn describe(&mut self, found: &Check, extent: &Extent<'_>, needed: Lsn) {
         let range =
             |first: Lsn, end: Lsn| (first < end).then(|| Positions { first, last: Lsn(end.0 - 1) });
         let (end, trimmed) = (extent.end, extent.trimmed);
-        for hole in found.holes.iter().filter(|hole| is_real(hole)) {
+        for hole in found.holes.iter().filter(|hole| has_records(hole)) {
             let positions = range(hole.first.max(needed), hole.end);
             match hole.is_certain {
                 true => self.lost.extend(positions),
                 false => self.suspect.extend(positions),
             }
-            // A reader does not get past it: all behind it in this segment is out of reach.
+            // A reader cannot pass the hole, so the rest of this segment counts as unreadable.
             let first = hole.first.max(trimmed.next());
             let behind = found.parts[hole.part].end.max(hole.end);
             if hole.end <= needed && hole.end > trimmed.next() {
@@ -278,7 +279,7 @@ impl Salvage {
             }
         }
         if let Some(hole) = extent.hole {
-            // Even where nothing is known behind it, something was there.
+            // At least one record is lost, even if nothing is known about what followed.
             self.cut = range(end, found.seen.max(end.next()));
             if let Some(base) = extent.base.filter(|base| {
                 (hole.is_blocking && base + 1 < found.parts.len()) || !found.unplaced.is_empty()
@@ -292,8 +293,8 @@ impl Salvage {
         self.remains = range(found.parts[0].header.first.max(trimmed.next()), end);
     }
 
-    /// Gives each copy a name that nothing has.
-    fn name_copies(&mut self, disk: &dyn Disk, dir: &Path) -> Result<()> {
+    /// Chooses an unused name for each backup copy.
+    fn name_backup_copies(&mut self, disk: &dyn Disk, dir: &Path) -> Result<()> {
         let names = disk.list(dir)?;
         for (from, to) in self.aside.iter_mut().chain(&mut self.steps.away) {
             let free = (1_u64..)
@@ -305,7 +306,7 @@ impl Salvage {
     }
 }
 
-/// Makes the segment `id` with this header: the log goes on in it as soon as it has its name.
+/// Creates the segment `id` with this header. The log continues in it once it has its final name.
 fn begin_segment(disk: &dyn Disk, dir: &Path, id: SegmentId, header: &SegmentHeader) -> Result<()> {
     write_and_rename(disk, &dir.join(id.file_name()), |path| {
         let file = disk.open(path, OpenMode::CreateLog)?;

@@ -1,4 +1,4 @@
-//! Files that are written anew beside the old ones and take their names; and copies of them.
+//! Rewrites and copies segment files during a salvage.
 
 use std::path::Path;
 
@@ -7,31 +7,33 @@ use crate::format::frame::BLOCK_LEN;
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
 use crate::recovery::walk::{Gap, Step, Walk};
 use crate::recovery::window::Window;
-use crate::repair::online::{again, write_aligned, write_and_rename};
+use crate::repair::online::{relocate, write_aligned, write_and_rename};
 use crate::segments::create;
 use crate::{Error, Lsn, Result};
 
-/// What is copied at once, in bytes.
+/// The size of one copy operation, in bytes.
 const SLICE_LEN: u64 = 1 << 20;
 
-/// A segment that gets another header, its full length, or no corrupt marker any more.
+/// A segment that gets a new header or its full length, or loses a corrupt marker.
 #[derive(Debug)]
 pub(super) struct Rewrite {
     pub segment: Segment,
-    /// The header that belongs there.
+    /// The correct header.
     pub header: SegmentHeader,
-    /// The one that its groups were written under.
+    /// The header under which its groups were written.
     pub old: SegmentHeader,
-    /// The position after the last one that counts.
+    /// The LSN after the last surviving record.
     pub end: Lsn,
-    /// Whether its groups are laid out anew, one behind the other; else every block stays in its place.
-    pub is_relaid: bool,
-    /// What the plan knows to be missing in it: first positions, and those after the last.
+    /// Whether the groups are packed from the start of the file. Otherwise every block keeps its
+    /// offset.
+    pub is_repacked: bool,
+    /// The holes that the plan knows about, as `(first, end)` LSNs.
     pub holes: Vec<(Lsn, Lsn)>,
 }
 
 impl Rewrite {
-    /// Writes it, durably, and returns the chain behind its last group if it is laid out anew.
+    /// Durably replaces the file. If the groups are repacked, returns the hash chain after the last
+    /// one.
     pub(super) fn perform(&self, disk: &dyn Disk, dir: &Path) -> Result<u64> {
         let chain = write_and_rename(disk, &self.segment.path, |path| self.write(disk, path))?;
         disk.sync_dir(dir)?;
@@ -44,7 +46,7 @@ impl Rewrite {
         let new = create::fill(file, path, old.id, header.len, header.log_id)?;
         let mut window = Window::new();
         let mut chain = header.chain;
-        if self.is_relaid {
+        if self.is_repacked {
             let mut offset = GROUPS_START;
             let mut walk = Walk::new(&self.old);
             while let Some(step) = walk.step(old, &self.old, self.end, &mut window) {
@@ -58,14 +60,15 @@ impl Rewrite {
                 if group.first < header.first {
                     continue;
                 }
-                let (group, bytes) = again(old, group, header.log_id, offset, chain, &mut window)?;
+                let (group, bytes) =
+                    relocate(old, group, header.log_id, offset, chain, &mut window)?;
                 write_aligned(&*new.file, &bytes, offset)?;
                 chain = group.chain_after();
                 offset += group.len_on_disk();
             }
         } else {
             let mut offset = GROUPS_START;
-            // Whole blocks: a file may have been cut anywhere.
+            // Copy whole blocks only, because the file may have been cut off anywhere.
             while offset + BLOCK_LEN <= old.len.min(new.len) {
                 let left = (old.len.min(new.len) - offset) / BLOCK_LEN * BLOCK_LEN;
                 let len = usize::try_from(left.min(SLICE_LEN)).expect("a slice is small");
@@ -73,7 +76,8 @@ impl Rewrite {
                 write_aligned(&*new.file, &bytes, offset)?;
                 offset += left.min(SLICE_LEN);
             }
-            // As long as the old one was: else what was cut off counts once more.
+            // Verify the copy at the old length. The zeros that replace a cut-off part would look
+            // like a new hole.
             let copy = Segment { len: old.len.min(new.len), ..new.clone() };
             let (mut walk, mut window) = (Walk::new(&self.old), Window::new());
             while let Some(step) = walk.step(&copy, &self.old, self.end, &mut window) {
@@ -87,7 +91,8 @@ impl Rewrite {
         Ok(chain)
     }
 
-    /// What could be read when it was planned, and cannot now, may be readable again.
+    /// Fails if `gap` is not in the plan. Data that was readable during planning may become
+    /// readable again.
     fn check_known(&self, gap: &Gap) -> Result<()> {
         let end = gap.end.min(self.end);
         if self.holes.iter().any(|hole| hole.0 <= gap.first && end <= hole.1) {
@@ -96,13 +101,16 @@ impl Rewrite {
         Err(Error::Corruption {
             path: self.segment.path.clone(),
             offset: gap.offset,
-            expected: format!("the group of position {}, which was there", gap.first),
-            found: "corruption; nothing of this file was changed, try again".into(),
+            expected: format!(
+                "the group of position {}, which was valid during planning",
+                gap.first
+            ),
+            found: "corruption; the file was not changed, so try again".into(),
         })
     }
 }
 
-/// Copies a file, durably. Blocks that cannot be read are ones in the copy.
+/// Durably copies a file. Unreadable blocks are filled with ones in the copy.
 pub(super) fn copy(disk: &dyn Disk, dir: &Path, from: &Path, to: &Path) -> Result<()> {
     let source = disk.open(from, OpenMode::Read)?;
     let len = source.len()?;

@@ -1,121 +1,125 @@
-//! How many durable writes are in flight at once, how large a group has grown when it goes, and how threads
-//! wait: found while the log runs.
+//! Tunes the I/O depth, the group size and the way threads wait, while the log runs.
 //!
-//! More writes in flight keep the disk busier; fewer let groups grow, so that a write carries more
-//! records and costs less processor time for each. Which is better depends on the disk, on how many
-//! wait and on what the rest of the machine does, so it is tried: now and then the neighbouring depth
-//! (half or twice) takes turns with the present one, a window of completions each. Each of its windows is
-//! won or lost against the one before, by the bytes that were acknowledged per second. It takes the place of
-//! the present one when it leads by some wins, and the trial ends as soon as it is behind: a sequential sign
-//! test (Wald, "Sequential Analysis", 1947, chapter 5). On a shared machine two windows differ by more than
-//! two depths do, so no single one may decide; and what is worse costs one window, as a rule.
+//! More writes in flight keep the disk busier. Fewer writes let groups grow, which costs less
+//! processor time per record. The best depth depends on the disk, the number of writers and the
+//! rest of the machine, so it is found by experiment.
+//!
+//! From time to time a neighbouring depth (half or double) alternates with the current one, for one
+//! window of completions each. The candidate wins or loses each window by acknowledged bytes per
+//! second. It replaces the current depth once it leads by [`LEAD`] wins, and the trial ends as soon
+//! as it falls behind. This is a sequential sign test (Wald, "Sequential Analysis", 1947, chapter
+//! 5). On a shared machine two windows differ more than two depths do, so no single window may
+//! decide. A worse candidate usually costs only one window.
 //!
 //! ```text
-//! depth 2 | 4  2  4  2  4 | won three times: 4  4  4 | 8 | lost: 4  4  4  4 ... (twice as long until the next trial)
+//! depth 2 | 4  2  4  2  4 | won three times: 4  4  4 | 8 | lost: 4  4  4  4 ... (the pause doubles)
 //! ```
 //!
-//! In the same way it is tried whether threads that wait give way to others for a moment before they sleep. Where
-//! many append and nobody else wants the processors, all have had their turn by the time that the write is
-//! done, and nobody has to be woken, which is the dearest part of an acknowledgement. Where others compute,
-//! who gives way waits for them. What was found is kept while the crowd is away, and holds for crowds only.
-//! The first crowd begins anew, with one write in flight, and tries giving way before all else.
+//! The same test decides whether waiting threads yield before they park. With many writers and
+//! otherwise idle processors, the write completes while they yield, which saves the expensive
+//! wake-ups. If other programs are computing, a yielding thread waits for them. The result applies
+//! only under contention, and is remembered in between. The first contention restarts the search at
+//! depth 1 and tries yielding first.
 //!
-//! The target size follows from the depth: what is in flight and waiting, shared out between the
-//! groups in flight and the one that fills. It is a function of what it is told: time is passed in.
-//! Nothing here is ever waited for: with nothing in flight a group goes at once, unless those who were just
-//! answered [are about to join it](crate::write::commit_delay).
+//! The target group size follows from the depth: the bytes in flight and pending are divided among
+//! the groups in flight and the one being filled. With nothing in flight, a group is submitted at
+//! once, apart from the [commit delay](super::commit_delay). The caller passes the time in.
 
 use std::time::Duration;
 
-/// Completions in a window, and how long it lasts at the least: enough that chance evens out.
+/// The completions per window and its minimum duration. Both are large enough to average out noise.
 const WINDOW_SYNCS: u32 = 48;
 const WINDOW_TIME: Duration = Duration::from_millis(8);
 
-/// By how many wins the other setting must lead. One that wins three windows of ten gets there in one trial of twenty-two,
-/// one that wins eight in three of four.
+/// The lead in wins that a candidate needs. A candidate that wins 30% of its windows gets there in
+/// one trial of 22, and one that wins 80% in three trials of four.
 const LEAD: u32 = 3;
 
-/// Windows until the next trial of the same kind: doubled whenever the present setting was confirmed.
+/// The bounds on the windows between two trials of the same kind. The pause doubles whenever the
+/// current setting wins.
 const PAUSE_MIN: u32 = 3;
 const PAUSE_MAX: u32 = 192;
 
-/// A setting that does less than this part of what the present one does has lost by far, and the pause grows by that factor: where
-/// others compute, a trial of giving way costs as much as four windows.
+/// A candidate with less than `1 / FAR_PART` of the current throughput has lost by far, and the
+/// pause grows by `FAR_FACTOR`. On a busy machine, one trial of yielding costs as much as four
+/// windows.
 const FAR_PART: u64 = 3;
 const FAR_FACTOR: u32 = 8;
 
-/// By how many percent a window must be better to win. Not one of a smaller depth: it does the same with fewer writes.
+/// The percentage by which a candidate must be better to win a window. A smaller depth needs no
+/// margin, because it does the same work with fewer writes.
 const GAIN_PERCENT: u64 = 5;
 
-/// The depth to begin with, if the disk bears it.
-const DEPTH_FIRST: usize = 2;
-/// The one that a crowd of threads begins with: it lacks processors sooner than writes in flight.
-const DEPTH_FIRST_OF_CROWD: usize = 1;
+/// The initial depth, if the disk supports it.
+const DEPTH_INITIAL: usize = 2;
+/// The initial depth under contention, when processors run out before the disk does.
+const CONTENDED_DEPTH_INITIAL: usize = 1;
 
-/// Records of a write from which on those who wait for them are a crowd. Fewer leave a processor idle, and it takes
-/// longer to give way to nobody than to sleep.
-const CROWD: u64 = 12;
-/// Records are smoothed in so many parts of one.
+/// The number of records per write from which writers count as contended. With fewer, a processor
+/// is idle, and yielding takes longer than parking.
+const CONTENTION_MIN: u64 = 12;
+/// The fixed-point scale of the smoothed record count.
 const PARTS: u64 = 256;
 
-/// Why a group was submitted.
+/// The reason why a group was submitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Why {
+pub(crate) enum SubmitReason {
     /// Nothing was in flight.
     Idle,
     /// It had reached the target size.
     Size,
-    /// It had waited for long enough.
+    /// It had waited long enough.
     Age,
 }
 
-/// What is in flight and waits.
+/// The outstanding work at the time of a submission.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Load {
     /// Writes in flight.
-    pub flights: usize,
+    pub in_flight: usize,
     /// Bytes in flight and pending.
     pub outstanding: usize,
 }
 
-/// What is found by trial.
+/// The parameters that trials compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Setting {
     depth: usize,
-    /// Whether threads that wait give way before they sleep.
-    gives_way: bool,
+    /// Whether waiting threads yield before they park.
+    yields: bool,
 }
 
-/// See the module's documentation.
+/// The current setting, the measurements behind it, and the running trial.
 #[derive(Debug)]
-pub(crate) struct Pacing {
-    /// What the disk bears.
+pub(crate) struct IoDepthTuner {
+    /// The most concurrent writes that the disk supports.
     depth_max: usize,
-    /// Whether no other depth is tried.
+    /// Whether the depth is fixed by an option.
     is_fixed: bool,
-    /// What is in force; during a trial it may be the other one.
+    /// The setting in use. During a trial it may be the candidate.
     setting: Setting,
-    /// How long a write takes, smoothed.
+    /// The smoothed latency of a write.
     sync: Duration,
-    /// Bytes in flight and pending, smoothed.
+    /// The smoothed bytes in flight and pending.
     outstanding: u64,
-    /// Records of a write, smoothed, in [`PARTS`].
+    /// The smoothed records per write, scaled by [`PARTS`].
     records: u64,
     /// When the last write was submitted.
     submitted: Duration,
     window: Window,
     trial: Option<Trial>,
-    /// Until the next trial of a depth, and of the other way to wait.
+    /// The pauses until the next trial of the depth and of yielding.
     depth_pause: Pause,
-    way_pause: Pause,
-    /// Whether the next trial of a depth is of a greater one.
+    yield_pause: Pause,
+    /// Whether the next trial tries a greater depth.
     up: bool,
-    /// The rate of the last window of the setting in force.
+    /// The throughput of the current setting's last window, in bytes per second.
     rate: u64,
-    /// Whether the last one was quite another: the load has changed, or the disk has only stalled for a moment.
+    /// Whether the last window's throughput was very different. Either the load has changed or the
+    /// disk stalled briefly.
     was_other: bool,
-    /// Whether a crowd of threads has ever waited.
-    has_met_crowd: bool,
+    /// Whether threads have ever contended for the log.
+    has_seen_contention: bool,
 }
 
 #[derive(Debug, Default)]
@@ -123,11 +127,11 @@ struct Window {
     start: Duration,
     bytes: u64,
     syncs: u32,
-    /// Most writes in flight when one was submitted.
-    flights_max: usize,
-    /// Whether something waited for the depth.
-    is_bound: bool,
-    /// How often a thread waited, and not an event loop or a task.
+    /// The most writes that were in flight at a submission.
+    in_flight_max: usize,
+    /// Whether a group had to wait because the depth was reached.
+    is_saturated: bool,
+    /// How often a thread waited. Event loops and futures do not count.
     waits: u64,
 }
 
@@ -135,13 +139,13 @@ struct Window {
 struct Trial {
     present: Setting,
     other: Setting,
-    /// Windows that the other one has won, less those that it has lost.
+    /// The candidate's wins minus its losses.
     lead: u32,
-    /// How long the last window of the present setting took.
+    /// The duration of the current setting's last window.
     took: Duration,
 }
 
-/// How a trial has ended, for the other setting.
+/// The result of a trial for the candidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Won,
@@ -149,23 +153,23 @@ enum Outcome {
     LostByFar,
 }
 
-/// The windows between two trials.
+/// The number of windows between two trials.
 #[derive(Clone, Copy, Debug)]
 struct Pause {
     left: u32,
     len: u32,
 }
 
-impl Pacing {
-    /// For a disk that bears this depth. `fixed` is 0 if the depth is to be found, `iops_max` is 0 for
-    /// no bound.
+impl IoDepthTuner {
+    /// Creates a tuner for a disk that supports `depth_max` concurrent writes. `fixed` is the depth
+    /// to use, or 0 to tune it.
     pub(crate) fn new(depth_max: usize, fixed: usize) -> Self {
-        assert!(depth_max > 0, "a disk bears one write at least");
-        let depth = if fixed > 0 { fixed } else { DEPTH_FIRST }.min(depth_max);
+        assert!(depth_max > 0, "a disk supports at least one write");
+        let depth = if fixed > 0 { fixed } else { DEPTH_INITIAL }.min(depth_max);
         Self {
             depth_max,
             is_fixed: fixed > 0,
-            setting: Setting { depth, gives_way: false },
+            setting: Setting { depth, yields: false },
             sync: Duration::ZERO,
             outstanding: 0,
             records: 0,
@@ -173,88 +177,89 @@ impl Pacing {
             window: Window::default(),
             trial: None,
             depth_pause: Pause::SHORTEST,
-            way_pause: Pause::SHORTEST,
+            yield_pause: Pause::SHORTEST,
             up: false,
             rate: 0,
             was_other: false,
-            has_met_crowd: false,
+            has_seen_contention: false,
         }
     }
 
-    /// What the disk bears.
+    /// The most concurrent writes that the disk supports.
     pub(crate) fn depth_max(&self) -> usize {
         self.depth_max
     }
 
-    /// The depth in force.
+    /// The depth in use.
     pub(crate) fn depth(&self) -> usize {
         self.setting.depth
     }
 
-    /// Whether threads that wait give way to others before they sleep: asked by one that does.
-    pub(crate) fn gives_way(&mut self) -> bool {
+    /// Whether a waiting thread should yield before it parks. Each call counts as one wait.
+    pub(crate) fn yields(&mut self) -> bool {
         self.window.waits += 1;
-        self.setting.gives_way && self.has_crowd()
+        self.setting.yields && self.is_contended()
     }
 
-    /// Whether so many wait that the processors have no rest.
-    fn has_crowd(&self) -> bool {
-        self.records >= CROWD * PARTS
+    /// Whether there are enough writers to keep all processors busy.
+    fn is_contended(&self) -> bool {
+        self.records >= CONTENTION_MIN * PARTS
     }
 
-    /// Whether one more write may go beside those in flight.
-    pub(crate) fn has_room(&self, flights: usize) -> bool {
-        flights < self.depth()
+    /// Whether another write may be submitted.
+    pub(crate) fn has_room(&self, in_flight: usize) -> bool {
+        in_flight < self.depth()
     }
 
-    /// Why a group of `len` bytes that somebody has waited for since `opened` is to go now, if it is.
+    /// The reason to submit a group of `len` bytes now, if there is one. A caller has waited for it
+    /// since `opened`.
     pub(crate) fn is_due(
         &self,
         now: Duration,
-        flights: usize,
+        in_flight: usize,
         len: usize,
         opened: Duration,
-    ) -> Option<Why> {
+    ) -> Option<SubmitReason> {
         let parts = u32::try_from(self.depth()).unwrap_or(u32::MAX);
-        if flights == 0 {
-            Some(Why::Idle)
+        if in_flight == 0 {
+            Some(SubmitReason::Idle)
         } else if len >= self.target_len() {
-            Some(Why::Size)
+            Some(SubmitReason::Size)
         } else if now.saturating_sub(opened) > self.sync / parts {
-            Some(Why::Age)
+            Some(SubmitReason::Age)
         } else {
             None
         }
     }
 
-    /// How large a group grows while others are in flight, in bytes.
+    /// The size that a group should reach while other writes are in flight, in bytes.
     pub(crate) fn target_len(&self) -> usize {
         let groups = u64::try_from(self.depth()).unwrap_or(u64::MAX).saturating_add(1);
         usize::try_from(self.outstanding / groups).unwrap_or(usize::MAX)
     }
 
-    /// Something waits although nothing may go: the depth is a bound.
-    pub(crate) fn is_bound(&mut self) {
-        self.window.is_bound = true;
+    /// Records that a group is waiting only because the depth has been reached.
+    pub(crate) fn mark_saturated(&mut self) {
+        self.window.is_saturated = true;
     }
 
-    /// A write was submitted; `load` counts it.
+    /// Records a submission. `load` includes it.
     pub(crate) fn submitted(&mut self, now: Duration, load: Load) {
         let outstanding = u64::try_from(load.outstanding).unwrap_or(u64::MAX);
         self.outstanding = smoothed(self.outstanding, outstanding);
-        // A log that was at rest begins a window anew: the rest is no doing of the depth.
-        let is_rested = load.flights <= 1 && now.saturating_sub(self.submitted) > WINDOW_TIME;
-        if is_rested {
+        // Restart the window after an idle period, which says nothing about the depth.
+        let was_idle = load.in_flight <= 1 && now.saturating_sub(self.submitted) > WINDOW_TIME;
+        if was_idle {
             self.records = 0;
         }
-        if self.window.syncs == 0 || is_rested {
+        if self.window.syncs == 0 || was_idle {
             self.window = Window { start: now, ..Window::default() };
         }
-        self.window.flights_max = self.window.flights_max.max(load.flights);
+        self.window.in_flight_max = self.window.in_flight_max.max(load.in_flight);
         self.submitted = now;
     }
 
-    /// A write has ended that took `took`, and so many bytes and records have become durable by it.
+    /// Records a completion that made `bytes` bytes in `records` records durable.
     pub(crate) fn completed(&mut self, now: Duration, took: Duration, bytes: u64, records: u32) {
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         self.sync = Duration::from_nanos(smoothed(nanos(self.sync), nanos(took)));
@@ -262,7 +267,7 @@ impl Pacing {
         self.window.bytes += bytes;
         self.window.syncs += 1;
         let lasted = now.saturating_sub(self.window.start);
-        // What is so much slower needs no further proof.
+        // A candidate that is this much slower needs no full window.
         let is_slow = |trial: &Trial| self.setting == trial.other && lasted > 4 * trial.took;
         let is_over = self.window.syncs >= WINDOW_SYNCS || self.trial.as_ref().is_some_and(is_slow);
         if is_over && lasted >= WINDOW_TIME {
@@ -275,12 +280,13 @@ impl Pacing {
     }
 
     fn window_ended(&mut self, rate: u64, lasted: Duration, window: &Window) {
-        // By those who wait, not by their records: a few may append many each.
-        if !self.has_met_crowd && window.waits >= u64::from(window.syncs) * CROWD {
-            return self.meet_crowd(rate);
+        // Count waiting threads and not records, because a few threads may append many records
+        // each.
+        if !self.has_seen_contention && window.waits >= u64::from(window.syncs) * CONTENTION_MIN {
+            return self.restart_for_contention(rate);
         }
         if let Some(trial) = self.trial.take() {
-            return self.go_on(trial, rate, lasted);
+            return self.continue_trial(trial, rate, lasted);
         }
         let is_other = rate > self.rate.saturating_mul(2) || rate < self.rate / 2;
         let was_other = std::mem::replace(&mut self.was_other, is_other);
@@ -288,32 +294,32 @@ impl Pacing {
             return;
         }
         if is_other {
-            // Another load: what was found is worth less.
-            (self.depth_pause, self.way_pause) = (Pause::SHORTEST, Pause::SHORTEST);
-            self.setting.gives_way &= rate > self.rate;
+            // The load has changed, so earlier results are less reliable.
+            (self.depth_pause, self.yield_pause) = (Pause::SHORTEST, Pause::SHORTEST);
+            self.setting.yields &= rate > self.rate;
         }
         self.rate = rate;
         self.depth_pause.pass();
-        self.way_pause.pass();
+        self.yield_pause.pass();
         if let Some(other) = self.next_to_try(window) {
             self.trial = Some(Trial { present: self.setting, other, lead: 0, took: lasted });
             self.setting = other;
         }
     }
 
-    /// The first crowd of threads has come: what was found for fewer says nothing of it.
-    fn meet_crowd(&mut self, rate: u64) {
-        let depth = if self.is_fixed { self.depth() } else { DEPTH_FIRST_OF_CROWD };
-        (self.setting, self.trial) = (Setting { depth, gives_way: false }, None);
-        (self.depth_pause, self.way_pause) = (Pause::SHORTEST, Pause::OVER);
-        (self.rate, self.was_other, self.has_met_crowd) = (rate, false, true);
+    /// Restarts the search at the first contention. Results for fewer threads do not apply.
+    fn restart_for_contention(&mut self, rate: u64) {
+        let depth = if self.is_fixed { self.depth() } else { CONTENDED_DEPTH_INITIAL };
+        (self.setting, self.trial) = (Setting { depth, yields: false }, None);
+        (self.depth_pause, self.yield_pause) = (Pause::SHORTEST, Pause::OVER);
+        (self.rate, self.was_other, self.has_seen_contention) = (rate, false, true);
     }
 
-    /// What else is due to be tried, and would make a difference by what was seen last.
+    /// The next candidate, if a trial is due and the last window suggests that it could matter.
     fn next_to_try(&self, seen: &Window) -> Option<Setting> {
         let present = self.setting;
-        if self.way_pause.left == 0 && seen.waits > 0 && self.has_crowd() {
-            return Some(Setting { gives_way: !present.gives_way, ..present });
+        if self.yield_pause.left == 0 && seen.waits > 0 && self.is_contended() {
+            return Some(Setting { yields: !present.yields, ..present });
         }
         let depth = self.other_depth(seen).filter(|_| self.depth_pause.left == 0)?;
         Some(Setting { depth, ..present })
@@ -322,8 +328,8 @@ impl Pacing {
     fn other_depth(&self, seen: &Window) -> Option<usize> {
         let present = self.depth();
         let (greater, smaller) = ((present * 2).min(self.depth_max), present / 2);
-        let up = seen.is_bound && greater > present;
-        let down = smaller > 0 && seen.flights_max > smaller;
+        let up = seen.is_saturated && greater > present;
+        let down = smaller > 0 && seen.in_flight_max > smaller;
         match (up, down) {
             _ if self.is_fixed => None,
             (true, _) if self.up || !down => Some(greater),
@@ -332,8 +338,8 @@ impl Pacing {
         }
     }
 
-    /// A window of a trial has ended.
-    fn go_on(&mut self, mut trial: Trial, rate: u64, lasted: Duration) {
+    /// Evaluates a window of the running trial.
+    fn continue_trial(&mut self, mut trial: Trial, rate: u64, lasted: Duration) {
         if self.setting == trial.present {
             (self.setting, self.rate, trial.took) = (trial.other, rate, lasted);
         } else {
@@ -353,10 +359,10 @@ impl Pacing {
         let is_better = outcome == Outcome::Won;
         self.setting = if is_better { trial.other } else { trial.present };
         if trial.other.depth == trial.present.depth {
-            return self.way_pause.begin(outcome);
+            return self.yield_pause.begin(outcome);
         }
         self.depth_pause.begin(outcome);
-        // In the same direction once more if that was right.
+        // Continue in the same direction after a win, and reverse after a loss.
         self.up = (trial.other.depth > trial.present.depth) == is_better;
     }
 }
@@ -365,7 +371,7 @@ impl Pause {
     const SHORTEST: Self = Self { left: PAUSE_MIN, len: PAUSE_MIN };
     const OVER: Self = Self { left: 0, len: PAUSE_MIN };
 
-    /// A trial has ended.
+    /// Starts the pause after a trial.
     fn begin(&mut self, outcome: Outcome) {
         self.len = match outcome {
             Outcome::Won => PAUSE_MIN,
@@ -375,13 +381,13 @@ impl Pause {
         self.left = self.len;
     }
 
-    /// A window has ended.
+    /// Counts one window.
     fn pass(&mut self) {
         self.left = self.left.saturating_sub(1);
     }
 }
 
-/// An eighth of the way from `old` to `new`; all of it from nothing.
+/// An exponential moving average with weight 1/8. The first sample replaces the initial 0.
 fn smoothed(old: u64, new: u64) -> u64 {
     if old == 0 { new } else { old - old / 8 + new / 8 }
 }

@@ -6,6 +6,7 @@ mod idle;
 mod large_appends;
 mod pinned_records;
 mod reserve_segment;
+mod segment_sizing;
 mod shared_disk;
 mod size_cap;
 mod tickets;

@@ -198,7 +198,8 @@ fn a_fault_while_using_the_reserve_loses_nothing() {
 fn a_new_log_opens_with_a_reserve_segment() {
     let disk = SimulatedDisk::new(1);
     // The segment is too large for the background worker to have finished it by chance.
-    let options = Options { segment_size: 16 << 20, ..Options::default() };
+    let options =
+        Options { segment_size_min: 16 << 20, segment_size: 16 << 20, ..Options::default() };
     let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options).unwrap();
     assert!(wal.stats().preallocated_segments > 0);
 }

@@ -175,7 +175,11 @@ fn assert_resumes_after_trim(wal: &Wal) {
     let last = wal.last();
     wal.trim(last);
     assert!(fill(wal).is_full());
-    assert!(wal.last().0 > last.0 + wal.segment_size() / 9000, "from {last} to {}", wal.last());
+    assert!(
+        wal.last().0 > last.0 + wal.stats().segment_size / 9000,
+        "from {last} to {}",
+        wal.last()
+    );
     assert_eq!(wal.stats().preallocated_segments, 1, "the reserve segment is restored");
 }
 

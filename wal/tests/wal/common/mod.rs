@@ -54,6 +54,8 @@ impl Family {
 }
 
 thread_local! {
+/// Whether segments grow and shrink between 64 KiB and 1 MiB.
+static RESIZING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
     /// See [`Options::depth_max`].
     static DEPTH_MAX: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
     /// See [`Options::compress`].
@@ -74,6 +76,12 @@ pub(crate) fn set_compress(compress: bool) {
     COMPRESS.set(compress);
 }
 
+/// Lets the logs of this thread resize their segments, and adds large records and idle periods to
+/// the workload.
+pub(crate) fn set_resizing(resizing: bool) {
+    RESIZING.set(resizing);
+}
+
 /// Picks the tail hint interval for the logs that this thread opens, possibly turning hints off.
 fn choose_tail_hint_interval(number: u64) {
     TAIL_HINT_INTERVAL.set([8 << 10, 0, 4 << 10, 16 << 10][Random::new(number).index(4)]);
@@ -82,7 +90,8 @@ fn choose_tail_hint_interval(number: u64) {
 /// Returns options with small segments, so that a short workload fills many of them.
 pub(crate) fn options() -> Options {
     Options {
-        segment_size: 64 << 10,
+        segment_size: if RESIZING.get() { 1 << 20 } else { 64 << 10 },
+        segment_size_min: if RESIZING.get() { 64 << 10 } else { 4 << 30 },
         preallocated_segments: 1,
         group_size_max: 8 << 10,
         pending_size_max: 32 << 10,
@@ -158,6 +167,10 @@ pub(crate) fn work(
             3 => tolerate(wal.prepare(true))?,
             4 => truncate(&wal, random, model)?,
             5 => disk.set_full(random.below(3) == 0),
+            6..=8 if RESIZING.get() => {
+                disk.advance_clock(std::time::Duration::from_secs(11));
+                tolerate(wal.prepare(true))?;
+            }
             _ => append(&wal, random, model)?,
         }
     }
@@ -183,7 +196,8 @@ fn append(wal: &Wal, random: &mut Random, model: &mut Model) -> Result<(), Error
     let count = 1 + random.below(3);
     let payloads: Vec<Vec<u8>> = (0..count)
         .map(|_| {
-            let mut payload = vec![0; random.index(3000)];
+            let is_large = RESIZING.get() && random.below(16) == 0;
+            let mut payload = vec![0; random.index(if is_large { 120_000 } else { 3000 })];
             // With compression, make half of each payload compressible.
             let noise = if COMPRESS.get() { payload.len() / 2 } else { payload.len() };
             random.fill(&mut payload[..noise]);

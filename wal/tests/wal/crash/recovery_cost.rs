@@ -21,7 +21,7 @@ fn after_a_kill_headers_are_read_and_at_most_one_segment() {
     // The large segment is read in several slices.
     let cases = [(SEGMENT, 100), (SEGMENT, 5000), (SEGMENT, 40_000), (9 << 20, 10_000_u64)];
     for (segment_size, records) in cases {
-        let options = || Options { segment_size, ..options() };
+        let options = || Options { segment_size, segment_size_min: segment_size, ..options() };
         let disk = SimulatedDisk::new(9);
         let (wal, _) = Wal::open(disk.clone(), Path::new("/log"), options()).unwrap();
         for number in 0..records {
@@ -74,7 +74,7 @@ fn after_a_kill_headers_are_read_and_at_most_one_segment() {
 fn a_failed_write_is_rewritten_after_the_segment_size_shrank() {
     let disk = SimulatedDisk::new(3);
     let open = |segment_size| {
-        let options = Options { segment_size, ..options() };
+        let options = Options { segment_size, segment_size_min: segment_size, ..options() };
         Wal::open(disk.mount(), Path::new("/log"), options).unwrap().0
     };
     let wal = open(4 << 20);

@@ -233,7 +233,11 @@ fn the_last_group_is_proven_durable_even_if_no_marker_fits() {
 #[test]
 fn small_groups_are_not_read_one_by_one() {
     let disk = disk(5);
-    let options = || strandline_wal::Options { segment_size: 2 << 20, ..options() };
+    let options = || strandline_wal::Options {
+        segment_size: 2 << 20,
+        segment_size_min: 2 << 20,
+        ..options()
+    };
     let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options()).unwrap();
     while wal.last() < Lsn(500) {
         write(&wal, b"a group of its own");

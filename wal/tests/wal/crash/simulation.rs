@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::common::sweep::{extent, stride};
-use crate::common::{Family, Model, check, flip, misdirect, run, set_compress, work};
+use crate::common::{Family, Model, check, flip, misdirect, run, set_compress, set_resizing, work};
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
 fn number(name: &str, otherwise: u64) -> u64 {
@@ -20,6 +20,7 @@ fn random_faults_lose_no_acknowledged_record() {
     let (mut acknowledged, mut crashes) = (0, 0);
     for seed in first..first + count {
         set_compress(seed.is_multiple_of(3));
+        set_resizing(seed % 5 < 2);
         match run(seed) {
             Ok(outcome) => {
                 acknowledged += outcome.acknowledged;
@@ -40,6 +41,7 @@ fn random_faults_lose_no_acknowledged_record() {
 fn a_seed_is_deterministic() {
     for seed in 1..20 {
         set_compress(seed > 10);
+        set_resizing(seed % 5 == 0);
         let once = run(seed).unwrap().event_hash;
         assert_eq!(once, run(seed).unwrap().event_hash, "seed {seed}");
     }
@@ -55,6 +57,12 @@ fn every_fault_at_every_operation_of_a_workload() {
 fn every_fault_at_every_operation_of_a_compressed_workload() {
     set_compress(true);
     every_fault_at_every_operation(stride(131, 41));
+}
+
+#[test]
+fn every_fault_at_every_operation_of_a_resizing_workload() {
+    set_resizing(true);
+    every_fault_at_every_operation(stride(211, 41));
 }
 
 fn every_fault_at_every_operation(stride: usize) {

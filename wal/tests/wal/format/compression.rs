@@ -127,7 +127,12 @@ fn failed_groups_are_rewritten_into_one_segment() {
         };
         let disk = SimulatedDisk::new(6);
         let open = |segment_size| {
-            let options = Options { segment_size, tail_hint_interval: 0, ..options() };
+            let options = Options {
+                segment_size,
+                segment_size_min: segment_size,
+                tail_hint_interval: 0,
+                ..options()
+            };
             Wal::open(disk.mount(), Path::new(DIR), options).unwrap().0
         };
         open(segment_size).close().unwrap();

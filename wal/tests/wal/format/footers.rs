@@ -22,6 +22,7 @@ const RECORDS: u64 = 4000;
 fn open(disk: &Arc<SimulatedDisk>) -> Result<Wal, Error> {
     let options = Options {
         segment_size: SEGMENT,
+        segment_size_min: SEGMENT,
         group_size_max: 16 << 10,
         background: false,
         new_log_id: 7,
@@ -312,7 +313,12 @@ fn a_footer_that_cannot_be_written_is_left_out() {
 #[test]
 fn the_background_worker_writes_footers() {
     let disk = SimulatedDisk::new(3);
-    let options = Options { segment_size: SEGMENT, group_size_max: 16 << 10, ..Options::default() };
+    let options = Options {
+        segment_size: SEGMENT,
+        segment_size_min: SEGMENT,
+        group_size_max: 16 << 10,
+        ..Options::default()
+    };
     let (wal, _) = Wal::open(disk, Path::new(DIR), options).unwrap();
     append(&wal, RECORDS);
     let sealed = u64::try_from(wal.stats().segments_in_use).unwrap() - 1;

@@ -18,6 +18,7 @@ const LEN: usize = 4 * PART_LEN + 5000;
 fn options(compress: bool) -> Options {
     Options {
         segment_size: 1 << 20,
+        segment_size_min: 1 << 20,
         preallocated_segments: 1,
         group_size_max: 512 << 10,
         background: false,

@@ -17,6 +17,8 @@ const BLOCK: u64 = 4096;
 fn options() -> Options {
     Options {
         segment_size: SEGMENT,
+        // Keep the size fixed, also in tests that override it.
+        segment_size_min: 4 << 30,
         tail_hint_interval: INTERVAL,
         background: false,
         new_log_id: 7,

@@ -107,7 +107,7 @@ fn a_record_with_a_reserved_byte_does_not_end_the_log() {
     let group = GroupHeader { body_crc: crc32fast::hash(&body), ..second_group(&disk) };
     disk.corrupt(Path::new(ACTIVE), SECOND, &group.encode(LOG_ID));
     disk.corrupt(Path::new(ACTIVE), SECOND + 64, &body);
-    expect_unknown(&disk, ACTIVE, SECOND + 64 + 9, "others");
+    expect_unknown(&disk, ACTIVE, SECOND + 64 + 9, "other values");
 }
 
 /// Regression test: a group of a newer version after a torn one was missed and then invalidated.

@@ -1,0 +1,178 @@
+//! Writes the marker that proves the tail durable, fences a suspect tail, and closes the log.
+
+use super::preallocation::ignore_full;
+use super::waiters::WakeReason;
+use super::{Shared, lock};
+use crate::disk::io_error;
+use crate::write::Core;
+use crate::{Error, Result};
+
+/// How many segments are tried when the write of a header fails.
+pub(super) const HEADER_ATTEMPTS: usize = 2;
+
+impl Shared {
+    /// Writes a marker after the last group if one is due. A `closing` log always gets one.
+    pub(super) fn write_marker(&self, closing: bool) -> Result<()> {
+        if closing {
+            self.write_footers();
+            if self.lock().core.marker_lacks_segment() {
+                // On a full disk the log is closed without a marker.
+                let _ = self.preallocate_all();
+            }
+        }
+        // The worker may have started a marker of its own in the meantime.
+        let mut state = if closing { self.lock_idle()? } else { self.lock_now() };
+        let Some((write, is_marker)) = state.core.marker(closing) else { return Ok(()) };
+        drop(state);
+        self.perform_and_leave(write)?;
+        if closing && !is_marker {
+            self.wait_for_writes()?;
+            return self.write_marker(true);
+        }
+        Ok(())
+    }
+
+    /// Implements [`Wal::fence`](crate::Wal::fence).
+    pub(crate) fn fence(&self) -> Result<()> {
+        // On a full disk, the next successful append fences the tail.
+        self.seal_while(|core| core.fence().is_needed && !core.fence().is_unreadable)
+            .or_else(ignore_full)
+    }
+
+    /// Seals the active segment and starts the next one, as long as `is_due` holds for the idle log.
+    pub(crate) fn seal_while(&self, is_due: impl Fn(&Core) -> bool) -> Result<()> {
+        let mut failures = 0;
+        loop {
+            let mut state = self.lock_now();
+            let core = &mut state.core;
+            if let Some(error) = core.failure() {
+                return Err(error);
+            }
+            if failures == 0 && !is_due(core) {
+                return Ok(());
+            }
+            if !core.is_idle() {
+                drop(state);
+                self.drain()?;
+                self.wait_for_writes()?;
+                continue;
+            }
+            let (write, rewrites) = (core.seal_active(), core.counters().rewrites);
+            drop(state);
+            let Some(write) = write else {
+                let preallocated = self.preallocate_all();
+                if !self.lock().core.pool().has_unreserved() {
+                    preallocated.map_err(|error| self.space_error(error))?;
+                }
+                continue;
+            };
+            let result = self.perform_and_leave(write);
+            self.wait_for_writes()?;
+            let has_failed = self.lock().core.counters().rewrites > rewrites;
+            failures = if has_failed { failures + 1 } else { 0 };
+            if failures == HEADER_ATTEMPTS {
+                let source =
+                    std::io::Error::other("the header could not be written in two segments");
+                return result.and(Err(io_error("segment start", &self.dir, 0, source)));
+            }
+        }
+    }
+
+    /// Implements [`Wal::close`](crate::Wal::close).
+    pub(crate) fn close(&self) -> Result<()> {
+        let mut state = self.lock();
+        let failure = state.core.failure();
+        if let Some(Error::Closed) = failure {
+            return Ok(());
+        }
+        state.core.begin_close();
+        drop(state);
+        let flushed = match failure {
+            None => self.drain().and_then(|()| self.wait_for_writes()),
+            Some(_) => Ok(()),
+        };
+        let marked = flushed.and_then(|()| self.write_marker(true));
+        // Close under the same lock that finds the log idle. A write that another thread started in
+        // between could land in a directory that another process owns by then.
+        let (idle, mut state) = match self.lock_idle() {
+            Ok(state) => (Ok(()), state),
+            Err(error) => (Err(error), self.lock()),
+        };
+        let failure = state.core.failure();
+        state.core.close();
+        state.worker.detach();
+        let waiters = state.waiters.take_all();
+        drop(state);
+        waiters.wake(WakeReason::Retry);
+        // Wait for threads that create or replace files before releasing the directory.
+        self.preallocator.wait_until_idle();
+        drop(self.lock_layout());
+        drop(lock(&self.dir_lock).take());
+        marked.and(idle).and(failure.map_or(Ok(()), Err))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use crate::disk::SimulatedDisk;
+    use crate::{Options, Wal};
+
+    /// The marker for an idle tail is still in flight when the log is closed.
+    #[test]
+    fn an_idle_marker_does_not_replace_the_closing_marker() {
+        let disk = SimulatedDisk::new(1);
+        let (wal, _) = Wal::open(disk.clone(), Path::new("/log"), Options::default()).unwrap();
+        // Otherwise the worker would still be creating segments when the log is reopened.
+        wal.prepare(false).unwrap();
+        let lsn = wal.append(b"last").unwrap();
+        wal.wait(lsn).unwrap();
+        let shared = &wal.shared;
+        // Either this call or the worker starts the marker.
+        let begun = shared.lock().core.marker(false);
+        std::thread::scope(|scope| {
+            let closing = scope.spawn(|| shared.write_marker(true));
+            // Give the other thread time to run into the marker in flight.
+            std::thread::sleep(std::time::Duration::from_millis(20));
+            begun.into_iter().for_each(|(write, _)| shared.perform(write).unwrap());
+            closing.join().unwrap().unwrap();
+        });
+        disk.kill();
+        let (_, recovery) = Wal::open(disk, Path::new("/log"), Options::default()).unwrap();
+        assert!(recovery.closed, "{recovery:?}");
+    }
+
+    /// Regression: the worker wrote a marker while the groups ended exactly at the scan limit. It
+    /// panicked, and left a hole before the next group.
+    #[test]
+    fn a_marker_at_the_scan_limit_waits_for_the_next_tail_hint() {
+        let disk = SimulatedDisk::new(1);
+        let (segment_size, tail_hint_interval) = (4 << 20, 64 << 10);
+        let options = || Options {
+            segment_size,
+            segment_size_min: segment_size,
+            tail_hint_interval,
+            background: false,
+            ..Options::default()
+        };
+        for closing in [false, true] {
+            let disk = disk.fork(1);
+            let (wal, _) = Wal::open(disk.clone(), Path::new("/log"), options()).unwrap();
+            let shared = &wal.shared;
+            let is_at_limit = || shared.lock().core.is_at_scan_limit();
+            while !is_at_limit() {
+                let lsn = wal.append(b"record").unwrap();
+                wal.wait(lsn).unwrap();
+            }
+            shared.write_marker(closing).unwrap();
+            assert!(!is_at_limit(), "a new tail hint was written");
+            shared.write_marker(closing).unwrap();
+            assert!(!shared.lock().core.needs_marker());
+            let last = wal.last();
+            disk.kill();
+            let (_, recovery) = Wal::open(disk.mount(), Path::new("/log"), options()).unwrap();
+            assert_eq!((recovery.last, recovery.closed), (last, closing));
+        }
+    }
+}

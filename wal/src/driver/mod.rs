@@ -1,0 +1,145 @@
+//! Runs the [state machine](crate::write) against a disk, from many threads.
+//!
+//! [`Shared`] is the state behind every handle of a log. The threads that wait for a commit also
+//! perform it ([`commit`]). A [background worker](worker) does everything else.
+
+mod closing;
+mod commit;
+mod preallocation;
+pub(crate) mod scrub_state;
+mod throttle;
+mod truncation;
+pub(crate) mod waiters;
+mod worker;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, PoisonError};
+
+use self::preallocation::Preallocator;
+use self::scrub_state::ScrubState;
+use self::waiters::Waiters;
+use self::worker::{BackgroundWorker, WorkerLink};
+use crate::disk::{Disk, Lock, WriteQueue};
+use crate::recovery::{self, Recovery};
+use crate::segments::{LOCK_FILE, LiveSegment};
+use crate::sync::{Mutex, MutexGuard};
+use crate::write::{AppendLimits, Core};
+use crate::{Lsn, Options, Result};
+
+/// A function that is called with the durable LSN whenever that advances, before the waiting threads
+/// are woken. Several threads may call it at the same time, and an LSN may be repeated.
+pub type DurableHook = Box<dyn Fn(Lsn) + Send + Sync>;
+
+/// The state shared by all handles, readers and threads of one log.
+pub(crate) struct Shared {
+    state: Mutex<State>,
+    queue: Box<dyn WriteQueue>,
+    pub disk: Arc<dyn Disk>,
+    pub dir: PathBuf,
+    pub limits: AppendLimits,
+    pub hook: OnceLock<DurableHook>,
+    preallocator: Preallocator,
+    /// Held during a repair, a truncation or a reset, which must not overlap. It protects the repaired
+    /// segments whose new name may not be durable, which are never recycled.
+    layout: Mutex<Vec<Arc<LiveSegment>>>,
+    scrub_state: Mutex<ScrubState>,
+    /// The directory lock, released when the log is closed.
+    dir_lock: Mutex<Option<Box<dyn Lock>>>,
+}
+
+/// The data under the log's main lock.
+pub(crate) struct State {
+    pub core: Core,
+    pub waiters: Waiters,
+    worker: WorkerLink,
+    /// Whether the threads that commit on behalf of futures have been started.
+    has_leader_threads: bool,
+    /// Whether a non-blocking caller must be woken when a segment becomes available.
+    loop_awaits_segment: bool,
+}
+
+/// Locks a mutex even if a thread panicked while holding it. The core asserts its own invariants.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Shared {
+    /// Locks the directory and recovers the log in it, or creates one.
+    pub(crate) fn recover(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: Options,
+    ) -> Result<(Arc<Self>, Recovery)> {
+        options.validate()?;
+        disk.create_dir_all(dir)?;
+        let dir_lock = disk.lock(&dir.join(LOCK_FILE))?;
+        let queue = if options.events { disk.event_queue()? } else { disk.write_queue()? };
+        let (recovered, recovery) = recovery::recover(&*disk, &*queue, dir, &options)?;
+        let preallocator = Preallocator::new(dir, &disk.list(dir)?);
+        let mut depth_max = disk.profile().depth_max.max(1);
+        if options.depth_max > 0 {
+            depth_max = depth_max.min(options.depth_max);
+        }
+        let limits = AppendLimits::new(&options);
+        let state = State {
+            core: Core::new(options, depth_max, recovered, disk.now()),
+            waiters: Waiters::new(recovery.last),
+            worker: WorkerLink::default(),
+            has_leader_threads: false,
+            loop_awaits_segment: false,
+        };
+        let shared = Shared {
+            state: Mutex::new(state),
+            queue,
+            disk,
+            dir: dir.to_path_buf(),
+            limits,
+            hook: OnceLock::new(),
+            preallocator,
+            layout: Mutex::new(Vec::new()),
+            scrub_state: Mutex::new(ScrubState::default()),
+            dir_lock: Mutex::new(Some(dir_lock)),
+        };
+        Ok((Arc::new(shared), recovery))
+    }
+
+    /// Makes a recovered log ready for appends.
+    pub(crate) fn start(self: &Arc<Self>) -> Result<()> {
+        let (fence, background) = {
+            let core = &self.lock().core;
+            (core.fence(), core.options().background)
+        };
+        // Fence a suspect tail before the caller or the worker can act on the log.
+        if !fence.is_deferred {
+            self.fence()?;
+        }
+        self.preallocate_at_open(background)?;
+        if background {
+            let shared_worker =
+                self.disk.background_worker().map(|slot| slot.get::<BackgroundWorker>());
+            shared_worker.unwrap_or_default().register(self)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    /// Locks the state and advances the core's clock. Every caller that may start or complete a write
+    /// uses this, because the latency of the write is measured with that clock.
+    pub(crate) fn lock_now(&self) -> MutexGuard<'_, State> {
+        let now = self.disk.now();
+        let mut state = self.lock();
+        state.core.tick(now);
+        state
+    }
+
+    pub(crate) fn lock_layout(&self) -> MutexGuard<'_, Vec<Arc<LiveSegment>>> {
+        lock(&self.layout)
+    }
+
+    pub(crate) fn scrub_state(&self) -> MutexGuard<'_, ScrubState> {
+        lock(&self.scrub_state)
+    }
+}

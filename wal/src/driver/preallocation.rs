@@ -1,0 +1,305 @@
+//! Keeps the [segment pool](crate::segments::SegmentPool) filled, and makes appends wait for it.
+//!
+//! A full disk or a log at its size limit refuses appends before accepting them. Both conditions clear
+//! by themselves when space is freed, the log is trimmed or a reader releases a segment.
+
+use std::path::{Path, PathBuf};
+use std::sync::TryLockError;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use super::{Shared, lock};
+use crate::format::segment::{SegmentId, unfinished};
+use crate::segments::create::{Pace, create_segment, unthrottled};
+use crate::sync::Mutex;
+use crate::write::{Append, Refused};
+use crate::{Error, Lsn, Result, canary};
+
+/// How often a blocked append checks whether another thread has finished a segment.
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
+
+/// How often a non-blocking append may fill the pool itself in a log without a worker. One round can
+/// enlarge the segments, and a second can add more of them.
+const PREALLOCATION_ROUNDS: usize = 2;
+
+/// Serializes the creation and removal of segment files.
+pub(super) struct Preallocator {
+    files: Mutex<Files>,
+    /// How many threads wait for the whole pool to be filled.
+    waiting: AtomicU32,
+}
+
+struct Files {
+    next_id: u64,
+    /// Files to remove. Those that cannot be removed stay here and are tried again.
+    removable: Vec<PathBuf>,
+}
+
+impl Preallocator {
+    /// `names` are the files in `dir` after recovery, which leaves unfinished segments to be removed
+    /// here.
+    pub(super) fn new(dir: &Path, names: &[String]) -> Self {
+        let ids =
+            names.iter().filter_map(|name| SegmentId::from_file_name(name).or(unfinished(name)));
+        let removable = names.iter().filter(|name| unfinished(name).is_some());
+        let files = Files {
+            next_id: ids.map(|id| id.0).max().unwrap_or(0) + 1,
+            removable: removable.map(|name| dir.join(name)).collect(),
+        };
+        Self { files: Mutex::new(files), waiting: AtomicU32::new(0) }
+    }
+
+    pub(super) fn has_waiters(&self) -> bool {
+        self.waiting.load(Ordering::Acquire) > 0
+    }
+
+    /// Waits until no thread is creating or removing a file.
+    pub(super) fn wait_until_idle(&self) {
+        drop(lock(&self.files));
+    }
+}
+
+impl Shared {
+    /// Accepts `append`, waiting for the disk or for a segment if necessary. Calls `then` with the
+    /// last LSN while the log is still locked.
+    pub(crate) fn append(&self, mut append: Append<'_>, then: impl FnOnce(Lsn)) -> Result<Lsn> {
+        let mut was_full = false;
+        loop {
+            let mut state = self.lock();
+            let refused = match state.core.append(&mut append) {
+                Ok(lsn) => {
+                    then(lsn);
+                    drop(state);
+                    let is_late = canary::is_on(canary::LSN_READ_LATE);
+                    return Ok(if is_late { self.lock().core.last() } else { lsn });
+                }
+                Err(refused) => refused,
+            };
+            let has_worker = state.worker.is_running();
+            drop(state);
+            let preallocated = match refused {
+                Refused::Error(error) => return Err(error),
+                Refused::Backpressure => {
+                    self.drain()?;
+                    continue;
+                }
+                Refused::NoSegment if has_worker => self.await_segment(),
+                Refused::NoSegment => self.preallocate_all(),
+            };
+            match preallocated {
+                Ok(()) => {}
+                // Try once more, because a log that is out of space may spend its reserve segment.
+                Err(error) if error.is_full() && !was_full => was_full = true,
+                Err(error) => return Err(self.space_error(error)),
+            }
+        }
+    }
+
+    /// Accepts `append`, or returns `None` if that would mean waiting for another thread or the disk.
+    pub(crate) fn try_append(&self, mut append: Append<'_>) -> Result<Option<Lsn>> {
+        let mut rounds = 0;
+        loop {
+            let mut state = self.lock();
+            match state.core.append(&mut append) {
+                Ok(lsn) => return Ok(Some(lsn)),
+                Err(Refused::Error(error)) => return Err(error),
+                Err(Refused::Backpressure) => return Ok(None),
+                Err(Refused::NoSegment) => state.notify_worker(),
+            }
+            if state.core.pool().is_out_of_space() {
+                drop(state);
+                return Err(self
+                    .check_cap()
+                    .err()
+                    .unwrap_or(Error::Full { path: self.dir.clone() }));
+            }
+            if state.worker.is_running() || rounds == PREALLOCATION_ROUNDS {
+                state.loop_awaits_segment =
+                    state.worker.is_running() || state.core.options().events;
+                return Ok(None);
+            }
+            drop(state);
+            rounds += 1;
+            self.preallocate_all().or_else(ignore_full)?;
+        }
+    }
+
+    /// Implements [`Wal::reserve`](crate::Wal::reserve) for `len` bytes of framed records.
+    pub(crate) fn reserve(&self, len: usize) -> bool {
+        let mut state = self.lock();
+        // Without a worker, the append creates its own segments.
+        if !state.worker.is_running() || state.core.reserve(len) {
+            return true;
+        }
+        state.loop_awaits_segment = true;
+        state.notify_worker();
+        false
+    }
+
+    /// Calls the hook if a caller without a completion descriptor waits for a segment that has arrived.
+    /// This is separate from preallocation because the hook may append.
+    pub(super) fn announce_segment(&self) {
+        let mut state = self.lock();
+        let (pool, has_events) = (state.core.pool(), state.core.options().events);
+        let is_news = !has_events && !pool.is_awaited() && !pool.is_failing();
+        if is_news
+            && std::mem::take(&mut state.loop_awaits_segment)
+            && let Some(hook) = self.hook.get()
+        {
+            let acknowledged = state.waiters.acknowledged;
+            state.waiters.hooks += 1;
+            drop(state);
+            hook(acknowledged);
+            self.lock().waiters.hooks -= 1;
+        }
+    }
+
+    /// Waits until the pool has gained a segment, and creates one if no other thread is doing so.
+    ///
+    /// The worker fills the rest of the pool later, at a pace that leaves the disk to commits.
+    fn await_segment(&self) -> Result<()> {
+        // Blocking on the mutex could take several segments, because the worker may win it again.
+        while self.lock().core.pool().is_awaited() {
+            let mut files = match self.preallocator.files.try_lock() {
+                Ok(files) => files,
+                Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+                Err(TryLockError::WouldBlock) => {
+                    std::thread::sleep(POLL_INTERVAL);
+                    continue;
+                }
+            };
+            if self.preallocate_locked(&mut files, &mut unthrottled)? {
+                self.lock().notify_worker();
+            }
+            break;
+        }
+        Ok(())
+    }
+
+    /// Creates the reserve segment of a log that is being opened. A log without a worker gets its
+    /// whole pool.
+    pub(super) fn preallocate_at_open(&self, has_worker: bool) -> Result<()> {
+        if !has_worker {
+            // A log on a full disk still opens and serves reads.
+            return self.preallocate_all().or_else(ignore_full);
+        }
+        if self.lock().core.pool().len() == 0 {
+            // The worker tries again, and the statistics report the failure.
+            let _ = self.preallocate_one(&mut unthrottled);
+        }
+        Ok(())
+    }
+
+    /// Creates every missing segment at full speed.
+    pub(crate) fn preallocate_all(&self) -> Result<()> {
+        self.preallocator.waiting.fetch_add(1, Ordering::AcqRel);
+        let result = loop {
+            match self.preallocate_one(&mut unthrottled) {
+                Ok(true) => {}
+                done => break done.map(drop),
+            }
+        };
+        self.preallocator.waiting.fetch_sub(1, Ordering::AcqRel);
+        result
+    }
+
+    /// Recycles or removes released segments and creates at most one new segment. Returns whether
+    /// more work remains.
+    pub(super) fn preallocate_one(&self, pace: Pace<'_>) -> Result<bool> {
+        self.preallocate_locked(&mut lock(&self.preallocator.files), pace)
+    }
+
+    fn preallocate_locked(&self, files: &mut Files, pace: Pace<'_>) -> Result<bool> {
+        let result = self.refill_pool(files, pace);
+        let mut state = self.lock();
+        if let Err(error) = &result {
+            // A segment that was abandoned because the log has stopped says nothing about the disk.
+            let is_failing = !error.is_full() && state.core.failure().is_none();
+            state.core.pool_mut().set_failing(is_failing);
+        }
+        // An event loop with nothing in flight gets no other wake-up. It learns of a full disk when it
+        // retries. After any other error it keeps waiting, and the worker tries again.
+        let is_news = result.as_ref().map_or_else(Error::is_full, |_| true);
+        if is_news && state.core.options().events && std::mem::take(&mut state.loop_awaits_segment)
+        {
+            drop(state);
+            self.queue.notify();
+        }
+        result
+    }
+
+    fn refill_pool(&self, files: &mut Files, pace: Pace<'_>) -> Result<bool> {
+        {
+            let core = &mut self.lock_now().core;
+            // A stopped log needs no space, and a closed one no longer owns its directory.
+            if core.failure().is_some() {
+                return Ok(false);
+            }
+            files.removable.extend(core.maintain_pool().into_iter().map(|segment| segment.path));
+        }
+        self.remove_files(&mut files.removable)?;
+        let Some(len) = self.next_segment_size() else { return Ok(false) };
+        self.check_cap()?;
+        let log_id = self.lock().core.segments().active().header.log_id;
+        let id = SegmentId(files.next_id);
+        files.next_id += 1;
+        let created = create_segment(&*self.disk, &self.dir, id, len, log_id, pace);
+        let now = self.disk.now();
+        let mut state = self.lock();
+        let pool = state.core.pool_mut();
+        match created {
+            Ok(segment) => pool.add(segment),
+            Err(error) if pool.creation_failed(now, len, error.is_full()) => return Err(error),
+            Err(_) => return Ok(true),
+        }
+        // Another round switches to the staged segments and removes the old ones.
+        let is_staged = pool.staged_size().is_some();
+        drop(state);
+        Ok(is_staged || self.next_segment_size().is_some())
+    }
+
+    /// The size of the next segment to create. If none is needed, clears earlier failures.
+    fn next_segment_size(&self) -> Option<u64> {
+        let core = &mut self.lock().core;
+        let size = core.pool().next_size().filter(|_| core.failure().is_none());
+        if size.is_none() {
+            core.pool_mut().mark_complete();
+        }
+        size
+    }
+
+    fn remove_files(&self, paths: &mut Vec<PathBuf>) -> Result<()> {
+        let before = paths.len();
+        paths.retain(|path| self.disk.remove(path).is_err_and(|error| !error.is_not_found()));
+        if paths.len() < before { self.disk.sync_dir(&self.dir) } else { Ok(()) }
+    }
+
+    /// Returns [`Error::Capped`] if another file would exceed the size limit of the log.
+    fn check_cap(&self) -> Result<()> {
+        let core = &mut self.lock().core;
+        let is_capped = core.pool().is_at_cap(core.segments().file_count());
+        core.pool_mut().set_capped(is_capped);
+        if !is_capped {
+            return Ok(());
+        }
+        Err(Error::Capped {
+            path: self.dir.clone(),
+            size_max: core.options().log_size_max,
+            first: core.first().0,
+            last: core.last().0,
+            held: core.segments().released_count(),
+        })
+    }
+
+    /// Turns the operating system's "no space" into [`Error::Full`].
+    pub(crate) fn space_error(&self, error: Error) -> Error {
+        match error {
+            Error::Io { .. } if error.is_full() => Error::Full { path: self.dir.clone() },
+            error => error,
+        }
+    }
+}
+
+pub(super) fn ignore_full(error: Error) -> Result<()> {
+    if error.is_full() { Ok(()) } else { Err(error) }
+}

@@ -1,0 +1,105 @@
+//! Tracks which finished segments still need a footer.
+//!
+//! A footer proves that a later segment exists, so it may be written only after the header of that
+//! later segment is durable.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::LiveSegment;
+use crate::disk::File;
+use crate::format::footer::Footer;
+use crate::format::segment::{Segment, SegmentHeader};
+
+/// A footer that is ready to be written.
+pub(crate) struct FooterWrite {
+    pub footer: Footer,
+    pub file: Arc<dyn File>,
+    pub offset: u64,
+}
+
+/// The finished segments that have no footer yet.
+#[derive(Default)]
+pub(crate) struct FooterQueue {
+    /// Their sequence numbers, oldest first.
+    sequences: VecDeque<u64>,
+    /// How many of the oldest entries are followed by a durable header.
+    due: usize,
+    /// The most recently finished segment and any later ones in which a write failed, with their
+    /// headers as stored on disk.
+    latest: Vec<(Segment, SegmentHeader)>,
+}
+
+impl FooterQueue {
+    /// Queues the footers that a crash may have prevented: that of the newest `sealed` segment, and
+    /// that of the segment just before the active one if it is `free` now.
+    pub(crate) fn recovered(
+        sealed: Option<&LiveSegment>,
+        free: Option<(Segment, SegmentHeader)>,
+    ) -> Self {
+        let sealed = sealed.map(|sealed| sealed.header.sequence).into_iter();
+        let sequences: VecDeque<u64> =
+            sealed.chain(free.iter().map(|(_, header)| header.sequence)).collect();
+        Self { due: sequences.len(), sequences, latest: Vec::from_iter(free) }
+    }
+
+    /// Queues a segment that has just finished. If a write to it failed, that may have been the
+    /// write of its header, so its predecessor may still be the newest segment on disk.
+    pub(super) fn push_finished(&mut self, segment: Segment, header: SegmentHeader, failed: bool) {
+        if !failed {
+            self.latest.clear();
+        }
+        self.latest.push((segment, header));
+        self.sequences.push_back(header.sequence);
+    }
+
+    /// Queues a sealed segment that a repair has rewritten without its footer.
+    pub(super) fn push_repaired(&mut self, sequence: u64) {
+        self.sequences.push_back(sequence);
+    }
+
+    /// Allows all queued footers to be written, because a later header is durable.
+    pub(super) fn release(&mut self) {
+        self.due = self.sequences.len();
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        self.due > 0
+    }
+
+    /// Takes the next footer to write.
+    ///
+    /// A segment that has left the log needs a footer only if it directly precedes the active one,
+    /// because it would pass for the newest segment if the active one were lost.
+    ///
+    /// The file may be recycled before the footer is written. That is harmless: the footer names the
+    /// old sequence number, and its block never holds groups.
+    pub(super) fn pop(
+        &mut self,
+        sealed: &VecDeque<Arc<LiveSegment>>,
+        active: &SegmentHeader,
+    ) -> Option<FooterWrite> {
+        loop {
+            self.due = self.due.checked_sub(1)?;
+            let sequence = self.sequences.pop_front()?;
+            let latest = self.latest.extract_if(.., |(_, one)| one.sequence == sequence).next();
+            if let Some(at) = sealed.iter().rposition(|one| one.header.sequence == sequence) {
+                let live = &sealed[at];
+                let next = sealed.get(at + 1).map_or(active, |next| &next.header);
+                let footer = Footer::new(&live.header, live.sealed_end(), next, live.index());
+                let file = live.segment.file.clone();
+                return Some(FooterWrite { footer, file, offset: live.groups_end() });
+            }
+            if let Some((segment, header)) = latest {
+                // A footer must cover at least one LSN. Nothing reads this one's index.
+                let end = active.first.max(header.first.next());
+                let footer = Footer::new(&header, end, active, &[]);
+                return Some(FooterWrite {
+                    footer,
+                    offset: segment.groups_end(),
+                    file: segment.file,
+                });
+            }
+        }
+    }
+}

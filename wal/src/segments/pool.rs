@@ -1,0 +1,286 @@
+//! The preallocated segments, ready to become the active one.
+//!
+//! Space is claimed here, ahead of need and away from the commit path. An append is accepted only if
+//! the pool already has the segments for it, so a full disk refuses an append and never fails one that
+//! was accepted. One further segment, the *reserve*, is kept for rewriting groups after a failed write.
+//!
+//! All usable segments have the same size. The log can then plan without knowing which file comes
+//! next, and everything in flight always fits into the reserve. To change the size, the pool *stages*
+//! two segments of the new size, swaps them in at once, and *retires* the old ones.
+
+use std::time::Duration;
+
+use super::sizing::SegmentSizer;
+use crate::Options;
+use crate::format::segment::Segment;
+
+/// A resize needs one segment to write to and the reserve.
+const STAGED_COUNT: usize = 2;
+
+struct FreeSegment {
+    segment: Segment,
+    /// The file may be removed once a header with a higher sequence number is durable. Until then
+    /// recovery expects the records that it held before it was recycled.
+    needed_until: u64,
+}
+
+/// The free segments, and the reason why no more can be created, if any.
+pub(crate) struct SegmentPool {
+    /// Segments of the current size.
+    ready: Vec<FreeSegment>,
+    /// Segments of the size that the log is moving to.
+    staged: Vec<Segment>,
+    /// Segments of a size that is no longer wanted. They wait to be removed.
+    retired: Vec<FreeSegment>,
+    sizer: SegmentSizer,
+    /// How many segments to keep ready, including the reserve.
+    goal: usize,
+    /// How many segments a refused append needed. A large batch may need more than `goal`.
+    wanted: usize,
+    /// Whether an append has been refused since the last attempt to add a segment.
+    is_awaited: bool,
+    /// The number of files that [`Options::log_size_max`] allows.
+    files_max: Option<u64>,
+    /// Whether the last attempt to add a segment found the disk full.
+    is_full: bool,
+    /// Whether it found the log at its size limit.
+    is_capped: bool,
+    /// Whether it failed for another reason.
+    is_failing: bool,
+}
+
+impl SegmentPool {
+    /// Every segment in `free` must be `size` bytes long.
+    pub(crate) fn new(options: &Options, size: u64, free: Vec<Segment>, now: Duration) -> Self {
+        let ready = free.into_iter().map(FreeSegment::unused);
+        let Options { log_size_max, segment_size, .. } = *options;
+        Self {
+            ready: ready.collect(),
+            staged: Vec::new(),
+            retired: Vec::new(),
+            sizer: SegmentSizer::new(options.segment_size_bounds(), size, now),
+            goal: options.preallocated_segments + 1,
+            wanted: 0,
+            is_awaited: false,
+            files_max: (log_size_max > 0).then_some(log_size_max / segment_size),
+            is_full: false,
+            is_capped: false,
+            is_failing: false,
+        }
+    }
+
+    /// The number of usable segments, including the reserve.
+    pub(crate) fn len(&self) -> usize {
+        self.ready.len()
+    }
+
+    /// The size of every usable segment, in bytes.
+    pub(crate) fn segment_size(&self) -> u64 {
+        self.sizer.size()
+    }
+
+    /// Whether there is a segment besides the reserve.
+    pub(crate) fn has_unreserved(&self) -> bool {
+        self.ready.len() > 1
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    pub(crate) fn is_capped(&self) -> bool {
+        self.is_capped
+    }
+
+    pub(crate) fn is_failing(&self) -> bool {
+        self.is_failing
+    }
+
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        self.is_full || self.is_capped
+    }
+
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.is_awaited
+    }
+
+    /// Whether one more file would exceed the size limit of a log that has `other_files` outside the
+    /// pool.
+    pub(crate) fn is_at_cap(&self, other_files: usize) -> bool {
+        let files = u64::try_from(other_files + self.ready.len()).unwrap_or(u64::MAX);
+        self.files_max.is_some_and(|files_max| files >= files_max)
+    }
+
+    /// Takes a segment to become the active one.
+    pub(crate) fn take(&mut self) -> Option<Segment> {
+        self.ready.pop().map(|free| free.segment)
+    }
+
+    /// The size of the next segment to create, or `None` if the pool is complete.
+    pub(crate) fn next_size(&self) -> Option<u64> {
+        // The reserve comes before a resize: without it, one failed write stops the log.
+        match self.is_resizing() && !self.ready.is_empty() {
+            true => (self.staged.len() < STAGED_COUNT).then_some(self.sizer.target()),
+            false => (self.ready.len() < self.goal.max(self.wanted)).then_some(self.sizer.size()),
+        }
+    }
+
+    /// The bytes that must be created after the next segment before that segment becomes usable.
+    pub(crate) fn bytes_after_next(&self) -> u64 {
+        let is_first_staged = self.is_resizing() && self.staged.is_empty();
+        if is_first_staged { self.sizer.target() } else { 0 }
+    }
+
+    /// Adds a newly created segment. The wanted size may have changed while it was being created.
+    pub(crate) fn add(&mut self, segment: Segment) {
+        self.is_awaited = false;
+        if segment.len == self.sizer.size() {
+            self.ready.push(FreeSegment::unused(segment));
+        } else {
+            self.staged.push(segment);
+            self.retire_stale_staged();
+        }
+    }
+
+    /// Whether the pool would accept this used segment for recycling.
+    pub(super) fn has_room_for(&self, segment: &Segment) -> bool {
+        // Keeping twice the goal absorbs a burst without creating and removing files in turn.
+        segment.len == self.sizer.size() && self.ready.len() < 2 * self.goal
+    }
+
+    pub(super) fn recycle(&mut self, segment: Segment, needed_until: u64) {
+        self.is_awaited = false;
+        self.ready.push(FreeSegment { segment, needed_until });
+    }
+
+    /// Takes the retired segments that can be removed, given the sequence number of the newest
+    /// durable header.
+    pub(super) fn take_retired(&mut self, durable_sequence: u64) -> Vec<Segment> {
+        let removable = self.retired.extract_if(.., |free| free.needed_until < durable_sequence);
+        removable.map(|free| free.segment).collect()
+    }
+
+    pub(crate) fn retired_bytes(&self) -> u64 {
+        self.retired.iter().map(|free| free.segment.len).sum()
+    }
+
+    /// Records that an append was refused because it needs `count` segments besides the reserve.
+    pub(crate) fn request(&mut self, count: usize) {
+        // During a resize the count refers to a size that is about to be replaced.
+        self.wanted = if self.is_resizing() { 0 } else { count + 1 };
+        self.is_awaited = true;
+    }
+
+    /// Records that nothing is missing, which clears every earlier failure.
+    pub(crate) fn mark_complete(&mut self) {
+        (self.is_full, self.is_capped, self.is_failing) = (false, false, false);
+        self.cancel_request();
+    }
+
+    /// Records whether the log is at its size limit.
+    pub(crate) fn set_capped(&mut self, is_capped: bool) {
+        self.is_capped = is_capped;
+        if is_capped {
+            self.cancel_request();
+        }
+    }
+
+    pub(crate) fn set_failing(&mut self, is_failing: bool) {
+        self.is_failing = is_failing;
+    }
+
+    /// Records that a segment of `len` bytes could not be created. Returns `false` if the failure
+    /// can be ignored, because the disk only lacks the space for an optional resize.
+    pub(crate) fn creation_failed(&mut self, now: Duration, len: u64, is_full: bool) -> bool {
+        let is_staged = len != self.sizer.size();
+        let is_optional = is_staged && !self.abort_resize(now);
+        if is_optional && is_full {
+            return false;
+        }
+        self.is_full = is_full;
+        self.cancel_request();
+        true
+    }
+
+    fn cancel_request(&mut self) {
+        (self.wanted, self.is_awaited) = (0, false);
+    }
+
+    /// Counts `bytes` written to the log towards the write rate.
+    pub(crate) fn record_write(&mut self, now: Duration, bytes: u64) {
+        self.sizer.record_write(now, bytes);
+    }
+
+    /// Reconsiders the segment size for a log with `sealed` sealed segments.
+    pub(crate) fn update_size(&mut self, now: Duration, sealed: usize) {
+        if self.is_awaited {
+            self.sizer.mark_busy(now);
+        }
+        // A full disk keeps a log from writing. That must not be taken for idleness: shrinking would
+        // let the log fill the last free blocks, which the layer above needs in order to trim it.
+        if self.is_full {
+            self.sizer.mark_busy(now);
+        } else {
+            self.sizer.update(now, sealed);
+            self.retire_stale_staged();
+        }
+    }
+
+    /// Starts a resize if one segment cannot hold `len` bytes of records.
+    pub(crate) fn require_capacity(&mut self, len: u64) {
+        self.sizer.require(len);
+        self.retire_stale_staged();
+    }
+
+    fn is_resizing(&self) -> bool {
+        self.sizer.target() != self.sizer.size()
+    }
+
+    /// The new segment size, if a resize only waits for [`finish_resize`](Self::finish_resize).
+    pub(crate) fn staged_size(&self) -> Option<u64> {
+        (self.staged.len() >= STAGED_COUNT).then_some(self.sizer.target())
+    }
+
+    /// Replaces the usable segments with the staged ones.
+    pub(crate) fn finish_resize(&mut self, now: Duration) {
+        assert!(self.staged_size().is_some(), "a resize keeps a reserve segment");
+        self.retired.append(&mut self.ready);
+        self.ready.extend(self.staged.drain(..).map(FreeSegment::unused));
+        self.sizer.finish(now);
+        self.cancel_request();
+    }
+
+    /// Abandons a resize. Returns whether an append waited for it.
+    pub(crate) fn abort_resize(&mut self, now: Duration) -> bool {
+        let was_required = self.sizer.abort(now);
+        self.retire_stale_staged();
+        was_required
+    }
+
+    fn retire_stale_staged(&mut self) {
+        let target = self.sizer.target();
+        let stale = self.staged.extract_if(.., |segment| segment.len != target);
+        self.retired.extend(stale.map(FreeSegment::unused));
+    }
+
+    /// Whether the segment size adapts to the write rate.
+    pub(crate) fn is_adaptive(&self) -> bool {
+        !self.sizer.is_fixed()
+    }
+
+    /// Whether the log has been nearly idle for long enough to give disk space back.
+    pub(crate) fn is_idle(&self, now: Duration) -> bool {
+        self.sizer.is_idle(now)
+    }
+
+    /// Whether the segment size will shrink if the log stays idle.
+    pub(crate) fn can_shrink(&self, sealed: usize) -> bool {
+        self.sizer.size() > self.sizer.floor(sealed)
+    }
+}
+
+impl FreeSegment {
+    fn unused(segment: Segment) -> Self {
+        Self { segment, needed_until: 0 }
+    }
+}

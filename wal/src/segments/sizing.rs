@@ -1,0 +1,194 @@
+//! Chooses the size of new segments from the write rate.
+//!
+//! Small segments keep a small store small. Large segments keep a busy log from spending its time on
+//! creating files. The size therefore moves between two bounds:
+//!
+//! | event | new size |
+//! |---|---|
+//! | two segments' worth is written within [`WINDOW`] | four times the current size |
+//! | an append does not fit | the smallest step that fits it |
+//! | another [`FILES_PER_STEP`] sealed segments accumulate | at least the next step |
+//! | the log has been nearly idle for [`SHRINK_AFTER`] | the smallest size that the file count allows |
+//!
+//! The caller passes the time in. See `docs/decisions/0061-segments-grow-and-shrink.md`.
+
+use std::time::Duration;
+
+use crate::format::frame::BLOCK_LEN;
+use crate::format::segment::segment_capacity;
+
+/// The ratio between consecutive sizes. With the default bounds there are five sizes.
+const GROWTH: u64 = 4;
+/// The period over which written bytes are counted.
+const WINDOW: Duration = Duration::from_secs(5);
+/// The log counts as idle while it writes at most this fraction of a segment per window. The
+/// threshold is far below the one for growth, so that a steady rate settles on one size.
+const IDLE_DIVISOR: u64 = 16;
+/// How long the log must be idle before it shrinks.
+const SHRINK_AFTER: Duration = Duration::from_secs(10);
+/// Every sealed segment holds a file descriptor. A log that grows slowly and is rarely trimmed moves
+/// to the next size after this many files.
+const FILES_PER_STEP: usize = 8;
+/// How long the size stays as it is after the disk has refused a resize.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+
+/// The current segment size, and the size that the log is moving to.
+#[derive(Debug)]
+pub(super) struct SegmentSizer {
+    min: u64,
+    max: u64,
+    size: u64,
+    /// Equal to `size` unless a resize is in progress.
+    target: u64,
+    /// Whether an append waits for the resize. Other resizes are optional.
+    is_required: bool,
+    window_start: Duration,
+    window_bytes: u64,
+    /// The last time at which the log was not idle.
+    busy_at: Duration,
+    /// No optional resize starts before this time.
+    paused_until: Duration,
+}
+
+impl SegmentSizer {
+    pub(super) fn new((min, max): (u64, u64), size: u64, now: Duration) -> Self {
+        assert!((min..=max).contains(&size), "the segment size is within its bounds");
+        Self {
+            min,
+            max,
+            size,
+            target: size,
+            is_required: false,
+            window_start: now,
+            window_bytes: 0,
+            busy_at: now,
+            paused_until: now,
+        }
+    }
+
+    pub(super) fn size(&self) -> u64 {
+        self.size
+    }
+
+    pub(super) fn target(&self) -> u64 {
+        self.target
+    }
+
+    pub(super) fn is_fixed(&self) -> bool {
+        self.min == self.max
+    }
+
+    pub(super) fn is_idle(&self, now: Duration) -> bool {
+        now.saturating_sub(self.busy_at) >= SHRINK_AFTER
+    }
+
+    /// Counts `bytes` written to the log.
+    pub(super) fn record_write(&mut self, now: Duration, bytes: u64) {
+        if now.saturating_sub(self.window_start) > WINDOW {
+            (self.window_start, self.window_bytes) = (now, 0);
+        }
+        self.window_bytes += bytes;
+        if self.window_bytes > self.size / IDLE_DIVISOR {
+            self.mark_busy(now);
+        }
+    }
+
+    pub(super) fn mark_busy(&mut self, now: Duration) {
+        self.busy_at = now;
+    }
+
+    /// The smallest size allowed for a log with this many sealed segments.
+    pub(super) fn floor(&self, sealed: usize) -> u64 {
+        self.steps(self.min).take(sealed / FILES_PER_STEP + 1).last().unwrap_or(self.min)
+    }
+
+    /// The sizes from `from` up to the maximum.
+    fn steps(&self, from: u64) -> impl Iterator<Item = u64> + use<> {
+        let max = self.max;
+        std::iter::successors(Some(from), move |size| (*size < max).then(|| max.min(size * GROWTH)))
+    }
+
+    /// Starts, continues or abandons an optional resize.
+    pub(super) fn update(&mut self, now: Duration, sealed: usize) {
+        if self.is_required || now < self.paused_until {
+            return;
+        }
+        let floor = self.floor(sealed);
+        let is_fast = self.target > self.size || self.window_bytes >= 2 * self.size;
+        self.target = match self.is_idle(now) {
+            _ if floor > self.size => self.max.min(self.size * GROWTH),
+            true => floor,
+            false if is_fast => self.max.min(self.size * GROWTH),
+            false => self.size,
+        };
+    }
+
+    /// Starts a resize if one segment cannot hold `len` bytes of records and a larger size exists.
+    pub(super) fn require(&mut self, len: u64) {
+        let fits = |size: &u64| segment_capacity(*size) >= len + BLOCK_LEN;
+        let needed = self.steps(self.size).find(fits).unwrap_or(self.max);
+        if needed > self.size {
+            (self.target, self.is_required) = (self.target.max(needed), true);
+        }
+    }
+
+    /// Adopts the target size.
+    pub(super) fn finish(&mut self, now: Duration) {
+        if self.target > self.size {
+            self.mark_busy(now);
+        }
+        (self.size, self.is_required) = (self.target, false);
+        (self.window_start, self.window_bytes) = (now, 0);
+    }
+
+    /// Abandons the resize and delays the next optional one. Returns whether an append waited for it.
+    pub(super) fn abort(&mut self, now: Duration) -> bool {
+        (self.target, self.paused_until) = (self.size, now + RETRY_AFTER);
+        std::mem::take(&mut self.is_required)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BOUNDS: (u64, u64) = (256 << 10, 64 << 20);
+
+    /// Writes `rate` bytes per second for ten minutes. Returns the sizes that were adopted.
+    fn sizes(initial: u64, rate: u64) -> Vec<u64> {
+        let mut sizer = SegmentSizer::new(BOUNDS, initial, Duration::ZERO);
+        let mut sizes = Vec::new();
+        for now in (0..60_000).map(|tick| Duration::from_millis(10 * tick)) {
+            sizer.record_write(now, rate / 100);
+            sizer.update(now, 0);
+            if sizer.target() != sizer.size() {
+                sizer.finish(now);
+                sizes.push(sizer.size() >> 10);
+            }
+        }
+        sizes
+    }
+
+    #[test]
+    fn a_steady_rate_settles_on_one_size() {
+        assert_eq!(sizes(BOUNDS.0, 10 << 10), [0; 0]);
+        assert_eq!(sizes(BOUNDS.0, 1 << 20), [1024, 4096]);
+        assert_eq!(sizes(BOUNDS.0, 32 << 20), [1024, 4096, 16384, 65536]);
+        assert_eq!(sizes(BOUNDS.1, 2 << 20), [0; 0]);
+        assert_eq!(sizes(BOUNDS.1, 500 << 10), [256, 1024, 4096]);
+        assert_eq!(sizes(BOUNDS.1, 0), [256]);
+    }
+
+    #[test]
+    fn a_failed_resize_is_not_retried_at_once_unless_an_append_needs_it() {
+        let mut sizer = SegmentSizer::new(BOUNDS, BOUNDS.0, Duration::ZERO);
+        sizer.record_write(Duration::ZERO, 1 << 20);
+        sizer.update(Duration::ZERO, 0);
+        assert!(!sizer.abort(Duration::ZERO));
+        sizer.update(Duration::from_secs(1), 0);
+        assert_eq!(sizer.target(), BOUNDS.0);
+        sizer.require(2 << 20);
+        sizer.update(Duration::from_secs(100), 0);
+        assert_eq!(sizer.target(), 4 << 20);
+    }
+}

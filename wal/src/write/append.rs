@@ -1,0 +1,64 @@
+//! Records on their way into the log. An append is accepted completely or not at all.
+
+use crate::format::frame::GROUP_HEADER_LEN;
+use crate::format::group::{FramedRecord, PendingGroup};
+use crate::format::segment::segment_capacity;
+use crate::{Error, Options};
+
+/// The reason why an append was not accepted. Nothing has changed.
+pub(crate) enum Refused {
+    /// The pool lacks segments. Create one and retry, or report a full disk.
+    NoSegment,
+    /// Too much data waits for the disk. Write some of it and retry.
+    Backpressure,
+    /// The log accepts no more appends.
+    Error(Error),
+}
+
+/// The records of one append, with their checksums already computed.
+pub(crate) enum Append<'a> {
+    /// Small records that share a group with other appends. They are copied under the log's lock.
+    Shared(Vec<FramedRecord<'a>>),
+    /// Records large enough for a group of their own, which is built before the lock is taken. It is
+    /// `None` once the log has accepted the group.
+    Whole(Option<PendingGroup>),
+}
+
+impl Append<'_> {
+    /// The total size of the records, in bytes.
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Append::Shared(records) => records.iter().map(FramedRecord::len).sum(),
+            Append::Whole(group) => group.as_ref().map_or(0, PendingGroup::records_len),
+        }
+    }
+}
+
+/// The size limits of an append, which can be checked without the log's lock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AppendLimits {
+    /// The largest payload, in bytes.
+    pub payload_len_max: usize,
+    /// The size at which a group is sealed, in bytes.
+    group_size_max: usize,
+    /// The largest group of several records, in bytes.
+    group_len_max: usize,
+}
+
+impl AppendLimits {
+    pub(crate) fn new(options: &Options) -> Self {
+        let room = usize::try_from(segment_capacity(options.segment_size)).unwrap_or(usize::MAX);
+        Self {
+            payload_len_max: options.payload_len_max(),
+            group_size_max: options.group_size_max,
+            group_len_max: options.group_size_max.min(room),
+        }
+    }
+
+    /// Whether `count` records of `len` bytes in total get a group of their own, because two such
+    /// appends could not share one.
+    pub(crate) fn is_whole(&self, count: usize, len: usize) -> bool {
+        len > self.group_size_max / 2
+            && (count == 1 || GROUP_HEADER_LEN + len <= self.group_len_max)
+    }
+}

@@ -1,0 +1,76 @@
+//! Keeps recently written groups in memory for readers, and reuses their buffers afterwards.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::Lsn;
+use crate::disk::Buffer;
+use crate::format::group::Group;
+
+/// The memory for recent groups, in bytes. It holds a few of the largest groups, which is enough for
+/// a reader that runs after every sync.
+const RECENT_SIZE_MAX: usize = 4 << 20;
+/// Larger buffers go back to the allocator.
+const POOLED_BUFFER_SIZE_MAX: usize = 2 << 20;
+/// The most buffers kept for reuse.
+const POOLED_BUFFERS_MAX: usize = 8;
+
+/// Unused group buffers.
+#[derive(Default)]
+pub(super) struct BufferPool(Vec<Buffer>);
+
+impl BufferPool {
+    /// Takes any pooled buffer, or allocates one of `capacity` bytes.
+    pub(super) fn take(&mut self, capacity: usize) -> Buffer {
+        self.0.pop().unwrap_or_else(|| Buffer::with_capacity(capacity))
+    }
+
+    /// Takes a pooled buffer that holds at least `len` bytes.
+    pub(super) fn take_at_least(&mut self, len: usize) -> Option<Buffer> {
+        let at = self.0.iter().position(|buffer| buffer.capacity() >= len)?;
+        Some(self.0.swap_remove(at))
+    }
+
+    /// Keeps the buffer for reuse, unless a reader still holds it.
+    pub(super) fn put(&mut self, bytes: Arc<Buffer>) {
+        if let Ok(buffer) = Arc::try_unwrap(bytes)
+            && buffer.capacity() <= POOLED_BUFFER_SIZE_MAX
+            && self.0.len() < POOLED_BUFFERS_MAX
+        {
+            self.0.push(buffer);
+        }
+    }
+}
+
+/// The newest durable groups, oldest first.
+#[derive(Default)]
+pub(super) struct RecentGroups {
+    groups: VecDeque<Group>,
+    /// Their memory, in bytes.
+    size: usize,
+}
+
+impl RecentGroups {
+    /// Adds a group and evicts the oldest ones into `buffers` if the cache is over its limit.
+    pub(super) fn push(&mut self, group: Group, buffers: &mut BufferPool) {
+        self.size += group.memory();
+        self.groups.push_back(group);
+        while self.size > RECENT_SIZE_MAX && self.groups.len() > 1 {
+            let Some(oldest) = self.groups.pop_front() else { break };
+            self.size -= oldest.memory();
+            buffers.put(oldest.bytes);
+        }
+    }
+
+    /// The cached group that contains `lsn`.
+    pub(super) fn find(&self, lsn: Lsn) -> Option<&Group> {
+        let group = self.groups.iter().rfind(|group| group.header.first <= lsn)?;
+        (group.header.end() > lsn).then_some(group)
+    }
+
+    /// Drops the groups that contain records after `last`.
+    pub(super) fn truncate(&mut self, last: Lsn) {
+        let kept = self.groups.partition_point(|group| group.header.end() <= last.next());
+        self.size -= self.groups.drain(kept..).map(|group| group.memory()).sum::<usize>();
+    }
+}

@@ -1,0 +1,782 @@
+//! The state machine of the log: which records are pending, in flight and durable.
+//!
+//! A driver takes writes from [`Core::next_write`], performs them in any order, possibly several at
+//! once, and reports each with [`Core::completed`]. The core decides when a group is sealed and where
+//! it goes.
+//!
+//! ```text
+//! append -> PendingGroups -> InFlightWrites -> durable prefix -> RecentGroups (for readers)
+//! ```
+//!
+//! A record is durable only when all groups up to its own are durable.
+//!
+//! **A failed write is never retried in place**, because a later fsync can succeed without writing the
+//! data. The core stops submitting and waits for the other writes in flight. It then writes every group
+//! from the failed one on into a new segment, from memory. The new header names the first of these
+//! groups, which invalidates whatever the failed writes left in the old segment. If a rewritten group
+//! fails too, the log is poisoned.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::append::{Append, Refused};
+use super::cache::{BufferPool, RecentGroups};
+use super::commit_delay::CommitDelay;
+use super::depth_tuner::{IoDepthTuner, Load, SubmitReason};
+use super::in_flight::{InFlightWrites, WriteKind};
+use super::pending::PendingGroups;
+use super::plan::Plan;
+use super::retry::RetryBudget;
+use super::tail_hints::TailHints;
+use crate::disk::{ALIGNMENT_MAX, Buffer, DurableWrite};
+use crate::format::frame::{BLOCK_LEN, FLAG_CLOSED};
+use crate::format::group::{Group, GroupLocation, PendingGroup};
+use crate::format::segment::{GROUPS_START, Segment, SegmentHeader, segment_capacity};
+use crate::recovery::{Fence, Recovered};
+use crate::segments::{FooterWrite, LiveSegment, SegmentPool, SegmentSet};
+use crate::{Error, Lsn, Options, Result, Space, Stats, canary};
+
+#[derive(Debug)]
+enum Status {
+    Running,
+    /// A write has failed, and the core waits for the others in flight.
+    Draining(Error),
+    Poisoned(Error),
+    Closed,
+}
+
+/// How far the log has progressed. Each LSN is inclusive and at most `last`.
+struct Watermarks {
+    /// The last accepted record.
+    last: Lsn,
+    /// The highest LSN that a caller waits for.
+    wanted: Lsn,
+    durable: Lsn,
+    /// The highest `durable` LSN stored in a group or implied by a header, written or in flight.
+    recorded: Lsn,
+}
+
+/// Where the next group goes in the active segment.
+struct Cursor {
+    offset: u64,
+    /// The hash chain over all earlier groups.
+    chain: u64,
+}
+
+/// The state of an open log. The driver keeps it under one lock.
+pub(crate) struct Core {
+    options: Options,
+    status: Status,
+    /// Whether appends are refused because the log is about to close.
+    is_closing: bool,
+    /// The driver's clock at its last reading.
+    now: Duration,
+    lsns: Watermarks,
+    cursor: Cursor,
+    segments: SegmentSet,
+    pool: SegmentPool,
+    fence: Fence,
+    hints: TailHints,
+    pending: PendingGroups,
+    in_flight: InFlightWrites,
+    retries: RetryBudget,
+    recent: RecentGroups,
+    buffers: BufferPool,
+    tuner: IoDepthTuner,
+    commit_delay: CommitDelay,
+    counters: Stats,
+}
+
+/// Construction and queries.
+impl Core {
+    /// Continues the log `found` on a disk that supports `depth_max` concurrent writes.
+    pub(crate) fn new(options: Options, depth_max: usize, found: Recovered, now: Duration) -> Self {
+        let mut hints =
+            TailHints::new(options.tail_hint_interval, found.last_group, found.scan_limit);
+        let mut room = found.segments.active().groups_end().saturating_sub(found.next_offset);
+        if found.fence.is_needed {
+            hints.stop();
+            room = 0;
+        }
+        let plan = Plan::new(room, options.group_size_max, segment_capacity(found.segment_size));
+        let Recovered { last, recorded, .. } = found;
+        Self {
+            status: Status::Running,
+            is_closing: false,
+            now,
+            lsns: Watermarks { last, wanted: Lsn(0), durable: last, recorded },
+            cursor: Cursor { offset: found.next_offset, chain: found.chain },
+            segments: found.segments,
+            pool: SegmentPool::new(&options, found.segment_size, found.free, now),
+            fence: found.fence,
+            hints,
+            pending: PendingGroups::new(plan),
+            in_flight: InFlightWrites::default(),
+            retries: RetryBudget::default(),
+            recent: RecentGroups::default(),
+            buffers: BufferPool::default(),
+            tuner: IoDepthTuner::new(depth_max, options.depth),
+            commit_delay: CommitDelay::default(),
+            counters: Stats::default(),
+            options,
+        }
+    }
+
+    pub(crate) fn options(&self) -> &Options {
+        &self.options
+    }
+
+    pub(crate) fn segments(&self) -> &SegmentSet {
+        &self.segments
+    }
+
+    pub(crate) fn pool(&self) -> &SegmentPool {
+        &self.pool
+    }
+
+    pub(crate) fn fence(&self) -> Fence {
+        self.fence
+    }
+
+    pub(crate) fn first(&self) -> Lsn {
+        self.segments.first()
+    }
+
+    pub(crate) fn last(&self) -> Lsn {
+        self.lsns.last
+    }
+
+    pub(crate) fn durable(&self) -> Lsn {
+        self.lsns.durable
+    }
+
+    /// The error that every operation returns once the log has stopped.
+    pub(crate) fn failure(&self) -> Option<Error> {
+        match &self.status {
+            Status::Running | Status::Draining(_) => None,
+            Status::Poisoned(error) => Some(Error::Poisoned { reason: error.to_string() }),
+            Status::Closed => Some(Error::Closed),
+        }
+    }
+
+    /// The error for an LSN that is not in the log.
+    pub(crate) fn out_of_range(&self, lsn: Lsn) -> Error {
+        Error::OutOfRange { lsn: lsn.0, first: self.first().0, last: self.lsns.last.0 }
+    }
+
+    fn is_running(&self) -> bool {
+        matches!(self.status, Status::Running)
+    }
+
+    /// Whether nothing is pending or in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.in_flight.is_empty() && self.pending.is_empty()
+    }
+
+    pub(crate) fn has_writes_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
+    /// Whether a group waits that will not grow any more.
+    pub(crate) fn has_full_group(&self) -> bool {
+        self.pending.first_full().is_some()
+    }
+
+    /// The first LSN of the group being filled.
+    pub(crate) fn filling_group(&self) -> Option<Lsn> {
+        self.pending.filling().map(|group| group.first)
+    }
+
+    /// The group that contains `lsn`, if it is still in memory.
+    pub(crate) fn recent_group(&self, lsn: Lsn) -> Option<&Group> {
+        self.recent.find(lsn)
+    }
+
+    /// The space left for groups in the active segment, in bytes.
+    pub(crate) fn room(&self) -> u64 {
+        self.segments.active().groups_end().saturating_sub(self.cursor.offset)
+    }
+
+    /// The counters since the log was opened. [`stats`](Self::stats) adds the current state.
+    pub(crate) fn counters(&self) -> &Stats {
+        &self.counters
+    }
+
+    pub(crate) fn stats(&self) -> Stats {
+        let space = match self.status {
+            Status::Poisoned(_) => Space::Poisoned,
+            _ if self.pool.is_capped() => Space::Capped,
+            _ if self.pool.is_full() => Space::Full,
+            _ => Space::Normal,
+        };
+        Stats {
+            space,
+            depth: self.tuner.depth(),
+            pending_bytes: self.pending.size(),
+            first: self.first(),
+            trimmed: self.segments.trimmed(),
+            live_bytes: self.segments.live_bytes(),
+            segments_in_use: self.segments.sealed().len() + 1,
+            segments_held: self.segments.released_count(),
+            segments_read: self.segments.pinned_count(),
+            preallocated_segments: self.pool.len(),
+            segment_size: self.pool.segment_size(),
+            is_full: self.pool.is_full(),
+            is_failing: self.pool.is_failing(),
+            ..self.counters
+        }
+    }
+
+    /// Advances the clock. It never goes backwards.
+    pub(crate) fn tick(&mut self, now: Duration) {
+        self.now = self.now.max(now);
+    }
+}
+
+/// Accepting appends.
+impl Core {
+    /// Accepts all records of `append` or none, and returns the LSN of the last one.
+    pub(crate) fn append(&mut self, append: &mut Append<'_>) -> std::result::Result<Lsn, Refused> {
+        if let Some(error) = self.failure().or_else(|| self.is_closing.then_some(Error::Closed)) {
+            return Err(Refused::Error(error));
+        }
+        let waiting = self.pending.size();
+        if waiting > 0 && waiting + append.len() > self.options.pending_size_max {
+            return Err(Refused::Backpressure);
+        }
+        self.try_finish_resize();
+        let is_unchecked =
+            canary::is_on(canary::HALF_BATCH_VISIBLE) && matches!(append, Append::Shared(_));
+        match self.pending.segments_needed(append) {
+            Some(count) if count == 0 || count <= self.segments_available() || is_unchecked => {}
+            needed => return Err(self.refuse(append.len(), needed)),
+        }
+        match append {
+            Append::Shared(records) => {
+                for record in records {
+                    if is_unchecked
+                        && self.segments_available() == 0
+                        && self.pending.needs_segment_for(record)
+                    {
+                        return Err(self.refuse(0, Some(1)));
+                    }
+                    self.lsns.last = self.lsns.last.next();
+                    self.pending.push(record, self.lsns.last, &mut self.buffers);
+                }
+            }
+            Append::Whole(group) => {
+                let group = group.take().expect("an append is accepted once");
+                let first = self.lsns.last.next();
+                self.lsns.last.0 += u64::from(group.count);
+                self.pending.push_whole(group, first);
+            }
+        }
+        Ok(self.lsns.last)
+    }
+
+    /// Whether an append of `len` bytes would be answered without waiting for a segment. If not, asks
+    /// the pool for one.
+    pub(crate) fn reserve(&mut self, len: usize) -> bool {
+        if !self.is_running() || self.pool.is_out_of_space() || self.pool.is_failing() {
+            return true;
+        }
+        self.try_finish_resize();
+        match self.pending.segments_for_group(len) {
+            Some(count) if count == 0 || count <= self.segments_available() => true,
+            needed => {
+                self.refuse(len, needed);
+                false
+            }
+        }
+    }
+
+    /// Asks the pool for what an append of `len` bytes lacks: `needed` more segments, or larger ones
+    /// if that is `None`.
+    fn refuse(&mut self, len: usize, needed: Option<usize>) -> Refused {
+        // A batch that spans several segments is better served by larger ones, space permitting.
+        if needed.is_none() || !self.pool.is_full() {
+            self.pool.require_capacity(u64::try_from(len).expect("it is in memory"));
+        }
+        // The pool is complete, but its segments are promised to pending groups.
+        if !self.pending.is_empty() && self.pool.next_size().is_none() {
+            return Refused::Backpressure;
+        }
+        self.pool.request(needed.unwrap_or(1));
+        Refused::NoSegment
+    }
+
+    /// How many segments of the pool a new append may use.
+    fn segments_available(&self) -> usize {
+        let spends_reserve =
+            self.pool.is_out_of_space() && self.segments.may_spend_reserve(&self.pool);
+        let reserved = self.pending.segments_planned() + usize::from(!spends_reserve);
+        self.pool.len().saturating_sub(reserved)
+    }
+
+    /// Takes a pooled buffer for a group of `len` bytes.
+    pub(crate) fn pooled_buffer(&mut self, len: usize) -> Option<Buffer> {
+        self.buffers.take_at_least(len)
+    }
+
+    /// Records that a caller waits for `lsn`.
+    pub(crate) fn want(&mut self, lsn: Lsn) {
+        self.lsns.wanted = self.lsns.wanted.max(lsn.min(self.lsns.last));
+        self.pending.mark_wanted(self.lsns.wanted, self.now);
+    }
+}
+
+/// Submitting and completing writes.
+impl Core {
+    /// Whether [`next_write`](Self::next_write) would return a write.
+    pub(crate) fn can_write(&self) -> bool {
+        self.submit_reason().is_some()
+    }
+
+    /// The next durable write to perform, if one is due.
+    pub(crate) fn next_write(&mut self) -> Option<DurableWrite> {
+        let Some(reason) = self.submit_reason() else {
+            if !self.pending.is_empty() && self.in_flight.depth() >= self.tuner.depth() {
+                self.tuner.mark_saturated();
+            }
+            return None;
+        };
+        if !self.hints_allow(self.pending.next_len()) {
+            return self.tail_hint();
+        }
+        if self.pending.close_front() {
+            return Some(self.start_segment());
+        }
+        let group = self.pending.pop()?;
+        match reason {
+            SubmitReason::Idle => self.counters.submitted_idle += 1,
+            SubmitReason::Size => self.counters.submitted_size += 1,
+            SubmitReason::Age => self.counters.submitted_age += 1,
+        }
+        self.commit_delay.submitted(group.count);
+        let write = self.submit_group(group, 0);
+        if self.pending.has_unplanned_room() {
+            self.pending.use_unplanned_room(self.room(), self.in_flight.group_bytes());
+        }
+        Some(write)
+    }
+
+    /// The reason to submit the next group now, if there is one.
+    fn submit_reason(&self) -> Option<SubmitReason> {
+        let depth = self.in_flight.depth();
+        if !self.may_submit() || !self.tuner.has_room(depth) {
+            return None;
+        }
+        let next = self.pending.front()?;
+        if !self.has_full_group() && next.first > self.lsns.wanted {
+            return None;
+        }
+        let reason = if self.is_next_large() {
+            if depth == 0 { SubmitReason::Idle } else { SubmitReason::Size }
+        } else {
+            self.tuner.is_due(self.now, depth, next.len(), next.wanted_at.unwrap_or(self.now))?
+        };
+        let may_start = match next.new_segment {
+            // Recovery relies on a segment being durable to its end before the next one starts.
+            true => self.in_flight.is_empty() || canary::is_on(canary::SEGMENT_BEGINS_EARLY),
+            // A group beyond the scan limit makes its submitter write the next tail hint first.
+            false => self.hints_allow(self.pending.next_len()) || self.is_tail_hint_due(),
+        };
+        may_start.then_some(reason)
+    }
+
+    /// Whether any further write may start. Recovery relies on a segment's header being durable
+    /// before anything else is written to it.
+    fn may_submit(&self) -> bool {
+        self.is_running()
+            && !self.in_flight.has_header()
+            && self.in_flight.len() < self.tuner.depth_max()
+    }
+
+    /// Whether the next group would gain little from waiting for more records.
+    fn is_next_large(&self) -> bool {
+        let half = self.options.group_size_max / 2;
+        self.has_full_group() || self.pending.filling().is_some_and(|group| group.len() > half)
+    }
+
+    /// The end of the [commit delay](super::commit_delay), if the next group is being delayed.
+    pub(crate) fn delay_until(&self) -> Option<Duration> {
+        let filling = self.pending.filling().filter(|_| self.in_flight.is_empty())?;
+        self.commit_delay.until(self.now, filling.count).filter(|_| !self.is_next_large())
+    }
+
+    /// Records that a thread starts to wait out the commit delay.
+    pub(crate) fn begin_delay(&mut self) {
+        self.commit_delay.begin();
+    }
+
+    /// Ends the commit delay early.
+    pub(crate) fn end_delay(&mut self) {
+        self.commit_delay.end();
+    }
+
+    /// Whether a thread that is about to park should yield the processor first.
+    pub(crate) fn yields(&mut self) -> bool {
+        self.tuner.yields()
+    }
+
+    /// Seals `group` at the cursor and returns its write.
+    fn submit_group(&mut self, group: PendingGroup, flags: u16) -> DurableWrite {
+        let SegmentHeader { log_id, sequence, .. } = self.segments.active().header;
+        let Cursor { offset, chain } = self.cursor;
+        let location = GroupLocation { flags, sequence, offset, durable: self.lsns.durable, chain };
+        let planned = group.len_on_disk();
+        let group = match self.options.compress {
+            false => group.seal(log_id, location),
+            true => group.seal_compressed(log_id, location, self.buffers.take(0)),
+        };
+        let len = group.header.len_on_disk();
+        assert!(len <= planned, "a group takes no more space than was planned");
+        assert!(len <= self.room(), "the plan keeps groups within their segment");
+        assert!(self.hints_allow(len), "no group ends beyond the scan limit");
+        self.pending.return_room(planned - len);
+        self.cursor = Cursor { offset: offset + len, chain: group.header.chain_after() };
+        self.lsns.recorded = self.lsns.recorded.max(self.lsns.durable);
+        if group.header.count > 0 {
+            self.segments.index_group(group.header.first, offset);
+        }
+        self.pool.record_write(self.now, len);
+        self.counters.groups += 1;
+        self.counters.group_bytes.record(len);
+        self.counters.device_bytes += len;
+        self.counters.payload_bytes += group.records_len();
+        let bytes = group.on_disk().clone();
+        self.submit(WriteKind::Group(group), offset, bytes)
+    }
+
+    /// Makes a segment of the pool the active one and returns the write of its header.
+    fn start_segment(&mut self) -> DurableWrite {
+        let first = self.pending.first_full().map_or(self.lsns.last.next(), |group| group.first);
+        let segment = self.pool.take().expect("the plan reserved a segment");
+        let header = self.segments.roll(segment, first, self.cursor.chain);
+        self.submit_header(header)
+    }
+
+    fn submit_header(&mut self, header: SegmentHeader) -> DurableWrite {
+        self.cursor.offset = GROUPS_START;
+        self.hints.restart();
+        self.pending.segment_started();
+        self.fence = Fence { is_needed: self.fence.is_needed, ..Fence::default() };
+        // A segment header implies that everything before it was durable.
+        self.lsns.recorded = self.lsns.recorded.max(self.lsns.durable);
+        self.counters.segments += 1;
+        self.submit(WriteKind::SegmentHeader, 0, Arc::new(header.encode()))
+    }
+
+    fn submit(&mut self, kind: WriteKind, offset: u64, bytes: Arc<Buffer>) -> DurableWrite {
+        let is_hint = matches!(kind, WriteKind::TailHint);
+        let id = self.in_flight.push(kind, bytes.len(), self.now);
+        if !is_hint {
+            let in_flight = self.in_flight.depth();
+            self.counters.depth_max = self.counters.depth_max.max(in_flight);
+            let outstanding = self.in_flight.bytes() + self.pending.size();
+            self.tuner.submitted(self.now, Load { in_flight, outstanding });
+        }
+        DurableWrite { id, file: self.segments.active().segment.file.clone(), offset, bytes }
+    }
+
+    /// Takes the result of a write that this core has handed out.
+    pub(crate) fn completed(&mut self, id: u64, result: Result<()>) {
+        let write = self.in_flight.get_mut(id);
+        let (is_hint, took) = (write.is_tail_hint(), self.now.saturating_sub(write.submitted_at()));
+        let is_ignored = canary::is_on(canary::SYNC_ERROR_IGNORED) && !is_hint;
+        let error = result.err().filter(|_| !is_ignored);
+        write.complete(error.is_none());
+        if canary::is_on(canary::GAP_ACKNOWLEDGED)
+            && let (None, Some(group)) = (&error, write.group())
+        {
+            self.lsns.durable = self.lsns.durable.max(Lsn(group.header.end().0 - 1));
+        }
+        if is_hint {
+            self.retries.hint_completed(error.is_none());
+        }
+        match error {
+            None if is_hint => {
+                self.in_flight.remove_tail_hint();
+                self.hints.hint_written();
+            }
+            None => self.retries.write_succeeded(),
+            Some(error) if self.is_running() => self.status = Status::Draining(error),
+            Some(_) => {}
+        }
+        let (bytes, records) = self.advance_durable();
+        self.counters.syncs += 1;
+        self.counters.sync_micros.record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+        if !is_hint {
+            self.tuner.completed(self.now, took, bytes, records);
+            if self.in_flight.is_empty() {
+                self.commit_delay.completed(self.now, took, records, self.pending.record_count());
+            }
+        }
+        if matches!(self.status, Status::Draining(_)) && !self.in_flight.has_outstanding() {
+            self.rewrite_failed();
+        }
+    }
+
+    /// Retires the durable prefix of the writes in flight. Returns its bytes and its record count.
+    fn advance_durable(&mut self) -> (u64, u32) {
+        let (mut bytes, mut records) = (0, 0_u32);
+        while let Some(kind) = self.in_flight.pop_durable() {
+            let WriteKind::Group(mut group) = kind else {
+                self.fence.is_needed = false;
+                self.segments.header_written();
+                continue;
+            };
+            bytes += group.records_len();
+            records = records.saturating_add(group.header.count);
+            if !canary::is_on(canary::WATERMARK_STANDS_STILL) {
+                self.lsns.durable = self.lsns.durable.max(Lsn(group.header.end().0 - 1));
+            }
+            // Readers use the uncompressed records.
+            if let Some(encoded) = group.encoded.take() {
+                self.buffers.put(encoded);
+            }
+            if group.header.count > 0 {
+                self.hints.group_written(self.segments.active(), group.header);
+                self.recent.push(group, &mut self.buffers);
+            }
+        }
+        (bytes, records)
+    }
+
+    /// Queues everything from the failed write on for a new segment, or poisons the log.
+    fn rewrite_failed(&mut self) {
+        let Status::Draining(error) = std::mem::replace(&mut self.status, Status::Running) else {
+            return;
+        };
+        let failed = self.in_flight.drain_groups();
+        self.hints.stop();
+        self.segments.write_failed(failed.first().map(|group| group.header.first));
+        // Continuing in another segment would leave a gap where the vanished one was.
+        let has_vanished = matches!(error, Error::Vanished { .. });
+        if has_vanished || !self.retries.try_again(&failed) || self.pool.len() == 0 {
+            self.status = Status::Poisoned(error);
+            return;
+        }
+        self.counters.rewrites += 1;
+        // The write that recorded the durable LSN may be among those that failed.
+        self.lsns.recorded = Lsn(0);
+        self.pending.requeue(failed);
+        if self.pending.segments_planned() > self.pool.len() {
+            self.status = Status::Poisoned(error);
+        }
+    }
+}
+
+/// Tail hints and markers, which tell recovery how much of the log was durable.
+impl Core {
+    /// Whether a group of `len` bytes at the cursor stays within the scan limit.
+    fn hints_allow(&self, len: u64) -> bool {
+        self.hints.allows(self.segments.active(), self.cursor.offset + len)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_at_scan_limit(&self) -> bool {
+        self.cursor.offset > GROUPS_START && !self.hints_allow(BLOCK_LEN)
+    }
+
+    pub(crate) fn is_tail_hint_due(&self) -> bool {
+        let end = self.cursor.offset + self.pending.next_len();
+        self.hints.is_due(self.segments.active(), end) && self.may_submit()
+    }
+
+    /// The write of the next tail hint, if one is due.
+    pub(crate) fn tail_hint(&mut self) -> Option<DurableWrite> {
+        self.is_tail_hint_due().then(|| self.submit_tail_hint())
+    }
+
+    fn submit_tail_hint(&mut self) -> DurableWrite {
+        let active = self.segments.active();
+        let mut hint = self.hints.begin(active, self.cursor.offset + self.pending.next_len());
+        if canary::is_on(canary::TAIL_HINT_AHEAD_OF_DISK) && !hint.index.is_empty() {
+            hint.end = self.lsns.last.next();
+        }
+        self.counters.tail_hints += 1;
+        self.submit(WriteKind::TailHint, active.groups_end(), Arc::new(hint.encode()))
+    }
+
+    /// Whether a marker should be written once the log is idle.
+    pub(crate) fn needs_marker(&self) -> bool {
+        self.lsns.recorded < self.lsns.durable
+            && !self.fence.is_deferred
+            && !self.marker_lacks_segment()
+    }
+
+    /// Whether a marker would need a new segment that the pool cannot supply.
+    pub(crate) fn marker_lacks_segment(&self) -> bool {
+        !self.pending.plan().has_room_for_marker() && !self.pool.has_unreserved()
+    }
+
+    /// The next write towards a marker, if the log is idle and needs one or is `closing`.
+    ///
+    /// A marker is an empty group that records the durable LSN. It proves to recovery that the group
+    /// before it was durable. If the segment is full, the next segment's header serves the same
+    /// purpose. A tail hint may have to come first. The flag says whether the write is the marker
+    /// itself; if not, a closing log calls this again.
+    pub(crate) fn marker(&mut self, closing: bool) -> Option<(DurableWrite, bool)> {
+        let is_due = closing || self.lsns.recorded < self.lsns.durable;
+        if !self.is_idle() || !is_due || !self.is_running() || self.fence.is_deferred {
+            return None;
+        }
+        if closing && (self.hints.is_behind(self.segments.active()) || self.is_tail_hint_due()) {
+            return Some((self.submit_tail_hint(), false));
+        }
+        if self.pending.plan().has_room_for_marker() && !self.hints_allow(BLOCK_LEN) {
+            return self.tail_hint().map(|write| (write, false));
+        }
+        if !self.pending.plan_mut().place_marker() {
+            return self.seal_active().map(|write| (write, false));
+        }
+        let buffer = Buffer::with_capacity(ALIGNMENT_MAX);
+        let marker = PendingGroup::new(buffer, self.lsns.last.next(), false);
+        Some((self.submit_group(marker, if closing { FLAG_CLOSED } else { 0 }), true))
+    }
+}
+
+/// Changing the set of segments.
+impl Core {
+    /// Seals the active segment of an idle log and returns the write of the next header. Returns
+    /// `None` if the pool has only the reserve.
+    pub(crate) fn seal_active(&mut self) -> Option<DurableWrite> {
+        assert!(self.is_idle(), "only an idle log is sealed");
+        if !self.is_running() || !self.pool.has_unreserved() {
+            return None;
+        }
+        self.pending.plan_mut().begin_segment();
+        Some(self.start_segment())
+    }
+
+    /// Drops the records after `last` from an idle log.
+    ///
+    /// The next group starts a new segment, whose header makes the truncation durable. Until then a
+    /// restart may bring the dropped records back.
+    pub(crate) fn truncate(&mut self, last: Lsn) -> Result<()> {
+        assert!(self.is_idle(), "only an idle log is truncated");
+        if last >= self.lsns.last {
+            return Ok(());
+        }
+        if last.next() < self.first() || last < self.segments.trimmed() {
+            return Err(self.out_of_range(last));
+        }
+        self.segments.truncate(last);
+        self.recent.truncate(last);
+        self.retries.truncate(last);
+        self.hints.stop();
+        self.pending.plan_mut().end_segment();
+        let Watermarks { last: old_last, wanted, durable, recorded } = &mut self.lsns;
+        for lsn in [old_last, wanted, durable, recorded] {
+            *lsn = last.min(*lsn);
+        }
+        Ok(())
+    }
+
+    /// Drops all records of an idle log and continues at `first`. Returns `None` if the pool is empty.
+    ///
+    /// Returns the write of the new header, and the old segments. The caller passes those to
+    /// [`finish_reset`](Self::finish_reset) once the write is durable.
+    pub(crate) fn reset(&mut self, first: Lsn) -> Option<(DurableWrite, Vec<Arc<LiveSegment>>)> {
+        assert!(self.is_idle(), "only an idle log is reset");
+        let segment = self.pool.take()?;
+        let last = Lsn(first.0 - 1);
+        self.lsns = Watermarks { last, wanted: Lsn(0), durable: last, recorded: last };
+        self.retries.truncate(Lsn(0));
+        self.recent.truncate(Lsn(0));
+        self.pending.plan_mut().begin_segment();
+        let (header, old) = self.segments.reset(segment, first, self.cursor.chain);
+        Some((self.submit_header(header), old))
+    }
+
+    pub(crate) fn finish_reset(&mut self, old: Vec<Arc<LiveSegment>>) {
+        self.segments.finish_reset(old);
+    }
+
+    /// Releases the sealed segments that have no records after `lsn`.
+    pub(crate) fn trim(&mut self, lsn: Lsn) {
+        self.segments.trim(lsn.min(self.lsns.durable));
+    }
+
+    /// Switches to the file that a repair has written in place of a sealed segment.
+    pub(crate) fn replace_segment(&mut self, segment: &Segment, index: &[(Lsn, u64)]) {
+        // If the active segment accepts no more groups, its header may have failed or may predate a
+        // truncation.
+        let is_header_durable = !self.in_flight.has_header() && !self.hints.is_stopped();
+        self.segments.replace(segment, index, is_header_durable);
+    }
+
+    pub(crate) fn next_footer(&mut self) -> Option<FooterWrite> {
+        self.segments.next_footer()
+    }
+
+    pub(crate) fn footer_written(&mut self) {
+        self.counters.footers += 1;
+    }
+
+    /// Refuses further appends, so that closing can make everything accepted so far durable.
+    pub(crate) fn begin_close(&mut self) {
+        self.is_closing = true;
+        self.pool.abort_resize(self.now);
+    }
+
+    /// Stops the log for good. Another process may own the directory from now on.
+    pub(crate) fn close(&mut self) {
+        assert!(self.in_flight.is_empty(), "no write may land after the log is closed");
+        self.status = Status::Closed;
+    }
+}
+
+/// Preallocating and resizing segments.
+impl Core {
+    /// The pool, for the driver to report its attempts to create segments.
+    pub(crate) fn pool_mut(&mut self) -> &mut SegmentPool {
+        &mut self.pool
+    }
+
+    /// Reconsiders the segment size, recycles released segments, and returns the files to remove.
+    pub(crate) fn maintain_pool(&mut self) -> Vec<Segment> {
+        if !self.is_closing {
+            self.pool.update_size(self.now, self.segments.sealed().len());
+        }
+        self.try_finish_resize();
+        self.segments.recycle_into(&mut self.pool)
+    }
+
+    /// Switches to the staged segments if no accepted record depends on the old size.
+    fn try_finish_resize(&mut self) {
+        let Some(size) = self.pool.staged_size() else { return };
+        let is_safe = match size > self.pool.segment_size() {
+            true => self.pending.segments_planned() == 0,
+            // Groups bound for the active segment might not fit into the smaller reserve.
+            false => self.is_idle(),
+        };
+        if is_safe {
+            self.pool.finish_resize(self.now);
+            self.pending.plan_mut().set_capacity(segment_capacity(size));
+        }
+    }
+
+    /// Whether starting a new segment would free a worthwhile amount of disk space: an oversized
+    /// active segment could then be trimmed, and trimmed files could be removed.
+    fn is_worth_sealing(&self) -> bool {
+        let size = self.pool.segment_size();
+        let freed = self.segments.bytes_freed_by_header() + self.pool.retired_bytes();
+        self.pool.is_adaptive() && (self.segments.active().segment.len > size || freed >= size)
+    }
+
+    /// Whether the log will give disk space back if it stays idle.
+    pub(crate) fn can_shrink(&self) -> bool {
+        self.pool.can_shrink(self.segments.sealed().len()) || self.is_worth_sealing()
+    }
+
+    /// Seals the active segment of a log that has been idle for a while, if that frees disk space.
+    /// Returns the write of the next header.
+    pub(crate) fn seal_to_free_space(&mut self) -> Option<DurableWrite> {
+        // A suspect tail is fenced only on request, and a pending resize would retire the new segment.
+        let is_settled = !self.fence.is_needed && self.pool.next_size().is_none();
+        let is_idle = self.is_idle() && self.pool.is_idle(self.now) && !self.is_closing;
+        (is_settled && is_idle && self.is_worth_sealing()).then(|| self.seal_active())?
+    }
+}

@@ -1,0 +1,132 @@
+//! Durable writes that have been handed to the driver.
+//!
+//! Writes complete in any order, but leave the queue in submission order. A group is therefore never
+//! acknowledged before its predecessors. A tail hint stays at the back, so no group waits for it.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::format::group::Group;
+
+/// The content of a write.
+#[derive(Debug)]
+pub(super) enum WriteKind {
+    SegmentHeader,
+    TailHint,
+    Group(Group),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Status {
+    Outstanding,
+    Durable,
+    Failed,
+}
+
+/// One submitted write.
+#[derive(Debug)]
+pub(super) struct Write {
+    id: u64,
+    kind: WriteKind,
+    status: Status,
+    submitted_at: Duration,
+    /// Its size in bytes.
+    len: usize,
+}
+
+impl Write {
+    pub(super) fn is_tail_hint(&self) -> bool {
+        matches!(self.kind, WriteKind::TailHint)
+    }
+
+    pub(super) fn group(&self) -> Option<&Group> {
+        match &self.kind {
+            WriteKind::Group(group) => Some(group),
+            WriteKind::SegmentHeader | WriteKind::TailHint => None,
+        }
+    }
+
+    pub(super) fn submitted_at(&self) -> Duration {
+        self.submitted_at
+    }
+
+    pub(super) fn complete(&mut self, is_durable: bool) {
+        assert_eq!(self.status, Status::Outstanding, "a write completes once");
+        self.status = if is_durable { Status::Durable } else { Status::Failed };
+    }
+}
+
+/// The submitted writes, in submission order.
+#[derive(Default)]
+pub(super) struct InFlightWrites {
+    writes: VecDeque<Write>,
+    next_id: u64,
+}
+
+impl InFlightWrites {
+    pub(super) fn len(&self) -> usize {
+        self.writes.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.writes.is_empty()
+    }
+
+    /// The number of writes that count towards the I/O depth: all but a tail hint.
+    pub(super) fn depth(&self) -> usize {
+        self.writes.len() - usize::from(self.writes.back().is_some_and(Write::is_tail_hint))
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.writes.iter().map(|write| write.len).sum()
+    }
+
+    /// The space that the groups in flight take in their segment, in bytes.
+    pub(super) fn group_bytes(&self) -> u64 {
+        self.writes.iter().filter_map(Write::group).map(|group| group.header.len_on_disk()).sum()
+    }
+
+    /// Whether the header of the active segment is still being written.
+    pub(super) fn has_header(&self) -> bool {
+        matches!(self.writes.front(), Some(Write { kind: WriteKind::SegmentHeader, .. }))
+    }
+
+    /// Whether the disk has yet to report on some write.
+    pub(super) fn has_outstanding(&self) -> bool {
+        self.writes.iter().any(|write| write.status == Status::Outstanding)
+    }
+
+    /// Adds a write of `len` bytes and returns its id.
+    pub(super) fn push(&mut self, kind: WriteKind, len: usize, now: Duration) -> u64 {
+        let id = self.next_id;
+        self.next_id += 1;
+        let write = Write { id, kind, status: Status::Outstanding, submitted_at: now, len };
+        self.writes.insert(self.depth(), write);
+        id
+    }
+
+    pub(super) fn get_mut(&mut self, id: u64) -> &mut Write {
+        let write = self.writes.iter_mut().find(|write| write.id == id);
+        write.expect("only writes in flight complete")
+    }
+
+    /// Removes the tail hint, which need not wait for the writes before it.
+    pub(super) fn remove_tail_hint(&mut self) {
+        self.writes.truncate(self.depth());
+    }
+
+    /// Removes the oldest write if it is durable.
+    pub(super) fn pop_durable(&mut self) -> Option<WriteKind> {
+        self.writes.front().filter(|write| write.status == Status::Durable)?;
+        self.writes.pop_front().map(|write| write.kind)
+    }
+
+    /// Empties the queue after a failure and returns the groups that contain records.
+    pub(super) fn drain_groups(&mut self) -> Vec<Group> {
+        let groups = self.writes.drain(..).filter_map(|write| match write.kind {
+            WriteKind::Group(group) if group.header.count > 0 => Some(group),
+            _ => None,
+        });
+        groups.collect()
+    }
+}

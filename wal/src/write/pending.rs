@@ -1,0 +1,216 @@
+//! Groups that have been accepted but not submitted yet, and their planned place on disk.
+//!
+//! Records are planned when they are appended, at their uncompressed size. The compressed size of a
+//! group is known only when it is submitted. The saved space goes straight back to the plan if the
+//! plan is still in the same segment. Otherwise the waiting groups are planned again just before the
+//! first of them would start a new segment. More space never increases the number of segments needed.
+//!
+//! A group whose write failed keeps its size when it is rewritten. Everything that was in flight in
+//! one segment therefore fits into the reserve segment.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::append::Append;
+use super::cache::BufferPool;
+use super::plan::{Placement, Plan};
+use crate::Lsn;
+use crate::format::group::{FramedRecord, Group, PendingGroup};
+
+/// The initial capacity of a newly allocated group buffer, in bytes.
+const BUFFER_CAPACITY: usize = 32 << 10;
+
+/// The queue of groups that wait for the disk.
+pub(super) struct PendingGroups {
+    /// Groups that will not grow any more, oldest first.
+    full: VecDeque<PendingGroup>,
+    /// The group that new records join.
+    filling: Option<PendingGroup>,
+    /// The size of all waiting records, in bytes.
+    size: usize,
+    plan: Plan,
+    /// Space that compression saved in the active segment after the plan had moved past it.
+    unplanned_room: u64,
+}
+
+impl PendingGroups {
+    pub(super) fn new(plan: Plan) -> Self {
+        Self { full: VecDeque::new(), filling: None, size: 0, plan, unplanned_room: 0 }
+    }
+
+    pub(super) fn size(&self) -> usize {
+        self.size
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.front().is_none()
+    }
+
+    /// The next group to submit.
+    pub(super) fn front(&self) -> Option<&PendingGroup> {
+        self.full.front().or(self.filling.as_ref())
+    }
+
+    pub(super) fn first_full(&self) -> Option<&PendingGroup> {
+        self.full.front()
+    }
+
+    pub(super) fn filling(&self) -> Option<&PendingGroup> {
+        self.filling.as_ref()
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &PendingGroup> {
+        self.full.iter().chain(&self.filling)
+    }
+
+    pub(super) fn record_count(&self) -> u32 {
+        self.iter().map(|group| group.count).fold(0, u32::saturating_add)
+    }
+
+    /// How many segments of the pool are promised to waiting groups.
+    pub(super) fn segments_planned(&self) -> usize {
+        self.iter().filter(|group| group.new_segment).count()
+    }
+
+    /// The most space that the next group takes in the active segment, in bytes.
+    pub(super) fn next_len(&self) -> u64 {
+        self.front().filter(|group| !group.new_segment).map_or(0, PendingGroup::len_on_disk)
+    }
+
+    /// How many further segments `append` needs. `None` if a segment is too small for one of its
+    /// records.
+    pub(super) fn segments_needed(&self, append: &Append<'_>) -> Option<usize> {
+        match append {
+            Append::Shared(records) => {
+                let mut trial = self.plan.clone();
+                records.iter().map(|record| segments_to_place(&mut trial, record.len())).sum()
+            }
+            Append::Whole(_) => self.segments_for_group(append.len()),
+        }
+    }
+
+    /// Like [`segments_needed`](Self::segments_needed), for one group with `len` bytes of records.
+    pub(super) fn segments_for_group(&self, len: usize) -> Option<usize> {
+        let mut trial = self.plan.clone();
+        trial.close_group();
+        segments_to_place(&mut trial, len)
+    }
+
+    /// Whether `record` would start a new segment.
+    pub(super) fn needs_segment_for(&self, record: &FramedRecord<'_>) -> bool {
+        self.plan.clone().place(record.len()) == Placement::NewSegment
+    }
+
+    /// Adds a record with the LSN `lsn`.
+    pub(super) fn push(&mut self, record: &FramedRecord<'_>, lsn: Lsn, buffers: &mut BufferPool) {
+        let placement = self.plan.place(record.len());
+        if placement != Placement::Extend {
+            self.full.extend(self.filling.take());
+        }
+        let filling = self.filling.get_or_insert_with(|| {
+            let new_segment = placement == Placement::NewSegment;
+            PendingGroup::new(buffers.take(BUFFER_CAPACITY), lsn, new_segment)
+        });
+        filling.push(record);
+        self.size += record.len();
+    }
+
+    /// Adds a group that was built outside the lock. It becomes the group being filled.
+    pub(super) fn push_whole(&mut self, mut group: PendingGroup, first: Lsn) {
+        self.plan.close_group();
+        group.first = first;
+        group.new_segment = self.plan.place(group.records_len()) == Placement::NewSegment;
+        self.size += group.records_len();
+        self.full.extend(self.filling.replace(group));
+    }
+
+    /// Records when a caller first waited for a record of the group being filled.
+    pub(super) fn mark_wanted(&mut self, wanted: Lsn, now: Duration) {
+        if let Some(filling) = self.filling.as_mut().filter(|group| group.first <= wanted) {
+            filling.wanted_at.get_or_insert(now);
+        }
+    }
+
+    /// Stops the next group from growing. Returns `true`, once, if a new segment must be started
+    /// before the group is submitted.
+    pub(super) fn close_front(&mut self) -> bool {
+        if self.full.is_empty() {
+            self.plan.close_group();
+            self.full.extend(self.filling.take());
+        }
+        self.full.front_mut().is_some_and(|group| std::mem::take(&mut group.new_segment))
+    }
+
+    /// Takes the oldest full group.
+    pub(super) fn pop(&mut self) -> Option<PendingGroup> {
+        let group = self.full.pop_front()?;
+        self.size -= group.records_len();
+        Some(group)
+    }
+
+    /// Puts the groups of failed writes back at the front, and plans everything from a new segment.
+    pub(super) fn requeue(&mut self, failed: Vec<Group>) {
+        for group in failed.into_iter().rev() {
+            self.size += group.body().len();
+            self.full.push_front(group.unseal(false));
+        }
+        self.plan.end_segment();
+        self.unplanned_room = 0;
+        self.replan();
+    }
+
+    /// Records that a submitted group takes `len` bytes less than planned.
+    pub(super) fn return_room(&mut self, len: u64) {
+        match self.segments_planned() > 0 {
+            true => self.unplanned_room += len,
+            false => self.plan.return_room(len),
+        }
+    }
+
+    /// Whether the next group would start a segment although compression has saved space.
+    pub(super) fn has_unplanned_room(&self) -> bool {
+        self.unplanned_room > 0 && self.front().is_some_and(|group| group.new_segment)
+    }
+
+    /// Plans the waiting groups again, with `room` bytes left in the active segment and `in_flight`
+    /// bytes of groups being written to it.
+    pub(super) fn use_unplanned_room(&mut self, room: u64, in_flight: u64) {
+        let planned = self.segments_planned();
+        self.unplanned_room = 0;
+        self.plan.restart(room, in_flight);
+        self.replan();
+        assert!(self.segments_planned() <= planned, "replanning needs no further segment");
+    }
+
+    fn replan(&mut self) {
+        for group in self.full.iter_mut().chain(&mut self.filling) {
+            self.plan.close_group();
+            let placement = match &group.failed {
+                Some(failed) => self.plan.place_group(failed.len_on_disk()),
+                None => self.plan.place(group.records_len()),
+            };
+            group.new_segment = placement == Placement::NewSegment;
+        }
+        if self.filling.is_none() {
+            self.plan.close_group();
+        }
+    }
+
+    /// Records that a planned segment has become the active one.
+    pub(super) fn segment_started(&mut self) {
+        self.unplanned_room = 0;
+    }
+
+    pub(super) fn plan(&self) -> &Plan {
+        &self.plan
+    }
+
+    /// The plan, for changes that leave the places of waiting groups as they are.
+    pub(super) fn plan_mut(&mut self) -> &mut Plan {
+        &mut self.plan
+    }
+}
+
+fn segments_to_place(plan: &mut Plan, len: usize) -> Option<usize> {
+    plan.fits(len).then(|| usize::from(plan.place(len) == Placement::NewSegment))
+}
