@@ -143,7 +143,7 @@ pub struct GroupReplica {
     prepared_term: u64,
     clock: LeaderClock,
     now: Now,
-    /// Proposals that wait for a membership change to finish.
+    /// Proposals that wait for a membership change to finish, or for the log to preallocate space.
     held: Vec<Queued>,
     /// Reads that wait for the end of the round or for the leader's time.
     reads: Vec<u64>,
@@ -415,6 +415,10 @@ if canary::is_on(canary::FORWARD_RESENT) { self.resend_forwarded(new); }
     fn propose(&mut self, proposals: impl Iterator<Item = Queued>, effects: &mut Effects) {
         let mut offer = Offer::default();
         for queued in proposals {
+            if !self.has_log_space(&offer, &queued.proposal) {
+                self.held.push(queued);
+                continue;
+            }
             let Some(Proposal { entries, waiter }) = self.route(queued, effects) else { continue };
             let len: usize = entries.iter().map(Vec::len).sum();
             if offer.len + len > OFFER_LEN_MAX {
@@ -457,6 +461,14 @@ if canary::is_on(canary::FORWARD_RESENT) { self.resend_forwarded(new); }
             EntryHeader::stamp_time(entry, self.now.wall_ms).expect("the header was checked");
         }
         Some(proposal)
+    }
+
+    /// Whether the log has segments for `proposal` after `offer`. If not, it is preallocating them,
+    /// and its hook starts another round when they are ready.
+    fn has_log_space(&self, offer: &Offer, proposal: &Proposal) -> bool {
+        let len = offer.len + proposal.entries.iter().map(Vec::len).sum::<usize>();
+        let count = offer.entries.len() + proposal.entries.len();
+        !self.is_leader() || self.replica.db().log().reserve(count, len)
     }
 
     fn is_changing_members(&self) -> bool {

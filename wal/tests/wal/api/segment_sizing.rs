@@ -155,7 +155,7 @@ fn an_event_loop_is_woken_when_the_larger_segments_are_ready() {
 fn a_reserved_append_is_accepted_and_the_hook_announces_the_space() {
     let wal = open(&SimulatedDisk::new(1), Options { background: true, ..options() }).unwrap();
     let (sender, woken) = std::sync::mpsc::channel();
-    wal.set_hook(Box::new(move |_| drop(sender.send(()))));
+    wal.set_hook(Box::new(move |_| _ = sender.send(())));
     for len in [500 << 10, options().payload_len_max(), 10, 900 << 10] {
         while !wal.reserve(1, len) {
             woken.recv_timeout(Duration::from_secs(120)).expect("the hook is called");
