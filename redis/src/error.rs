@@ -1,110 +1,105 @@
-//! Why a command is not executed, in Redis' words.
+//! The errors of commands.
 //!
-//! A [`CommandError`] is an answer like any other: the same on every replica, with nothing changed. It is
-//! not an error of the server.
+//! A [`CommandError`] is an ordinary reply: every replica computes the same one, and the command has
+//! changed nothing. A [`Failure::Store`] is a fault of the node.
 
 use std::borrow::Cow;
-use std::fmt;
 
-/// The answer to a write that finds no room among those under way. It may be sent again after a pause.
+use crate::encoding::key::USER_KEY_LEN_MAX;
+
+/// The reply to a write when too many writes are in flight. The client may retry after a pause.
 pub const THROTTLED: &str =
-    "THROTTLED retry_in_ms=50 reason=too much is under way: nothing was done";
+    "THROTTLED retry_in_ms=50 reason=too many writes are in flight; the command was not executed";
 
-/// The answer to a write for which the disk has no room.
+/// The reply to a write when the disk is full.
 pub const DISK_FULL: &str =
-    "MISCONF the disk is full: nothing was written; writes resume by themselves when there is room";
+    "MISCONF the disk is full; nothing was written, and writes resume when space is available";
 
-/// Why a command is not executed. Displayed with its code word, as it goes to the client.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The result of a command handler.
+pub type Result<T = (), E = Failure> = std::result::Result<T, E>;
+
+/// The reason why a command was not executed. It is displayed exactly as the client receives it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CommandError {
-    /// Options that do not fit together, or that do not exist.
+    /// An option is unknown or conflicts with another.
+    #[error("ERR syntax error")]
     Syntax,
-    /// Not a whole number of 64 bits.
+    /// The key holds a different data type than the command works on.
+    #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
+    WrongType,
+    /// A value is not a 64-bit integer.
+    #[error("ERR value is not an integer or out of range")]
     NotInteger,
-    /// Not a floating point number.
+    /// A value is not a floating-point number.
+    #[error("ERR value is not a valid float")]
     NotFloat,
-    /// A result beyond 64 bits.
+    /// The result does not fit in 64 bits.
+    #[error("ERR increment or decrement would overflow")]
     Overflow,
-    /// A result that is not finite.
+    /// The result is not finite.
+    #[error("ERR increment would produce NaN or Infinity")]
     NanOrInfinity,
-    /// A key that must exist does not.
+    /// A required key does not exist.
+    #[error("ERR no such key")]
     NoSuchKey,
-    /// Too few or too many arguments; for the command of this name.
+    /// The named command has too few or too many arguments.
+    #[error("ERR wrong number of arguments for '{0}' command")]
     Arity(String),
-    /// An expiry that cannot be; for the command of this name.
+    /// The expiry time given to the named command is out of range.
+    #[error("ERR invalid expire time in '{0}' command")]
     InvalidExpire(&'static str),
     /// No database has this number.
+    #[error("ERR DB index is out of range")]
     DatabaseOutOfRange,
-    /// A string would be too long.
+    /// A string would exceed the size limit.
+    #[error("ERR string exceeds maximum allowed size (proto-max-bulk-len)")]
     StringTooLong,
-    /// A key is over the limit.
+    /// A key exceeds the size limit.
+    #[error("ERR a key of {len} bytes is over the limit of {USER_KEY_LEN_MAX} bytes")]
     KeyTooLong {
-        /// Its length in bytes.
+        /// The length of the key in bytes.
         len: usize,
     },
-    /// All that a command writes at once is over the limit.
+    /// The arguments are too large for one log entry.
+    #[error("ERR the command is over the limit of {} bytes", strandline_engine::BATCH_LEN_MAX)]
     CommandTooLarge,
-    /// Any other reason, with its code word.
+    /// The command needs more than its [budget](crate::state::budget). This error rolls back the
+    /// whole log entry, including the earlier commands of a transaction.
+    #[error(
+        "ERR the command is over the limit of {limit} {unit}; nothing was changed, so split it \
+         into smaller commands"
+    )]
+    OverBudget {
+        /// The limit that was exceeded.
+        limit: usize,
+        /// The unit of the limit, such as "rows read".
+        unit: &'static str,
+    },
+    /// Any other error. The text starts with the error code.
+    #[error("{0}")]
     Other(Cow<'static, str>),
 }
 
 impl CommandError {
-    /// A reason that has no variant of its own, with its code word.
+    /// Creates an error that has no variant of its own. The text starts with the error code.
     pub const fn other(text: &'static str) -> Self {
         CommandError::Other(Cow::Borrowed(text))
     }
 }
 
-impl fmt::Display for CommandError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Syntax => out.write_str("ERR syntax error"),
-            Self::NotInteger => out.write_str("ERR value is not an integer or out of range"),
-            Self::NotFloat => out.write_str("ERR value is not a valid float"),
-            Self::Overflow => out.write_str("ERR increment or decrement would overflow"),
-            Self::NanOrInfinity => out.write_str("ERR increment would produce NaN or Infinity"),
-            Self::NoSuchKey => out.write_str("ERR no such key"),
-            Self::Arity(name) => {
-                write!(out, "ERR wrong number of arguments for '{name}' command")
-            }
-            Self::InvalidExpire(name) => write!(out, "ERR invalid expire time in '{name}' command"),
-            Self::DatabaseOutOfRange => out.write_str("ERR DB index is out of range"),
-            Self::StringTooLong => {
-                out.write_str("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
-            }
-            Self::KeyTooLong { len } => write!(
-                out,
-                "ERR a key of {len} bytes is over the limit of {} bytes",
-                crate::encoding::key::USER_KEY_LEN_MAX
-            ),
-            Self::CommandTooLarge => write!(
-                out,
-                "ERR what the command writes is over the limit of {} bytes",
-                strandline_engine::BATCH_LEN_MAX
-            ),
-            Self::Other(text) => out.write_str(text),
-        }
-    }
-}
-
-/// What ended a command early: a refusal, or an error of the store.
-#[derive(Debug)]
+/// The reason why a handler returned early.
+#[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// An answer to the client.
-    Refused(CommandError),
-    /// The store cannot go on.
-    Store(strandline_engine::Error),
+    /// The command was rejected, and the client gets an error reply.
+    #[error(transparent)]
+    Refused(#[from] CommandError),
+    /// The storage engine failed or returned malformed data.
+    #[error(transparent)]
+    Store(#[from] strandline_engine::Error),
 }
 
-impl From<CommandError> for Failure {
-    fn from(refusal: CommandError) -> Self {
-        Failure::Refused(refusal)
-    }
-}
-
-impl From<strandline_engine::Error> for Failure {
-    fn from(error: strandline_engine::Error) -> Self {
-        Failure::Store(error)
-    }
+/// Returns the error for stored data that cannot be decoded.
+pub fn malformed(what: &'static str, reason: impl Into<String>) -> strandline_engine::Error {
+    strandline_engine::Error::Malformed { what, offset: 0, reason: reason.into() }
 }

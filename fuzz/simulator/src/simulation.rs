@@ -44,11 +44,7 @@ pub(crate) enum Event {
     /// A message arrives at a node.
     MessageArrives { from: ReplicaId, to: ReplicaId, bytes: Vec<u8> },
     /// A message leaves a node after the sync that it had to wait for.
-    MessageDeparts {
-        from: ReplicaId,
-        lifetime: u64,
-        to: ReplicaId,
-        message: Box<PeerMessage> },
+    MessageDeparts { from: ReplicaId, lifetime: u64, to: ReplicaId, message: Box<PeerMessage> },
     /// A node's transport reports that it could not send a forwarded proposal.
     ForwardNotSent { node: ReplicaId, lifetime: u64, forward: u64 },
     /// A node's apply thread runs its task.
@@ -158,7 +154,6 @@ pub(crate) struct Simulation {
     pub(crate) hash: Hash,
     /// True if events are printed.
     pub(crate) is_traced: bool,
-    
 }
 
 /// The time allowed for settling. An election takes up to a second and a client retry up to two. A
@@ -215,7 +210,7 @@ impl Simulation {
             random: swarm.stream("run"),
             hash: Hash::default(),
             is_traced,
-            
+
             swarm,
         };
         for id in ids {
@@ -367,7 +362,9 @@ impl Simulation {
         match event {
             Event::Tick { node, .. }
             | Event::Work { node, .. }
-            | Event::WriteCompletes { node, .. } | Event::ForwardNotSent { node, .. } | Event::ApplyReports { node, .. }
+            | Event::WriteCompletes { node, .. }
+            | Event::ForwardNotSent { node, .. }
+            | Event::ApplyReports { node, .. }
             | Event::RequestArrives { node, .. }
             | Event::MessageArrives { to: node, .. } => Some(*node),
             _ => None,

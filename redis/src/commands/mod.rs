@@ -1,145 +1,213 @@
-//! The commands: one table of what there is, one file for each family of handlers.
+//! The commands. Each family has its part of the [table](table::COMMANDS) next to its handlers.
 //!
-//! A command is one of three things.
+//! There are three kinds of command:
 //!
-//! - A **read** answers from a view, in the session, at once.
-//! - A **write** is checked in the session, as far as that is possible without looking at the data,
-//!   so that what cannot succeed is refused before it is logged; then it is logged, and executed and
-//!   answered when it is applied. Its check and its execution parse the same arguments with the same
-//!   function.
-//! - A **session** command is about the connection or the server and touches no data.
+//! - A **read** executes at once against a view of the store.
+//! - A **write** is checked as far as that is possible without the data, and then logged. It
+//!   executes, and its reply is produced, when the log entry is applied.
+//! - A **server** command concerns the connection or the server and touches no data.
+//!
+//! The log does not store the command's name, so argument 0 may be empty in a write handler.
 
-mod bits;
-mod counter;
-mod expire;
-mod float;
-mod key;
-mod lcs;
-pub mod numbers;
-pub mod object;
-pub mod pattern;
-mod scan;
-mod strandline;
-mod string;
-mod string_set;
+#[macro_use]
 pub mod table;
-#[cfg(test)]
-mod testing;
-#[cfg(test)]
-mod tests;
 
-pub use pattern::matches as pattern_matches;
+mod collections;
+mod keys;
+mod numbered;
+mod parse;
+mod server;
+mod string;
 
-use std::fmt;
+pub use keys::object;
+pub use parse::pattern::matches as pattern_matches;
+pub use parse::{numbers, pattern};
 
 use crate::encoding::key::USER_KEY_LEN_MAX;
-use crate::error::{CommandError, Failure};
-use crate::resp::{Args, Reply};
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply, parse_integer};
 use crate::state::apply::Apply;
 use crate::state::reader::Reader;
 
 /// Executes a read command.
-pub type ReadHandler =
-    fn(&mut Reader<'_>, Args<'_>, &mut Reply<'_>) -> std::result::Result<(), Failure>;
-/// Refuses a write command that cannot succeed.
-pub type CheckHandler = fn(Args<'_>) -> std::result::Result<(), CommandError>;
-/// Executes a write command. A handler that refuses has changed nothing.
-pub type ApplyHandler =
-    fn(&mut Apply<'_, '_>, Args<'_>, &mut Reply<'_>) -> std::result::Result<(), Failure>;
+pub type ReadHandler = fn(&mut Reader<'_>, Args<'_>, &mut Reply<'_>) -> Result;
+/// Rejects a write command whose arguments are invalid.
+pub type CheckHandler = fn(Args<'_>) -> Result<(), CommandError>;
+/// Executes a write command. If it fails, the caller rolls back its writes and its reply.
+pub type ApplyHandler = fn(&mut Apply<'_, '_>, Args<'_>, &mut Reply<'_>) -> Result;
+
+/// The ACL categories of Redis 7.0, without the leading `@`.
+pub const CATEGORIES: [&str; 21] = [
+    "keyspace",
+    "read",
+    "write",
+    "set",
+    "sortedset",
+    "list",
+    "hash",
+    "string",
+    "bitmap",
+    "hyperloglog",
+    "geo",
+    "stream",
+    "pubsub",
+    "admin",
+    "fast",
+    "slow",
+    "blocking",
+    "dangerous",
+    "connection",
+    "transaction",
+    "scripting",
+];
 
 /// How a command is executed.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub enum Handler {
-    /// From a view.
+    /// Against a view.
     Read(ReadHandler),
     /// Through the log.
     Write {
-        /// Names the command in log entries; part of the format.
+        /// Identifies the command in log entries. It is part of the log format.
         opcode: u16,
-        /// What can be refused before it is logged.
+        /// Runs before the command is logged.
         check: CheckHandler,
-        /// What is done when it is applied.
+        /// Runs when the entry is applied.
         apply: ApplyHandler,
     },
-    /// By the server: a connection or administration command that touches no data. The server looks
-    /// up its handler by name.
+    /// By the server, which looks up its handler by name.
     Server,
 }
 
-impl fmt::Debug for Handler {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(match self {
-            Handler::Read(_) => "Read",
-            Handler::Write { .. } => "Write",
-            Handler::Server => "Server",
-        })
+/// The positions of a command's keys among its arguments.
+#[derive(Clone, Copy, Debug)]
+pub struct Keys {
+    /// The first key, the last key and the step, as in `COMMAND INFO`. A negative last key counts
+    /// from the end, and all zeros mean that no key has a fixed position.
+    pub fixed: (i32, i32, i32),
+    /// Finds the additional keys whose positions depend on the arguments.
+    pub movable: Option<fn(Args<'_>) -> Vec<usize>>,
+}
+
+impl Keys {
+    /// Keys from `first` to `last` in steps of `step`.
+    pub const fn range(first: i32, last: i32, step: i32) -> Self {
+        Self { fixed: (first, last, step), movable: None }
+    }
+
+    /// Adds the keys that `find` returns. It is called with arguments of a valid arity.
+    pub const fn and(self, find: fn(Args<'_>) -> Vec<usize>) -> Self {
+        Self { movable: Some(find), ..self }
     }
 }
 
-/// A command of the table.
+/// Returns the positions of the keys that follow a `numkeys` argument at position `AT`.
+fn counted_keys<const AT: usize>(args: Args<'_>) -> Vec<usize> {
+    let count = args.get(AT).and_then(parse_integer).and_then(|count| usize::try_from(count).ok());
+    let count = count.filter(|count| *count < args.len() - AT).unwrap_or(0);
+    (AT + 1..=AT + count).collect()
+}
+
+/// One row of the command table.
 #[derive(Clone, Copy, Debug)]
 pub struct Command {
-    /// In lower case.
+    /// The name in lower case.
     pub name: &'static str,
-    /// How many arguments, the name included; at least so many if negative.
+    /// The number of arguments including the name. A negative number is a minimum.
     pub arity: i32,
-    /// The flags of `COMMAND INFO`.
+    /// The flags of `COMMAND INFO`, except for `movablekeys`.
     pub flags: &'static [&'static str],
-    /// The first key, the last one (negative: from the end) and the step between keys; zeros for none.
-    pub keys: (i32, i32, i32),
+    /// The positions of the keys.
+    pub keys: Keys,
     /// The group of `COMMAND DOCS`.
     pub group: &'static str,
-    /// What it does.
+    /// How the command is executed.
     pub handler: Handler,
 }
 
 impl Command {
-    /// Whether so many arguments, the name included, are right.
+    /// Returns whether the command accepts `count` arguments, including the name.
     pub fn takes(&self, count: usize) -> bool {
         let wanted = usize::try_from(self.arity.unsigned_abs()).unwrap_or(usize::MAX);
         if self.arity < 0 { count >= wanted } else { count == wanted }
     }
 
-    /// The places of the keys among `count` arguments.
-    pub fn key_places(&self, count: usize) -> impl Iterator<Item = usize> + use<> {
-        let (first, last, step) = self.keys;
-        let count = i64::try_from(count).unwrap_or(i64::MAX);
+    /// Returns the positions of the keys. Invalid arguments may yield fewer keys.
+    pub fn key_positions(&self, args: Args<'_>) -> impl Iterator<Item = usize> + use<> {
+        let (first, last, step) = self.keys.fixed;
+        let count = i64::try_from(args.len()).unwrap_or(i64::MAX);
         let last = if last < 0 { count + i64::from(last) } else { i64::from(last).min(count - 1) };
         let step = usize::try_from(step.max(1)).unwrap_or(1);
         let range = if first == 0 { 1..1 } else { i64::from(first)..last + 1 };
-        range.step_by(step).filter_map(|place| usize::try_from(place).ok())
+        let fixed = range.step_by(step).filter_map(|position| usize::try_from(position).ok());
+        let find = self.keys.movable.filter(|_| self.takes(args.len()));
+        fixed.chain(find.map(|find| find(args)).unwrap_or_default())
     }
 
-    /// Refuses arguments of a wrong number, and keys that are too long.
+    /// Checks the number of arguments and the lengths of the keys.
     ///
     /// # Errors
     ///
-    /// The answer for the client.
-    pub fn check_shape(&self, args: Args<'_>) -> std::result::Result<(), CommandError> {
+    /// The reply for the client.
+    pub fn check_shape(&self, args: Args<'_>) -> Result<(), CommandError> {
         if !self.takes(args.len()) {
             return Err(CommandError::Arity(self.name.to_owned()));
         }
-        for place in self.key_places(args.len()) {
-            let len = args.at(place).len();
-            if len > USER_KEY_LEN_MAX {
-                return Err(CommandError::KeyTooLong { len });
-            }
+        let mut lengths = self.key_positions(args).map(|position| args.at(position).len());
+        match lengths.find(|len| *len > USER_KEY_LEN_MAX) {
+            Some(len) => Err(CommandError::KeyTooLong { len }),
+            None => Ok(()),
         }
-        Ok(())
     }
 
-    /// Whether it is a write whose answer may hold a whole value.
-    pub fn answers_value(&self, args: Args<'_>) -> bool {
+    /// Returns whether this is a write whose reply may contain stored data, and so may be large.
+    pub fn returns_value(&self, args: Args<'_>) -> bool {
         match self.name {
             "getset" | "getdel" | "getex" => true,
+            "lpop" | "rpop" | "lmpop" | "lmove" | "rpoplpush" => true,
+            "spop" | "zpopmin" | "zpopmax" | "zmpop" => true,
             "set" => args.from(3).any(|option| option.eq_ignore_ascii_case(b"get")),
-            "strandline" => strandline::answers_value(args),
+            "strandline" => numbered::returns_value(args),
             _ => false,
         }
     }
 
-    /// Whether it goes through the log.
+    /// Returns whether the command goes through the log.
     pub fn is_write(&self) -> bool {
         matches!(self.handler, Handler::Write { .. })
+    }
+
+    /// Returns the ACL [categories](CATEGORIES) of the command.
+    pub fn categories(&self) -> impl Iterator<Item = &'static str> + '_ {
+        CATEGORIES.into_iter().filter(|category| self.is_in_category(category))
+    }
+
+    /// Returns whether the command belongs to an ACL category, given without the leading `@`.
+    pub fn is_in_category(&self, category: &str) -> bool {
+        let has = |flag| self.flags.contains(&flag);
+        match category {
+            "read" => has("readonly"),
+            "slow" => !has("fast"),
+            "write" | "admin" | "fast" | "blocking" => has(category),
+            "dangerous" => {
+                has("admin")
+                    || matches!(self.name, "keys" | "flushdb" | "flushall" | "swapdb" | "info")
+                    || matches!(self.name, "lastsave" | "sort" | "sort_ro" | "restore")
+            }
+            _ => category == self.group_category(),
+        }
+    }
+
+    /// Returns the category that follows from the group, or an empty string if there is none.
+    fn group_category(&self) -> &'static str {
+        match (self.name, self.group) {
+            ("dbsize" | "flushdb" | "flushall" | "swapdb", _) => "keyspace",
+            ("command" | "wait" | "waitaof" | "readonly" | "readwrite", _) => "connection",
+            (_, "generic") => "keyspace",
+            (_, "sorted-set") => "sortedset",
+            (_, "transactions") => "transaction",
+            (_, "server" | "cluster") => "",
+            (_, group) => group,
+        }
     }
 }

@@ -1,91 +1,92 @@
-//! The sixteen databases: which space each lives in, and how many keys it has.
+//! The sixteen databases with their epochs and key counts, and the counters for collections.
 //!
-//! Emptying a database does not touch its keys. It gives the database a space that was never used,
-//! which takes effect at the entry's index, for all keys at once, in constant time. What lies in
-//! spaces that no database has any more is garbage; it is deleted in slices by entries of its own
-//! (see [`crate::housekeeping`]), and nothing can read it in between. Swapping two databases swaps
-//! their spaces.
+//! Every data key starts with the *epoch* of its database. Flushing a database does not touch its
+//! keys: it assigns an unused epoch, which hides all of them in constant time. Keys of abandoned
+//! epochs are deleted later by [active expiry](crate::state::expiry). Swapping two databases swaps
+//! their epochs.
 //!
-//! This is the machine's own state, changed by entries only. [`Directory`] is its copy for
-//! readers, brought up to date when the entries become visible.
+//! [`Databases`] is part of the machine state, so only log entries change it. [`Directory`] is a
+//! copy for readers, which is updated when those entries become visible.
 //!
 //! ```text
-//! 0        4            8       12    20
-//! +--------+------------+-------+-----+---------+
-//! | version| next space | space | keys| expires | ... 16 times the last three
-//! +--------+------------+-------+-----+---------+
+//! 0         4            8         16             24           32      36     44
+//! +---------+------------+---------+--------------+------------+-------+------+---------+
+//! | version | next epoch | next id | garbage head | garbage end| epoch | keys | expires | ...
+//! +---------+------------+---------+--------------+------------+-------+------+---------+
 //! ```
+//!
+//! The last three fields are repeated for each database. All numbers are little-endian.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use strandline_engine::{Error, Result};
+use strandline_engine::Result;
 
-/// How many databases there are: Redis' default.
+use crate::error::malformed;
+
+/// The number of databases, which is the default of Redis.
 pub const DATABASE_COUNT: usize = 16;
 
-const STATE_VERSION: u32 = 1;
-const HEADER_LEN: usize = 8;
+/// The version of the formats in this module's parent.
+pub const FORMAT_VERSION: u8 = 2;
+const HEADER_LEN: usize = 32;
 const DATABASE_LEN: usize = 20;
-/// Bytes of the encoded state.
+/// The length of the encoded state in bytes.
 pub const STATE_LEN: usize = HEADER_LEN + DATABASE_COUNT * DATABASE_LEN;
 
 /// One database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Database {
-    /// Where its keys lie.
-    pub space: u32,
-    /// How many keys it has; those count that have expired but are not deleted yet.
+    /// The prefix of its data keys.
+    pub epoch: u32,
+    /// The number of keys, including expired keys that have not been deleted yet.
     pub keys: u64,
-    /// How many of them have an expiry.
+    /// The number of keys that have an expiry time.
     pub expires: u64,
 }
 
 /// All databases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Databases {
-    /// By number.
     list: [Database; DATABASE_COUNT],
-    /// The smallest space that was never used.
-    ///
-    /// Invariant: above every space in `list`.
-    next_space: u32,
+    /// The smallest unused epoch. It is greater than every epoch in `list`.
+    next_epoch: u32,
+    /// The smallest unused collection id. Id 0 is reserved for the garbage queue.
+    next_id: u64,
+    /// The occupied positions of the queue of deleted collections.
+    pub(crate) garbage: Range<u64>,
 }
 
 impl Default for Databases {
     fn default() -> Self {
-        let mut list = [Database { space: 0, keys: 0, expires: 0 }; DATABASE_COUNT];
-        let mut next_space = 0;
-        for database in &mut list {
-            database.space = next_space;
-            next_space += 1;
-        }
-        Self { list, next_space }
+        let list = std::array::from_fn(|at| Database { epoch: at as u32, keys: 0, expires: 0 });
+        Self { list, next_epoch: DATABASE_COUNT as u32, next_id: 1, garbage: 0..0 }
     }
 }
 
 impl Databases {
-    /// The database of this number.
+    /// Returns the database with this number.
     pub fn get(&self, number: usize) -> &Database {
         &self.list[number]
     }
 
-    /// The database of this number.
+    /// Returns the database with this number for modification.
     pub fn get_mut(&mut self, number: usize) -> &mut Database {
         &mut self.list[number]
     }
 
-    /// Empties a database; returns whether it had anything.
+    /// Empties a database and returns whether it had any keys.
     ///
     /// # Panics
     ///
-    /// After 2^32 times.
+    /// After 2^32 flushes.
     pub fn flush(&mut self, number: usize) -> bool {
         if self.list[number].keys == 0 {
             return false;
         }
-        self.list[number] = Database { space: self.next_space, keys: 0, expires: 0 };
-        self.next_space =
-            self.next_space.checked_add(1).expect("databases are emptied fewer than 2^32 times");
+        self.list[number] = Database { epoch: self.next_epoch, keys: 0, expires: 0 };
+        self.next_epoch =
+            self.next_epoch.checked_add(1).expect("there are fewer than 2^32 flushes");
         true
     }
 
@@ -94,92 +95,119 @@ impl Databases {
         self.list.swap(one, other);
     }
 
-    /// Which database lives in `space`.
-    pub fn in_space(&self, space: u32) -> Option<usize> {
-        self.list.iter().position(|database| database.space == space)
+    /// Returns the number of the database that has this epoch, or `None` if it was abandoned.
+    pub fn with_epoch(&self, epoch: u32) -> Option<usize> {
+        self.list.iter().position(|database| database.epoch == epoch)
     }
 
-    /// The state as bytes.
+    /// Returns a collection id that was never used.
+    pub(crate) fn allocate_id(&mut self) -> u64 {
+        self.next_id += 1;
+        self.next_id - 1
+    }
+
+    /// Encodes the state in [`STATE_LEN`] bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(STATE_LEN);
-        bytes.extend_from_slice(&STATE_VERSION.to_le_bytes());
-        bytes.extend_from_slice(&self.next_space.to_le_bytes());
+        bytes.extend_from_slice(&u32::from(FORMAT_VERSION).to_le_bytes());
+        bytes.extend_from_slice(&self.next_epoch.to_le_bytes());
+        for number in [self.next_id, self.garbage.start, self.garbage.end] {
+            bytes.extend_from_slice(&number.to_le_bytes());
+        }
         for database in &self.list {
-            bytes.extend_from_slice(&database.space.to_le_bytes());
+            bytes.extend_from_slice(&database.epoch.to_le_bytes());
             bytes.extend_from_slice(&database.keys.to_le_bytes());
             bytes.extend_from_slice(&database.expires.to_le_bytes());
         }
         bytes
     }
 
-    /// The state that [`encode`](Databases::encode) gave.
+    /// Decodes the result of [`encode`](Databases::encode).
     ///
     /// # Errors
     ///
-    /// [`Error::Malformed`] if the bytes are none.
+    /// If the bytes are malformed or have another format version.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
-        let malformed = |offset, reason: String| Error::Malformed {
-            what: "state of the databases",
-            offset,
-            reason,
-        };
+        if let Some(version) = bytes.first_chunk() {
+            check_version(u32::from_le_bytes(*version))?;
+        }
         if bytes.len() != STATE_LEN {
-            return Err(malformed(0, format!("{} bytes where {STATE_LEN} belong", bytes.len())));
+            let reason = format!("expected {STATE_LEN} bytes, found {}", bytes.len());
+            return Err(malformed("machine state", reason));
         }
         let u32_at = |at: usize| {
             u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
         };
         let u64_at = |at: usize| u64::from(u32_at(at)) | u64::from(u32_at(at + 4)) << 32;
-        if u32_at(0) != STATE_VERSION {
-            return Err(malformed(0, format!("version {} is not known", u32_at(0))));
-        }
-        let mut databases = Self { next_space: u32_at(4), ..Self::default() };
-        for (number, database) in databases.list.iter_mut().enumerate() {
+        let list = std::array::from_fn(|number| {
             let at = HEADER_LEN + number * DATABASE_LEN;
-            *database =
-                Database { space: u32_at(at), keys: u64_at(at + 4), expires: u64_at(at + 12) };
-            if database.space >= databases.next_space {
-                return Err(malformed(at, format!("space {} was never given", database.space)));
-            }
+            Database { epoch: u32_at(at), keys: u64_at(at + 4), expires: u64_at(at + 12) }
+        });
+        let (next_epoch, next_id, garbage) = (u32_at(4), u64_at(8), u64_at(16)..u64_at(24));
+        if list.iter().any(|database| database.epoch >= next_epoch)
+            || next_id == 0
+            || garbage.start > garbage.end
+        {
+            return Err(malformed("machine state", "the counters are inconsistent"));
         }
-        Ok(databases)
+        Ok(Self { list, next_epoch, next_id, garbage })
     }
+}
+
+/// Rejects data that was written in another format version.
+pub(crate) fn check_version(version: u32) -> Result<()> {
+    if version == u32::from(FORMAT_VERSION) {
+        return Ok(());
+    }
+    let reason = format!(
+        "it has format version {version}, but this program reads only version {FORMAT_VERSION}; \
+         use the program that wrote it, or start with an empty directory"
+    );
+    Err(malformed("server data", reason))
+}
+
+/// The copy of a [`Database`] for readers. Its fields are updated one by one.
+#[derive(Debug, Default)]
+struct SharedDatabase {
+    epoch: AtomicU32,
+    keys: AtomicU64,
+    expires: AtomicU64,
 }
 
 /// The databases as readers see them.
 #[derive(Debug)]
 pub struct Directory {
-    /// By number; each is copied field by field, which is enough for readers of one of them.
-    list: [(AtomicU32, AtomicU64, AtomicU64); DATABASE_COUNT],
-    /// Twice as many as there were moves of databases into other spaces; odd while one is under way.
+    list: [SharedDatabase; DATABASE_COUNT],
+    /// A sequence lock for the epochs. It is odd while they are being changed.
     moves: AtomicU64,
+    garbage: AtomicU64,
 }
 
 impl Directory {
-    /// The same as `databases`.
+    /// Creates a copy of `databases`.
     pub fn new(databases: &Databases) -> Self {
-        let directory = Self { list: Default::default(), moves: AtomicU64::new(0) };
+        let directory = Self { list: Default::default(), moves: 0.into(), garbage: 0.into() };
         directory.publish(databases);
         directory
     }
 
-    /// Takes over in which spaces they live, if that has changed: to be called before anything that is written there since
-    /// can be read.
+    /// Copies the epochs if they have changed. Call this before any write to a new epoch becomes
+    /// visible.
     pub fn publish_moves(&self, databases: &Databases) {
-        let is_there = |(shared, database): (&(AtomicU32, AtomicU64, AtomicU64), &Database)| {
-            shared.0.load(Ordering::Relaxed) == database.space
-        };
-        if self.list.iter().zip(&databases.list).all(is_there) {
+        let pairs = || self.list.iter().zip(&databases.list);
+        if pairs().all(|(shared, database)| shared.epoch.load(Ordering::Relaxed) == database.epoch)
+        {
             return;
         }
         self.moves.fetch_add(1, Ordering::AcqRel);
-        for (shared, database) in self.list.iter().zip(&databases.list) {
-            shared.0.store(database.space, Ordering::Release);
+        for (shared, database) in pairs() {
+            shared.epoch.store(database.epoch, Ordering::Release);
         }
         self.moves.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Names the spaces of now. What was read in between is of one state if they have the same name afterwards.
+    /// Returns a number that changes whenever an epoch changes. If two calls return the same number,
+    /// the epochs that were read between them are consistent.
     pub fn moves(&self) -> u64 {
         loop {
             let moves = self.moves.load(Ordering::Acquire);
@@ -190,23 +218,29 @@ impl Directory {
         }
     }
 
-    /// Takes over what has changed.
+    /// Copies the epochs and all counts.
     pub fn publish(&self, databases: &Databases) {
         self.publish_moves(databases);
         for (shared, database) in self.list.iter().zip(&databases.list) {
-            shared.1.store(database.keys, Ordering::Release);
-            shared.2.store(database.expires, Ordering::Release);
+            shared.keys.store(database.keys, Ordering::Release);
+            shared.expires.store(database.expires, Ordering::Release);
+        }
+        self.garbage.store(databases.garbage.end - databases.garbage.start, Ordering::Release);
+    }
+
+    /// Returns the database with this number.
+    pub fn get(&self, number: usize) -> Database {
+        let shared = &self.list[number];
+        Database {
+            epoch: shared.epoch.load(Ordering::Acquire),
+            keys: shared.keys.load(Ordering::Acquire),
+            expires: shared.expires.load(Ordering::Acquire),
         }
     }
 
-    /// The database of this number.
-    pub fn get(&self, number: usize) -> Database {
-        let (space, keys, expires) = &self.list[number];
-        Database {
-            space: space.load(Ordering::Acquire),
-            keys: keys.load(Ordering::Acquire),
-            expires: expires.load(Ordering::Acquire),
-        }
+    /// Returns the number of deleted collections whose elements have not been reclaimed yet.
+    pub fn garbage(&self) -> u64 {
+        self.garbage.load(Ordering::Acquire)
     }
 }
 
@@ -215,18 +249,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_state_comes_back() {
+    fn the_state_round_trips() {
         let mut databases = Databases::default();
         databases.get_mut(3).keys = 1 << 40;
         databases.get_mut(3).expires = 7;
         assert!(databases.flush(3));
-        assert!(!databases.flush(3), "an empty database needs no new space");
+        assert!(!databases.flush(3), "an empty database needs no new epoch");
         databases.get_mut(4).keys = 1 << 40;
         databases.swap(3, 5);
-        assert_eq!(databases.get(5).space, 16);
-        assert_eq!(databases.in_space(3), None);
+        databases.allocate_id();
+        databases.garbage = 4..9;
+        assert_eq!(databases.get(5).epoch, 16);
+        assert_eq!(databases.with_epoch(3), None);
         let bytes = databases.encode();
         assert_eq!(Databases::decode(&bytes).unwrap(), databases);
-        assert!(Databases::decode(&bytes[1..]).is_err());
+        assert!(Databases::decode(&bytes[..STATE_LEN - 1]).is_err());
+    }
+
+    #[test]
+    fn an_older_format_is_refused_by_its_version() {
+        let mut bytes = vec![0; 328];
+        bytes[0] = 1;
+        assert!(Databases::decode(&bytes).unwrap_err().to_string().contains("format version 1"));
     }
 }

@@ -1,6 +1,20 @@
-//! How Redis keys, values and databases are stored in the engine.
+//! The formats in which Redis keys, values and databases are stored in the engine.
+//!
+//! `docs/format/server.md` describes them all.
 
 pub mod databases;
+pub mod head;
 pub mod key;
+pub mod number;
 pub mod slot;
-pub mod value;
+
+use strandline_engine::KeyspaceId;
+
+/// The keyspace with one [head](head::Head) row for each Redis key.
+pub const DATA: KeyspaceId = KeyspaceId::DEFAULT;
+/// The keyspace that orders keys by expiry time.
+pub const EXPIRY: KeyspaceId = KeyspaceId(1);
+/// The keyspace of the cached replies of numbered requests.
+pub const REPLIES: KeyspaceId = KeyspaceId(2);
+/// The keyspace of the element rows of large collections, and of the garbage queue.
+pub const ELEMENTS: KeyspaceId = KeyspaceId(3);

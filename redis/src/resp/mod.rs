@@ -14,6 +14,6 @@ mod request;
 pub use args::{Args, Span};
 pub use limits::Limits;
 pub(crate) use reply::push_decimal;
-pub use reply::{Protocol, Reply};
+pub use reply::{Mark, Protocol, Reply, format_double};
 pub use request::{Parsed, Parser, ProtocolError};
 pub(crate) use request::{parse_integer, parse_unsigned};

@@ -3,6 +3,8 @@
 //! What RESP2 has no type for is written as its customary stand-in: a map as a flat array, a double
 //! as a bulk string, null as the null bulk string, a boolean as 0 or 1.
 
+use crate::error::CommandError;
+
 /// The version of the protocol that a client speaks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
@@ -32,12 +34,89 @@ pub struct Reply<'a> {
     out: &'a mut Vec<u8>,
     /// In which version.
     protocol: Protocol,
+    /// The size of the strings and doubles written so far. It does not depend on the protocol, so
+    /// all replicas agree on whether a reply is too large.
+    data_len: usize,
+    /// Strings are dropped once `data_len` exceeds this limit.
+    data_len_max: usize,
 }
+
+/// A position to which a [`Reply`] can be rewound.
+#[derive(Clone, Copy, Debug)]
+pub struct Mark {
+    len: usize,
+    data_len: usize,
+}
+
+/// The size that each string counts for in addition to its bytes.
+const STRING_OVERHEAD: usize = 8;
 
 impl<'a> Reply<'a> {
     /// Appends to `out`.
     pub fn new(out: &'a mut Vec<u8>, protocol: Protocol) -> Self {
-        Self { out, protocol }
+        Self { out, protocol, data_len: 0, data_len_max: usize::MAX }
+    }
+
+    /// Limits the data in the reply to about `len` bytes. Strings beyond the limit are dropped, so
+    /// the caller must call [`check_limit`](Self::check_limit) before it uses the reply.
+    pub fn set_limit(&mut self, len: usize) {
+        self.data_len_max = len;
+    }
+
+    /// Checks that the reply is complete.
+    ///
+    /// # Errors
+    ///
+    /// [`CommandError::OverBudget`] if it has exceeded its limit.
+    pub fn check_limit(&self) -> Result<(), CommandError> {
+        if self.data_len > self.data_len_max {
+            let limit = self.data_len_max;
+            return Err(CommandError::OverBudget { limit, unit: "bytes in one reply" });
+        }
+        Ok(())
+    }
+
+    /// Returns the current position.
+    pub fn mark(&self) -> Mark {
+        Mark { len: self.out.len(), data_len: self.data_len }
+    }
+
+    /// Removes everything that was written after `mark`.
+    pub fn rewind(&mut self, mark: Mark) {
+        self.out.truncate(mark.len);
+        self.data_len = mark.data_len;
+    }
+
+    /// Counts a string of `len` bytes and returns whether it is within the limit.
+    fn admit(&mut self, len: usize) -> bool {
+        self.data_len += len + STRING_OVERHEAD;
+        self.data_len <= self.data_len_max
+    }
+
+    /// Writes a bulk string, or null if there is none.
+    pub fn bulk_or_null(&mut self, bytes: Option<&[u8]>) {
+        match bytes {
+            Some(bytes) => self.bulk(bytes),
+            None => self.null(),
+        }
+    }
+
+    /// Writes the number of elements of a collection as an integer.
+    pub fn unsigned(&mut self, value: u64) {
+        self.integer(i64::try_from(value).unwrap_or(i64::MAX));
+    }
+
+    /// Starts an array of `len` pairs, which is flat in RESP2 and nested in RESP3. Call
+    /// [`pair`](Self::pair) before each pair.
+    pub fn pairs(&mut self, len: usize) {
+        self.array(if self.protocol == Protocol::Resp2 { len.saturating_mul(2) } else { len });
+    }
+
+    /// Starts one element of [`pairs`](Self::pairs).
+    pub fn pair(&mut self) {
+        if self.protocol == Protocol::Resp3 {
+            self.array(2);
+        }
     }
 
     /// The version of the protocol.
@@ -85,6 +164,9 @@ impl<'a> Reply<'a> {
 
     /// A bulk string.
     pub fn bulk(&mut self, bytes: &[u8]) {
+        if !self.admit(bytes.len()) {
+            return;
+        }
         self.out.reserve(bytes.len() + 16);
         self.length(b'$', bytes.len());
         self.out.extend_from_slice(bytes);
@@ -96,6 +178,9 @@ impl<'a> Reply<'a> {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text.as_bytes()),
             Protocol::Resp3 => {
+                if !self.admit(text.len()) {
+                    return;
+                }
                 self.length(b'=', text.len() + 4);
                 self.out.extend_from_slice(b"txt:");
                 self.out.extend_from_slice(text.as_bytes());
@@ -151,16 +236,15 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// A floating point number, in its shortest form.
+    /// Writes a floating-point number with up to 17 significant digits.
     pub fn double(&mut self, value: f64) {
-        let text = if value.is_infinite() {
-            if value > 0.0 { "inf".to_owned() } else { "-inf".to_owned() }
-        } else {
-            value.to_string()
-        };
+        let text = format_double(value);
         match self.protocol {
             Protocol::Resp2 => self.bulk(text.as_bytes()),
             Protocol::Resp3 => {
+                if !self.admit(text.len()) {
+                    return;
+                }
                 self.out.push(b',');
                 self.out.extend_from_slice(text.as_bytes());
                 self.line_end();
@@ -189,6 +273,25 @@ impl<'a> Reply<'a> {
 
     fn line_end(&mut self) {
         self.out.extend_from_slice(b"\r\n");
+    }
+}
+
+/// Formats a double like `%.17g` in C, as Redis 7.0 does.
+pub fn format_double(value: f64) -> String {
+    const DIGITS: i32 = 17;
+    if !value.is_finite() || value.fract() == 0.0 && value.abs() < 1e15 {
+        return value.to_string().to_lowercase();
+    }
+    let trim = |text: &str| match text.contains('.') {
+        true => text.trim_end_matches('0').trim_end_matches('.').to_owned(),
+        false => text.to_owned(),
+    };
+    let scientific = format!("{value:.16e}");
+    let (mantissa, exponent) = scientific.split_once('e').expect("the format has an exponent");
+    let exponent: i32 = exponent.parse().expect("the exponent is an integer");
+    match usize::try_from(DIGITS - 1 - exponent) {
+        Ok(decimals) if exponent >= -4 => trim(&format!("{value:.decimals$}")),
+        _ => format!("{}e{exponent:+03}", trim(mantissa)),
     }
 }
 

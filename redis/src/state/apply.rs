@@ -1,175 +1,441 @@
-//! What a write command sees and changes while its entry is applied.
+//! The interface of write commands: the state that a log entry reads and changes.
 //!
-//! Time is the entry's and so is randomness, so that every replica computes the same. A key that has
-//! expired at the entry's time is treated as absent, and is overwritten or deleted when met.
+//! The time and the random seed come from the entry, so every replica computes the same result. A
+//! key that has expired at the entry's time counts as absent, and a write to it removes the old
+//! value.
+//!
+//! [`Apply::execute`] runs a command under a savepoint. A handler may therefore fail at any point,
+//! even after it has written rows or part of its reply.
 
-use std::sync::atomic::AtomicU64;
-
-use strandline_engine::{Changes, Db, Index, KeyspaceId, Read, Result, keyspace_create_entry};
+use strandline_engine::{
+    Changes, Db, EntryHeader, Error, Index, KeyspaceId, Read, VALUE_LEN_MAX, keyspace_create_entry,
+};
 use strandline_replication::group::ReplyCache;
 
+use super::budget::{Budget, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX, Store};
+use super::cache::{Cache, Found, Write};
+use super::events::{Event, EventClass, Events};
+use super::random::Random;
+use super::reader::{Reader, Source};
+use crate::commands::{Command, Handler};
 use crate::encoding::databases::Databases;
-use crate::encoding::key;
-use crate::encoding::value::{Stored, string_header};
-use crate::state::cache::{Cache, Found, Write};
+use crate::encoding::head::{self, Head, Kind};
+use crate::encoding::number::ordered;
+use crate::encoding::{DATA, ELEMENTS, EXPIRY, REPLIES, key};
+use crate::error::{CommandError, Failure, Result};
+use crate::resp::{Args, Reply};
+use crate::types::Collection;
 
-/// The keyspace of the keys.
-pub const DATA: KeyspaceId = KeyspaceId::DEFAULT;
-/// The keyspace that orders keys by their expiry: the first that is ever created.
-pub const EXPIRY: KeyspaceId = KeyspaceId(1);
-/// The keyspace of the first answers of numbered requests: the second.
-pub const ANSWERS: KeyspaceId = KeyspaceId(2);
-/// The keyspaces that every server's state needs beside the default one, in the order of creation.
-pub const KEYSPACES: [(&str, KeyspaceId); 2] = [("expiry", EXPIRY), ("answers", ANSWERS)];
+/// The keyspaces that the state machine needs besides the default one, in order of creation.
+pub const KEYSPACES: [(&str, KeyspaceId); 3] =
+    [("expiry", EXPIRY), ("replies", REPLIES), ("elements", ELEMENTS)];
 
-/// The entries that create those which are not there: the first of every server's log.
+/// An upper bound on the bytes that the engine's batch adds to the key and value of a write.
+const WRITE_OVERHEAD: usize = 16;
+
+/// Returns the entries that create the missing [`KEYSPACES`]. They start the log of every server.
 pub fn keyspaces_missing(db: &Db) -> Vec<Vec<u8>> {
     let missing = KEYSPACES.iter().filter(|(name, _)| db.keyspace(name).is_none());
-    missing.map(|(name, _)| keyspace_create_entry(name).expect("a short name is a name")).collect()
+    missing.map(|(name, _)| keyspace_create_entry(name).expect("the name is valid")).collect()
 }
 
-/// One write command in execution.
+/// The replicated state that is kept in memory and not in rows.
+#[derive(Clone, Debug)]
+pub struct State {
+    /// The epochs and counters of the databases.
+    pub databases: Databases,
+    /// The sessions of numbered requests.
+    pub replies: ReplyCache,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self { databases: Databases::default(), replies: ReplyCache::new(REPLIES) }
+    }
+}
+
+/// The consequences of applied entries that must wait until the entries are visible to readers.
+#[derive(Debug, Default)]
+pub struct Effects {
+    /// The updates of the head cache, in order.
+    pub(super) cache_writes: Vec<Write>,
+    /// The keyspace events, in order.
+    pub events: Events,
+}
+
+/// The context of one log entry.
 pub struct Apply<'a, 'c> {
-    /// The state that it reads and changes.
+    /// The rows. Writing to them directly bypasses the budget, the cache and the key counts.
     pub changes: &'a mut Changes<'c>,
-    /// What was written lately.
-    pub cache: &'a Cache,
-    /// Counts the expired keys that are swept.
-    pub swept: &'a AtomicU64,
-    /// Takes what is written, to be put into the cache when it is visible.
-    pub written: &'a mut Vec<Write>,
-    /// Where the databases are.
-    pub databases: &'a mut Databases,
-    /// The sessions whose requests are numbered.
-    pub replies: &'a mut ReplyCache,
-    /// In which database.
+    /// The state in memory. A rollback restores only its `databases`.
+    pub state: &'a mut State,
+    /// The events and cache updates so far, including those of earlier entries.
+    pub effects: &'a mut Effects,
+    /// The number of the selected database.
     pub database: usize,
-    /// The entry's index.
+    /// The index of the entry.
     pub index: Index,
-    /// The entry's time.
+    /// The time of the entry in Unix milliseconds.
     pub time_ms: u64,
+    /// Randomness for write commands.
+    pub random: Random,
+    /// Randomness for read commands. It is separate so that a sequence of writes has the same effect
+    /// with and without the reads between them.
+    read_random: Random,
+    cache: Option<&'a Cache>,
+    budget: Budget,
+    /// The number of bytes written so far.
+    write_len: usize,
 }
 
-/// A place for a value: a key, and what is there.
+/// A key that was looked up, with the head that it had at that time.
+///
+/// Writes use the old head to maintain counts and indexes. After a write to the key, look it up
+/// again before the next write.
 #[derive(Debug)]
-pub struct Place {
-    /// In which database.
+pub struct KeyState {
     database: usize,
-    /// The data key.
     data_key: Vec<u8>,
-    /// What is stored there, expired or not.
-    stored: Option<Stored>,
-    /// Whether that has expired.
-    expired: bool,
+    /// The stored head, even if it has expired.
+    stored: Option<Head>,
+    is_expired: bool,
 }
 
-impl Place {
-    /// What a client sees there.
-    pub fn live(&self) -> Option<&Stored> {
-        if self.expired { None } else { self.stored.as_ref() }
+impl KeyState {
+    /// Returns the user key.
+    pub fn name(&self) -> &[u8] {
+        key::user_key(&self.data_key)
     }
 
-    /// The bytes that a client sees there; none if there are not any.
-    pub fn payload(&self) -> &[u8] {
-        self.live().map_or(&[], Stored::payload)
+    /// Returns the head, unless the key is absent or expired.
+    pub fn live(&self) -> Option<&Head> {
+        self.stored.as_ref().filter(|_| !self.is_expired)
     }
 
-    /// When what is stored there expires, whether it has or not.
-    pub fn stored_expire_ms(&self) -> Option<u64> {
-        self.stored.as_ref().and_then(Stored::expire_ms)
+    /// Returns the head, even if the key has expired.
+    pub fn stored(&self) -> Option<&Head> {
+        self.stored.as_ref()
     }
 
-    /// How many bytes are stored there, whether they have expired or not.
-    pub fn stored_len(&self) -> usize {
-        self.stored.as_ref().map_or(0, |stored| stored.payload().len())
-    }
-
-    /// When what a client sees there expires.
+    /// Returns the expiry time of the live key, if it has one.
     pub fn expire_ms(&self) -> Option<u64> {
-        self.live().and_then(Stored::expire_ms)
+        self.live().and_then(Head::expire_ms)
+    }
+
+    /// Returns the string under the key, or `WRONGTYPE` if the key holds a collection.
+    pub fn string(&self) -> Result<Option<&[u8]>, CommandError> {
+        self.live().map(Head::string).transpose()
+    }
+
+    /// Returns the collection under the key, or `WRONGTYPE` if the key holds another type. An absent
+    /// key yields an empty collection.
+    pub fn collection(&self, kind: Kind) -> Result<Collection> {
+        Collection::open(self.live(), kind)
     }
 }
 
-impl Apply<'_, '_> {
-    /// Looks up a key of the current database.
+impl<'a, 'c> Apply<'a, 'c> {
+    /// Creates the context for the entry at `index`. Only the state machine may pass the shared
+    /// `cache`; a trial execution on a copy of the state passes `None`.
+    pub fn new(
+        changes: &'a mut Changes<'c>,
+        state: &'a mut State,
+        effects: &'a mut Effects,
+        cache: Option<&'a Cache>,
+        index: Index,
+        header: &EntryHeader,
+    ) -> Self {
+        Self {
+            changes,
+            state,
+            effects,
+            database: usize::from(header.database),
+            index,
+            time_ms: header.time_ms,
+            random: Random::new(header.seed),
+            read_random: Random::new(!header.seed),
+            cache,
+            budget: Budget::for_entry(),
+            write_len: 0,
+        }
+    }
+
+    /// Executes a read or write command of the table as part of this entry.
     ///
     /// # Errors
     ///
-    /// Those of the store.
-    pub fn find(&self, user_key: &[u8]) -> Result<Place> {
+    /// The error of the command, which has then changed nothing and written no reply. A caller that
+    /// executes several commands must pass on [`CommandError::OverBudget`] and [`Failure::Store`].
+    pub fn execute(&mut self, command: &Command, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+        command.check_shape(args)?;
+        self.atomically(reply, |apply, reply| match command.handler {
+            Handler::Write { check, apply: handler, .. } => {
+                check(args)?;
+                handler(apply, args, reply)
+            }
+            Handler::Read(handler) => apply.read(|reader| handler(reader, args, reply)),
+            Handler::Server => {
+                let text = format!("ERR '{}' cannot be executed as part of a write", command.name);
+                Err(CommandError::Other(text.into()).into())
+            }
+        })
+    }
+
+    /// Runs `action`, and undoes its writes, events and reply if it fails. Calls may be nested.
+    pub fn atomically(
+        &mut self,
+        reply: &mut Reply<'_>,
+        action: impl FnOnce(&mut Self, &mut Reply<'_>) -> Result,
+    ) -> Result {
+        let savepoint = self.changes.savepoint();
+        let databases = self.state.databases.clone();
+        let (random, write_len, mark) = (self.random, self.write_len, reply.mark());
+        let (cache_writes, events) =
+            (self.effects.cache_writes.len(), self.effects.events.iter().len());
+        reply.set_limit(ENTRY_REPLY_LEN_MAX);
+        let result = action(self, reply).and_then(|()| Ok(reply.check_limit()?));
+        if result.is_err() {
+            self.changes.rollback(savepoint);
+            self.state.databases = databases;
+            (self.random, self.write_len) = (random, write_len);
+            self.effects.cache_writes[cache_writes..].iter_mut().for_each(Write::cancel);
+            self.effects.events.truncate(events);
+            reply.rewind(mark);
+        }
+        result
+    }
+
+    /// Runs `action` with a reader that sees the writes of this entry.
+    pub fn read<T>(&mut self, action: impl FnOnce(&mut Reader<'_>) -> T) -> T {
+        let database = *self.state.databases.get(self.database);
+        let (seed, mut scratch) = (self.read_random.bits(), Vec::new());
+        let source = Source::View(&*self.changes);
+        let reader = Reader::new(source, database, self.time_ms, seed, &mut scratch);
+        action(&mut reader.in_entry(&self.budget))
+    }
+
+    /// Looks up a key in the selected database.
+    pub fn find(&self, user_key: &[u8]) -> Result<KeyState> {
         self.find_in(self.database, user_key)
     }
 
-    /// Looks up a key of any database.
-    ///
-    /// # Errors
-    ///
-    /// Those of the store.
-    pub fn find_in(&self, database: usize, user_key: &[u8]) -> Result<Place> {
-        let data_key = key::data_key(self.databases.get(database).space, user_key);
-        // What this entry has written itself is not in the cache any more.
-        let stored = match self.cache.find(&data_key) {
-            Found::Hit(stored) => stored,
-            Found::Miss(_) => self.changes.get(DATA, &data_key)?.map(Stored::decode).transpose()?,
+    /// Looks up a key in any database.
+    pub fn find_in(&self, database: usize, user_key: &[u8]) -> Result<KeyState> {
+        self.budget.count_row(0)?;
+        let data_key = key::data_key(self.state.databases.get(database).epoch, user_key);
+        // A key is absent from the cache from the time it is written until the write is visible.
+        let stored = match self.cache.map(|cache| cache.find(&data_key)) {
+            Some(Found::Hit(head)) => head,
+            _ => self.changes.get(DATA, &data_key)?.map(Head::decode).transpose()?,
         };
-        let expired = stored.as_ref().is_some_and(|stored| stored.is_expired(self.time_ms));
-        Ok(Place { database, data_key, stored, expired })
+        let is_expired = stored.as_ref().is_some_and(|head| head.is_expired(self.time_ms));
+        Ok(KeyState { database, data_key, stored, is_expired })
     }
 
-    /// Stores a string. An expiry that has passed deletes the key instead.
+    /// Reports a keyspace event. Every handler reports each key that it changes.
+    pub fn notify(&mut self, class: EventClass, name: &'static str, key: &KeyState) {
+        self.effects.events.push(Event { class, name, database: key.database, key: key.name() });
+    }
+
+    /// Replaces any value with a string. An expiry time in the past deletes the key instead.
+    pub fn put(&mut self, key: &KeyState, string: &[u8], expire_ms: Option<u64>) -> Result {
+        self.put_head(key, Kind::String, string, expire_ms)
+    }
+
+    /// Saves a collection that was opened from `key` and then changed, and reports the event `name`.
+    /// The key keeps its expiry time.
     ///
-    /// # Errors
-    ///
-    /// Those of the store.
-    pub fn put(&mut self, place: &Place, payload: &[u8], expire_ms: Option<u64>) -> Result<()> {
-        if expire_ms.is_some_and(|expire_ms| expire_ms <= self.time_ms) {
-            return self.delete(place);
+    /// An empty collection, unless it is a stream, is deleted and also reports `del`. The caller must
+    /// have deleted all of its rows.
+    pub fn save(&mut self, key: &KeyState, collection: &Collection, name: &'static str) -> Result {
+        let is_deleted = collection.len == 0 && collection.kind() != Kind::Stream;
+        if is_deleted {
+            self.remove_head(key)?;
+        } else {
+            self.put_collection(key, collection, key.expire_ms())?;
         }
-        let header = string_header(expire_ms);
-        self.changes.put_parts(DATA, &place.data_key, [&header, payload])?;
-        let is_new = place.stored.is_none();
-        self.written.push(self.cache.begin_write(
-            &place.data_key,
-            Some([&header, payload]),
-            is_new,
-        ));
-        let before = place.stored.as_ref().map(Stored::expire_ms);
-        if is_new {
-            self.databases.get_mut(place.database).keys += 1;
+        self.notify(collection.event_class(), name, key);
+        if is_deleted {
+            self.notify(EventClass::Generic, "del", key);
         }
-        self.change_expiry(place, before.flatten(), expire_ms)
+        Ok(())
     }
 
-    /// Deletes the key, if it is there.
-    ///
-    /// # Errors
-    ///
-    /// Those of the store.
-    pub fn delete(&mut self, place: &Place) -> Result<()> {
-        let Some(stored) = &place.stored else { return Ok(()) };
-        self.changes.delete(DATA, &place.data_key)?;
-        self.written.push(self.cache.begin_write(&place.data_key, None, false));
-        self.databases.get_mut(place.database).keys -= 1;
-        self.change_expiry(place, stored.expire_ms(), None)
+    /// Replaces any value and expiry time with a new collection and reports the event `name`, as the
+    /// `STORE` commands do. An empty collection deletes the key instead.
+    pub fn store(&mut self, key: &KeyState, collection: &Collection, name: &'static str) -> Result {
+        if collection.len == 0 {
+            return self.delete_and_notify(key);
+        }
+        self.put_collection(key, collection, None)?;
+        self.notify(collection.event_class(), name, key);
+        Ok(())
     }
 
-    fn change_expiry(
+    /// Writes the head of a collection without reporting an event.
+    pub fn put_collection(
         &mut self,
-        place: &Place,
-        before: Option<u64>,
-        after: Option<u64>,
-    ) -> Result<()> {
+        key: &KeyState,
+        collection: &Collection,
+        expire_ms: Option<u64>,
+    ) -> Result {
+        self.put_head(key, collection.kind(), &collection.encode(), expire_ms)
+    }
+
+    /// Changes the expiry time of a live key. A time in the past deletes the key.
+    pub fn set_expiry(&mut self, key: &KeyState, expire_ms: Option<u64>) -> Result {
+        let Some(head) = key.live() else { return Ok(()) };
+        self.put_head(key, head.kind(), head.payload(), expire_ms)
+    }
+
+    /// Moves a live value and its expiry time to a different key. Element rows are not touched.
+    pub fn rename(&mut self, source: &KeyState, target: &KeyState) -> Result {
+        let Some(head) = source.live() else { return Ok(()) };
+        self.remove_head(source)?;
+        self.put_head(target, head.kind(), head.payload(), head.expire_ms())
+    }
+
+    /// Deletes a key if it is stored. The elements of a collection are reclaimed later.
+    pub fn delete(&mut self, key: &KeyState) -> Result {
+        self.remove_head(key)?;
+        self.discard_elements(key.stored().and_then(Head::elements_id))
+    }
+
+    /// Deletes a key, and reports `del` if it was live.
+    pub fn delete_and_notify(&mut self, key: &KeyState) -> Result {
+        self.delete(key)?;
+        if key.live().is_some() {
+            self.notify(EventClass::Generic, "del", key);
+        }
+        Ok(())
+    }
+
+    /// Deletes a key of an abandoned epoch. It is in no count, and no reader can reach it.
+    pub(super) fn delete_flushed(&mut self, data_key: &[u8], head: &Head) -> Result {
+        self.delete_row(DATA, data_key)?;
+        if let Some(expire_ms) = head.expire_ms() {
+            self.delete_row(EXPIRY, &key::expiry_key(expire_ms, data_key))?;
+        }
+        self.discard_elements(head.elements_id())
+    }
+
+    fn put_head(
+        &mut self,
+        key: &KeyState,
+        kind: Kind,
+        payload: &[u8],
+        expire_ms: Option<u64>,
+    ) -> Result {
+        let old_id = key.stored().and_then(Head::elements_id);
+        let new_id = head::elements_id(kind, payload);
+        if old_id != new_id {
+            self.discard_elements(old_id)?;
+        }
+        if expire_ms.is_some_and(|expire_ms| expire_ms <= self.time_ms) {
+            self.remove_head(key)?;
+            return self.discard_elements(new_id);
+        }
+        let header = head::header(kind, expire_ms);
+        let (value, is_new) = ([&header[..], payload], key.stored.is_none());
+        self.put_row(DATA, &key.data_key, value)?;
+        if let Some(cache) = self.cache {
+            self.effects.cache_writes.push(cache.begin_write(&key.data_key, Some(value), is_new));
+        }
+        self.state.databases.get_mut(key.database).keys += u64::from(is_new);
+        if key.is_expired {
+            self.notify(EventClass::Expired, "expired", key);
+        }
+        if key.live().is_none() {
+            self.notify(EventClass::New, "new", key);
+        }
+        self.update_expiry_index(key, expire_ms)
+    }
+
+    /// Deletes the head of a key and leaves its element rows alone.
+    fn remove_head(&mut self, key: &KeyState) -> Result {
+        if key.stored.is_none() {
+            return Ok(());
+        }
+        self.delete_row(DATA, &key.data_key)?;
+        if let Some(cache) = self.cache {
+            self.effects.cache_writes.push(cache.begin_write(&key.data_key, None, false));
+        }
+        self.state.databases.get_mut(key.database).keys -= 1;
+        if key.is_expired {
+            self.notify(EventClass::Expired, "expired", key);
+        }
+        self.update_expiry_index(key, None)
+    }
+
+    fn update_expiry_index(&mut self, key: &KeyState, after: Option<u64>) -> Result {
+        let before = key.stored().and_then(Head::expire_ms);
         if before == after {
             return Ok(());
         }
         if let Some(before) = before {
-            self.changes.delete(EXPIRY, &key::expiry_key(before, &place.data_key))?;
-            self.databases.get_mut(place.database).expires -= 1;
+            self.delete_row(EXPIRY, &key::expiry_key(before, &key.data_key))?;
+            self.state.databases.get_mut(key.database).expires -= 1;
         }
         if let Some(after) = after {
-            self.changes.put(EXPIRY, &key::expiry_key(after, &place.data_key), &[])?;
-            self.databases.get_mut(place.database).expires += 1;
+            self.put_row(EXPIRY, &key::expiry_key(after, &key.data_key), [&[], &[]])?;
+            self.state.databases.get_mut(key.database).expires += 1;
         }
         Ok(())
     }
+
+    /// Appends the id of a collection that no head refers to any more to the garbage queue.
+    fn discard_elements(&mut self, id: Option<u64>) -> Result {
+        let Some(id) = id else { return Ok(()) };
+        let position = self.state.databases.garbage.end;
+        self.state.databases.garbage.end += 1;
+        self.put_row(ELEMENTS, &key::garbage_key(position), [&ordered(id), &[]])
+    }
+
+    /// Writes a row whose value is the concatenation of two parts.
+    pub(crate) fn put_row(
+        &mut self,
+        keyspace: KeyspaceId,
+        key: &[u8],
+        value: [&[u8]; 2],
+    ) -> Result {
+        self.count_write(key.len() + value[0].len() + value[1].len())?;
+        self.changes.put_parts(keyspace, key, value).map_err(engine_limit)
+    }
+
+    /// Deletes a row.
+    pub(crate) fn delete_row(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result {
+        self.count_write(key.len())?;
+        self.changes.delete(keyspace, key).map_err(engine_limit)
+    }
+
+    fn count_write(&mut self, len: usize) -> Result<(), CommandError> {
+        self.write_len += len + WRITE_OVERHEAD;
+        if self.write_len > ENTRY_WRITE_LEN_MAX {
+            let limit = ENTRY_WRITE_LEN_MAX;
+            return Err(CommandError::OverBudget { limit, unit: "bytes written" });
+        }
+        Ok(())
+    }
+}
+
+impl Store for Apply<'_, '_> {
+    fn view(&self) -> &dyn Read {
+        &*self.changes
+    }
+
+    fn budget(&self) -> &Budget {
+        &self.budget
+    }
+}
+
+/// Turns a size limit of the engine into an error reply. As a store error it would stop every
+/// replica, and stop it again at each restart.
+fn engine_limit(error: Error) -> Failure {
+    let (limit, unit) = match error {
+        Error::KeyLength { .. } => (strandline_engine::KEY_LEN_MAX, "bytes in one row key"),
+        Error::ValueLength { .. } => (VALUE_LEN_MAX, "bytes in one row"),
+        Error::BatchLength { .. } => (ENTRY_WRITE_LEN_MAX, "bytes written"),
+        error => return Failure::Store(error),
+    };
+    CommandError::OverBudget { limit, unit }.into()
 }

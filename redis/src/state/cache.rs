@@ -27,8 +27,8 @@ use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use crate::encoding::head::Head;
 use crate::encoding::key::hash_in;
-use crate::encoding::value::Stored;
 
 /// How many parts with a lock of their own there are. The writing thread and a few reading threads
 /// seldom meet in one.
@@ -52,7 +52,7 @@ pub struct Ticket {
 #[derive(Debug)]
 pub enum Found {
     /// The newest value, or that there is none.
-    Hit(Option<Stored>),
+    Hit(Option<Head>),
     /// Nothing.
     Miss(Ticket),
 }
@@ -73,6 +73,13 @@ pub struct Write {
     hash: u64,
     /// What is to be put in, if anything is.
     entry: Option<Entry>,
+}
+
+impl Write {
+    /// Records that the write was rolled back. It must still be finished, but then caches nothing.
+    pub fn cancel(&mut self) {
+        self.entry = None;
+    }
 }
 
 /// Takes the hash that is in a data key already.
@@ -145,8 +152,8 @@ impl Entry {
         &self.0[KEY_START..self.value_start()]
     }
 
-    fn value(&self) -> Option<Stored> {
-        (self.0[4] != 0).then(|| Stored::in_cache(self.0.clone(), self.value_start()))
+    fn value(&self) -> Option<Head> {
+        (self.0[4] != 0).then(|| Head::in_cache(self.0.clone(), self.value_start()))
     }
 
     /// What it takes, roughly, in bytes.
@@ -258,7 +265,7 @@ impl Cache {
     }
 
     /// Puts in what was read from the store after the ticket was taken, if it is still the newest.
-    pub fn fill(&self, data_key: &[u8], ticket: Ticket, value: Option<&Stored>) {
+    pub fn fill(&self, data_key: &[u8], ticket: Ticket, value: Option<&Head>) {
         let value = value.map(|stored| [stored.encoded(), &[]]);
         let Some(entry) = Entry::new(data_key, value) else { return };
         let mut shard = self.shard(hash_in(data_key));

@@ -1,10 +1,10 @@
 //! A command as it stands in a log entry, after the engine's header.
 //!
 //! ```text
-//! 0        2     4       8
-//! +--------+-----+-------+--------+----------+
-//! | opcode | 0   | count | length | argument |   length and argument repeated
-//! +--------+-----+-------+--------+----------+
+//! 0        2         3   4       8
+//! +--------+---------+---+-------+--------+----------+
+//! | opcode | version | 0 | count | length | argument |   length and argument repeated
+//! +--------+---------+---+-------+--------+----------+
 //! ```
 //!
 //! The opcode stands for the name; the arguments are those after the name, as the client sent them.
@@ -12,6 +12,7 @@
 
 use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader, Error, Result};
 
+use crate::encoding::databases::{FORMAT_VERSION, check_version};
 use crate::resp::{Args, Span};
 
 const HEADER_LEN: usize = 8;
@@ -30,7 +31,7 @@ pub fn encode<'a>(
     into.reserve(ENTRY_HEADER_LEN + HEADER_LEN + body);
     into.extend_from_slice(&header.encode());
     into.extend_from_slice(&opcode.to_le_bytes());
-    into.extend_from_slice(&[0, 0]);
+    into.extend_from_slice(&[FORMAT_VERSION, 0]);
     into.extend_from_slice(&count.to_le_bytes());
     for argument in arguments {
         let len = u32::try_from(argument.len()).expect("the protocol bounds the length");
@@ -50,8 +51,10 @@ pub fn decode(command: &[u8], spans: &mut Vec<Span>) -> Result<u16> {
     let Some((header, _)) = command.split_first_chunk::<HEADER_LEN>() else {
         return Err(malformed(0, "it is shorter than its header"));
     };
-    if header[2..4] != [0; 2] {
-        return Err(malformed(2, "a reserved byte is not zero"));
+    // Version 1 had a zero in this byte.
+    check_version(u32::from(header[2].max(1)))?;
+    if header[3] != 0 {
+        return Err(malformed(3, "a reserved byte is not zero"));
     }
     let opcode = u16::from_le_bytes([header[0], header[1]]);
     let count = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);

@@ -1,19 +1,40 @@
-//! Active expiry: finds expired keys and the keys of flushed databases, and builds the entries that
-//! delete them.
+//! Active expiry: deletes expired keys, the keys of flushed databases and the elements of deleted
+//! collections.
 //!
-//! The caller supplies the time and proposes the entries. Each entry deletes one bounded slice, and
-//! the state machine decides what that is, so a late, repeated or lost proposal does no harm. Keys
-//! are found in order of expiry and not by sampling, so no expired key remains for long.
+//! On the leader, [`ActiveExpiry`] searches for such rows and builds log entries. The caller supplies
+//! the time and proposes them. Each entry deletes one bounded slice, which the state machine chooses
+//! from its state and the entry's time alone. A late, repeated or lost proposal is therefore
+//! harmless. Keys are found in order of expiry and not by sampling, so none remains for long.
+//!
+//! Each slice starts where the previous one ended. Starting from the beginning would step over the
+//! tombstones of all earlier slices and take quadratic time.
 
 use std::ops::Bound;
 
-use strandline_engine::{Db, Direction, EntryHeader, EntryKind, Range, Read, Result};
+use strandline_engine::{Direction, EntryHeader, EntryKind, Range, Read};
 
-use super::apply::EXPIRY;
+use super::apply::Apply;
 use super::entry;
-use super::machine::{OPCODE_RECLAIM, OPCODE_SWEEP, Shared, dead_key};
-use crate::encoding::databases::{DATABASE_COUNT, Databases};
-use crate::encoding::key;
+use super::machine::Shared;
+use crate::encoding::databases::DATABASE_COUNT;
+use crate::encoding::head::Head;
+use crate::encoding::{DATA, ELEMENTS, EXPIRY, key};
+use crate::error::{Result, malformed};
+use crate::resp::Args;
+
+/// The opcode that deletes expired keys. Its argument is the expiry key to start at.
+pub const OPCODE_SWEEP: u16 = 1024;
+/// The opcode that deletes keys of an abandoned epoch. Its argument is the data key to start at.
+pub const OPCODE_RECLAIM_KEYS: u16 = 1025;
+/// The opcode that deletes element rows of the collections in the garbage queue.
+pub const OPCODE_RECLAIM_ELEMENTS: u16 = 1027;
+
+/// The maximum number of rows in one slice. Client commands wait for a slice, which takes about a
+/// millisecond.
+pub const SLICE_KEYS_MAX: usize = 512;
+/// A slice ends after it has read this many bytes, because deleting a key reads its whole value.
+/// With a smaller limit, clients could write faster than active expiry deletes.
+pub const SLICE_BYTES_MAX: usize = 16 << 20;
 
 /// When nothing has expired, the next search starts this far in the past, because a delayed write
 /// can create a key that has already expired.
@@ -25,13 +46,13 @@ pub struct ActiveExpiry {
     /// The position in the expiry keyspace.
     expired: Vec<u8>,
     /// The position in the data keyspace, or `None` if no flushed keys are left.
-    dead: Option<Vec<u8>>,
-    /// The space of each database at the last search for flushed keys.
-    spaces: Option<[u32; DATABASE_COUNT]>,
+    flushed: Option<Vec<u8>>,
+    /// The epoch of each database at the last search for flushed keys.
+    epochs: Option<[u32; DATABASE_COUNT]>,
 }
 
 impl ActiveExpiry {
-    /// Restarts the search for expired keys from the beginning. Call this now and then, because a
+    /// Restarts the search for expired keys from the beginning. Call this periodically, because a
     /// clock that was set back can leave keys before the current position.
     pub fn rewind(&mut self) {
         self.expired.clear();
@@ -42,64 +63,202 @@ impl ActiveExpiry {
     /// # Errors
     ///
     /// If the store cannot be read.
-    pub fn next_sweep(&mut self, db: &Db, shared: &Shared, now_ms: u64) -> Result<Option<Vec<u8>>> {
+    pub fn next_sweep(
+        &mut self,
+        db: &strandline_engine::Db,
+        shared: &Shared,
+        now_ms: u64,
+    ) -> strandline_engine::Result<Option<Vec<u8>>> {
         if (0..DATABASE_COUNT).all(|number| shared.directory.get(number).expires == 0) {
             return Ok(None);
         }
-        let range = Range {
-            start: Bound::Included(self.expired.clone()),
-            end: Bound::Excluded(key::expiry_key(now_ms.saturating_add(1), &[])),
-            direction: Direction::Forward,
-        };
-        let Some(first) = db.view().range(EXPIRY, range).next() else {
+        let Some(first) = db.view().range(EXPIRY, expired(&self.expired, now_ms)).next() else {
             self.expired = key::expiry_key(now_ms.saturating_sub(EXPIRY_SLACK_MS), &[]);
             return Ok(None);
         };
         self.expired = first?.0;
-        Ok(Some(encode(OPCODE_SWEEP, &self.expired, now_ms)))
+        Ok(Some(encode(OPCODE_SWEEP, &[&self.expired], now_ms)))
     }
 
-    /// Returns an entry that deletes a slice of the keys of flushed databases, if there are any.
+    /// Returns an entry that deletes a slice of flushed keys or of the elements of deleted
+    /// collections, if there are any.
     ///
     /// # Errors
     ///
     /// If the store cannot be read.
     pub fn next_reclaim(
         &mut self,
-        db: &Db,
+        db: &strandline_engine::Db,
         shared: &Shared,
         now_ms: u64,
-    ) -> Result<Option<Vec<u8>>> {
-        let spaces = std::array::from_fn(|number| shared.directory.get(number).space);
-        self.note_flushes(spaces);
-        let Some(from) = &self.dead else { return Ok(None) };
-        let mut databases = Databases::default();
-        for (number, space) in spaces.into_iter().enumerate() {
-            databases.get_mut(number).space = space;
+    ) -> strandline_engine::Result<Option<Vec<u8>>> {
+        let epochs = std::array::from_fn(|number| shared.directory.get(number).epoch);
+        self.note_flushes(epochs);
+        if let Some(from) = &self.flushed {
+            self.flushed = first_flushed_key(&db.view(), &epochs, from)?;
         }
-        self.dead = dead_key(&db.view(), &databases, from)?;
-        Ok(self.dead.as_ref().map(|dead| encode(OPCODE_RECLAIM, dead, now_ms)))
+        Ok(match &self.flushed {
+            Some(from) => Some(encode(OPCODE_RECLAIM_KEYS, &[from], now_ms)),
+            None if shared.directory.garbage() > 0 => {
+                Some(encode(OPCODE_RECLAIM_ELEMENTS, &[], now_ms))
+            }
+            None => None,
+        })
     }
 
-    /// Moves the search back to the lowest space that was abandoned since the last call.
-    fn note_flushes(&mut self, spaces: [u32; DATABASE_COUNT]) {
-        let begin = match self.spaces.replace(spaces) {
+    /// Moves the search back to the lowest epoch that may have been abandoned since the last call.
+    fn note_flushes(&mut self, epochs: [u32; DATABASE_COUNT]) {
+        let begin = match self.epochs.replace(epochs) {
             None => Some(Vec::new()),
             Some(before) => {
-                let abandoned = before.into_iter().filter(|space| !spaces.contains(space));
-                abandoned.min().map(key::space_prefix)
+                let abandoned = before.into_iter().filter(|epoch| !epochs.contains(epoch));
+                abandoned.min().map(key::epoch_prefix)
             }
         };
-        if let Some(begin) = begin {
-            let dead = self.dead.take();
-            self.dead = Some(dead.map_or(begin.clone(), |dead| dead.min(begin)));
-        }
+        self.flushed = self.flushed.take().into_iter().chain(begin).min();
     }
 }
 
-fn encode(opcode: u16, from: &[u8], time_ms: u64) -> Vec<u8> {
+fn encode(opcode: u16, arguments: &[&[u8]], time_ms: u64) -> Vec<u8> {
     let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
     let mut payload = Vec::new();
-    entry::encode(&mut payload, &header, opcode, [from].into_iter());
+    entry::encode(&mut payload, &header, opcode, arguments.iter().copied());
     payload
+}
+
+/// Returns the range of expiry keys, starting at `from`, whose time has passed at `now_ms`.
+fn expired(from: &[u8], now_ms: u64) -> Range {
+    Range {
+        start: Bound::Included(from.to_vec()),
+        end: Bound::Excluded(key::expiry_key(now_ms.saturating_add(1), &[])),
+        direction: Direction::Forward,
+    }
+}
+
+/// Returns the first data key at or after `from` whose epoch is not one of the `current` ones.
+pub(crate) fn first_flushed_key(
+    view: &dyn Read,
+    current: &[u32],
+    from: &[u8],
+) -> strandline_engine::Result<Option<Vec<u8>>> {
+    let mut start = from.to_vec();
+    loop {
+        let range = Range { start: Bound::Included(start), ..Range::all() };
+        let Some(row) = view.range(DATA, range).next() else { return Ok(None) };
+        let (data_key, _) = row?;
+        let epoch = key::epoch_of(&data_key);
+        if !current.contains(&epoch) {
+            return Ok(Some(data_key));
+        }
+        let Some(next) = epoch.checked_add(1) else { return Ok(None) };
+        start = key::epoch_prefix(next);
+    }
+}
+
+/// The work done in one slice.
+#[derive(Default)]
+struct Slice {
+    rows: usize,
+    bytes: usize,
+}
+
+impl Slice {
+    /// Counts a row of `len` bytes and returns whether it belongs to the slice. The first row always
+    /// does, however large it is.
+    fn takes(&mut self, len: usize) -> bool {
+        let has_room = self.rows < SLICE_KEYS_MAX && self.bytes < SLICE_BYTES_MAX;
+        self.rows += 1;
+        self.bytes += len;
+        has_room
+    }
+}
+
+/// Returns the key at which a slice starts, which must have at least `len_min` bytes.
+fn start_key<'a>(args: Args<'a>, len_min: usize) -> Result<&'a [u8]> {
+    let key = args.get(1).filter(|key| key.len() >= len_min);
+    Ok(key.ok_or_else(|| malformed("active expiry command", "the start key is missing"))?)
+}
+
+/// Deletes a slice of expired keys and returns their number.
+pub(super) fn sweep(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<u64> {
+    let range = expired(start_key(args, 0)?, apply.time_ms);
+    let rows = apply.changes.range(EXPIRY, range).take(SLICE_KEYS_MAX);
+    let rows = rows.collect::<strandline_engine::Result<Vec<_>>>()?;
+    let (mut slice, mut previous_len, mut count) = (Slice::default(), 0, 0);
+    for (expiry_key, _) in rows {
+        if !slice.takes(expiry_key.len() + previous_len) {
+            break;
+        }
+        let (expire_ms, data_key) = key::split_expiry_key(&expiry_key);
+        let head = match apply.state.databases.with_epoch(key::epoch_of(data_key)) {
+            Some(database) => {
+                let key = apply.find_in(database, key::user_key(data_key))?;
+                apply.delete(&key)?;
+                key.stored().cloned()
+            }
+            None => {
+                let head = apply.changes.get(DATA, data_key)?.map(Head::decode).transpose()?;
+                head.iter().try_for_each(|head| apply.delete_flushed(data_key, head))?;
+                head
+            }
+        };
+        let Some(head) = head.filter(|head| head.expire_ms() == Some(expire_ms)) else {
+            return Err(malformed("expiry row", "its key does not expire at that time").into());
+        };
+        previous_len = head.payload().len();
+        count += 1;
+    }
+    Ok(count)
+}
+
+/// Deletes a slice of the keys of one abandoned epoch.
+pub(super) fn reclaim_keys(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result {
+    let from = start_key(args, key::EPOCH_LEN)?;
+    let epoch = key::epoch_of(from);
+    if apply.state.databases.with_epoch(epoch).is_some() {
+        return Ok(());
+    }
+    let mut range = Range::prefix(&key::epoch_prefix(epoch));
+    range.start = Bound::Included(from.to_vec());
+    let (mut slice, mut flushed) = (Slice::default(), Vec::new());
+    for row in apply.changes.range(DATA, range) {
+        let (data_key, value) = row?;
+        if !slice.takes(data_key.len() + value.len()) {
+            break;
+        }
+        flushed.push((data_key, Head::decode(value)?));
+    }
+    flushed.iter().try_for_each(|(data_key, head)| apply.delete_flushed(data_key, head))
+}
+
+/// Deletes a slice of the element rows of the collections at the front of the garbage queue.
+///
+/// The value of a queue row is the element key at which deletion continues. It starts as the bare id.
+pub(super) fn reclaim_elements(apply: &mut Apply<'_, '_>) -> Result {
+    let mut slice = Slice::default();
+    while !apply.state.databases.garbage.is_empty() && slice.takes(0) {
+        let queue_key = key::garbage_key(apply.state.databases.garbage.start);
+        let from = apply.changes.get(ELEMENTS, &queue_key)?;
+        let Some(from) = from.filter(|from| from.len() >= key::ID_LEN) else {
+            return Err(malformed("garbage queue", "a row is missing or truncated").into());
+        };
+        let mut range = Range::prefix(&from[..key::ID_LEN]);
+        range.start = Bound::Included(from.to_vec());
+        let (mut keys, mut next) = (Vec::new(), None);
+        for row in apply.changes.range(ELEMENTS, range) {
+            let (element_key, value) = row?;
+            if !slice.takes(element_key.len() + value.len()) {
+                next = Some(element_key);
+                break;
+            }
+            keys.push(element_key);
+        }
+        keys.iter().try_for_each(|element_key| apply.delete_row(ELEMENTS, element_key))?;
+        if let Some(next) = next {
+            return apply.put_row(ELEMENTS, &queue_key, [&next, &[]]);
+        }
+        apply.delete_row(ELEMENTS, &queue_key)?;
+        apply.state.databases.garbage.start += 1;
+    }
+    Ok(())
 }

@@ -1,21 +1,29 @@
-//! What a read command sees: a view of the store, at the clock's time.
+//! The interface of read commands: one database at one point in time.
 //!
-//! A key that has expired by the clock is hidden, whether its deletion has been logged or not.
+//! A key that has expired is hidden, even if its deletion has not been logged yet.
 
-use strandline_engine::{Db, Range, Read, Result};
+use std::cell::OnceCell;
 
-use crate::encoding::databases::Directory;
-use crate::encoding::key;
-use crate::encoding::value::Stored;
-use crate::state::apply::DATA;
-use crate::state::cache::{Cache, Found};
+use strandline_engine::{Db, Read, View};
 
-/// What a command reads.
+use super::budget::{Budget, READ_REPLY_LEN_MAX, Store};
+use super::cache::{Cache, Found};
+use super::random::Random;
+use crate::commands::ReadHandler;
+use crate::encoding::databases::Database;
+use crate::encoding::head::{Head, Kind};
+use crate::encoding::{DATA, key};
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply};
+use crate::types::Collection;
+
+/// The state that a command reads.
 #[derive(Clone, Copy)]
 pub enum Source<'a> {
-    /// All keys at one index: for commands of several keys.
+    /// A consistent view, for commands that read several keys.
     View(&'a dyn Read),
-    /// The newest value of a key, from memory where it is there: for commands of one key.
+    /// The newest head of a key, for commands that read one key. The reader takes a view only if it
+    /// needs more than one row.
     Newest {
         /// Consulted first, and filled on a miss.
         cache: &'a Cache,
@@ -24,96 +32,146 @@ pub enum Source<'a> {
     },
 }
 
-/// One read command in execution.
-pub struct Reader<'a> {
-    /// What is read.
-    pub source: Source<'a>,
-    /// Where the databases are.
-    pub directory: &'a Directory,
-    /// In which database,
-    pub database: usize,
-    /// and where that was when the source was taken.
-    pub space: u32,
-    /// The time.
-    pub now_ms: u64,
-    /// Randomness for commands that sample.
-    pub seed: u64,
-    /// Holds the data key that is being looked up.
-    pub scratch: &'a mut Vec<u8>,
-    /// What it has looked up so far.
-    pub lookups: Lookups,
-}
-
-/// How many keys were looked up that were there, and that were not.
+/// The numbers of key lookups that did and did not find a key.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lookups {
-    /// There.
+    /// The key existed.
     pub hits: u64,
-    /// Not there.
+    /// The key did not exist.
     pub misses: u64,
 }
 
-impl Reader<'_> {
-    /// What a client sees under a key.
+/// The context of one read command.
+pub struct Reader<'a> {
+    /// The selected database, as it was when the source was taken.
+    pub database: Database,
+    /// The current time in Unix milliseconds.
+    pub now_ms: u64,
+    /// Randomness for commands that sample.
+    pub random: Random,
+    /// The lookups so far, for statistics.
+    pub lookups: Lookups,
+    source: Source<'a>,
+    /// The view that a [`Source::Newest`] has taken.
+    view: OnceCell<View>,
+    /// The budget of the enclosing log entry, if there is one.
+    entry_budget: Option<&'a Budget>,
+    own_budget: Budget,
+    /// A reusable buffer for data keys.
+    scratch: &'a mut Vec<u8>,
+}
+
+impl<'a> Reader<'a> {
+    /// Creates a reader for one command. `scratch` is a buffer that the caller reuses.
+    pub fn new(
+        source: Source<'a>,
+        database: Database,
+        now_ms: u64,
+        seed: u64,
+        scratch: &'a mut Vec<u8>,
+    ) -> Self {
+        Self {
+            database,
+            now_ms,
+            random: Random::new(seed),
+            lookups: Lookups::default(),
+            source,
+            view: OnceCell::new(),
+            entry_budget: None,
+            own_budget: Budget::for_read(),
+            scratch,
+        }
+    }
+
+    /// Counts all reads against the budget of the enclosing log entry.
+    pub(super) fn in_entry(self, budget: &'a Budget) -> Self {
+        Self { entry_budget: Some(budget), ..self }
+    }
+
+    /// Executes a read command outside the log.
     ///
     /// # Errors
     ///
-    /// Those of the store.
-    pub fn find(&mut self, user_key: &[u8]) -> Result<Option<Stored>> {
-        key::write_data_key(self.scratch, self.space, user_key);
-        let found = match self.source {
-            Source::View(view) => view.get(DATA, self.scratch)?.map(Stored::decode).transpose()?,
-            Source::Newest { cache, db } => newest(cache, db, self.scratch)?,
+    /// The error of the command. Any partial reply has then been removed.
+    pub fn execute(
+        &mut self,
+        handler: ReadHandler,
+        args: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result {
+        let mark = reply.mark();
+        reply.set_limit(READ_REPLY_LEN_MAX);
+        let result = handler(self, args, reply).and_then(|()| Ok(reply.check_limit()?));
+        if result.is_err() {
+            reply.rewind(mark);
+        }
+        result
+    }
+
+    /// Returns the head of a key, unless it is absent or expired.
+    ///
+    /// A command that reads keys which it does not declare must call [`Store::view`] first, so that
+    /// all lookups see the same state.
+    pub fn find(&mut self, user_key: &[u8]) -> Result<Option<Head>> {
+        self.budget().count_row(0)?;
+        key::write_data_key(self.scratch, self.database.epoch, user_key);
+        let head = match self.source {
+            Source::Newest { cache, db } if self.view.get().is_none() => {
+                match newest(cache, db, self.scratch)? {
+                    // The head and the element rows must come from the same view.
+                    Some(head) if head.elements_id().is_some() => self.find_in_view()?,
+                    head => head,
+                }
+            }
+            _ => self.find_in_view()?,
         };
-        let found = found.filter(|stored| !stored.is_expired(self.now_ms));
-        match found {
+        let head = head.filter(|head| !head.is_expired(self.now_ms));
+        match head {
             Some(_) => self.lookups.hits += 1,
             None => self.lookups.misses += 1,
         }
-        Ok(found)
+        Ok(head)
     }
 
-    /// The view.
-    ///
-    /// # Panics
-    ///
-    /// If the command was given the newest values of single keys instead.
-    pub fn view(&self) -> &dyn Read {
-        match self.source {
-            Source::View(view) => view,
-            Source::Newest { .. } => unreachable!("a command that walks keys has no single key"),
+    fn find_in_view(&self) -> Result<Option<Head>> {
+        Ok(self.view().get(DATA, self.scratch)?.map(Head::decode).transpose()?)
+    }
+
+    /// Returns the head of a string, or `WRONGTYPE` if the key holds a collection.
+    pub fn string(&mut self, user_key: &[u8]) -> Result<Option<Head>> {
+        match self.find(user_key)? {
+            Some(head) if head.kind() != Kind::String => Err(CommandError::WrongType.into()),
+            head => Ok(head),
         }
     }
 
-    /// What a client sees in a range of data keys: with the data key.
-    pub fn range(&self, range: Range) -> impl Iterator<Item = Result<(Vec<u8>, Stored)>> {
-        let now_ms = self.now_ms;
-        self.view().range(DATA, range).filter_map(move |pair| {
-            let (data_key, value) = match pair {
-                Ok(pair) => pair,
-                Err(error) => return Some(Err(error)),
-            };
-            match Stored::decode(value) {
-                Ok(stored) if stored.is_expired(now_ms) => None,
-                Ok(stored) => Some(Ok((data_key, stored))),
-                Err(error) => Some(Err(error)),
-            }
-        })
-    }
-
-    /// All that a client sees in the current database: with the data key.
-    pub fn all(&self) -> impl Iterator<Item = Result<(Vec<u8>, Stored)>> {
-        self.range(Range::prefix(&key::space_prefix(self.space)))
+    /// Returns the collection under a key, or `WRONGTYPE` if the key holds another type. An absent
+    /// key yields an empty collection.
+    pub fn collection(&mut self, user_key: &[u8], kind: Kind) -> Result<Collection> {
+        Collection::open(self.find(user_key)?.as_ref(), kind)
     }
 }
 
-/// Returns the newest value of a key, from the cache if possible.
-fn newest(cache: &Cache, db: &Db, data_key: &[u8]) -> Result<Option<Stored>> {
+impl Store for Reader<'_> {
+    fn view(&self) -> &dyn Read {
+        match self.source {
+            Source::View(view) => view,
+            Source::Newest { db, .. } => self.view.get_or_init(|| db.view()),
+        }
+    }
+
+    fn budget(&self) -> &Budget {
+        self.entry_budget.unwrap_or(&self.own_budget)
+    }
+}
+
+/// Returns the newest head of a key, from the cache if possible.
+fn newest(cache: &Cache, db: &Db, data_key: &[u8]) -> Result<Option<Head>> {
     let ticket = match cache.find(data_key) {
-        Found::Hit(stored) => return Ok(stored),
+        Found::Hit(head) => return Ok(head),
         Found::Miss(ticket) => ticket,
     };
-    let stored = db.get(DATA, data_key)?.map(Stored::decode).transpose()?;
-    cache.fill(data_key, ticket, stored.as_ref());
-    Ok(stored)
+    let head = db.get(DATA, data_key)?.map(Head::decode).transpose()?;
+    cache.fill(data_key, ticket, head.as_ref());
+    Ok(head)
 }

@@ -232,7 +232,9 @@ impl Matcher {
             let is_overwritten = |Pending { first, .. }: &Pending| {
                 first.term < term || first.index <= index && first.term != term
             };
-            if !self.pending.front().is_some_and(is_overwritten) || canary::is_on(canary::REPLY_MATCHED_BY_INDEX) {
+            if !self.pending.front().is_some_and(is_overwritten)
+                || canary::is_on(canary::REPLY_MATCHED_BY_INDEX)
+            {
                 break;
             }
             let lost = self.pending.pop_front().expect("the front was just examined");
@@ -361,8 +363,15 @@ mod tests {
 
         fn forward(&self, id: u64, term: u64, count: u64) {
             let (waiter, leader) = (self.waiter(id), NodeId(2));
-            let sent =
-                Forwarded { waiter, count, leader, term, deadline_us: 0, is_traceable: true, canary_entries: Vec::new() };
+            let sent = Forwarded {
+                waiter,
+                count,
+                leader,
+                term,
+                deadline_us: 0,
+                is_traceable: true,
+                canary_entries: Vec::new(),
+            };
             self.matcher.registry.with_forwarded(|all| all.insert(id, sent));
         }
 

@@ -357,7 +357,9 @@ impl GroupReplica {
                     self.leader = leader.map(NodeId::hosting);
                     if let Some(new) = self.leader {
                         self.hurry_forwarded(|leader| leader != new);
-if canary::is_on(canary::FORWARD_RESENT) { self.resend_forwarded(new); }
+                        if canary::is_on(canary::FORWARD_RESENT) {
+                            self.resend_forwarded(new);
+                        }
                     }
                     effects.outcomes.push(outcome);
                 }
@@ -542,7 +544,11 @@ if canary::is_on(canary::FORWARD_RESENT) { self.resend_forwarded(new); }
             term,
             deadline_us: self.now.steady_us + FORWARD_TIMEOUT_US,
             is_traceable: !self.nodes.own().is_witness,
-canary_entries: if canary::is_on(canary::FORWARD_RESENT) { entries.clone() } else { Vec::new() },
+            canary_entries: if canary::is_on(canary::FORWARD_RESENT) {
+                entries.clone()
+            } else {
+                Vec::new()
+            },
         };
         self.shared.registry.with_forwarded(|all| all.insert(id, sent));
         effects.messages.push((leader, PeerMessage::Forward { id, term, format, entries }));

@@ -92,7 +92,9 @@ impl ReplyCache {
     ) -> Result<RequestState> {
         let highest = self.sessions.highest(request.session);
         match self.sessions.execute(index.0, request) {
-Some(Skipped::Repeated) if canary::is_on(canary::RETRY_APPLIED_TWICE) => { Ok(RequestState::New) }
+            Some(Skipped::Repeated) if canary::is_on(canary::RETRY_APPLIED_TWICE) => {
+                Ok(RequestState::New)
+            }
             None => {
                 let highest = highest.expect("only an open session executes requests");
                 let old_floor = highest.saturating_sub(SESSION_WINDOW);
@@ -127,8 +129,10 @@ Some(Skipped::Repeated) if canary::is_on(canary::RETRY_APPLIED_TWICE) => { Ok(Re
 
     /// Appends the table of sessions to a state machine's state.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        if canary::is_on(canary::SESSIONS_NOT_IN_SNAPSHOT) { return Sessions::default().encode(out); }
-self.sessions.encode(out);
+        if canary::is_on(canary::SESSIONS_NOT_IN_SNAPSHOT) {
+            return Sessions::default().encode(out);
+        }
+        self.sessions.encode(out);
     }
 
     /// Restores what [`encode`](Self::encode) wrote and returns the bytes that follow it.

@@ -54,20 +54,19 @@ fn describe(command: &Command, reply: &mut Reply<'_>) {
     reply.array(10);
     reply.bulk(command.name.as_bytes());
     reply.integer(command.arity.into());
-    reply.set(command.flags.len());
-    for flag in command.flags {
+    let movable = command.keys.movable.map(|_| "movablekeys");
+    reply.set(command.flags.len() + usize::from(movable.is_some()));
+    for flag in command.flags.iter().copied().chain(movable) {
         reply.simple(flag);
     }
-    let (first, last, step) = command.keys;
+    let (first, last, step) = command.keys.fixed;
     for number in [first, last, step] {
         reply.integer(number.into());
     }
-    let category =
-        format!("@{}", if command.group == "generic" { "keyspace" } else { command.group });
-    let access = if command.is_write() { "@write" } else { "@read" };
-    reply.set(2);
-    reply.simple(&category);
-    reply.simple(if first == 0 { "@slow" } else { access });
+    reply.set(command.categories().count());
+    for category in command.categories() {
+        reply.simple(&format!("@{category}"));
+    }
     reply.array(0);
     // Key specifications and subcommands are left out: the three numbers above say where keys are.
     reply.array(0);
@@ -113,7 +112,7 @@ fn get_keys(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
         let text = "ERR Invalid number of arguments specified for command";
         return Err(CommandError::other(text).into());
     }
-    let places: Vec<usize> = command.key_places(count).collect();
+    let places: Vec<usize> = command.key_positions(args.rest(2)).collect();
     if places.is_empty() {
         return Err(CommandError::other("ERR The command has no key arguments").into());
     }
@@ -133,12 +132,8 @@ fn list(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
         }
         5 if args.is(2, "filterby") && args.is(3, "module") => Box::new(|_| false),
         5 if args.is(2, "filterby") && args.is(3, "aclcat") => {
-            let wanted = args.at(4).to_ascii_lowercase();
-            Box::new(move |command| match wanted.as_slice() {
-                b"write" => command.is_write(),
-                b"read" => command.flags.contains(&"readonly"),
-                group => command.group.as_bytes() == group,
-            })
+            let wanted = String::from_utf8_lossy(args.at(4)).to_lowercase();
+            Box::new(move |command| command.categories().any(|category| category == wanted))
         }
         _ => return Err(CommandError::Syntax.into()),
     };

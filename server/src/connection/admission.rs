@@ -12,7 +12,7 @@ use super::{Connection, State};
 use crate::config;
 use crate::replicaof::state::admission_flags;
 use strandline_redis::commands::{Command, Handler};
-use strandline_redis::encoding::value::PAYLOAD_LEN_MAX;
+use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::error::{CommandError, DISK_FULL};
 use strandline_redis::resp::Args;
 
@@ -37,7 +37,7 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
         len += argument.len() + OPERATION_LEN;
         len_max = len_max.max(argument.len());
     }
-    len += command.key_places(args.len()).map(|place| args.at(place).len()).sum::<usize>();
+    len += command.key_positions(args).map(|place| args.at(place).len()).sum::<usize>();
     if len_max > PAYLOAD_LEN_MAX {
         return Err(CommandError::StringTooLong);
     }

@@ -49,7 +49,7 @@ use strandline_node::clock::{self, Randomness};
 use strandline_redis::commands::{Handler, ReadHandler, table};
 use strandline_redis::error::Failure;
 use strandline_redis::resp::{Limits, Parsed, Parser, Protocol, Reply};
-use strandline_redis::state::reader::{Lookups, Reader, Source};
+use strandline_redis::state::reader::{Reader, Source};
 
 /// Replies are written out when there are so many bytes of them: with one reply more this is the
 /// bound of the output buffer.
@@ -309,7 +309,7 @@ impl Connection {
         }
         let args = self.parser.args(&self.input[self.taken..]);
         let is_collecting = !self.batch.ends.is_empty();
-        let Some(place) = table::place_of(args.at(0)) else {
+        let Some(place) = table::index_of(args.at(0)) else {
             if is_collecting {
                 return Step::CommitFirst;
             }
@@ -376,7 +376,7 @@ impl Connection {
         let mode = self.state.reply_mode;
         let done = match command.handler {
             Handler::Read(handler) => {
-                let is_single = command.key_places(args.len()).count() == 1;
+                let is_single = command.key_positions(args).count() == 1;
                 self.read(handler, is_single).map(|()| Next::Continue)
             }
             Handler::Server => {
@@ -436,7 +436,7 @@ impl Connection {
             if std::mem::replace(&mut self.moves, moves) != moves || is_single {
                 self.view = None;
             }
-            let space = directory.get(self.state.database).space;
+            let database = directory.get(self.state.database);
             let source = match is_single {
                 true => Source::Newest { cache: &store.redis().cache, db: store.db() },
                 false => Source::View(self.view.get_or_insert_with(|| store.view())),
@@ -444,20 +444,12 @@ impl Connection {
             if directory.moves() != moves {
                 continue;
             }
-            let mut reader = Reader {
-                source,
-                directory,
-                database: self.state.database,
-                space,
-                now_ms: self.now_ms,
-                seed: self.randomness.draw(),
-                scratch: &mut self.scratch,
-                lookups: Lookups::default(),
-            };
-            let done =
-                handler(&mut reader, args, &mut Reply::new(&mut self.output, self.state.protocol));
+            let seed = self.randomness.draw();
+            let mut reader = Reader::new(source, database, self.now_ms, seed, &mut self.scratch);
+            let mut reply = Reply::new(&mut self.output, self.state.protocol);
+            let done = reader.execute(handler, args, &mut reply);
             self.server.stats.count_lookups(reader.lookups);
-            if !is_single || directory.get(self.state.database).space == space {
+            if !is_single || directory.get(self.state.database).epoch == database.epoch {
                 return done;
             }
             self.output.truncate(before);

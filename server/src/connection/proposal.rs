@@ -12,8 +12,8 @@ use crate::runtime::server::PERMIT_LEN;
 use strandline_node::transport::link::BODY_LEN_MAX;
 use strandline_node::{Completion, Failure, Refusal, Tag, Waiter};
 use strandline_redis::commands::Command;
+use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::encoding::value::PAYLOAD_LEN_MAX;
 use strandline_redis::error::{DISK_FULL, THROTTLED};
 use strandline_redis::resp::Reply;
 use strandline_redis::state::entry;
@@ -51,7 +51,7 @@ impl Connection {
     /// Adds the current request to the writes that are proposed together.
     pub(super) fn collect(&mut self, opcode: u16, command: &Command) -> Step {
         let args = self.parser.args(&self.input[self.taken..]);
-        let slot = command.key_places(args.len()).next().map_or(0, |place| slot_of(args.at(place)));
+        let slot = command.key_positions(args).next().map_or(0, |place| slot_of(args.at(place)));
         let header = EntryHeader {
             kind: EntryKind::COMMAND,
             database: u16::try_from(self.state.database).expect("there are 16 databases"),
@@ -62,7 +62,7 @@ impl Connection {
         };
         entry::encode(&mut self.batch.entries, &header, opcode, args.from(1));
         self.batch.ends.push(self.batch.entries.len());
-        self.batch.values += usize::from(command.answers_value(args));
+        self.batch.values += usize::from(command.returns_value(args));
         let is_full = self.batch.ends.len() >= BATCH_WRITES_MAX
             || self.batch.values >= BATCH_VALUES_MAX
             || self.batch.entries.len() >= BATCH_BYTES_MAX

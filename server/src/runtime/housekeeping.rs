@@ -246,10 +246,10 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::runtime::store::Store;
+    use strandline_redis::encoding::DATA;
+    use strandline_redis::encoding::head::{Kind, header};
     use strandline_redis::encoding::key;
-    use strandline_redis::encoding::value::string_header;
-    use strandline_redis::state::apply::DATA;
-    use strandline_redis::state::machine::SLICE_KEYS_MAX;
+    use strandline_redis::state::expiry::SLICE_KEYS_MAX;
 
     /// A primary on a full disk took no writes any more, because of a log that was in tables and kept for a backup that was gone.
     /// And when that one was given up, another that was catching up lost what it needed.
@@ -264,7 +264,7 @@ mod tests {
         let (db, replicas) = (server.store.db(), server.store.replicas());
         let write = || {
             let mut batch = Batch::new();
-            let data_key = [&key::space_prefix(0)[..], b"hash, slot: key"].concat();
+            let data_key = [&key::epoch_prefix(0)[..], b"hash, slot: key"].concat();
             batch.put(DATA, &data_key, &[0; 10 << 10]).unwrap();
             db.write(&batch, Durability::Disk)
         };
@@ -302,9 +302,9 @@ mod tests {
         let count = 2 * SLICE_KEYS_MAX + 10;
         for number in 0..count {
             // A space that belongs to no database.
-            let mut data_key = key::space_prefix(u32::MAX);
+            let mut data_key = key::epoch_prefix(u32::MAX);
             data_key.extend_from_slice(format!("hash, slot: {number:05}").as_bytes());
-            batch.put(DATA, &data_key, &string_header(None)).unwrap();
+            batch.put(DATA, &data_key, &header(Kind::String, None)).unwrap();
         }
         store.db().write(&batch, Durability::Disk).unwrap();
         let server = Server::new(store, Config::default());

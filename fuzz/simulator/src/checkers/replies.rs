@@ -32,7 +32,8 @@ pub fn check<'a>(
     let first = (last.index.0 + 1).saturating_sub(*executed);
     let (mut rest, mut split) = (&replies[..], Vec::with_capacity(count));
     for (index, command) in (first..).map(Index).zip(&commands[..count]) {
-        let is_own = |record: &CommandRecord| (record.term, record.command) == (last.term, *command);
+        let is_own =
+            |record: &CommandRecord| (record.term, record.command) == (last.term, *command);
         let Some(record) = oracle.command_at(index).filter(is_own) else {
             return Err(violation(format!("is answered by index {index}, which is another entry")));
         };

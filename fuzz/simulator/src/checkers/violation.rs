@@ -48,7 +48,7 @@ impl Checker {
             Checker::Rejection => "rejection",
             Checker::ExactlyOnce => "exactly-once",
             Checker::Replies => "replies",
-Checker::Liveness => "liveness",
+            Checker::Liveness => "liveness",
             Checker::Opening => "opening",
             Checker::Identity => "identity",
             Checker::Panic => "panic",

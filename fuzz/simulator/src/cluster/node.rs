@@ -167,13 +167,21 @@ impl Node {
             cost: 20,
             latency: (50, 400),
             hang: 0,
-            leader: None, redis: Arc::default(), expiry: ActiveExpiry::default(), expiry_due: Time(0), apply_thread: ApplyThread::Idle, needs_flush: false, proposals: BTreeMap::new(), completions: Arc::default(),
+            leader: None,
+            redis: Arc::default(),
+            expiry: ActiveExpiry::default(),
+            expiry_due: Time(0),
+            apply_thread: ApplyThread::Idle,
+            needs_flush: false,
+            proposals: BTreeMap::new(),
+            completions: Arc::default(),
             reads: BTreeMap::new(),
             stale: BTreeMap::new(),
             inbox: VecDeque::new(),
             has_wake: false,
             scheduled: BTreeSet::new(),
-            apply_log: ApplyLog::default(), keys: swarm.shape.keys,
+            apply_log: ApplyLog::default(),
+            keys: swarm.shape.keys,
             random,
         }
     }
@@ -183,7 +191,12 @@ impl Node {
     /// # Errors
     ///
     /// Returns the replica's error, in which case the node stays down.
-    pub(crate) fn open(&mut self, swarm: &Swarm, members: &[Member], catalog: Catalog) -> Result<()> {
+    pub(crate) fn open(
+        &mut self,
+        swarm: &Swarm,
+        members: &[Member],
+        catalog: Catalog,
+    ) -> Result<()> {
         assert!(matches!(self.state, State::Down), "the node is already running");
         self.lifetime += 1;
         self.rewrites = 0;
@@ -262,7 +275,9 @@ impl Node {
     }
 
     /// Returns the node's member of the group if it is running.
-    pub(crate) fn group(&self) -> Option<&GroupReplica> { match &self.state { State::Up(group) => Some(group),
+    pub(crate) fn group(&self) -> Option<&GroupReplica> {
+        match &self.state {
+            State::Up(group) => Some(group),
             State::Down | State::Lost => None,
         }
     }
@@ -290,7 +305,7 @@ impl Node {
     /// Returns the replica's error. The process has ended either way.
     pub(crate) fn close(&mut self) -> Result<()> {
         self.apply_thread = ApplyThread::Idle;
-let closed = match std::mem::replace(&mut self.state, State::Down) {
+        let closed = match std::mem::replace(&mut self.state, State::Down) {
             State::Up(group) => group.close(),
             State::Down | State::Lost => Ok(()),
         };

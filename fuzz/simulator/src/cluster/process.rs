@@ -13,15 +13,12 @@ use crate::cluster::time::{MILLISECOND, SECOND};
 use crate::faults::swarm::FaultClass;
 use crate::simulation::{Event, Phase, Simulation};
 
-
 /// The number of error stops after which a replica on a corrupt disk is given up.
 const STOPS_MAX: u32 = 5;
 
 /// The number of unexplained failures to open a healthy disk that count as a bug. The first few can
 /// be the result of an injected I/O error.
 const REFUSALS_MAX: u32 = 3;
-
-
 
 /// The number of times that opening a replica tries a read before treating the data as unreadable.
 const READS: u64 = 2;
@@ -44,8 +41,7 @@ impl Simulation {
         self.trace(|| format!("{id} starts: {:?}", opened.as_ref().map(|_| "up")));
         match opened {
             Ok(()) if must_refuse => {
-                let reason =
-                    format!("replica {id} starts on an empty disk under its old identity");
+                let reason = format!("replica {id} starts on an empty disk under its old identity");
                 Err(Violation::new(Checker::Identity, reason))
             }
             Ok(()) if faults < READS && self.has_lost_its_state(id) => {
@@ -107,7 +103,7 @@ impl Simulation {
         let tick = self.nodes[&id].clock.duration(self.swarm.shape.tick);
         self.queue.after(tick, Event::Tick { node: id, lifetime });
         self.process(id, Input::Tick)?;
-self.run_active_expiry(id)
+        self.run_active_expiry(id)
     }
 
     /// Runs one step of background work (flush, compaction or segment preallocation).

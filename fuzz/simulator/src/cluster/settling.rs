@@ -23,7 +23,10 @@ impl Simulation {
                 if !running.is_empty() && self.random.chance(200) {
                     let id = running[self.random.index(running.len())];
                     self.compare(id)?;
-self.check_proposals_finished(id)?; } Ok(()) }
+                    self.check_proposals_finished(id)?;
+                }
+                Ok(())
+            }
             Phase::Settling { until } => {
                 if !self.is_settled(until)? {
                     return self.intervene_as_operator(until);
@@ -103,7 +106,7 @@ self.check_proposals_finished(id)?; } Ok(()) }
         let is_quiet =
             !matches!(self.phase, Phase::LastSettling { .. }) || self.is_at_rest(&members);
         let is_served = waiting == 0 && behind.is_empty();
-if is_served && is_quiet && !self.has_unrepaired_state() && !self.has_expired_keys() {
+        if is_served && is_quiet && !self.has_unrepaired_state() && !self.has_expired_keys() {
             return Ok(true);
         }
         if self.queue.now() < until {
@@ -150,15 +153,18 @@ if is_served && is_quiet && !self.has_unrepaired_state() && !self.has_expired_ke
         let mut statuses = replicas.map(strandline_replication::Replica::status);
         statuses.all(|status| {
             let is_written = status.last == status.durable && status.last == status.committed;
-            is_written && status.last == status.applied && status.recovery_status == RecoveryStatus::Normal
+            is_written
+                && status.last == status.applied
+                && status.recovery_status == RecoveryStatus::Normal
         })
     }
 
     /// Reads the state of corrupt disks and returns true if one of them still needs to be replaced.
     fn has_unrepaired_state(&self) -> bool {
         let corrupt = self.nodes.values().filter(|node| node.health.is_corrupt);
-        let is_unreadable = |node: &Node| node.replica().is_some_and(|replica| replica.db().digest().is_err());
-corrupt.into_iter().any(|node| is_unreadable(node) && self.has_corrupt_state(node.id))
+        let is_unreadable =
+            |node: &Node| node.replica().is_some_and(|replica| replica.db().digest().is_err());
+        corrupt.into_iter().any(|node| is_unreadable(node) && self.has_corrupt_state(node.id))
     }
 
     /// Returns the leader's membership without lost machines. Removed nodes need not catch up.
@@ -183,8 +189,8 @@ corrupt.into_iter().any(|node| is_unreadable(node) && self.has_corrupt_state(nod
                 continue;
             }
             self.compare(id)?;
-self.check_proposals_finished(id)?;
-let node = &self.nodes[&id];
+            self.check_proposals_finished(id)?;
+            let node = &self.nodes[&id];
             let unreadable = |error| {
                 let reason = format!("replica {id} cannot read its state: {error}");
                 Violation::new(Checker::Durability, reason)
@@ -213,14 +219,17 @@ let node = &self.nodes[&id];
     fn check_proposals_finished(&self, id: ReplicaId) -> CheckResult {
         let node = &self.nodes[&id];
         let Some(group) = node.group().filter(|_| !node.needs_flush) else { return Ok(()) };
-        let Some(leader) = self.leader().and_then(|id| self.nodes[&id].replica()) else { return Ok(()) };
-let (status, leader) = (group.replica().status(), leader.status());
-let is_caught_up = (status.term, status.applied) == (leader.term, leader.last);
-if is_caught_up && group.has_pending_proposals() {
+        let Some(leader) = self.leader().and_then(|id| self.nodes[&id].replica()) else {
+            return Ok(());
+        };
+        let (status, leader) = (group.replica().status(), leader.status());
+        let is_caught_up = (status.term, status.applied) == (leader.term, leader.last);
+        if is_caught_up && group.has_pending_proposals() {
             let reason = format!(
                 "replica {id} has applied the leader's log up to index {}, and a proposal still \
                  waits for its outcome",
-                leader.last );
+                leader.last
+            );
             return Err(Violation::new(Checker::Replies, reason));
         }
         Ok(())

@@ -168,7 +168,9 @@ impl Simulation {
                     return self.process_if_ready(id, Input::Disconnected(NodeId::hosting(leader)));
                 }
             }
-            FaultClass::Campaigns => return self.process_if_ready(id, Input::Replica(ReplicaEvent::Campaign)),
+            FaultClass::Campaigns => {
+                return self.process_if_ready(id, Input::Replica(ReplicaEvent::Campaign));
+            }
             _ => {}
         }
         Ok(())

@@ -173,7 +173,9 @@ pub const CANARIES: &[Canary] = &[
         number: 29,
         name: "lease measured by the wall clock",
         seeds: 200,
-        profile: "leases", by: &[Linearizability], },
+        profile: "leases",
+        by: &[Linearizability],
+    },
     Canary {
         number: 48,
         name: "a reply is matched to a proposal by its index alone",

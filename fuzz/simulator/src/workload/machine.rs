@@ -36,7 +36,12 @@ pub struct CommandRecord {
 impl CommandRecord {
     /// Summarizes a command, without its entry header, and its reply.
     pub fn new(term: u64, command: &[u8], reply: &[u8]) -> Self {
-        Self { term, command: fingerprint(command), reply: fingerprint(reply), reply_len: reply.len() }
+        Self {
+            term,
+            command: fingerprint(command),
+            reply: fingerprint(reply),
+            reply_len: reply.len(),
+        }
     }
 }
 

@@ -6,8 +6,6 @@
 //! Every executed operation also stores its answer under a trace key made of the client ID and the
 //! operation number. The state therefore shows which writes were executed.
 
-
-
 /// A change to a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {

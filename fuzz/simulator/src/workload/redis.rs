@@ -17,7 +17,7 @@ use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Protocol, Reply, Span};
 use strandline_redis::state::entry;
 use strandline_redis::state::machine::Shared;
-use strandline_redis::state::reader::{Lookups, Reader, Source};
+use strandline_redis::state::reader::{Reader, Source};
 use strandline_wal::disk::simulated::Random;
 
 use crate::workload::operation::{
@@ -141,16 +141,7 @@ pub(crate) fn get(
     let database = usize::from(REGISTERS);
     let spans = [Span::default(), Span { start: 0, end: key.len() }];
     let (mut scratch, mut bytes) = (Vec::new(), Vec::new());
-    let mut reader = Reader {
-        source,
-        directory: &shared.directory,
-        database,
-        space: shared.directory.get(database).space,
-        now_ms: 0,
-        seed: 0,
-        scratch: &mut scratch,
-        lookups: Lookups::default(),
-    };
+    let mut reader = Reader::new(source, shared.directory.get(database), 0, 0, &mut scratch);
     let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
     match handler(&mut reader, Args::new(key, &spans), &mut reply) {
         Err(Failure::Store(error)) => Err(error),

@@ -90,9 +90,7 @@ impl Simulation {
             (None, _) => Request::Open,
             (Some((_, CallKind::Stale { key })), None) => Request::Stale { key },
             (Some((_, kind)), None) => Request::Read { key: kind.key() },
-            (Some(_), Some(operation)) => {
-                Request::Write { operation, session: client.session }
-            }
+            (Some(_), Some(operation)) => Request::Write { operation, session: client.session },
         };
         client.pending = Some(pending);
         let (node, latency, timeout) = (client.target, client.latency(), client.timeout);
@@ -285,7 +283,7 @@ impl Simulation {
         }
         match reply {
             Reply::Unknown => return self.on_timeout(at, token),
-Reply::Refused => {
+            Reply::Refused => {
                 let nodes: Vec<ReplicaId> = self.nodes.keys().copied().collect();
                 let is_fault_phase = self.phase == Phase::Faults;
                 let client = &mut self.clients[at];

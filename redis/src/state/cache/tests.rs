@@ -1,11 +1,11 @@
 //! Tests of the cache: what is put in, and what must not be.
 
 use super::*;
+use crate::encoding::head::encode_string;
 use crate::encoding::key::data_key;
-use crate::encoding::value::encode_string;
 
-fn stored(text: &str) -> Stored {
-    Stored::decode(encode_string(text.as_bytes(), None).into()).unwrap()
+fn stored(text: &str) -> Head {
+    Head::decode(encode_string(text.as_bytes(), None).into()).unwrap()
 }
 
 /// Begins to give another value to a key that has one.

@@ -417,7 +417,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let db = Db::open(temp.path(), DbOptions::default()).unwrap();
         // These bytes are the names of a server's keyspaces, and must not be mistaken for them.
-        db.put(KeyspaceId::DEFAULT, b"expiry", b"answers").unwrap();
+        db.put(KeyspaceId::DEFAULT, b"expiry", b"replies").unwrap();
         for number in 0..100 {
             let key = format!("key{number}");
             db.put(KeyspaceId::DEFAULT, key.as_bytes(), b"value").unwrap();

@@ -142,7 +142,8 @@ fn a_missing_replication_state_file_gets_a_working_remedy() {
     let dir = Directory::new();
     let db = open(&dir.0);
     db.create_keyspace("expiry").unwrap();
-    db.create_keyspace("answers").unwrap();
+    db.create_keyspace("replies").unwrap();
+    db.create_keyspace("elements").unwrap();
     db.close().unwrap();
     for subcommand in ["verify", "repair"] {
         let (code, output) = run(&[subcommand], &dir.0);

@@ -2,23 +2,24 @@
 //!
 //! A relative expiry counts from the entry's time. An expiry that has passed deletes the key at once.
 
-use super::numbers;
-use crate::encoding::value::Stored;
-use crate::error::{CommandError, Failure};
+use crate::commands::numbers;
+use crate::encoding::head::Head;
+use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
+use crate::state::apply::{Apply, KeyState};
+use crate::state::events::EventClass;
 use crate::state::reader::Reader;
 
 /// In what a time is given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TimeUnit {
+pub(crate) enum TimeUnit {
     Seconds,
     Milliseconds,
 }
 
 /// An expiry as the client gave it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Expiry {
+pub(crate) struct Expiry {
     /// In milliseconds.
     ms: i64,
     /// Whether it counts from now.
@@ -27,7 +28,7 @@ pub(super) struct Expiry {
 
 impl Expiry {
     /// A positive expiry.
-    pub(super) fn parse(
+    pub(crate) fn parse(
         argument: &[u8],
         unit: TimeUnit,
         is_relative: bool,
@@ -53,7 +54,7 @@ impl Expiry {
     }
 
     /// The absolute time in milliseconds since 1970; 0 stands for all times before that.
-    pub(super) fn at_ms(self, now_ms: u64, name: &'static str) -> Result<u64, CommandError> {
+    pub(crate) fn at_ms(self, now_ms: u64, name: &'static str) -> Result<u64, CommandError> {
         if !self.is_relative {
             return Ok(u64::try_from(self.ms).unwrap_or(0));
         }
@@ -66,7 +67,7 @@ impl Expiry {
 /// An expiry among options: `EX`, `PX`, `EXAT` or `PXAT`, and its value, which is looked at only once
 /// all options have been.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ExpiryOption<'a> {
+pub(crate) struct ExpiryOption<'a> {
     argument: &'a [u8],
     unit: TimeUnit,
     is_relative: bool,
@@ -74,7 +75,7 @@ pub(super) struct ExpiryOption<'a> {
 
 impl<'a> ExpiryOption<'a> {
     /// The option at `at`, and the value after it.
-    pub(super) fn find(args: Args<'a>, at: usize) -> Result<Self, CommandError> {
+    pub(crate) fn find(args: Args<'a>, at: usize) -> Result<Self, CommandError> {
         let options = [
             ("ex", TimeUnit::Seconds, true),
             ("px", TimeUnit::Milliseconds, true),
@@ -91,7 +92,7 @@ impl<'a> ExpiryOption<'a> {
     }
 
     /// The expiry.
-    pub(super) fn parse(self, name: &'static str) -> Result<Expiry, CommandError> {
+    pub(crate) fn parse(self, name: &'static str) -> Result<Expiry, CommandError> {
         Expiry::parse(self.argument, self.unit, self.is_relative, name)
     }
 }
@@ -151,29 +152,17 @@ pub(super) fn check_expire(args: Args<'_>) -> Result<(), CommandError> {
 }
 
 /// `EXPIRE key seconds [NX | XX | GT | LT]`
-pub(super) fn expire(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn expire(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     change(apply, args, TimeUnit::Seconds, true, "expire", reply)
 }
 
 /// `PEXPIRE key milliseconds [NX | XX | GT | LT]`
-pub(super) fn pexpire(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn pexpire(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     change(apply, args, TimeUnit::Milliseconds, true, "pexpire", reply)
 }
 
 /// `EXPIREAT key unix-time-seconds [NX | XX | GT | LT]`
-pub(super) fn expireat(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn expireat(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     change(apply, args, TimeUnit::Seconds, false, "expireat", reply)
 }
 
@@ -182,7 +171,7 @@ pub(super) fn pexpireat(
     apply: &mut Apply<'_, '_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     change(apply, args, TimeUnit::Milliseconds, false, "pexpireat", reply)
 }
 
@@ -193,14 +182,14 @@ fn change(
     is_relative: bool,
     name: &'static str,
     reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let conditions = Conditions::parse(args)?;
     let expiry = Expiry::parse_any(args.at(2), unit, is_relative, name)?;
     let expire_ms = expiry.at_ms(apply.time_ms, name)?;
-    let place = apply.find(args.at(1))?;
-    let is_changed = match place.live() {
-        Some(stored) if conditions.allow(stored.expire_ms(), expire_ms) => {
-            apply.put(&place, stored.payload(), Some(expire_ms))?;
+    let key = apply.find(args.at(1))?;
+    let is_changed = match key.live() {
+        Some(head) if conditions.allow(head.expire_ms(), expire_ms) => {
+            set_expiry(apply, &key, Some(expire_ms))?;
             true
         }
         _ => false,
@@ -209,48 +198,48 @@ fn change(
     Ok(())
 }
 
-/// `PERSIST key`
-pub(super) fn persist(
+/// Changes the expiry time of a live key and reports the event.
+pub(crate) fn set_expiry(
     apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
-    let place = apply.find(args.at(1))?;
-    let expires = place.expire_ms().is_some();
+    key: &KeyState,
+    expire_ms: Option<u64>,
+) -> Result {
+    apply.set_expiry(key, expire_ms)?;
+    let event = match expire_ms {
+        None => "persist",
+        Some(expire_ms) if expire_ms <= apply.time_ms => "del",
+        Some(_) => "expire",
+    };
+    apply.notify(EventClass::Generic, event, key);
+    Ok(())
+}
+
+/// `PERSIST key`
+pub(super) fn persist(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let key = apply.find(args.at(1))?;
+    let expires = key.expire_ms().is_some();
     if expires {
-        apply.put(&place, place.payload(), None)?;
+        set_expiry(apply, &key, None)?;
     }
     reply.integer(i64::from(expires));
     Ok(())
 }
 
 /// `TTL key`
-pub(super) fn ttl(
-    reader: &mut Reader<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn ttl(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let now_ms = reader.now_ms;
-    answer(reader, args, reply, |expire_ms| (expire_ms.saturating_sub(now_ms) + 500) / 1000)
+    reply_expiry(reader, args, reply, |expire_ms| (expire_ms.saturating_sub(now_ms) + 500) / 1000)
 }
 
 /// `PTTL key`
-pub(super) fn pttl(
-    reader: &mut Reader<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn pttl(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let now_ms = reader.now_ms;
-    answer(reader, args, reply, |expire_ms| expire_ms.saturating_sub(now_ms))
+    reply_expiry(reader, args, reply, |expire_ms| expire_ms.saturating_sub(now_ms))
 }
 
 /// `EXPIRETIME key`
-pub(super) fn expiretime(
-    reader: &mut Reader<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
-    answer(reader, args, reply, |expire_ms| expire_ms.saturating_add(500) / 1000)
+pub(super) fn expiretime(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reply_expiry(reader, args, reply, |expire_ms| expire_ms.saturating_add(500) / 1000)
 }
 
 /// `PEXPIRETIME key`
@@ -258,18 +247,18 @@ pub(super) fn pexpiretime(
     reader: &mut Reader<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
-    answer(reader, args, reply, |expire_ms| expire_ms)
+) -> Result {
+    reply_expiry(reader, args, reply, |expire_ms| expire_ms)
 }
 
 /// -2 where there is no key, -1 where it has no expiry.
-fn answer(
+fn reply_expiry(
     reader: &mut Reader<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
     of: impl FnOnce(u64) -> u64,
-) -> Result<(), Failure> {
-    let number = match reader.find(args.at(1))?.as_ref().map(Stored::expire_ms) {
+) -> Result {
+    let number = match reader.find(args.at(1))?.as_ref().map(Head::expire_ms) {
         None => -2,
         Some(None) => -1,
         Some(Some(expire_ms)) => i64::try_from(of(expire_ms)).unwrap_or(i64::MAX),

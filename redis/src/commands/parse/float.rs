@@ -17,7 +17,7 @@ const TEXT_LEN_MAX: usize = 5 * 1024;
 
 /// A number.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Float {
+pub(crate) enum Float {
     /// In units of the last decimal.
     Decimal(i128),
     /// Too large for a decimal, or infinite.
@@ -26,10 +26,10 @@ pub(super) enum Float {
 
 impl Float {
     /// Nothing.
-    pub(super) const ZERO: Float = Float::Decimal(0);
+    pub(crate) const ZERO: Float = Float::Decimal(0);
 
     /// A number as text: no spaces, not NaN.
-    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         if bytes.is_empty() || bytes.len() > TEXT_LEN_MAX {
             return None;
         }
@@ -41,7 +41,7 @@ impl Float {
     }
 
     /// The sum; none if it is not finite.
-    pub(super) fn add(self, other: Self) -> Option<Self> {
+    pub(crate) fn add(self, other: Self) -> Option<Self> {
         if let (Float::Decimal(one), Float::Decimal(other)) = (self, other) {
             return Some(Float::Decimal(one + other));
         }

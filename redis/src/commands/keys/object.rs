@@ -1,10 +1,13 @@
 //! What keys are like inside: `OBJECT` and `MEMORY`, as far as the question makes sense here.
 
+use strandline_engine::Range;
+
+use crate::encoding::head::{HEADER_LEN, Head, Kind};
 use crate::encoding::key::PREFIX_LEN;
-use crate::encoding::value::HEADER_LEN;
-use crate::error::{CommandError, Failure};
+use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply, parse_integer};
 use crate::state::reader::Reader;
+use crate::types::Collection;
 
 /// The longest string that Redis calls `embstr`.
 const EMBEDDED_LEN_MAX: usize = 44;
@@ -34,11 +37,7 @@ pub fn help(reply: &mut Reply<'_>, lines: &[&str]) {
 }
 
 /// `OBJECT ENCODING | REFCOUNT | IDLETIME | FREQ key`, `OBJECT HELP`
-pub(super) fn object(
-    reader: &mut Reader<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn object(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     if args.is(1, "help") {
         help(
             reply,
@@ -65,19 +64,12 @@ pub(super) fn object(
     if args.len() != 3 {
         return Err(subcommand_arity(args).into());
     }
-    let Some(stored) = reader.find(args.at(2))? else {
+    let Some(head) = reader.find(args.at(2))? else {
         reply.null();
         return Ok(());
     };
     if args.is(1, "encoding") {
-        let payload = stored.payload();
-        reply.bulk(if parse_integer(payload).is_some() {
-            b"int"
-        } else if payload.len() <= EMBEDDED_LEN_MAX {
-            b"embstr"
-        } else {
-            b"raw"
-        });
+        reply.bulk(encoding(&head).as_bytes());
     } else if args.is(1, "refcount") {
         reply.integer(1);
     } else if args.is(1, "idletime") {
@@ -94,11 +86,7 @@ pub(super) fn object(
 }
 
 /// `MEMORY USAGE key [SAMPLES count]`, `MEMORY DOCTOR`, `MEMORY HELP`
-pub(super) fn memory(
-    reader: &mut Reader<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn memory(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     if args.is(1, "usage") {
         let has_samples = args.len() == 5 && args.is(3, "samples");
         if args.len() != 3 && !has_samples {
@@ -110,12 +98,13 @@ pub(super) fn memory(
             .into());
         }
         if has_samples {
-            super::numbers::integer(args.at(4))?;
+            crate::commands::numbers::integer(args.at(4))?;
         }
         match reader.find(args.at(2))? {
-            Some(stored) => reply.count(
-                PREFIX_LEN + args.at(2).len() + HEADER_LEN + stored.payload().len() + OVERHEAD_LEN,
-            ),
+            Some(head) => {
+                let len = PREFIX_LEN + args.at(2).len() + HEADER_LEN + head.payload().len();
+                reply.unsigned((len + OVERHEAD_LEN) as u64 + elements_len(reader, &head)?);
+            }
             None => reply.null(),
         }
     } else if args.is(1, "doctor") {
@@ -126,4 +115,31 @@ pub(super) fn memory(
         return Err(unknown_subcommand(args).into());
     }
     Ok(())
+}
+
+/// Returns the name of the Redis encoding that comes closest to how a value is stored.
+fn encoding(head: &Head) -> &'static str {
+    match (head.kind(), head.elements_id()) {
+        (Kind::String, _) if parse_integer(head.payload()).is_some() => "int",
+        (Kind::String, _) if head.payload().len() <= EMBEDDED_LEN_MAX => "embstr",
+        (Kind::String, _) => "raw",
+        (Kind::List, _) => "quicklist",
+        (Kind::Stream, _) => "stream",
+        (Kind::Hash | Kind::SortedSet, None) => "listpack",
+        (Kind::Hash | Kind::Set, _) => "hashtable",
+        (Kind::SortedSet, Some(_)) => "skiplist",
+    }
+}
+
+/// Estimates the size of a collection's element rows from one of them.
+fn elements_len(reader: &Reader<'_>, head: &Head) -> Result<u64> {
+    if head.elements_id().is_none() {
+        return Ok(0);
+    }
+    let collection = Collection::open(Some(head), head.kind())?;
+    // The last row of a hash has a value. The first row of a sorted set belongs to one member.
+    let range = if head.kind() == Kind::Hash { Range::all().backward() } else { Range::all() };
+    let row = collection.range(reader, range).next().transpose()?;
+    let row_len = row.map_or(0, |(key, value)| key.len() + value.len()) + OVERHEAD_LEN;
+    Ok(collection.len.saturating_mul(row_len as u64))
 }

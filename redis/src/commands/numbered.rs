@@ -14,9 +14,9 @@ use strandline_engine::{BATCH_LEN_MAX, Error};
 use strandline_replication::group::RequestState;
 use strandline_replication::{Request, SESSION_WINDOW};
 
-use super::numbers::integer;
-use super::{Command, Handler, table};
-use crate::error::{CommandError, Failure};
+use super::{Command, Handler, Keys, table};
+use crate::commands::numbers::integer;
+use crate::error::{CommandError, Failure, Result};
 use crate::resp::{Args, Protocol, Reply};
 use crate::state::apply::Apply;
 
@@ -27,13 +27,25 @@ const ANSWERS_LEN: usize = 64 << 10;
 /// Where the command begins.
 const COMMAND_AT: usize = 5;
 
-/// What is asked for.
-enum Asked<'a> {
+pub(super) const COMMANDS: &[Command] = commands! {
+    "strandline" -3 WRITE NUMBERED_KEYS "generic" checked(56, check, apply);
+};
+
+/// The keys of the enclosed command.
+const NUMBERED_KEYS: Keys = Keys::range(0, 0, 0).and(|args| match parse(args) {
+    Ok(Subcommand::Do { command, args, .. }) => {
+        command.key_positions(args).map(|position| position + COMMAND_AT).collect()
+    }
+    _ => Vec::new(),
+});
+
+/// A parsed `STRANDLINE SESSION` command.
+enum Subcommand<'a> {
     Open,
     Do { request: Request, command: &'static Command, args: Args<'a> },
 }
 
-fn parse(args: Args<'_>) -> Result<Asked<'_>, CommandError> {
+fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
     let is_open = args.is(2, "open") && args.len() == 3;
     let is_do = args.is(2, "do") && args.len() > COMMAND_AT;
     if !args.is(1, "session") || !(is_open || is_do) {
@@ -42,7 +54,7 @@ fn parse(args: Args<'_>) -> Result<Asked<'_>, CommandError> {
         return Err(CommandError::other(text));
     }
     if is_open {
-        return Ok(Asked::Open);
+        return Ok(Subcommand::Open);
     }
     let number = |at: usize| {
         let number = integer(args.at(at))?;
@@ -57,7 +69,7 @@ fn parse(args: Args<'_>) -> Result<Asked<'_>, CommandError> {
     match command {
         Some(command) if command.is_write() => {
             command.check_shape(inner)?;
-            Ok(Asked::Do { request, command, args: inner })
+            Ok(Subcommand::Do { request, command, args: inner })
         }
         _ => Err(CommandError::other(
             "ERR only a command that writes is numbered: send others as they are",
@@ -67,9 +79,9 @@ fn parse(args: Args<'_>) -> Result<Asked<'_>, CommandError> {
 
 /// Refuses what cannot be numbered, and what the command itself refuses.
 pub(super) fn check(args: Args<'_>) -> Result<(), CommandError> {
-    let Asked::Do { command, args, .. } = parse(args)? else { return Ok(()) };
+    let Subcommand::Do { command, args, .. } = parse(args)? else { return Ok(()) };
     let len: usize = args.from(1).map(|one| one.len() + ARGUMENT_LEN).sum();
-    let keys: usize = command.key_places(args.len()).map(|place| args.at(place).len()).sum();
+    let keys: usize = command.key_positions(args).map(|at| args.at(at).len()).sum();
     if len + keys + ANSWERS_LEN > BATCH_LEN_MAX {
         return Err(CommandError::CommandTooLarge);
     }
@@ -80,38 +92,34 @@ pub(super) fn check(args: Args<'_>) -> Result<(), CommandError> {
 }
 
 /// Whether the command that is numbered may answer a whole value.
-pub(super) fn answers_value(args: Args<'_>) -> bool {
+pub(super) fn returns_value(args: Args<'_>) -> bool {
     let inner = args.rest(COMMAND_AT);
     let command = inner.get(0).and_then(table::find);
-    command.is_some_and(|command| command.answers_value(inner))
+    command.is_some_and(|command| command.returns_value(inner))
 }
 
 /// Opens a session, or executes the command of a request that was not executed yet.
-pub(super) fn apply(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     // It was checked before it was logged: only a newer program can have logged what is refused here.
-    let asked = parse(args).map_err(|refusal| Error::Malformed {
+    let subcommand = parse(args).map_err(|refusal| Error::Malformed {
         what: "numbered command",
         offset: 0,
         reason: format!("{refusal}: a newer program wrote it"),
     })?;
-    let (request, command, args) = match asked {
-        Asked::Open => {
-            apply.replies.open_session(apply.index, apply.changes)?;
+    let (request, command, args) = match subcommand {
+        Subcommand::Open => {
+            apply.state.replies.open_session(apply.index, apply.changes)?;
             reply.integer(i64::try_from(apply.index.0).unwrap_or(i64::MAX));
             return Ok(());
         }
-        Asked::Do { request, command, args } => (request, command, args),
+        Subcommand::Do { request, command, args } => (request, command, args),
     };
     let Request { session, number } = request;
     let digest = digest(args);
-    match apply.replies.begin(apply.index, request, digest, apply.changes)? {
+    match apply.state.replies.begin(apply.index, request, digest, apply.changes)? {
         RequestState::New => {
             let answer = execute(apply, command, args)?;
-            apply.replies.record(request, digest, &answer, apply.changes)?;
+            apply.state.replies.record(request, digest, &answer, apply.changes)?;
             reply.replay(&answer);
         }
         RequestState::Cached(answer) => reply.replay(&answer),
@@ -149,16 +157,11 @@ fn execute(
     command: &Command,
     args: Args<'_>,
 ) -> Result<Vec<u8>, strandline_engine::Error> {
-    let Handler::Write { apply: handler, .. } = command.handler else {
-        unreachable!("parse takes writes only")
-    };
     let mut answer = Vec::new();
-    match handler(apply, args, &mut Reply::new(&mut answer, Protocol::Resp2)) {
+    let mut reply = Reply::new(&mut answer, Protocol::Resp2);
+    match apply.execute(command, args, &mut reply) {
         Ok(()) => {}
-        Err(Failure::Refused(refusal)) => {
-            answer.clear();
-            Reply::new(&mut answer, Protocol::Resp2).error(&refusal.to_string());
-        }
+        Err(Failure::Refused(error)) => reply.error(&error.to_string()),
         Err(Failure::Store(error)) => return Err(error),
     }
     Ok(answer)
@@ -183,7 +186,8 @@ mod tests {
     use strandline_replication::SESSIONS_MAX;
     use strandline_replication::group::{CACHED_REPLY_LEN_MAX, Machine as _};
 
-    use crate::commands::testing::Fixture;
+    use crate::encoding::REPLIES;
+    use crate::tests::fixture::Fixture;
 
     fn open(fixture: &mut Fixture) -> String {
         let reply = fixture.run("strandline session open");
@@ -251,7 +255,7 @@ mod tests {
         ask(1001, &format!("set s {long}"));
         assert!(ask(1002, "getdel s").ends_with("x\r\n"));
         assert!(ask(1002, "getdel s").starts_with("-REPEATED request 1002"));
-        assert_eq!(fixture.answers(), 3, "the others were dropped");
+        assert_eq!(fixture.rows(REPLIES), 3, "the others were dropped");
     }
 
     #[test]
@@ -264,7 +268,7 @@ mod tests {
         }
         let late = fixture.run(&format!("strandline session do {session} 1 incr n"));
         assert!(late.starts_with(&format!("-EXPIRED session {session}")), "{late}");
-        assert_eq!(fixture.answers(), 0);
+        assert_eq!(fixture.rows(REPLIES), 0);
         assert_eq!(fixture.run("get n"), "$1\r\n1\r\n");
     }
 

@@ -1,12 +1,19 @@
 //! Strings as rows of bits, the most significant bit of the first byte first.
 
-use super::numbers;
-use super::string::inclusive_range;
-use crate::encoding::value::{PAYLOAD_LEN_MAX, Stored};
-use crate::error::{CommandError, Failure};
+use super::inclusive_range;
+use crate::commands::{Command, numbers};
+use crate::encoding::head::{Head, PAYLOAD_LEN_MAX};
+use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::state::apply::Apply;
+use crate::state::events::EventClass;
 use crate::state::reader::Reader;
+
+pub(crate) const COMMANDS: &[Command] = commands! {
+    "getbit" 3 READ_FAST ONE "bitmap" Read(getbit);
+    "bitcount" -2 READ ONE "bitmap" Read(bitcount);
+    "setbit" 4 WRITE ONE "bitmap" checked(17, check_setbit, setbit);
+};
 
 /// The longest string of Redis, in bytes: the bits that follow the end of a string are 0 up to there.
 const REDIS_LEN_MAX: usize = 512 << 20;
@@ -23,14 +30,10 @@ fn parse_offset(argument: &[u8], len_max: usize) -> Result<(usize, u8), CommandE
 }
 
 /// `GETBIT key offset`
-pub(super) fn getbit(
-    reader: &mut Reader<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+fn getbit(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (byte, mask) = parse_offset(args.at(2), REDIS_LEN_MAX)?;
-    let found = reader.find(args.at(1))?;
-    let payload = found.as_ref().map_or(&[][..], Stored::payload);
+    let found = reader.string(args.at(1))?;
+    let payload = found.as_ref().map_or(&[][..], Head::payload);
     let bit = payload.get(byte).is_some_and(|byte| byte & mask != 0);
     reply.integer(i64::from(bit));
     Ok(())
@@ -47,19 +50,15 @@ fn parse_setbit(args: Args<'_>) -> Result<(usize, u8, bool), CommandError> {
 }
 
 /// Refuses a bit that is none.
-pub(super) fn check_setbit(args: Args<'_>) -> Result<(), CommandError> {
+fn check_setbit(args: Args<'_>) -> Result<(), CommandError> {
     parse_setbit(args).map(drop)
 }
 
 /// `SETBIT key offset value`
-pub(super) fn setbit(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+fn setbit(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (byte, mask, bit) = parse_setbit(args)?;
-    let place = apply.find(args.at(1))?;
-    let mut payload = place.payload().to_vec();
+    let key = apply.find(args.at(1))?;
+    let mut payload = key.string()?.unwrap_or_default().to_vec();
     payload.resize(payload.len().max(byte + 1), 0);
     let before = payload[byte] & mask != 0;
     if bit {
@@ -67,23 +66,20 @@ pub(super) fn setbit(
     } else {
         payload[byte] &= !mask;
     }
-    apply.put(&place, &payload, place.expire_ms())?;
+    apply.put(&key, &payload, key.expire_ms())?;
+    apply.notify(EventClass::String, "setbit", &key);
     reply.integer(i64::from(before));
     Ok(())
 }
 
 /// `BITCOUNT key [start end [BYTE | BIT]]`
-pub(super) fn bitcount(
-    reader: &mut Reader<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
-    let Some(stored) = reader.find(args.at(1))? else {
+fn bitcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let Some(head) = reader.string(args.at(1))? else {
         // Redis does not look at the range of a key that is not there.
         reply.integer(0);
         return Ok(());
     };
-    let payload = stored.payload();
+    let payload = head.payload();
     let (start, end) = match args.len() {
         2 => (0, -1),
         4 | 5 => (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?),

@@ -1,40 +1,28 @@
-//! Commands against a map: what they answer, and what they leave behind.
+//! Strings, generic key commands and active expiry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::table;
-use super::testing::Fixture;
-use crate::resp::{Limits, Parser};
-use crate::state::machine::{OPCODE_SWEEP, SLICE_BYTES_MAX, SLICE_KEYS_MAX};
 use strandline_replication::group::Machine as _;
 
-/// Runs lines and compares their replies, without the last line end.
-fn check(fixture: &mut Fixture, cases: &[(&str, &str)]) {
-    for (line, expected) in cases {
-        let reply = fixture.run(line);
-        assert_eq!(reply.trim_end().replace("\r\n", " "), *expected, "{line}");
-    }
-}
+use super::fixture::{Fixture, check, with_args};
+use crate::commands::table;
+use crate::state::expiry::{OPCODE_SWEEP, SLICE_BYTES_MAX, SLICE_KEYS_MAX};
 
 /// How many of them are under way at once is bounded by this.
 #[test]
 fn writes_that_answer_a_value_are_known() {
-    let answers_value = |line: &str| {
-        let (mut parser, bytes) = (Parser::new(), format!("{line}\n").into_bytes());
-        parser.parse(&bytes, &Limits::AFTER_AUTH).unwrap();
-        let args = parser.args(&bytes);
-        table::find(args.at(0)).unwrap().answers_value(args)
-    };
+    let returns_value =
+        |line: &str| with_args(line, |args| table::find(args.at(0)).unwrap().returns_value(args));
     let with = ["getset k v", "GETDEL k", "getex k", "set k v px 9 GET"];
     let without = ["set get v", "set k get", "append k v", "incr get"];
     for (lines, expected) in [(with, true), (without, false)] {
         for line in lines {
-            assert_eq!(answers_value(line), expected, "{line}");
+            assert_eq!(returns_value(line), expected, "{line}");
             let numbered = format!("strandline session do 1 1 {line}");
-            assert_eq!(answers_value(&numbered), expected, "{numbered}");
+            assert_eq!(returns_value(&numbered), expected, "{numbered}");
         }
     }
-    assert!(!answers_value("strandline session open"));
+    assert!(!returns_value("strandline session open"));
 }
 
 #[test]
@@ -244,7 +232,7 @@ fn a_scan_meets_every_key_that_stays() {
     let mut cursor = "0".to_owned();
     let mut met = Vec::new();
     for step in 0.. {
-        let (next, keys) = fixture.scan_step(&cursor, 7);
+        let (next, keys) = fixture.scan(&format!("scan {cursor} count 7"));
         met.extend(keys.into_iter().filter(|key| key.starts_with("stays:")));
         if next == "0" {
             break;

@@ -1,26 +1,19 @@
 //! Strings that are numbers.
 
-use super::float::Float;
-use super::numbers::integer;
-use crate::error::{CommandError, Failure};
+use crate::commands::numbers::integer;
+use crate::commands::parse::float::Float;
+use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply, push_decimal};
 use crate::state::apply::Apply;
+use crate::state::events::EventClass;
 
 /// `INCR key`
-pub(super) fn incr(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn incr(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     add(apply, args, 1, reply)
 }
 
 /// `DECR key`
-pub(super) fn decr(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn decr(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     add(apply, args, -1, reply)
 }
 
@@ -30,11 +23,7 @@ pub(super) fn check_incrby(args: Args<'_>) -> Result<(), CommandError> {
 }
 
 /// `INCRBY key increment`
-pub(super) fn incrby(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn incrby(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     add(apply, args, integer(args.at(2))?, reply)
 }
 
@@ -48,33 +37,20 @@ pub(super) fn check_decrby(args: Args<'_>) -> Result<(), CommandError> {
 }
 
 /// `DECRBY key decrement`
-pub(super) fn decrby(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn decrby(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     add(apply, args, parse_decrement(args)?, reply)
 }
 
-fn add(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    increment: i64,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
-    let place = apply.find(args.at(1))?;
-    let before = place.live().map(|stored| integer(stored.payload())).transpose()?.unwrap_or(0);
+fn add(apply: &mut Apply<'_, '_>, args: Args<'_>, increment: i64, reply: &mut Reply<'_>) -> Result {
+    let key = apply.find(args.at(1))?;
+    let before = key.string()?.map(integer).transpose()?.unwrap_or(0);
     let after = before.checked_add(increment).ok_or(CommandError::Overflow)?;
     let mut payload = Vec::with_capacity(20);
     push_decimal(&mut payload, after);
-    apply.put(&place, &payload, place.expire_ms())?;
+    apply.put(&key, &payload, key.expire_ms())?;
+    apply.notify(EventClass::String, "incrby", &key);
     reply.integer(after);
     Ok(())
-}
-
-/// Refuses an increment that is no number.
-pub(super) fn check_incrbyfloat(args: Args<'_>) -> Result<(), CommandError> {
-    Float::parse(args.at(2)).map(drop).ok_or(CommandError::NotFloat)
 }
 
 /// `INCRBYFLOAT key increment`
@@ -82,15 +58,16 @@ pub(super) fn incrbyfloat(
     apply: &mut Apply<'_, '_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
-    let place = apply.find(args.at(1))?;
-    let before = match place.live() {
-        Some(stored) => Float::parse(stored.payload()).ok_or(CommandError::NotFloat)?,
+) -> Result {
+    let key = apply.find(args.at(1))?;
+    let before = match key.string()? {
+        Some(string) => Float::parse(string).ok_or(CommandError::NotFloat)?,
         None => Float::ZERO,
     };
     let increment = Float::parse(args.at(2)).ok_or(CommandError::NotFloat)?;
     let after = before.add(increment).ok_or(CommandError::NanOrInfinity)?.to_string();
-    apply.put(&place, after.as_bytes(), place.expire_ms())?;
+    apply.put(&key, after.as_bytes(), key.expire_ms())?;
+    apply.notify(EventClass::String, "incrbyfloat", &key);
     reply.bulk(after.as_bytes());
     Ok(())
 }

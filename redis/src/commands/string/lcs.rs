@@ -1,7 +1,7 @@
 //! `LCS`: the longest common subsequence of two strings.
 
-use crate::encoding::value::Stored;
-use crate::error::{CommandError, Failure};
+use crate::encoding::head::Head;
+use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::state::reader::Reader;
 
@@ -28,7 +28,7 @@ fn parse(args: Args<'_>) -> Result<Options, CommandError> {
         } else if args.is(at, "withmatchlen") {
             options.with_match_len = true;
         } else if args.is(at, "minmatchlen") && at + 1 < args.len() {
-            let min = super::numbers::integer(args.at(at + 1))?;
+            let min = crate::commands::numbers::integer(args.at(at + 1))?;
             options.match_len_min = usize::try_from(min).unwrap_or(0);
             at += 1;
         } else {
@@ -103,15 +103,14 @@ fn walk_back(lengths: &Lengths, one: &[u8], other: &[u8]) -> (Vec<u8>, Vec<Match
 }
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN len] [WITHMATCHLEN]`
-pub(super) fn lcs(
-    reader: &mut Reader<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
-    let options = parse(args)?;
+pub(super) fn lcs(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (one, other) = (reader.find(args.at(1))?, reader.find(args.at(2))?);
-    let one = one.as_ref().map_or(&[][..], Stored::payload);
-    let other = other.as_ref().map_or(&[][..], Stored::payload);
+    if one.iter().chain(&other).any(|head| head.string().is_err()) {
+        return Err(CommandError::other("ERR The specified keys must contain string values").into());
+    }
+    let options = parse(args)?;
+    let one = one.as_ref().map_or(&[][..], Head::payload);
+    let other = other.as_ref().map_or(&[][..], Head::payload);
     let lengths = Lengths::new(one, other)?;
     let (common, matches) = walk_back(&lengths, one, other);
     if options.len {

@@ -1,9 +1,10 @@
 //! Setting one string: `SET` with its options, and the older commands that it replaces.
 
-use super::expire::{Expiry, ExpiryOption, TimeUnit};
-use crate::error::{CommandError, Failure};
+use crate::commands::keys::expire::{Expiry, ExpiryOption, TimeUnit, set_expiry};
+use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
-use crate::state::apply::Apply;
+use crate::state::apply::{Apply, KeyState};
+use crate::state::events::EventClass;
 
 /// Whether the key must be there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,42 +60,53 @@ pub(super) fn check_set(args: Args<'_>) -> Result<(), CommandError> {
 }
 
 /// `SET key value [NX | XX] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
-pub(super) fn set(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn set(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let options = parse_set(args)?;
     let expire_ms = options.expiry.map(|expiry| expiry.at_ms(apply.time_ms, "set")).transpose()?;
-    let place = apply.find(args.at(1))?;
+    let key = apply.find(args.at(1))?;
+    let before = if options.get { key.string()? } else { None };
     let is_met = match options.condition {
         None => true,
-        Some(Condition::Absent) => place.live().is_none(),
-        Some(Condition::Present) => place.live().is_some(),
+        Some(Condition::Absent) => key.live().is_none(),
+        Some(Condition::Present) => key.live().is_some(),
     };
     if is_met {
-        let expire_ms = if options.keeps_expiry { place.expire_ms() } else { expire_ms };
-        apply.put(&place, args.at(2), expire_ms)?;
+        if options.keeps_expiry {
+            apply.put(&key, args.at(2), key.expire_ms())?;
+            apply.notify(EventClass::String, "set", &key);
+        } else {
+            replace(apply, &key, args.at(2), expire_ms)?;
+        }
     }
-    match place.live() {
-        Some(before) if options.get => reply.bulk(before.payload()),
-        None if options.get => reply.null(),
-        _ if is_met => reply.ok(),
-        _ => reply.null(),
+    if is_met && !options.get {
+        reply.ok();
+    } else {
+        reply.bulk_or_null(before);
+    }
+    Ok(())
+}
+
+/// Replaces the value and the expiry time of a key, and reports the events.
+fn replace(
+    apply: &mut Apply<'_, '_>,
+    key: &KeyState,
+    string: &[u8],
+    expire_ms: Option<u64>,
+) -> Result {
+    apply.put(key, string, expire_ms)?;
+    apply.notify(EventClass::String, "set", key);
+    if expire_ms.is_some() {
+        apply.notify(EventClass::Generic, "expire", key);
     }
     Ok(())
 }
 
 /// `SETNX key value`
-pub(super) fn setnx(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
-    let place = apply.find(args.at(1))?;
-    let is_absent = place.live().is_none();
+pub(super) fn setnx(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let key = apply.find(args.at(1))?;
+    let is_absent = key.live().is_none();
     if is_absent {
-        apply.put(&place, args.at(2), None)?;
+        replace(apply, &key, args.at(2), None)?;
     }
     reply.integer(i64::from(is_absent));
     Ok(())
@@ -111,20 +123,12 @@ pub(super) fn check_psetex(args: Args<'_>) -> Result<(), CommandError> {
 }
 
 /// `SETEX key seconds value`
-pub(super) fn setex(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn setex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     put_expiring(apply, args, TimeUnit::Seconds, "setex", reply)
 }
 
 /// `PSETEX key milliseconds value`
-pub(super) fn psetex(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn psetex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     put_expiring(apply, args, TimeUnit::Milliseconds, "psetex", reply)
 }
 
@@ -134,42 +138,28 @@ fn put_expiring(
     unit: TimeUnit,
     name: &'static str,
     reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+) -> Result {
     let expiry = Expiry::parse(args.at(2), unit, true, name)?;
     let expire_ms = expiry.at_ms(apply.time_ms, name)?;
-    let place = apply.find(args.at(1))?;
-    apply.put(&place, args.at(3), Some(expire_ms))?;
+    let key = apply.find(args.at(1))?;
+    replace(apply, &key, args.at(3), Some(expire_ms))?;
     reply.ok();
     Ok(())
 }
 
 /// `GETSET key value`
-pub(super) fn getset(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
-    let place = apply.find(args.at(1))?;
-    apply.put(&place, args.at(2), None)?;
-    match place.live() {
-        Some(before) => reply.bulk(before.payload()),
-        None => reply.null(),
-    }
+pub(super) fn getset(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let key = apply.find(args.at(1))?;
+    replace(apply, &key, args.at(2), None)?;
+    reply.bulk_or_null(key.string()?);
     Ok(())
 }
 
 /// `GETDEL key`
-pub(super) fn getdel(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
-    let place = apply.find(args.at(1))?;
-    apply.delete(&place)?;
-    match place.live() {
-        Some(before) => reply.bulk(before.payload()),
-        None => reply.null(),
-    }
+pub(super) fn getdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let key = apply.find(args.at(1))?;
+    apply.delete_and_notify(&key)?;
+    reply.bulk_or_null(key.string()?);
     Ok(())
 }
 
@@ -196,26 +186,22 @@ pub(super) fn check_getex(args: Args<'_>) -> Result<(), CommandError> {
 }
 
 /// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`
-pub(super) fn getex(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), Failure> {
+pub(super) fn getex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let new_expiry = parse_getex(args)?;
-    let place = apply.find(args.at(1))?;
-    let Some(stored) = place.live() else {
+    let key = apply.find(args.at(1))?;
+    let Some(string) = key.string()? else {
         reply.null();
         return Ok(());
     };
     match new_expiry {
         NewExpiry::Keep => {}
-        NewExpiry::Remove if stored.expire_ms().is_none() => {}
-        NewExpiry::Remove => apply.put(&place, stored.payload(), None)?,
+        NewExpiry::Remove if key.expire_ms().is_none() => {}
+        NewExpiry::Remove => set_expiry(apply, &key, None)?,
         NewExpiry::Set(expiry) => {
             let expire_ms = expiry.parse("getex")?.at_ms(apply.time_ms, "getex")?;
-            apply.put(&place, stored.payload(), Some(expire_ms))?;
+            set_expiry(apply, &key, Some(expire_ms))?;
         }
     }
-    reply.bulk(stored.payload());
+    reply.bulk(string);
     Ok(())
 }

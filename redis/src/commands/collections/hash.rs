@@ -1,0 +1,213 @@
+//! Hash commands.
+
+use super::{Sample, scan_dictionary};
+use crate::commands::parse::float::Float;
+use crate::commands::{Command, numbers};
+use crate::encoding::head::Kind;
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply, parse_integer};
+use crate::state::apply::{Apply, KeyState};
+use crate::state::reader::Reader;
+use crate::types::{Dictionary, Item};
+
+pub(crate) const COMMANDS: &[Command] = commands! {
+    "hget" 3 READ_FAST ONE "hash" Read(hget);
+    "hmget" -3 READ_FAST ONE "hash" Read(hmget);
+    "hexists" 3 READ_FAST ONE "hash" Read(hexists);
+    "hlen" 2 READ_FAST ONE "hash" Read(hlen);
+    "hstrlen" 3 READ_FAST ONE "hash" Read(hstrlen);
+    "hgetall" 2 READ ONE "hash" Read(hgetall);
+    "hkeys" 2 READ ONE "hash" Read(|reader, args, reply| list(reader, args, reply, Item::name));
+    "hvals" 2 READ ONE "hash" Read(|reader, args, reply| list(reader, args, reply, Item::value));
+    "hrandfield" -2 READ ONE "hash" Read(hrandfield);
+    "hscan" -3 READ ONE "hash" Read(hscan);
+    "hset" -4 WRITE_FAST ONE "hash" write(64, hset);
+    "hmset" -4 WRITE_FAST ONE "hash" write(65, hmset);
+    "hsetnx" 4 WRITE_FAST ONE "hash" write(66, hsetnx);
+    "hdel" -3 REMOVE_FAST ONE "hash" write(67, hdel);
+    "hincrby" 4 WRITE_FAST ONE "hash" write(68, hincrby);
+    "hincrbyfloat" 4 WRITE_FAST ONE "hash" write(69, hincrbyfloat);
+};
+
+fn read(reader: &mut Reader<'_>, args: Args<'_>) -> Result<Dictionary> {
+    Ok(reader.collection(args.at(1), Kind::Hash)?.into())
+}
+
+fn open(apply: &Apply<'_, '_>, args: Args<'_>) -> Result<(KeyState, Dictionary)> {
+    let key = apply.find(args.at(1))?;
+    let hash = key.collection(Kind::Hash)?.into();
+    Ok((key, hash))
+}
+
+/// `HGET key field`
+fn hget(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let item = read(reader, args)?.get(reader, args.at(2))?;
+    reply.bulk_or_null(item.as_ref().map(Item::value));
+    Ok(())
+}
+
+/// `HMGET key field [field ...]`
+fn hmget(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let hash = read(reader, args)?;
+    reply.array(args.len() - 2);
+    for field in args.from(2) {
+        reply.bulk_or_null(hash.get(reader, field)?.as_ref().map(Item::value));
+    }
+    Ok(())
+}
+
+/// `HEXISTS key field`
+fn hexists(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reply.integer(read(reader, args)?.contains(reader, args.at(2))?.into());
+    Ok(())
+}
+
+/// `HLEN key`
+fn hlen(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reply.unsigned(read(reader, args)?.len());
+    Ok(())
+}
+
+/// `HSTRLEN key field`
+fn hstrlen(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let item = read(reader, args)?.get(reader, args.at(2))?;
+    reply.count(item.map_or(0, |item| item.value().len()));
+    Ok(())
+}
+
+/// `HGETALL key`
+fn hgetall(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let hash = read(reader, args)?;
+    reply.map(hash.len() as usize);
+    for item in hash.iter(reader) {
+        let item = item?;
+        reply.bulk(item.name());
+        reply.bulk(item.value());
+    }
+    Ok(())
+}
+
+/// `HKEYS key` and `HVALS key`
+fn list(
+    reader: &mut Reader<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    part: fn(&Item) -> &[u8],
+) -> Result {
+    let hash = read(reader, args)?;
+    reply.array(hash.len() as usize);
+    for item in hash.iter(reader) {
+        reply.bulk(part(&item?));
+    }
+    Ok(())
+}
+
+/// `HRANDFIELD key [count [WITHVALUES]]`
+fn hrandfield(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let is_single = args.len() == 2;
+    let (count, with_values) =
+        if is_single { (1, false) } else { Sample::parse(args, "withvalues")? };
+    let hash = read(reader, args)?;
+    let sample = Sample::new(reader.random, hash.len(), count);
+    sample.begin_reply(reply, is_single, with_values)?;
+    for position in sample {
+        let item = hash.at(reader, position)?;
+        if with_values {
+            reply.pair();
+        }
+        reply.bulk(item.name());
+        if with_values {
+            reply.bulk(item.value());
+        }
+        reply.check_limit()?;
+    }
+    Ok(())
+}
+
+/// `HSCAN key cursor [MATCH pattern] [COUNT count]`
+fn hscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    scan_dictionary(reader, args, reply, Kind::Hash)
+}
+
+/// `HSET key field value [field value ...]`
+fn hset(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reply.count(set_fields(apply, args, "hset")?);
+    Ok(())
+}
+
+/// `HMSET key field value [field value ...]`
+fn hmset(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    set_fields(apply, args, "hmset")?;
+    reply.ok();
+    Ok(())
+}
+
+/// Sets the fields in the arguments of the command `name`, and returns how many are new.
+fn set_fields(apply: &mut Apply<'_, '_>, args: Args<'_>, name: &str) -> Result<usize> {
+    if args.len() % 2 == 1 {
+        return Err(CommandError::Arity(name.into()).into());
+    }
+    let (key, mut hash) = open(apply, args)?;
+    let mut added = 0;
+    for at in (2..args.len()).step_by(2) {
+        added += usize::from(hash.insert(apply, args.at(at), args.at(at + 1))?);
+    }
+    apply.save(&key, &hash.rows, "hset")?;
+    Ok(added)
+}
+
+/// `HSETNX key field value`
+fn hsetnx(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (key, mut hash) = open(apply, args)?;
+    let is_new = !hash.contains(apply, args.at(2))?;
+    if is_new {
+        hash.insert(apply, args.at(2), args.at(3))?;
+        apply.save(&key, &hash.rows, "hset")?;
+    }
+    reply.integer(is_new.into());
+    Ok(())
+}
+
+/// `HDEL key field [field ...]`
+fn hdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (key, mut hash) = open(apply, args)?;
+    let mut removed = 0;
+    for field in args.from(2) {
+        removed += usize::from(hash.remove(apply, field)?);
+    }
+    if removed > 0 {
+        apply.save(&key, &hash.rows, "hdel")?;
+    }
+    reply.count(removed);
+    Ok(())
+}
+
+/// `HINCRBY key field increment`
+fn hincrby(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let increment = numbers::integer(args.at(3))?;
+    let (key, mut hash) = open(apply, args)?;
+    let before = hash.get(apply, args.at(2))?.map_or(Some(0), |item| parse_integer(item.value()));
+    let before = before.ok_or(CommandError::other("ERR hash value is not an integer"))?;
+    let after = before.checked_add(increment).ok_or(CommandError::Overflow)?;
+    hash.insert(apply, args.at(2), after.to_string().as_bytes())?;
+    apply.save(&key, &hash.rows, "hincrby")?;
+    reply.integer(after);
+    Ok(())
+}
+
+/// `HINCRBYFLOAT key field increment`
+fn hincrbyfloat(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let increment = Float::parse(args.at(3)).ok_or(CommandError::NotFloat)?;
+    if Float::ZERO.add(increment).is_none() {
+        return Err(CommandError::other("ERR value is NaN or Infinity").into());
+    }
+    let (key, mut hash) = open(apply, args)?;
+    let item = hash.get(apply, args.at(2))?;
+    let before = item.map_or(Some(Float::ZERO), |item| Float::parse(item.value()));
+    let before = before.ok_or(CommandError::other("ERR hash value is not a float"))?;
+    let after = before.add(increment).ok_or(CommandError::NanOrInfinity)?.to_string();
+    hash.insert(apply, args.at(2), after.as_bytes())?;
+    apply.save(&key, &hash.rows, "hincrbyfloat")?;
+    reply.bulk(after.as_bytes());
+    Ok(())
+}

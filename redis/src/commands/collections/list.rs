@@ -1,0 +1,301 @@
+//! List commands. The blocking commands are built on `LMOVE` and `LMPOP`.
+
+use strandline_engine::Direction;
+
+use super::MultiPop;
+use crate::commands::{Command, numbers};
+use crate::encoding::head::Kind;
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply};
+use crate::state::apply::{Apply, KeyState};
+use crate::state::budget::Store;
+use crate::state::events::EventClass;
+use crate::state::reader::Reader;
+use crate::types::End::{self, Left, Right};
+use crate::types::List;
+
+pub(crate) const COMMANDS: &[Command] = commands! {
+    "llen" 2 READ_FAST ONE "list" Read(llen);
+    "lindex" 3 READ ONE "list" Read(lindex);
+    "lrange" 4 READ ONE "list" Read(lrange);
+    "lpos" -3 READ ONE "list" Read(lpos);
+    "lpush" -3 WRITE_FAST ONE "list" write(96, push::<true, true>);
+    "rpush" -3 WRITE_FAST ONE "list" write(97, push::<false, true>);
+    "lpushx" -3 WRITE_FAST ONE "list" write(98, push::<true, false>);
+    "rpushx" -3 WRITE_FAST ONE "list" write(99, push::<false, false>);
+    "lpop" -2 REMOVE_FAST ONE "list" write(100, |apply, args, reply| pop(apply, args, reply, Left));
+    "rpop" -2 REMOVE_FAST ONE "list"
+        write(101, |apply, args, reply| pop(apply, args, reply, Right));
+    "lmpop" -4 REMOVE COUNTED "list" write(102, lmpop);
+    "lmove" 5 WRITE TWO "list" write(103, lmove);
+    "rpoplpush" 3 WRITE TWO "list" write(104, rpoplpush);
+    "lset" 4 WRITE ONE "list" write(105, lset);
+    "linsert" 5 WRITE ONE "list" write(106, linsert);
+    "lrem" 4 REMOVE ONE "list" write(107, lrem);
+    "ltrim" 4 REMOVE ONE "list" write(108, ltrim);
+};
+
+fn read(reader: &mut Reader<'_>, args: Args<'_>) -> Result<List> {
+    Ok(reader.collection(args.at(1), Kind::List)?.into())
+}
+
+fn open(apply: &Apply<'_, '_>, name: &[u8]) -> Result<(KeyState, List)> {
+    let key = apply.find(name)?;
+    let list = key.collection(Kind::List)?.into();
+    Ok((key, list))
+}
+
+fn parse_end(args: Args<'_>, at: usize) -> Result<End, CommandError> {
+    let ends = [("left", Left), ("right", Right)];
+    let found = ends.into_iter().find(|(word, _)| args.is(at, word));
+    found.map(|(_, end)| end).ok_or(CommandError::Syntax)
+}
+
+/// Parses an index that may count from the end. Returns `None` if it is outside the list.
+fn parse_index(list: &List, argument: &[u8]) -> Result<Option<u64>> {
+    let index = numbers::integer(argument)?;
+    let index = u64::try_from(index).ok().or_else(|| list.len().checked_add_signed(index));
+    Ok(index.filter(|index| *index < list.len()))
+}
+
+fn push_name(end: End) -> &'static str {
+    if end == Left { "lpush" } else { "rpush" }
+}
+
+fn pop_name(end: End) -> &'static str {
+    if end == Left { "lpop" } else { "rpop" }
+}
+
+/// `LLEN key`
+fn llen(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reply.unsigned(read(reader, args)?.len());
+    Ok(())
+}
+
+/// `LINDEX key index`
+fn lindex(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let list = read(reader, args)?;
+    let index = if list.is_empty() { None } else { parse_index(&list, args.at(2))? };
+    reply.bulk_or_null(index.map(|index| list.get(reader, index)).transpose()?.as_deref());
+    Ok(())
+}
+
+/// `LRANGE key start stop`
+fn lrange(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (start, stop) = (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?);
+    let list = read(reader, args)?;
+    let indexes = numbers::index_range(list.len(), start, stop);
+    reply.array((indexes.end - indexes.start) as usize);
+    for element in list.range(reader, indexes, Direction::Forward) {
+        reply.bulk(&element?);
+    }
+    Ok(())
+}
+
+/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN len]`
+fn lpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    const ZERO_RANK: &str = "ERR RANK can't be zero: use 1 to start from the first match, 2 from \
+                             the second ... or use negative to start from the end of the list";
+    let (mut rank, mut count, mut len_max) = (1, None, 0);
+    for at in (3..args.len()).step_by(2) {
+        let value = args.get(at + 1).ok_or(CommandError::Syntax)?;
+        if args.is(at, "rank") {
+            rank = numbers::integer(value)?;
+            if rank == 0 {
+                return Err(CommandError::other(ZERO_RANK).into());
+            }
+        } else if args.is(at, "count") {
+            count = Some(numbers::at_least(value, 0, "ERR COUNT can't be negative")?);
+        } else if args.is(at, "maxlen") {
+            len_max = numbers::at_least(value, 0, "ERR MAXLEN can't be negative")?;
+        } else {
+            return Err(CommandError::Syntax.into());
+        }
+    }
+    let list = read(reader, args)?;
+    let found = find(&list, reader, if rank > 0 { Left } else { Right }, args.at(2), len_max);
+    let mut skipped = 1..rank.unsigned_abs();
+    let found = found.filter(|index| index.is_err() || skipped.next().is_none());
+    let found: Vec<_> = found.take(zero_as_unlimited(count.unwrap_or(1))).collect::<Result<_>>()?;
+    match count {
+        Some(_) => reply.array(found.len()),
+        None if found.is_empty() => reply.null(),
+        None => {}
+    }
+    found.into_iter().for_each(|index| reply.unsigned(index));
+    Ok(())
+}
+
+fn zero_as_unlimited(count: u64) -> usize {
+    usize::try_from(count).ok().filter(|count| *count > 0).unwrap_or(usize::MAX)
+}
+
+/// Returns the indexes of `wanted` among the `len_max` elements nearest to one end, or among all
+/// elements if `len_max` is 0.
+fn find<'a>(
+    list: &List,
+    store: &'a dyn Store,
+    from: End,
+    wanted: &'a [u8],
+    len_max: u64,
+) -> impl Iterator<Item = Result<u64>> + use<'a> {
+    list.iter(store, from).take(zero_as_unlimited(len_max)).filter_map(move |element| {
+        element.map(|(index, element)| (*element == *wanted).then_some(index)).transpose()
+    })
+}
+
+/// `LPUSH key element [element ...]`, `RPUSH`, `LPUSHX` and `RPUSHX`
+fn push<const IS_LEFT: bool, const CREATES: bool>(
+    apply: &mut Apply<'_, '_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let end = if IS_LEFT { Left } else { Right };
+    let (key, mut list) = open(apply, args.at(1))?;
+    if CREATES || !list.is_empty() {
+        args.from(2).try_for_each(|element| list.push(apply, end, element))?;
+        apply.save(&key, &list.rows, push_name(end))?;
+    }
+    reply.unsigned(list.len());
+    Ok(())
+}
+
+/// `LPOP key [count]` and `RPOP key [count]`
+fn pop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>, end: End) -> Result {
+    if args.len() > 3 {
+        return Err(CommandError::Arity(pop_name(end).into()).into());
+    }
+    let count = args.get(2).map(numbers::count).transpose()?;
+    let (key, list) = open(apply, args.at(1))?;
+    match count {
+        None if list.is_empty() => reply.null(),
+        Some(_) if list.is_empty() => reply.null_array(),
+        None => {}
+        Some(count) => reply.array(count.min(list.len()) as usize),
+    }
+    pop_elements(apply, &key, list, end, count.unwrap_or(1), reply)
+}
+
+/// Pops up to `count` elements and writes each as a bulk string.
+fn pop_elements(
+    apply: &mut Apply<'_, '_>,
+    key: &KeyState,
+    mut list: List,
+    end: End,
+    count: u64,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let count = count.min(list.len());
+    for _ in 0..count {
+        reply.bulk(&list.pop(apply, end)?);
+    }
+    if count == 0 { Ok(()) } else { apply.save(key, &list.rows, pop_name(end)) }
+}
+
+/// `LMPOP numkeys key [key ...] LEFT | RIGHT [COUNT count]`
+fn lmpop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let pop = MultiPop::parse(args, ["left", "right"])?;
+    let Some((key, rows)) = pop.find(apply, Kind::List, reply)? else { return Ok(()) };
+    pop_elements(
+        apply,
+        &key,
+        rows.into(),
+        if pop.is_first { Left } else { Right },
+        pop.count,
+        reply,
+    )
+}
+
+/// `LMOVE source destination LEFT | RIGHT LEFT | RIGHT`
+fn lmove(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    move_element(apply, args, reply, parse_end(args, 3)?, parse_end(args, 4)?)
+}
+
+/// `RPOPLPUSH source destination`
+fn rpoplpush(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    move_element(apply, args, reply, Right, Left)
+}
+
+fn move_element(
+    apply: &mut Apply<'_, '_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    from: End,
+    to: End,
+) -> Result {
+    let (source_key, mut source) = open(apply, args.at(1))?;
+    if source.is_empty() {
+        reply.null();
+        return Ok(());
+    }
+    let element = source.pop(apply, from)?;
+    if args.at(1) == args.at(2) {
+        source.push(apply, to, &element)?;
+        apply.notify(EventClass::List, push_name(to), &source_key);
+    } else {
+        let (target_key, mut target) = open(apply, args.at(2))?;
+        target.push(apply, to, &element)?;
+        apply.save(&target_key, &target.rows, push_name(to))?;
+    }
+    reply.bulk(&element);
+    apply.save(&source_key, &source.rows, pop_name(from))
+}
+
+/// `LSET key index element`
+fn lset(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (key, mut list) = open(apply, args.at(1))?;
+    key.live().ok_or(CommandError::NoSuchKey)?;
+    let index = parse_index(&list, args.at(2))?;
+    list.set(apply, index.ok_or(CommandError::other("ERR index out of range"))?, args.at(3))?;
+    reply.ok();
+    apply.save(&key, &list.rows, "lset")
+}
+
+/// `LINSERT key BEFORE | AFTER pivot element`
+fn linsert(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let is_after = args.is(2, "after");
+    if !is_after && !args.is(2, "before") {
+        return Err(CommandError::Syntax.into());
+    }
+    let (key, mut list) = open(apply, args.at(1))?;
+    let Some(pivot) = find(&list, apply, Left, args.at(3), 0).next().transpose()? else {
+        reply.integer(if list.is_empty() { 0 } else { -1 });
+        return Ok(());
+    };
+    list.insert(apply, pivot + u64::from(is_after), args.at(4))?;
+    reply.unsigned(list.len());
+    apply.save(&key, &list.rows, "linsert")
+}
+
+/// `LREM key count element`
+fn lrem(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let count = numbers::integer(args.at(2))?;
+    let (key, mut list) = open(apply, args.at(1))?;
+    let found = find(&list, apply, if count < 0 { Right } else { Left }, args.at(3), 0);
+    let mut indexes: Vec<_> =
+        found.take(zero_as_unlimited(count.unsigned_abs())).collect::<Result<_>>()?;
+    reply.count(indexes.len());
+    if indexes.is_empty() {
+        return Ok(());
+    }
+    indexes.sort_unstable();
+    list.remove(apply, &indexes)?;
+    apply.save(&key, &list.rows, "lrem")
+}
+
+/// `LTRIM key start stop`
+fn ltrim(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (start, stop) = (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?);
+    let (key, mut list) = open(apply, args.at(1))?;
+    reply.ok();
+    let kept = numbers::index_range(list.len(), start, stop);
+    if list.is_empty() {
+        Ok(())
+    } else if kept.is_empty() {
+        apply.notify(EventClass::List, "ltrim", &key);
+        apply.delete_and_notify(&key)
+    } else {
+        list.trim(apply, kept)?;
+        apply.save(&key, &list.rows, "ltrim")
+    }
+}

@@ -1,0 +1,182 @@
+//! The commands for hashes, lists, sets and sorted sets, and the parts that they share.
+
+pub(super) mod hash;
+pub(super) mod list;
+pub(super) mod set;
+pub(super) mod sorted_set;
+
+use std::collections::HashMap;
+
+use super::keys::scan::{ScanOptions, write_page};
+use super::numbers;
+use crate::encoding::head::Kind;
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply};
+use crate::state::apply::{Apply, KeyState};
+use crate::state::budget::READ_REPLY_LEN_MAX;
+use crate::state::random::Random;
+use crate::state::reader::Reader;
+use crate::types::{Collection, Dictionary};
+
+/// A collection of at most this many elements is returned by a single scan call, as in Redis.
+const SCAN_AT_ONCE_MAX: u64 = 128;
+
+/// Implements `HSCAN` and `SSCAN`. The cursor is the position below which the scan continues.
+fn scan_dictionary(
+    reader: &mut Reader<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    kind: Kind,
+) -> Result {
+    let cursor = ScanOptions::cursor(args.at(2))?;
+    let dictionary = Dictionary::from(reader.collection(args.at(1), kind)?);
+    if dictionary.is_empty() {
+        return write_page(reply, 0, &[]);
+    }
+    let options = ScanOptions::parse(args.rest(3), false)?;
+    let end = if cursor == 0 { dictionary.len() } else { cursor.min(dictionary.len()) };
+    let count = if dictionary.len() <= SCAN_AT_ONCE_MAX { end } else { options.count as u64 };
+    // Read downwards, so that the page can end early if the items are large.
+    let (mut next, mut len, mut items) = (end, 0, Vec::new());
+    while next > end.saturating_sub(count) && !ScanOptions::is_full(len) {
+        next -= 1;
+        let item = dictionary.at(reader, next)?;
+        len += item.name().len() + item.value().len();
+        items.extend(options.matches(item.name()).then_some(item));
+    }
+    let width = if kind == Kind::Hash { 2 } else { 1 };
+    let strings =
+        items.iter().rev().flat_map(|item| [item.name(), item.value()].into_iter().take(width));
+    write_page(reply, next, &strings.collect::<Vec<_>>())
+}
+
+/// An operation that combines several sets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Operation {
+    Union,
+    Intersection,
+    Difference,
+}
+
+/// Parses `[LIMIT limit]` for `SINTERCARD` and `ZINTERCARD`. Returns `u64::MAX` if there is no limit.
+fn parse_cardinality_limit(args: Args<'_>) -> Result<u64, CommandError> {
+    let mut limit = 0;
+    for at in (0..args.len()).step_by(2) {
+        let value =
+            args.get(at + 1).filter(|_| args.is(at, "limit")).ok_or(CommandError::Syntax)?;
+        limit = numbers::at_least(value, 0, "ERR LIMIT can't be negative")?;
+    }
+    Ok(if limit == 0 { u64::MAX } else { limit })
+}
+
+/// The parsed arguments of `LMPOP` and `ZMPOP`.
+struct MultiPop<'a> {
+    keys: Vec<&'a [u8]>,
+    /// Whether to pop from the end that is named first: `LEFT` or `MIN`.
+    is_first: bool,
+    count: u64,
+}
+
+impl<'a> MultiPop<'a> {
+    /// Parses `name numkeys key [key ...] end [COUNT count]`, where `ends` are the names of the ends.
+    fn parse(args: Args<'a>, ends: [&str; 2]) -> Result<Self, CommandError> {
+        let key_count = numbers::at_least(args.at(1), 1, "ERR numkeys should be greater than 0")?;
+        let key_count = usize::try_from(key_count).unwrap_or(usize::MAX);
+        let rest = args.rest(key_count.saturating_add(2));
+        let end = ends.iter().position(|end| rest.is(0, end)).ok_or(CommandError::Syntax)?;
+        let count = rest.get(2).filter(|_| rest.is(1, "count"));
+        let count = count.map(|n| numbers::at_least(n, 1, "ERR count should be greater than 0"));
+        let count = count.transpose()?;
+        if rest.len() != if count.is_some() { 3 } else { 1 } {
+            return Err(CommandError::Syntax);
+        }
+        let keys = args.from(2).take(key_count).collect();
+        Ok(Self { keys, is_first: end == 0, count: count.unwrap_or(1) })
+    }
+
+    /// Finds the first key that exists, and writes the reply up to the popped elements.
+    fn find(
+        &self,
+        apply: &Apply<'_, '_>,
+        kind: Kind,
+        reply: &mut Reply<'_>,
+    ) -> Result<Option<(KeyState, Collection)>> {
+        for name in &self.keys {
+            let key = apply.find(name)?;
+            let rows = key.collection(kind)?;
+            if rows.len > 0 {
+                reply.array(2);
+                reply.bulk(name);
+                reply.array(self.count.min(rows.len) as usize);
+                return Ok(Some((key, rows)));
+            }
+        }
+        reply.null_array();
+        Ok(None)
+    }
+}
+
+/// Draws random positions for `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER`.
+struct Sample {
+    random: Random,
+    /// The number of positions still to draw.
+    remaining: u64,
+    /// The number of positions to choose from.
+    len: u64,
+    /// The displaced elements of a Fisher-Yates shuffle, or `None` if positions may repeat.
+    displaced: Option<HashMap<u64, u64>>,
+}
+
+impl Sample {
+    /// Draws up to `count` distinct positions below `len`. A negative count allows repetition.
+    fn new(random: Random, len: u64, count: i64) -> Self {
+        let remaining = match u64::try_from(count) {
+            Err(_) if len > 0 => count.unsigned_abs(),
+            count => count.unwrap_or(0).min(len),
+        };
+        Self { random, remaining, len, displaced: (count >= 0).then(HashMap::new) }
+    }
+
+    /// Starts the reply: a single element or null, an array of pairs, or a plain array.
+    fn begin_reply(&self, reply: &mut Reply<'_>, is_single: bool, is_paired: bool) -> Result {
+        // Even empty strings would exceed the limit, so fail without drawing them.
+        let limit = READ_REPLY_LEN_MAX;
+        let Some(len) = usize::try_from(self.remaining).ok().filter(|len| *len <= limit / 8) else {
+            return Err(CommandError::OverBudget { limit, unit: "bytes in one reply" }.into());
+        };
+        match (is_single, is_paired) {
+            (true, _) if len == 0 => reply.null(),
+            (true, _) => {}
+            (false, true) => reply.pairs(len),
+            (false, false) => reply.array(len),
+        }
+        Ok(())
+    }
+
+    /// Parses `count [option]`, and returns the count and whether the option is present.
+    fn parse(args: Args<'_>, option: &str) -> Result<(i64, bool), CommandError> {
+        let count = numbers::negatable(args.at(2))?;
+        match args.len() {
+            3 => Ok((count, false)),
+            4 if !args.is(3, option) => Err(CommandError::Syntax),
+            4 if count.abs() > i64::MAX / 2 => {
+                Err(CommandError::other("ERR value is out of range"))
+            }
+            4 => Ok((count, true)),
+            _ => Err(CommandError::Syntax),
+        }
+    }
+}
+
+impl Iterator for Sample {
+    type Item = u64;
+
+    fn next(&mut self) -> Option<u64> {
+        self.remaining = self.remaining.checked_sub(1)?;
+        let drawn = self.random.below(self.len);
+        let Some(displaced) = &mut self.displaced else { return Some(drawn) };
+        self.len -= 1;
+        let last = displaced.get(&self.len).copied().unwrap_or(self.len);
+        Some(displaced.insert(drawn, last).unwrap_or(drawn))
+    }
+}

@@ -1,0 +1,256 @@
+//! Set commands.
+
+use std::ops::ControlFlow;
+
+use super::{Operation, Sample, parse_cardinality_limit, scan_dictionary};
+use crate::commands::{Command, numbers};
+use crate::encoding::head::Kind;
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply};
+use crate::state::apply::{Apply, KeyState};
+use crate::state::reader::Reader;
+use crate::types::{Collection, Dictionary, Item};
+
+pub(crate) const COMMANDS: &[Command] = commands! {
+    "scard" 2 READ_FAST ONE "set" Read(scard);
+    "sismember" 3 READ_FAST ONE "set" Read(sismember);
+    "smismember" -3 READ_FAST ONE "set" Read(smismember);
+    "smembers" 2 READ ONE "set" Read(smembers);
+    "srandmember" -2 READ ONE "set" Read(srandmember);
+    "sscan" -3 READ ONE "set" Read(sscan);
+    "sunion" -2 READ ALL "set"
+        Read(|reader, args, reply| combine(reader, args, reply, Operation::Union));
+    "sinter" -2 READ ALL "set"
+        Read(|reader, args, reply| combine(reader, args, reply, Operation::Intersection));
+    "sdiff" -2 READ ALL "set"
+        Read(|reader, args, reply| combine(reader, args, reply, Operation::Difference));
+    "sintercard" -3 READ COUNTED "set" Read(sintercard);
+    "sadd" -3 WRITE_FAST ONE "set" write(128, sadd);
+    "srem" -3 REMOVE_FAST ONE "set" write(129, srem);
+    "spop" -2 REMOVE_FAST ONE "set" write(130, spop);
+    "smove" 4 REMOVE_FAST TWO "set" write(131, smove);
+    "sunionstore" -3 WRITE ALL "set"
+        write(132, |apply, args, reply| store(apply, args, reply, Operation::Union));
+    "sinterstore" -3 WRITE ALL "set"
+        write(133, |apply, args, reply| store(apply, args, reply, Operation::Intersection));
+    "sdiffstore" -3 WRITE ALL "set"
+        write(134, |apply, args, reply| store(apply, args, reply, Operation::Difference));
+};
+
+fn read(reader: &mut Reader<'_>, name: &[u8]) -> Result<Dictionary> {
+    Ok(reader.collection(name, Kind::Set)?.into())
+}
+
+fn open(apply: &Apply<'_, '_>, name: &[u8]) -> Result<(KeyState, Dictionary)> {
+    let key = apply.find(name)?;
+    let set = key.collection(Kind::Set)?.into();
+    Ok((key, set))
+}
+
+/// `SCARD key`
+fn scard(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reply.unsigned(read(reader, args.at(1))?.len());
+    Ok(())
+}
+
+/// `SISMEMBER key member`
+fn sismember(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reply.integer(read(reader, args.at(1))?.contains(reader, args.at(2))?.into());
+    Ok(())
+}
+
+/// `SMISMEMBER key member [member ...]`
+fn smismember(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let set = read(reader, args.at(1))?;
+    reply.array(args.len() - 2);
+    for member in args.from(2) {
+        reply.integer(set.contains(reader, member)?.into());
+    }
+    Ok(())
+}
+
+/// `SMEMBERS key`
+fn smembers(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let set = read(reader, args.at(1))?;
+    reply.set(set.len() as usize);
+    for item in set.iter(reader) {
+        reply.bulk(item?.name());
+    }
+    Ok(())
+}
+
+/// `SRANDMEMBER key [count]`
+fn srandmember(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    if args.len() > 3 {
+        return Err(CommandError::Syntax.into());
+    }
+    let count = args.get(2).map(numbers::negatable).transpose()?;
+    let set = read(reader, args.at(1))?;
+    let sample = Sample::new(reader.random, set.len(), count.unwrap_or(1));
+    sample.begin_reply(reply, count.is_none(), false)?;
+    for position in sample {
+        reply.bulk(set.at(reader, position)?.name());
+        reply.check_limit()?;
+    }
+    Ok(())
+}
+
+/// `SSCAN key cursor [MATCH pattern] [COUNT count]`
+fn sscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    scan_dictionary(reader, args, reply, Kind::Set)
+}
+
+/// Calls `visit` for each member of the result of an operation on the sets under `keys`.
+fn evaluate<'a>(
+    reader: &mut Reader<'_>,
+    keys: impl Iterator<Item = &'a [u8]>,
+    operation: Operation,
+    mut visit: impl FnMut(Item) -> ControlFlow<()>,
+) -> Result {
+    let mut sets: Vec<_> = keys.map(|name| read(reader, name)).collect::<Result<_>>()?;
+    if operation == Operation::Intersection {
+        sets.sort_by_key(Dictionary::len);
+    }
+    let (mut seen, reader) = (std::collections::HashSet::new(), &*reader);
+    let (sources, others) =
+        sets.split_at(if operation == Operation::Union { sets.len() } else { 1 });
+    'members: for item in sources.iter().flat_map(|set| set.iter(reader)) {
+        let item = item?;
+        for other in others {
+            if other.contains(reader, item.name())? == (operation == Operation::Difference) {
+                continue 'members;
+            }
+        }
+        if (sources.len() == 1 || seen.insert(item.name().to_vec())) && visit(item).is_break() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the result of an operation on the sets whose keys are `args`.
+fn collect(reader: &mut Reader<'_>, args: Args<'_>, operation: Operation) -> Result<Vec<Item>> {
+    let mut items = Vec::new();
+    evaluate(reader, args.from(0), operation, |item| {
+        items.push(item);
+        ControlFlow::Continue(())
+    })?;
+    Ok(items)
+}
+
+/// `SUNION key [key ...]`, `SINTER` and `SDIFF`
+fn combine(
+    reader: &mut Reader<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    operation: Operation,
+) -> Result {
+    let items = collect(reader, args.rest(1), operation)?;
+    reply.set(items.len());
+    items.iter().for_each(|item| reply.bulk(item.name()));
+    Ok(())
+}
+
+/// `SUNIONSTORE destination key [key ...]`, `SINTERSTORE` and `SDIFFSTORE`
+fn store(
+    apply: &mut Apply<'_, '_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    operation: Operation,
+) -> Result {
+    let items = apply.read(|reader| collect(reader, args.rest(2), operation))?;
+    let mut set = Dictionary::from(Collection::new(Kind::Set));
+    items.iter().try_for_each(|item| set.append(apply, item.name(), &[]))?;
+    reply.count(items.len());
+    let event = match operation {
+        Operation::Union => "sunionstore",
+        Operation::Intersection => "sinterstore",
+        Operation::Difference => "sdiffstore",
+    };
+    apply.store(&apply.find(args.at(1))?, &set.rows, event)
+}
+
+/// `SINTERCARD numkeys key [key ...] [LIMIT limit]`
+fn sintercard(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let key_count = numbers::at_least(args.at(1), 1, "ERR numkeys should be greater than 0")?;
+    let key_count = usize::try_from(key_count)
+        .ok()
+        .filter(|count| *count <= args.len() - 2)
+        .ok_or(CommandError::other("ERR Number of keys can't be greater than number of args"))?;
+    let (limit, mut count) = (parse_cardinality_limit(args.rest(2 + key_count))?, 0);
+    evaluate(reader, args.from(2).take(key_count), Operation::Intersection, |_| {
+        count += 1;
+        if count == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    reply.unsigned(count);
+    Ok(())
+}
+
+/// `SADD key member [member ...]`
+fn sadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (key, mut set) = open(apply, args.at(1))?;
+    let len = set.len();
+    for member in args.from(2) {
+        if !set.contains(apply, member)? {
+            set.append(apply, member, &[])?;
+        }
+    }
+    reply.unsigned(set.len() - len);
+    if set.len() == len { Ok(()) } else { apply.save(&key, &set.rows, "sadd") }
+}
+
+/// `SREM key member [member ...]`
+fn srem(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (key, mut set) = open(apply, args.at(1))?;
+    let len = set.len();
+    for member in args.from(2) {
+        set.remove(apply, member)?;
+    }
+    reply.unsigned(len - set.len());
+    if set.len() == len { Ok(()) } else { apply.save(&key, &set.rows, "srem") }
+}
+
+/// `SPOP key [count]`
+fn spop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    if args.len() > 3 {
+        return Err(CommandError::Syntax.into());
+    }
+    let wanted = args.get(2).map(numbers::count).transpose()?;
+    let (key, mut set) = open(apply, args.at(1))?;
+    let count = wanted.unwrap_or(1).min(set.len());
+    match wanted {
+        Some(_) => reply.set(count as usize),
+        None if count == 0 => reply.null(),
+        None => {}
+    }
+    for _ in 0..count {
+        let position = apply.random.below(set.len());
+        let item = set.at(apply, position)?;
+        set.remove(apply, item.name())?;
+        reply.bulk(item.name());
+    }
+    if count == 0 { Ok(()) } else { apply.save(&key, &set.rows, "spop") }
+}
+
+/// `SMOVE source destination member`
+fn smove(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (source_key, mut source) = open(apply, args.at(1))?;
+    if source.is_empty() {
+        reply.integer(0);
+        return Ok(());
+    }
+    let (target_key, mut target) = open(apply, args.at(2))?;
+    let member = args.at(3);
+    let is_member = source.contains(apply, member)?;
+    reply.integer(is_member.into());
+    if !is_member || args.at(1) == args.at(2) {
+        return Ok(());
+    }
+    source.remove(apply, member)?;
+    apply.save(&source_key, &source.rows, "srem")?;
+    if target.contains(apply, member)? {
+        return Ok(());
+    }
+    target.append(apply, member, &[])?;
+    apply.save(&target_key, &target.rows, "sadd")
+}

@@ -1,0 +1,352 @@
+//! Sorted set commands. The blocking commands are built on `ZMPOP`.
+
+mod combine;
+mod range;
+
+use strandline_engine::Direction::{self, Backward, Forward};
+
+use super::Operation::{Difference, Intersection, Union};
+use super::{MultiPop, SCAN_AT_ONCE_MAX, Sample};
+use crate::commands::keys::scan::{ScanOptions, write_page};
+use crate::commands::{Command, numbers};
+use crate::encoding::head::Kind;
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply, format_double};
+use crate::state::apply::{Apply, KeyState};
+use crate::state::reader::Reader;
+use crate::types::{Member, SortedSet};
+use range::By::{Lex, Rank, Score};
+
+pub(crate) const COMMANDS: &[Command] = commands! {
+    "zcard" 2 READ_FAST ONE "sorted-set" Read(zcard);
+    "zscore" 3 READ_FAST ONE "sorted-set" Read(write_scores);
+    "zmscore" -3 READ_FAST ONE "sorted-set" Read(zmscore);
+    "zrank" 3 READ_FAST ONE "sorted-set" Read(|r, args, reply| rank(r, args, reply, Forward));
+    "zrevrank" 3 READ_FAST ONE "sorted-set" Read(|r, args, reply| rank(r, args, reply, Backward));
+    "zrandmember" -2 READ ONE "sorted-set" Read(zrandmember);
+    "zscan" -3 READ ONE "sorted-set" Read(zscan);
+    "zcount" 4 READ_FAST ONE "sorted-set" Read(|r, args, reply| range::count(r, args, reply, Score));
+    "zlexcount" 4 READ_FAST ONE "sorted-set"
+        Read(|r, args, reply| range::count(r, args, reply, Lex));
+    "zrange" -4 READ ONE "sorted-set" Read(|r, args, reply| range::read(r, args, reply, None));
+    "zrevrange" -4 READ ONE "sorted-set"
+        Read(|r, args, reply| range::read(r, args, reply, Some((Rank, Backward))));
+    "zrangebyscore" -4 READ ONE "sorted-set"
+        Read(|r, args, reply| range::read(r, args, reply, Some((Score, Forward))));
+    "zrevrangebyscore" -4 READ ONE "sorted-set"
+        Read(|r, args, reply| range::read(r, args, reply, Some((Score, Backward))));
+    "zrangebylex" -4 READ ONE "sorted-set"
+        Read(|r, args, reply| range::read(r, args, reply, Some((Lex, Forward))));
+    "zrevrangebylex" -4 READ ONE "sorted-set"
+        Read(|r, args, reply| range::read(r, args, reply, Some((Lex, Backward))));
+    "zunion" -3 READ COUNTED "sorted-set"
+        Read(|r, args, reply| combine::read(r, args, reply, Union, "zunion"));
+    "zinter" -3 READ COUNTED "sorted-set"
+        Read(|r, args, reply| combine::read(r, args, reply, Intersection, "zinter"));
+    "zdiff" -3 READ COUNTED "sorted-set"
+        Read(|r, args, reply| combine::read(r, args, reply, Difference, "zdiff"));
+    "zintercard" -3 READ COUNTED "sorted-set" Read(combine::zintercard);
+    "zadd" -4 WRITE_FAST ONE "sorted-set" write(160, |a, args, reply| add(a, args, reply, false));
+    "zincrby" 4 WRITE_FAST ONE "sorted-set" write(161, |a, args, reply| add(a, args, reply, true));
+    "zrem" -3 REMOVE_FAST ONE "sorted-set" write(162, zrem);
+    "zpopmin" -2 REMOVE_FAST ONE "sorted-set"
+        write(163, |a, args, reply| pop(a, args, reply, Forward));
+    "zpopmax" -2 REMOVE_FAST ONE "sorted-set"
+        write(164, |a, args, reply| pop(a, args, reply, Backward));
+    "zmpop" -4 REMOVE COUNTED "sorted-set" write(165, zmpop);
+    "zremrangebyrank" 4 REMOVE ONE "sorted-set"
+        write(166, |a, args, reply| range::remove(a, args, reply, Rank));
+    "zremrangebyscore" 4 REMOVE ONE "sorted-set"
+        write(167, |a, args, reply| range::remove(a, args, reply, Score));
+    "zremrangebylex" 4 REMOVE ONE "sorted-set"
+        write(168, |a, args, reply| range::remove(a, args, reply, Lex));
+    "zrangestore" -5 WRITE TWO "sorted-set" write(169, range::zrangestore);
+    "zunionstore" -4 WRITE ONE_AND_COUNTED "sorted-set"
+        write(170, |a, args, reply| combine::store(a, args, reply, Union, "zunionstore"));
+    "zinterstore" -4 WRITE ONE_AND_COUNTED "sorted-set"
+        write(171, |a, args, reply| combine::store(a, args, reply, Intersection, "zinterstore"));
+    "zdiffstore" -4 WRITE ONE_AND_COUNTED "sorted-set"
+        write(172, |a, args, reply| combine::store(a, args, reply, Difference, "zdiffstore"));
+};
+
+fn read(reader: &mut Reader<'_>, name: &[u8]) -> Result<SortedSet> {
+    Ok(reader.collection(name, Kind::SortedSet)?.into())
+}
+
+fn open(apply: &Apply<'_, '_>, name: &[u8]) -> Result<(KeyState, SortedSet)> {
+    let key = apply.find(name)?;
+    let set = key.collection(Kind::SortedSet)?.into();
+    Ok((key, set))
+}
+
+fn save(apply: &mut Apply<'_, '_>, key: &KeyState, set: SortedSet, event: &'static str) -> Result {
+    let rows = set.finish(apply)?;
+    apply.save(key, &rows, event)
+}
+
+/// Replaces the key `name` with a sorted set of distinct members, and replies with their number.
+fn store(
+    apply: &mut Apply<'_, '_>,
+    name: &[u8],
+    members: &[Member],
+    event: &'static str,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let mut set = SortedSet::default();
+    members.iter().try_for_each(|member| set.update(apply, &member.name, None, member.score))?;
+    let rows = set.finish(apply)?;
+    reply.count(members.len());
+    apply.store(&apply.find(name)?, &rows, event)
+}
+
+/// Starts an array whose elements [`write_member`] writes.
+fn begin_members(reply: &mut Reply<'_>, len: usize, with_scores: bool) {
+    if with_scores { reply.pairs(len) } else { reply.array(len) }
+}
+
+fn write_member(reply: &mut Reply<'_>, member: &Member, with_score: bool) {
+    if with_score {
+        reply.pair();
+    }
+    reply.bulk(&member.name);
+    if with_score {
+        reply.double(member.score);
+    }
+}
+
+fn write_score(reply: &mut Reply<'_>, score: Option<f64>) {
+    match score {
+        Some(score) => reply.double(score),
+        None => reply.null(),
+    }
+}
+
+/// `ZCARD key`
+fn zcard(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reply.unsigned(read(reader, args.at(1))?.len());
+    Ok(())
+}
+
+/// `ZSCORE key member`, and the elements of the reply of `ZMSCORE`
+fn write_scores(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let set = read(reader, args.at(1))?;
+    for name in args.from(2) {
+        write_score(reply, set.score(reader, name)?);
+    }
+    Ok(())
+}
+
+/// `ZMSCORE key member [member ...]`
+fn zmscore(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reply.array(args.len() - 2);
+    write_scores(reader, args, reply)
+}
+
+/// `ZRANK key member` and `ZREVRANK key member`
+fn rank(
+    reader: &mut Reader<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    direction: Direction,
+) -> Result {
+    let set = read(reader, args.at(1))?;
+    let score = set.score(reader, args.at(2))?;
+    match score.map(|score| set.rank(reader, score, args.at(2))).transpose()? {
+        Some(rank) if direction == Forward => reply.unsigned(rank),
+        Some(rank) => reply.unsigned(set.len() - 1 - rank),
+        None => reply.null(),
+    }
+    Ok(())
+}
+
+/// `ZRANDMEMBER key [count [WITHSCORES]]`
+fn zrandmember(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let is_single = args.len() == 2;
+    let (count, with_scores) =
+        if is_single { (1, false) } else { Sample::parse(args, "withscores")? };
+    let set = read(reader, args.at(1))?;
+    let sample = Sample::new(reader.random, set.len(), count);
+    sample.begin_reply(reply, is_single, with_scores)?;
+    for rank in sample {
+        write_member(reply, &set.at(reader, rank)?, with_scores);
+        reply.check_limit()?;
+    }
+    Ok(())
+}
+
+/// `ZSCAN key cursor [MATCH pattern] [COUNT count]`
+fn zscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let cursor = u32::try_from(ScanOptions::cursor(args.at(2))?).unwrap_or(u32::MAX);
+    let set = read(reader, args.at(1))?;
+    if set.is_empty() {
+        return write_page(reply, 0, &[]);
+    }
+    let options = ScanOptions::parse(args.rest(3), false)?;
+    let (mut members, mut next) = (Vec::new(), 0);
+    if set.len() <= SCAN_AT_ONCE_MAX {
+        members = set.iter(reader).collect::<Result<_>>()?;
+    } else {
+        let (mut len, mut last) = (0, cursor);
+        for item in set.scan(reader, cursor) {
+            let (here, member) = item?;
+            let is_full = members.len() >= options.count || ScanOptions::is_full(len);
+            // Members with the same cursor must be returned together.
+            let Some(member) = member.filter(|_| !is_full || here == last) else {
+                next = here;
+                break;
+            };
+            (len, last) = (len + member.name.len(), here);
+            members.push(member);
+        }
+    }
+    members.retain(|member| options.matches(&member.name));
+    let scores: Vec<_> = members.iter().map(|member| format_double(member.score)).collect();
+    let pairs = members.iter().zip(&scores).map(|(member, score)| [&member.name, score.as_bytes()]);
+    write_page(reply, next.into(), &pairs.flatten().collect::<Vec<_>>())
+}
+
+/// The options of `ZADD`.
+#[derive(Default)]
+struct AddOptions {
+    nx: bool,
+    xx: bool,
+    gt: bool,
+    lt: bool,
+    /// Count changed members in the reply, and not only new ones.
+    ch: bool,
+    incr: bool,
+}
+
+impl AddOptions {
+    /// Parses the options, and returns them with the scores and members that follow.
+    fn parse(args: Args<'_>, incr: bool) -> Result<(Self, Args<'_>), CommandError> {
+        let mut options = Self { incr, ..Self::default() };
+        let mut rest = args.rest(2);
+        loop {
+            let Self { nx, xx, gt, lt, ch, incr } = &mut options;
+            let flags =
+                [("nx", nx), ("xx", xx), ("gt", gt), ("lt", lt), ("ch", ch), ("incr", incr)];
+            let Some((_, flag)) = flags.into_iter().find(|(word, _)| rest.is(0, word)) else {
+                break;
+            };
+            *flag = true;
+            rest = rest.rest(1);
+        }
+        let Self { nx, xx, gt, lt, incr, .. } = options;
+        let error = if rest.is_empty() || rest.len() % 2 == 1 {
+            "ERR syntax error"
+        } else if nx && xx {
+            "ERR XX and NX options at the same time are not compatible"
+        } else if nx && (gt || lt) || gt && lt {
+            "ERR GT, LT, and/or NX options at the same time are not compatible"
+        } else if incr && rest.len() > 2 {
+            "ERR INCR option supports a single increment-element pair"
+        } else {
+            return Ok((options, rest));
+        };
+        Err(CommandError::other(error))
+    }
+
+    /// Returns the new score of a member, or `None` if an option prevents the change.
+    fn new_score(&self, before: Option<f64>, given: f64) -> Result<Option<f64>, CommandError> {
+        let Some(before) = before else { return Ok((!self.xx).then_some(given)) };
+        let after = if self.incr { before + given } else { given };
+        if after.is_nan() && !self.nx {
+            return Err(CommandError::other("ERR resulting score is not a number (NaN)"));
+        }
+        let is_prevented = self.nx || self.gt && after <= before || self.lt && after >= before;
+        Ok((!is_prevented).then_some(after))
+    }
+}
+
+/// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]` and `ZINCRBY`
+fn add(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>, incr: bool) -> Result {
+    let (options, pairs) = AddOptions::parse(args, incr)?;
+    let scores = pairs.from(0).step_by(2).map(numbers::double).collect::<Result<Vec<_>, _>>()?;
+    let (key, mut set) = open(apply, args.at(1))?;
+    let (len, mut changed, mut after) = (set.len(), 0, None);
+    for (score, name) in scores.into_iter().zip(pairs.from(1).step_by(2)) {
+        let before = set.score(apply, name)?;
+        after = options.new_score(before, score)?;
+        if let Some(score) = after.filter(|score| Some(*score) != before) {
+            set.update(apply, name, before, score)?;
+            changed += 1;
+        }
+    }
+    if options.incr {
+        write_score(reply, after);
+    } else {
+        reply.unsigned(if options.ch { changed } else { set.len() - len });
+    }
+    if changed == 0 {
+        return Ok(());
+    }
+    save(apply, &key, set, if options.incr { "zincr" } else { "zadd" })
+}
+
+/// `ZREM key member [member ...]`
+fn zrem(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (key, mut set) = open(apply, args.at(1))?;
+    let len = set.len();
+    for name in args.from(2) {
+        set.remove(apply, name)?;
+    }
+    reply.unsigned(len - set.len());
+    if set.len() == len { Ok(()) } else { save(apply, &key, set, "zrem") }
+}
+
+/// Removes and returns up to `count` members, starting with the lowest if `direction` is forward.
+fn pop_members(
+    apply: &mut Apply<'_, '_>,
+    key: &KeyState,
+    mut set: SortedSet,
+    direction: Direction,
+    count: u64,
+) -> Result<Vec<Member>> {
+    let (len, count) = (set.len(), count.min(set.len()));
+    let (ranks, event) =
+        if direction == Forward { (0..count, "zpopmin") } else { (len - count..len, "zpopmax") };
+    let members = set.drain(apply, ranks, direction)?;
+    if count > 0 {
+        save(apply, key, set, event)?;
+    }
+    Ok(members)
+}
+
+/// `ZPOPMIN key [count]` and `ZPOPMAX key [count]`
+fn pop(
+    apply: &mut Apply<'_, '_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    direction: Direction,
+) -> Result {
+    if args.len() > 3 {
+        return Err(CommandError::Syntax.into());
+    }
+    let count = args.get(2).map(numbers::count).transpose()?;
+    let (key, set) = open(apply, args.at(1))?;
+    let members = pop_members(apply, &key, set, direction, count.unwrap_or(1))?;
+    if let (None, [member]) = (count, &members[..]) {
+        // Without a count, the pair is not nested even in RESP3.
+        reply.array(2);
+        reply.bulk(&member.name);
+        reply.double(member.score);
+    } else {
+        reply.pairs(members.len());
+        members.iter().for_each(|member| write_member(reply, member, true));
+    }
+    Ok(())
+}
+
+/// `ZMPOP numkeys key [key ...] MIN | MAX [COUNT count]`
+fn zmpop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let pop = MultiPop::parse(args, ["min", "max"])?;
+    let Some((key, rows)) = pop.find(apply, Kind::SortedSet, reply)? else { return Ok(()) };
+    let direction = if pop.is_first { Forward } else { Backward };
+    for member in pop_members(apply, &key, rows.into(), direction, pop.count)? {
+        reply.array(2);
+        reply.bulk(&member.name);
+        reply.double(member.score);
+    }
+    Ok(())
+}

@@ -1,0 +1,224 @@
+//! Commands for keys of any type, and for whole databases.
+
+pub(super) mod expire;
+pub mod object;
+pub(super) mod scan;
+
+use super::{Command, numbers};
+use crate::encoding::databases::DATABASE_COUNT;
+use crate::encoding::head::Kind;
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply};
+use crate::state::apply::{Apply, KeyState};
+use crate::state::events::EventClass;
+use crate::state::reader::Reader;
+
+pub(crate) const COMMANDS: &[Command] = commands! {
+    "exists" -2 READ_FAST ALL "generic" Read(exists);
+    "touch" -2 READ_FAST ALL "generic" Read(exists);
+    "type" 2 READ_FAST ONE "generic" Read(type_of);
+    "keys" 2 READ NO_KEYS "generic" Read(scan::keys);
+    "scan" -2 READ NO_KEYS "generic" Read(scan::scan);
+    "randomkey" 1 READ NO_KEYS "generic" Read(scan::randomkey);
+    "dbsize" 1 READ_FAST NO_KEYS "server" Read(dbsize);
+    "object" -2 READ SECOND "generic" Read(object::object);
+    "memory" -2 READ SECOND "server" Read(object::memory);
+    "ttl" 2 READ_FAST ONE "generic" Read(expire::ttl);
+    "pttl" 2 READ_FAST ONE "generic" Read(expire::pttl);
+    "expiretime" 2 READ_FAST ONE "generic" Read(expire::expiretime);
+    "pexpiretime" 2 READ_FAST ONE "generic" Read(expire::pexpiretime);
+    "del" -2 REMOVE ALL "generic" write(32, del);
+    "unlink" -2 REMOVE_FAST ALL "generic" write(33, del);
+    "rename" 3 REMOVE TWO "generic" write(34, rename);
+    "renamenx" 3 REMOVE_FAST TWO "generic" write(35, renamenx);
+    "copy" -3 WRITE TWO "generic" checked(36, check_copy, copy);
+    "move" 3 REMOVE_FAST ONE "generic" checked(37, check_move, move_key);
+    "expire" -3 REMOVE_FAST ONE "generic" checked(38, expire::check_expire, expire::expire);
+    "pexpire" -3 REMOVE_FAST ONE "generic" checked(39, expire::check_expire, expire::pexpire);
+    "expireat" -3 REMOVE_FAST ONE "generic" checked(40, expire::check_expire, expire::expireat);
+    "pexpireat" -3 REMOVE_FAST ONE "generic" checked(41, expire::check_expire, expire::pexpireat);
+    "persist" 2 REMOVE_FAST ONE "generic" write(42, expire::persist);
+    "flushdb" -1 REMOVE NO_KEYS "server" checked(48, check_flush, flushdb);
+    "flushall" -1 REMOVE NO_KEYS "server" checked(49, check_flush, flushall);
+    "swapdb" 3 REMOVE_FAST NO_KEYS "server" checked(50, check_swapdb, swapdb);
+};
+
+/// `EXISTS key [key ...]` and `TOUCH`: a key that is named twice counts twice.
+fn exists(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let mut count = 0;
+    for key in args.from(1) {
+        count += i64::from(reader.find(key)?.is_some());
+    }
+    reply.integer(count);
+    Ok(())
+}
+
+/// `TYPE key`
+fn type_of(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let found = reader.find(args.at(1))?;
+    reply.simple(found.map_or("none", |head| head.kind().name()));
+    Ok(())
+}
+
+/// `DBSIZE`
+fn dbsize(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reply.unsigned(reader.database.keys);
+    Ok(())
+}
+
+/// `DEL key [key ...]` and `UNLINK`
+fn del(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let mut count = 0;
+    for name in args.from(1) {
+        let key = apply.find(name)?;
+        count += i64::from(key.live().is_some());
+        apply.delete_and_notify(&key)?;
+    }
+    reply.integer(count);
+    Ok(())
+}
+
+/// `RENAME key newkey`
+fn rename(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    rename_key(apply, args, true)?;
+    reply.ok();
+    Ok(())
+}
+
+/// `RENAMENX key newkey`
+fn renamenx(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reply.integer(rename_key(apply, args, false)?.into());
+    Ok(())
+}
+
+/// Renames a key, and returns whether it did.
+fn rename_key(apply: &mut Apply<'_, '_>, args: Args<'_>, replaces: bool) -> Result<bool> {
+    let (source, target) = (apply.find(args.at(1))?, apply.find(args.at(2))?);
+    source.live().ok_or(CommandError::NoSuchKey)?;
+    if args.at(1) == args.at(2) || !replaces && target.live().is_some() {
+        return Ok(false);
+    }
+    apply.rename(&source, &target)?;
+    apply.notify(EventClass::Generic, "rename_from", &source);
+    apply.notify(EventClass::Generic, "rename_to", &target);
+    Ok(true)
+}
+
+/// Copies a live value with its expiry time.
+fn copy_value(apply: &mut Apply<'_, '_>, source: &KeyState, target: &KeyState) -> Result {
+    let Some(head) = source.live() else { return Ok(()) };
+    if head.kind() == Kind::String {
+        return apply.put(target, head.payload(), head.expire_ms());
+    }
+    let copy = source.collection(head.kind())?.duplicate(apply)?;
+    apply.put_collection(target, &copy, head.expire_ms())
+}
+
+/// Where `COPY` copies to, and whether over what is there.
+fn parse_copy(args: Args<'_>) -> Result<(Option<usize>, bool), CommandError> {
+    let (mut database, mut replaces) = (None, false);
+    let mut at = 3;
+    while at < args.len() {
+        if args.is(at, "replace") {
+            replaces = true;
+        } else if args.is(at, "db") && at + 1 < args.len() {
+            database = Some(numbers::database(args.at(at + 1))?);
+            at += 1;
+        } else {
+            return Err(CommandError::Syntax);
+        }
+        at += 1;
+    }
+    Ok((database, replaces))
+}
+
+/// Refuses options that do not exist.
+fn check_copy(args: Args<'_>) -> Result<(), CommandError> {
+    parse_copy(args).map(drop)
+}
+
+/// `COPY source destination [DB number] [REPLACE]`
+fn copy(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (database, replaces) = parse_copy(args)?;
+    let database = database.unwrap_or(apply.database);
+    if database == apply.database && args.at(1) == args.at(2) {
+        return Err(CommandError::other("ERR source and destination objects are the same").into());
+    }
+    let key = apply.find(args.at(1))?;
+    let target = apply.find_in(database, args.at(2))?;
+    let is_copied = key.live().is_some() && (replaces || target.live().is_none());
+    if is_copied {
+        copy_value(apply, &key, &target)?;
+        apply.notify(EventClass::Generic, "copy_to", &target);
+    }
+    reply.integer(i64::from(is_copied));
+    Ok(())
+}
+
+/// Refuses a database that does not exist.
+fn check_move(args: Args<'_>) -> Result<(), CommandError> {
+    numbers::database(args.at(2)).map(drop)
+}
+
+/// `MOVE key database`
+fn move_key(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let database = numbers::database(args.at(2))?;
+    if database == apply.database {
+        return Err(CommandError::other("ERR source and destination objects are the same").into());
+    }
+    let key = apply.find(args.at(1))?;
+    let target = apply.find_in(database, args.at(1))?;
+    let is_moved = key.live().is_some() && target.live().is_none();
+    if is_moved {
+        apply.rename(&key, &target)?;
+        apply.notify(EventClass::Generic, "move_from", &key);
+        apply.notify(EventClass::Generic, "move_to", &target);
+    }
+    reply.integer(i64::from(is_moved));
+    Ok(())
+}
+
+/// Refuses options that do not exist. `SYNC` and `ASYNC` make no difference here.
+fn check_flush(args: Args<'_>) -> Result<(), CommandError> {
+    match args.len() {
+        1 => Ok(()),
+        2 if args.is(1, "sync") || args.is(1, "async") => Ok(()),
+        _ => Err(CommandError::Syntax),
+    }
+}
+
+/// `FLUSHDB [SYNC | ASYNC]`
+fn flushdb(apply: &mut Apply<'_, '_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    apply.state.databases.flush(apply.database);
+    reply.ok();
+    Ok(())
+}
+
+/// `FLUSHALL [SYNC | ASYNC]`
+fn flushall(apply: &mut Apply<'_, '_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    for number in 0..DATABASE_COUNT {
+        apply.state.databases.flush(number);
+    }
+    reply.ok();
+    Ok(())
+}
+
+fn parse_swapdb(args: Args<'_>) -> Result<(usize, usize), CommandError> {
+    for (at, text) in [(1, "ERR invalid first DB index"), (2, "ERR invalid second DB index")] {
+        numbers::integer(args.at(at)).map_err(|_| CommandError::other(text))?;
+    }
+    Ok((numbers::database(args.at(1))?, numbers::database(args.at(2))?))
+}
+
+/// Refuses databases that do not exist.
+fn check_swapdb(args: Args<'_>) -> Result<(), CommandError> {
+    parse_swapdb(args).map(drop)
+}
+
+/// `SWAPDB number number`
+fn swapdb(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (one, other) = parse_swapdb(args)?;
+    apply.state.databases.swap(one, other);
+    reply.ok();
+    Ok(())
+}

@@ -1,0 +1,169 @@
+//! Iteration over the keys of a database: `SCAN`, `KEYS` and `RANDOMKEY`.
+
+use std::ops::Bound;
+
+use strandline_engine::{Direction, Range};
+
+use crate::commands::{numbers, pattern};
+use crate::encoding::head::Head;
+use crate::encoding::{DATA, key};
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply, parse_unsigned};
+use crate::state::budget::{READ_REPLY_LEN_MAX, Store};
+use crate::state::reader::Reader;
+
+/// The number of elements that a scan call examines by default, as in Redis.
+const SCAN_COUNT: usize = 10;
+/// The maximum number of elements that one call examines, so that it does not block its thread.
+const SCAN_COUNT_MAX: usize = 100_000;
+/// A call also ends after it has read this many bytes. Checking a key's expiry reads its value.
+const SCAN_LEN_MAX: usize = 4 << 20;
+/// The memory that `KEYS` needs for each key in addition to its bytes.
+const KEY_OVERHEAD: usize = 40;
+
+/// The options of `SCAN` and its variants for collections.
+pub(crate) struct ScanOptions<'a> {
+    pub(crate) count: usize,
+    pattern: Option<&'a [u8]>,
+    type_name: Option<&'a [u8]>,
+}
+
+impl<'a> ScanOptions<'a> {
+    /// Parses a cursor.
+    pub(crate) fn cursor(argument: &[u8]) -> Result<u64, CommandError> {
+        let cursor = parse_unsigned(argument).filter(|cursor| *cursor <= key::CURSOR_MAX);
+        cursor.ok_or(CommandError::other("ERR invalid cursor"))
+    }
+
+    /// Parses the arguments after the cursor. Only `SCAN` itself allows the option `TYPE`.
+    pub(crate) fn parse(args: Args<'a>, allows_type: bool) -> Result<Self, CommandError> {
+        let mut options = Self { count: SCAN_COUNT, pattern: None, type_name: None };
+        for at in (0..args.len()).step_by(2) {
+            let value = args.get(at + 1).ok_or(CommandError::Syntax)?;
+            if args.is(at, "match") {
+                options.pattern = (value != b"*").then_some(value);
+            } else if args.is(at, "count") {
+                let count = usize::try_from(numbers::integer(value)?).ok().filter(|n| *n > 0);
+                options.count = count.ok_or(CommandError::Syntax)?.min(SCAN_COUNT_MAX);
+            } else if args.is(at, "type") && allows_type {
+                options.type_name = Some(value);
+            } else {
+                return Err(CommandError::Syntax);
+            }
+        }
+        Ok(options)
+    }
+
+    /// Returns whether a key, field or member matches the pattern.
+    pub(crate) fn matches(&self, name: &[u8]) -> bool {
+        self.pattern.is_none_or(|wanted| pattern::matches(wanted, name, false))
+    }
+
+    /// Returns whether a call that has read `len` bytes must end.
+    pub(crate) fn is_full(len: usize) -> bool {
+        len >= SCAN_LEN_MAX
+    }
+}
+
+/// Writes the reply of a scan call.
+pub(crate) fn write_page(reply: &mut Reply<'_>, cursor: u64, strings: &[&[u8]]) -> Result {
+    reply.array(2);
+    reply.bulk(cursor.to_string().as_bytes());
+    reply.array(strings.len());
+    strings.iter().for_each(|string| reply.bulk(string));
+    Ok(())
+}
+
+/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
+pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let cursor = ScanOptions::cursor(args.at(1))?;
+    let options = ScanOptions::parse(args.rest(2), true)?;
+    let epoch = reader.database.epoch;
+    let mut range = Range::prefix(&key::epoch_prefix(epoch));
+    range.start = Bound::Included(key::cursor_start(epoch, cursor));
+    let mut found = Vec::new();
+    // Expired keys count as examined. Otherwise one call could run through all of them.
+    let (mut examined, mut len, mut last, mut next) = (0, 0, 0, 0);
+    for row in reader.view().range(DATA, range) {
+        let (data_key, value) = row?;
+        let here = key::cursor_of(&data_key);
+        if (examined >= options.count || ScanOptions::is_full(len)) && here != last {
+            next = here;
+            break;
+        }
+        reader.budget().count_row(0)?;
+        (examined, len, last) = (examined + 1, len + data_key.len() + value.len(), here);
+        let head = Head::decode(value)?;
+        let type_name = head.kind().name().as_bytes();
+        if !head.is_expired(reader.now_ms)
+            && options.type_name.is_none_or(|wanted| wanted.eq_ignore_ascii_case(type_name))
+            && options.matches(key::user_key(&data_key))
+        {
+            found.push(data_key);
+        }
+    }
+    write_page(reply, next, &found.iter().map(|found| key::user_key(found)).collect::<Vec<_>>())
+}
+
+/// Returns the data keys in a range that have not expired.
+fn live_keys<'a>(
+    reader: &'a Reader<'_>,
+    range: Range,
+) -> impl Iterator<Item = Result<Vec<u8>>> + 'a {
+    let (now_ms, budget) = (reader.now_ms, reader.budget());
+    let rows = reader.view().range(DATA, range).map(move |row| {
+        let (data_key, value) = row?;
+        budget.count_row(0)?;
+        Ok((!Head::decode(value)?.is_expired(now_ms)).then_some(data_key))
+    });
+    rows.filter_map(Result::transpose)
+}
+
+/// `KEYS pattern`
+pub(super) fn keys(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let wanted = args.at(1);
+    let (mut found, mut len) = (Vec::new(), 0);
+    for data_key in live_keys(reader, Range::prefix(&key::epoch_prefix(reader.database.epoch))) {
+        let data_key = data_key?;
+        if wanted == b"*" || pattern::matches(wanted, key::user_key(&data_key), false) {
+            len += data_key.len() + KEY_OVERHEAD;
+            found.push(data_key);
+        }
+        if len > READ_REPLY_LEN_MAX {
+            return Err(CommandError::other("ERR too many keys for one reply; use SCAN").into());
+        }
+    }
+    reply.array(found.len());
+    found.iter().for_each(|data_key| reply.bulk(key::user_key(data_key)));
+    Ok(())
+}
+
+/// `RANDOMKEY`
+///
+/// Picks a slot first and then a key in that slot, because keys with one hash tag share a slot and
+/// the first of them would otherwise always be chosen.
+pub(super) fn randomkey(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let epoch = reader.database.epoch;
+    let start = key::cursor_start(epoch, reader.random.bits() & key::CURSOR_MAX);
+    let Some(first) = following(reader, &key::epoch_prefix(epoch), start)? else {
+        reply.null();
+        return Ok(());
+    };
+    let slot = &first[..key::SLOT_END];
+    let start = [slot, &reader.random.bits().to_le_bytes()].concat();
+    let found = following(reader, slot, start)?;
+    reply.bulk(key::user_key(found.as_ref().unwrap_or(&first)));
+    Ok(())
+}
+
+/// Returns the first live data key with `prefix` at or after `start`, wrapping around at the end.
+fn following(reader: &Reader<'_>, prefix: &[u8], start: Vec<u8>) -> Result<Option<Vec<u8>>> {
+    let whole = Range::prefix(prefix);
+    let after = Range {
+        start: Bound::Included(start.clone()),
+        end: whole.end.clone(),
+        direction: Direction::Forward,
+    };
+    let before = Range { end: Bound::Excluded(start), ..whole };
+    live_keys(reader, after).next().or_else(|| live_keys(reader, before).next()).transpose()
+}

@@ -1,0 +1,45 @@
+//! The table rows of the commands that the server handles itself.
+
+use super::Command;
+use super::table::row::Flags;
+
+const ADMIN: Flags = &["admin", "noscript", "loading", "stale"];
+const ANY: Flags = &["loading", "stale"];
+const ANY_FAST: Flags = &["loading", "stale", "fast"];
+const HANDSHAKE: Flags = &["noscript", "loading", "stale", "fast", "no_auth", "allow_busy"];
+
+pub(super) const COMMANDS: &[Command] = commands! {
+    "ping" -1 ANY_FAST NO_KEYS "connection" Server;
+    "echo" 2 ANY_FAST NO_KEYS "connection" Server;
+    "quit" -1 HANDSHAKE NO_KEYS "connection" Server;
+    "reset" 1 HANDSHAKE NO_KEYS "connection" Server;
+    "hello" -1 HANDSHAKE NO_KEYS "connection" Server;
+    "auth" -2 HANDSHAKE NO_KEYS "connection" Server;
+    "select" 2 ANY_FAST NO_KEYS "connection" Server;
+    "client" -2 ADMIN NO_KEYS "connection" Server;
+    "readonly" 1 ANY_FAST NO_KEYS "cluster" Server;
+    "readwrite" 1 ANY_FAST NO_KEYS "cluster" Server;
+    "command" -1 ANY NO_KEYS "server" Server;
+    "config" -2 ADMIN NO_KEYS "server" Server;
+    "info" -1 ANY NO_KEYS "server" Server;
+    "time" 1 ANY_FAST NO_KEYS "server" Server;
+    "slowlog" -2 ADMIN NO_KEYS "server" Server;
+    "latency" -2 ADMIN NO_KEYS "server" Server;
+    "debug" -2 ADMIN NO_KEYS "server" Server;
+    "shutdown" -1 ADMIN NO_KEYS "server" Server;
+    "save" 1 ADMIN NO_KEYS "server" Server;
+    "bgsave" -1 ADMIN NO_KEYS "server" Server;
+    "lastsave" 1 ANY_FAST NO_KEYS "server" Server;
+    "bgrewriteaof" 1 ADMIN NO_KEYS "server" Server;
+    "acl" -2 ADMIN NO_KEYS "server" Server;
+    "lolwut" -1 READ_FAST NO_KEYS "server" Server;
+    "role" 1 ADMIN NO_KEYS "server" Server;
+    "replicaof" -3 ADMIN NO_KEYS "server" Server;
+    "slaveof" -3 ADMIN NO_KEYS "server" Server;
+    "follow" -3 ADMIN NO_KEYS "server" Server;
+    "failover" -1 ADMIN NO_KEYS "server" Server;
+    "member" -2 ADMIN NO_KEYS "server" Server;
+    "wait" 3 ANY NO_KEYS "generic" Server;
+    "waitaof" 4 ANY NO_KEYS "generic" Server;
+    "function" -2 ADMIN NO_KEYS "scripting" Server;
+};

@@ -1,0 +1,201 @@
+//! The head row: the value that is stored under a data key.
+//!
+//! ```text
+//! 0      1       2           10
+//! +------+-------+-----------+---------+
+//! | kind | 0     | expire_ms | payload |
+//! +------+-------+-----------+---------+
+//! ```
+//!
+//! `expire_ms` is a little-endian Unix time in milliseconds, or 0 if the key does not expire. The
+//! payload of a string is the string. The payload of a collection starts with the id of its element
+//! rows (8 bytes, little-endian), and [`crate::types::Collection`] defines the rest.
+
+use std::sync::Arc;
+
+use strandline_engine::{Result, VALUE_LEN_MAX, Value};
+
+use crate::error::{CommandError, malformed};
+
+/// The number of bytes before the payload.
+pub const HEADER_LEN: usize = 10;
+/// The maximum length of a payload in bytes.
+pub const PAYLOAD_LEN_MAX: usize = VALUE_LEN_MAX - HEADER_LEN;
+
+/// The data type of a key. The numbers are part of the stored format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A string. Bitmaps and HyperLogLogs are strings too.
+    String = 1,
+    /// A hash.
+    Hash = 2,
+    /// A list.
+    List = 3,
+    /// A set.
+    Set = 4,
+    /// A sorted set. Geospatial indexes are sorted sets too.
+    SortedSet = 5,
+    /// A stream.
+    Stream = 6,
+}
+
+impl Kind {
+    fn decode(byte: u8) -> Option<Self> {
+        let all = [Self::String, Self::Hash, Self::List, Self::Set, Self::SortedSet, Self::Stream];
+        all.into_iter().find(|kind| *kind as u8 == byte)
+    }
+
+    /// Returns the name that `TYPE` reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::String => "string",
+            Self::Hash => "hash",
+            Self::List => "list",
+            Self::Set => "set",
+            Self::SortedSet => "zset",
+            Self::Stream => "stream",
+        }
+    }
+}
+
+/// A head row with a validated header.
+#[derive(Clone, Debug)]
+pub struct Head {
+    bytes: Bytes,
+    kind: Kind,
+    /// The expiry time, or 0 if there is none.
+    expire_ms: u64,
+}
+
+/// The owner of the bytes of a head.
+#[derive(Clone, Debug)]
+enum Bytes {
+    /// A value returned by the engine.
+    Engine(Value),
+    /// A cache entry, and the offset of the head in it.
+    Cached(Arc<[u8]>, usize),
+}
+
+impl Bytes {
+    fn as_slice(&self) -> &[u8] {
+        match self {
+            Bytes::Engine(value) => value,
+            Bytes::Cached(entry, start) => &entry[*start..],
+        }
+    }
+}
+
+impl Head {
+    /// Validates a value that was read from the engine.
+    ///
+    /// # Errors
+    ///
+    /// If the header is truncated or has an unknown kind.
+    pub fn decode(value: Value) -> Result<Self> {
+        Self::parse(Bytes::Engine(value))
+    }
+
+    /// Returns the head that starts at offset `start` of a cache entry.
+    pub(crate) fn in_cache(entry: Arc<[u8]>, start: usize) -> Self {
+        Self::parse(Bytes::Cached(entry, start)).expect("the cache holds only valid heads")
+    }
+
+    fn parse(bytes: Bytes) -> Result<Self> {
+        let Some(&[kind, reserved, expire_ms @ ..]) = bytes.as_slice().first_chunk::<HEADER_LEN>()
+        else {
+            return Err(malformed("head row", "the header is truncated"));
+        };
+        let Some(kind) = Kind::decode(kind) else {
+            return Err(malformed("head row", format!("unknown data type {kind}")));
+        };
+        if reserved != 0 {
+            return Err(malformed("head row", "a reserved byte is not zero"));
+        }
+        Ok(Self { bytes, kind, expire_ms: u64::from_le_bytes(expire_ms) })
+    }
+
+    /// Returns the header and the payload as they are stored.
+    pub(crate) fn encoded(&self) -> &[u8] {
+        self.bytes.as_slice()
+    }
+
+    /// Returns the data type.
+    pub fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// Returns the bytes after the header, whatever the data type is.
+    pub fn payload(&self) -> &[u8] {
+        &self.encoded()[HEADER_LEN..]
+    }
+
+    /// Returns the string that the key holds.
+    ///
+    /// # Errors
+    ///
+    /// [`CommandError::WrongType`] if it holds a collection.
+    pub fn string(&self) -> std::result::Result<&[u8], CommandError> {
+        if self.kind == Kind::String { Ok(self.payload()) } else { Err(CommandError::WrongType) }
+    }
+
+    /// Returns the id of the element rows, or `None` if the head holds the whole value.
+    pub fn elements_id(&self) -> Option<u64> {
+        elements_id(self.kind, self.payload())
+    }
+
+    /// Returns the expiry time in Unix milliseconds, if there is one.
+    pub fn expire_ms(&self) -> Option<u64> {
+        (self.expire_ms != 0).then_some(self.expire_ms)
+    }
+
+    /// Returns whether the key has expired at `now_ms`.
+    pub fn is_expired(&self, now_ms: u64) -> bool {
+        self.expire_ms != 0 && self.expire_ms <= now_ms
+    }
+}
+
+/// Returns the id of the element rows that a payload refers to, if any.
+pub(crate) fn elements_id(kind: Kind, payload: &[u8]) -> Option<u64> {
+    let id = u64::from_le_bytes(*payload.first_chunk()?);
+    (kind != Kind::String && id != 0).then_some(id)
+}
+
+/// Encodes the bytes before the payload.
+pub fn header(kind: Kind, expire_ms: Option<u64>) -> [u8; HEADER_LEN] {
+    let mut header = [0; HEADER_LEN];
+    header[0] = kind as u8;
+    header[2..].copy_from_slice(&expire_ms.unwrap_or(0).to_le_bytes());
+    header
+}
+
+/// Encodes the head of a string.
+#[cfg(test)]
+pub(crate) fn encode_string(payload: &[u8], expire_ms: Option<u64>) -> Vec<u8> {
+    [&header(Kind::String, expire_ms), payload].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_string_round_trips_with_its_expiry() {
+        let head = Head::decode(encode_string(b"abc", Some(9)).into()).unwrap();
+        assert_eq!((head.payload(), head.expire_ms()), (&b"abc"[..], Some(9)));
+        assert!(head.is_expired(9));
+        assert!(!head.is_expired(8));
+        let persistent = Head::decode(encode_string(b"", None).into()).unwrap();
+        assert!(!persistent.is_expired(u64::MAX));
+    }
+
+    #[test]
+    fn malformed_heads_are_rejected() {
+        let good = encode_string(b"abc", None);
+        assert!(Head::decode(good[..9].to_vec().into()).is_err());
+        for (at, byte) in [(0, 0), (0, 7), (1, 1)] {
+            let mut bad = good.clone();
+            bad[at] = byte;
+            assert!(Head::decode(bad.into()).is_err());
+        }
+    }
+}

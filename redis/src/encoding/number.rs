@@ -1,0 +1,64 @@
+//! Encodings of integers inside keys and rows.
+
+/// Encodes a number so that byte order equals numeric order.
+#[expect(clippy::big_endian_bytes, reason = "keys must sort by number")]
+pub const fn ordered(number: u64) -> [u8; 8] {
+    number.to_be_bytes()
+}
+
+/// Splits an [`ordered`] number from the start of `bytes`. Returns `None` if they are too short.
+#[expect(clippy::big_endian_bytes, reason = "keys must sort by number")]
+pub fn split_ordered(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let (number, rest) = bytes.split_first_chunk()?;
+    Some((u64::from_be_bytes(*number), rest))
+}
+
+/// Appends a number in LEB128: seven bits per byte, least significant first.
+pub fn push_varint(out: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
+}
+
+/// Removes a LEB128 number from the start of `bytes`. Returns `None` if it is malformed.
+pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let mut number = 0;
+    for shift in (0..64).step_by(7) {
+        let byte = *bytes.split_off_first()?;
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(number);
+        }
+    }
+    None
+}
+
+/// Appends a byte string, preceded by its length in LEB128.
+pub fn push_sized(out: &mut Vec<u8>, bytes: &[u8]) {
+    push_varint(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+/// Removes a string that [`push_sized`] wrote from the start of `bytes`. Returns `None` if it is
+/// truncated.
+pub fn take_sized<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = usize::try_from(take_varint(bytes)?).ok()?;
+    bytes.split_off(..len)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn varints_round_trip_and_truncated_ones_are_rejected() {
+        for number in [0, 127, 128, 300, u64::MAX] {
+            let mut bytes = Vec::new();
+            push_varint(&mut bytes, number);
+            assert_eq!(take_varint(&mut &bytes[..]), Some(number));
+            assert_eq!(take_varint(&mut &bytes[..bytes.len() - 1]), None);
+        }
+    }
+}

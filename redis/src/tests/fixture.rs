@@ -1,0 +1,226 @@
+//! A state machine on top of an in-memory map.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use strandline_engine::{
+    Batch, Changes, Direction, Entry, EntryHeader, EntryKind, Index, KeyspaceId, Pair, Range, Read,
+    Result, Value,
+};
+use strandline_replication::group::{Machine, ReplyBuffer};
+
+use crate::commands::{Handler, table};
+use crate::encoding::databases::DATABASE_COUNT;
+use crate::encoding::{DATA, EXPIRY};
+use crate::error::Failure;
+use crate::resp::{Args, Limits, Parsed, Parser, Protocol, Reply};
+use crate::state::entry;
+use crate::state::expiry::{OPCODE_RECLAIM_ELEMENTS, OPCODE_RECLAIM_KEYS, first_flushed_key};
+use crate::state::machine::{RedisMachine, Shared};
+use crate::state::random::Random;
+use crate::state::reader::{Reader, Source};
+
+/// The rows of all keyspaces. Like the engine before compaction, it keeps a tombstone for every
+/// deleted row.
+#[derive(Clone, Default)]
+pub(crate) struct Map {
+    rows: BTreeMap<(KeyspaceId, Vec<u8>), Option<Value>>,
+    /// The number of lookups, plus the rows and tombstones that scans have visited.
+    pub(crate) visited: Cell<usize>,
+}
+
+impl Read for Map {
+    fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
+        self.visited.set(self.visited.get() + 1);
+        Ok(self.rows.get(&(keyspace, key.to_vec())).cloned().flatten())
+    }
+
+    fn range<'a>(
+        &'a self,
+        keyspace: KeyspaceId,
+        range: Range,
+    ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
+        let key = |bound: &Bound<Vec<u8>>| match bound {
+            Bound::Included(key) | Bound::Excluded(key) => Some((keyspace, key.clone())),
+            Bound::Unbounded => None,
+        };
+        let start = key(&range.start).unwrap_or((keyspace, Vec::new()));
+        let end = key(&range.end).unwrap_or((KeyspaceId(keyspace.0 + 1), Vec::new()));
+        let direction = range.direction;
+        let rows = self.rows.range(start.clone()..=end.max(start));
+        let rows =
+            rows.filter(move |((_, key), _)| range.contains(key)).filter_map(|(key, value)| {
+                self.visited.set(self.visited.get() + 1);
+                Some(Ok((key.1.clone(), value.clone()?)))
+            });
+        match direction {
+            Direction::Forward => Box::new(rows),
+            Direction::Backward => Box::new(rows.rev()),
+        }
+    }
+}
+
+/// Calls `action` with the arguments of an inline request.
+pub(crate) fn with_args<T>(line: &str, action: impl FnOnce(Args<'_>) -> T) -> T {
+    let (mut parser, bytes) = (Parser::new(), format!("{line}\n").into_bytes());
+    let parsed = parser.parse(&bytes, &Limits::AFTER_AUTH).unwrap();
+    assert_eq!(parsed, Parsed::Request(bytes.len()), "{line}");
+    action(parser.args(&bytes))
+}
+
+/// Encodes a request as an array of bulk strings.
+pub(crate) fn encode_request(words: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let mut request = Reply::new(&mut bytes, Protocol::Resp2);
+    request.array(words.len());
+    words.iter().for_each(|word| request.bulk(word.as_ref()));
+    bytes
+}
+
+/// Runs each line and compares its reply, in which line ends are written as spaces.
+#[track_caller]
+pub(crate) fn check(fixture: &mut Fixture, cases: &[(&str, &str)]) {
+    for (line, expected) in cases {
+        let reply = fixture.run(line);
+        assert_eq!(reply.trim_end().replace("\r\n", " "), *expected, "{line}");
+    }
+}
+
+/// Executes commands the way the server does, and applies each write at once.
+pub(crate) struct Fixture {
+    pub(crate) map: Map,
+    pub(crate) machine: RedisMachine,
+    pub(crate) shared: Arc<Shared>,
+    /// The clock, which moves only when a test changes it.
+    pub(crate) now_ms: u64,
+    pub(crate) database: usize,
+    pub(crate) protocol: Protocol,
+    /// The events of the last write, each as `name key`.
+    pub(crate) events: Vec<String>,
+    last_index: u64,
+    random: Random,
+}
+
+impl Fixture {
+    pub(crate) fn new() -> Self {
+        let shared = Arc::new(Shared::default());
+        shared.cache.set_len_max(1 << 20);
+        Self {
+            map: Map::default(),
+            machine: RedisMachine::new(shared.clone()),
+            shared,
+            now_ms: 1_700_000_000_000,
+            database: 0,
+            protocol: Protocol::Resp2,
+            events: Vec::new(),
+            last_index: 0,
+            random: Random::new(0),
+        }
+    }
+
+    /// Executes an inline request and returns the reply.
+    pub(crate) fn run(&mut self, line: &str) -> String {
+        String::from_utf8_lossy(&with_args(line, |args| self.execute(args))).into_owned()
+    }
+
+    /// Executes a request with binary or long arguments and returns the reply.
+    pub(crate) fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Vec<u8> {
+        let (mut parser, bytes) = (Parser::new(), encode_request(words));
+        assert_eq!(
+            parser.parse(&bytes, &Limits::AFTER_AUTH).unwrap(),
+            Parsed::Request(bytes.len())
+        );
+        self.execute(parser.args(&bytes))
+    }
+
+    fn execute(&mut self, args: Args<'_>) -> Vec<u8> {
+        let command = table::find(args.at(0)).unwrap();
+        let mut out = Vec::new();
+        let mut reply = Reply::new(&mut out, self.protocol);
+        self.events.clear();
+        let result = match (command.check_shape(args), command.handler) {
+            (Err(error), _) => Err(error.into()),
+            (_, Handler::Server) => panic!("{} needs a server", command.name),
+            (_, Handler::Read(handler)) => {
+                let (source, database) = (Source::View(&self.map), self.database);
+                let database = self.shared.directory.get(database);
+                Reader::new(source, database, self.now_ms, self.random.bits(), &mut Vec::new())
+                    .execute(handler, args, &mut reply)
+            }
+            (_, Handler::Write { opcode, check, .. }) => match check(args) {
+                Ok(()) => return self.propose(opcode, args.from(1)),
+                Err(error) => Err(error.into()),
+            },
+        };
+        match result {
+            Ok(()) => {}
+            Err(Failure::Refused(error)) => reply.error(&error.to_string()),
+            Err(Failure::Store(error)) => panic!("{error}"),
+        }
+        out
+    }
+
+    /// Applies an entry and returns its reply.
+    pub(crate) fn propose<'a>(
+        &mut self,
+        opcode: u16,
+        arguments: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+    ) -> Vec<u8> {
+        self.last_index += 1;
+        let index = Index(self.last_index);
+        let header = EntryHeader {
+            database: u16::try_from(self.database).unwrap(),
+            time_ms: self.now_ms,
+            seed: self.random.bits(),
+            ..EntryHeader::of_kind(EntryKind::COMMAND)
+        };
+        let mut payload = Vec::new();
+        entry::encode(&mut payload, &header, opcode, arguments);
+        let mut batch = Batch::new();
+        let mut changes = Changes::new(&self.map, &mut batch);
+        let mut bytes = Vec::new();
+        let reply = ReplyBuffer { bytes: &mut bytes, format: self.protocol.format() };
+        self.machine.apply(&Entry::decode(index, &payload).unwrap(), &mut changes, reply).unwrap();
+        for op in batch.ops() {
+            let value = op.value.map(|value| value.to_vec().into());
+            self.map.rows.insert((op.keyspace, op.key.to_vec()), value);
+        }
+        let events = self.machine.pending_events().iter();
+        self.events =
+            events.map(|event| format!("{} {}", event.name, event.key.escape_ascii())).collect();
+        self.machine.published(index);
+        bytes
+    }
+
+    /// Deletes one slice of flushed keys or discarded elements. Returns false if there are none.
+    pub(crate) fn reclaim(&mut self) -> bool {
+        let epochs: Vec<_> =
+            (0..DATABASE_COUNT).map(|number| self.shared.directory.get(number).epoch).collect();
+        match first_flushed_key(&self.map, &epochs, &[]).unwrap() {
+            Some(from) => self.propose(OPCODE_RECLAIM_KEYS, [&from[..]].into_iter()),
+            None if self.shared.directory.garbage() == 0 => return false,
+            None => self.propose(OPCODE_RECLAIM_ELEMENTS, [].into_iter()),
+        };
+        true
+    }
+
+    /// Returns the number of live rows in a keyspace.
+    pub(crate) fn rows(&self, keyspace: KeyspaceId) -> usize {
+        self.map.range(keyspace, Range::all()).count()
+    }
+
+    /// Returns the numbers of head rows and of expiry rows, in all epochs.
+    pub(crate) fn stored(&self) -> (usize, usize) {
+        (self.rows(DATA), self.rows(EXPIRY))
+    }
+
+    /// Runs a scan command and returns the next cursor and the strings.
+    pub(crate) fn scan(&mut self, line: &str) -> (String, Vec<String>) {
+        let reply = self.run(line);
+        let mut lines = reply.lines().filter(|line| !line.starts_with(['*', '$']));
+        let next = lines.next().unwrap().to_owned();
+        (next, lines.map(str::to_owned).collect())
+    }
+}

@@ -1,0 +1,255 @@
+//! The rows of one collection, packed into its head or stored in the `elements` keyspace.
+//!
+//! ```text
+//! 0    8
+//! +----+-----+------+---------+-------+
+//! | id | len | meta | row key | value |      the payload of the head; key and value are repeated
+//! +----+-----+------+---------+-------+
+//! ```
+//!
+//! The id is little-endian and `len` is a varint. Each byte string is preceded by its length as a
+//! varint. A collection starts with id 0 and its rows packed, in key order. When they outgrow
+//! [`PACKED_LEN_MAX`], it gets an id that was never used, and the rows move under that id for good.
+
+use std::ops::Bound;
+
+use strandline_engine::{Direction, Range, Value};
+
+use crate::encoding::head::{Head, Kind};
+use crate::encoding::number::{ordered, push_sized, push_varint, take_sized, take_varint};
+use crate::encoding::{ELEMENTS, key};
+use crate::error::{CommandError, Result, malformed};
+use crate::state::apply::Apply;
+use crate::state::budget::{BoundedRows, Rows, Store, range_bounded};
+use crate::state::events::EventClass;
+
+/// The maximum size of the packed rows in bytes. Every change rewrites all of them.
+const PACKED_LEN_MAX: usize = 1024;
+
+/// An ordered map from row keys to values, with an element count and type-specific metadata.
+///
+/// After changing a collection, write its head with [`Apply::save`] or [`Apply::store`].
+#[derive(Clone, Debug)]
+pub struct Collection {
+    /// The number of elements as a client counts them. The data type maintains it.
+    pub len: u64,
+    /// A few bytes that the data type keeps in the head. They are empty in a new collection.
+    pub meta: Vec<u8>,
+    kind: Kind,
+    storage: Storage,
+}
+
+#[derive(Clone, Debug)]
+enum Storage {
+    /// The encoded rows.
+    Packed(Vec<u8>),
+    /// The id under which the rows are stored.
+    Elements(u64),
+}
+
+impl Collection {
+    /// Creates an empty collection.
+    pub fn new(kind: Kind) -> Self {
+        Self { len: 0, meta: Vec::new(), kind, storage: Storage::Packed(Vec::new()) }
+    }
+
+    /// Decodes the collection in `head`, or creates an empty one if there is no head.
+    ///
+    /// # Errors
+    ///
+    /// `WRONGTYPE` if the head is not of `kind`, and a store error if it is malformed.
+    pub fn open(head: Option<&Head>, kind: Kind) -> Result<Self> {
+        let Some(head) = head else { return Ok(Self::new(kind)) };
+        if head.kind() != kind {
+            return Err(CommandError::WrongType.into());
+        }
+        let collection = Self::decode(kind, head.payload());
+        Ok(collection.ok_or_else(|| malformed("collection head", "a field is truncated"))?)
+    }
+
+    fn decode(kind: Kind, payload: &[u8]) -> Option<Self> {
+        let (id, mut rest) = payload.split_first_chunk()?;
+        let (len, meta) = (take_varint(&mut rest)?, take_sized(&mut rest)?.to_vec());
+        let storage = match u64::from_le_bytes(*id) {
+            0 if packed_rows(rest).last().map_or(0, |row| row.end) != rest.len() => return None,
+            0 => Storage::Packed(rest.to_vec()),
+            id => Storage::Elements(id),
+        };
+        Some(Self { len, meta, kind, storage })
+    }
+
+    /// Encodes the payload of the head.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let (id, packed) = match &self.storage {
+            Storage::Packed(packed) => (0, &packed[..]),
+            Storage::Elements(id) => (*id, &[][..]),
+        };
+        let mut payload = Vec::with_capacity(24 + self.meta.len() + packed.len());
+        payload.extend_from_slice(&id.to_le_bytes());
+        push_varint(&mut payload, self.len);
+        push_sized(&mut payload, &self.meta);
+        payload.extend_from_slice(packed);
+        payload
+    }
+
+    /// Returns the data type.
+    pub fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// Returns whether the rows are packed into the head.
+    pub fn is_packed(&self) -> bool {
+        matches!(self.storage, Storage::Packed(_))
+    }
+
+    /// Returns the class of the events that commands report for this data type.
+    pub(crate) fn event_class(&self) -> EventClass {
+        match self.kind {
+            Kind::String => EventClass::String,
+            Kind::Hash => EventClass::Hash,
+            Kind::List => EventClass::List,
+            Kind::Set => EventClass::Set,
+            Kind::SortedSet => EventClass::SortedSet,
+            Kind::Stream => EventClass::Stream,
+        }
+    }
+
+    /// Returns the value of a row.
+    pub fn get(&self, store: &dyn Store, row_key: &[u8]) -> Result<Option<Value>> {
+        match &self.storage {
+            Storage::Packed(packed) => {
+                store.budget().count_row(0)?;
+                let row = packed_rows(packed).find(|row| row.key == row_key);
+                Ok(row.map(|row| row.value.to_vec().into()))
+            }
+            Storage::Elements(id) => store.element(&key::element_key(*id, row_key)),
+        }
+    }
+
+    /// Returns the value of a row that the structure of the data type requires.
+    pub fn require(&self, store: &dyn Store, row_key: &[u8]) -> Result<Value> {
+        self.get(store, row_key)?.ok_or_else(|| self.corrupt())
+    }
+
+    /// Returns the error for rows that contradict the structure of the data type.
+    pub fn corrupt(&self) -> crate::error::Failure {
+        let reason = format!("a row of a {} is missing or malformed", self.kind.name());
+        malformed("collection", reason).into()
+    }
+
+    /// Returns the rows in a range of row keys.
+    pub fn range<'a>(&self, store: &'a dyn Store, range: Range) -> Rows<'a> {
+        match &self.storage {
+            Storage::Packed(packed) => {
+                let rows = packed_rows(packed).filter(|row| range.contains(row.key));
+                let mut rows: Vec<_> =
+                    rows.map(|row| (row.key.to_vec(), Value::from(row.value.to_vec()))).collect();
+                if range.direction == Direction::Backward {
+                    rows.reverse();
+                }
+                Box::new(rows.into_iter().map(|row| {
+                    store.budget().count_row(row.0.len() + row.1.len())?;
+                    Ok(row)
+                }))
+            }
+            Storage::Elements(id) => {
+                Box::new(store.elements(element_range(*id, range)).map(|row| {
+                    let (mut row_key, value) = row?;
+                    row_key.drain(..key::ID_LEN);
+                    Ok((row_key, value))
+                }))
+            }
+        }
+    }
+
+    /// Like [`range`](Self::range), but pauses after a bounded number of tombstones.
+    pub fn range_bounded<'a>(&self, store: &'a dyn Store, range: Range) -> BoundedRows<'a> {
+        let Storage::Elements(id) = self.storage else {
+            let rows = self.range(store, range);
+            return Box::new(rows.map(|row| row.map(|(row_key, value)| (row_key, Some(value)))));
+        };
+        Box::new(range_bounded(store.view(), ELEMENTS, element_range(id, range)).map(|row| {
+            let (mut row_key, value) = row?;
+            store.budget().count_row(0)?;
+            row_key.drain(..key::ID_LEN);
+            Ok((row_key, value))
+        }))
+    }
+
+    /// Inserts or replaces a row.
+    pub fn put(&mut self, apply: &mut Apply<'_, '_>, row_key: &[u8], value: &[u8]) -> Result {
+        let packed = match &mut self.storage {
+            Storage::Packed(packed) => packed,
+            Storage::Elements(id) => {
+                return apply.put_row(ELEMENTS, &key::element_key(*id, row_key), [value, &[]]);
+            }
+        };
+        let mut row = Vec::with_capacity(row_key.len() + value.len() + 4);
+        push_sized(&mut row, row_key);
+        push_sized(&mut row, value);
+        packed.splice(packed_span(packed, row_key), row);
+        if packed.len() > PACKED_LEN_MAX {
+            let id = apply.state.databases.allocate_id();
+            for row in packed_rows(packed) {
+                apply.put_row(ELEMENTS, &key::element_key(id, row.key), [row.value, &[]])?;
+            }
+            self.storage = Storage::Elements(id);
+        }
+        Ok(())
+    }
+
+    /// Deletes a row if it exists.
+    pub fn delete(&mut self, apply: &mut Apply<'_, '_>, row_key: &[u8]) -> Result {
+        match &mut self.storage {
+            Storage::Packed(packed) => {
+                packed.drain(packed_span(packed, row_key));
+                Ok(())
+            }
+            Storage::Elements(id) => apply.delete_row(ELEMENTS, &key::element_key(*id, row_key)),
+        }
+    }
+
+    /// Returns a copy with rows of its own.
+    pub fn duplicate(&self, apply: &mut Apply<'_, '_>) -> Result<Self> {
+        let mut copy = Self { len: self.len, meta: self.meta.clone(), ..Self::new(self.kind) };
+        let rows: Vec<_> = self.range(apply, Range::all()).collect::<Result<_>>()?;
+        rows.iter().try_for_each(|(row_key, value)| copy.put(apply, row_key, value))?;
+        Ok(copy)
+    }
+}
+
+/// Converts a range of row keys to a range of the `elements` keyspace.
+fn element_range(id: u64, range: Range) -> Range {
+    let all = Range::prefix(&ordered(id));
+    let prefixed = |bound: Bound<Vec<u8>>, outer| match bound {
+        Bound::Unbounded => outer,
+        bound => bound.map(|row_key| key::element_key(id, &row_key)),
+    };
+    Range { start: prefixed(range.start, all.start), end: prefixed(range.end, all.end), ..range }
+}
+
+/// A row in a packed collection, with the offsets of its encoding.
+struct PackedRow<'a> {
+    key: &'a [u8],
+    value: &'a [u8],
+    start: usize,
+    end: usize,
+}
+
+fn packed_rows(packed: &[u8]) -> impl Iterator<Item = PackedRow<'_>> {
+    let mut rest = packed;
+    std::iter::from_fn(move || {
+        let start = packed.len() - rest.len();
+        let (key, value) = (take_sized(&mut rest)?, take_sized(&mut rest)?);
+        Some(PackedRow { key, value, start, end: packed.len() - rest.len() })
+    })
+}
+
+/// Returns the offsets of a packed row, or the empty range at which it would be inserted.
+fn packed_span(packed: &[u8], row_key: &[u8]) -> std::ops::Range<usize> {
+    match packed_rows(packed).find(|row| row.key >= row_key) {
+        Some(row) if row.key == row_key => row.start..row.end,
+        Some(row) => row.start..row.start,
+        None => packed.len()..packed.len(),
+    }
+}

@@ -1,0 +1,216 @@
+//! The storage of sorted sets.
+//!
+//! A [counted tree](super::tree) orders the members. Each key in it is the score, encoded so that
+//! byte order is numeric order, followed by the member. One more row for each member gives its score:
+//!
+//! | row key                                          | value                                  |
+//! |--------------------------------------------------|----------------------------------------|
+//! | `m`, hash (4 bytes), `n`, member                 | score                                  |
+//! | `m`, hash (4 bytes), `d`, SHA-256 of the member  | score, member; if it is over 256 bytes |
+//!
+//! The hash gives `ZSCAN` an order that does not change with the scores, and is its cursor.
+
+use std::ops::{Bound, Range};
+
+use strandline_engine::Direction;
+
+use super::Collection;
+use super::dictionary::{INLINE_NAME_LEN_MAX, name_key};
+use super::tree::Tree;
+use crate::encoding::head::Kind;
+use crate::encoding::key::hash_of;
+use crate::encoding::number::{ordered, split_ordered};
+use crate::error::Result;
+use crate::state::apply::Apply;
+use crate::state::budget::Store;
+
+const SIGN_BIT: u64 = 1 << 63;
+/// The length of the tag and the hash in the key of a member row.
+const CURSOR_END: usize = 5;
+
+/// A member with its score.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Member {
+    /// The member.
+    pub name: Vec<u8>,
+    /// The score, which is never NaN.
+    pub score: f64,
+}
+
+/// A sorted set. Call [`finish`](Self::finish) after changing it.
+#[derive(Debug)]
+pub struct SortedSet {
+    tree: Tree,
+}
+
+impl From<Collection> for SortedSet {
+    fn from(rows: Collection) -> Self {
+        Self { tree: Tree::new(rows) }
+    }
+}
+
+impl Default for SortedSet {
+    fn default() -> Self {
+        Collection::new(Kind::SortedSet).into()
+    }
+}
+
+impl SortedSet {
+    /// Returns the number of members.
+    pub fn len(&self) -> u64 {
+        self.tree.rows.len
+    }
+
+    /// Returns whether there are no members.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the score of a member.
+    pub fn score(&self, store: &dyn Store, name: &[u8]) -> Result<Option<f64>> {
+        let Some(row) = self.tree.rows.get(store, &member_key(name))? else { return Ok(None) };
+        Ok(Some(self.split_score(&row)?.0))
+    }
+
+    /// Adds a member or changes its score, and returns the previous score. `score` must not be NaN.
+    pub fn insert(
+        &mut self,
+        apply: &mut Apply<'_, '_>,
+        name: &[u8],
+        score: f64,
+    ) -> Result<Option<f64>> {
+        let before = self.score(apply, name)?;
+        self.update(apply, name, before, score)?;
+        Ok(before)
+    }
+
+    /// Like [`insert`](Self::insert), for a caller that knows the previous score.
+    pub fn update(
+        &mut self,
+        apply: &mut Apply<'_, '_>,
+        name: &[u8],
+        before: Option<f64>,
+        score: f64,
+    ) -> Result {
+        match before {
+            Some(before) if before == score => return Ok(()),
+            Some(before) => self.tree.remove(apply, &tree_key(before, name))?,
+            None => {}
+        }
+        let key = tree_key(score, name);
+        self.tree.insert(apply, &key)?;
+        let value = if name.len() > INLINE_NAME_LEN_MAX { &key[..] } else { &key[..8] };
+        self.tree.rows.put(apply, &member_key(name), value)
+    }
+
+    /// Removes a member, and returns whether it existed.
+    pub fn remove(&mut self, apply: &mut Apply<'_, '_>, name: &[u8]) -> Result<bool> {
+        let Some(score) = self.score(apply, name)? else { return Ok(false) };
+        self.remove_known(apply, name, score)?;
+        Ok(true)
+    }
+
+    /// Removes and returns the members at a range of ranks.
+    pub fn drain(
+        &mut self,
+        apply: &mut Apply<'_, '_>,
+        ranks: Range<u64>,
+        direction: Direction,
+    ) -> Result<Vec<Member>> {
+        let members: Vec<_> = self.range(apply, ranks, direction).collect::<Result<_>>()?;
+        members
+            .iter()
+            .try_for_each(|member| self.remove_known(apply, &member.name, member.score))?;
+        Ok(members)
+    }
+
+    fn remove_known(&mut self, apply: &mut Apply<'_, '_>, name: &[u8], score: f64) -> Result {
+        self.tree.remove(apply, &tree_key(score, name))?;
+        self.tree.rows.delete(apply, &member_key(name))
+    }
+
+    /// Returns the number of members that sort before this score and name.
+    pub fn rank(&self, store: &dyn Store, score: f64, name: &[u8]) -> Result<u64> {
+        self.tree.rank(store, &tree_key(score, name))
+    }
+
+    /// Returns the number of members whose score is less than `score`, or also equal to it.
+    pub fn rank_of_score(&self, store: &dyn Store, score: f64, counts_equal: bool) -> Result<u64> {
+        self.tree.rank(store, &ordered(encode_score(score) + u64::from(counts_equal)))
+    }
+
+    /// Returns the member at a rank below [`len`](Self::len).
+    pub fn at(&self, store: &dyn Store, rank: u64) -> Result<Member> {
+        let member = self.range(store, rank..rank + 1, Direction::Forward).next();
+        member.expect("the range has one rank")
+    }
+
+    /// Returns the members at a range of ranks, which must lie below [`len`](Self::len).
+    pub fn range<'a>(
+        &'a self,
+        store: &'a dyn Store,
+        ranks: Range<u64>,
+        direction: Direction,
+    ) -> impl Iterator<Item = Result<Member>> + 'a {
+        self.tree.range(store, ranks, direction).map(|key| {
+            let mut name = key?;
+            let score = self.split_score(&name)?.0;
+            name.drain(..8);
+            Ok(Member { name, score })
+        })
+    }
+
+    /// Returns all members in order.
+    pub fn iter<'a>(&'a self, store: &'a dyn Store) -> impl Iterator<Item = Result<Member>> + 'a {
+        self.range(store, 0..self.len(), Direction::Forward)
+    }
+
+    /// Returns the members at or after a scan cursor, each with its own cursor. After many
+    /// tombstones, the last item is a cursor without a member, at which the scan must continue.
+    pub fn scan<'a>(
+        &'a self,
+        store: &'a dyn Store,
+        cursor: u32,
+    ) -> impl Iterator<Item = Result<(u32, Option<Member>)>> + 'a {
+        let mut range = strandline_engine::Range::prefix(b"m");
+        range.start = Bound::Included([b"m", &ordered(cursor.into())[4..]].concat());
+        self.tree.rows.range_bounded(store, range).map(|row| {
+            let (key, value) = row?;
+            let (Some(hash), Some(name)) = (key.get(1..CURSOR_END), key.get(CURSOR_END + 1..))
+            else {
+                return Err(self.tree.rows.corrupt());
+            };
+            let cursor = hash.iter().fold(0, |cursor, byte| cursor << 8 | u32::from(*byte));
+            let Some(value) = value else { return Ok((cursor, None)) };
+            let (score, long_name) = self.split_score(&value)?;
+            let name = if long_name.is_empty() { name } else { long_name }.to_vec();
+            Ok((cursor, Some(Member { name, score })))
+        })
+    }
+
+    /// Writes the pending changes and returns the collection, whose head the caller must save.
+    pub fn finish(mut self, apply: &mut Apply<'_, '_>) -> Result<Collection> {
+        self.tree.flush(apply)?;
+        Ok(self.tree.rows)
+    }
+
+    fn split_score<'a>(&self, bytes: &'a [u8]) -> Result<(f64, &'a [u8])> {
+        let (bits, rest) = split_ordered(bytes).ok_or_else(|| self.tree.rows.corrupt())?;
+        Ok((f64::from_bits(if bits & SIGN_BIT == 0 { !bits } else { bits ^ SIGN_BIT }), rest))
+    }
+}
+
+/// Maps scores to integers of the same order. Negative zero becomes zero.
+fn encode_score(score: f64) -> u64 {
+    debug_assert!(!score.is_nan(), "commands reject NaN");
+    let bits = (score + 0.0).to_bits();
+    if bits & SIGN_BIT == 0 { bits ^ SIGN_BIT } else { !bits }
+}
+
+fn tree_key(score: f64, name: &[u8]) -> Vec<u8> {
+    [&ordered(encode_score(score)), name].concat()
+}
+
+fn member_key(name: &[u8]) -> Vec<u8> {
+    [b"m", &ordered(hash_of(name))[..CURSOR_END - 1], &name_key(name)].concat()
+}
