@@ -9,15 +9,19 @@ use rustix::io::Errno;
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// The remedy for data that is corrupt or unreadable.
-const REPAIR_ADVICE: &str = "make a copy of the directory, then run `strandline repair` on it to see \
-                             what can be repaired and what would be lost";
+const REPAIR_ADVICE: &str = "make a copy of the directory, then run `strandline repair` on it \
+                             to see what can be repaired and what would be lost";
 
 /// An error of a log or a disk. [`Error::duplicate`] takes the place of `Clone`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// A system call failed.
-    #[error("{operation} of {} at offset {offset} failed: {source}{}", path.display(), self.io_advice())]
+    #[error(
+        "{operation} of {} at offset {offset} failed: {source}{}",
+        path.display(),
+        self.io_advice()
+    )]
     Io {
         /// The operation, such as `write` or `sync`.
         operation: &'static str,
@@ -57,8 +61,8 @@ pub enum Error {
         /// The format version of the file.
         found: u16,
     },
-    /// A structure has a valid checksum but an unknown value, so another program wrote it on purpose.
-    /// Nothing was changed.
+    /// A structure has a valid checksum but an unknown value, so another program wrote it on
+    /// purpose. Nothing was changed.
     #[error(
         "{} has an unknown value at offset {offset}: expected {expected}, found {found}; \
          the file is not corrupt, so open it with the program that wrote it",
@@ -120,8 +124,8 @@ pub enum Error {
         /// The path that the segment should have.
         path: PathBuf,
     },
-    /// The disk is full. The write was refused before anything changed, and appends succeed again as
-    /// soon as there is space.
+    /// The disk is full. The write was refused before anything changed, and appends succeed again
+    /// as soon as there is space.
     #[error(
         "no space for the log in {}: the write was refused; writes resume when space is freed",
         path.display()

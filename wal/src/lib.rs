@@ -1,14 +1,14 @@
 //! A write-ahead log: an ordered, durable, checksummed sequence of records on one disk.
 //!
-//! [`Wal::append`] assigns a record its log sequence number ([`Lsn`]), and [`Wal::wait`] returns once
-//! the record will survive a crash or a power cut. Concurrent writers share fsyncs (group commit).
+//! [`Wal::append`] assigns a record its log sequence number ([`Lsn`]), and [`Wal::wait`] returns
+//! once the record will survive a crash or a power cut. Concurrent writers share fsyncs (group
+//! commit).
 //!
 //! ```
 //! use strandline_wal::{Options, Wal, disk::RealDisk};
 //! # let dir = std::env::temp_dir().join(format!("strandline-first-{}", std::process::id()));
 //! # let disk = std::sync::Arc::new(RealDisk::open(&dir, None)?);
-//! # let options = Options { segment_size: 1 << 20, ..Options::default() };
-//! let (wal, _) = Wal::open(disk, &dir, options)?;
+//! let (wal, _) = Wal::open(disk, &dir, Options::default())?;
 //! let last = wal.append(b"a record")?;
 //! wal.wait(last)?; // this record and all earlier ones are durable
 //!
@@ -25,10 +25,11 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! On a full disk, `append` fails before anything has changed, and succeeds again once there is space.
+//! On a full disk, `append` fails before anything has changed, and succeeds again once there is
+//! space.
 //!
-//! To append without blocking a thread until the record is durable, call [`submit`](Wal::submit) and
-//! await the ticket:
+//! To append without blocking a thread until the record is durable, call [`submit`](Wal::submit)
+//! and await the ticket:
 //!
 //! ```
 //! use strandline_wal::{Options, Wal, disk::RealDisk};
@@ -48,7 +49,7 @@
 //! # }
 //! # let dir = std::env::temp_dir().join(format!("strandline-lib-{}", std::process::id()));
 //! # let disk = Arc::new(RealDisk::open(&dir, None)?);
-//! # let (wal, _) = Wal::open(disk, &dir, Options { segment_size: 1 << 20, ..Options::default() })?;
+//! # let (wal, _) = Wal::open(disk, &dir, Options::default())?;
 //! let work = async {
 //!     let first = wal.submit(&[b"a record"])?; // has its LSN, but is not durable yet
 //!     let second = wal.submit(&[b"another"])?;
@@ -65,8 +66,8 @@
 //! An event loop opens the log with [`Options::events`] and calls [`Wal::pump`] whenever
 //! [`Wal::completion_fd`] is readable. `examples/futures.rs` runs a thousand writers on one thread.
 //!
-//! A process with many logs can open them on one [`SharedDisk`](disk::SharedDisk), so that they share
-//! one background thread.
+//! A process with many logs can open them on one [`SharedDisk`](disk::SharedDisk), so that they
+//! share one background thread.
 //!
 //! # Source layout
 //!

@@ -11,18 +11,18 @@ use crate::{Error, Result};
 /// The settings of a log. The defaults suit both a small embedded store and a busy server.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The largest size of a segment file, in bytes: a multiple of 4096, from 64 KiB to 4 GiB. It also
-    /// limits the size of a record. The default is 64 MiB.
+    /// The largest size of a segment file, in bytes: a multiple of 4096, from 64 KiB to 4 GiB. It
+    /// also limits the size of a record. The default is 64 MiB.
     pub segment_size: u64,
-    /// The size of the first segments, in bytes. Segments grow towards `segment_size` with the write
-    /// rate, and shrink back when the log is idle. All segments have the size `segment_size` if this
-    /// value is not smaller, or if `log_size_max` is set. The default is 256 KiB.
+    /// The size of the first segments, in bytes. Segments grow towards `segment_size` with the
+    /// write rate, and shrink back when the log is idle. All segments have the size `segment_size`
+    /// if this value is not smaller, or if `log_size_max` is set. The default is 256 KiB.
     pub segment_size_min: u64,
-    /// How many segments are kept preallocated, from 1 to 64. One more is reserved for recovering from
-    /// a failed write. The default is 2.
+    /// How many segments are kept preallocated, from 1 to 64. One more is reserved for recovering
+    /// from a failed write. The default is 2.
     pub preallocated_segments: usize,
-    /// The most durable writes in flight. The disk's own limit always applies. The default, 0, adds no
-    /// further limit.
+    /// The most durable writes in flight. The disk's own limit always applies. The default, 0, adds
+    /// no further limit.
     pub depth_max: usize,
     /// A fixed number of durable writes to keep in flight under load, within `depth_max`. With the
     /// default, 0, the log searches for the depth with the highest throughput while it runs.
@@ -31,20 +31,20 @@ pub struct Options {
     pub group_size_max: usize,
     /// How many bytes of records may wait for the disk before appends block. The default is 64 MiB.
     pub pending_size_max: usize,
-    /// The distance between tail hints in the active segment, in bytes, at most 4 GiB. The default is
-    /// 4 MiB.
+    /// The distance between tail hints in the active segment, in bytes, at most 4 GiB. The default
+    /// is 4 MiB.
     ///
-    /// Each hint costs one extra block write. Recovery then reads two or three times this distance, or
-    /// up to ten times after groups of 512 KiB or more. With 0 there are no hints, and recovery reads
-    /// the whole newest segment and detects any corruption in it.
+    /// Each hint costs one extra block write. Recovery then reads two or three times this distance,
+    /// or up to ten times after groups of 512 KiB or more. With 0 there are no hints, and recovery
+    /// reads the whole newest segment and detects any corruption in it.
     pub tail_hint_interval: u64,
-    /// Leave a [suspect tail](crate::Tail::Suspect) untouched until [`Wal::fence`](crate::Wal::fence)
-    /// or the first append. A replica uses this to record first that it may have lost entries. The
-    /// default is `false`.
+    /// Leave a [suspect tail](crate::Tail::Suspect) untouched until
+    /// [`Wal::fence`](crate::Wal::fence) or the first append. A replica uses this to record first
+    /// that it may have lost entries. The default is `false`.
     pub keep_suspect_tail: bool,
-    /// Open the log even if its newest segment is corrupt, so that [`Wal::repair`](crate::Wal::repair)
-    /// can restore it from another copy. Opening still fails if no valid group follows the corruption.
-    /// The default is `false`.
+    /// Open the log even if its newest segment is corrupt, so that
+    /// [`Wal::repair`](crate::Wal::repair) can restore it from another copy. Opening still fails if
+    /// no valid group follows the corruption. The default is `false`.
     pub allow_corrupt_tail: bool,
     /// Fail instead of creating a new log if the directory holds none. The default is `false`.
     pub must_exist: bool,

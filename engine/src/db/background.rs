@@ -178,6 +178,10 @@ impl Background {
 
             if Instant::now() >= next_poll {
                 next_poll = Instant::now() + POLL_INTERVAL;
+                if reclaims {
+                    // An idle WAL seals its large active segment, which only a later trim removes.
+                    self.trim();
+                }
                 // A memtable that is younger than one interval will soon fill up by itself.
                 let sealed = Some(self.engine.state().last_sealed());
                 let is_old = std::mem::replace(&mut sealed_at_last_poll, sealed) == sealed;

@@ -165,3 +165,13 @@ fn a_store_keeps_writing_after_its_budget_shrinks() {
     }
     assert!(budget.usage().total() <= budget.limit(), "{:?}", budget.usage());
 }
+
+#[test]
+fn a_store_with_one_key_and_default_options_is_small() {
+    let disk = SimulatedDisk::new(1);
+    let options = DbOptions::default();
+    let db = Db::open_with(disk.clone(), Path::new("/db"), options, Box::new(Nothing)).unwrap();
+    write(&db, [1], Some(b"value"));
+    db.close().unwrap();
+    assert!(disk.used() <= 2 << 20, "{} bytes", disk.used());
+}

@@ -117,12 +117,12 @@ fn exercise(disk: &Arc<SimulatedDisk>) -> Option<(Records, bool)> {
         assert_eq!(records.last().map_or(recovery.last, |(lsn, _)| *lsn), recovery.last);
         // Verification skips past corruption and recovery may start after it, so a forged group can
         // give them different ends.
-        let valid = verified.as_ref().filter(|verified| verified.damages.is_empty());
+        let valid = verified.as_ref().filter(|verified| verified.corruptions.is_empty());
         let last = valid.map_or(recovery.last, |verified| verified.last);
         assert_eq!(last, recovery.last, "verify and recovery disagree on the last record");
     }
     assert!(
-        end.is_none() || verified.is_none_or(|verified| !verified.damages.is_empty()),
+        end.is_none() || verified.is_none_or(|verified| !verified.corruptions.is_empty()),
         "verify missed corruption that a read found: {end:?}"
     );
     let last = wal.last();

@@ -260,7 +260,7 @@ impl Replica {
             recovery_status: self.core.recovery_status(),
             peers: peers.map(peer_status).collect(),
             is_log_corrupt: self.log_repair.is_log_corrupt(),
-            corrupt: self.db().log().damages().len(),
+            corrupt: self.db().log().corruptions().len(),
             repaired: self.log_repair.repaired(),
             state_corruption: applier.corruption().map(str::to_owned),
             states_replaced: self.state_repair.replaced(),

@@ -39,7 +39,8 @@ impl Shared {
             .or_else(ignore_full)
     }
 
-    /// Seals the active segment and starts the next one, as long as `is_due` holds for the idle log.
+    /// Seals the active segment and starts the next one, as long as `is_due` holds for the idle
+    /// log.
     pub(crate) fn seal_while(&self, is_due: impl Fn(&Core) -> bool) -> Result<()> {
         let mut failures = 0;
         loop {

@@ -398,8 +398,8 @@ impl Shared {
         }
     }
 
-    /// Registers `task` to be woken when `lsn` is acknowledged, and makes sure that a thread writes it.
-    /// If the outcome is already known, returns whether `lsn` is durable and does not register.
+    /// Registers `task` to be woken when `lsn` is acknowledged, and makes sure that a thread writes
+    /// it. If the outcome is already known, returns whether `lsn` is durable and does not register.
     pub(crate) fn register_task(self: &Arc<Self>, lsn: Lsn, task: Arc<Task>) -> Option<bool> {
         let has_events = self.completion_fd().is_some();
         let mut state = self.lock_now();

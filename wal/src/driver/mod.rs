@@ -26,8 +26,8 @@ use crate::sync::{Mutex, MutexGuard};
 use crate::write::{AppendLimits, Core};
 use crate::{Lsn, Options, Result};
 
-/// A function that is called with the durable LSN whenever that advances, before the waiting threads
-/// are woken. Several threads may call it at the same time, and an LSN may be repeated.
+/// A function that is called with the durable LSN whenever that advances, before the waiting
+/// threads are woken. Several threads may call it at the same time, and an LSN may be repeated.
 pub type DurableHook = Box<dyn Fn(Lsn) + Send + Sync>;
 
 /// The state shared by all handles, readers and threads of one log.
@@ -39,8 +39,8 @@ pub(crate) struct Shared {
     pub limits: AppendLimits,
     pub hook: OnceLock<DurableHook>,
     preallocator: Preallocator,
-    /// Held during a repair, a truncation or a reset, which must not overlap. It protects the repaired
-    /// segments whose new name may not be durable, which are never recycled.
+    /// Held during a repair, a truncation or a reset, which must not overlap. It protects the
+    /// repaired segments whose new name may not be durable, which are never recycled.
     layout: Mutex<Vec<Arc<LiveSegment>>>,
     scrub_state: Mutex<ScrubState>,
     /// The directory lock, released when the log is closed.
@@ -126,8 +126,8 @@ impl Shared {
         lock(&self.state)
     }
 
-    /// Locks the state and advances the core's clock. Every caller that may start or complete a write
-    /// uses this, because the latency of the write is measured with that clock.
+    /// Locks the state and advances the core's clock. Every caller that may start or complete a
+    /// write uses this, because the latency of the write is measured with that clock.
     pub(crate) fn lock_now(&self) -> MutexGuard<'_, State> {
         let now = self.disk.now();
         let mut state = self.lock();

@@ -1,7 +1,7 @@
 //! Keeps the [segment pool](crate::segments::SegmentPool) filled, and makes appends wait for it.
 //!
-//! A full disk or a log at its size limit refuses appends before accepting them. Both conditions clear
-//! by themselves when space is freed, the log is trimmed or a reader releases a segment.
+//! A full disk or a log at its size limit refuses appends before accepting them. Both conditions
+//! clear by themselves when space is freed, the log is trimmed or a reader releases a segment.
 
 use std::path::{Path, PathBuf};
 use std::sync::TryLockError;
@@ -18,8 +18,8 @@ use crate::{Error, Lsn, Result, canary};
 /// How often a blocked append checks whether another thread has finished a segment.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
-/// How often a non-blocking append may fill the pool itself in a log without a worker. One round can
-/// enlarge the segments, and a second can add more of them.
+/// How often a non-blocking append may fill the pool itself in a log without a worker. One round
+/// can enlarge the segments, and a second can add more of them.
 const PREALLOCATION_ROUNDS: usize = 2;
 
 /// Serializes the creation and removal of segment files.
@@ -36,8 +36,8 @@ struct Files {
 }
 
 impl Preallocator {
-    /// `names` are the files in `dir` after recovery, which leaves unfinished segments to be removed
-    /// here.
+    /// `names` are the files in `dir` after recovery, which leaves unfinished segments to be
+    /// removed here.
     pub(super) fn new(dir: &Path, names: &[String]) -> Self {
         let ids =
             names.iter().filter_map(|name| SegmentId::from_file_name(name).or(unfinished(name)));
@@ -95,7 +95,8 @@ impl Shared {
         }
     }
 
-    /// Accepts `append`, or returns `None` if that would mean waiting for another thread or the disk.
+    /// Accepts `append`, or returns `None` if that would mean waiting for another thread or the
+    /// disk.
     pub(crate) fn try_append(&self, mut append: Append<'_>) -> Result<Option<Lsn>> {
         let mut rounds = 0;
         loop {
@@ -136,8 +137,8 @@ impl Shared {
         false
     }
 
-    /// Calls the hook if a caller without a completion descriptor waits for a segment that has arrived.
-    /// This is separate from preallocation because the hook may append.
+    /// Calls the hook if a caller without a completion descriptor waits for a segment that has
+    /// arrived. This is separate from preallocation because the hook may append.
     pub(super) fn announce_segment(&self) {
         let mut state = self.lock();
         let (pool, has_events) = (state.core.pool(), state.core.options().events);
@@ -217,8 +218,8 @@ impl Shared {
             let is_failing = !error.is_full() && state.core.failure().is_none();
             state.core.pool_mut().set_failing(is_failing);
         }
-        // An event loop with nothing in flight gets no other wake-up. It learns of a full disk when it
-        // retries. After any other error it keeps waiting, and the worker tries again.
+        // An event loop with nothing in flight gets no other wake-up. It learns of a full disk when
+        // it retries. After any other error it keeps waiting, and the worker tries again.
         let is_news = result.as_ref().map_or_else(Error::is_full, |_| true);
         if is_news && state.core.options().events && std::mem::take(&mut state.loop_awaits_segment)
         {

@@ -51,7 +51,8 @@ impl ScrubState {
         true
     }
 
-    /// Drops the findings that were trimmed from a log that now starts at `first`. Returns the rest.
+    /// Drops the findings that were trimmed from a log that now starts at `first`. Returns the
+    /// rest.
     pub(crate) fn corruptions_from(&mut self, first: Lsn) -> Vec<Corruption> {
         self.corruptions.retain(|found| found.end > first || found.first >= first);
         self.corruptions.clone()

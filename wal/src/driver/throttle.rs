@@ -1,14 +1,14 @@
 //! Paces preallocation so that it does not starve commits.
 //!
-//! A durable write waits for any large write that the disk is working on. While a segment was filled
-//! at full speed, commits took up to 70 times as long. The worker therefore writes the zeros in slices.
-//! Each slice waits until the log has used a share of its remaining space, so that new segments are
-//! ready shortly before they are needed.
+//! A durable write waits for any large write that the disk is working on. While a segment was
+//! filled at full speed, commits took up to 70 times as long. The worker therefore writes the zeros
+//! in slices. Each slice waits until the log has used a share of its remaining space, so that new
+//! segments are ready shortly before they are needed.
 //!
 //! Even when preallocation is behind, as it is after a bulk load, it writes at most
-//! [`ZEROS_PER_LOG_BYTE_MAX`] bytes for each byte of the log. Small commits then mostly find the disk
-//! free, and large ones still let preallocation catch up. There is no limit while the log is idle, an
-//! append is blocked or the reserve segment is missing.
+//! [`ZEROS_PER_LOG_BYTE_MAX`] bytes for each byte of the log. Small commits then mostly find the
+//! disk free, and large ones still let preallocation catch up. There is no limit while the log is
+//! idle, an append is blocked or the reserve segment is missing.
 
 use std::time::{Duration, Instant};
 

@@ -1,11 +1,12 @@
 //! The background thread. It preallocates segments, writes footers and tail hints, marks idle tails
 //! and shrinks idle logs.
 //!
-//! Each log has its own worker, unless several logs share a [`SharedDisk`](crate::disk::SharedDisk).
-//! A shared worker serves its logs in turn and creates at most one segment per turn.
+//! Each log has its own worker, unless several logs share a
+//! [`SharedDisk`](crate::disk::SharedDisk). A shared worker serves its logs in turn and creates at
+//! most one segment per turn.
 //!
-//! The worker sleeps until a log notifies it. It sets a timer only while a log needs a marker or has
-//! disk space to give back.
+//! The worker sleeps until a log notifies it. It sets a timer only while a log needs a marker or
+//! has disk space to give back.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::Thread;
@@ -109,8 +110,8 @@ impl WorkerLink {
 }
 
 impl State {
-    /// Wakes the worker if there is work that it would not notice by itself. A busy log does not wake
-    /// it for every commit, because the worker then checks the tail on a timer.
+    /// Wakes the worker if there is work that it would not notice by itself. A busy log does not
+    /// wake it for every commit, because the worker then checks the tail on a timer.
     pub(crate) fn notify_worker_if_due(&mut self) {
         let core = &self.core;
         let will_need_marker = core.needs_marker() || core.has_writes_in_flight();
@@ -160,8 +161,8 @@ impl ServedLog {
         Self { log, last: Lsn(0), since, must_reap: false, next: NextTurn::Immediately }
     }
 
-    /// Does one turn of work. Returns `false` if the log has stopped. Preallocation is throttled only
-    /// if the log `is_alone`, because other logs would have to wait as well.
+    /// Does one turn of work. Returns `false` if the log has stopped. Preallocation is throttled
+    /// only if the log `is_alone`, because other logs would have to wait as well.
     fn turn(&mut self, worker: &BackgroundWorker, is_alone: bool) -> bool {
         let Some(shared) = self.log.upgrade() else { return false };
         let (may_need_marker, last) = {
@@ -236,15 +237,15 @@ impl Shared {
         Ok(())
     }
 
-    /// Starts the write of a tail hint if one is due, and returns whether it did. The core handles a
-    /// failure.
+    /// Starts the write of a tail hint if one is due, and returns whether it did. The core handles
+    /// a failure.
     fn write_tail_hint(&self) -> bool {
         let write = self.lock_now().core.tail_hint();
         write.map(|write| self.perform_and_leave(write)).is_some()
     }
 
-    /// Starts a new segment if that lets an idle log free disk space, and returns whether it did. The
-    /// core handles a failure.
+    /// Starts a new segment if that lets an idle log free disk space, and returns whether it did.
+    /// The core handles a failure.
     fn seal_to_free_space(&self) -> bool {
         let Some(write) = self.lock_now().core.seal_to_free_space() else { return false };
         let _ = self.perform_and_leave(write);

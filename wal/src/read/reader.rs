@@ -13,7 +13,7 @@ use crate::disk::{Buffer, File, twice};
 use crate::driver::Shared;
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group;
-use crate::format::record::Record;
+use crate::format::record::{DecodeError, Record};
 use crate::format::segment::{GROUPS_START, SegmentHeader};
 use crate::read::mapped_segment::MappedSegment;
 use crate::read::read_ahead::ReadAhead;
@@ -64,7 +64,7 @@ impl Records {
     /// program wrote a group with a valid checksum and invalid records.
     pub fn iter(
         &self,
-    ) -> impl Iterator<Item = std::result::Result<(Lsn, Record<'_>), crate::format::record::DecodeError>>
+    ) -> impl Iterator<Item = std::result::Result<(Lsn, Record<'_>), DecodeError>>
     {
         let bytes = &(*self.owner).as_ref()[self.body.clone()];
         let (first, end) = (self.first, self.end);

@@ -335,6 +335,6 @@ mod tests {
         file.write_at(&content[..8192], 0).unwrap();
         assert!(matches!(open(&disk), Err(Error::Corruption { .. })));
         let verified = crate::verify(&*disk, Path::new(DIR)).unwrap();
-        assert_eq!(verified.damages.len(), 1);
+        assert_eq!(verified.corruptions.len(), 1);
     }
 }

@@ -1,38 +1,39 @@
 //! Opens a log after a crash or a clean shutdown.
 //!
-//! Only the newest segment is scanned. A segment is started only when the previous one is durable to
-//! its end, so everything in older segments was durable. The scan begins at the last group that the
-//! segment's [tail hint](crate::format::footer) names, and stops at the first invalid group.
+//! Only the newest segment is scanned. A segment is started only when the previous one is durable
+//! to its end, so everything in older segments was durable. The scan begins at the last group that
+//! the segment's [tail hint](crate::format::footer) names, and stops at the first invalid group.
 //!
-//! Every group stores the LSN that was durable when it was written. This distinguishes corruption from
-//! a write that the crash interrupted:
+//! Every group stores the LSN that was durable when it was written. This distinguishes corruption
+//! from a write that the crash interrupted:
 //!
 //! | case | at the end of the valid groups | further on | result |
 //! |---|---|---|---|
-//! | 1 | nothing from this use of the file | nothing | clean end; appends continue here |
+//! | 1 | nothing of this segment | nothing | clean end; appends continue here |
 //! | 2 | a group with a corrupt header or body | nothing that proves it durable | suspect tail |
 //! | 3 | anything | groups of this segment that do not prove it durable | suspect tail |
 //! | 4 | anything | a valid group that proves it durable | corruption |
-//! | 5 | nothing from this use of the file | a misplaced group with missing records | suspect tail |
+//! | 5 | nothing of this segment | a misplaced group with missing records | suspect tail |
 //! | 6 | the end of the segment | | clean end |
-//! | 7 | anything | a footer, which implies a later segment | corruption: the newest file is missing |
+//! | 7 | anything | a footer, which implies a later segment | corruption (missing file) |
 //!
-//! Case 5 is a misdirected write within the file. If such a write lands on earlier data, the loss of
-//! that data shows up as case 4 or 2, or as a bad segment header in [`discovery`]. A write that lands
-//! outside the scanned range, in another file or nowhere cannot be detected. That is equivalent to a
-//! disk that lies about fsync.
+//! Case 5 is a misdirected write within the file. If such a write lands on earlier data, the loss
+//! of that data shows up as case 4 or 2, or as a bad segment header in [`discovery`]. A write that
+//! lands outside the scanned range, in another file or nowhere cannot be detected. That is
+//! equivalent to a disk that lies about fsync.
 //!
-//! A suspect tail is *fenced*: the log starts a new segment whose header names the first lost LSN, so
-//! the torn bytes become invalid without being overwritten. One disk alone cannot distinguish a torn
-//! write from later corruption of the last group. The marker that an idle log writes after its last
-//! group keeps that window short.
+//! A suspect tail is *fenced*: the log starts a new segment whose header names the first lost LSN,
+//! so the torn bytes become invalid without being overwritten. One disk alone cannot distinguish a
+//! torn write from later corruption of the last group. The marker that an idle log writes after its
+//! last group keeps that window short.
 //!
 //! With [`Options::allow_corrupt_tail`], case 4 keeps the segment up to its last valid group and
-//! continues in a new one. The corruption is then like that in any sealed segment, and no durable LSN is
-//! discarded.
+//! continues in a new one. The corruption is then like that in any sealed segment, and no durable
+//! LSN is discarded.
 //!
-//! Data that recovery reads may exist only in the page cache, and a failed write may exist only on the
-//! disk. Recovery therefore [rewrites](tail_rewrite) what it relied on. This needs no free space.
+//! Data that recovery reads may exist only in the page cache, and a failed write may exist only on
+//! the disk. Recovery therefore [rewrites](tail_rewrite) what it relied on. This needs no free
+//! space.
 
 pub(crate) mod discovery;
 pub(crate) mod scan;
@@ -71,8 +72,8 @@ pub struct Recovery {
     pub closed: bool,
     /// The state of the end of the log.
     pub tail: Tail,
-    /// The bytes read: the header, the first group's header and the footer of every segment, and the
-    /// scanned part of the newest one. Some data is read a second time in order to rewrite it.
+    /// The bytes read: the header, the first group's header and the footer of every segment, and
+    /// the scanned part of the newest one. Some data is read a second time in order to rewrite it.
     pub bytes_read: u64,
     /// The bytes that were rewritten because nothing proved them durable.
     pub bytes_rewritten: u64,
@@ -86,8 +87,9 @@ pub struct Recovery {
 pub enum Tail {
     /// Nothing follows the last valid group.
     Clean,
-    /// Invalid data follows the last valid group, and nothing proves that it was durable. Usually it is
-    /// a write that a crash interrupted. It could also be the last acknowledged group, corrupted later.
+    /// Invalid data follows the last valid group, and nothing proves that it was durable. Usually
+    /// it is a write that a crash interrupted. It could also be the last acknowledged group,
+    /// corrupted later.
     Suspect {
         /// The segment file.
         path: PathBuf,
@@ -105,7 +107,8 @@ pub(crate) struct Fence {
     pub is_needed: bool,
     /// Only [`Wal::fence`](crate::Wal::fence) or an append may fence the tail.
     pub is_deferred: bool,
-    /// Part of the tail was unreadable but may become readable again, so only an append may fence it.
+    /// Part of the tail was unreadable but may become readable again, so only an append may fence
+    /// it.
     pub is_unreadable: bool,
 }
 
@@ -252,8 +255,8 @@ fn remove_temporary_files(disk: &dyn Disk, dir: &Path, selected: fn(&str) -> boo
     temporary.try_for_each(|name| disk.remove(&dir.join(name)))
 }
 
-/// Keeps up to `count` free segments of `size` bytes and removes the others. A file that a reader of a
-/// previous instance of the log still maps is removed too, because it must not be overwritten.
+/// Keeps up to `count` free segments of `size` bytes and removes the others. A file that a reader
+/// of a previous instance of the log still maps is removed too, because it must not be overwritten.
 fn keep_free(
     disk: &dyn Disk,
     dir: &Path,

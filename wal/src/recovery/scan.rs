@@ -76,8 +76,8 @@ impl Scan {
             path: path.to_path_buf(),
             offset: self.end_offset,
             expected: format!(
-                "the group of position {}: the data at offset {offset} proves that all records up to \
-                 position {proven} were durable",
+                "the group of position {}: the data at offset {offset} proves that all records \
+                 up to position {proven} were durable",
                 self.next
             ),
             found: found.unwrap_or("the end of the segment".into()),

@@ -6,15 +6,18 @@
 //! what it has read back in place. The bytes are identical, so a torn write is harmless and no free
 //! space is needed.
 //!
-//! | written | reason |
-//! |---|---|
-//! | the header of the newest segment | everything else is interpreted through it |
-//! | its groups that no later group proves durable | they may be only in the cache |
-//! | its tail hint, or one without a limit, unless the tail is suspect | a hidden hint may have a lower scan limit |
-//! | the headers of free segments and of the oldest sealed ones | a hidden header may be newer than the newest |
-//! | a marker at the end | it overwrites a hidden group and changes the hash chain, so that no later hidden group fits |
-//! | a second marker, unless the log was closed cleanly | the hidden group may be an identical marker, which leaves the chain unchanged |
-//! | the lengths and names of free segments (by fsync) | they may be only in the cache |
+//! - The header of the newest segment, through which everything else is interpreted.
+//! - Its groups that no later group proves durable, because they may be only in the cache.
+//! - Its tail hint, or one without a limit, because a hidden hint may have a lower scan limit. This
+//!   is skipped if the tail is suspect.
+//! - The headers of free segments and of the oldest sealed ones, because a hidden header may be
+//!   newer than the newest one.
+//! - A marker at the end. It overwrites a hidden group and changes the hash chain, so that no later
+//!   hidden group fits.
+//! - A second marker, unless the log was closed cleanly. The hidden group may be an identical
+//!   marker, which would leave the chain unchanged.
+//!
+//! The lengths and names of free segments are synced too, because they may be only in the cache.
 //!
 //! Groups in sealed segments need no rewrite, because a segment is started only when its
 //! predecessor is durable. Their headers may: a trimmed segment that was being recycled still looks

@@ -159,8 +159,8 @@ fn headless_groups(segment: &Segment) -> Vec<String> {
             && bytes.starts_with(b"SLGR")
         {
             lines.push(format!(
-                "{offset}: looks like a group of sequence {}, from position {} on, {} records, {} bytes; not \
-                 checked without the segment's header",
+                "{offset}: looks like a group of sequence {}, from position {} on, {} records, \
+                 {} bytes; not checked without the segment's header",
                 u64_at(bytes, 8),
                 u64_at(bytes, 24),
                 u32_at(bytes, 32),

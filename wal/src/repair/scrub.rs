@@ -1,8 +1,8 @@
 //! Verifies the checksums of an open log, a little at a time.
 //!
-//! The scrub has no clock and no thread. The caller of [`Wal::scrub`](crate::Wal::scrub) controls its
-//! rate. One pass reads the sealed segments from the oldest on, and then the durable part of the
-//! active segment. A finding is kept until its range is repaired or trimmed.
+//! The scrub has no clock and no thread. The caller of [`Wal::scrub`](crate::Wal::scrub) controls
+//! its rate. One pass reads the sealed segments from the oldest on, and then the durable part of
+//! the active segment. A finding is kept until its range is repaired or trimmed.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub struct Scrub {
     /// Whether the pass reached the end of the log. The next step starts a new pass.
     pub finished: bool,
     /// The corruption that this step found for the first time.
-    pub damages: Vec<Corruption>,
+    pub corruptions: Vec<Corruption>,
 }
 
 /// The durable part of one segment.
@@ -86,13 +86,14 @@ pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
                 // A segment that was dropped while it was being read is not corrupt.
                 let is_live = shared.lock().core.segments().contains(header.sequence);
                 if is_live && progress.record(&corruption) {
-                    done.damages.push(corruption);
+                    done.corruptions.push(corruption);
                 }
             }
             done.bytes += (walk.offset - from).max(1);
         }
         done.position = walk.next;
-        // After corruption at the end of the active segment, the offset of the next group is unknown.
+        // After corruption at the end of the active segment, the offset of the next group is
+        // unknown.
         done.finished = sealed.is_none() && walk.offset >= segment.len;
         progress.cursor = (!done.finished).then_some((header.sequence, walk));
     }

@@ -23,7 +23,7 @@ pub struct Verification {
     /// The last readable LSN.
     pub last: Lsn,
     /// All corruption that was found.
-    pub damages: Vec<Error>,
+    pub corruptions: Vec<Error>,
     /// The state of the end of the log. A suspect tail is normal after a crash and does not prevent
     /// opening.
     pub tail: Tail,
@@ -43,7 +43,7 @@ pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Verification> {
         footers: 0,
         first: Lsn(0),
         last: Lsn(0),
-        damages: Vec::new(),
+        corruptions: Vec::new(),
         tail: Tail::Clean,
     };
     let Some(found) = check(disk, dir)? else { return Ok(report) };
@@ -57,7 +57,7 @@ pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Verification> {
         report.first = oldest.header.first;
         report.last = Lsn(newest.end.0 - 1);
     }
-    report.damages = found.damages;
+    report.corruptions = found.corruptions;
     report.tail = found.tail;
     Ok(report)
 }

@@ -1,8 +1,8 @@
 //! Creates preallocated segments.
 //!
-//! Reserving blocks with `fallocate` is not enough, because the first write to each block would still
-//! cost a journal commit in the file system. Every byte is therefore written once here, away from the
-//! commit path. This is also the only place where the log can find the disk full.
+//! Reserving blocks with `fallocate` is not enough, because the first write to each block would
+//! still cost a journal commit in the file system. Every byte is therefore written once here, away
+//! from the commit path. This is also the only place where the log can find the disk full.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use crate::{Lsn, Result, canary};
 /// The largest single write of zeros, in bytes.
 pub(crate) const SLICE_LEN_MAX: usize = 1 << 20;
 
-/// Controls how fast a segment is filled. It receives the number of bytes left, may wait, and returns
-/// the length of the next write. An error abandons the segment.
+/// Controls how fast a segment is filled. It receives the number of bytes left, may wait, and
+/// returns the length of the next write. An error abandons the segment.
 pub(crate) type Pace<'a> = &'a mut dyn FnMut(u64) -> Result<usize>;
 
 /// The [`Pace`] for a segment that is needed at once.
@@ -25,8 +25,8 @@ pub(crate) fn unthrottled(_left: u64) -> Result<usize> {
 
 /// Creates the free segment `id` of `len` bytes. Its content and name are durable on return.
 ///
-/// The file has the extension [`UNFINISHED`] until it is complete, so recovery never has to examine a
-/// partial segment. On failure the new file is removed. An existing file is never overwritten.
+/// The file has the extension [`UNFINISHED`] until it is complete, so recovery never has to examine
+/// a partial segment. On failure the new file is removed. An existing file is never overwritten.
 pub(crate) fn create_segment(
     disk: &dyn Disk,
     dir: &Path,

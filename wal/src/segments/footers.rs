@@ -72,8 +72,8 @@ impl FooterQueue {
     /// A segment that has left the log needs a footer only if it directly precedes the active one,
     /// because it would pass for the newest segment if the active one were lost.
     ///
-    /// The file may be recycled before the footer is written. That is harmless: the footer names the
-    /// old sequence number, and its block never holds groups.
+    /// The file may be recycled before the footer is written. That is harmless: the footer names
+    /// the old sequence number, and its block never holds groups.
     pub(super) fn pop(
         &mut self,
         sealed: &VecDeque<Arc<LiveSegment>>,

@@ -6,8 +6,8 @@
 //!              └──────────── recycled ───────────┘
 //! ```
 //!
-//! [`SegmentPool`] holds the free, preallocated segments and decides their size. [`SegmentSet`] holds
-//! the segments that contain records. Neither performs I/O; [`create`] and [`removal`] do.
+//! [`SegmentPool`] holds the free, preallocated segments and decides their size. [`SegmentSet`]
+//! holds the segments that contain records. Neither performs I/O; [`create`] and [`removal`] do.
 
 pub(crate) mod create;
 mod footers;

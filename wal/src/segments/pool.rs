@@ -1,12 +1,13 @@
 //! The preallocated segments, ready to become the active one.
 //!
-//! Space is claimed here, ahead of need and away from the commit path. An append is accepted only if
-//! the pool already has the segments for it, so a full disk refuses an append and never fails one that
-//! was accepted. One further segment, the *reserve*, is kept for rewriting groups after a failed write.
+//! Space is claimed here, ahead of need and away from the commit path. An append is accepted only
+//! if the pool already has the segments for it, so a full disk refuses an append and never fails
+//! one that was accepted. One further segment, the *reserve*, is kept for rewriting groups after a
+//! failed write.
 //!
 //! All usable segments have the same size. The log can then plan without knowing which file comes
-//! next, and everything in flight always fits into the reserve. To change the size, the pool *stages*
-//! two segments of the new size, swaps them in at once, and *retires* the old ones.
+//! next, and everything in flight always fits into the reserve. To change the size, the pool
+//! *stages* two segments of the new size, swaps them in at once, and *retires* the old ones.
 
 use std::time::Duration;
 
@@ -104,8 +105,8 @@ impl SegmentPool {
         self.is_awaited
     }
 
-    /// Whether one more file would exceed the size limit of a log that has `other_files` outside the
-    /// pool.
+    /// Whether one more file would exceed the size limit of a log that has `other_files` outside
+    /// the pool.
     pub(crate) fn is_at_cap(&self, other_files: usize) -> bool {
         let files = u64::try_from(other_files + self.ready.len()).unwrap_or(u64::MAX);
         self.files_max.is_some_and(|files_max| files >= files_max)
@@ -216,8 +217,9 @@ impl SegmentPool {
         if self.is_awaited {
             self.sizer.mark_busy(now);
         }
-        // A full disk keeps a log from writing. That must not be taken for idleness: shrinking would
-        // let the log fill the last free blocks, which the layer above needs in order to trim it.
+        // A full disk keeps a log from writing. That must not be taken for idleness: shrinking
+        // would let the log fill the last free blocks, which the layer above needs in order to trim
+        // it.
         if self.is_full {
             self.sizer.mark_busy(now);
         } else {

@@ -1,12 +1,12 @@
 //! The segments that hold records, and the rules for giving their files back.
 //!
-//! A trim is recorded in the header of the next segment. Until that header is durable, recovery still
-//! expects the trimmed segment, so its file must not be removed.
+//! A trim is recorded in the header of the next segment. Until that header is durable, recovery
+//! still expects the trimmed segment, so its file must not be removed.
 //!
 //! The file may be recycled earlier, because its own new header records the trim. This is how a log
-//! on a full disk makes progress. However, if that header write fails, it may still have reached the
-//! disk, and [recovery must overwrite it](crate::recovery::tail_rewrite). To bound that work, only
-//! the [`REUSED_EARLY_MAX`] oldest segments are recycled early.
+//! on a full disk makes progress. However, if that header write fails, it may still have reached
+//! the disk, and [recovery must overwrite it](crate::recovery::tail_rewrite). To bound that work,
+//! only the [`REUSED_EARLY_MAX`] oldest segments are recycled early.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -194,7 +194,8 @@ impl SegmentSet {
         }
         self.active.unindex_from(last.next());
         self.truncated.get_or_insert(self.active.header);
-        // If the active segment is now empty, the log continues at the cut and not at its old start.
+        // If the active segment is now empty, the log continues at the cut and not at its old
+        // start.
         self.active.header.first = self.active.header.first.min(last.next());
     }
 
@@ -252,8 +253,8 @@ impl SegmentSet {
         self.footers.pop(&self.sealed, &self.active.header)
     }
 
-    /// Moves released segments without readers into `pool`, and returns the files that are no longer
-    /// wanted and can be removed safely.
+    /// Moves released segments without readers into `pool`, and returns the files that are no
+    /// longer wanted and can be removed safely.
     pub(crate) fn recycle_into(&mut self, pool: &mut SegmentPool) -> Vec<Segment> {
         let mut removable = pool.take_retired(self.durable_header.sequence);
         for live in std::mem::take(&mut self.released) {
@@ -273,8 +274,8 @@ impl SegmentSet {
         removable
     }
 
-    /// Whether recovery no longer expects this released segment. Removing its file any earlier would
-    /// leave a hole in the log after a crash.
+    /// Whether recovery no longer expects this released segment. Removing its file any earlier
+    /// would leave a hole in the log after a crash.
     fn is_forgotten_on_disk(&self, released: &LiveSegment) -> bool {
         let end = released.sealed_end();
         end <= self.durable_header.trimmed.next() || end <= released.header.first

@@ -1,14 +1,14 @@
 //! Chooses the size of new segments from the write rate.
 //!
-//! Small segments keep a small store small. Large segments keep a busy log from spending its time on
-//! creating files. The size therefore moves between two bounds:
+//! Small segments keep a small store small. Large segments keep a busy log from spending its time
+//! on creating files. The size therefore moves between two bounds:
 //!
 //! | event | new size |
 //! |---|---|
 //! | two segments' worth is written within [`WINDOW`] | four times the current size |
 //! | an append does not fit | the smallest step that fits it |
 //! | another [`FILES_PER_STEP`] sealed segments accumulate | at least the next step |
-//! | the log has been nearly idle for [`SHRINK_AFTER`] | the smallest size that the file count allows |
+//! | the log is nearly idle for [`SHRINK_AFTER`] | the smallest that the file count allows |
 //!
 //! The caller passes the time in. See `docs/decisions/0061-segments-grow-and-shrink.md`.
 
@@ -26,8 +26,8 @@ const WINDOW: Duration = Duration::from_secs(5);
 const IDLE_DIVISOR: u64 = 16;
 /// How long the log must be idle before it shrinks.
 const SHRINK_AFTER: Duration = Duration::from_secs(10);
-/// Every sealed segment holds a file descriptor. A log that grows slowly and is rarely trimmed moves
-/// to the next size after this many files.
+/// Every sealed segment holds a file descriptor. A log that grows slowly and is rarely trimmed
+/// moves to the next size after this many files.
 const FILES_PER_STEP: usize = 8;
 /// How long the size stays as it is after the disk has refused a resize.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
@@ -141,7 +141,8 @@ impl SegmentSizer {
         (self.window_start, self.window_bytes) = (now, 0);
     }
 
-    /// Abandons the resize and delays the next optional one. Returns whether an append waited for it.
+    /// Abandons the resize and delays the next optional one. Returns whether an append waited for
+    /// it.
     pub(super) fn abort(&mut self, now: Duration) -> bool {
         (self.target, self.paused_until) = (self.size, now + RETRY_AFTER);
         std::mem::take(&mut self.is_required)

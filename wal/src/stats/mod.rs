@@ -12,11 +12,11 @@ pub enum Space {
     /// Space is available.
     #[default]
     Normal,
-    /// The disk is full. Appends continue while preallocated segments last, and resume when space is
-    /// freed.
+    /// The disk is full. Appends continue while preallocated segments last, and resume when space
+    /// is freed.
     Full,
-    /// The log has reached [`Options::log_size_max`](crate::Options::log_size_max). Appends continue
-    /// while preallocated segments last, and resume when trimmed segments can be recycled.
+    /// The log has reached [`Options::log_size_max`](crate::Options::log_size_max). Appends
+    /// continue while preallocated segments last, and resume when trimmed segments can be recycled.
     Capped,
     /// The log has stopped after a write error: see [`Error::Poisoned`](crate::Error::Poisoned).
     Poisoned,
@@ -81,7 +81,7 @@ pub struct Stats {
     pub segments_read: usize,
     /// Whether the last attempt to preallocate a segment failed because the disk was full.
     pub is_full: bool,
-    /// Whether it failed for another reason. The log may be intact, but the disk refuses writes, and
-    /// appends will wait for segments that cannot be created.
+    /// Whether it failed for another reason. The log may be intact, but the disk refuses writes,
+    /// and appends will wait for segments that cannot be created.
     pub is_failing: bool,
 }

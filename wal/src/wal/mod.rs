@@ -26,8 +26,7 @@ use crate::{
 /// let dir = std::env::temp_dir().join(format!("strandline-doc-{}", std::process::id()));
 /// std::fs::create_dir_all(&dir)?;
 /// let disk = Arc::new(RealDisk::open(&dir, None)?);
-/// let options = Options { segment_size: 1 << 20, ..Options::default() };
-/// let (wal, _recovery) = Wal::open(disk, &dir, options)?;
+/// let (wal, _recovery) = Wal::open(disk, &dir, Options::default())?;
 /// let lsn = wal.append(b"never lost")?;
 /// wal.wait(lsn)?; // the record is durable now
 /// let records = wal.reader(lsn).next_records()?.expect("it is durable");
@@ -56,14 +55,14 @@ impl Drop for CloseOnDrop {
 
 /// Opening, appending and reading.
 impl Wal {
-    /// Opens the log in `dir` and recovers it after a crash. Creates the directory and an empty log if
-    /// they do not exist.
+    /// Opens the log in `dir` and recovers it after a crash. Creates the directory and an empty log
+    /// if they do not exist.
     ///
     /// # Errors
     ///
     /// - [`Error::Locked`] if the log is already open.
-    /// - [`Error::Corruption`] if acknowledged records at the end of the log are corrupt. Corruption
-    ///   in older records is reported when they are read.
+    /// - [`Error::Corruption`] if acknowledged records at the end of the log are corrupt.
+    ///   Corruption in older records is reported when they are read.
     /// - [`Error::FormatVersion`], [`Error::Unknown`], [`Error::Foreign`] or
     ///   [`Error::RemovedFeature`] if this program cannot read the log.
     /// - [`Error::InvalidOption`] or [`Error::Io`].
@@ -92,8 +91,9 @@ impl Wal {
     ///
     /// # Errors
     ///
-    /// [`Error::TooLarge`], [`Error::Full`], [`Error::Capped`], [`Error::Poisoned`], [`Error::Closed`],
-    /// or [`Error::Io`] if a segment cannot be created. The log is unchanged after an error.
+    /// [`Error::TooLarge`], [`Error::Full`], [`Error::Capped`], [`Error::Poisoned`],
+    /// [`Error::Closed`], or [`Error::Io`] if a segment cannot be created. The log is unchanged
+    /// after an error.
     pub fn append(&self, payload: &[u8]) -> Result<Lsn> {
         self.append_all(&[payload])
     }
@@ -111,9 +111,9 @@ impl Wal {
         self.append_then(payloads, |_| ())
     }
 
-    /// Like [`append_all`](Wal::append_all), and calls `then` with the last LSN before any other thread
-    /// can append or see the records become durable. `then` runs under the log's lock and must not call
-    /// the log.
+    /// Like [`append_all`](Wal::append_all), and calls `then` with the last LSN before any other
+    /// thread can append or see the records become durable. `then` runs under the log's lock and
+    /// must not call the log.
     ///
     /// # Errors
     ///
@@ -147,13 +147,13 @@ impl Wal {
         Ok(Append::Whole(Some(group)))
     }
 
-    /// Waits until all records up to `lsn` are durable. The calling thread performs the write itself
-    /// unless another thread is about to.
+    /// Waits until all records up to `lsn` are durable. The calling thread performs the write
+    /// itself unless another thread is about to.
     ///
     /// # Errors
     ///
-    /// [`Error::Poisoned`] or [`Error::Closed`] if the log stopped first, and [`Error::OutOfRange`] if
-    /// `lsn` has not been appended.
+    /// [`Error::Poisoned`] or [`Error::Closed`] if the log stopped first, and [`Error::OutOfRange`]
+    /// if `lsn` has not been appended.
     pub fn wait(&self, lsn: Lsn) -> Result<()> {
         self.shared.wait(lsn)
     }
@@ -250,8 +250,9 @@ impl Wal {
         self.shared.try_append(self.frame(payloads)?)
     }
 
-    /// Whether [`try_append_all`](Wal::try_append_all) would find segments for `count` records of `len`
-    /// bytes in total. This lets a caller hold a request back before it commits to appending it.
+    /// Whether [`try_append_all`](Wal::try_append_all) would find segments for `count` records of
+    /// `len` bytes in total. This lets a caller hold a request back before it commits to appending
+    /// it.
     ///
     /// If not, preallocation starts and the caller is woken as for `try_append_all`. The result is
     /// also `true` if the append would fail with an error. Other threads may use up the space.
@@ -279,9 +280,9 @@ impl Wal {
     /// Processes completed writes and submits all pending records, for a log driven by one thread.
     ///
     /// With [`Options::events`] this never waits for the disk. Call it when
-    /// [`completion_fd`](Wal::completion_fd) is readable and after appending. Otherwise the write may
-    /// run in the calling thread, and the records are then durable on return. In both cases the hook is
-    /// called from here, and waiting threads are woken.
+    /// [`completion_fd`](Wal::completion_fd) is readable and after appending. Otherwise the write
+    /// may run in the calling thread, and the records are then durable on return. In both cases the
+    /// hook is called from here, and waiting threads are woken.
     ///
     /// # Errors
     ///
@@ -295,8 +296,9 @@ impl Wal {
         self.shared.poll();
     }
 
-    /// The second half of [`pump`](Wal::pump): submits every write that is due, with one system call if
-    /// the sync method allows it. An event loop calls this after the last append of an iteration.
+    /// The second half of [`pump`](Wal::pump): submits every write that is due, with one system
+    /// call if the sync method allows it. An event loop calls this after the last append of an
+    /// iteration.
     ///
     /// # Errors
     ///
@@ -305,8 +307,9 @@ impl Wal {
         self.shared.submit_due()
     }
 
-    /// A descriptor that is readable when [`pump`](Wal::pump) should be called. It works with level-
-    /// and edge-triggered polling. It is `None` without [`Options::events`] and on the simulated disk.
+    /// A descriptor that is readable when [`pump`](Wal::pump) should be called. It works with
+    /// level- and edge-triggered polling. It is `None` without [`Options::events`] and on the
+    /// simulated disk.
     pub fn completion_fd(&self) -> Option<BorrowedFd<'_>> {
         self.shared.completion_fd()
     }
@@ -322,7 +325,8 @@ impl Wal {
         state.notify_worker();
     }
 
-    /// Waits for pending writes and then drops the records after `last`, whose LSNs are assigned again.
+    /// Waits for pending writes and then drops the records after `last`, whose LSNs are assigned
+    /// again.
     ///
     /// No reader may have passed `last`. The truncation becomes durable with the next append. Until
     /// then, reopening the log may bring the dropped records back.
@@ -334,15 +338,15 @@ impl Wal {
         self.shared.truncate(last)
     }
 
-    /// Drops all records, so that the next record gets the LSN `first`. A replica does this after it
-    /// has installed a snapshot.
+    /// Drops all records, so that the next record gets the LSN `first`. A replica does this after
+    /// it has installed a snapshot.
     ///
     /// The reset is atomic, and durable on return. Existing readers must be discarded.
     ///
     /// # Errors
     ///
-    /// [`Error::Full`] if no segment is available, [`Error::Poisoned`] or [`Error::Closed`]. After a
-    /// failed write, reopening may find either the old log or the reset one.
+    /// [`Error::Full`] if no segment is available, [`Error::Poisoned`] or [`Error::Closed`]. After
+    /// a failed write, reopening may find either the old log or the reset one.
     ///
     /// # Panics
     ///
@@ -353,10 +357,11 @@ impl Wal {
 
     /// Discards a [suspect tail](crate::Tail::Suspect) for good, by starting a new segment.
     ///
-    /// A failed write can be on the disk but not in the page cache, and then appears only after a power
-    /// cut. After the fence, nothing beyond the last record can become part of the log. Opening does
-    /// this unless [`Options::keep_suspect_tail`] is set. It is left to the next append if the disk is
-    /// full, or if a sector of the tail was unreadable and may become readable again.
+    /// A failed write can be on the disk but not in the page cache, and then appears only after a
+    /// power cut. After the fence, nothing beyond the last record can become part of the log.
+    /// Opening does this unless [`Options::keep_suspect_tail`] is set. It is left to the next
+    /// append if the disk is full, or if a sector of the tail was unreadable and may become
+    /// readable again.
     ///
     /// # Errors
     ///
@@ -367,8 +372,8 @@ impl Wal {
 
     /// Does the background work of a log that was opened without [`Options::background`].
     ///
-    /// It writes footers and tail hints, and preallocates, recycles and resizes segments. If `idle` is
-    /// set, it also writes a marker after the last group and gives back unused disk space.
+    /// It writes footers and tail hints, and preallocates, recycles and resizes segments. If `idle`
+    /// is set, it also writes a marker after the last group and gives back unused disk space.
     ///
     /// # Errors
     ///
@@ -387,9 +392,9 @@ impl Wal {
         repair::scrub::scrub(&self.shared, bytes)
     }
 
-    /// The corruption that [`scrub`](Wal::scrub) has found and that has not been repaired or trimmed,
-    /// in LSN order.
-    pub fn damages(&self) -> Vec<Corruption> {
+    /// The corruption that [`scrub`](Wal::scrub) has found and that has not been repaired or
+    /// trimmed, in LSN order.
+    pub fn corruptions(&self) -> Vec<Corruption> {
         let first = self.first();
         self.shared.scrub_state().corruptions_from(first)
     }
@@ -399,18 +404,20 @@ impl Wal {
         repair::scrub::ScrubRange::at(&self.shared.lock().core, lsn).map(|range| range.end)
     }
 
-    /// Repairs corruption with `records` from another copy of the log, which start at the LSN `first`.
+    /// Repairs corruption with `records` from another copy of the log, which start at the LSN
+    /// `first`.
     ///
-    /// If the records touch a [`Corruption`], they must cover it and all others in the same segment.
-    /// Valid records are kept. The active segment is sealed first if the records reach into it, or if a
-    /// truncation is not durable yet.
+    /// If the records touch a [`Corruption`], they must cover it and all others in the same
+    /// segment. Valid records are kept. The active segment is sealed first if the records reach
+    /// into it, or if a truncation is not durable yet.
     ///
     /// # Errors
     ///
     /// - [`Error::Mismatch`] if the records differ from the originals. Nothing has changed.
     /// - [`Error::OutOfRange`] if they extend beyond the durable LSN or cover only part of the
     ///   corruption. Nothing has changed.
-    /// - [`Error::Full`], [`Error::Io`] or [`Error::Closed`]. Segments repaired so far stay repaired.
+    /// - [`Error::Full`], [`Error::Io`] or [`Error::Closed`]. Segments repaired so far stay
+    ///   repaired.
     pub fn repair(&self, first: Lsn, records: &[Record<'_>]) -> Result<Repaired> {
         repair::online::repair(&self.shared, first, records)
     }

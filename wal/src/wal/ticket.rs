@@ -16,7 +16,7 @@ use crate::{Lsn, Result, Wal};
 /// | options of the log | writer |
 /// |---|---|
 /// | default | a waiting thread, or one of two threads that start with the first poll |
-/// | with [`events`](crate::Options::events) | polling submits it, and the event loop calls [`Wal::pump`] |
+/// | with [`events`](crate::Options::events) | the event loop, with [`Wal::pump`] |
 /// | without [`background`](crate::Options::background) | the caller, with [`Wal::pump`] |
 ///
 /// The waker is called by the thread that completes the write, outside the log's lock.
@@ -25,7 +25,7 @@ use crate::{Lsn, Result, Wal};
 /// # use strandline_wal::{Options, Wal, disk::RealDisk};
 /// # let dir = std::env::temp_dir().join(format!("strandline-ticket-{}", std::process::id()));
 /// # let disk = std::sync::Arc::new(RealDisk::open(&dir, None)?);
-/// # let (wal, _) = Wal::open(disk, &dir, Options { segment_size: 1 << 20, ..Options::default() })?;
+/// # let (wal, _) = Wal::open(disk, &dir, Options::default())?;
 /// let ticket = wal.submit(&[b"one", b"two"])?; // does not wait for the disk
 /// assert_eq!(ticket.lsn().0, 2);
 /// ticket.wait()?; // both records are durable

@@ -19,8 +19,8 @@ pub(crate) enum Refused {
 pub(crate) enum Append<'a> {
     /// Small records that share a group with other appends. They are copied under the log's lock.
     Shared(Vec<FramedRecord<'a>>),
-    /// Records large enough for a group of their own, which is built before the lock is taken. It is
-    /// `None` once the log has accepted the group.
+    /// Records large enough for a group of their own, which is built before the lock is taken. It
+    /// is `None` once the log has accepted the group.
     Whole(Option<PendingGroup>),
 }
 

@@ -7,8 +7,8 @@ use crate::Lsn;
 use crate::disk::Buffer;
 use crate::format::group::Group;
 
-/// The memory for recent groups, in bytes. It holds a few of the largest groups, which is enough for
-/// a reader that runs after every sync.
+/// The memory for recent groups, in bytes. It holds a few of the largest groups, which is enough
+/// for a reader that runs after every sync.
 const RECENT_SIZE_MAX: usize = 4 << 20;
 /// Larger buffers go back to the allocator.
 const POOLED_BUFFER_SIZE_MAX: usize = 2 << 20;

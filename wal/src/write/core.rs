@@ -1,8 +1,8 @@
 //! The state machine of the log: which records are pending, in flight and durable.
 //!
 //! A driver takes writes from [`Core::next_write`], performs them in any order, possibly several at
-//! once, and reports each with [`Core::completed`]. The core decides when a group is sealed and where
-//! it goes.
+//! once, and reports each with [`Core::completed`]. The core decides when a group is sealed and
+//! where it goes.
 //!
 //! ```text
 //! append -> PendingGroups -> InFlightWrites -> durable prefix -> RecentGroups (for readers)
@@ -10,11 +10,11 @@
 //!
 //! A record is durable only when all groups up to its own are durable.
 //!
-//! **A failed write is never retried in place**, because a later fsync can succeed without writing the
-//! data. The core stops submitting and waits for the other writes in flight. It then writes every group
-//! from the failed one on into a new segment, from memory. The new header names the first of these
-//! groups, which invalidates whatever the failed writes left in the old segment. If a rewritten group
-//! fails too, the log is poisoned.
+//! **A failed write is never retried in place**, because a later fsync can succeed without writing
+//! the data. The core stops submitting and waits for the other writes in flight. It then writes
+//! every group from the failed one on into a new segment, from memory. The new header names the
+//! first of these groups, which invalidates whatever the failed writes left in the old segment. If
+//! a rewritten group fails too, the log is poisoned.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -274,8 +274,8 @@ impl Core {
         Ok(self.lsns.last)
     }
 
-    /// Whether an append of `len` bytes would be answered without waiting for a segment. If not, asks
-    /// the pool for one.
+    /// Whether an append of `len` bytes would be answered without waiting for a segment. If not,
+    /// asks the pool for one.
     pub(crate) fn reserve(&mut self, len: usize) -> bool {
         if !self.is_running() || self.pool.is_out_of_space() || self.pool.is_failing() {
             return true;
@@ -290,8 +290,8 @@ impl Core {
         }
     }
 
-    /// Asks the pool for what an append of `len` bytes lacks: `needed` more segments, or larger ones
-    /// if that is `None`.
+    /// Asks the pool for what an append of `len` bytes lacks: `needed` more segments, or larger
+    /// ones if that is `None`.
     fn refuse(&mut self, len: usize, needed: Option<usize>) -> Refused {
         // A batch that spans several segments is better served by larger ones, space permitting.
         if needed.is_none() || !self.pool.is_full() {
@@ -613,10 +613,10 @@ impl Core {
 
     /// The next write towards a marker, if the log is idle and needs one or is `closing`.
     ///
-    /// A marker is an empty group that records the durable LSN. It proves to recovery that the group
-    /// before it was durable. If the segment is full, the next segment's header serves the same
-    /// purpose. A tail hint may have to come first. The flag says whether the write is the marker
-    /// itself; if not, a closing log calls this again.
+    /// A marker is an empty group that records the durable LSN. It proves to recovery that the
+    /// group before it was durable. If the segment is full, the next segment's header serves the
+    /// same purpose. A tail hint may have to come first. The flag says whether the write is the
+    /// marker itself; if not, a closing log calls this again.
     pub(crate) fn marker(&mut self, closing: bool) -> Option<(DurableWrite, bool)> {
         let is_due = closing || self.lsns.recorded < self.lsns.durable;
         if !self.is_idle() || !is_due || !self.is_running() || self.fence.is_deferred {
@@ -674,7 +674,8 @@ impl Core {
         Ok(())
     }
 
-    /// Drops all records of an idle log and continues at `first`. Returns `None` if the pool is empty.
+    /// Drops all records of an idle log and continues at `first`. Returns `None` if the pool is
+    /// empty.
     ///
     /// Returns the write of the new header, and the old segments. The caller passes those to
     /// [`finish_reset`](Self::finish_reset) once the write is durable.
@@ -774,7 +775,8 @@ impl Core {
     /// Seals the active segment of a log that has been idle for a while, if that frees disk space.
     /// Returns the write of the next header.
     pub(crate) fn seal_to_free_space(&mut self) -> Option<DurableWrite> {
-        // A suspect tail is fenced only on request, and a pending resize would retire the new segment.
+        // A suspect tail is fenced only on request, and a pending resize would retire the new
+        // segment.
         let is_settled = !self.fence.is_needed && self.pool.next_size().is_none();
         let is_idle = self.is_idle() && self.pool.is_idle(self.now) && !self.is_closing;
         (is_settled && is_idle && self.is_worth_sealing()).then(|| self.seal_active())?

@@ -1,7 +1,8 @@
 //! Durable writes that have been handed to the driver.
 //!
-//! Writes complete in any order, but leave the queue in submission order. A group is therefore never
-//! acknowledged before its predecessors. A tail hint stays at the back, so no group waits for it.
+//! Writes complete in any order, but leave the queue in submission order. A group is therefore
+//! never acknowledged before its predecessors. A tail hint stays at the back, so no group waits for
+//! it.
 
 use std::collections::VecDeque;
 use std::time::Duration;

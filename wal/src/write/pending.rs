@@ -2,8 +2,9 @@
 //!
 //! Records are planned when they are appended, at their uncompressed size. The compressed size of a
 //! group is known only when it is submitted. The saved space goes straight back to the plan if the
-//! plan is still in the same segment. Otherwise the waiting groups are planned again just before the
-//! first of them would start a new segment. More space never increases the number of segments needed.
+//! plan is still in the same segment. Otherwise the waiting groups are planned again just before
+//! the first of them would start a new segment. More space never increases the number of segments
+//! needed.
 //!
 //! A group whose write failed keeps its size when it is rewritten. Everything that was in flight in
 //! one segment therefore fits into the reserve segment.

@@ -4,7 +4,8 @@
 //! It consists of a few numbers, and a batch is first tried on a copy.
 //!
 //! The plan never uses more of the active segment than an empty segment of the pool can hold. The
-//! active segment may be larger than that, but after a failed write its groups must fit the reserve.
+//! active segment may be larger than that, but after a failed write its groups must fit the
+//! reserve.
 
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN};
 

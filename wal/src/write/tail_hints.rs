@@ -1,24 +1,25 @@
 //! Decides when to write a [tail hint](crate::format::footer) into the active segment.
 //!
 //! A hint promises that no group ends beyond its scan limit, which bounds how much recovery reads.
-//! The first hint of a segment is written before or together with its first group. The next one is due
-//! one [interval](crate::Options::tail_hint_interval) before the groups reach the limit, and sets the
-//! limit two intervals ahead, or nine after a large group.
+//! The first hint of a segment is written before or together with its first group. The next one is
+//! due one [interval](crate::Options::tail_hint_interval) before the groups reach the limit, and
+//! sets the limit two intervals ahead, or nine after a large group.
 //!
-//! The background worker normally writes the hint. A commit that needs to pass the limit first writes
-//! the hint itself or waits for it. Closing the log writes a final hint that names the last group,
-//! because the last groups could otherwise be lost together with the marker that follows them.
+//! The background worker normally writes the hint. A commit that needs to pass the limit first
+//! writes the hint itself or waits for it. Closing the log writes a final hint that names the last
+//! group, because the last groups could otherwise be lost together with the marker that follows
+//! them.
 //!
-//! Invariant: once a hint may be on disk, no group that ends beyond its limit is submitted until the
-//! next hint is durable.
+//! Invariant: once a hint may be on disk, no group that ends beyond its limit is submitted until
+//! the next hint is durable.
 
 use crate::Lsn;
 use crate::format::footer::{Footer, can_index};
 use crate::format::frame::{BLOCK_LEN, GroupHeader};
 use crate::segments::LiveSegment;
 
-/// After a group of this size, hints are [`LARGE_GROUP_INTERVALS`] times further apart. One hint for
-/// every four writes of 1 MiB would cost 5% of the throughput.
+/// After a group of this size, hints are [`LARGE_GROUP_INTERVALS`] times further apart. One hint
+/// for every four writes of 1 MiB would cost 5% of the throughput.
 const LARGE_GROUP_LEN: u64 = 512 << 10;
 const LARGE_GROUP_INTERVALS: u64 = 8;
 
@@ -87,7 +88,8 @@ impl TailHints {
         self.last_group.is_some_and(|last| last.end() > self.named_end) && self.is_enabled(active)
     }
 
-    /// Builds the next hint, given that the next group will end at `end`, and marks it as in flight.
+    /// Builds the next hint, given that the next group will end at `end`, and marks it as in
+    /// flight.
     pub(super) fn begin(&mut self, active: &LiveSegment, end: u64) -> Footer {
         let is_large = self.last_group.is_some_and(|last| last.len_on_disk() >= LARGE_GROUP_LEN);
         let intervals = 1 + if is_large { LARGE_GROUP_INTERVALS } else { 1 };

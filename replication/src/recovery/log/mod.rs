@@ -244,7 +244,7 @@ impl LogRepair {
         }
         let scrub = core.db().log().scrub(self.scrub_budget)?;
         self.scrub_budget = 0;
-        if scrub.finished || !scrub.damages.is_empty() {
+        if scrub.finished || !scrub.corruptions.is_empty() {
             self.postponed.clear();
         } else if is_urgent {
             core.log().note_failed_read();
@@ -254,7 +254,7 @@ impl LogRepair {
 
     /// Chooses the next range to repair, preferring entries that the tables do not cover.
     fn next_corrupt_range(&self, core: &Core) -> Option<Fetch> {
-        let all = core.db().log().damages();
+        let all = core.db().log().corruptions();
         let (needed, mut flushed): (Vec<_>, Vec<_>) =
             all.iter().partition(|corruption| is_needed(core, corruption));
         if self.is_log_corrupt && !needed.is_empty() {
@@ -431,7 +431,7 @@ impl LogRepair {
         core.hard_state.save(HardState { recovery_status, was_rebuilt: true, ..state })?;
         self.current = None;
         let flushed = core.applier.flushed();
-        let all = core.db().log().damages();
+        let all = core.db().log().corruptions();
         let needed = all.iter().filter(|corruption| is_needed(core, corruption));
         let first_corrupt = needed.map(|corruption| corruption.first.0).min().unwrap_or(0);
         let last_valid = Index(first_corrupt.saturating_sub(1));
@@ -444,7 +444,7 @@ impl LogRepair {
     }
 
     fn restart_if_repaired(&self, core: &Core) -> Next {
-        let is_repaired = !core.db().log().damages().iter().any(|found| is_needed(core, found));
+        let is_repaired = !core.db().log().corruptions().iter().any(|found| is_needed(core, found));
         if self.is_log_corrupt && is_repaired { Next::RestartRaft } else { Next::Continue }
     }
 }
@@ -453,7 +453,7 @@ impl LogRepair {
 /// never commit that entry or any later one.
 fn is_blocked_leader(core: &Core, first: u64, end: u64) -> bool {
     let uncommitted = core.consensus.committed().0 + 1;
-    let lost = core.db().log().damages().into_iter().find(|corruption| {
+    let lost = core.db().log().corruptions().into_iter().find(|corruption| {
         corruption.first < corruption.end
             && corruption.end.0 > uncommitted
             && corruption.first.0 >= first

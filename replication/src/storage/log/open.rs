@@ -69,8 +69,8 @@ impl Log {
         let wal = self.db.log();
         while !wal.scrub(SCRUB_LEN)?.finished {}
         // A corrupt group without records has an empty range, so `end` may equal `next`.
-        let damages = wal.damages().into_iter().filter(|corruption| corruption.end.0 >= next);
-        let mut holes = damages.filter_map(|corruption| {
+        let corruptions = wal.corruptions().into_iter().filter(|corruption| corruption.end.0 >= next);
+        let mut holes = corruptions.filter_map(|corruption| {
             let end = wal.segment_end(corruption.first)?;
             Some((corruption.first.0, end.0.max(corruption.end.0)))
         });
@@ -96,7 +96,7 @@ impl Log {
             // A sole member cannot have received a snapshot.
             Err(_) if self.is_only_member()? => return Ok(()),
             // The repair will fetch this entry, and opening the log again will then compare it.
-            Err(_) if !wal.damages().is_empty() => {
+            Err(_) if !wal.corruptions().is_empty() => {
                 self.has_holes = flushed < wal.last().0;
                 return Ok(());
             }

@@ -49,7 +49,7 @@ fn corruption_at_rest_is_found_and_repaired() {
     corrupt_segment(&cluster, 2, 4);
     cluster.until("repaired", |cluster| repaired(cluster, 2) > 0);
     assert_eq!(cluster.replica(2).status().corrupt, 0);
-    assert!(cluster.replica(2).db().log().damages().is_empty());
+    assert!(cluster.replica(2).db().log().corruptions().is_empty());
     cluster.converge();
     // A restart reads the whole log again.
     cluster.reopen(2, true);

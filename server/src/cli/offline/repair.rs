@@ -143,7 +143,7 @@ fn repair(args: &RepairArgs) -> Result<Report> {
             + if args.without_peers { " --without-peers" } else { "" },
         salvage,
     };
-    for error in &report.salvage.damages {
+    for error in &report.salvage.corruptions {
         report.log_corruptions.push(Corruption::of(error.duplicate())?);
     }
     let consents = !is_short || args.lose_from.is_some_and(|from| from <= needed.0);
@@ -275,15 +275,15 @@ impl Report {
         }
         if let Some(peer) = &self.peer
             && (salvage.is_needed()
-                || salvage.unclear.is_some()
+                || salvage.blocked_reason.is_some()
                 || !self.other_corruptions.is_empty())
         {
             return format!(
                 "nothing was changed: {peer}; if no other node is left, use --without-peers"
             );
         }
-        if let Some(unclear) = &salvage.unclear {
-            return format!("nothing was changed: {unclear}");
+        if let Some(blocked_reason) = &salvage.blocked_reason {
+            return format!("nothing was changed: {blocked_reason}");
         }
         match (salvage.cut, salvage.is_needed()) {
             (Some(cut), _) => format!(
@@ -349,9 +349,9 @@ impl Report {
         }
         for (positions, words) in [
             (salvage.cut, "discarded: the corrupt entries and everything after them"),
-            (salvage.let_go, "trimmed: the tables hold them"),
+            (salvage.trimmed, "trimmed: the tables hold them"),
             (
-                salvage.doubtful,
+                salvage.uncertain,
                 "remain, but a later segment is missing: if the log was ever truncated there, they \
                  may be truncated entries",
             ),
@@ -361,10 +361,10 @@ impl Report {
                 text += &format!("{}: {words}\n", range(positions));
             }
         }
-        for path in &salvage.given_back {
+        for path in &salvage.restored {
             text += &format!("{}: its header, length or a marker is restored\n", path.display());
         }
-        for (from, to) in &salvage.aside {
+        for (from, to) in &salvage.backups {
             let tense = if salvage.is_applied { "is" } else { "would be" };
             text += &format!("{} {tense} kept as {}\n", from.display(), to.display());
         }
@@ -386,7 +386,7 @@ impl Report {
             }
             _ => Value::Null,
         };
-        let aside = salvage.aside.iter().map(|(from, to)| {
+        let aside = salvage.backups.iter().map(|(from, to)| {
             json!({"file": from.display().to_string(), "kept_as": to.display().to_string()})
         });
         json!({
@@ -398,10 +398,10 @@ impl Report {
             "suspect": all(&salvage.suspect),
             "unreadable": all(&salvage.unreadable),
             "discarded": one(salvage.cut),
-            "trimmed": one(salvage.let_go),
-            "uncertain": one(salvage.doubtful),
+            "trimmed": one(salvage.trimmed),
+            "uncertain": one(salvage.uncertain),
             "remains": one(salvage.remains),
-            "restored": salvage.given_back.iter().map(|path| path.display().to_string()).collect::<Vec<_>>(),
+            "restored": salvage.restored.iter().map(|path| path.display().to_string()).collect::<Vec<_>>(),
             "aside": aside.collect::<Vec<_>>(),
             "peer": self.peer,
             "needed": salvage.is_needed(),

@@ -186,7 +186,7 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
         report.first = found.first.0;
         report.last = found.last.0;
         report.tail = found.tail;
-        for error in found.damages {
+        for error in found.corruptions {
             report.log_corruptions.push(Corruption::of(error)?);
         }
     }

@@ -64,7 +64,7 @@ impl Files {
             };
             let (first, second) = (matches(one), matches(other));
             if first == second {
-                found.unclear = Some(format!(
+                found.blocked_reason = Some(format!(
                     "{} and {} claim to be the same segment: move one of them away",
                     one.0.path.display(),
                     other.0.path.display()
@@ -137,12 +137,12 @@ impl Files {
                 // moved away.
                 let blocks_recovery = is_duplicate || matches!(error, Some(Error::Io { .. }));
                 if blocks_recovery {
-                    found.damages.extend(error);
+                    found.corruptions.extend(error);
                     found.away.push(segment);
                 }
                 continue;
             }
-            found.damages.push(error.unwrap_or_else(|| Error::Corruption {
+            found.corruptions.push(error.unwrap_or_else(|| Error::Corruption {
                 path: segment.path.clone(),
                 offset: 0,
                 expected: format!("the header of a segment of sequence {sequence}"),
@@ -177,8 +177,9 @@ impl Files {
         if first.0 <= newest.trimmed.0 && sequence > newest.sequence {
             return None;
         }
-        // Segments differ in size, so an older file is believed unless its length is impossible. Records
-        // that were cut off from it still show as a hole. For the newest file nothing would show that.
+        // Segments differ in size, so an older file is believed unless its length is impossible.
+        // Records that were cut off from it still show as a hole. For the newest file nothing would
+        // show that.
         let is_plausible = segment.len >= SEGMENT_LEN_MIN && segment.len.is_multiple_of(BLOCK_LEN);
         let is_believed = is_plausible && sequence < newest.sequence;
         let len = if is_believed { segment.len } else { segment.len.max(newest.len) };

@@ -40,11 +40,11 @@ pub(crate) struct Check {
     /// Files that are not needed and that keep the log from opening.
     pub away: Vec<Segment>,
     /// All corruption that was found.
-    pub damages: Vec<Error>,
+    pub corruptions: Vec<Error>,
     /// The state of the end of the log.
     pub tail: Tail,
     /// Set if an operator must decide which files belong to the log, with the reason.
-    pub unclear: Option<String>,
+    pub blocked_reason: Option<String>,
     /// The last trimmed LSN.
     pub trimmed: Lsn,
     /// The number of valid groups with records.
@@ -111,9 +111,9 @@ pub(crate) fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<Check>> {
         holes: Vec::new(),
         unplaced: Vec::new(),
         away: Vec::new(),
-        damages: Vec::new(),
+        corruptions: Vec::new(),
         tail: Tail::Clean,
-        unclear: None,
+        blocked_reason: None,
         trimmed: Lsn(0),
         groups: 0,
         footers: 0,
@@ -123,7 +123,7 @@ pub(crate) fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<Check>> {
     };
     crate::format::segment::refuse_failover_directory(dir, &disk.list(dir)?)?;
     check_segments(disk, dir, &mut found)?;
-    let is_empty = found.parts.is_empty() && found.damages.is_empty();
+    let is_empty = found.parts.is_empty() && found.corruptions.is_empty();
     Ok((!is_empty).then_some(found))
 }
 
@@ -140,10 +140,10 @@ fn check_segments(disk: &dyn Disk, dir: &Path, found: &mut Check) -> Result<()> 
         files.headed.iter().find(|(_, other, _)| other.log_id != newest.log_id)
     {
         let (path, expected) = (segment.path.clone(), format!("log {:016x}", newest.log_id));
-        found.unclear =
+        found.blocked_reason =
             Some("the directory holds segments of two logs; move the foreign ones away".into());
         let other = format!("a segment of log {:016x}", other.log_id);
-        found.damages.push(Error::Foreign { path, expected, found: other });
+        found.corruptions.push(Error::Foreign { path, expected, found: other });
         return Ok(());
     }
     files.reject_stale_headers(newest, found);
@@ -170,7 +170,7 @@ impl Check {
             if !is_group {
                 continue;
             }
-            self.damages.push(match error {
+            self.corruptions.push(match error {
                 Some(error) => error.duplicate(),
                 None => Error::Corruption {
                     path: segment.path.clone(),
@@ -183,8 +183,8 @@ impl Check {
             });
             self.unplaced.push((0, segment.clone()));
         }
-        if !self.damages.is_empty() {
-            self.unclear = Some(
+        if !self.corruptions.is_empty() {
+            self.blocked_reason = Some(
                 "no segment header is left to identify the log; restore the whole directory from \
                  one backup, never single files"
                     .into(),
@@ -200,7 +200,7 @@ impl Check {
         while let Some((segment, header, was_rebuilt)) = rest.pop() {
             let is_cut = segment.len != header.len;
             if is_cut {
-                self.damages.push(Error::Corruption {
+                self.corruptions.push(Error::Corruption {
                     path: segment.path.clone(),
                     offset: segment.len.min(header.len),
                     expected: format!("a segment of {} bytes", header.len),
@@ -226,7 +226,7 @@ impl Check {
                 rest.retain(|one| one.1.sequence <= header.previous);
                 continue;
             }
-            self.damages.push(missing(segment, header, self.trimmed));
+            self.corruptions.push(missing(segment, header, self.trimmed));
             if rest.is_empty() {
                 let (first, chain) = (Lsn(self.trimmed.0 + 1), 0);
                 let end = header.first;
@@ -297,7 +297,7 @@ impl Check {
                 is_blocking: true,
                 is_certain: newer.is_some(),
             });
-            self.damages.extend(newer);
+            self.corruptions.extend(newer);
         }
         self.holes.sort_by_key(|hole| (hole.first, hole.end));
         Ok(())
@@ -324,7 +324,7 @@ impl Check {
                     self.count(&group);
                 }
                 Some(Step::Gap(gap)) => {
-                    self.damages.push(gap.error(&segment.path));
+                    self.corruptions.push(gap.error(&segment.path));
                     self.holes.push(Hole {
                         first: gap.first,
                         end: gap.end,
@@ -340,9 +340,10 @@ impl Check {
         for hole in self.holes.iter_mut().filter(|hole| hole.part == newest) {
             hole.is_certain = hole.first <= proven;
         }
-        if let Some(Error::Corruption { expected, .. }) = self.damages.last_mut() {
+        if let Some(Error::Corruption { expected, .. }) = self.corruptions.last_mut() {
             *expected += &format!(
-                "; the data at offset {offset} proves that all records up to position {proven} were durable"
+                "; the data at offset {offset} proves that all records up to position {proven} \
+                 were durable"
             );
         }
         let part = &mut self.parts[newest];
@@ -382,7 +383,7 @@ impl Check {
                     }
                     let is_blocking = gap.end == end && !is_followed;
                     is_whole &= gap.end < end;
-                    self.damages.push(gap.error(&segment.path));
+                    self.corruptions.push(gap.error(&segment.path));
                     let (first, end, chain) = (gap.first, gap.end, before.chain);
                     self.holes.push(Hole {
                         first,
@@ -403,7 +404,7 @@ impl Check {
             // Sealed segments are read through a memory map, which does not work with unreadable
             // blocks.
             part.needs_rewrite = true;
-            self.damages.push(Error::Corruption {
+            self.corruptions.push(Error::Corruption {
                 path: segment.path.clone(),
                 offset: 0,
                 expected: "readable blocks".into(),

@@ -57,7 +57,7 @@ impl Positions {
 #[non_exhaustive]
 pub struct Salvage {
     /// All corruption that was found.
-    pub damages: Vec<Error>,
+    pub corruptions: Vec<Error>,
     /// The state of the end of the log.
     pub tail: Tail,
     /// Needed records that are unreadable and were provably durable.
@@ -67,22 +67,22 @@ pub struct Salvage {
     /// The records that the salvage cuts off: the lost and suspect ones, and everything after them.
     pub cut: Option<Positions>,
     /// The records that are discarded from the start of the log because they are not needed.
-    pub let_go: Option<Positions>,
+    pub trimmed: Option<Positions>,
     /// Unreadable records that are not needed and are left in place. Another copy could still
     /// repair them.
     pub unreadable: Vec<Positions>,
     /// The surviving records just before a missing segment. If the log was ever truncated there, as
     /// a replica's log can be, they may be truncated records. Only the missing segment recorded
     /// that.
-    pub doubtful: Option<Positions>,
+    pub uncertain: Option<Positions>,
     /// The records that the log will hold afterwards, if any.
     pub remains: Option<Positions>,
     /// The files that will change or leave the log, each with the name of its backup copy.
-    pub aside: Vec<(PathBuf, PathBuf)>,
+    pub backups: Vec<(PathBuf, PathBuf)>,
     /// The files whose header, length or marker will be restored.
-    pub given_back: Vec<PathBuf>,
+    pub restored: Vec<PathBuf>,
     /// Set if an operator must intervene before anything can be done, with the reason.
-    pub unclear: Option<String>,
+    pub blocked_reason: Option<String>,
     /// Whether the plan has been carried out.
     pub is_applied: bool,
     steps: Steps,
@@ -108,16 +108,16 @@ impl Salvage {
     pub fn plan(disk: &dyn Disk, dir: &Path, needed: Lsn) -> Result<Salvage> {
         let mut salvage = Salvage::none();
         let Some(mut found) = check(disk, dir)? else { return Ok(salvage) };
-        salvage.damages = std::mem::take(&mut found.damages);
+        salvage.corruptions = std::mem::take(&mut found.corruptions);
         salvage.tail = found.tail.clone();
-        salvage.unclear = found.unclear.take();
-        if salvage.unclear.is_none() {
+        salvage.blocked_reason = found.blocked_reason.take();
+        if salvage.blocked_reason.is_none() {
             let needed = needed.max(found.trimmed.next());
             if !found.parts.is_empty() {
                 salvage.decide(&found, needed);
             }
             if !salvage.is_needed() {
-                salvage.aside.clear();
+                salvage.backups.clear();
             }
             salvage.name_backup_copies(disk, dir)?;
         }
@@ -145,11 +145,11 @@ impl Salvage {
         disk.sync_dir(dir)?;
         let mut salvage = Salvage::plan(disk, dir, needed)?;
         let consents = |cut: Positions| lose_from.is_some_and(|from| cut.first >= from);
-        let is_refused = salvage.unclear.is_some() || !salvage.cut.is_none_or(consents);
+        let is_refused = salvage.blocked_reason.is_some() || !salvage.cut.is_none_or(consents);
         if is_refused || !salvage.is_needed() {
             return Ok(salvage);
         }
-        for (from, to) in &salvage.aside {
+        for (from, to) in &salvage.backups {
             rewrite::copy(disk, dir, from, to)?;
         }
         for (from, to) in &salvage.steps.away {
@@ -179,24 +179,24 @@ impl Salvage {
     /// Keeps the findings but drops the plan, because an operator must intervene for this `reason`.
     #[must_use]
     pub fn refused(self, reason: String) -> Salvage {
-        let Salvage { damages, tail, .. } = self;
-        Salvage { damages, tail, unclear: Some(reason), ..Salvage::none() }
+        let Salvage { corruptions, tail, .. } = self;
+        Salvage { corruptions, tail, blocked_reason: Some(reason), ..Salvage::none() }
     }
 
     fn none() -> Self {
         Self {
-            damages: Vec::new(),
+            corruptions: Vec::new(),
             tail: Tail::Clean,
             lost: Vec::new(),
             suspect: Vec::new(),
             cut: None,
-            let_go: None,
+            trimmed: None,
             unreadable: Vec::new(),
-            doubtful: None,
+            uncertain: None,
             remains: None,
-            aside: Vec::new(),
-            given_back: Vec::new(),
-            unclear: None,
+            backups: Vec::new(),
+            restored: Vec::new(),
+            blocked_reason: None,
             is_applied: false,
             steps: Steps::default(),
         }
@@ -248,7 +248,7 @@ impl Salvage {
             });
             self.keep_copy(&part.segment);
             if part.needs_rewrite || has_marker {
-                self.given_back.push(part.segment.path.clone());
+                self.restored.push(part.segment.path.clone());
             }
         } else if Some(at) == extent.base && extent.is_new() && extent.end < part.end {
             // The records after the cut will be overwritten when the segment is recycled.
@@ -257,7 +257,7 @@ impl Salvage {
     }
 
     fn keep_copy(&mut self, segment: &Segment) {
-        self.aside.push((segment.path.clone(), PathBuf::new()));
+        self.backups.push((segment.path.clone(), PathBuf::new()));
     }
 
     /// Fills in the ranges that describe the outcome of the plan.
@@ -284,11 +284,11 @@ impl Salvage {
             if let Some(base) = extent.base.filter(|base| {
                 (hole.is_blocking && base + 1 < found.parts.len()) || !found.unplaced.is_empty()
             }) {
-                self.doubtful = range(found.parts[base].header.first.max(trimmed.next()), end);
+                self.uncertain = range(found.parts[base].header.first.max(trimmed.next()), end);
             }
         }
         if trimmed > found.trimmed {
-            self.let_go = range(found.trimmed.next(), trimmed.next());
+            self.trimmed = range(found.trimmed.next(), trimmed.next());
         }
         self.remains = range(found.parts[0].header.first.max(trimmed.next()), end);
     }
@@ -296,7 +296,7 @@ impl Salvage {
     /// Chooses an unused name for each backup copy.
     fn name_backup_copies(&mut self, disk: &dyn Disk, dir: &Path) -> Result<()> {
         let names = disk.list(dir)?;
-        for (from, to) in self.aside.iter_mut().chain(&mut self.steps.away) {
+        for (from, to) in self.backups.iter_mut().chain(&mut self.steps.away) {
             let free = (1_u64..)
                 .map(|number| from.with_extension(format!("{ASIDE}-{number}")))
                 .find(|path| names.iter().all(|name| path.file_name() != Some(name.as_ref())));

@@ -12,7 +12,7 @@
 //! decide. A worse candidate usually costs only one window.
 //!
 //! ```text
-//! depth 2 | 4  2  4  2  4 | won three times: 4  4  4 | 8 | lost: 4  4  4  4 ... (the pause doubles)
+//! depth 2 | 4  2  4  2  4 | won three times: 4  4  4 | 8 | lost: 4  4  4  4 ... (longer pause)
 //! ```
 //!
 //! The same test decides whether waiting threads yield before they park. With many writers and

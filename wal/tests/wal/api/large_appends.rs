@@ -79,7 +79,7 @@ fn large_and_small_appends_keep_their_order() {
     let wal = open(&disk.mount());
     assert_eq!(all(&wal), expected);
     let verified = strandline_wal::verify(&*disk.mount(), Path::new(DIR)).unwrap();
-    assert!(verified.damages.is_empty(), "{:?}", verified.damages);
+    assert!(verified.corruptions.is_empty(), "{:?}", verified.corruptions);
 }
 
 /// A large append starts its own group, and small records may still join that group.

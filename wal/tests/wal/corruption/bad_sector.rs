@@ -143,9 +143,9 @@ fn a_bad_sector_is_found_by_a_scrub_and_repaired() {
     let mut reader = wal.reader(Lsn(bad));
     check_named(&reader.next_records().err().unwrap(), path, *start);
     while !wal.scrub(1 << 20).unwrap().finished {}
-    let damages = wal.damages();
-    assert_eq!(damages.len(), 1, "{damages:?}");
-    assert_eq!((damages[0].first, damages[0].end), (Lsn(bad), Lsn(bad + 1)));
+    let corruptions = wal.corruptions();
+    assert_eq!(corruptions.len(), 1, "{corruptions:?}");
+    assert_eq!((corruptions[0].first, corruptions[0].end), (Lsn(bad), Lsn(bad + 1)));
     let record = Record { kind: Kind::ENTRY, payload: &payload(bad) };
     wal.repair(Lsn(bad), &[record]).unwrap();
     assert_eq!(reader.next_records().unwrap().unwrap().first(), Lsn(bad), "the reader continues");

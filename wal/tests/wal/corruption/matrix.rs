@@ -158,7 +158,7 @@ fn check_repaired(log: &Log, disk: &Arc<SimulatedDisk>, what: &str) {
     });
     assert_eq!(recovery.tail != Tail::Clean, is_cut, "{what}: {recovery:?}");
     while !wal.scrub(1 << 20).unwrap().finished {}
-    assert!(!wal.damages().is_empty(), "{what}: nothing is corrupt");
+    assert!(!wal.corruptions().is_empty(), "{what}: nothing is corrupt");
     let record = |payload| Record { kind: Kind::ENTRY, payload };
     let records = log.records.range(wal.first().0..=last).map(|(_, payload)| record(payload));
     let records: Vec<Record<'_>> = records.collect();

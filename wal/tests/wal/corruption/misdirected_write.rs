@@ -118,7 +118,7 @@ fn a_misdirected_first_header_is_detected() {
     drop(wal);
     let opened = Wal::open(disk.mount(), Path::new(DIR), options()).map(|(_, recovery)| recovery);
     assert!(matches!(opened, Err(Error::Corruption { .. })), "{opened:?}");
-    assert_eq!(verify(&*disk, Path::new(DIR)).unwrap().damages.len(), 1);
+    assert_eq!(verify(&*disk, Path::new(DIR)).unwrap().corruptions.len(), 1);
 }
 
 /// Regression test: the header of a new segment was written to another file. That file became the

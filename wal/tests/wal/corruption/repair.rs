@@ -59,14 +59,14 @@ fn is_intact(wal: &Wal) -> bool {
 
 /// Runs one complete scrub in small steps.
 fn scrub(wal: &Wal) -> Vec<Corruption> {
-    let mut damages = Vec::new();
+    let mut corruptions = Vec::new();
     loop {
         let step = wal.scrub(3 * BLOCK).unwrap();
         // A step may exceed its budget by one group or one gap.
         assert!(step.bytes < 12 * BLOCK, "a step is bounded: {step:?}");
-        damages.extend(step.damages);
+        corruptions.extend(step.corruptions);
         if step.finished {
-            return damages;
+            return corruptions;
         }
     }
 }
@@ -118,18 +118,18 @@ fn corruption_is_found_and_repaired_and_the_records_are_verified() {
         let wal = written(&disk);
         let (path, offset) = locate(&disk, lsn);
         disk.flip_bit(&path, offset * 8 + bit);
-        let damages = scrub(&wal);
-        assert_eq!(damages.len(), 1, "bit {bit}: {damages:?}");
-        assert_eq!((damages[0].first, damages[0].end), (Lsn(first), Lsn(end)), "bit {bit}");
-        assert_eq!(damages[0].path, path);
-        assert_eq!(wal.damages(), damages);
+        let corruptions = scrub(&wal);
+        assert_eq!(corruptions.len(), 1, "bit {bit}: {corruptions:?}");
+        assert_eq!((corruptions[0].first, corruptions[0].end), (Lsn(first), Lsn(end)), "bit {bit}");
+        assert_eq!(corruptions[0].path, path);
+        assert_eq!(wal.corruptions(), corruptions);
         // A marker holds no records, and the offsets of the later groups are known.
         assert_eq!(is_intact(&wal), first == end, "bit {bit}");
         let done = repair(&wal, Lsn(first), Lsn(end)).unwrap();
         assert_eq!((done.records, done.proven), (end - first, end - first), "bit {bit}");
         assert!(is_intact(&wal), "bit {bit}");
         assert_eq!(scrub(&wal), vec![]);
-        assert_eq!(wal.damages(), vec![]);
+        assert_eq!(wal.corruptions(), vec![]);
         disk.set_survival(Survival::NOTHING);
         disk.power_cut();
         drop(wal);
@@ -165,8 +165,8 @@ fn corruption_in_the_active_segment_is_repaired_too() {
         let last = wal.last().0;
         let (path, offset) = locate(&disk, last);
         disk.flip_bit(&path, offset * 8 + 800);
-        let damages = scrub(&wal);
-        assert_eq!((damages[0].first, damages[0].end), (Lsn(last), Lsn(last + 1)));
+        let corruptions = scrub(&wal);
+        assert_eq!((corruptions[0].first, corruptions[0].end), (Lsn(last), Lsn(last + 1)));
         assert!(matches!(repair(&wal, Lsn(last), Lsn(last + 2)), Err(Error::OutOfRange { .. })));
         if is_full {
             disk.set_full(true);
@@ -195,8 +195,8 @@ fn consecutive_lost_groups_are_repaired_without_verification() {
     let wal = written(&disk);
     let (path, offset) = locate(&disk, 10);
     disk.corrupt(&path, offset, &[0xff; 4 * 4096]);
-    let damages = scrub(&wal);
-    assert_eq!((damages[0].first, damages[0].end), (Lsn(10), Lsn(12)));
+    let corruptions = scrub(&wal);
+    assert_eq!((corruptions[0].first, corruptions[0].end), (Lsn(10), Lsn(12)));
     assert!(matches!(repair(&wal, Lsn(10), Lsn(11)), Err(Error::OutOfRange { .. })));
     let done = repair(&wal, Lsn(9), Lsn(13)).unwrap();
     assert_eq!((done.places, done.records, done.proven), (1, 2, 0));
@@ -223,8 +223,8 @@ fn a_repair_leaves_corruption_in_other_segments() {
     assert!(matches!(refused, Error::OutOfRange { .. }), "{refused}");
     let done = repair(&wal, Lsn(end.0 - 3), end).unwrap();
     assert_eq!((done.places, done.records), (2, 2));
-    let damages = scrub(&wal);
-    assert_eq!((damages.len(), damages[0].first), (1, end), "{damages:?}");
+    let corruptions = scrub(&wal);
+    assert_eq!((corruptions.len(), corruptions[0].first), (1, end), "{corruptions:?}");
     assert_eq!(repair(&wal, end, end.next()).unwrap().places, 1);
     assert!(is_intact(&wal));
 }
@@ -261,8 +261,8 @@ fn offered_records_must_match_the_valid_ones() {
         let (path, offset) = locate(&disk, lsn);
         disk.corrupt(&path, offset, &[0xff; 100]);
     }
-    let damages = scrub(&wal);
-    assert_eq!((damages[0].first, damages[1].end), (Lsn(10), Lsn(15)));
+    let corruptions = scrub(&wal);
+    assert_eq!((corruptions[0].first, corruptions[1].end), (Lsn(10), Lsn(15)));
     let before: Vec<_> = disk.files().iter().map(|f| disk.visible_content(&f.path)).collect();
     let payloads: Vec<_> = (9..16).map(payload).collect();
     for (other, kind) in [(9, Kind::ENTRY), (12, Kind::ENTRY), (15, Kind::ENTRY), (12, Kind::EDIT)]
@@ -361,7 +361,7 @@ fn records_appended_after_corruption_are_valid() {
     let last = wal.last();
     let (path, offset) = locate(&disk, last.0);
     disk.flip_bit(&path, (offset + 6) * 8);
-    while wal.damages().is_empty() {
+    while wal.corruptions().is_empty() {
         wal.scrub(1).unwrap();
     }
     for lsn in last.0 + 1..last.0 + 6 {
@@ -369,8 +369,8 @@ fn records_appended_after_corruption_are_valid() {
         wal.wait(lsn).unwrap();
     }
     (0..3).for_each(|_| drop(scrub(&wal)));
-    let damages = wal.damages();
-    assert!(damages.iter().all(|corruption| corruption.end <= last.next()), "{damages:?}");
+    let corruptions = wal.corruptions();
+    assert!(corruptions.iter().all(|corruption| corruption.end <= last.next()), "{corruptions:?}");
 }
 
 /// Regression test: corruption in truncated records was still reported, so a repaired replica still
@@ -391,7 +391,7 @@ fn corruption_in_dropped_records_is_forgotten() {
         while wal.last() < corruption.end {
             wal.wait(wal.append(&payload(wal.last().0 + 1)).unwrap()).unwrap();
         }
-        assert_eq!(wal.damages(), []);
+        assert_eq!(wal.corruptions(), []);
     }
 }
 

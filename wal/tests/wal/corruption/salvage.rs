@@ -58,14 +58,14 @@ fn repair(log: &Log, disk: &Arc<SimulatedDisk>, needed: u64, what: &str) -> Opti
     };
     if let Some(error) = &refused {
         assert!(
-            !plan.damages.is_empty(),
+            !plan.corruptions.is_empty(),
             "{what}: the log does not open ({error}), but the plan is empty"
         );
-        assert!(plan.is_needed() || plan.unclear.is_some(), "{what}: {error}: {plan:?}");
+        assert!(plan.is_needed() || plan.blocked_reason.is_some(), "{what}: {error}: {plan:?}");
     }
     let verified = verify(&**disk, Path::new(DIR)).unwrap();
-    assert_eq!(verified.damages.len(), plan.damages.len(), "{what}");
-    if plan.unclear.is_some() {
+    assert_eq!(verified.corruptions.len(), plan.corruptions.len(), "{what}");
+    if plan.blocked_reason.is_some() {
         return None;
     }
     if plan.cut.is_some() {
@@ -81,7 +81,7 @@ fn repair(log: &Log, disk: &Arc<SimulatedDisk>, needed: u64, what: &str) -> Opti
     disk.power_cut();
     check(log, disk, needed, &plan, what);
     let after = contents(disk);
-    for (from, to) in &done.aside {
+    for (from, to) in &done.backups {
         let (kept, was) = (&after[to], &before[from]);
         assert!(kept.len() == was.len(), "{what}: {} is not kept", from.display());
     }
@@ -97,8 +97,8 @@ fn check(log: &Log, disk: &Arc<SimulatedDisk>, needed: u64, plan: &Salvage, what
     wal.wait(lsn).unwrap();
     wal.close().unwrap();
     let again = verify(&**disk, Path::new(DIR)).unwrap();
-    let is_known = !plan.unreadable.is_empty() || again.damages.is_empty() || !plan.is_needed();
-    assert!(is_known, "{what}: {:?}\n{plan:#?}", again.damages);
+    let is_known = !plan.unreadable.is_empty() || again.corruptions.is_empty() || !plan.is_needed();
+    assert!(is_known, "{what}: {:?}\n{plan:#?}", again.corruptions);
 }
 
 fn opened_as_planned(
@@ -112,7 +112,7 @@ fn opened_as_planned(
     let (wal, _) = opened.unwrap_or_else(|error| panic!("{what}: {error}\n{plan:#?}"));
     let found = readable(&wal);
     for (lsn, payload) in &found {
-        if plan.doubtful.is_some_and(|range| is_in(&[range], *lsn))
+        if plan.uncertain.is_some_and(|range| is_in(&[range], *lsn))
             && *payload == small_payload(*lsn, 1)
         {
             continue;
@@ -121,7 +121,7 @@ fn opened_as_planned(
     }
     for lsn in log.records.keys().filter(|lsn| !found.contains_key(lsn)) {
         let is_named = plan.cut.is_some_and(|cut| *lsn >= cut.first.0)
-            || plan.let_go.is_some_and(|range| is_in(&[range], *lsn))
+            || plan.trimmed.is_some_and(|range| is_in(&[range], *lsn))
             || is_in(&plan.unreadable, *lsn)
             // A log that opens without a salvage is covered by the corruption matrix.
             || (!plan.is_needed() && Some(*lsn) >= log.unproven && log.unproven.is_some());

@@ -60,7 +60,7 @@ fn compressed_groups_are_readable_with_either_setting() {
         wal.close().unwrap();
     }
     let found = verify(&*disk, Path::new(DIR)).unwrap();
-    assert!(found.damages.is_empty() && found.tail == Tail::Clean, "{found:?}");
+    assert!(found.corruptions.is_empty() && found.tail == Tail::Clean, "{found:?}");
     assert_eq!(found.groups, 90);
     let (path, ..) = group_of(&disk, 5);
     let text = inspect_segment(&*disk, &path).unwrap();
@@ -183,14 +183,17 @@ fn corruption_is_found_and_repaired_and_wrong_records_are_refused() {
         let (path, offset, group) = group_of(&disk, 20);
         assert!(group.is_compressed());
         disk.flip_bit(&path, (offset + at) * 8);
-        let mut damages = Vec::new();
+        let mut corruptions = Vec::new();
         let mut is_finished = false;
         while !is_finished {
             let step = wal.scrub(1 << 20).unwrap();
-            damages.extend(step.damages);
+            corruptions.extend(step.corruptions);
             is_finished = step.finished;
         }
-        assert_eq!((damages.len(), damages[0].first, damages[0].end), (1, Lsn(20), Lsn(21)));
+        assert_eq!(
+            (corruptions.len(), corruptions[0].first, corruptions[0].end),
+            (1, Lsn(20), Lsn(21))
+        );
         assert!(matches!(read(&wal, Lsn(20)), Err(Error::Corruption { .. })), "byte {at}");
         let other = repair(&open_copy(&disk), 20, &payload(21));
         assert_eq!(
@@ -205,7 +208,7 @@ fn corruption_is_found_and_repaired_and_wrong_records_are_refused() {
         let (_, _, group) = group_of(&disk, 20);
         assert!(group.is_compressed(), "the repaired group must fit in the same space");
         wal.close().unwrap();
-        assert!(verify(&*disk, Path::new(DIR)).unwrap().damages.is_empty());
+        assert!(verify(&*disk, Path::new(DIR)).unwrap().corruptions.is_empty());
     }
 }
 

@@ -172,7 +172,7 @@ fn corrupt_footers_are_ignored() {
             corrupt.corrupt(path, SEGMENT - BLOCK, &content);
         }
         let found = verify(&*corrupt, Path::new(DIR)).unwrap();
-        assert!(found.damages.is_empty(), "{:?}", found.damages);
+        assert!(found.corruptions.is_empty(), "{:?}", found.corruptions);
         assert_eq!(found.footers, 1);
         let wal = open(&corrupt).unwrap();
         assert_eq!(read(&wal, 1).unwrap(), RECORDS);
@@ -209,7 +209,7 @@ fn a_forged_footer_is_detected() {
             forged.corrupt(path, SEGMENT - BLOCK, &footer);
         }
         let found = verify(&*forged, Path::new(DIR)).unwrap();
-        assert_eq!((found.footers, found.damages.len()), (0, 0));
+        assert_eq!((found.footers, found.corruptions.len()), (0, 0));
         let wal = open(&forged).unwrap();
         let missed = (1..=RECORDS).step_by(extent(7, 1)).find(|lsn| !read_one(&wal, *lsn));
         assert_eq!(missed, None, "{shift_of_position} positions, {shift_of_block} blocks");
@@ -259,7 +259,7 @@ fn a_truncation_overrides_the_footer() {
     wal.prepare(true).unwrap();
     wal.close().unwrap();
     let found = verify(&*disk, Path::new(DIR)).unwrap();
-    assert_eq!((found.segments, found.footers, found.damages.len()), (3, 2, 0));
+    assert_eq!((found.segments, found.footers, found.corruptions.len()), (3, 2, 0));
     let wal = open(&disk).unwrap();
     assert_eq!(wal.last(), Lsn(last + 50));
     assert!((1..=last + 50).all(|lsn| read_one(&wal, lsn)));
@@ -273,7 +273,7 @@ fn a_repaired_segment_gets_a_new_footer() {
     disk.flip_bit(&oldest, (8 * BLOCK + 100) * 8);
     let wal = open(&disk).unwrap();
     while !wal.scrub(SEGMENT).unwrap().finished {}
-    let corruption = wal.damages()[0].clone();
+    let corruption = wal.corruptions()[0].clone();
     let payloads: Vec<_> = (corruption.first.0..corruption.end.0).map(payload).collect();
     let kind = strandline_wal::record::Kind::ENTRY;
     let records: Vec<_> =
@@ -282,7 +282,7 @@ fn a_repaired_segment_gets_a_new_footer() {
     let end = end_of_oldest(&wal);
     wal.close().unwrap();
     let found = verify(&*disk, Path::new(DIR)).unwrap();
-    assert_eq!((found.segments - found.footers, found.damages.len()), (1, 0));
+    assert_eq!((found.segments - found.footers, found.corruptions.len()), (1, 0));
     disk.flip_bit(&oldest, (BLOCK + 100) * 8);
     let wal = open(&disk).unwrap();
     assert!(read_one(&wal, end - 1), "the reader seeks with the footer");
@@ -358,7 +358,7 @@ fn the_previous_footer_reveals_a_lost_newest_segment() {
         let after: Vec<_> = segments(&disk).iter().map(|path| footer(&disk, path)).collect();
         assert_eq!(after, before, "the footers are not changed");
         let found = verify(&*disk, Path::new(DIR)).unwrap();
-        assert_eq!(found.damages.len(), 1);
+        assert_eq!(found.corruptions.len(), 1);
         // This also holds if the caller needs only LSNs beyond the remaining log.
         for needed in [Lsn(1), found.last, found.last.next(), Lsn(RECORDS), Lsn(2 * RECORDS)] {
             let disk = disk.fork(1);
@@ -383,7 +383,7 @@ fn a_footer_waits_for_a_header_that_failed() {
     disk.set_survival(Survival::NOTHING);
     let wal = open(&disk).unwrap();
     while !wal.scrub(SEGMENT).unwrap().finished {}
-    let corruption = wal.damages()[0].clone();
+    let corruption = wal.corruptions()[0].clone();
     let repair = |first: u64, end: u64| {
         let payloads: Vec<_> = (first..end).map(payload).collect();
         let kind = Kind::ENTRY;

@@ -240,7 +240,7 @@ fn assert_dump_matches(dir: &str) {
     let expected = std::fs::read_to_string(Path::new(dir).join(DUMP)).unwrap();
     assert_eq!(described(&disk), expected);
     let found = strandline_wal::verify(&*disk, Path::new(DIR)).unwrap();
-    assert!(found.damages.is_empty(), "{:?}", found.damages);
+    assert!(found.corruptions.is_empty(), "{:?}", found.corruptions);
 }
 
 #[test]

@@ -79,7 +79,7 @@ fn large_records_are_read_back() {
         let wal = open(&disk, compress);
         assert_eq!(read(&wal, 1).unwrap(), [1, 2, 3, 4]);
         assert_eq!(read(&wal, 3).unwrap(), [3, 4]);
-        assert_eq!(verify(&*disk, Path::new(DIR)).unwrap().damages.len(), 0);
+        assert_eq!(verify(&*disk, Path::new(DIR)).unwrap().corruptions.len(), 0);
     }
 }
 
@@ -109,8 +109,8 @@ fn verify_says_which_part_of_which_record_is_corrupt() {
         let disk = disk.fork(1);
         disk.flip_bit(&first(), u64::try_from(8 * at + at % 8).unwrap());
         let found = verify(&*disk, Path::new(DIR)).unwrap();
-        let [Error::Corruption { offset, expected, found, .. }] = &found.damages[..] else {
-            panic!("byte {at}: {:?}", found.damages);
+        let [Error::Corruption { offset, expected, found, .. }] = &found.corruptions[..] else {
+            panic!("byte {at}: {:?}", found.corruptions);
         };
         assert_eq!(*offset, u64::try_from(GROUP).unwrap(), "byte {at}");
         assert!(expected.contains("positions 2 to 3"), "byte {at}: {expected}");
@@ -129,7 +129,7 @@ fn verify_says_which_part_of_which_record_is_corrupt() {
         let at = PAYLOAD + number * PART_LEN + 77;
         disk.flip_bit(&first(), u64::try_from(8 * at).unwrap());
     }
-    let found = verify(&*disk, Path::new(DIR)).unwrap().damages[0].to_string();
+    let found = verify(&*disk, Path::new(DIR)).unwrap().corruptions[0].to_string();
     assert!(found.contains("part 1 of 5") && found.contains("2 others of its parts"), "{found}");
 }
 
@@ -142,8 +142,8 @@ fn an_open_log_finds_the_part_and_is_repaired() {
         let wal = open(&disk, compress);
         disk.flip_bit(&first(), u64::try_from(8 * (PAYLOAD + 2 * PART_LEN + 5)).unwrap());
         let step = wal.scrub(8 << 20).unwrap();
-        assert_eq!(step.damages.len(), 1, "{step:?}");
-        let corruption = &step.damages[0];
+        assert_eq!(step.corruptions.len(), 1, "{step:?}");
+        let corruption = &step.corruptions[0];
         assert_eq!((corruption.first, corruption.end), (Lsn(2), Lsn(4)));
         // Compressed groups are not divided into parts.
         assert_eq!(corruption.found.contains("part 2 of 5"), !compress, "{}", corruption.found);

@@ -134,7 +134,7 @@ fn corruption_is_detected_before_and_after_the_hint() {
             assert!(matches!(opened.unwrap().1.tail, Tail::Suspect { first: Lsn(300), .. }));
             continue;
         }
-        assert_eq!(verified.damages.len(), 1, "group {number}");
+        assert_eq!(verified.corruptions.len(), 1, "group {number}");
         if at >= offset {
             assert!(matches!(opened, Err(Error::Corruption { .. })), "group {number}");
             continue;
@@ -445,7 +445,7 @@ fn a_zeroed_end_of_a_closed_log_is_detected() {
             let last = count * run + (run - 1);
             let path = Path::new(DIR).join("0000000000000001.segment");
             corrupt.corrupt(&path, last * BLOCK, &[0; 3 * 4096]);
-            assert_eq!(verify(&*corrupt, Path::new(DIR)).unwrap().damages.len(), 1);
+            assert_eq!(verify(&*corrupt, Path::new(DIR)).unwrap().corruptions.len(), 1);
             let opened = open(&corrupt).map(|(_, recovery)| recovery);
             assert!(matches!(opened, Err(Error::Corruption { .. })), "{count}: {opened:?}");
         }
