@@ -1,4 +1,4 @@
-//! A node outside of a cluster: a primary, or the backup of one. See [`crate::replicaof`].
+//! The replication commands of a standalone server. See [`crate::replicaof`].
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -22,7 +22,7 @@ fn text(args: Args<'_>, at: usize) -> String {
     String::from_utf8_lossy(args.get(at).unwrap_or_default()).into_owned()
 }
 
-/// What `REPLICAOF NO ONE` or `REPLICAOF host port [DISCARD]` wishes.
+/// Parses `REPLICAOF NO ONE` or `REPLICAOF host port [DISCARD]`.
 pub(super) fn parse_role_change(args: Args<'_>) -> std::result::Result<RoleChange, CommandError> {
     if args.is(1, "no") && args.is(2, "one") && args.len() == 3 {
         return Ok(RoleChange::Lead);
@@ -35,8 +35,8 @@ pub(super) fn parse_role_change(args: Args<'_>) -> std::result::Result<RoleChang
     Ok(RoleChange::Follow { target, may_discard: args.len() == 4 })
 }
 
-/// `FOLLOW HELLO version run-id`, `FOLLOW FROM version node port index timeline` and `FOLLOW COPY version node`:
-/// what a backup says to its primary. See `docs/format/feed.md`.
+/// `FOLLOW HELLO | FROM | COPY`, which a replica sends to its primary. See
+/// `docs/format/replication-stream.md`.
 pub(super) fn follow(
     connection: &mut Context<'_>,
     args: Args<'_>,
@@ -45,7 +45,7 @@ pub(super) fn follow(
     let server = connection.server;
     if !server.store.is_standalone() {
         return Err(CommandError::other(
-            "ERR this node is one of a cluster, which has no replicas outside of it: add a node to it \
+            "ERR a cluster node cannot have REPLICAOF replicas; add a node to the cluster \
              instead",
         )
         .into());
@@ -53,7 +53,8 @@ pub(super) fn follow(
     let version = text(args, 2);
     if version != frame::VERSION.to_string() {
         let known = frame::VERSION;
-        let text = format!("ERR version {version} of FOLLOW is not known here, {known} is");
+        let text =
+            format!("ERR version {version} of FOLLOW is not supported; this server uses {known}");
         return Err(CommandError::Other(text.into()).into());
     }
     if args.is(1, "hello") && args.len() == 4 {
@@ -62,7 +63,8 @@ pub(super) fn follow(
         path.extend(server.store.replication().path());
         path.truncate(PATH_LEN_MAX);
         let (first, last) = (db.log().first(), db.durable());
-        // Also the timeline of one that has written nothing yet: the leave to discard goes by it.
+        // Include the timeline of a primary that has written nothing yet, because `DISCARD` refers
+        // to it.
         let known = last.max(Index(1));
         let history = server.store.replication().history().until(known).to_text();
         reply.bulk(
@@ -90,18 +92,18 @@ pub(super) fn follow(
         return Ok(Next::Stream(Request::FullSync { node }));
     }
     Err(CommandError::other(
-        "ERR FOLLOW is what replicas say; type REPLICAOF host port on the replica",
+        "ERR FOLLOW is an internal command; run REPLICAOF host port on the replica",
     )
     .into())
 }
 
-/// The longest chain of backups whose members know each other.
+/// Cycles are detected in chains of up to this many replicas.
 const PATH_LEN_MAX: usize = 16;
 
-/// How long a backup may take to catch up, unless `FAILOVER` says otherwise.
+/// The default timeout of `FAILOVER`.
 const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
-/// What `FAILOVER [TO host port] [TIMEOUT ms]` says: to whom, and how long that may take.
+/// Parses `FAILOVER [TO host port] [TIMEOUT ms]`.
 pub(super) fn failover(
     args: Args<'_>,
 ) -> std::result::Result<(Option<Target>, Duration), CommandError> {
@@ -124,8 +126,8 @@ pub(super) fn failover(
                 at += 2;
             }
             _ if args.is(at, "force") => {
-                let text = "ERR FAILOVER FORCE is not here: it would discard_for acknowledged writes behind. On \
-                            the replica type REPLICAOF NO ONE";
+                let text = "ERR FAILOVER FORCE is not supported, because it could lose acknowledged writes. On \
+                            the replica, run REPLICAOF NO ONE";
                 return Err(CommandError::other(text));
             }
             _ => return Err(CommandError::Syntax),
@@ -179,7 +181,7 @@ fn seconds(time: Duration) -> u64 {
     time.as_secs()
 }
 
-/// The section `replication` of `INFO`.
+/// Writes the `replication` section of `INFO`.
 pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
     let (store, replication) = (&server.store, server.store.replication());
     let (applied, last) = (store.db().applied(), store.db().log().last());

@@ -1,8 +1,8 @@
-//! A session that has become a feed: entries go to a backup, acknowledgements come back.
+//! The primary's side of a replication stream: a client connection that sends entries and receives
+//! acknowledgements.
 //!
-//! What is durable is sent, in the order of the log, and nothing else: a backup never has what its
-//! primary may lose. The feed keeps nothing of its own: it reads the log, and while it waits for the
-//! backup to read, the log waits for it (see [`Replicas`](crate::replicaof::replicas::Replicas)).
+//! Only durable entries are sent, so a replica never has an entry that its primary could lose. The
+//! stream has no backlog buffer. It reads the log, which is retained for the [`Replicas`].
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,21 +21,22 @@ use strandline_node::clock;
 use strandline_redis::resp::Reply;
 use strandline_replication::FileOffer;
 
-/// How often a backup hears from its primary, at least.
+/// The longest interval between frames.
 const HEARTBEAT: Duration = Duration::from_secs(1);
-/// How often to look whether what was acknowledged from memory has come to the disk: nobody tells.
+/// How often to check whether entries acknowledged from memory have become durable. There is no
+/// notification for that.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// About how many bytes are read from the log before they are sent.
+/// About this many bytes are read from the log and sent at a time.
 const PIECE_LEN: usize = 1 << 20;
-/// How many bytes of a copy go at once.
+/// The size of one part of a checkpoint file.
 const PART_LEN: usize = 256 << 10;
-/// What a backup sends is small.
+/// The longest frame that is accepted from a replica.
 const INPUT_LEN_MAX: usize = 4096;
 
-/// Why a feed ends.
+/// Why a stream has ended.
 type Ended = Box<dyn std::error::Error>;
 
-/// Forgets the feed when it ends, however it ends.
+/// Marks the replica as disconnected when it is dropped.
 struct Registration<'a>(&'a Replicas, u64);
 
 impl Drop for Registration<'_> {
@@ -45,9 +46,9 @@ impl Drop for Registration<'_> {
 }
 
 impl Connection {
-    /// Replicas a backup until the connection ends.
+    /// Streams to a replica until the connection ends.
     pub(super) async fn stream_to_replica(&mut self, request: Request) {
-        // A feed holds up no stop, and is not idle in the sense of `timeout`.
+        // A stream does not delay a shutdown. Its acknowledgements keep `timeout` from closing it.
         self.slot.idle.set(true);
         let ended = match request {
             Request::Entries { node, port, from, timeline } => {
@@ -56,7 +57,7 @@ impl Connection {
             Request::FullSync { node } => self.stream_checkpoint(node).await,
         };
         if let Err(reason) = ended {
-            tracing::info!(client = %self.client.address, %reason, "a replica is not fed any more");
+            tracing::info!(client = %self.client.address, %reason, "stopped streaming to a replica");
         }
     }
 
@@ -88,7 +89,7 @@ impl Connection {
         replicas.begin(self.client.id, node, host, port, before, store.db().durable());
         let _registration = Registration(replicas, self.client.id);
         server.refresh_admission();
-        tracing::info!(client = %self.client.address, port, %from, "feeding a replica");
+        tracing::info!(client = %self.client.address, port, %from, "streaming to a replica");
         let client = self.client.clone();
         let heard = |durable| {
             client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
@@ -105,8 +106,8 @@ impl Connection {
         self.accept("FULLSYNC").await?;
         let server = self.server.clone();
         let db = server.store.db().clone();
-        // What is in no table comes only later, by the log, and the backup has nothing else meanwhile. A full disk takes no tables:
-        // then it has to do without.
+        // Flush first, so that the checkpoint is recent and the replica has less log to fetch
+        // afterwards. If the disk is full, the older checkpoint will do.
         let mut flushing = tokio::task::spawn_blocking(move || db.flush());
         while tokio::time::timeout(HEARTBEAT, &mut flushing).await.is_err() {
             let mut beat = Vec::new();
@@ -116,7 +117,7 @@ impl Connection {
         let checkpoint = checkpoint_for(&server.store, node);
         let index = checkpoint.index();
         let history = server.store.replication().history().until(index);
-        // A state that is in no table yet is all in the log.
+        // If nothing has been flushed, everything is still in the log.
         let files = if index > Index(0) { checkpoint.files() } else { Vec::new() };
         let lens: Vec<u64> = files.iter().map(|file| file.len).collect();
         let named = |file: strandline_engine::CheckpointFile| FileOffer {
@@ -127,35 +128,34 @@ impl Connection {
         let files = files.into_iter().map(named).collect();
         let mut bytes = Vec::new();
         Frame::FullSync { index, history, files }.encode(&mut bytes);
-        tracing::info!(client = %self.client.address, %index, "sending a copy of the whole state");
+        tracing::info!(client = %self.client.address, %index, "starting a full sync");
         let stalled = server.stall_timeout();
         for (file, len) in lens.into_iter().enumerate() {
             let mut offset = 0;
             while offset < len {
                 let rest = usize::try_from(len - offset).unwrap_or(usize::MAX);
                 let part = checkpoint.read(file, offset, rest.min(PART_LEN))?;
-                let part = part.ok_or("a file of the checkpoint is shorter than it says")?;
+                let part = part.ok_or("a checkpoint file is shorter than announced")?;
                 Frame::Part { file, offset, bytes: part }.encode(&mut bytes);
                 offset += u64::try_from(part.len())?;
                 if bytes.len() >= PART_LEN {
                     write_all(&mut self.stream, &bytes, stalled).await?;
                     bytes.clear();
                     self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
-                    // Other sessions of this thread have their turn.
+                    // Let the other connections of this thread run.
                     tokio::task::yield_now().await;
                 }
             }
         }
         Frame::FullSyncEnd.encode(&mut bytes);
         write_all(&mut self.stream, &bytes, stalled).await?;
-        // The backup ends the connection when it has everything.
+        // The replica closes the connection once it has everything.
         while self.stream.read(&mut [0; 64]).await? > 0 {}
         Ok(())
     }
 }
 
-/// The state as far as it is in tables. The log behind it is kept for `node` from now on: what is written while
-/// the copy travels is what it asks for next.
+/// Pins a checkpoint, and retains the log after it for `node`, which will ask for that next.
 fn checkpoint_for(store: &Store, node: u128) -> Checkpoint {
     let (db, replicas) = (store.db(), store.replicas());
     loop {
@@ -163,14 +163,14 @@ fn checkpoint_for(store: &Store, node: u128) -> Checkpoint {
         let index = checkpoint.index();
         replicas.expect(node, index);
         db.keep_from(replicas.needed());
-        // Else a flush has let go of it just before.
+        // Otherwise a flush trimmed the log just before it was retained.
         if db.log().first().0 <= index.0 + 1 {
             return checkpoint;
         }
     }
 }
 
-/// Sends what becomes durable.
+/// Sends entries as they become durable.
 async fn send_entries(
     server: &Server,
     mut output: impl tokio::io::AsyncWrite + Unpin,
@@ -183,7 +183,7 @@ async fn send_entries(
     loop {
         let moved = store.group().progress();
         tokio::pin!(moved);
-        // Registered before the log is read, so that nothing is missed in between.
+        // Register for notification before reading the log, so that no entry is missed.
         moved.as_mut().enable();
         bytes.clear();
         while bytes.len() < PIECE_LEN
@@ -200,17 +200,17 @@ async fn send_entries(
             tokio::task::yield_now().await;
             continue;
         }
-        // Nothing more: a beat says so after a while.
+        // If nothing new arrives in time, the next round sends a heartbeat.
         let _ = tokio::time::timeout(pause(db), moved).await;
     }
 }
 
-/// How long to wait for somebody who tells that there is more.
+/// How long to wait for a notification before reading the log again.
 fn pause(db: &Db) -> Duration {
     if db.durable() < db.applied() { POLL_INTERVAL } else { HEARTBEAT }
 }
 
-/// Appends records as frames, each timeline announced where it begins.
+/// Encodes records as frames, and announces each timeline before its first entry.
 fn encode_records(
     server: &Server,
     records: &strandline_wal::Records,
@@ -240,7 +240,8 @@ fn encode_records(
     Ok(())
 }
 
-/// Takes what the backup says of itself; `heard` says whether it still counts.
+/// Receives acknowledgements. `heard` records one, and returns false if this connection has been
+/// superseded.
 async fn receive(
     mut input: impl tokio::io::AsyncRead + Unpin,
     heard: impl Fn(Index) -> bool,
@@ -248,7 +249,7 @@ async fn receive(
     let mut bytes = Vec::new();
     loop {
         if input.read_buf(&mut bytes).await? == 0 {
-            return Err("it has closed the connection".into());
+            return Err("the replica has closed the connection".into());
         }
         while let Some(header) = bytes.first_chunk() {
             let len = frame::body_len(header)? + frame::HEADER_LEN;
@@ -259,10 +260,10 @@ async fn receive(
                 break;
             }
             let Frame::Durable(index) = frame::decode(&bytes[..len])? else {
-                return Err("a frame that does not belong here".into());
+                return Err("an unexpected frame".into());
             };
             if !heard(index) {
-                return Err("another connection replicas it".into());
+                return Err("a newer connection has superseded this one".into());
             }
             bytes.drain(..len);
         }
@@ -278,9 +279,10 @@ mod tests {
 
     use super::*;
 
-    /// With `appendfsync everysec` a backup was sent a write up to a second after it had come to the disk, and `WAIT` gave up.
+    /// With `appendfsync everysec`, a durable write used to be sent up to a second late, and `WAIT`
+    /// timed out.
     #[test]
-    fn what_comes_to_the_disk_later_is_looked_for() {
+    fn entries_acknowledged_from_memory_are_polled_until_durable() {
         let disk = SimulatedDisk::new(1);
         let store = Store::open_on(disk, Path::new("/node"), DbOptions::default()).unwrap();
         let db = store.db();

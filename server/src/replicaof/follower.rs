@@ -1,14 +1,14 @@
-//! The backup's thread: connects to the primary, decides whether it may follow, and takes the feed.
+//! The replica's thread. It connects to the primary, compares the two logs and receives the stream.
 //!
-//! ```text
-//! own log is a prefix, and the primary's log goes back far enough      entries, from the next one on
-//! own log is a prefix, and it does not                                 a copy of the whole state
-//! own log is apart, and it holds no keys, or may be discarded          a copy of the whole state
-//! own log is apart                                                     refused: stays readable, says why
-//! ```
+//! | this node's log | action |
+//! |---|---|
+//! | is a prefix, and the primary still has the next entry | stream the missing entries |
+//! | is a prefix, but the primary has trimmed the next entry | full sync |
+//! | has diverged, and holds no keys or may be discarded | full sync |
+//! | has diverged | refuse, and keep serving reads |
 //!
-//! Whatever ends the link, it is tried again: soon at first, then once a second. A copy costs as much as the state is
-//! large, so one that came to nothing is tried again ever more seldom.
+//! The thread reconnects after any failure, at first quickly and then once a second. A full sync is
+//! expensive, so a failed one is retried with a longer backoff.
 
 use std::net::TcpStream;
 use std::sync::Arc;
@@ -26,98 +26,78 @@ use super::upstream::{self, Hello, Upstream};
 use crate::runtime::server::Server;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 
-/// How long until the next try, at first: a primary that restarts is found as soon as it listens.
+/// The first pause before reconnecting. It is short so that a restarted primary is found quickly.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
-/// And at last, or at first after a copy that came to nothing.
+/// The longest pause before reconnecting, and the first pause after a failed full sync.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// At last after such copies.
-const PAUSE_COPY_MAX: Duration = Duration::from_secs(300);
+/// The longest pause after failed full syncs.
+const FULL_SYNC_PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// Why a try has ended.
-#[derive(Debug)]
+/// Why an attempt to follow the primary has ended.
+#[derive(Debug, thiserror::Error)]
 pub enum Ended {
-    /// The link.
-    Link(upstream::Error),
-    /// This node's store.
-    Store(Error),
-    /// What came of this primary's state is not right.
+    /// The connection failed.
+    #[error(transparent)]
+    Link(#[from] upstream::Error),
+    /// This node's store failed.
+    #[error("this node's store: {0}")]
+    Store(#[from] Error),
+    /// The checkpoint from this primary is corrupt.
+    #[error(
+        "the checkpoint from the primary at {0} is corrupt: {1}; check its directory with \
+         `strandline verify`"
+    )]
     FullSync(Target, Error),
-    /// It would have to discard, or it makes no sense.
+    /// Following would discard data or form a cycle.
+    #[error("{0}")]
     Refused(String),
-    /// Something else is wanted now.
+    /// The node has been given another role or primary.
+    #[error("the node's role has changed")]
     Changed,
 }
 
-impl std::fmt::Display for Ended {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Ended::Link(error) => error.fmt(out),
-            Ended::Store(error) => write!(out, "this node's store: {error}"),
-            Ended::FullSync(target, error) => write!(
-                out,
-                "the state that the primary at {target} has sent is corrupt: {error}; look at the primary's directory with \
-                 strandline verify"
-            ),
-            Ended::Refused(text) => out.write_str(text),
-            Ended::Changed => out.write_str("something else is wanted now"),
-        }
-    }
-}
-
-impl From<upstream::Error> for Ended {
-    fn from(error: upstream::Error) -> Self {
-        Ended::Link(error)
-    }
-}
-
-impl From<Error> for Ended {
-    fn from(error: Error) -> Self {
-        Ended::Store(error)
-    }
-}
-
-/// What this node is to do about a primary that has said who it is.
+/// How this node catches up with a primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plan {
-    /// Take the entries from this one on.
+    /// Stream the entries from this index on.
     Entries(Index),
-    /// Take a copy of the whole state, as of a later entry than this: what is here is a part of it.
+    /// Fetch a checkpoint that contains all of this node's log.
     FullSync {
-        /// The last entry here.
+        /// The last entry of this node's log. The checkpoint must be newer.
         last: Index,
     },
-    /// Take a copy of the whole state, and discard what is here, which is nothing or may go.
+    /// Fetch a checkpoint and discard this node's log, which holds no keys or may be discarded.
     Discard,
 }
 
-/// Why this node does not follow a primary.
+/// Why this node cannot follow a primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FollowError {
-    /// It follows this node, or is it.
+    /// The primary is this node, or follows it.
     Circle(String),
-    /// This node would have to discard.
+    /// This node has entries that the primary lacks.
     Diverged(String),
 }
 
-/// Whether any database has a key.
+/// Returns whether any database has a key.
 pub fn has_keys(server: &Server) -> bool {
     let directory = &server.store.redis().directory;
     (0..DATABASE_COUNT).any(|number| directory.get(number).keys > 0)
 }
 
-/// Says that a node that is to be followed follows this one.
+/// The error message for an attempt to follow one of this node's own replicas.
 pub fn follows_here(target: &Target) -> String {
     format!(
-        "the node at {target} follows this one: type REPLICAOF NO ONE there first, then its log goes on alone and this \
-         node can follow"
+        "the node at {target} follows this one: run REPLICAOF NO ONE there first, and then this \
+         node can follow it"
     )
 }
 
-/// What to do about the primary at `target`, with a log that is at rest.
+/// Decides how to follow the primary at `target`. Nothing may be appended during the call.
 ///
 /// # Errors
 ///
-/// Why this node does not follow it.
+/// If following would form a cycle or discard data.
 pub fn plan(
     server: &Server,
     target: &Target,
@@ -126,7 +106,7 @@ pub fn plan(
 ) -> Result<Plan, FollowError> {
     if hello.path.contains(&server.run_id) {
         return Err(FollowError::Circle(match hello.path.first() == Some(&server.run_id) {
-            true => "this node is there itself: it cannot follow itself".to_owned(),
+            true => "that address is this node, which cannot follow itself".to_owned(),
             false => follows_here(target),
         }));
     }
@@ -148,31 +128,32 @@ fn refusal(target: &Target, common: Index, last: Index, hello: &Hello) -> String
             "the node at {target} is empty and this one has data: it is new, or it has lost its disk"
         ),
         (Index(0), _) => format!(
-            "the node at {target} has another history than this one: it began anew, or never was its \
+            "the node at {target} has a different history: it was reset, or has never been this node's \
              primary"
         ),
         _ => format!(
-            "this node has entries {} to {last}, which the node at {target} has not",
+            "this node has entries {} to {last}, which the node at {target} lacks",
             common.0 + 1
         ),
     };
     format!(
         "{what}. Nothing is discarded; reads are served. To keep this node's data, make it the primary: \
-         REPLICAOF NO ONE. To give it up and take over the other's: REPLICAOF {} DISCARD",
+         REPLICAOF NO ONE. To replace it with the other node's data: REPLICAOF {} DISCARD",
         target.as_words()
     )
 }
 
-/// How long to wait until the next try, after one that `took` so long and had waited for `before`.
+/// Returns the pause after an attempt that lasted `took`, given the previous pause.
 fn next_pause(before: Duration, took: Duration, was_syncing: bool) -> Duration {
     match was_syncing {
-        true => (2 * before).clamp(PAUSE_MAX, PAUSE_COPY_MAX),
+        true => (2 * before).clamp(PAUSE_MAX, FULL_SYNC_PAUSE_MAX),
         false if took > PAUSE_MAX => PAUSE_MIN,
         false => (2 * before).clamp(PAUSE_MIN, PAUSE_MAX),
     }
 }
 
-/// Why a copy came to nothing. Frames have checksums: what is corrupt has been so before it came.
+/// Classifies a failed full sync. Frames have checksums, so corrupt files were already corrupt on
+/// the primary.
 fn full_sync_failed(target: &Target, error: Error) -> Ended {
     match error {
         Error::Malformed { .. } | Error::Wal(strandline_wal::Error::Corruption { .. }) => {
@@ -182,7 +163,7 @@ fn full_sync_failed(target: &Target, error: Error) -> Ended {
     }
 }
 
-/// Follows whom it is told to, until the node stops.
+/// Follows the assigned primary, whenever there is one, until the node stops.
 pub fn run(server: &Arc<Server>) {
     let replication = server.store.replication();
     let (mut pause, mut epoch) = (Duration::ZERO, u64::MAX);
@@ -209,7 +190,7 @@ pub fn run(server: &Arc<Server>) {
     }
 }
 
-/// Nothing follows from following: it ends only for a reason.
+/// Following never succeeds; it only ends with a reason.
 enum Never {}
 
 fn follow(server: &Arc<Server>, assignment: &Assignment) -> Result<Never, Ended> {
@@ -220,7 +201,7 @@ fn follow(server: &Arc<Server>, assignment: &Assignment) -> Result<Never, Ended>
     if !replication.connected(assignment.epoch, handle, &hello.path) {
         return Err(Ended::Changed);
     }
-    // Only what is durable is compared and acknowledged.
+    // Only durable entries are compared and acknowledged.
     let last = Index(db.log().last().0);
     server.store.group().wait_durable(last)?;
     let has = |discard_for| hello.history.list().iter().any(|timeline| timeline.id == discard_for);
@@ -236,7 +217,7 @@ fn follow(server: &Arc<Server>, assignment: &Assignment) -> Result<Never, Ended>
         Plan::FullSync { last } => full_sync_with(server, assignment, &mut upstream, last),
         Plan::Discard => {
             if has_keys(server) {
-                tracing::warn!(primary = %assignment.target, "discarding this node's data, as told");
+                tracing::warn!(primary = %assignment.target, "discarding this node's data, as requested");
             }
             full_sync_with(server, assignment, &mut upstream, Index(0))
         }
@@ -278,7 +259,7 @@ fn take_entries(
             }
         }
     });
-    // What was appended is made durable even if nobody is told.
+    // Make the appended entries durable even though they can no longer be acknowledged.
     server.store.group().drive();
     match (ended, result) {
         (Some(ended), _) => Err(ended),
@@ -304,7 +285,7 @@ fn take_frame(
                 return Err(Ended::Changed);
             }
             if timeline.first.0 != db.log().last().0 + 1 {
-                return Err(malformed("a timeline that does not begin here"));
+                return Err(malformed("a timeline that does not start at the next index"));
             }
             replication.begin_timeline(timeline)?;
         }
@@ -322,15 +303,15 @@ fn take_frame(
                 return Err(Ended::Changed);
             }
             if first.0 != db.log().last().0 + 1 {
-                return Err(malformed("entries that do not follow"));
+                return Err(malformed("entries out of order"));
             }
             let last = db.append(&payloads, Durability::Disk)?;
             let count = u64::try_from(payloads.len()).unwrap_or(u64::MAX);
-            assert_eq!(last.0 + 1, first.0 + count, "on a replica this thread alone appends");
+            assert_eq!(last.0 + 1, first.0 + count, "only this thread appends on a replica");
             server.store.group().drive();
             replication.heard(assignment.epoch, last);
         }
-        _ => return Err(malformed("a frame that does not belong here")),
+        _ => return Err(malformed("an unexpected frame")),
     }
     if !more {
         let last = Index(db.log().last().0);
@@ -348,13 +329,15 @@ fn full_sync_with(
     upstream: &mut Upstream,
     last: Index,
 ) -> Result<Never, Ended> {
-    // An earlier copy may be staged, by an order whose saving failed: it goes only when that does not stand there.
+    // A failed save may have left the state file pointing to an earlier checkpoint. Rewrite the
+    // file before that checkpoint is deleted.
     server.store.replication().settle()?;
     let (disk, dir) = server.store.location();
     let discard = || full_sync::discard(&**disk, &strandline_engine::group_dir(dir));
     let received = receive_checkpoint(server, assignment, upstream, last);
     let (index, history) = received.inspect_err(|_| discard())?;
-    // If this fails, the order to take it over may stand on the disk all the same.
+    // A failed save may still have reached the disk, so the files are kept unless it certainly has
+    // not.
     let staged =
         server.store.replication().stage(assignment.epoch, index, history).inspect_err(|_| {
             if server.store.replication().is_saved() {
@@ -362,7 +345,7 @@ fn full_sync_with(
             }
         });
     if staged? {
-        tracing::info!(%index, "a whole state has come: opening again with it");
+        tracing::info!(%index, "the full sync is complete; reopening the store");
         server.shutdown.ask_restart();
     } else {
         discard();
@@ -370,7 +353,7 @@ fn full_sync_with(
     Err(Ended::Changed)
 }
 
-/// Receives a whole state beside this node's own, and checks it.
+/// Receives and verifies a checkpoint beside this node's own state.
 fn receive_checkpoint(
     server: &Arc<Server>,
     assignment: &Assignment,
@@ -381,7 +364,7 @@ fn receive_checkpoint(
     let (disk, dir) = server.store.location();
     let node = format!("{:032x}", replication.node().unwrap_or(0));
     upstream.ask(&["FOLLOW", "COPY", &frame::VERSION.to_string(), &node])?;
-    tracing::info!(primary = %assignment.target, "taking over a whole state");
+    tracing::info!(primary = %assignment.target, "starting a full sync");
     replication.set_link(assignment.epoch, LinkState::Syncing(0, 0));
     let mut incoming: Option<Incoming> = None;
     let mut failed = None;
@@ -402,7 +385,7 @@ fn receive_checkpoint(
             (Frame::FullSyncEnd, Some(_)) => Ok(true),
             (Frame::Heartbeat { .. }, _) => Ok(false),
             _ => {
-                return Err(upstream::Error::Malformed("a frame that does not belong in a copy"));
+                return Err(upstream::Error::Malformed("an unexpected frame during a full sync"));
             }
         };
         match done {
@@ -421,7 +404,7 @@ fn receive_checkpoint(
         return Err(full_sync_failed(&assignment.target, error));
     }
     let Some(incoming) = incoming else {
-        return Err(upstream::Error::Malformed("the end of a copy that never began").into());
+        return Err(upstream::Error::Malformed("the end of a full sync that never started").into());
     };
     let finished = incoming.finish(db, || replication.is_current(assignment.epoch));
     if !replication.is_current(assignment.epoch) {
@@ -429,7 +412,7 @@ fn receive_checkpoint(
     }
     let (index, history) = finished.map_err(|error| full_sync_failed(&assignment.target, error))?;
     if last > Index(0) && index <= last {
-        return Err(upstream::Error::Malformed("a copy that is older than what is here").into());
+        return Err(upstream::Error::Malformed("a checkpoint older than this node's log").into());
     }
     Ok((index, history))
 }
@@ -438,23 +421,23 @@ fn receive_checkpoint(
 mod tests {
     use super::*;
 
-    /// A copy that could not succeed came again and again, as fast as the network.
+    /// A full sync that could not succeed used to be repeated as fast as the network allowed.
     #[test]
-    fn a_copy_in_vain_is_tried_ever_more_seldom() {
+    fn failed_full_syncs_are_retried_with_backoff() {
         let hour = Duration::from_secs(3600);
         let mut pauses = vec![Duration::ZERO];
         for _ in 0..10 {
             pauses.push(next_pause(*pauses.last().unwrap(), hour, true));
         }
         assert_eq!(pauses[1..4], [1, 2, 4].map(Duration::from_secs));
-        assert_eq!(pauses[10], PAUSE_COPY_MAX);
-        // A link that held and broke is tried at once.
-        assert_eq!(next_pause(PAUSE_COPY_MAX, hour, false), PAUSE_MIN);
-        assert_eq!(next_pause(PAUSE_COPY_MAX, Duration::ZERO, false), PAUSE_MAX);
+        assert_eq!(pauses[10], FULL_SYNC_PAUSE_MAX);
+        // A connection that worked for a while is retried at once.
+        assert_eq!(next_pause(FULL_SYNC_PAUSE_MAX, hour, false), PAUSE_MIN);
+        assert_eq!(next_pause(FULL_SYNC_PAUSE_MAX, Duration::ZERO, false), PAUSE_MAX);
     }
 
     #[test]
-    fn a_corrupt_copy_is_its_senders() {
+    fn a_corrupt_checkpoint_is_blamed_on_the_primary() {
         let target = Target { host: "far".into(), port: 7 };
         let corrupt = strandline_wal::Error::Corruption {
             path: "1.table".into(),

@@ -1,4 +1,4 @@
-//! What goes over the connection once the session has become a feed. See `docs/format/feed.md`.
+//! Encodes the frames of the replication stream. See `docs/format/replication-stream.md`.
 //!
 //! ```text
 //! 0        4      5          8       12
@@ -12,72 +12,72 @@ use strandline_replication::FileOffer;
 
 use super::timeline::{Timeline, TimelineHistory};
 
-/// Bytes before the body.
+/// The length of a frame header.
 pub const HEADER_LEN: usize = 12;
-/// The longest body: an entry goes whole, and is below this by far.
+/// The longest body. An entry is never split, and is much shorter than this.
 pub const BODY_LEN_MAX: usize = 97 << 20;
-/// The version of all of this; both ends must speak the same.
+/// The version of the `FOLLOW` commands and the frames. Both sides must use the same one.
 pub const VERSION: u64 = 2;
-/// The most files of a copy.
+/// The most files in a checkpoint.
 const FILES_MAX: usize = 1 << 20;
 
 const HEARTBEAT: u8 = 1;
 const TIMELINE: u8 = 2;
 const ENTRIES: u8 = 3;
-const COPY: u8 = 4;
+const FULL_SYNC: u8 = 4;
 const PART: u8 = 5;
 const FULL_SYNC_END: u8 = 6;
 const DURABLE: u8 = 16;
 
-/// One frame, as it is read.
+/// A frame of the replication stream.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Frame<'a> {
-    /// The primary lives; everything up to here is durable there.
+    /// The primary is alive.
     Heartbeat {
-        /// The last durable entry.
+        /// The primary's last durable entry.
         durable: Index,
     },
     /// A timeline begins.
     Timeline(Timeline),
     /// Consecutive entries.
     Entries {
-        /// The first one.
+        /// The index of the first entry.
         first: Index,
-        /// Their payloads.
+        /// The encoded entries.
         payloads: Vec<&'a [u8]>,
     },
-    /// A whole state follows.
+    /// Announces a checkpoint, whose files follow.
     FullSync {
-        /// As of this entry.
+        /// The last entry that the checkpoint contains.
         index: Index,
-        /// Up to that entry.
+        /// The timelines up to that entry.
         history: TimelineHistory,
-        /// Its files, the manifest first.
+        /// The files, with the manifest first.
         files: Vec<FileOffer>,
     },
-    /// A part of a file of it.
+    /// A part of a checkpoint file.
     Part {
-        /// Its place in the list.
+        /// The file's position in the list.
         file: usize,
-        /// Where in it.
+        /// The offset in the file.
         offset: u64,
-        /// What.
+        /// The data.
         bytes: &'a [u8],
     },
-    /// That was all of it.
+    /// The checkpoint is complete.
     FullSyncEnd,
-    /// From a backup: everything up to here is durable here.
+    /// The replica's acknowledgement: its log is durable up to this index.
     Durable(Index),
 }
 
-/// Why bytes are no frame.
+/// Describes an invalid frame. It completes the sentence "the primary sends ...".
 pub type Reason = &'static str;
 
-/// What a header says: the length of the body, which must be checked with [`decode`].
+/// Returns the body length that a header announces. [`decode`] verifies it with the checksum.
 ///
 /// # Errors
 ///
-/// If no frame is as long.
+/// If the length exceeds the limit.
 pub fn body_len(header: &[u8; HEADER_LEN]) -> Result<usize, Reason> {
     let len = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
     match usize::try_from(len) {
@@ -86,7 +86,7 @@ pub fn body_len(header: &[u8; HEADER_LEN]) -> Result<usize, Reason> {
     }
 }
 
-/// Begins a frame of this kind; [`finish`] completes it when the body has been written.
+/// Starts a frame. [`finish`] fills in the header once the body has been written.
 fn begin(out: &mut Vec<u8>, kind: u8) -> usize {
     let start = out.len();
     out.extend_from_slice(&[0, 0, 0, 0, kind, 0, 0, 0, 0, 0, 0, 0]);
@@ -95,14 +95,14 @@ fn begin(out: &mut Vec<u8>, kind: u8) -> usize {
 
 fn finish(out: &mut [u8], start: usize) {
     let len = out.len() - start - HEADER_LEN;
-    assert!(len <= BODY_LEN_MAX, "frames are bounded by what is put in");
-    let len = u32::try_from(len).expect("the bound is below");
+    assert!(len <= BODY_LEN_MAX, "the callers bound the body");
+    let len = u32::try_from(len).expect("the limit fits 32 bits");
     out[start..start + 4].copy_from_slice(&len.to_le_bytes());
     let crc = checksum(&out[start..]);
     out[start + 8..start + HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Of a whole frame, without the checksum's own place.
+/// Computes the checksum of a frame, skipping the checksum field.
 fn checksum(frame: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&frame[..8]);
@@ -116,7 +116,7 @@ fn put(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Appends entries that follow one another; returns how many bytes their payloads have.
+/// Appends a frame of consecutive entries.
 pub fn encode_entries<'a>(
     out: &mut Vec<u8>,
     first: Index,
@@ -131,7 +131,7 @@ pub fn encode_entries<'a>(
 }
 
 impl Frame<'_> {
-    /// Appends the frame.
+    /// Appends the encoded frame to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = match self {
             Frame::Heartbeat { durable } => {
@@ -149,7 +149,7 @@ impl Frame<'_> {
                 return encode_entries(out, *first, payloads.iter().copied());
             }
             Frame::FullSync { index, history, files } => {
-                let start = begin(out, COPY);
+                let start = begin(out, FULL_SYNC);
                 out.extend_from_slice(&index.0.to_le_bytes());
                 put(out, history.to_text().as_bytes());
                 for file in files {
@@ -178,15 +178,15 @@ impl Frame<'_> {
     }
 }
 
-/// Reads a whole frame, its header included.
+/// Decodes one complete frame, including its header.
 ///
 /// # Errors
 ///
-/// If it is corrupt or unknown.
+/// If the frame is corrupt or of an unknown kind.
 pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
-    let header = frame.first_chunk::<HEADER_LEN>().ok_or("a frame that is cut short")?;
+    let header = frame.first_chunk::<HEADER_LEN>().ok_or("a truncated frame")?;
     if body_len(header)? + HEADER_LEN != frame.len() {
-        return Err("a frame of another length than it says");
+        return Err("a frame with a wrong length");
     }
     let expected = u32::from_le_bytes([header[8], header[9], header[10], header[11]]);
     if header[5..8] != [0, 0, 0] || checksum(frame) != expected {
@@ -207,10 +207,11 @@ pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
             }
             Frame::Entries { first, payloads }
         }
-        COPY => {
+        FULL_SYNC => {
             let index = index(&mut rest)?;
             let history = text(&mut rest)?;
-            let history = TimelineHistory::from_text(history).ok_or("a history that is none")?;
+            let history =
+                TimelineHistory::from_text(history).ok_or("an invalid timeline history")?;
             let mut files = Vec::new();
             while !rest.is_empty() {
                 let len = word(&mut rest)?;
@@ -218,7 +219,7 @@ pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
                 files.push(FileOffer { name: text(&mut rest)?.to_owned(), len, checksum });
             }
             if files.len() > FILES_MAX {
-                return Err("a copy of too many files");
+                return Err("a checkpoint with too many files");
             }
             Frame::FullSync { index, history, files }
         }
@@ -231,10 +232,10 @@ pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
         DURABLE => Frame::Durable(index(&mut rest)?),
         _ => return Err("a frame of an unknown kind"),
     };
-    if rest.is_empty() { Ok(decoded) } else { Err("a frame with bytes behind its end") }
+    if rest.is_empty() { Ok(decoded) } else { Err("a frame with trailing bytes") }
 }
 
-const SHORT: Reason = "a frame whose body is cut short";
+const SHORT: Reason = "a frame with a truncated body";
 
 fn word(rest: &mut &[u8]) -> Result<u64, Reason> {
     let (word, after) = rest.split_first_chunk::<8>().ok_or(SHORT)?;
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_back_and_corrupt_ones_do_not() {
+    fn frames_round_trip_and_corrupt_ones_are_rejected() {
         let timeline = Timeline { id: 1 << 90 | 3, first: Index(5) };
         let history = TimelineHistory::from_list(vec![timeline]).unwrap();
         let files = vec![

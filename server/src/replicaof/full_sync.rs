@@ -1,9 +1,9 @@
-//! Taking over a whole state: received beside the old one, checked, and put in its place when the node
-//! opens again.
+//! Receives the primary's checkpoint and replaces this node's store with it.
 //!
-//! The old state is served until the new one is complete and every checksum in it is right. Then the
-//! [standing file](super::state_file) says so, and the node opens anew: it drops log and state, takes
-//! over the copy, and only then says that it has. A crash on the way begins that again from the copy.
+//! The files are received with the same staging code as a cluster's snapshots. The node serves its
+//! old state until they are complete and verified. It then records the checkpoint in the [state
+//! file](super::state_file) and reopens. On opening it deletes the old log and state, installs the
+//! checkpoint, and only then clears the record, so a crash repeats the installation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -18,27 +18,28 @@ use strandline_wal::disk::Disk;
 use super::state_file::{Content, StateFile};
 use super::timeline::TimelineHistory;
 
-/// The directory, beside log and state.
+/// The staging directory, beside the log and state directories.
 pub const INCOMING_DIR: &str = "copy.incoming";
-/// What a file system has at its root, where any of the directories may be.
+/// Exists in any directory that is the root of a file system, and cannot be removed.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// A copy that is being received.
+/// A checkpoint that is being received.
 #[derive(Debug)]
 pub struct Incoming {
     staging: Staging,
     dir: PathBuf,
-    /// As of this entry.
+    /// The last entry that the checkpoint contains.
     pub index: Index,
-    /// Up to that entry.
+    /// The timelines up to that entry.
     pub history: TimelineHistory,
     len: u64,
-    /// Bytes that have come.
+    /// The bytes received so far.
     pub received: u64,
 }
 
-/// Whether a primary may have a file of this name written here.
-fn is_ours(place: usize, name: &str) -> bool {
+/// Returns whether `name` is valid at this position of a checkpoint. This keeps the primary from
+/// writing outside the staging directory.
+fn is_valid_name(place: usize, name: &str) -> bool {
     let is_of_table = |byte: u8| byte.is_ascii_hexdigit() || byte == b'-';
     match place {
         0 => name == "manifest",
@@ -49,10 +50,10 @@ fn is_ours(place: usize, name: &str) -> bool {
 }
 
 fn malformed(reason: impl Into<String>) -> Error {
-    Error::Malformed { what: "copy", offset: 0, reason: reason.into() }
+    Error::Malformed { what: "checkpoint", offset: 0, reason: reason.into() }
 }
 
-/// Removes all files of a directory.
+/// Creates a directory if needed, and removes all its files.
 fn clear(disk: &dyn Disk, dir: &Path) -> Result<()> {
     disk.create_dir_all(dir)?;
     for name in disk.list(dir)? {
@@ -64,12 +65,12 @@ fn clear(disk: &dyn Disk, dir: &Path) -> Result<()> {
 }
 
 impl Incoming {
-    /// Prepares the directory below a group's, and takes the room for all of the files: better it is missing now than when
-    /// most of them have come.
+    /// Prepares the staging directory and allocates all files, so that a lack of space is found
+    /// before the transfer.
     ///
     /// # Errors
     ///
-    /// If the files are none of a copy, or what the disk refuses.
+    /// If the files are not those of a checkpoint, or the disk fails.
     pub fn begin(
         disk: Arc<dyn Disk>,
         group_dir: &Path,
@@ -77,11 +78,11 @@ impl Incoming {
         history: TimelineHistory,
         files: Vec<FileOffer>,
     ) -> Result<Self> {
-        if files.iter().enumerate().any(|(place, file)| !is_ours(place, &file.name)) {
-            return Err(malformed("a file that is not one of a copy"));
+        if files.iter().enumerate().any(|(place, file)| !is_valid_name(place, &file.name)) {
+            return Err(malformed("it has a file with an invalid name"));
         }
         if files.is_empty() != (index == Index(0)) || history.until(index) != history {
-            return Err(malformed("it does not say as of when it is"));
+            return Err(malformed("its index does not agree with its files or history"));
         }
         let dir = group_dir.join(INCOMING_DIR);
         clear(&*disk, &dir)?;
@@ -91,21 +92,21 @@ impl Incoming {
         Ok(Self { staging, dir, index, history, len, received: 0 })
     }
 
-    /// Its length in bytes.
+    /// The total size of the files in bytes.
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Whether it has no bytes: the primary has none.
+    /// Whether the checkpoint is empty, because the primary has flushed nothing.
     pub fn is_empty(&self) -> bool {
         self.index == Index(0)
     }
 
-    /// Writes the next part: files come one after the other, each from its beginning.
+    /// Writes the next part. Files arrive one after another, each from its start.
     ///
     /// # Errors
     ///
-    /// If it is not the next part, or what the disk refuses.
+    /// If the part is out of order, it completes a file with a wrong checksum, or the disk fails.
     pub fn write(&mut self, place: usize, offset: u64, bytes: &[u8]) -> Result<()> {
         let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
         let follows = |(total, here)| here == offset && (1..=total - here).contains(&len);
@@ -114,7 +115,7 @@ impl Incoming {
                 .checked_sub(1)
                 .is_none_or(|last| self.staging.incomplete_from(last) == Some(place));
         if !is_next_file || !self.staging.extent(place).is_some_and(follows) {
-            return Err(malformed("a part is out of assignment"));
+            return Err(malformed("a part is out of order"));
         }
         if self.staging.write(place, bytes)? == Wrote::Mismatch {
             return Err(malformed("a file has the wrong checksum"));
@@ -123,57 +124,59 @@ impl Incoming {
         Ok(())
     }
 
-    /// All has come: makes it durable and checks it, table by table, as long as it `is_wanted`.
+    /// Makes the files durable and verifies them table by table, stopping if `is_wanted` returns
+    /// false.
     ///
     /// # Errors
     ///
-    /// If something is missing or corrupt, or what the disk refuses.
+    /// If a file is missing or corrupt, or the disk fails.
     pub fn finish(self, db: &Db, is_wanted: impl Fn() -> bool) -> Result<(Index, TimelineHistory)> {
         if !self.staging.is_complete() {
             return Err(malformed("it is incomplete"));
         }
         self.staging.seal()?;
         if !self.is_empty() {
-            // The names that this gives go again at once.
-            if adopt(db, &self.dir, is_wanted)?.index() != self.index {
-                return Err(malformed("it is not as of when it says"));
+            // Dropping the prepared installation removes the links that it has made.
+            if prepare_install(db, &self.dir, is_wanted)?.index() != self.index {
+                return Err(malformed("its manifest has a different index"));
             }
         }
         Ok((self.index, self.history))
     }
 }
 
-/// Checks every file of the copy in `dir` and gives it a name in the store.
-fn adopt(db: &Db, dir: &Path, is_wanted: impl Fn() -> bool) -> Result<CheckpointInstall> {
-    let mut adoption = db.begin_install(dir)?;
+/// Verifies every file in `dir` and links it into the store.
+fn prepare_install(db: &Db, dir: &Path, is_wanted: impl Fn() -> bool) -> Result<CheckpointInstall> {
+    let mut install = db.begin_install(dir)?;
     let mut checked = BTreeSet::new();
     loop {
         if !is_wanted() {
             return Err(Error::Closed);
         }
-        match db.continue_install(&mut adoption, &mut checked)? {
+        match db.continue_install(&mut install, &mut checked)? {
             InstallProgress::Part => {}
-            InstallProgress::All => return Ok(adoption),
+            InstallProgress::All => return Ok(install),
             InstallProgress::Corrupt { error, .. } => return Err(error),
         }
     }
 }
 
-/// Removes what has come of a copy that is not taken over: it may be as large as the whole state.
+/// Removes the files of an abandoned full sync, which can be as large as the whole state.
 pub fn discard(disk: &dyn Disk, group_dir: &Path) {
     let dir = group_dir.join(INCOMING_DIR);
-    // Mostly there is none. What cannot be removed now goes when the node is opened, or before the next copy.
+    // The directory usually does not exist. Files that remain are removed at the next start or full
+    // sync.
     for name in disk.list(&dir).unwrap_or_default() {
         let _ = disk.remove(&dir.join(name));
     }
 }
 
-/// Before a store is opened: if a copy is to take its place, drops its log and
-/// its state.
+/// Deletes the log and state if a staged checkpoint is to replace them. Call this before opening
+/// the store.
 ///
 /// # Errors
 ///
-/// If another process has the store open, or what the disk refuses.
+/// If another process has the store open, or the disk fails.
 pub fn remove_replaced_store(file: &StateFile, dir: &Path) -> Result<()> {
     if file.get().copy.is_none() {
         return Ok(());
@@ -183,11 +186,11 @@ pub fn remove_replaced_store(file: &StateFile, dir: &Path) -> Result<()> {
     clear(&**disk, &state_dir(dir))
 }
 
-/// After an empty store was opened: takes over the copy that is to take its place, if there is one.
+/// Installs the staged checkpoint, if there is one, into the empty store that was just opened.
 ///
 /// # Errors
 ///
-/// If it is corrupt, or what the disk refuses: opening again begins anew.
+/// If the checkpoint is corrupt or the disk fails. The next start tries again.
 pub fn install_staged(file: &mut StateFile, db: &Db) -> Result<()> {
     let Some(index) = file.get().copy else {
         discard(&**file.disk(), file.dir());
@@ -195,12 +198,12 @@ pub fn install_staged(file: &mut StateFile, db: &Db) -> Result<()> {
     };
     let incoming = file.dir().join(INCOMING_DIR);
     if index > Index(0) {
-        db.install(&adopt(db, &incoming, || true)?)?;
+        db.install(&prepare_install(db, &incoming, || true)?)?;
     }
-    assert_eq!(db.applied(), index, "the copy is as of when it says");
+    assert_eq!(db.applied(), index, "the checkpoint's index was verified");
     let content = Content { copy: None, ..file.get().clone() };
     file.save(content)?;
-    tracing::info!(%index, "a whole state was taken over from the primary");
+    tracing::info!(%index, "installed the primary's checkpoint");
     let disk = file.disk().clone();
     clear(&*disk, &incoming)
 }
@@ -218,7 +221,7 @@ mod tests {
 
     const DIR: &str = "/node";
 
-    /// Batches are the engine's own.
+    /// The engine applies batches itself.
     struct NoCommands;
 
     impl StateMachine for NoCommands {
@@ -234,7 +237,7 @@ mod tests {
         Db::open_with(disk.clone(), Path::new(DIR), options, Box::new(NoCommands))
     }
 
-    /// As a store is opened.
+    /// Opens a store in the same steps as the server.
     fn open(disk: &Arc<SimulatedDisk>) -> Result<(Db, StateFile)> {
         let mut file = StateFile::open(disk.clone(), Path::new(DIR), 7)?;
         remove_replaced_store(&file, Path::new(DIR))?;
@@ -256,7 +259,7 @@ mod tests {
         TimelineHistory::from_list(vec![Timeline { id: 9, first: Index(1) }]).unwrap()
     }
 
-    /// A backup with a state of its own, longer than what it is sent: received, checked and staged.
+    /// Returns the disk of a replica that has staged a checkpoint shorter than its own log.
     fn staged(source: &Db) -> Result<Arc<SimulatedDisk>> {
         let disk = SimulatedDisk::new(2);
         let (db, mut file) = open(&disk)?;
@@ -303,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_happens_the_copy_takes_the_place_of_all_there_was() {
+    fn a_staged_checkpoint_replaces_the_store_despite_any_fault() {
         let source = source();
         let wanted = source.digest().unwrap();
         let operations = {
@@ -339,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_copy_leaves_nothing() {
+    fn an_empty_checkpoint_empties_the_store() {
         let disk = SimulatedDisk::new(3);
         let (db, mut file) = open(&disk).unwrap();
         put(&db, "own", 5);
@@ -352,9 +355,9 @@ mod tests {
         assert!(db.get(KeyspaceId::DEFAULT, b"own 1").unwrap().is_none());
     }
 
-    /// A disk was filled, cleared and filled again by copies that could not fit.
+    /// Checkpoints that could not fit used to fill the disk over and over.
     #[test]
-    fn a_copy_without_room_is_refused_before_it_comes() {
+    fn a_checkpoint_that_cannot_fit_is_refused_before_the_transfer() {
         let disk = SimulatedDisk::new(5);
         disk.set_capacity(Some(1 << 20));
         let files = [("manifest", 5), ("0000000000000001.table", 2 << 20)];
@@ -365,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_copy_is_refused() {
+    fn invalid_checkpoints_are_refused() {
         let disk = SimulatedDisk::new(4);
         let (db, _) = open(&disk).unwrap();
         let begin = |index, files: &[(&str, u64)]| {
@@ -393,7 +396,7 @@ mod tests {
         incoming.write(0, 0, b"12345").unwrap();
         assert!(incoming.write(0, 5, b"6").is_err());
         incoming.write(1, 0, b"12").unwrap();
-        assert!(incoming.finish(&db, || true).is_err(), "it is not whole");
+        assert!(incoming.finish(&db, || true).is_err(), "it is incomplete");
         let mut incoming = begin(5, &[("manifest", 5)]).unwrap();
         incoming.write(0, 0, b"12345").unwrap();
         assert!(incoming.finish(&db, || true).is_err(), "it is not a manifest");

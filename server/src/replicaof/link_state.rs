@@ -1,34 +1,34 @@
-//! How a backup's link to its primary is, as it is shown.
+//! The state of a replica's connection to its primary, as `INFO` and `ROLE` show it.
 
 use std::time::Instant;
 
 use strandline_engine::Index;
 
-/// How a backup's link to its primary is.
+/// The state of the connection to the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkState {
-    /// It is not connected; why, once that is known.
+    /// The replica is not connected.
     Down {
-        /// Since when.
+        /// When the connection was lost.
         since: Instant,
-        /// Why.
+        /// The last error.
         reason: String,
-        /// Whether the primary answers, and its log is no continuation of this one.
+        /// Whether the primary is reachable but cannot be followed.
         is_refused: bool,
     },
-    /// A whole state is being taken over: bytes that have come, and in all.
+    /// A full sync is in progress, with the bytes received and the total.
     Syncing(u64, u64),
-    /// Entries come.
+    /// Entries are being streamed.
     Up {
-        /// When the primary was last heard.
+        /// When the last frame arrived.
         heard: Instant,
-        /// The last entry that is durable there, as far as is known.
+        /// The primary's last durable entry, as far as is known.
         durable: Index,
     },
 }
 
 impl LinkState {
-    /// It ends now, or has not begun.
+    /// Returns a connection that is down from now on.
     pub fn down(reason: impl Into<String>, is_refused: bool) -> Self {
         LinkState::Down { since: Instant::now(), reason: reason.into(), is_refused }
     }

@@ -1,32 +1,31 @@
-//! A primary and its backups: `REPLICAOF host port`, without an election.
+//! Asynchronous primary-replica replication with `REPLICAOF`.
 //!
-//! A backup's log is its primary's: the same entries at the same indexes, sent when they are durable
-//! there, acknowledged when they are durable here. The primary waits for nobody unless a client asks it
-//! to (`WAIT`), and it does not move by itself when the primary dies: for that there is the
+//! A replica has the same entries at the same indexes as its primary. The primary sends an entry
+//! once it is durable there, and the replica acknowledges it once it is durable too. The primary
+//! waits for replicas only if a client uses `WAIT`. Failover is manual; automatic failover needs a
 //! cluster.
 //!
 //! ```text
-//!   backup                                        primary
-//!   follower ---- FOLLOW HELLO ------------------> a session like any other
-//!            <--- its log's first, last, lineage
-//!   decides: may it follow without discarding?
-//!            ---- FOLLOW FROM index -------------> the session becomes a feed
-//!            <--- timelines, entries, beats
-//!            ---- acknowledgements --------------> feeds: WAIT, INFO, how much log is kept
+//!   replica                                        primary
+//!      ---- FOLLOW HELLO ------------------------>  an ordinary client connection
+//!      <--- first and last index, timelines
+//!   checks that its log is a prefix
+//!      ---- FOLLOW FROM index ------------------->  the connection becomes a stream
+//!      <--- timelines, entries, heartbeats
+//!      ---- acknowledgements -------------------->  used by WAIT, INFO and log retention
 //! ```
 //!
-//! Everything rests on the [`lineage`]: which timeline wrote which part of a log. A timeline is one
-//! life of one primary, named at random, so equal timeline and index mean equal entries, and a node
-//! that comes back empty, from a copy, or short of a torn tail has a lineage that says so. A node whose
-//! own log is no prefix of the other's does not follow: it stays readable and says why. Only
-//! `REPLICAOF host port DISCARD` gives it leave.
+//! Logs are compared by their [`timeline`] history. A node whose log is not a prefix of the
+//! primary's refuses to follow and keeps serving reads, until it is given
+//! `REPLICAOF host port DISCARD`.
 //!
-//! [`state_file`] is what a node must not forget of this: its lineage, whom it follows. [`standing`] is
-//! the same in a running node, with what sessions ask before each command. [`follower`] is the backup's
-//! thread, [`order`] what is typed, [`upstream`] its connection, [`copy`] how it takes over a whole state when the primary's log
-//! does not go back far enough. [`feeds`] is who follows this node; [`frame`] is what goes over the wire.
-//!
-//! Left out: choosing a new primary (see above), and secrecy of the link, which is a client's connection.
+//! | module | purpose |
+//! |---|---|
+//! | [`state`], [`state_file`] | this node's role and history, in memory and on disk |
+//! | [`role_change`] | `REPLICAOF` and `FAILOVER` |
+//! | [`follower`], [`upstream`], [`full_sync`] | the replica's side |
+//! | [`replicas`] | the primary's list of replicas |
+//! | [`frame`] | the wire format |
 
 pub mod follower;
 pub mod frame;

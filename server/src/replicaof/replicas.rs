@@ -1,7 +1,7 @@
-//! Who follows this node, and how far each of them is.
+//! Tracks the replicas of this node and their progress.
 //!
-//! What a feed is told by its backup stands here, for `WAIT`, `INFO`, `ROLE` and `min-replicas-to-write`. A
-//! backup that has gone is remembered for a while: as long as its place is, the log is kept for it.
+//! `WAIT`, `INFO`, `ROLE` and `min-replicas-to-write` use this list. A disconnected replica stays
+//! in it for a while, and the log is retained for it during that time.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,29 +9,30 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::Index;
 
-/// How many backups are remembered at the most; when one more comes, the one that has been away longest
-/// is forgotten.
+/// The most replicas that are remembered. A new one displaces the one that has been disconnected
+/// longest.
 pub const REPLICAS_MAX: usize = 64;
 
-/// A backup that was heard within this time is there.
+/// A replica counts as responsive if it has sent an acknowledgement within this time.
 const RESPONSIVE_WITHIN: Duration = Duration::from_secs(5);
 
-/// A node that follows this one.
+/// A replica of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaInfo {
-    /// Which node.
+    /// Its node id.
     pub node: u128,
-    /// Where it comes from.
+    /// The host that it connected from.
     pub host: String,
-    /// Where its clients reach it.
+    /// Its port for clients.
     pub port: u16,
-    /// Everything up to here is durable there.
+    /// Its log is durable up to this index.
     pub durable: Index,
-    /// When it said so.
+    /// When it last sent an acknowledgement.
     pub heard: Instant,
-    /// It was sent the state, and has what that was for when it has everything up to here; 0 if it was not.
+    /// After a full sync, the index at which it has caught up with the writes made meanwhile.
+    /// Otherwise 0.
     goal: Index,
-    /// The connection that feeds it; none while it is away.
+    /// The id of its connection, or `None` while it is disconnected.
     connection: Option<u64>,
 }
 
@@ -41,56 +42,56 @@ impl ReplicaInfo {
         self.connection.is_some()
     }
 
-    /// Whether it is, and was heard within this time at `now`. In whole seconds, as in Redis: a backup speaks once a second
-    /// while there is nothing new, and a little later than that.
+    /// Whether it is connected and has acknowledged within `lag_max`. The comparison is in whole
+    /// seconds, as in Redis, because an idle replica acknowledges slightly less than once a second.
     fn is_responsive(&self, now: Instant, lag_max: Duration) -> bool {
         let silence = now.saturating_duration_since(self.heard);
         self.is_online() && silence.as_secs() <= lag_max.as_secs()
     }
 }
 
-/// What a backup asks for.
+/// A replica's request for a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Entries, from one on.
+    /// Asks for the entries from an index on.
     Entries {
-        /// Which node it is.
+        /// The replica's node id.
         node: u128,
-        /// Where its clients reach it.
+        /// Its port for clients.
         port: u16,
-        /// The first one that it lacks.
+        /// The first entry that it lacks.
         from: Index,
-        /// The timeline of the entry before.
+        /// The timeline of the preceding entry.
         timeline: u128,
     },
-    /// A copy of the whole state.
+    /// Asks for a checkpoint.
     FullSync {
-        /// Which node it is.
+        /// The replica's node id.
         node: u128,
     },
 }
 
-/// See the module's documentation.
+/// The connected and recently disconnected replicas.
 #[derive(Debug, Default)]
 pub struct Replicas {
     list: Mutex<Vec<ReplicaInfo>>,
-    /// Whether it was told that two have one identity.
+    /// Whether the warning about two replicas with one id has been logged.
     has_warned: AtomicBool,
 }
 
 impl Replicas {
     fn lock(&self) -> MutexGuard<'_, Vec<ReplicaInfo>> {
-        // What this lock guards is whole at every step.
+        // A panic cannot leave the list inconsistent.
         self.list.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All that are remembered, in the order in which they first came.
+    /// Returns all remembered replicas, in the order in which they first connected.
     pub fn all(&self) -> Vec<ReplicaInfo> {
         self.lock().clone()
     }
 
-    /// A backup has connected, over the connection of this number, and has everything up to `durable`, of what is
-    /// durable here up to `last`. An older connection of the same node is of a process that is gone.
+    /// Registers a replica that has the log up to `durable`. `last` is this node's durable index.
+    /// An older connection of the same node is superseded.
     pub fn begin(
         &self,
         connection: u64,
@@ -113,7 +114,7 @@ impl Replicas {
             && !self.has_warned.swap(true, Ordering::Relaxed)
         {
             tracing::warn!(
-                "the replicas at {}:{} and {host}:{port} have one identity, and take each other's place: if one was made from a \
+                "the replicas at {}:{} and {host}:{port} have the same node id and displace each other; if one was made from a \
                  copy of the other's directory, start it with an empty one",
                 other.host,
                 other.port
@@ -131,8 +132,8 @@ impl Replicas {
         });
     }
 
-    /// A node is sent the state as of this entry, and will ask for those behind it: until then it is one that is
-    /// away.
+    /// Registers a replica that is receiving a checkpoint at index `durable`. It counts as
+    /// disconnected until it asks for the following entries.
     pub fn expect(&self, node: u128, durable: Index) {
         let (host, port, goal) = (String::new(), 0, Index(u64::MAX));
         self.put(ReplicaInfo {
@@ -161,7 +162,7 @@ impl Replicas {
         }
     }
 
-    /// What a backup has acknowledged; false if another connection has taken its place.
+    /// Records an acknowledgement. Returns false if a newer connection has superseded this one.
     pub fn heard(&self, connection: u64, durable: Index) -> bool {
         let mut list = self.lock();
         let Some(replica) = list.iter_mut().find(|replica| replica.connection == Some(connection))
@@ -173,7 +174,7 @@ impl Replicas {
         true
     }
 
-    /// The connection has ended.
+    /// Marks a replica as disconnected.
     pub fn end(&self, connection: u64) {
         let mut list = self.lock();
         for replica in list.iter_mut().filter(|replica| replica.connection == Some(connection)) {
@@ -181,41 +182,42 @@ impl Replicas {
         }
     }
 
-    /// Whether somebody is sent the state, or lacks still what was written meanwhile.
+    /// Whether a replica is in a full sync, or still lacks the writes made during one.
     pub fn is_syncing(&self) -> bool {
         self.lock().iter().any(|replica| replica.durable < replica.goal)
     }
 
-    /// Forgets those that are away.
+    /// Forgets the disconnected replicas.
     pub fn forget_absent(&self) {
         self.lock().retain(ReplicaInfo::is_online);
     }
 
-    /// How many have everything up to `index` on their disks.
+    /// Counts the connected replicas that have the log on disk up to `index`.
     pub fn having(&self, index: Index) -> usize {
         self.lock().iter().filter(|replica| replica.is_online() && replica.durable >= index).count()
     }
 
-    /// How many are connected and were heard within `lag_max`.
+    /// Counts the connected replicas that have acknowledged within `lag_max`.
     pub fn responsive(&self, lag_max: Duration) -> usize {
         let now = Instant::now();
         self.lock().iter().filter(|replica| replica.is_responsive(now, lag_max)).count()
     }
 
-    /// The one that lacks least, of those that are there: a connection stays for a while when its other end has lost power.
+    /// Returns the responsive replica with the least lag. Being connected is not enough, because a
+    /// connection outlives a power failure for a while.
     pub fn nearest(&self) -> Option<ReplicaInfo> {
         let (list, now) = (self.lock(), Instant::now());
         let there = list.iter().filter(|replica| replica.is_responsive(now, RESPONSIVE_WITHIN));
         there.max_by_key(|replica| replica.durable).cloned()
     }
 
-    /// The first entry that one of them lacks; none if nobody is remembered.
+    /// Returns the first entry that some replica lacks, or `None` if there are no replicas.
     pub fn needed(&self) -> Option<Index> {
         self.lock().iter().map(|replica| Index(replica.durable.0 + 1)).min()
     }
 }
 
-/// The place of the one that has been away longest; none if all are here.
+/// Returns the position of the replica that has been disconnected longest.
 fn away_longest(list: &[ReplicaInfo]) -> Option<usize> {
     let away = list.iter().enumerate().filter(|(_, replica)| !replica.is_online());
     away.min_by_key(|(_, replica)| replica.heard).map(|(place, _)| place)
@@ -230,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_away_does_not_count_and_is_waited_for() {
+    fn a_disconnected_replica_does_not_count_but_retains_the_log() {
         let replicas = Replicas::default();
         assert_eq!(replicas.needed(), None);
         begin(&replicas, 1, 100, 5);
@@ -240,8 +242,8 @@ mod tests {
         assert_eq!(replicas.needed(), Some(Index(8)));
         replicas.end(1);
         assert_eq!(replicas.having(Index(1)), 1);
-        assert_eq!(replicas.needed(), Some(Index(8)), "its place is kept");
-        // It comes back over another connection; the old one does not speak for it any more.
+        assert_eq!(replicas.needed(), Some(Index(8)), "its position is remembered");
+        // The replica reconnects, and its old connection no longer counts.
         begin(&replicas, 3, 100, 7);
         begin(&replicas, 4, 100, 8);
         assert!(!replicas.heard(3, Index(50)));
@@ -251,25 +253,25 @@ mod tests {
         replicas.end(4);
         replicas.forget_absent();
         assert_eq!(replicas.all().len(), 1);
-        // One that is sent a copy does not count either, and needs what comes behind it.
+        // A replica in a full sync does not count either, and needs the log after the checkpoint.
         replicas.expect(300, Index(2));
         assert_eq!((replicas.having(Index(1)), replicas.needed()), (1, Some(Index(3))));
         begin(&replicas, 5, 300, 2);
         assert_eq!(replicas.having(Index(1)), 2);
     }
 
-    /// The log was cut down to what is kept for others as soon as the backup asked for what follows its copy: another copy
-    /// had to come, and another.
+    /// The extra retention used to end as soon as the checkpoint had arrived, so the replica needed
+    /// one full sync after another.
     #[test]
-    fn a_copy_lasts_until_what_was_written_meanwhile_has_come() {
+    fn a_full_sync_lasts_until_the_replica_has_caught_up() {
         let replicas = Replicas::default();
         begin(&replicas, 1, 100, 5);
-        assert!(!replicas.is_syncing(), "it lags, but has no copy to lose");
+        assert!(!replicas.is_syncing(), "it lags, but is not in a full sync");
         replicas.expect(100, Index(50));
         assert!(replicas.is_syncing());
         begin(&replicas, 2, 100, 50);
         assert!(replicas.heard(2, Index(99)) && replicas.is_syncing());
-        // The link breaks: it is to have what there was at first, not what there is now.
+        // After a reconnection the goal stays the same, although the log has grown.
         replicas.end(2);
         replicas.begin(3, 100, "h".into(), 1, Index(99), Index(200));
         assert!(replicas.is_syncing());
@@ -279,9 +281,9 @@ mod tests {
         assert!(!replicas.is_syncing());
     }
 
-    /// With `min-replicas-max-lag 1` writes were refused now and then.
+    /// With `min-replicas-max-lag 1`, writes used to be refused now and then.
     #[test]
-    fn who_speaks_once_a_second_lags_by_one() {
+    fn lag_is_counted_in_whole_seconds() {
         let replicas = Replicas::default();
         begin(&replicas, 1, 100, 5);
         let replica = replicas.all().remove(0);
@@ -290,9 +292,9 @@ mod tests {
         assert!(!replica.is_responsive(replica.heard + Duration::from_millis(2000), lag_max));
     }
 
-    /// `FAILOVER` chose a backup that had lost power, and waited for it in vain.
+    /// `FAILOVER` used to choose a replica that had lost power.
     #[test]
-    fn who_is_silent_is_not_the_nearest() {
+    fn a_silent_replica_is_not_chosen_for_failover() {
         let replicas = Replicas::default();
         begin(&replicas, 1, 100, 9);
         begin(&replicas, 2, 200, 5);
@@ -306,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn room_is_made_by_who_has_been_away_longest() {
+    fn the_longest_disconnected_replica_is_forgotten_first() {
         let replicas = Replicas::default();
         for number in 0..REPLICAS_MAX {
             let number = u64::try_from(number).unwrap();

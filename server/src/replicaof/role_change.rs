@@ -1,9 +1,8 @@
-//! `REPLICAOF host port`, `REPLICAOF NO ONE` and `FAILOVER`, typed on a running node.
+//! Executes `REPLICAOF host port`, `REPLICAOF NO ONE` and `FAILOVER` on a standalone server.
 //!
-//! The primary is asked first: what it answers decides whether this node would have to discard, and a
-//! wish that cannot be granted changes nothing. A primary that cannot be reached is followed all the
-//! same, as soon as it can be, like in Redis; if it turns out then that this node would have to discard,
-//! it stays as it is and says so.
+//! `REPLICAOF` contacts the primary first, and changes nothing if following it would discard data.
+//! As in Redis, an unreachable primary is accepted and followed once it is up. If the logs then
+//! turn out to have diverged, the node keeps its data and reports the problem.
 
 use std::net::ToSocketAddrs;
 use std::sync::Arc;
@@ -22,47 +21,47 @@ use super::timeline::Relation;
 use super::upstream::{Error, Hello, Upstream};
 use crate::runtime::server::Server;
 
-/// What is typed.
+/// A requested change of role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RoleChange {
-    /// Follow this node.
+    /// Become a replica.
     Follow {
-        /// Which.
+        /// The primary.
         target: Target,
-        /// Whether what it has not may be discarded.
+        /// Whether entries that the primary lacks may be discarded.
         may_discard: bool,
     },
-    /// Follow nobody.
+    /// Become a primary.
     Lead,
-    /// Have a backup take the lead, and follow it.
+    /// Promote a replica and follow it.
     TransferLeadership {
-        /// Which; none: the one that lacks least.
+        /// The replica, or `None` for the one with the least lag.
         to: Option<Target>,
-        /// How long it may take to catch up.
+        /// How long the replica may take to catch up.
         timeout: Duration,
     },
 }
 
-/// How often to look whether a backup has caught up.
+/// How often a failover checks whether the replica has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Why the lead was not handed over.
-const ABORTED: &str = "FAILOVER ABORT was typed";
-/// The longest password that is kept beside the log.
+/// The reason given for an aborted failover.
+const ABORTED: &str = "cancelled by FAILOVER ABORT";
+/// The longest password that the state file can hold.
 const PASSWORD_LEN_MAX: usize = 4096;
 
-/// Takes the answer to who typed an order, and knows whether he still waits.
+/// Receives the reply, and reveals whether the client is still waiting.
 type Requester = oneshot::Sender<Result<String, String>>;
 
-/// Does what is wished, and returns what to answer.
+/// Changes the role and returns the status reply.
 ///
 /// # Errors
 ///
-/// The answer if it is not done: then nothing has changed.
+/// The error reply. The role is then unchanged, unless the reply says otherwise.
 pub async fn change_role(server: &Arc<Server>, change: RoleChange) -> Result<String, String> {
     let (requester, answer) = oneshot::channel();
     let server = server.clone();
-    // In a task of its own: `CLIENT KILL` ends the session that waits at any point, and half an order would leave
-    // the gate shut.
+    // `CLIENT KILL` can cancel the connection's task at any await point, and half a role change
+    // would leave writes blocked. So the change runs in its own task.
     tokio::task::spawn_local(async move {
         let _one = server.store.replication().role_changes.lock().await;
         if requester.is_closed() {
@@ -77,7 +76,7 @@ pub async fn change_role(server: &Arc<Server>, change: RoleChange) -> Result<Str
                 follow(&server, target, may_discard).await
             }
         };
-        // Nobody may wait any more.
+        // The client may have disconnected.
         let _ = requester.send(done);
     });
     answer.await.unwrap_or_else(|_| Err(FAILED.to_owned()))
@@ -86,7 +85,7 @@ pub async fn change_role(server: &Arc<Server>, change: RoleChange) -> Result<Str
 async fn lead(server: &Arc<Server>) -> Result<String, String> {
     let replication = server.store.replication();
     if replication.follows().is_none() {
-        // It is shut still if the lead was handed over and this node could not follow.
+        // Writes are still blocked if a failover was interrupted.
         replication.set(admission_flags::READ_ONLY, false);
         server.refresh_admission();
         return Ok("OK".into());
@@ -111,7 +110,7 @@ async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Resu
     let follows = replication.follows();
     let is_down = matches!(replication.link(), LinkState::Down { .. });
     if follows.as_ref() == Some(&target) && !(may_discard && is_down) {
-        // If not, it is tried now: the next try may be minutes away.
+        // If the connection is down, retry now. The next scheduled attempt may be minutes away.
         replication.go();
         return Ok("OK Already connected to specified master".into());
     }
@@ -119,7 +118,7 @@ async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Resu
     if typed.len() > PASSWORD_LEN_MAX {
         return Err(format!("ERR masterauth has more than {PASSWORD_LEN_MAX} bytes"));
     }
-    // What was given for an earlier primary may be good for the next one too.
+    // The password of an earlier primary may also work for the new one.
     let password = if typed.is_empty() { replication.password() } else { typed };
     let (on, asked, given) = (server.clone(), target.clone(), password.clone());
     let hello = blocking(move || {
@@ -128,17 +127,18 @@ async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Resu
     let (hello, trouble) = match hello.await? {
         Ok(hello) => (Some(hello), None),
         Err(error @ (Error::Foreign(_) | Error::Refused(_))) => return Err(format!("ERR {error}")),
-        // Without a password, say, it cannot be asked; but who follows this node is known here, too.
+        // The target cannot be asked, perhaps for lack of a password, but it is a known replica of
+        // this node.
         Err(_) if replica_at(server, target.clone()).await?.is_some() => {
             return Err(format!("ERR {}", follower::follows_here(&target)));
         }
         Err(error) => (None, Some(error.to_string())),
     };
-    let was_shut = replication.admission_flags() & admission_flags::READ_ONLY != 0;
+    let was_blocked = replication.admission_flags() & admission_flags::READ_ONLY != 0;
     let kept =
         block_writes_and_follow(server, &target, hello.as_ref(), may_discard, &password).await;
     if kept.is_err() {
-        replication.set(admission_flags::READ_ONLY, was_shut);
+        replication.set(admission_flags::READ_ONLY, was_blocked);
     }
     server.refresh_admission();
     kept?;
@@ -146,14 +146,17 @@ async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Resu
     Ok(match trouble {
         None => "OK".into(),
         Some(trouble) => {
-            let void =
-                if may_discard { "; DISCARD does not count: type it again then" } else { "" };
+            let void = if may_discard {
+                "; DISCARD does not apply until then, so repeat the command"
+            } else {
+                ""
+            };
             format!("OK This node follows as soon as it can{void}. Now: {trouble}")
         }
     })
 }
 
-/// Refuses writes, waits for those under way, and then decides by a log that is at rest.
+/// Blocks writes, compares the logs once they are stable, and records the new primary.
 async fn block_writes_and_follow(
     server: &Arc<Server>,
     target: &Target,
@@ -181,7 +184,7 @@ async fn block_writes_and_follow(
     .await?
 }
 
-/// Shuts the gate and waits until no write is on its way, of a client or of the server itself.
+/// Refuses new writes, and waits until no client or housekeeping write is in flight.
 async fn block_writes(server: &Arc<Server>) -> Result<(), String> {
     let replication = server.store.replication();
     if replication.admission_flags() & admission_flags::READ_ONLY != 0 {
@@ -191,17 +194,17 @@ async fn block_writes(server: &Arc<Server>) -> Result<(), String> {
     let all = u32::try_from(server.permits()).unwrap_or(u32::MAX);
     let quiet = server.in_flight.acquire_many(all);
     let quiet = tokio::time::timeout(server.write_timeout(), quiet).await;
-    // Given back at once: who gets them now finds the gate shut.
-    drop(quiet.map_err(|_| {
-        "ERR writes are under way and the disk does not take them: nothing has changed; try again"
-    })?);
-    // Who keeps house has appended, or finds the gate shut.
+    // The permits are released at once. A write that gets them next sees the flag.
+    drop(quiet.map_err(
+        |_| "ERR writes are still waiting for the disk: nothing has changed; try again",
+    )?);
+    // Housekeeping has either finished its append or will see the flag.
     let on = server.clone();
     blocking(move || drop(on.store.replication().appending())).await
 }
 
-/// A planned change of sides: writes are refused until the backup has everything, it is told to lead, and
-/// this node follows it. Other backups go on following this one.
+/// Performs a planned failover. Writes are refused until the replica has caught up. The replica is
+/// then promoted, and this node follows it. Other replicas keep following this node.
 async fn transfer_leadership(
     server: &Arc<Server>,
     to: Option<Target>,
@@ -213,15 +216,16 @@ async fn transfer_leadership(
         return Err("ERR FAILOVER is not valid when server is a replica.".into());
     }
     let (node, target) = choose(server, to).await?;
-    let (on, password) = (server.clone(), handing_password(server));
+    let (on, password) = (server.clone(), replica_password(server));
     let next = target.clone();
     replication.catching_up.store(true, Ordering::Release);
     let caught_up = catch_up(server, node, &target, timeout, requester).await;
-    // From now on `FAILOVER ABORT` comes too late.
+    // From here on, `FAILOVER ABORT` is too late.
     let is_wanted = replication.catching_up.swap(false, Ordering::AcqRel);
     let kept = match caught_up {
         Ok(()) if !is_wanted => Err(ABORTED.to_owned()),
-        // First of all it is written down here: whatever fails then, or ends this node, two never lead.
+        // This node records its demotion first, so that no failure or crash can leave two
+        // primaries.
         Ok(()) => {
             let kept = blocking(move || on.store.replication().keep(next, &password, None)).await?;
             kept.map_err(|error| error.to_string())
@@ -231,35 +235,37 @@ async fn transfer_leadership(
     if let Err(text) = kept {
         replication.set(admission_flags::READ_ONLY, false);
         server.refresh_admission();
-        return Err(format!("ERR {text}: nothing has changed, this node leads"));
+        return Err(format!("ERR {text}: nothing has changed, and this node is still the primary"));
     }
     if let Err(text) = promote(server, target.clone()).await {
         let on = server.clone();
         let stayed = blocking(move || on.store.replication().stay()).await?;
         server.refresh_admission();
         return Err(match stayed {
-            Ok(()) => format!("ERR {text}: nothing has changed, this node leads"),
+            Ok(()) => {
+                format!("ERR {text}: nothing has changed, and this node is still the primary")
+            }
             Err(error) => {
                 format!(
-                    "ERR {text}, and {error}: nobody leads until REPLICAOF NO ONE is typed here"
+                    "ERR {text}, and {error}: there is no primary until you run REPLICAOF NO ONE here"
                 )
             }
         });
     }
     replication.go();
     server.refresh_admission();
-    tracing::info!(primary = %target, "the lead was handed over");
+    tracing::info!(primary = %target, "the failover is complete");
     Ok("OK".into())
 }
 
-/// What a backup takes for a password: as a rule all nodes have the same.
-fn handing_password(server: &Server) -> String {
+/// The password to present to a replica. All nodes normally share one.
+fn replica_password(server: &Server) -> String {
     let config = server.config();
     let given = [config.get("masterauth"), config.get("requirepass")];
     given.into_iter().find(|password| !password.is_empty()).unwrap_or("").to_owned()
 }
 
-/// The backup that is meant, and where its clients reach it.
+/// Returns the node id and client address of the replica to promote.
 async fn choose(server: &Arc<Server>, to: Option<Target>) -> Result<(u128, Target), String> {
     let target = |replica: &ReplicaInfo| Target { host: replica.host.clone(), port: replica.port };
     let Some(to) = to else {
@@ -274,7 +280,7 @@ async fn choose(server: &Arc<Server>, to: Option<Target>) -> Result<(u128, Targe
         .ok_or_else(|| "ERR FAILOVER target HOST and PORT is not a replica.".to_owned())
 }
 
-/// The connected backup whose clients reach it there.
+/// Finds the connected replica whose client address is `target`.
 async fn replica_at(server: &Arc<Server>, target: Target) -> Result<Option<ReplicaInfo>, String> {
     let mut replicas = server.store.replicas().all();
     replicas.retain(ReplicaInfo::is_online);
@@ -289,7 +295,7 @@ async fn replica_at(server: &Arc<Server>, target: Target) -> Result<Option<Repli
     .await
 }
 
-/// Refuses writes, and waits until the backup has everything on its disk.
+/// Blocks writes, and waits until the replica has the whole log on disk.
 async fn catch_up(
     server: &Arc<Server>,
     node: u128,
@@ -305,12 +311,12 @@ async fn catch_up(
         let last = Index(store.db().log().last().0);
         let replicas = store.replicas().all();
         let replica = replicas.iter().find(|replica| replica.node == node && replica.is_online());
-        let replica = replica.ok_or_else(|| format!("the replica at {target} has gone"))?;
+        let replica = replica.ok_or_else(|| format!("the replica at {target} has disconnected"))?;
         if replica.durable >= last {
             return Ok(());
         }
         if requester.is_closed() {
-            return Err("who asked for it has gone".into());
+            return Err("the client has disconnected".into());
         }
         if !store.replication().catching_up.load(Ordering::Acquire) {
             return Err(ABORTED.into());
@@ -322,35 +328,35 @@ async fn catch_up(
     }
 }
 
-/// Tells a backup to lead. An error says that it does not.
+/// Promotes a replica. An error means that it has certainly not been promoted.
 async fn promote(server: &Arc<Server>, target: Target) -> Result<(), String> {
-    let (server, password) = (server.clone(), handing_password(server));
+    let (server, password) = (server.clone(), replica_password(server));
     blocking(move || {
         let mut replica =
             Upstream::connect(&target, &password).map_err(|error| error.to_string())?;
-        // Another node than the one that was waited for may be reached there.
+        // The address may lead to a different node than the one that caught up.
         let found = replica.hello(&server.run_id).map_err(|error| error.to_string())?;
         let last = Index(server.store.db().log().last().0);
         let history = server.store.replication().history();
         let follows = found.path.get(1) == Some(&server.run_id);
         if !follows || history.relation(last, &found.history, found.last) != Relation::Prefix {
             return Err(format!(
-                "the node at {target} does not follow this one, or lacks what it has"
+                "the node at {target} does not follow this one, or lacks some of its entries"
             ));
         }
         match replica.ask(&["REPLICAOF", "NO", "ONE"]) {
             Err(Error::Refused(text)) => Err(format!("the replica at {target} refuses: {text}")),
-            // It leads, or nobody knows: then it must be taken for one that does.
+            // If the reply was lost, the replica must be assumed to be the primary now.
             Ok(_) | Err(_) => Ok(()),
         }
     })
     .await?
 }
 
-/// The answer to an order whose thread or task has panicked.
-const FAILED: &str = "ERR it failed: see the log";
+/// The reply when a role change has panicked.
+const FAILED: &str = "ERR the role change failed; see the server's log";
 
-/// Runs what waits for the disk or the network elsewhere than on a thread of sessions.
+/// Runs blocking disk or network work off the event loop.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {

@@ -1,10 +1,11 @@
-//! Whom this node follows, in a running node; and what sessions ask before each command.
+//! The replication role of a running standalone server, and the commands that it refuses as a
+//! result.
 //!
-//! Sessions look at the [`gate`](ReplicationState::gate), one byte, before they take a write, and again when the
-//! write holds its permits (see [`crate::connection`]): so whoever shuts the gate and has had all permits
-//! in his hand knows that no write of a client is on its way. Entries are appended by the backup's
-//! thread alone then, in the [`epoch`](Order::epoch) in which it was told to; the epoch ends, under the
-//! same lock as it appends, when the node is told otherwise.
+//! A connection checks the [`admission_flags`] before it accepts a write, and again once the write
+//! holds its in-flight permits. A thread that sets a flag and then acquires all permits therefore
+//! knows that no client write is in flight. From then on only the follower thread appends, and only
+//! while its [`Assignment`] is current. An assignment ends under the same lock under which the
+//! follower appends.
 
 use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
@@ -19,77 +20,79 @@ use super::timeline::{Timeline, TimelineHistory};
 
 mod begin;
 
-/// Bits of the gate.
+/// The bits that make connections refuse commands.
 pub mod admission_flags {
-    /// A backup: clients' writes are refused.
+    /// This node is a replica, so writes are refused.
     pub const READ_ONLY: u8 = 1;
-    /// Too few backups are near: writes are refused.
+    /// Too few replicas are responsive, so writes are refused.
     pub const NO_REPLICAS: u8 = 2;
-    /// A backup without its primary that is not to serve what may be old: reads are refused.
+    /// This replica has lost its primary and must not serve stale data, so reads are refused.
     pub const STALE: u8 = 4;
-    /// A primary could not write down yet that it begins, for its disk is full: writes are refused.
+    /// A full disk has kept this primary from recording its new timeline, so writes are refused.
     pub const NO_TIMELINE: u8 = 8;
 }
 
-/// What the backup's thread is to do.
+/// The primary that the follower thread is to follow.
 #[derive(Clone, Debug)]
 pub struct Assignment {
-    /// Names the order: another one has another epoch.
+    /// Identifies the assignment. Every role change increments it.
     pub epoch: u64,
-    /// Whom to follow.
+    /// The primary.
     pub target: Target,
-    /// With which password; empty for none.
+    /// The primary's password, or an empty string.
     pub password: String,
-    /// The timeline of its primary for which it may discard what it has itself.
+    /// The replica may discard diverged data if the primary's history contains this timeline.
     pub discard_for: Option<u128>,
 }
 
 #[derive(Debug)]
 struct Inner {
-    /// None in a cluster, which decides by itself who leads.
+    /// `None` on a cluster node.
     file: Option<StateFile>,
-    /// What is to be written there as soon as the disk has room: a primary has not begun before.
+    /// Content to be saved once the disk has room. The primary accepts no writes until then.
     unsaved: Option<Content>,
     history: Arc<TimelineHistory>,
-    /// See [`Order::leave`]: what was typed holds for the data that was there then, and not for who comes back without it.
+    /// See [`Assignment::discard_for`]. `DISCARD` applies to the primary's data at the time of the
+    /// command, and not to a primary that later returns empty.
     discard_for: Option<u128>,
     epoch: u64,
     link: LinkState,
-    /// The processes from the primary upwards, as it said.
+    /// The run ids of the primary and of the servers above it.
     path: Vec<String>,
-    /// The backup's connection.
+    /// The follower's connection, kept so that it can be shut down.
     stream: Option<TcpStream>,
     is_stopping: bool,
 }
 
-/// See the module's documentation.
+/// The role, the timeline history and the connection to the primary.
 #[derive(Debug)]
 pub struct ReplicationState {
     admission_flags: AtomicU8,
     inner: Mutex<Inner>,
-    /// Wakes the backup's thread.
+    /// Wakes the follower thread.
     changed: Condvar,
-    /// Held while the server itself appends: as a backup, or to keep house.
+    /// Held while the follower or housekeeping appends.
     appending: Mutex<()>,
-    /// Held while an order is obeyed: two at once would open the gate for each other.
+    /// Held during a role change, because two at once would unblock writes for each other.
     pub role_changes: tokio::sync::Mutex<()>,
-    /// Whether `FAILOVER` waits for a backup that lacks something. Whoever takes it away decides whether that goes on.
+    /// Whether `FAILOVER` is waiting for a replica. The thread that clears it decides whether the
+    /// failover proceeds.
     pub catching_up: AtomicBool,
 }
 
-/// A name that nothing else has, for a node or a timeline.
+/// Returns a random, nonzero id for a node or a timeline.
 pub fn random_id() -> u128 {
     let mut bytes = [0; 16];
     let mut drawn = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
     while drawn != Ok(bytes.len()) {
-        // Interrupted by a signal; the system has randomness since it started.
+        // A signal interrupted the call.
         drawn = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
     }
     u128::from_le_bytes(bytes).max(1)
 }
 
 impl ReplicationState {
-    /// As this file says; none in a cluster.
+    /// Creates the state from its file, which is `None` on a cluster node.
     pub fn new(file: Option<StateFile>) -> Self {
         let history =
             file.as_ref().map_or(TimelineHistory::default(), |file| file.get().history.clone());
@@ -115,21 +118,21 @@ impl ReplicationState {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // What this lock guards is whole at every step.
+        // A panic cannot leave this state inconsistent.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The lock under which the server itself appends.
+    /// Takes the lock under which the follower and housekeeping append.
     pub fn appending(&self) -> MutexGuard<'_, ()> {
         self.appending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is refused now; see [`gate`].
+    /// Returns the current [`admission_flags`](mod@admission_flags).
     pub fn admission_flags(&self) -> u8 {
         self.admission_flags.load(Ordering::Acquire)
     }
 
-    /// Refuses something, or does not.
+    /// Sets or clears admission flags.
     pub fn set(&self, bit: u8, is_on: bool) {
         if is_on {
             self.admission_flags.fetch_or(bit, Ordering::AcqRel);
@@ -138,53 +141,54 @@ impl ReplicationState {
         }
     }
 
-    /// Whom this node follows; a primary follows nobody.
+    /// Returns the primary that this node follows, or `None` if it is a primary.
     pub fn follows(&self) -> Option<Target> {
         self.lock().follows().cloned()
     }
 
-    /// Names the node; none in a cluster.
+    /// Returns this node's id, or `None` on a cluster node.
     pub fn node(&self) -> Option<u128> {
         self.lock().file.as_ref().map(|file| file.get().node)
     }
 
-    /// The primary's password, as it was given last.
+    /// Returns the last password that was given for a primary.
     pub fn password(&self) -> String {
         self.lock().file.as_ref().map_or(String::new(), |file| file.get().password.clone())
     }
 
-    /// Who wrote the log.
+    /// Returns the timeline history of the log.
     pub fn history(&self) -> Arc<TimelineHistory> {
         self.lock().history.clone()
     }
 
-    /// How the link to the primary is.
+    /// Returns the state of the connection to the primary.
     pub fn link(&self) -> LinkState {
         self.lock().link.clone()
     }
 
-    /// The processes from the primary upwards, as far as it is known.
+    /// Returns the run ids of the primary and of the servers above it, as far as they are known.
     pub fn path(&self) -> Vec<String> {
         self.lock().path.clone()
     }
 
-    /// Follows `target` from now on, durably. The gate is shut before, by who has seen to it that no
-    /// write is on its way.
+    /// Durably makes this node a replica of `target`. The caller must already have blocked writes
+    /// and waited for those in flight.
     ///
     /// # Errors
     ///
-    /// If that cannot be kept: then nothing has changed.
+    /// If the state file cannot be saved. Nothing has changed then.
     pub fn follow(&self, target: Target, password: &str, discard_for: Option<u128>) -> Result<()> {
         self.keep(target, password, discard_for)?;
         self.go();
         Ok(())
     }
 
-    /// The first half of [`follow`](ReplicationState::follow): from now on this node is a backup, also when it is started again.
+    /// The first half of [`follow`](ReplicationState::follow): records the new role, but does not
+    /// wake the follower.
     ///
     /// # Errors
     ///
-    /// If that cannot be kept: then nothing has changed.
+    /// If the state file cannot be saved. Nothing has changed then.
     pub fn keep(&self, target: Target, password: &str, discard_for: Option<u128>) -> Result<()> {
         self.save_deferred()?;
         let _appending = self.appending();
@@ -203,21 +207,21 @@ impl ReplicationState {
         Ok(())
     }
 
-    /// The second half: the backup's thread begins.
+    /// The second half: wakes the follower thread.
     pub fn go(&self) {
         self.changed.notify_all();
     }
 
-    /// Whether the file holds what this node goes by, and nothing else.
+    /// Whether the file is known to match the state in memory.
     pub fn is_saved(&self) -> bool {
         self.lock().file.as_ref().is_none_or(StateFile::is_saved)
     }
 
-    /// Has the file hold what this node goes by, if a save has failed: it may hold what that one wanted.
+    /// Rewrites the file after a failed save, which may have left the rejected content in it.
     ///
     /// # Errors
     ///
-    /// What the disk refuses.
+    /// If the disk fails.
     pub fn settle(&self) -> Result<()> {
         let mut inner = self.lock();
         match inner.file.as_ref().filter(|file| !file.is_saved()).map(|file| file.get().clone()) {
@@ -226,28 +230,28 @@ impl ReplicationState {
         }
     }
 
-    /// Takes back what was [kept](ReplicationState::keep) and has not begun: nothing was appended here or elsewhere since, so the
-    /// timeline goes on.
+    /// Undoes [`keep`](ReplicationState::keep) before following has started. Nothing has been
+    /// appended on any node since, so the timeline continues.
     ///
     /// # Errors
     ///
-    /// If that cannot be kept: then this node stays a backup.
+    /// If the state file cannot be saved. This node then remains a replica.
     pub fn stay(&self) -> Result<()> {
         let mut inner = self.lock();
         let Some(file) = &inner.file else { return Ok(()) };
         let content = Content { follows: None, ..file.get().clone() };
         inner.save(content)?;
-        inner.end_epoch("this node follows nobody");
+        inner.end_epoch("this node is a primary");
         self.set(admission_flags::READ_ONLY, false);
         Ok(())
     }
 
-    /// Follows nobody from now on, durably: a timeline of its own begins after `last()`, which is asked
-    /// when nothing more is appended.
+    /// Durably makes this node a primary. Its new timeline starts after `last()`, which is called
+    /// once appends have stopped.
     ///
     /// # Errors
     ///
-    /// If that cannot be kept: then nothing has changed.
+    /// If the state file cannot be saved. Nothing has changed then.
     pub fn lead(&self, last: impl FnOnce() -> Result<Index>) -> Result<()> {
         self.save_deferred()?;
         let _appending = self.appending();
@@ -259,17 +263,17 @@ impl ReplicationState {
         content.history.keep_until(last);
         content.history.begin_after(last, random_id);
         inner.save(content)?;
-        inner.end_epoch("this node follows nobody");
+        inner.end_epoch("this node is a primary");
         self.set(admission_flags::READ_ONLY | admission_flags::STALE, false);
         self.changed.notify_all();
         Ok(())
     }
 
-    /// Uses another password from now on, and tries it at once.
+    /// Changes the primary's password, and retries the connection at once.
     ///
     /// # Errors
     ///
-    /// If that cannot be kept.
+    /// If the state file cannot be saved.
     pub fn set_password(&self, password: &str) -> Result<()> {
         let mut inner = self.lock();
         let Some(file) = &inner.file else { return Ok(()) };
@@ -282,7 +286,8 @@ impl ReplicationState {
         Ok(())
     }
 
-    /// For the backup's thread: waits for an order; none when the node stops.
+    /// Blocks the follower thread until there is a primary to follow. Returns `None` when the node
+    /// stops.
     pub fn wait_for_assignment(&self) -> Option<Assignment> {
         let mut inner = self.lock();
         loop {
@@ -303,7 +308,7 @@ impl ReplicationState {
         }
     }
 
-    /// Waits a while, less if this order counts no more.
+    /// Sleeps for `time`, or until the assignment changes.
     pub fn pause(&self, epoch: u64, time: Duration) {
         let inner = self.lock();
         if inner.is_current(epoch) {
@@ -311,12 +316,12 @@ impl ReplicationState {
         }
     }
 
-    /// Whether this is still what to do.
+    /// Whether the assignment with this epoch is still current.
     pub fn is_current(&self, epoch: u64) -> bool {
         self.lock().is_current(epoch)
     }
 
-    /// The backup's thread has connected; false if that is not wanted any more.
+    /// Records the follower's connection. Returns false if the assignment has ended.
     pub fn connected(&self, epoch: u64, stream: TcpStream, path: &[String]) -> bool {
         let mut inner = self.lock();
         if !inner.is_current(epoch) {
@@ -327,7 +332,7 @@ impl ReplicationState {
         true
     }
 
-    /// Says how the link is.
+    /// Updates the state of the connection, if the assignment is current.
     pub fn set_link(&self, epoch: u64, link: LinkState) {
         let mut inner = self.lock();
         if inner.epoch == epoch {
@@ -335,7 +340,7 @@ impl ReplicationState {
         }
     }
 
-    /// The primary was heard: everything up to `durable` is durable there.
+    /// Records a frame from the primary, whose log is durable up to `durable`.
     pub fn heard(&self, epoch: u64, durable: Index) {
         let mut inner = self.lock();
         let known = match inner.link {
@@ -348,7 +353,8 @@ impl ReplicationState {
         }
     }
 
-    /// Says that the link has ended, and why; returns whether that is news.
+    /// Records that the connection is down. Returns whether the reason is new, and so worth
+    /// logging.
     pub fn set_down(&self, epoch: u64, reason: &str, is_refused: bool) -> bool {
         let mut inner = self.lock();
         if !inner.is_current(epoch) {
@@ -365,11 +371,11 @@ impl ReplicationState {
         true
     }
 
-    /// For the backup's thread: writes down that a timeline begins, before its first entry is appended.
+    /// Records a timeline from the primary, before its first entry is appended.
     ///
     /// # Errors
     ///
-    /// If that cannot be kept.
+    /// If the state file cannot be saved.
     pub fn begin_timeline(&self, timeline: Timeline) -> Result<()> {
         let mut inner = self.lock();
         let Some(file) = &inner.file else { return Ok(()) };
@@ -378,13 +384,16 @@ impl ReplicationState {
         inner.save(content)
     }
 
-    /// For the backup's thread: it can follow without discarding anything, and the leave to discard ends. It was not
-    /// given for what the primary may lose later. A timeline that began behind `last`, the end of this log, never had an
-    /// entry: what the primary sends is none of it. False if that is not wanted any more.
+    /// Records that this log, which ends at `last`, is a prefix of the primary's. Returns false if
+    /// the assignment has ended.
+    ///
+    /// The permission to discard ends here, because it does not cover data that the primary loses
+    /// later. A timeline that starts after `last` is dropped, because the entries that follow will
+    /// be the primary's.
     ///
     /// # Errors
     ///
-    /// If that cannot be kept.
+    /// If the state file cannot be saved.
     pub fn confirm_prefix(&self, epoch: u64, last: Index) -> Result<bool> {
         let mut inner = self.lock();
         let Some(content) = inner.content(epoch) else { return Ok(false) };
@@ -394,25 +403,26 @@ impl ReplicationState {
         Ok(true)
     }
 
-    /// For the backup's thread: a whole state lies beside, and takes the place of all there is when the
-    /// node opens again. False if that is not wanted any more.
+    /// Records that a staged checkpoint replaces the store at the next start. Returns false if the
+    /// assignment has ended.
     ///
     /// # Errors
     ///
-    /// If that cannot be kept.
+    /// If the state file cannot be saved.
     pub fn stage(&self, epoch: u64, index: Index, history: TimelineHistory) -> Result<bool> {
         let _appending = self.appending();
         let mut inner = self.lock();
         let Some(content) = inner.content(epoch) else { return Ok(false) };
         let content = Content { copy: Some(index), history, ..content };
-        // Replicas still send the old log, by the old lineage, until the node opens again.
+        // The history in memory is kept, because this node streams its old log to its own replicas
+        // until it reopens.
         let Some(file) = &mut inner.file else { return Ok(false) };
         file.save(content)?;
-        inner.end_epoch("a whole state is being taken over");
+        inner.end_epoch("a checkpoint is being installed");
         Ok(true)
     }
 
-    /// Ends the backup's thread.
+    /// Stops the follower thread.
     pub fn stop(&self) {
         let mut inner = self.lock();
         inner.is_stopping = true;
@@ -426,7 +436,7 @@ impl Inner {
         self.epoch == epoch && !self.is_stopping
     }
 
-    /// What is in the file, for a change by who has an order; none if that counts no more.
+    /// Returns the file's content for modification, or `None` if the assignment has ended.
     fn content(&self, epoch: u64) -> Option<Content> {
         self.file.as_ref().filter(|_| self.is_current(epoch)).map(|file| file.get().clone())
     }
@@ -443,12 +453,12 @@ impl Inner {
         Ok(())
     }
 
-    /// Whether a whole state waits to be taken over when the node opens again.
+    /// Whether a checkpoint waits to be installed at the next start.
     fn is_staged(&self) -> bool {
         self.file.as_ref().is_some_and(|file| file.get().copy.is_some())
     }
 
-    /// The node is about to open again: what it is told now would be lost.
+    /// Refuses role changes while the node is about to reopen, because they would be lost.
     fn check(&self) -> Result<()> {
         if self.is_staged() { Err(Error::Closed) } else { Ok(()) }
     }
@@ -457,13 +467,13 @@ impl Inner {
         self.file.as_ref()?.get().follows.as_ref()
     }
 
-    /// What was ordered counts no more.
+    /// Ends the current assignment and its connection.
     fn end_epoch(&mut self, reason: &str) {
         self.epoch += 1;
         self.link = LinkState::down(reason, false);
         self.path.clear();
         if let Some(stream) = self.stream.take() {
-            // It may have ended by itself.
+            // The connection may already be closed.
             let _ = stream.shutdown(Shutdown::Both);
         }
     }

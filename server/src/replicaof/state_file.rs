@@ -1,7 +1,7 @@
-//! What a node must not forget of primaries and backups: the lineage of its log, and whom it follows.
+//! The file that holds a standalone server's timeline history and its primary.
 //!
-//! One small file beside log and state, replaced as a whole: after a crash it has the old content or the
-//! new. See `docs/format/standing.md`.
+//! The file is replaced atomically, so after a crash it has either the old or the new content. See
+//! `docs/format/replication-state.md`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,63 +13,64 @@ pub use super::target::Target;
 use super::timeline::{TIMELINES_MAX, Timeline, TimelineHistory};
 use crate::cli::shell::quoted;
 
-/// The file's name in the directory of the group.
+/// The file's name in the group's directory.
 pub const STATE_FILE: &str = "replication-state";
 
 const MAGIC: [u8; 4] = *b"SLST";
 const VERSION: u16 = 1;
 const HEADER_LEN: usize = 32;
-/// The longest text in it: a host's name has 253 bytes, a password may have more.
+/// The longest text field. A host name has at most 253 bytes, but a password can be longer.
 const TEXT_LEN_MAX: usize = 4096;
-/// The longest file: what a reader takes memory for.
+/// The most bytes that are read from the file.
 const FILE_LEN_MAX: u64 = 64 << 10;
 
-/// What somebody writes who has lost the file: the node follows nobody.
+/// An operator writes this into a lost or corrupt file to start the node as a primary.
 const OPERATOR_OVERRIDE: &[u8] = b"primary";
 
 const FOLLOWS: u8 = 1;
-/// Earlier builds kept a leave to discard here.
+/// A flag that is accepted and ignored.
 const UNUSED: u8 = 2;
 const HAS_FULL_SYNC: u8 = 4;
 
 /// The content of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Content {
-    /// Names the node, made once; never 0.
+    /// The node's random id. It is never 0 in a saved file.
     pub node: u128,
-    /// Whom it follows; a primary follows nobody.
+    /// The primary, or `None` if this node is one.
     pub follows: Option<Target>,
-    /// A whole state lies beside, to be put in the place of log and state at the next opening: as of
-    /// this entry; 0 for nothing at all.
+    /// The index of a staged checkpoint that replaces the store at the next start. Index 0 means an
+    /// empty store.
     pub copy: Option<Index>,
-    /// The setting `replicaof` that was last looked at: it counts again when it changes.
+    /// The `replicaof` setting at the last start. The setting takes effect again only when it
+    /// changes.
     pub setting: String,
     /// The password of the primary.
     pub password: String,
-    /// Of the log; with a copy: of the copy.
+    /// The timelines of the log, or of the staged checkpoint if there is one.
     pub history: TimelineHistory,
 }
 
-/// Why there is no content.
+/// Why the file cannot be read or saved.
 pub type Refused = strandline_engine::Error;
 
-/// The open file.
+/// The state file and its current content.
 #[derive(Debug)]
 pub struct StateFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     content: Content,
-    /// Whether there was one when this was opened.
+    /// Whether the file existed when it was opened.
     is_there: bool,
-    /// Whether a save has failed since the last one that did not: the file may hold what that one wanted.
+    /// Whether the last save failed and may nevertheless have reached the disk.
     save_failed: bool,
 }
 
-/// What is in the file `path`.
+/// Reads the state file at `path`.
 ///
 /// # Errors
 ///
-/// If it is corrupt, newer than this program, or cannot be read.
+/// If the file is corrupt, has a newer format, or cannot be read.
 pub fn read(disk: &dyn Disk, path: &Path) -> Result<Content, Refused> {
     let file = disk.open(path, OpenMode::Read)?;
     let len = file.len()?.min(FILE_LEN_MAX);
@@ -81,10 +82,10 @@ pub fn read(disk: &dyn Disk, path: &Path) -> Result<Content, Refused> {
     decode(&bytes[..count]).map_err(|(offset, reason)| refused(path, offset, &reason))
 }
 
-/// How a store's own file comes back.
+/// Explains how to recover from a lost or corrupt state file.
 pub fn remedy(path: &Path) -> String {
     format!(
-        "bring {} back, which says whom this node follows, or, if it is to be a primary of its own and keep its data: \
+        "restore {}, which names this node's primary; or, to keep the data and start as a primary, run \
          `echo primary > {}`",
         path.display(),
         quoted(path)
@@ -92,7 +93,7 @@ pub fn remedy(path: &Path) -> String {
 }
 
 fn refused(path: &Path, offset: usize, reason: &str) -> Refused {
-    // Whoever names another file must not be told to write over it.
+    // A user who inspects some other file must not be advised to overwrite it.
     let advice = match path.ends_with(group_dir(Path::new("")).join(STATE_FILE)) {
         true => remedy(path),
         false => {
@@ -104,7 +105,7 @@ fn refused(path: &Path, offset: usize, reason: &str) -> Refused {
     Refused::Malformed { what: "replication state file", offset, reason }
 }
 
-/// The file `path` as text, for people. The password is not shown.
+/// Describes the state file at `path`, without showing the password.
 ///
 /// # Errors
 ///
@@ -117,27 +118,27 @@ pub fn inspect(disk: &dyn Disk, path: &Path) -> Result<String, Refused> {
     text.push_str(&format!("setting      {}\n", content.setting));
     text.push_str(&format!("password     {} bytes\n", content.password.len()));
     if let Some(index) = content.copy {
-        text.push_str(&format!("copy         as of {index}, takes the place of log and state\n"));
+        text.push_str(&format!("full sync    at index {index}, replaces the log and state\n"));
     }
     for timeline in content.history.list() {
-        text.push_str(&format!("timeline   {:032x} from {}\n", timeline.id, timeline.first));
+        text.push_str(&format!("timeline     {:032x} from {}\n", timeline.id, timeline.first));
     }
     Ok(text)
 }
 
 impl StateFile {
-    /// Reads the file in a store's directory; makes the content of a new one, which is not written yet,
-    /// if there is none.
+    /// Reads the state file of the store in `dir`. If there is none, the content starts empty with
+    /// the id `node`, and is not saved yet.
     ///
     /// # Errors
     ///
-    /// If it is corrupt, newer than this program, or cannot be read.
+    /// If the file is corrupt, has a newer format, or cannot be read.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, node: u128) -> Result<Self, Refused> {
         let dir = group_dir(dir);
         disk.create_dir_all(&dir)?;
         let path = dir.join(STATE_FILE);
-        // A process that was killed may have left the name of what is read in the cache only, and what
-        // rests on it must not outlive it.
+        // A killed process may have renamed the file without syncing the directory. Sync it before
+        // relying on the content.
         disk.sync_dir(&dir)?;
         let is_there = disk.exists(&path)?;
         let mut content = if is_there { read(&*disk, &path)? } else { Content::default() };
@@ -147,54 +148,55 @@ impl StateFile {
         Ok(Self { disk, path, content, is_there, save_failed: false })
     }
 
-    /// Sees whether the file is there, which it is before the first entry is.
+    /// Checks that the file existed. It is always saved before the first entry is appended.
     ///
     /// # Errors
     ///
-    /// If it is not: a backup would open as a primary.
+    /// If it is missing, because a replica would otherwise start as a primary.
     pub fn must_exist(&self) -> Result<(), Refused> {
         if self.is_there { Ok(()) } else { Err(refused(&self.path, 0, "there is no such file")) }
     }
 
-    /// Whether the file is known to hold what [`get`](StateFile::get) says.
+    /// Whether the file on disk is known to match [`get`](StateFile::get).
     pub fn is_saved(&self) -> bool {
         !self.save_failed
     }
 
-    /// What is in it.
+    /// Returns the content.
     pub fn get(&self) -> &Content {
         &self.content
     }
 
-    /// The disk that it is on.
+    /// Returns the disk that holds the file.
     pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
 
-    /// The directory that it is in.
+    /// Returns the directory that holds the file.
     pub fn dir(&self) -> &Path {
         self.path.parent().expect("it was made by joining a name to a directory")
     }
 
-    /// Whether the file on the disk has this content.
+    /// Whether the file on disk matches the content in memory.
     fn is_there(&self) -> bool {
         read(&*self.disk, &self.path).is_ok_and(|found| found == self.content)
     }
 
-    /// Replaces what is in it, durably.
+    /// Durably replaces the content.
     ///
     /// # Errors
     ///
-    /// What the disk refuses: the file has its old content or the new one, this one thinks the old.
+    /// If the disk fails. The content in memory is then unchanged, and the file has either the old
+    /// or the new content.
     pub fn save(&mut self, content: Content) -> Result<(), Refused> {
         if content.password.len() > TEXT_LEN_MAX {
-            // It would not be read again.
+            // The decoder would reject the file.
             let reason = format!("a password has at most {TEXT_LEN_MAX} bytes");
             return Err(Refused::Malformed { what: "password", offset: 0, reason });
         }
         self.save_failed = true;
         if let Err(error) = replace_file(&*self.disk, &self.path, &encode(&content)) {
-            // A full disk takes no new file, and mostly has the old one.
+            // On a full disk the old file has usually survived.
             let is_old = || self.disk.sync_dir(self.dir()).is_ok() && self.is_there();
             self.save_failed = !(error.is_full() && is_old());
             return Err(error.into());
@@ -204,11 +206,6 @@ impl StateFile {
     }
 }
 
-/// ```text
-/// 0       4         6       7          8       12     16     32     36    44
-/// +-------+---------+-------+----------+-------+------+------+------+------+----------
-/// | magic | version | flags | reserved | crc   | port | node | timelines ...
-/// ```
 fn encode(content: &Content) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_LEN];
     bytes[0..4].copy_from_slice(&MAGIC);
@@ -237,10 +234,13 @@ fn encode(content: &Content) -> Vec<u8> {
     bytes
 }
 
-/// The content of a file's bytes, or where they are wrong and why.
+/// Decodes the file, or returns the offset and description of the problem.
 fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     let Some(header) = bytes.first_chunk::<HEADER_LEN>() else {
-        return Err((bytes.len(), format!("{} bytes where {HEADER_LEN} belong", bytes.len())));
+        return Err((
+            bytes.len(),
+            format!("{} bytes are too few for the header of {HEADER_LEN}", bytes.len()),
+        ));
     };
     if header[0..4] != MAGIC {
         return Err((0, "magic bytes are wrong".into()));
@@ -249,11 +249,17 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     zeroed[8..12].fill(0);
     let (found, expected) = (crc32fast::hash(&zeroed), number(&header[8..12]));
     if u64::from(found) != expected {
-        return Err((8, format!("checksum {expected:08x}, and the content has {found:08x}")));
+        return Err((
+            8,
+            format!("the stored checksum is {expected:08x}, but the content has {found:08x}"),
+        ));
     }
     let version = u16::from_le_bytes([header[4], header[5]]);
     if version != VERSION {
-        return Err((4, format!("format version {version}, and {VERSION} is known here")));
+        return Err((
+            4,
+            format!("format version {version} is not the supported version {VERSION}"),
+        ));
     }
     let flags = header[6];
     let is_reserved = header[7] == 0 && header[14..16] == [0, 0];
@@ -273,12 +279,12 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
         list.push(Timeline { id, first: Index(rest.number(8)?) });
     }
     if rest.at != bytes.len() {
-        return Err((rest.at, "bytes behind the end".into()));
+        return Err((rest.at, "trailing bytes".into()));
     }
     let history = TimelineHistory::from_list(list)
-        .ok_or((rest.at, "timelines are out of assignment".to_owned()))?;
+        .ok_or((rest.at, "timelines are out of order".to_owned()))?;
     let port = u16::from_le_bytes([header[12], header[13]]);
-    let node = u128::from_le_bytes(*header[16..].first_chunk().expect("the header is as long"));
+    let node = u128::from_le_bytes(*header[16..].first_chunk().expect("the header has 32 bytes"));
     let follows = (flags & FOLLOWS != 0).then_some(Target { host, port });
     let copy = (flags & HAS_FULL_SYNC != 0).then_some(copy);
     Ok(Content { node, follows, copy, setting, password, history })
@@ -288,7 +294,7 @@ fn number(bytes: &[u8]) -> u64 {
     bytes.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// What has not been read yet.
+/// A cursor over the bytes that remain to be decoded.
 struct Rest<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -297,7 +303,7 @@ struct Rest<'a> {
 impl Rest<'_> {
     fn take(&mut self, len: usize) -> Result<&[u8], (usize, String)> {
         let end = self.at.checked_add(len).filter(|end| *end <= self.bytes.len());
-        let end = end.ok_or((self.at, "it is cut short".to_owned()))?;
+        let end = end.ok_or((self.at, "the file is truncated".to_owned()))?;
         Ok(&self.bytes[std::mem::replace(&mut self.at, end)..end])
     }
 
@@ -340,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_saved_comes_back_whatever_happens() {
+    fn a_power_failure_leaves_the_old_or_the_new_content() {
         let count = {
             let disk = SimulatedDisk::new(1);
             let mut file = StateFile::open(disk.clone(), Path::new(DIR), 7).unwrap();
@@ -371,9 +377,9 @@ mod tests {
         }
     }
 
-    /// What was read after a kill is relied upon: a power cut must not bring the content before it back.
+    /// Content that was read after a process crash must survive a later power failure.
     #[test]
-    fn what_was_read_once_stays() {
+    fn content_that_was_read_survives_a_power_failure() {
         let open =
             |disk: &Arc<SimulatedDisk>| StateFile::open(disk.clone(), Path::new(DIR), 7).unwrap();
         let count = {
@@ -405,7 +411,7 @@ mod tests {
             }
         }
         assert_eq!(decode(&bytes).unwrap(), content(2));
-        // It has the flag that is not used any more, and so another checksum.
+        // The golden file sets the unused flag, so its checksum differs.
         let written = encode(&content(2));
         assert_eq!((&written[..6], &written[12..]), (&bytes[..6], &bytes[12..]));
         assert_eq!(
@@ -415,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn people_see_all_but_the_password() {
+    fn inspect_shows_everything_except_the_password() {
         let disk = SimulatedDisk::new(1);
         let mut file = StateFile::open(disk.clone(), Path::new(DIR), 7).unwrap();
         file.save(content(1)).unwrap();
@@ -426,7 +432,7 @@ mod tests {
         disk.flip_bit(&path, 300);
         let refused = inspect(&*disk, &path).unwrap_err().to_string();
         assert!(refused.contains("checksum") && refused.contains("echo primary"), "{refused}");
-        // It said so of any file: who did it to a segment had no log any more.
+        // This advice used to be given for any file, and following it destroyed a log segment.
         let other = Path::new("/node/groups/1/log/1.segment");
         let refused = super::refused(other, 0, "magic bytes are wrong").to_string();
         assert!(
@@ -435,9 +441,9 @@ mod tests {
         );
     }
 
-    /// A backup that had lost it opened as a primary, and took writes.
+    /// A replica that had lost the file used to start as a primary and accept writes.
     #[test]
-    fn a_file_that_was_lost_is_given_back_by_hand_only() {
+    fn a_lost_file_must_be_recreated_by_the_operator() {
         let disk = SimulatedDisk::new(1);
         let path = group_dir(Path::new(DIR)).join(STATE_FILE);
         let new = StateFile::open(disk.clone(), Path::new(DIR), 7).unwrap();
@@ -449,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_flipped_bit_is_refused() {
+    fn every_truncation_and_every_flipped_bit_is_refused() {
         let bytes = encode(&content(2));
         assert_eq!(decode(&bytes).unwrap(), content(2));
         for len in 0..bytes.len() {

@@ -1,11 +1,11 @@
-//! Where a primary is: a host and a port.
+//! The address of a primary.
 
 use std::fmt;
 
-/// Where a primary is.
+/// The address at which a primary serves clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// A name or an address.
+    /// A host name or an IP address.
     pub host: String,
     /// The port for clients.
     pub port: u16,
@@ -21,7 +21,7 @@ impl fmt::Display for Target {
 }
 
 impl Target {
-    /// Reads `host port`; none if it is no such thing.
+    /// Parses `host port`.
     pub fn parse(text: &str) -> Option<Target> {
         let mut words = text.split_whitespace();
         let (host, port) = (words.next()?, words.next()?);
@@ -30,7 +30,7 @@ impl Target {
         is_whole.then(|| Target { host: host.to_owned(), port })
     }
 
-    /// As `REPLICAOF` takes it.
+    /// Formats the address as the arguments of `REPLICAOF`.
     pub fn as_words(&self) -> String {
         format!("{} {}", self.host, self.port)
     }

@@ -1,8 +1,9 @@
-//! NodeList that write, follow, are promoted, lose their power, their disks, or are set back to an older
-//! copy of their directory, at random: whatever has happened, a log that is called a prefix of another is
-//! one, entry by entry, and logs that are apart are the same up to where they are said to be.
+//! A randomized test of timeline histories.
 //!
-//! No sockets: what a feed would carry is carried by the test, by the same rules.
+//! Nodes write, follow, are promoted, lose power, lose their disks and are restored from old
+//! copies. After every step, a log that the histories call a prefix of another must really be one,
+//! and diverged logs must be equal up to the reported index. The test moves the entries itself, by
+//! the rules of the replication stream.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ const DIR: &str = "/node";
 const NODES: usize = 3;
 const STEPS: usize = 60;
 
-/// Batches are the engine's own.
+/// The engine applies batches itself.
 struct NoCommands;
 
 impl StateMachine for NoCommands {
@@ -68,7 +69,7 @@ impl Node {
         }
     }
 
-    /// The payloads of all that is durable.
+    /// Returns all durable entries.
     fn entries(&self) -> Vec<Vec<u8>> {
         let mut reader = self.db.log().reader(Lsn(1));
         let mut entries = Vec::new();
@@ -83,7 +84,7 @@ impl Node {
         self.replication.history().relation(last, &other.replication.history().until(end), end)
     }
 
-    /// What a feed of `primary` brings in one go, `count` entries at the most.
+    /// Receives up to `count` entries from `primary`, as the stream would deliver them.
     fn take_from(&self, primary: &Node, count: usize, is_waited_for: bool) {
         let entries = primary.entries();
         let history = primary.replication.history();
@@ -110,7 +111,10 @@ fn check(nodes: &[Node], context: &str) -> (usize, usize) {
             match node.relation(&nodes[other]) {
                 Relation::Prefix => {
                     prefixes += usize::from(!mine.is_empty());
-                    assert!(theirs.starts_with(mine), "{context}: {own} is no prefix of {other}");
+                    assert!(
+                        theirs.starts_with(mine),
+                        "{context}: {own} is not a prefix of {other}"
+                    );
                 }
                 Relation::Diverged { common } => {
                     diverged += 1;
@@ -138,12 +142,12 @@ fn run(seed: u64) -> (usize, usize) {
         let action = random.below(100);
         let node = &nodes[at];
         match (action, node.replication.follows()) {
-            // A client's write, at a primary.
+            // A client writes to a primary.
             (0..30, None) => {
                 written += 1;
                 node.write(seed << 32 | written, waits);
             }
-            // A backup is fed.
+            // A replica receives entries.
             (0..65, Some(target)) => {
                 node.settle();
                 let primary = &nodes[usize::from(target.port) - 1];
@@ -151,7 +155,7 @@ fn run(seed: u64) -> (usize, usize) {
                     node.take_from(primary, random.index(5), waits);
                 }
             }
-            // Told to follow: it does if nothing has to be discarded.
+            // A primary becomes a replica, if it need not discard anything.
             (30..65, None) => {
                 node.settle();
                 if node.relation(&nodes[other]) == Relation::Prefix {
@@ -167,7 +171,7 @@ fn run(seed: u64) -> (usize, usize) {
                 node.replication.lead(last).unwrap();
             }
             (65..75, None) => copies.push((at, node.disk.fork(random.next_u64()))),
-            // The power goes, or the disk, or an older copy of the directory is put in its place.
+            // A power failure, a lost disk, or a restore from an old copy.
             (75..94, _) => {
                 let disk = node.disk.clone();
                 disk.set_survival(Survival::draw(&mut random));
@@ -190,7 +194,7 @@ fn run(seed: u64) -> (usize, usize) {
 }
 
 #[test]
-fn what_is_called_a_prefix_is_one() {
+fn histories_describe_the_logs_correctly() {
     let number = |name: &str, default| {
         std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
     };
@@ -202,13 +206,13 @@ fn what_is_called_a_prefix_is_one() {
     }
     assert!(
         prefixes > 0 && diverged > 0,
-        "{prefixes} prefixes, {diverged} diverged: nothing was tried"
+        "{prefixes} prefixes, {diverged} diverged: the test covered too little"
     );
 }
 
-/// What the model must find: a lineage that goes on with the timeline it had.
+/// Checks that the test detects a primary that reuses its timeline after a restore.
 #[test]
-fn a_timeline_that_is_used_again_is_found() {
+fn a_reused_timeline_is_detected() {
     let disk = SimulatedDisk::new(5);
     let primary = Node::open(disk.clone());
     primary.write(1, true);
@@ -217,7 +221,7 @@ fn a_timeline_that_is_used_again_is_found() {
     primary.write(2, true);
     replica.take_from(&primary, 9, true);
     let restored = Node::open(copy);
-    // As if it had not begun anew when it was opened.
+    // Simulate the bug: continue the old timeline after opening.
     let before = primary.replication.history().newest().map(|one| one.id).unwrap();
     let again = Timeline { id: before, first: Index(1) };
     restored.replication.begin_timeline(again).unwrap();

@@ -1,82 +1,82 @@
-//! Which timeline wrote which part of a log.
+//! Timeline histories, which record which primary wrote each part of a log, as in PostgreSQL.
 //!
-//! A timeline is one life of one primary: it begins when a node opens as a primary, or is told to be
-//! one, and its name is drawn at random. It begins, durably, before its first entry is appended, and a
-//! backup writes it down before it appends that entry. So two logs that have the same timeline at
-//! the same index have the same entries up to there.
+//! A timeline starts with a random id whenever a node starts as a primary or is promoted. Primaries
+//! and replicas both record it durably before they append its first entry. Two logs that have the
+//! same timeline at the same index are therefore equal up to that index.
 //!
 //! ```text
 //! the primary        | 7f.. from 1        | 31.. from 120       | last 200
-//! a backup           | 7f.. from 1        | 31.. from 120  | last 180          continues
-//! it came back empty | c0.. from 1   | last 40                                 foreign
-//! promoted earlier   | 7f.. from 1   | 99.. from 90     | last 130             apart after 89
+//! a replica          | 7f.. from 1        | 31.. from 120  | last 180          a prefix
+//! a wiped node       | c0.. from 1   | last 40                                 nothing in common
+//! promoted earlier   | 7f.. from 1   | 99.. from 90     | last 130             diverged after 89
 //! ```
 
 use std::fmt::Write;
 
 use strandline_engine::Index;
 
-/// More timelines are forgotten, the oldest first: a log that ends in one of them cannot go on.
+/// The most timelines in a history. Older ones are forgotten, and a log that ends in one of those
+/// counts as diverged.
 pub const TIMELINES_MAX: usize = 1024;
 
-/// One life of one primary.
+/// The entries that one primary wrote between a start or promotion and the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeline {
-    /// Drawn at random; never 0.
+    /// A random, nonzero id.
     pub id: u128,
-    /// Its first entry.
+    /// The index of its first entry.
     pub first: Index,
 }
 
-/// See the module's documentation.
+/// The timelines of one log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TimelineHistory {
-    /// Invariant: ascending by first entry, no two begin at the same one, `TIMELINES_MAX` at the most.
+    /// Strictly ascending by first index, and at most `TIMELINES_MAX` long.
     list: Vec<Timeline>,
 }
 
-/// What a log is to another one.
+/// How one log relates to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relation {
-    /// A prefix of it: it can be continued from there.
+    /// It is a prefix of the other, so it can be continued from it.
     Prefix,
-    /// It has entries that the other has not.
+    /// It has entries that the other lacks.
     Diverged {
-        /// The last entry that is the same in both; 0 if there is none.
+        /// The last entry that both have in common, or 0.
         common: Index,
     },
 }
 
 impl TimelineHistory {
-    /// From timelines in the order of their first entries; none if they are in no such order.
+    /// Creates a history, or returns `None` if the timelines are invalid or out of order.
     pub fn from_list(list: Vec<Timeline>) -> Option<Self> {
         let is_ascending = list.windows(2).all(|pair| pair[0].first < pair[1].first);
         let is_valid = list.iter().all(|one| one.id != 0 && one.first > Index(0));
         (is_ascending && is_valid && list.len() <= TIMELINES_MAX).then_some(Self { list })
     }
 
-    /// The timelines, the oldest first.
+    /// Returns the timelines, oldest first.
     pub fn list(&self) -> &[Timeline] {
         &self.list
     }
 
-    /// The timeline that wrote the entry at `index`.
+    /// Returns the timeline of the entry at `index`.
     pub fn at(&self, index: Index) -> Option<Timeline> {
         let after = self.list.partition_point(|one| one.first <= index);
         after.checked_sub(1).map(|place| self.list[place])
     }
 
-    /// The newest timeline.
+    /// Returns the newest timeline.
     pub fn newest(&self) -> Option<Timeline> {
         self.list.last().copied()
     }
 
-    /// The first index above `index` at which a timeline begins.
+    /// Returns the first timeline that starts after `index`.
     pub fn next_after(&self, index: Index) -> Option<Timeline> {
         self.list.get(self.list.partition_point(|one| one.first <= index)).copied()
     }
 
-    /// From `timeline.first` on the log is of this timeline.
+    /// Adds a timeline, replacing any that start at or after its first index.
     pub fn begin(&mut self, timeline: Timeline) {
         self.list.retain(|one| one.first < timeline.first);
         self.list.push(timeline);
@@ -84,8 +84,8 @@ impl TimelineHistory {
         self.list.drain(..surplus);
     }
 
-    /// A primary begins, whose log ends at `last`. Entries that no timeline wrote, as where the file was lost that says which, get one
-    /// as well: else no backup that ends among them could ever go on.
+    /// Starts a primary's new timeline after `last`. If the history was lost, the existing entries
+    /// get a timeline too; otherwise a replica whose log ends among them could never continue.
     pub fn begin_after(&mut self, last: Index, random_id: impl Fn() -> u128) {
         if self.list.is_empty() && last > Index(0) {
             self.begin(Timeline { id: random_id(), first: Index(1) });
@@ -93,27 +93,27 @@ impl TimelineHistory {
         self.begin(Timeline { id: random_id(), first: Index(last.0 + 1) });
     }
 
-    /// Forgets timelines that begin beyond the entry after `last`: a crash has taken what was to come
+    /// Forgets the timelines that start beyond `last + 1`, because a crash has lost the entries
     /// before them.
     pub fn keep_until(&mut self, last: Index) {
         self.list.retain(|one| one.first.0 <= last.0 + 1);
     }
 
-    /// The part that covers entries up to `last`.
+    /// Returns the part of the history that covers the entries up to `last`.
     #[must_use]
     pub fn until(&self, last: Index) -> Self {
         let list = self.list.iter().filter(|one| one.first <= last).copied().collect();
         Self { list }
     }
 
-    /// The last entry of the timeline `id`, of a log that ends at `last`; none if the log has none of it.
+    /// Returns the last entry of timeline `id` in a log that ends at `last`, if it has any.
     fn last_of(&self, id: u128, last: Index) -> Option<Index> {
         let place = self.list.iter().position(|one| one.id == id)?;
         let end = self.list.get(place + 1).map_or(last.0, |next| (next.first.0 - 1).min(last.0));
         (end >= self.list[place].first.0).then_some(Index(end))
     }
 
-    /// What this log, which ends at `last`, is to another one.
+    /// Compares this log, which ends at `last`, with another one.
     pub fn relation(&self, last: Index, other: &TimelineHistory, other_last: Index) -> Relation {
         if last == Index(0) {
             return Relation::Prefix;
@@ -129,7 +129,7 @@ impl TimelineHistory {
         Relation::Diverged { common: Index(0) }
     }
 
-    /// As text: `id:first` in hexadecimal and decimal, with commas between.
+    /// Formats the timelines as `id:first`, in hexadecimal and decimal, separated by commas.
     pub fn to_text(&self) -> String {
         let mut text = String::new();
         for (place, one) in self.list.iter().enumerate() {
@@ -140,7 +140,7 @@ impl TimelineHistory {
         text
     }
 
-    /// Reads what [`to_text`](TimelineHistory::to_text) wrote; none if it is nothing of the kind.
+    /// Parses the output of [`to_text`](TimelineHistory::to_text).
     pub fn from_text(text: &str) -> Option<Self> {
         let parse = |part: &str| {
             let (id, first) = part.split_once(':')?;
@@ -156,10 +156,10 @@ impl TimelineHistory {
 mod tests {
     use super::*;
 
-    /// The file that says who wrote the log was lost, and written anew: a backup that ended among the entries of before was refused for
-    /// ever. Found by reading.
+    /// After the state file was recreated by hand, a replica that ended among the older entries
+    /// used to be refused for ever.
     #[test]
-    fn entries_that_nobody_knows_who_wrote_get_a_timeline() {
+    fn entries_without_a_history_get_a_timeline() {
         let mut own = TimelineHistory::default();
         own.begin_after(Index(500), || 7);
         assert_eq!(own.list().iter().map(|one| one.first.0).collect::<Vec<_>>(), [1, 501]);
@@ -183,33 +183,33 @@ mod tests {
     }
 
     #[test]
-    fn a_log_continues_another_or_is_apart_from_it() {
+    fn a_log_is_a_prefix_or_has_diverged() {
         let primary = [(7, 1), (31, 120)];
-        // Nothing is a prefix of everything, even of nothing.
+        // An empty log is a prefix of every log.
         assert_eq!(relation(&[], 0, &primary, 200), Relation::Prefix);
         assert_eq!(relation(&[(5, 1)], 0, &[], 0), Relation::Prefix);
         assert_eq!(relation(&primary, 180, &primary, 200), Relation::Prefix);
         assert_eq!(relation(&primary, 200, &primary, 200), Relation::Prefix);
         assert_eq!(relation(&[(7, 1)], 119, &primary, 200), Relation::Prefix);
         assert_eq!(relation(&[(7, 1)], 60, &primary, 200), Relation::Prefix);
-        // A timeline that has begun and has no entry yet says nothing.
+        // A timeline without entries does not matter.
         assert_eq!(relation(&[(7, 1), (99, 61)], 60, &primary, 200), Relation::Prefix);
-        // It came back empty, and has been written to.
+        // The primary was wiped, and may have been written to since.
         assert_eq!(relation(&primary, 180, &[(12, 1)], 0), diverged(0));
         assert_eq!(relation(&primary, 180, &[(12, 1)], 500), diverged(0));
-        // It lost a tail that this one has.
+        // The primary lost a tail that this log has.
         assert_eq!(relation(&primary, 180, &[(7, 1), (31, 120)], 170), diverged(170));
         assert_eq!(relation(&primary, 180, &[(7, 1), (31, 120), (40, 171)], 300), diverged(170));
-        // The entry before the new timeline was the last of the old one.
+        // This log has one more entry in the old timeline than the primary.
         assert_eq!(relation(&[(7, 1)], 120, &primary, 200), diverged(119));
-        // It was promoted, and this one went on; and the other way round.
+        // One node was promoted while the other continued.
         assert_eq!(relation(&primary, 200, &[(7, 1), (99, 90)], 130), diverged(89));
         assert_eq!(relation(&[(7, 1), (99, 90)], 130, &primary, 200), diverged(89));
         assert_eq!(relation(&[(7, 1)], 89, &[(7, 1), (99, 90)], 130), Relation::Prefix);
     }
 
     #[test]
-    fn a_new_timeline_takes_the_place_of_one_without_entries() {
+    fn a_new_timeline_replaces_an_empty_one() {
         let mut own = history(&[(7, 1), (31, 120)]);
         own.begin(Timeline { id: 40, first: Index(120) });
         assert_eq!(own, history(&[(7, 1), (40, 120)]));
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn text_comes_back_and_nonsense_does_not() {
+    fn text_round_trips_and_invalid_text_is_rejected() {
         for list in [&[][..], &[(7, 1)], &[(u128::MAX, 1), (2, 1 << 40)]] {
             let own = history(list);
             assert_eq!(TimelineHistory::from_text(&own.to_text()), Some(own));

@@ -1,9 +1,8 @@
-//! A backup's connection to its primary: a client of it at first, then the taker of its feed.
+//! A replica's connection to its primary. It sends commands first, and then receives the stream.
 //!
-//! Blocking, on the backup's own thread. Whoever wants it to end shuts the socket down.
+//! All calls block. Another thread interrupts them by shutting the socket down.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
@@ -14,62 +13,48 @@ use super::frame::{self, Frame};
 use super::state_file::Target;
 use super::timeline::TimelineHistory;
 
-/// How long a connection may take.
+/// The timeout for connecting.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
-/// How long the primary may take to answer, or to say anything at all: it beats once a second.
+/// The timeout for a reply or a frame. The primary sends a heartbeat every second.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// How often a reader that hears nothing looks whether it should go on.
+/// How often a blocked read checks its deadline.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The longest line of a reply.
 const LINE_LEN_MAX: usize = 64 << 10;
-/// The longest reply: a lineage has at most 1024 timelines.
+/// The longest reply. A history of 1,024 timelines fits.
 const REPLY_LEN_MAX: usize = 1 << 20;
 
-/// Why there is no link.
-#[derive(Debug)]
+/// Why the connection to the primary failed.
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Nobody answers there.
+    /// The primary cannot be reached.
+    #[error("the primary at {target} cannot be reached: {source}")]
     Unreachable {
-        /// Where.
+        /// Its address.
         target: Target,
-        /// Why.
+        /// The system's error.
         source: io::Error,
     },
     /// The connection ended.
+    #[error("the connection to the primary was lost: {0}")]
     Lost(io::Error),
-    /// It wants a password that is not known here, or another one.
+    /// The password is missing or wrong.
+    #[error(
+        "the primary rejects the password ({0}); run CONFIG SET masterauth <password> here, \
+         with the primary's requirepass"
+    )]
     Password(String),
-    /// It says no, in these words.
+    /// The primary replied with this error.
+    #[error("the primary refuses: {0}")]
     Refused(String),
-    /// It is no server of this kind.
+    /// The server is not Strandline.
+    #[error("the server there is not Strandline; it replied: {0}")]
     Foreign(String),
-    /// It says what no sound primary says.
+    /// The primary violated the protocol.
+    #[error("the primary sends {0}")]
     Malformed(&'static str),
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Unreachable { target, source } => {
-                write!(out, "the primary at {target} cannot be reached: {source}")
-            }
-            Error::Lost(source) => write!(out, "the link to the primary was lost: {source}"),
-            Error::Password(text) => write!(
-                out,
-                "the primary does not take the password ({text}): type CONFIG SET masterauth \
-                 <password> here, with what is its requirepass"
-            ),
-            Error::Refused(text) => write!(out, "the primary refuses: {text}"),
-            Error::Foreign(text) => {
-                write!(out, "what listens there is no Strandline server, it says: {text}")
-            }
-            Error::Malformed(reason) => write!(out, "the primary sends {reason}"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 impl From<frame::Reason> for Error {
     fn from(reason: frame::Reason) -> Self {
@@ -77,34 +62,34 @@ impl From<frame::Reason> for Error {
     }
 }
 
-/// What a primary says of itself.
+/// The primary's reply to `FOLLOW HELLO`.
 #[derive(Clone, Debug)]
 pub struct Hello {
-    /// Names the running processes from this one up to the first primary.
+    /// The run ids of the primary and of the servers above it.
     pub path: Vec<String>,
-    /// The first entry that its log still holds.
+    /// The first entry in its log.
     pub first: Index,
-    /// The last one that is durable.
+    /// Its last durable entry.
     pub last: Index,
-    /// Who wrote its log.
+    /// The timelines of its log.
     pub history: TimelineHistory,
 }
 
-/// See the module's documentation.
+/// A blocking connection to a primary.
 #[derive(Debug)]
 pub struct Upstream {
     stream: TcpStream,
-    /// Received; what is before `taken` is done with.
+    /// Received bytes. Those before `taken` have been processed.
     input: Vec<u8>,
     taken: usize,
 }
 
 impl Upstream {
-    /// Connects and authenticates; the password is empty for none.
+    /// Connects, and authenticates unless `password` is empty.
     ///
     /// # Errors
     ///
-    /// If nobody answers or the password is not taken.
+    /// If the primary cannot be reached or rejects the password.
     pub fn connect(target: &Target, password: &str) -> Result<Self, Error> {
         let unreachable = |source| Error::Unreachable { target: target.clone(), source };
         let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
@@ -127,11 +112,11 @@ impl Upstream {
         Err(unreachable(last))
     }
 
-    /// The socket, for who wants to shut it down.
+    /// Returns another handle to the socket, with which it can be shut down.
     ///
     /// # Errors
     ///
-    /// If the system refuses another handle.
+    /// If the process has run out of file descriptors.
     pub fn handle(&self) -> io::Result<TcpStream> {
         self.stream.try_clone()
     }
@@ -144,17 +129,17 @@ impl Upstream {
             Err(Error::Refused(text)) if text.starts_with("WRONGPASS") => {
                 Err(Error::Password(text))
             }
-            // A primary without a password does not mind being given one.
+            // A primary that needs no password is fine.
             Err(Error::Refused(text)) if text.contains("without any password") => Ok(()),
             other => other.map(drop),
         }
     }
 
-    /// Asks the primary who it is.
+    /// Asks the primary for its position and history.
     ///
     /// # Errors
     ///
-    /// If it does not say, or is of another kind.
+    /// If the connection fails, a password is needed, or the server is not Strandline.
     pub fn hello(&mut self, run_id: &str) -> Result<Hello, Error> {
         let version = frame::VERSION.to_string();
         let text = match self.ask(&["FOLLOW", "HELLO", &version, run_id]) {
@@ -168,16 +153,18 @@ impl Upstream {
         };
         let fields: BTreeMap<&str, &str> =
             text.lines().filter_map(|line| line.split_once(':')).collect();
-        let field = |name| fields.get(name).copied().ok_or(Error::Malformed("half a greeting"));
+        let field = |name| {
+            fields.get(name).copied().ok_or(Error::Malformed("an incomplete reply to FOLLOW HELLO"))
+        };
         let number = |name| {
-            field(name)?.parse().map(Index).map_err(|_| Error::Malformed("a number that is none"))
+            field(name)?.parse().map(Index).map_err(|_| Error::Malformed("an invalid index"))
         };
         let history = TimelineHistory::from_text(field("history")?);
         Ok(Hello {
             path: field("path")?.split(',').map(str::to_owned).collect(),
             first: number("first")?,
             last: number("last")?,
-            history: history.ok_or(Error::Malformed("a history that is none"))?,
+            history: history.ok_or(Error::Malformed("an invalid timeline history"))?,
         })
     }
 
@@ -185,7 +172,7 @@ impl Upstream {
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] with an error reply.
+    /// [`Error::Refused`] for an error reply, or a connection error.
     pub fn ask(&mut self, words: &[&str]) -> Result<String, Error> {
         let mut request = format!("*{}\r\n", words.len()).into_bytes();
         for word in words {
@@ -203,7 +190,7 @@ impl Upstream {
             "$" => {
                 let len: usize = rest.parse().map_err(|_| Error::Malformed("a wrong length"))?;
                 if len > REPLY_LEN_MAX {
-                    return Err(Error::Malformed("too long a reply"));
+                    return Err(Error::Malformed("a reply that is too long"));
                 }
                 let bytes = self.exactly(len + 2, deadline)?;
                 Ok(String::from_utf8_lossy(&bytes[..len]).into_owned())
@@ -221,7 +208,7 @@ impl Upstream {
                 return Ok(line);
             }
             if waiting.len() > LINE_LEN_MAX {
-                return Err(Error::Malformed("a line without an end"));
+                return Err(Error::Malformed("a line that is too long"));
             }
             self.receive(deadline)?;
         }
@@ -236,7 +223,7 @@ impl Upstream {
         Ok(bytes)
     }
 
-    /// Reads more; returns when something has come.
+    /// Blocks until more bytes have arrived.
     fn receive(&mut self, deadline: Instant) -> Result<(), Error> {
         while !self.receive_some()? {
             if Instant::now() > deadline {
@@ -246,7 +233,7 @@ impl Upstream {
         Ok(())
     }
 
-    /// Reads what is there; false if nothing came for a moment.
+    /// Reads the available bytes. Returns false if none arrived within the poll interval.
     fn receive_some(&mut self) -> Result<bool, Error> {
         if self.taken > 0 {
             self.input.drain(..self.taken);
@@ -268,19 +255,19 @@ impl Upstream {
         }
     }
 
-    /// Waits for frames and hands each to `take`, with whether another whole one is there already.
-    /// Returns what `take` returns once that is something.
+    /// Passes each frame to `take`, with a flag that says whether another complete frame is already
+    /// buffered. Ends when `take` returns a value.
     ///
     /// # Errors
     ///
-    /// If the link is lost or silent, a frame is corrupt, or `take` fails.
+    /// If the connection fails or is silent, a frame is corrupt, or `take` fails.
     pub fn take_frames<T>(
         &mut self,
         mut take: impl FnMut(&mut TcpStream, Frame<'_>, bool) -> Result<Option<T>, Error>,
     ) -> Result<T, Error> {
         loop {
             while self.whole_frame()?.is_none() {
-                // Long frames take their time: only silence ends the link.
+                // A large frame may take long, so only silence counts as a timeout.
                 self.receive(Instant::now() + SILENCE_MAX)?;
             }
             while let Some(len) = self.whole_frame()? {
@@ -295,7 +282,7 @@ impl Upstream {
         }
     }
 
-    /// The length of the frame that is next, if all of it is here.
+    /// Returns the length of the next frame, if it has arrived completely.
     fn whole_frame(&self) -> Result<Option<usize>, Error> {
         let waiting = &self.input[self.taken..];
         let Some(header) = waiting.first_chunk() else { return Ok(None) };

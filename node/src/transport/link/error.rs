@@ -2,16 +2,16 @@
 //!
 //! The text goes to the log, once for each peer and kind until it is repaired, so it says what to do.
 
-use std::fmt;
 use std::io;
 
 use strandline_replication::group::NodeId;
 
 /// Why a link was not made, or ended.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The system, or the network.
+    #[error("cannot {operation}: {source}")]
     Io {
         /// What was being done.
         operation: &'static str,
@@ -19,28 +19,41 @@ pub enum Error {
         source: io::Error,
     },
     /// The other end took too long.
+    #[error("timed out trying to {operation}")]
     Timeout {
         /// For what it was waited.
         operation: &'static str,
     },
     /// The other end closed the connection.
+    #[error("the connection was closed while trying to {operation}")]
     Closed {
         /// For what it was waited.
         operation: &'static str,
     },
     /// Nothing was heard for too long.
+    #[error("the peer has been silent for too long")]
     Idle,
     /// What is at the other end does not speak this protocol.
+    #[error("{}", wrong_magic(*found))]
     Magic {
         /// What it sent instead.
         found: [u8; 4],
     },
     /// The other end is of another version.
+    #[error(
+        "the peer uses protocol version {found} and this node uses {}; run the same release on \
+         both",
+        super::VERSION
+    )]
     Version {
         /// Its version.
         found: u16,
     },
     /// The other end is of another cluster.
+    #[error(
+        "the peer belongs to cluster {found} and this node to cluster {expected}; check the \
+         list of nodes and the cluster id on both"
+    )]
     Cluster {
         /// Its group.
         found: u64,
@@ -48,6 +61,10 @@ pub enum Error {
         expected: u64,
     },
     /// At the address of one node there is another.
+    #[error(
+        "node {found} answers at the address of node {expected}; check the list of nodes and \
+         the node ids"
+    )]
     Node {
         /// Which is there.
         found: NodeId,
@@ -55,28 +72,40 @@ pub enum Error {
         expected: NodeId,
     },
     /// The caller is not in the list of nodes, and was once or should be.
+    #[error(
+        "node {found} is unknown to its peer: it was removed from the cluster, or the nodes \
+         have different lists"
+    )]
     UnknownPeer {
         /// Which it says it is.
         found: NodeId,
     },
     /// One end has a secret, the other has none.
+    #[error("only {} has a cluster secret; give both the same one", if *is_ours { "this node" } else { "the peer" })]
     Protection {
         /// Whether it is this end that has one.
         is_ours: bool,
     },
     /// The ends have different secrets.
+    #[error("the peer has a different cluster secret; give both nodes the same one")]
     Secret,
     /// The certificate is not of the node that the other end says it is.
+    #[error(
+        "the peer claims to be node {claimed}, but its certificate names a different node; \
+         each node needs a certificate for node-ID.strandline"
+    )]
     Certificate {
         /// Which it says it is.
         claimed: NodeId,
     },
     /// A hello that makes no sense.
+    #[error("invalid handshake: {reason}")]
     Hello {
         /// What is wrong with it.
         reason: &'static str,
     },
     /// A frame that no node sends.
+    #[error("frame {number} is invalid: {reason}")]
     Frame {
         /// How many came before it.
         number: u64,
@@ -85,6 +114,10 @@ pub enum Error {
     },
     /// A frame that is not what the other end sent at this place: changed, repeated, or one before it
     /// is missing.
+    #[error(
+        "frame {number} has a wrong tag: something between the nodes changes, repeats or \
+         drops bytes"
+    )]
     Altered {
         /// How many came before it.
         number: u64,
@@ -104,78 +137,13 @@ impl Error {
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Io { operation, source } => write!(out, "cannot {operation}: {source}"),
-            Error::Timeout { operation } => write!(out, "took too long to {operation}"),
-            Error::Closed { operation } => {
-                write!(out, "the connection was closed before it could {operation}")
-            }
-            Error::Idle => out.write_str("nothing was heard for too long"),
-            // How a record of a TLS handshake begins.
-            Error::Magic { found: [22, 3, ..] } => {
-                out.write_str("it speaks TLS and this node does not; give this one its TLS files")
-            }
-            Error::Magic { found } => write!(
-                out,
-                "what is there is no node of a cluster: it sent \"{}\"; check the peer port in --cluster",
-                found.escape_ascii()
-            ),
-            Error::Version { found } => write!(
-                out,
-                "it speaks version {found} of links, this node version {}; run the same release on both",
-                super::VERSION
-            ),
-            Error::Cluster { found, expected } => write!(
-                out,
-                "it belongs to cluster {found}, this node to cluster {expected}: check --cluster and --cluster-id \
-                 on both"
-            ),
-            Error::Node { found, expected } => write!(
-                out,
-                "node {found} answers at the address of node {expected}; --cluster and --node-id must \
-                 agree on all nodes"
-            ),
-            Error::UnknownPeer { found } => write!(
-                out,
-                "node {found} calls, or is called, and the other does not know it: it was removed from the \
-                 cluster, or --cluster is not the same on all nodes"
-            ),
-            Error::Protection { is_ours: true } => out.write_str(
-                "it has no cluster secret and this node has one; start it with the same \
-                 --cluster-secret-file",
-            ),
-            Error::Protection { is_ours: false } => out.write_str(
-                "it has a cluster secret and this node has none; start this one with the same \
-                 --cluster-secret-file",
-            ),
-            Error::Secret => out.write_str(
-                "it has another cluster secret; give both nodes the same --cluster-secret-file",
-            ),
-            Error::Certificate { claimed } => write!(
-                out,
-                "who says that it is node {claimed} has the certificate of another; each node needs one \
-                 for its own name, which is node-ID.strandline"
-            ),
-            Error::Hello { reason } => write!(out, "its first message makes no sense: {reason}"),
-            Error::Frame { number, reason } => {
-                write!(out, "frame {number} of the link makes no sense: {reason}")
-            }
-            Error::Altered { number } => write!(
-                out,
-                "frame {number} of the link is not what was sent: somebody or something between the \
-                 nodes changes, repeats or drops bytes"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Error::Io { source, .. } => Some(source),
-            _ => None,
-        }
+fn wrong_magic(found: [u8; 4]) -> String {
+    match found {
+        // A TLS handshake record starts with these bytes.
+        [22, 3, ..] => "the peer uses TLS and this node does not; give it its TLS files".into(),
+        _ => format!(
+            "the peer is not a Strandline node: it sent \"{}\"; check the peer port",
+            found.escape_ascii()
+        ),
     }
 }

@@ -1,20 +1,20 @@
-//! How a node begins: as a backup, or as a primary with a timeline of its own.
+//! Establishes a node's role at startup.
 //!
-//! The timeline is durable before its first entry. With a full disk it cannot be written down: then the node serves
-//! reads, refuses writes, and begins when there is room.
+//! A primary must record its new timeline before it appends. If the disk is full, it serves reads
+//! and refuses writes until the timeline can be saved.
 
 use strandline_engine::{Index, Result};
 
 use super::{ReplicationState, Target, admission_flags, random_id};
 
 impl ReplicationState {
-    /// Begins with a log that ends at `last`: a primary begins a timeline. `setting` is what
-    /// `replicaof` says in the settings; it counts if it has changed since it was last looked at, else
-    /// what was typed last does.
+    /// Starts with a log that ends at `last`. A primary begins a new timeline. The `replicaof`
+    /// setting applies only if it has changed since the last start; otherwise the last `REPLICAOF`
+    /// command does.
     ///
     /// # Errors
     ///
-    /// If that cannot be kept.
+    /// If the state file cannot be saved.
     pub fn begin(&self, last: Index, setting: &str, password: &str) -> Result<()> {
         let mut inner = self.lock();
         let Some(file) = &inner.file else { return Ok(()) };
@@ -30,11 +30,11 @@ impl ReplicationState {
         if content.follows.is_none() {
             content.history.begin_after(last, random_id);
         }
-        // Who is a backup by the file stays one until that is changed.
+        // A node that the file calls a replica stays one until the file has been changed.
         let leads = content.follows.is_none() && inner.follows().is_none();
         match inner.save(content.clone()) {
             Err(error) if leads && error.is_full() => {
-                tracing::warn!("the disk is full: reads are served, and writes when there is room");
+                tracing::warn!("the disk is full: writes are refused until there is room");
                 inner.unsaved = Some(content);
                 self.set(admission_flags::NO_TIMELINE, true);
             }
@@ -47,11 +47,11 @@ impl ReplicationState {
         Ok(())
     }
 
-    /// Writes down what could not be written when this node began, if there is anything.
+    /// Saves the timeline that a full disk kept from being saved at startup, if any.
     ///
     /// # Errors
     ///
-    /// If that cannot be kept yet.
+    /// If it still cannot be saved.
     pub fn save_deferred(&self) -> Result<()> {
         if self.admission_flags() & admission_flags::NO_TIMELINE == 0 {
             return Ok(());
@@ -60,7 +60,7 @@ impl ReplicationState {
         if let Some(content) = inner.unsaved.clone() {
             inner.save(content)?;
             inner.unsaved = None;
-            tracing::info!("the disk has room again: writes are taken");
+            tracing::info!("the disk has room again: writes are accepted");
         }
         self.set(admission_flags::NO_TIMELINE, false);
         Ok(())

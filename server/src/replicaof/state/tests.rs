@@ -1,4 +1,4 @@
-//! Tests of whom a node follows.
+//! Tests of role changes and their persistence.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -19,20 +19,20 @@ fn target(text: &str) -> Target {
 }
 
 #[test]
-fn every_opening_of_a_primary_is_a_timeline_of_its_own() {
+fn every_start_of_a_primary_begins_a_new_timeline() {
     let disk = SimulatedDisk::new(1);
     let first = open(&disk, 0, "").history().newest().unwrap();
     let history = open(&disk, 10, "").history();
     assert_eq!(history.list().len(), 2);
     assert_eq!(history.at(Index(10)), Some(first));
-    // Entries of the second that were lost were perhaps seen by others: the name is not used again.
+    // Replicas may have seen lost entries of the second timeline, so its id is not reused.
     let again = open(&disk, 10, "").history();
     assert_ne!(again.newest(), history.newest());
     assert_eq!(again.list().len(), 2);
 }
 
 #[test]
-fn what_was_typed_last_counts_until_the_setting_changes() {
+fn the_last_command_applies_until_the_setting_changes() {
     let disk = SimulatedDisk::new(1);
     let replication = open(&disk, 0, "a 1");
     assert_eq!(replication.follows(), Some(target("a 1")));
@@ -51,13 +51,13 @@ fn what_was_typed_last_counts_until_the_setting_changes() {
     assert_eq!(
         (assignment.target, assignment.discard_for),
         (target("c 3"), None),
-        "the discard_for ends with the process"
+        "the permission to discard ends with the process"
     );
     assert_eq!(assignment.password, "tide");
 }
 
 #[test]
-fn an_order_ends_when_there_is_another() {
+fn a_new_assignment_ends_the_previous_one() {
     let disk = SimulatedDisk::new(1);
     let replication = open(&disk, 0, "a 1");
     let assignment = replication.wait_for_assignment().unwrap();
@@ -71,10 +71,9 @@ fn an_order_ends_when_there_is_another() {
     assert!(replication.wait_for_assignment().is_none());
 }
 
-/// A node that had told its backup to lead, and then could not write down that it follows it, or was started again, led as well.
-/// Found by reading.
+/// A primary that crashed after promoting its replica used to restart as a second primary.
 #[test]
-fn who_hands_over_is_a_backup_before_the_other_is_told() {
+fn a_failover_demotes_the_primary_before_promoting_the_replica() {
     let disk = SimulatedDisk::new(1);
     let replication = open(&disk, 0, "");
     let history = replication.history();
@@ -88,7 +87,7 @@ fn who_hands_over_is_a_backup_before_the_other_is_told() {
         (again.follows(), again.admission_flags()),
         (Some(target("b 2")), admission_flags::READ_ONLY)
     );
-    // The other one refuses.
+    // The replica refuses the promotion.
     replication.stay().unwrap();
     assert_eq!((replication.follows(), replication.admission_flags()), (None, 0));
     assert_eq!(replication.history(), history);
