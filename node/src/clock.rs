@@ -1,23 +1,23 @@
-//! The only reader of the clock.
+//! The clocks and the source of randomness.
 //!
-//! Sessions ask once for each batch of requests and stamp what they propose with the answer. Nothing
-//! below the sessions knows the time but from the entries (D4).
+//! Only the node and the server use these. The replica and the state machine get the time and their
+//! randomness from their inputs, which keeps them deterministic.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Milliseconds since 1970 (UTC); 0 if the clock stands before that.
+/// Milliseconds since the Unix epoch, or 0 if the clock is before it.
 pub fn now_ms() -> u64 {
     now_us() / 1000
 }
 
-/// Microseconds since 1970 (UTC); 0 if the clock stands before that.
+/// Microseconds since the Unix epoch, or 0 if the clock is before it.
 pub fn now_us() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Microseconds of a clock that nobody sets, for spans between moments of this node alone: it goes on
-/// while the system sleeps. That of a virtual machine stands still while the machine is suspended.
+/// Microseconds on a monotonic clock. On Linux it keeps running while the system sleeps, but not
+/// while a virtual machine is suspended.
 pub fn steady_us() -> u64 {
     #[cfg(target_os = "linux")]
     let clock = rustix::time::ClockId::Boottime;
@@ -28,23 +28,22 @@ pub fn steady_us() -> u64 {
     seconds * 1_000_000 + u64::try_from(time.tv_nsec).unwrap_or(0) / 1000
 }
 
-/// Randomness for entries and for sampling reads: the standard library's seed of each hasher, mixed
-/// with a count. Not for secrets.
+/// A fast generator for entry seeds, jitter and sampling. It is not suitable for secrets.
 #[derive(Debug)]
 pub struct Randomness {
-    /// The state of a splitmix64 generator.
+    /// The state of a SplitMix64 generator.
     state: u64,
 }
 
 impl Randomness {
-    /// Seeded by the operating system.
+    /// Creates a generator with a seed that derives from the operating system's randomness.
     pub fn new() -> Self {
         use std::hash::{BuildHasher, Hasher};
         let seed = std::hash::RandomState::new().build_hasher().finish();
         Self { state: seed }
     }
 
-    /// The next number.
+    /// Returns the next random number.
     pub fn draw(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;

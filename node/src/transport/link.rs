@@ -1,20 +1,19 @@
-//! One connection between two nodes: who is at the other end, then frames.
+//! One connection between two nodes: a handshake, followed by frames.
 //!
 //! ```text
-//!   Link::dial --+                        +--> send: frames of a queue, many in one write
+//!   Link::dial --+                        +--> send: batches queued frames into few writes
 //!                +--> handshake --> run --+
-//! Link::accept --+                        +--> receive: frames to whoever takes them
+//! Link::accept --+                        +--> receive: passes frames to a callback
 //! ```
 //!
-//! The node that dialled sends, the other one takes; there is a second connection for the other
-//! way. Both say every [`BEAT_EVERY`] that they live, and an end that hears nothing for
-//! [`SILENT_BEATS_MAX`] of them gives the connection up: that finds an end that is gone without a word,
-//! and one that does not read.
+//! The dialer sends frames and the acceptor receives them; a second connection serves the other
+//! direction. Both ends send keepalives while idle, and close the connection after
+//! [`MISSED_KEEPALIVES_MAX`] silent intervals. That detects a dead peer, and one that has stopped
+//! reading.
 //!
-//! Before the other end has proven who it is, it can make this one read 112 bytes and keep nothing. After
-//! that, memory is taken for bytes that have come, not for bytes that are announced.
-//!
-//! With a secret nobody on the way can change what is said; he can read it, unless there is TLS under it.
+//! An unauthenticated peer can make this node read only the handshake. Afterwards, memory is
+//! allocated for bytes that have arrived, not for announced lengths. A secret protects frames from
+//! modification. Only TLS also encrypts them.
 
 mod error;
 mod frame;
@@ -47,28 +46,28 @@ use stream::Stream;
 
 use crate::transport::peers::Outgoing;
 
-/// How often an end with nothing to say says that it lives.
+/// How often an idle end sends a keepalive.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// After how many beats of silence the other end is given up. Counted one by one, so that a pause of
-/// this process, in which it could hear nothing, counts as one.
+/// The number of silent intervals after which a connection is closed. They are counted one by one,
+/// so a long pause of this process counts only once.
 pub const MISSED_KEEPALIVES_MAX: u32 = 5;
-/// How long each wait of a handshake may take: a round trip, and a machine that has more to do.
+/// The timeout for each step of the handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(3);
-/// Bodies up to this length are copied next to each other, to leave in one write.
+/// Bodies up to this length are copied into one buffer and sent in a single write.
 const COPY_LEN_MAX: usize = 16 << 10;
-/// How many bytes are gathered before they are written.
+/// The buffer is written once it holds this many bytes.
 const WRITE_LEN: usize = 256 << 10;
-/// A long body leaves in pieces of this length, shorter than is taken: at 100 Mbit/s one takes 5 ms.
+/// A long body is sent in pieces of this length. At 100 Mbit/s, one takes 5 ms.
 const PIECE_SENT_LEN: usize = 64 << 10;
-/// How many bytes are asked for in one read, at least.
+/// The least free space in the buffer for one read.
 const READ_LEN: usize = 64 << 10;
-/// A buffer that was grown by a long frame beyond this is given back.
+/// A read buffer that has grown beyond this is freed when it is empty.
 const READ_KEPT: usize = 1 << 20;
 
-/// A connection whose other end is known.
+/// A connection that has completed its handshake.
 pub(crate) struct Link {
     stream: Stream,
-    /// Who is at the other end.
+    /// The node at the other end.
     pub(crate) peer: NodeId,
     role: Role,
     sealer: Sealer,
@@ -76,18 +75,19 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Makes a fresh connection a link to this node.
+    /// Performs the dialer's handshake with the node `called`.
     ///
     /// # Errors
     ///
-    /// If the other end is not that node, or does not believe that we are who we are.
+    /// If the other end is a different node, or rejects this one.
     pub(crate) async fn dial(
         stream: TcpStream,
         identity: &Identity,
         called: NodeId,
     ) -> Result<Link> {
         stream.set_nodelay(true).map_err(io_error("set up the connection"))?;
-        let mut stream = in_time("agree on TLS", Stream::dialled(stream, identity, called)).await?;
+        let mut stream =
+            in_time("negotiate TLS", Stream::dialled(stream, identity, called)).await?;
         let own = identity.hello(Role::Dialer, called, HelloStatus::Accepted, nonce()?);
         let dialer = own.encode();
         write(&mut stream, &dialer, "send a hello").await?;
@@ -104,19 +104,19 @@ impl Link {
         Ok(Link::new(stream, identity, called, Role::Dialer, &transcript))
     }
 
-    /// Makes a connection that was accepted a link to the node that called. `caller` becomes who it
-    /// says it is, proven or not, if such a node is in the list.
+    /// Performs the acceptor's handshake. `caller` is set to the node that the dialer claims to be,
+    /// if that node is listed, even if the handshake fails.
     ///
     /// # Errors
     ///
-    /// If it is not a node of the list that called this one, or cannot prove it.
+    /// If the dialer is not a known node, meant another node, or fails to authenticate.
     pub(crate) async fn accept(
         stream: TcpStream,
         identity: &Identity,
         caller: &mut Option<NodeId>,
     ) -> Result<Link> {
         stream.set_nodelay(true).map_err(io_error("set up the connection"))?;
-        let mut stream = in_time("agree on TLS", Stream::accepted(stream, identity)).await?;
+        let mut stream = in_time("negotiate TLS", Stream::accepted(stream, identity)).await?;
         let dialer: [u8; HELLO_LEN] = read(&mut stream, "read a hello").await?;
         let checked = Hello::decode(&dialer, Role::Dialer).and_then(|hello| {
             *caller = identity.nodes.get().get(hello.from).map(|node| node.id);
@@ -125,7 +125,7 @@ impl Link {
             Ok(hello.from)
         });
         let checked = match checked {
-            // Whoever does not speak this protocol is told nothing.
+            // A caller that does not speak this protocol gets no answer.
             Err(error @ (Error::Magic { .. } | Error::Hello { .. })) => return Err(error),
             checked => checked,
         };
@@ -161,25 +161,25 @@ impl Link {
             Role::Dialer => Role::Acceptor,
             Role::Acceptor => Role::Dialer,
         };
-        // TLS has tags of its own.
+        // TLS authenticates the data itself.
         let secret = identity.secret.as_ref().filter(|_| matches!(stream, Stream::Plain(_)));
         let sealer = Sealer::new(transcript.key(secret, role));
         let opener = Opener::new(transcript.key(secret, other));
         Link { stream, peer, role, sealer, opener }
     }
 
-    /// Sends what comes into the queue, until the link ends.
+    /// Sends the queued frames until the connection ends.
     pub(crate) async fn send_from(self, outgoing: &Outgoing) -> Error {
-        debug_assert_eq!(self.role, Role::Dialer, "who dialled sends");
+        debug_assert_eq!(self.role, Role::Dialer, "only the dialer sends");
         self.run(Some(outgoing), |number, _| {
-            Err(Error::Frame { number, reason: "who was called sends none" })
+            Err(Error::Frame { number, reason: "the acceptor must not send data" })
         })
         .await
     }
 
-    /// Hands over every frame that comes, until the link ends.
+    /// Passes each received frame to `take` until the connection ends.
     pub(crate) async fn receive_into(self, mut take: impl FnMut(Frame)) -> Error {
-        debug_assert_eq!(self.role, Role::Acceptor, "who was called takes");
+        debug_assert_eq!(self.role, Role::Acceptor, "only the acceptor receives");
         self.run(None, |_, frame| {
             take(frame);
             Ok(())
@@ -204,7 +204,7 @@ impl Link {
     }
 }
 
-/// Sends frames while there are any, and beats while there are none.
+/// Sends queued frames, and keepalives while there are none.
 async fn send(
     mut writer: impl AsyncWrite + Unpin,
     mut sealer: Sealer,
@@ -224,12 +224,12 @@ async fn send(
         if frames.is_empty() {
             sealer.keepalive(&mut buffer);
         }
-        // What is counted in the queue until it has left.
+        // The cost of the frames that have been taken but not yet released from the queue's budget.
         let mut leaving = 0;
         let mut frames = VecDeque::from(frames);
         let is_long = frames.iter().map(|frame| frame.body().len()).sum::<usize>() > PIECE_LEN;
         if is_long {
-            // What may overtake goes before what takes long; not before who the nodes are.
+            // Move urgent frames ahead of bulk data, but not ahead of a list of nodes.
             let waits = |frame: &Frame| !frame.is_urgent() && !matches!(frame, Frame::Addresses(_));
             frames.make_contiguous().sort_by_key(waits);
         }
@@ -271,14 +271,14 @@ async fn send(
             }
         }
         write_both(&mut writer, &buffer, &[]).await?;
-        // Nothing to do for TCP; TLS may hold back its last record.
+        // TLS may be holding back its last record.
         writer.flush().await.map_err(io_error("send frames"))?;
         buffer.clear();
         release(outgoing, &mut leaving);
     }
 }
 
-/// Adds what waits and may overtake the rest; returns its cost.
+/// Appends the queued urgent frames to `buffer` and returns their cost.
 fn add_urgent(outgoing: Option<&Outgoing>, sealer: &mut Sealer, buffer: &mut Vec<u8>) -> usize {
     let mut cost = 0;
     for frame in outgoing.map_or(Vec::new(), Outgoing::take_urgent) {
@@ -297,7 +297,7 @@ fn release(outgoing: Option<&Outgoing>, leaving: &mut usize) {
     }
 }
 
-/// Writes one after the other, in one call if the system takes it.
+/// Writes both slices, in one system call if possible.
 async fn write_both(
     writer: &mut (impl AsyncWrite + Unpin),
     first: &[u8],
@@ -305,7 +305,7 @@ async fn write_both(
 ) -> Result<()> {
     let mut slices = [IoSlice::new(first), IoSlice::new(second)];
     let mut slices = &mut slices[..];
-    // Drops empty slices: an empty write would say nothing about the connection.
+    // This drops empty slices, because a write of zero bytes would look like a closed connection.
     IoSlice::advance_slices(&mut slices, 0);
     while !slices.is_empty() {
         let written = writer.write_vectored(slices).await.map_err(io_error("send frames"))?;
@@ -317,7 +317,7 @@ async fn write_both(
     Ok(())
 }
 
-/// Hands every frame over that comes.
+/// Decodes frames as they arrive and passes them to `take`.
 async fn receive(
     mut reader: impl AsyncRead + Unpin,
     mut opener: Opener,
@@ -327,7 +327,7 @@ async fn receive(
     let mut number = 0;
     let mut missed = 0;
     loop {
-        // Grows by doubling: at the most twice what has come.
+        // The buffer doubles, so it is at most twice as large as the data received.
         buffer.reserve(READ_LEN);
         match timeout(KEEPALIVE_INTERVAL, reader.read_buf(&mut buffer)).await {
             Err(_) if missed + 1 < MISSED_KEEPALIVES_MAX => {
@@ -371,7 +371,7 @@ async fn read<const LEN: usize>(stream: &mut Stream, operation: &'static str) ->
     Ok(bytes)
 }
 
-/// A step of a handshake.
+/// Runs one step of the handshake with a timeout.
 async fn in_time<T>(
     operation: &'static str,
     step: impl Future<Output = io::Result<T>>,
@@ -389,13 +389,13 @@ fn io_error(operation: &'static str) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::Io { operation, source }
 }
 
-/// Bytes that nobody foresees.
+/// Returns cryptographically random bytes.
 fn nonce() -> Result<[u8; NONCE_LEN]> {
     let operation = "draw random bytes";
     let mut nonce = [0; NONCE_LEN];
     let drawn = rustix::rand::getrandom(&mut nonce, rustix::rand::GetRandomFlags::empty());
     match drawn.map_err(io::Error::from) {
-        // The system gives so few whole.
+        // A request this small is never answered in part.
         Ok(NONCE_LEN) => Ok(nonce),
         Ok(_) => Err(Error::Io { operation, source: io::ErrorKind::UnexpectedEof.into() }),
         Err(source) => Err(Error::Io { operation, source }),

@@ -1,24 +1,20 @@
-//! The links to all other nodes: one thread that calls, is called, sends and receives.
+//! Maintains the connections to all other nodes, on one thread.
 //!
 //! ```text
-//!   send(to, frame) --> queue of `to` --> link that we dialled --> node `to`
-//!   inbox(from, frame) <---------------- link that it dialled <--- node `from`
+//!   send(to, frame) --> queue of `to` --> connection that this node dialed --> node `to`
+//!   inbox(from, frame) <----------------- connection that the peer dialed <--- node `from`
 //! ```
 //!
-//! Each node dials every other one and sends over that connection, so there are two between each
-//! pair, and nobody has to agree on who calls whom. A connection that ends is made again, after 10 ms
-//! at first and half a second at last. Of two connections from one node the newer is kept: the older is
-//! from a process that is gone.
+//! Each node dials every other node and sends on that connection, so no two nodes need to agree on
+//! who dials. A broken connection is redialed with backoff. A new connection from a peer replaces
+//! its old one.
 //!
-//! A frame that was queued arrives once, in order (but [words](Frame::Urgent) and times may overtake long
-//! ones), or not at all: when a connection ends nobody knows which of the last frames have arrived, and
-//! those that wait are dropped. Replicas send again what matters; who forwards a request must be ready to
-//! hear nothing.
+//! A queued frame arrives at most once and in order, except that [urgent](Frame::Urgent) frames may
+//! overtake others. When a connection breaks, its queued frames are dropped and its last sent
+//! frames may be lost.
 //!
-//! Who the others are may change: [`Peers::update`] begins and ends links. The first frame of each link
-//! is the book of nodes, if there is one, and a new book goes over all links at once.
-//!
-//! Assumes that the inbox does not block: while it does, no link lives.
+//! [`Peers::update`] changes the set of peers. The current list of nodes is the first frame on
+//! every connection, and a new list is sent on all of them.
 
 mod accept;
 mod failures;
@@ -48,28 +44,28 @@ pub use outgoing::QUEUE_BYTES_MAX;
 use strandline_replication::group::addresses::PeerAddresses;
 use strandline_replication::group::nodes::{NodeInfo, NodeList};
 
-/// How long a call may take: several lost packets.
+/// The timeout for connecting. It allows for several lost packets.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
-/// How many bytes the system may hold for a node and not have sent yet. What overtakes in a queue of ours cannot overtake there:
-/// behind the megabytes that it takes by itself, a leader on a link of 10 MB/s is not heard for longer than an election takes.
+/// Limits the unsent bytes in the kernel's socket buffer, where urgent frames cannot overtake. With
+/// the default of several megabytes, a 10 MB/s link would delay heartbeats beyond the election
+/// timeout.
 const UNSENT_LEN_MAX: u32 = 128 << 10;
-/// How long until the next call, at first: a node that restarts is called as soon as it listens.
+/// The first pause before redialing. It is short so that a restarted node is reached quickly.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// And at last: a node that is down for a day costs next to nothing, and is back within a second.
+/// The longest pause before redialing.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// How long accepting pauses when the process has run out of file descriptors.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(50);
-/// How often to look whether everything has left.
+/// How often [`Peers::drain`] checks the queues.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Takes every frame that comes, with the node that it is from. Called on the thread of the links, so
-/// it must not block.
+/// Receives every frame with its sender. It runs on the transport's thread, so it must not block.
 pub type Inbox = Arc<dyn Fn(NodeId, Frame) + Send + Sync>;
 
-/// By what nodes know each other.
+/// How nodes authenticate each other.
 #[derive(Clone, Debug, Default)]
 pub struct Security {
-    /// What they share; none only where nobody else can reach them.
+    /// The cluster secret.
     pub secret: Option<Secret>,
     /// The certificate, key and authority for mutual TLS.
     #[cfg(feature = "tls")]
@@ -87,7 +83,7 @@ impl Security {
     }
 }
 
-/// The links to all other nodes.
+/// A handle to the connections to all other nodes.
 #[derive(Clone)]
 pub struct Peers {
     shared: Arc<Shared>,
@@ -104,33 +100,33 @@ impl std::fmt::Debug for Peers {
     }
 }
 
-/// What the thread of the links and those who send share.
+/// The state shared between the transport's thread and the senders.
 struct Shared {
     identity: Identity,
-    /// For each other node. Replaced as a whole, so that sending to one locks nothing of another.
+    /// One queue per peer, each with its own lock. The map is replaced as a whole.
     outgoing: RwLock<Arc<Queues>>,
-    /// What each link begins with, if there is one.
+    /// The first frame of every connection, if the cluster has recorded a list.
     addresses: RwLock<Option<PeerAddresses>>,
     failures: FailureLog,
-    /// Told when a link has ended.
+    /// Called when a connection ends.
     ended: OnceLock<EndHook>,
-    /// Told when the nodes have changed.
+    /// Notified when the list of nodes has changed.
     changed: Notify,
-    /// Told when the links are to end.
+    /// Notified to stop the thread.
     stopping: Notify,
 }
 
 type Queues = BTreeMap<NodeId, Arc<Outgoing>>;
 
-/// Told that the link to a node, or from it, has ended.
+/// Called when a connection to or from a peer has ended.
 pub type EndHook = Box<dyn Fn(NodeId, Direction) + Send + Sync>;
 
-/// Which of the two links between this node and another one.
+/// One of the two connections between this node and a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// Over which this node sends. If it ends, the other node has most likely ended, too.
+    /// The one on which this node sends. If it ends, the peer's process has probably ended.
     To,
-    /// Over which the other one does. What it sent last may not have come.
+    /// The one on which the peer sends. If it ends, the peer's last frames may be lost.
     From,
 }
 
@@ -152,21 +148,21 @@ impl Shared {
 }
 
 impl Peers {
-    /// Binds the own peer port.
+    /// Binds this node's peer address from the list.
     ///
     /// # Errors
     ///
-    /// If the port is taken or the address is not ours.
+    /// If the port is in use or the address is not local.
     pub fn bind(nodes: &NodeList) -> io::Result<std::net::TcpListener> {
         std::net::TcpListener::bind(nodes.own().peer_address.as_str())
     }
 
-    /// Starts the thread of the links.
+    /// Starts the transport's thread.
     ///
     /// # Errors
     ///
-    /// If the nodes can be reached from other machines and there is no secret, or the system refuses a
-    /// thread.
+    /// If the nodes are reachable from other machines without authentication, or the system refuses
+    /// a thread.
     pub fn start(
         nodes: NodeList,
         listener: std::net::TcpListener,
@@ -191,10 +187,10 @@ impl Peers {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let peers = Peers { shared: shared.clone() };
         let thread = std::thread::Builder::new().name("links".into()).spawn(move || {
-            // However the thread ends: nobody may go on to queue frames that nobody sends.
+            // Close the queues however the thread ends, so that senders notice.
             let closing = Closing(shared.clone());
             let ended = runtime.block_on(run(&shared, listener, &inbox));
-            // A name that is being looked up must not hold up the end.
+            // A pending DNS lookup must not delay the shutdown.
             runtime.shutdown_background();
             drop(closing);
             ended
@@ -202,15 +198,15 @@ impl Peers {
         Ok((peers, thread))
     }
 
-    /// Queues a frame; never blocks. False if there is no connection to the node, its queue is full,
-    /// or the frame is too long: then the frame is surely not sent. If true, it may be lost with the
-    /// connection all the same.
+    /// Queues a frame without blocking. Returns false if the frame will certainly not be sent,
+    /// because there is no connection, the queue is full or the frame is too long. A queued frame
+    /// can still be lost.
     pub fn send(&self, to: NodeId, frame: Frame) -> bool {
         let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
         queues.get(&to).is_some_and(|outgoing| outgoing.push(frame))
     }
 
-    /// Waits until all that is queued has left, so long at the most.
+    /// Waits until all queued frames have been sent, or until `within` has passed.
     pub fn drain(&self, within: Duration) {
         let began = std::time::Instant::now();
         let is_empty = || self.shared.queues().values().all(|outgoing| outgoing.is_drained());
@@ -219,19 +215,19 @@ impl Peers {
         }
     }
 
-    /// Whether there is a connection to the node, over which we send.
+    /// Whether this node's connection to the peer is up.
     pub fn is_connected(&self, to: NodeId) -> bool {
         self.shared.queues().get(&to).is_some_and(|outgoing| outgoing.is_open())
     }
 
-    /// Whether something waits for the node, or is leaving.
+    /// Whether frames for the peer are queued or being sent.
     pub fn is_sending(&self, to: NodeId) -> bool {
         self.shared.queues().get(&to).is_some_and(|outgoing| !outgoing.is_drained())
     }
 
-    /// Has `ended` called, on the thread of the links, when a link has ended. At most once.
+    /// Sets the function that the transport's thread calls when a connection ends.
     pub fn set_end_hook(&self, ended: EndHook) {
-        // The first one stays.
+        // Only the first hook takes effect.
         let _ = self.shared.ended.set(ended);
     }
 
@@ -241,8 +237,8 @@ impl Peers {
         queues.keys().find_map(|peer| Some((*peer, self.shared.failures.fault(*peer)?)))
     }
 
-    /// The nodes are these now, as this book says. Links to those that are gone end, links to those that
-    /// are new or have moved begin, and all others are told.
+    /// Adopts a new list of nodes. Connects to new and moved nodes, disconnects from removed ones,
+    /// and sends the list to all peers.
     pub fn update(&self, nodes: Arc<NodeList>, addresses: PeerAddresses) {
         let before = self.shared.queues();
         let old = self.shared.identity.nodes.get();
@@ -264,7 +260,7 @@ impl Peers {
         self.shared.changed.notify_one();
     }
 
-    /// Ends all links, and the thread. What is queued may be lost.
+    /// Closes all connections and ends the thread. Queued frames may be lost.
     pub fn stop(&self) {
         self.shared.stopping.notify_one();
     }
@@ -279,7 +275,7 @@ impl Drop for Closing {
     }
 }
 
-/// Calls all others and answers their calls, until told to stop.
+/// Dials and accepts connections until the transport is stopped.
 async fn run(
     shared: &Arc<Shared>,
     listener: std::net::TcpListener,
@@ -300,7 +296,7 @@ async fn run(
                     incoming.admit(number, tasks.spawn(task));
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "a link could not be accepted");
+                    tracing::warn!(%error, "cannot accept a peer connection");
                     sleep(EXHAUSTED_PAUSE).await;
                 }
             },
@@ -315,10 +311,10 @@ async fn run(
     }
 }
 
-/// The calls under way: to whom, into which queue.
+/// The queue and the dialing task of each peer.
 type Calls = BTreeMap<NodeId, (Arc<Outgoing>, AbortHandle)>;
 
-/// Begins a call for each queue that has none, and ends those whose queue is gone.
+/// Starts a dialing task for each new queue, and stops the tasks whose queue is gone.
 fn dial_all(shared: &Arc<Shared>, tasks: &mut JoinSet<()>, calls: &mut Calls) {
     let queues = shared.queues();
     calls.retain(|peer, (queue, task)| {
@@ -335,7 +331,7 @@ fn dial_all(shared: &Arc<Shared>, tasks: &mut JoinSet<()>, calls: &mut Calls) {
         if calls.contains_key(peer) {
             continue;
         }
-        // A newer list may be without it already; then it is about to be told.
+        // An even newer list may have dropped the node. Another notification follows in that case.
         let Some(node) = nodes.get(*peer).cloned() else { continue };
         let given = nodes.given_elsewhere(*peer).cloned();
         let task = tasks.spawn(keep_connected(shared.clone(), node, given, queue.clone()));
@@ -343,7 +339,7 @@ fn dial_all(shared: &Arc<Shared>, tasks: &mut JoinSet<()>, calls: &mut Calls) {
     }
 }
 
-/// A bug must not end one link in silence: it ends the thread, and whoever joins it sees why.
+/// Propagates a task's panic to the whole thread, so that it does not silently end one connection.
 fn pass_on_panic(ended: Result<(), JoinError>) {
     if let Err(error) = ended
         && error.is_panic()
@@ -352,8 +348,9 @@ fn pass_on_panic(ended: Result<(), JoinError>) {
     }
 }
 
-/// Keeps a link to one node, for ever. `given` is where the command line has it, if that is elsewhere: after most nodes have moved
-/// nobody leads who could change the book.
+/// Keeps a connection to one node. If the configured address, `given`, differs from the recorded
+/// one, both are tried in turn: when most nodes have moved, there is no leader that could update
+/// the list.
 async fn keep_connected(
     shared: Arc<Shared>,
     known: NodeInfo,
@@ -375,7 +372,7 @@ async fn keep_connected(
                 let error = link.send_from(&outgoing).await;
                 outgoing.close();
                 shared.has_ended(node.id, Direction::To);
-                // A link that ends at once ends the next time too: no reason to hurry.
+                // Keep backing off if the connection ended at once.
                 if began.elapsed() > PAUSE_MAX {
                     pause = PAUSE_MIN;
                 }
@@ -400,12 +397,12 @@ async fn connect(identity: &Identity, node: &NodeInfo, within: Duration) -> Resu
     let stream = stream
         .map_err(|_| Error::Timeout { operation })?
         .map_err(|source| Error::Io { operation, source })?;
-    // Where it cannot be limited, large values take slow links for themselves.
+    // Without this option, large values on slow links can still delay heartbeats.
     let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_LEN_MAX);
     Link::dial(stream, identity, node.id).await
 }
 
-/// Between half and all of it, so that nodes that lost each other at once do not call at once.
+/// Returns between half and all of `pause`, so that nodes do not redial in step.
 fn jittered(pause: Duration, randomness: &mut Randomness) -> Duration {
     let share = u32::try_from(randomness.draw() % 512).expect("it is below 512");
     pause * (512 + share) / 1024

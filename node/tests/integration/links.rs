@@ -1,5 +1,4 @@
-//! Whole nodes' links, on loopback: frames there and back, restarts, strangers, and a network that
-//! lies.
+//! Tests of the transport on loopback: delivery, restarts, unknown callers and tampering.
 
 #![allow(clippy::unwrap_used)]
 
@@ -13,7 +12,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use proxy::{Mischief, Proxy};
+use proxy::{Proxy, Tampering};
 use strandline_node::transport::peers::QUEUE_BYTES_MAX;
 use strandline_node::transport::{Frame, Inbox, Peers, Secret, Security};
 use strandline_replication::group::NodeId;
@@ -26,7 +25,7 @@ const SECRET: &str = "the secret of these tests";
 
 type Started = (Peers, JoinHandle<std::io::Result<()>>);
 
-/// A node's links, and what has come in.
+/// A node's transport and the frames that it has received.
 struct Running {
     peers: Peers,
     thread: JoinHandle<std::io::Result<()>>,
@@ -44,7 +43,7 @@ impl Running {
     fn from(start: impl FnOnce(Inbox) -> std::io::Result<Started>) -> Running {
         let (sender, inbox) = mpsc::channel();
         let take: Inbox = Arc::new(move |from, frame| {
-            // A test that has seen enough listens no more.
+            // The test may have dropped the receiver.
             let _ = sender.send((from, frame));
         });
         let (peers, thread) = start(take).unwrap();
@@ -57,7 +56,7 @@ impl Running {
         let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/tls");
         let [certificate, key] =
             ["pem", "key"].map(|kind| dir.join(format!("node-{}.{kind}", nodes.own)));
-        // A checkout does not keep this.
+        // Git does not preserve this mode.
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
         let tls = strandline_node::transport::tls::Tls::load(
             &certificate,
@@ -78,20 +77,20 @@ impl Running {
         self.inbox.recv_timeout(HANGS_AFTER).unwrap()
     }
 
-    /// Sends as soon as there is a connection.
+    /// Sends a frame as soon as there is a connection.
     fn send(&self, to: NodeId, frame: &Frame) {
         wait_for(|| self.peers.send(to, frame.clone()));
     }
 }
 
-/// When a test is taken to hang: far beyond what a machine with other things to do may need.
+/// A test is considered hung after this time, which is generous even for a loaded machine.
 const HANGS_AFTER: Duration = Duration::from_secs(300);
 
-/// Waits for what must happen.
+/// Waits until a condition holds.
 fn wait_for(mut has_happened: impl FnMut() -> bool) {
     let began = Instant::now();
     while !has_happened() {
-        assert!(began.elapsed() < HANGS_AFTER, "it does not happen");
+        assert!(began.elapsed() < HANGS_AFTER, "the condition never held");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
@@ -104,14 +103,14 @@ fn port(listener: &TcpListener) -> u16 {
     listener.local_addr().unwrap().port()
 }
 
-/// NodeList 1, 2, ... that are reached at these ports.
+/// Returns a list of the nodes 1, 2, ... with these peer ports.
 fn nodes(own: u64, ports: &[u16]) -> NodeList {
     let list: Vec<String> =
         (1..).zip(ports).map(|(id, port)| format!("{id}=127.0.0.1:{id}@{port}")).collect();
     NodeList::parse(own, &list.join(",")).unwrap()
 }
 
-/// Starts a node in each of the ways in which nodes know each other.
+/// Returns a function that starts a node for each kind of authentication.
 fn ways() -> Vec<fn(NodeList, TcpListener) -> Running> {
     vec![
         |nodes, listener| Running::start(nodes, listener, None),
@@ -132,7 +131,7 @@ fn frames_arrive_once_and_in_order_on_every_link() {
         let ports: Vec<u16> = listeners.iter().map(port).collect();
         let cluster: Vec<Running> =
             (1..).zip(listeners).map(|(id, listener)| start(nodes(id, &ports), listener)).collect();
-        // Long and short ones, so that some are copied together and some are not.
+        // Mix long and short frames, so that only some are batched.
         let frames = |from: u64, to: u64| {
             (0..60_usize).map(move |number| {
                 let len = [0, 10, 1000, 40_000][number % 4] + if number == 7 { 900_000 } else { 0 };
@@ -158,7 +157,7 @@ fn frames_arrive_once_and_in_order_on_every_link() {
             assert!(!sender.peers.send(NodeId(9), message("to nobody")));
         }
         for (to, node) in (1..).zip(&cluster) {
-            // What time it is may overtake the rest, in its own order.
+            // Urgent frames may overtake others, but keep their own order.
             let is_time = |frame: &Frame| matches!(frame, Frame::Urgent(_));
             let expected = [true, false].map(|of_time| {
                 let frames = |from| frames(from, to).filter(move |one| is_time(one) == of_time);
@@ -179,8 +178,8 @@ fn frames_arrive_once_and_in_order_on_every_link() {
 }
 
 #[test]
-fn a_node_with_another_secret_stays_outside() {
-    // Node 1 reaches the others through a proxy each, so that its attempts are counted.
+fn a_node_with_another_secret_cannot_connect() {
+    // Node 1 reaches each peer through a proxy, which counts its attempts.
     let listeners = [listener(), listener(), listener()];
     let proxies: Vec<Proxy> =
         listeners.iter().map(|listener| Proxy::start(port(listener))).collect();
@@ -206,19 +205,19 @@ fn a_node_with_another_secret_stays_outside() {
     two.stop();
 }
 
-/// Goal: whatever happens to a frame on the way, no frame arrives that was not sent at that place; and
-/// the next link works. Method: one frame is the victim, others go before and after it.
+/// A proxy tampers with one frame among others. No frame may arrive changed or out of order, and
+/// the next connection must work.
 #[test]
-fn what_the_network_changes_does_not_arrive() {
-    let mischiefs = [
-        Mischief::Alter,
-        Mischief::Relabel,
-        Mischief::Repeat,
-        Mischief::Drop,
-        Mischief::Swap,
-        Mischief::Cut,
+fn tampered_frames_are_not_delivered() {
+    let tamperings = [
+        Tampering::Alter,
+        Tampering::Relabel,
+        Tampering::Repeat,
+        Tampering::Drop,
+        Tampering::Swap,
+        Tampering::Cut,
     ];
-    for mischief in mischiefs {
+    for tampering in tamperings {
         let listeners = [listener(), listener()];
         let proxy = Proxy::start(port(&listeners[1]));
         let ports = [port(&listeners[0]), proxy.port];
@@ -226,12 +225,12 @@ fn what_the_network_changes_does_not_arrive() {
         let one = Running::start(nodes(1, &ports), one, Some(SECRET));
         let two = Running::start(nodes(2, &ports), two, Some(SECRET));
         one.send(TWO, &message("before"));
-        assert_eq!(two.next(), (ONE, message("before")), "{mischief:?}");
+        assert_eq!(two.next(), (ONE, message("before")), "{tampering:?}");
 
-        *proxy.mischief.lock().unwrap() = Some(mischief);
+        *proxy.tampering.lock().unwrap() = Some(tampering);
         one.send(TWO, &message("victim"));
         wait_for(|| {
-            // Until a link is made that was not meddled with.
+            // Send until a frame arrives over a new connection.
             one.peers.send(TWO, message("behind"));
             proxy.connections.load(Ordering::SeqCst) >= 2
         });
@@ -241,18 +240,18 @@ fn what_the_network_changes_does_not_arrive() {
             match two.next().1 {
                 frame if frame == message("after") => break,
                 frame if frame == message("victim") => victims += 1,
-                frame => assert_eq!(frame, message("behind"), "{mischief:?}"),
+                frame => assert_eq!(frame, message("behind"), "{tampering:?}"),
             }
         }
-        // What is repeated was once in its place.
-        assert_eq!(victims, u64::from(mischief == Mischief::Repeat), "{mischief:?}");
+        // A repeated frame is valid the first time.
+        assert_eq!(victims, u64::from(tampering == Tampering::Repeat), "{tampering:?}");
         one.stop();
         two.stop();
     }
 }
 
 #[test]
-fn a_node_that_restarts_is_linked_again() {
+fn a_restarted_node_is_reconnected() {
     let listeners = [listener(), listener()];
     let ports = [port(&listeners[0]), port(&listeners[1])];
     let [one, two] = listeners;
@@ -277,7 +276,7 @@ fn a_node_that_restarts_is_linked_again() {
 }
 
 #[test]
-fn what_waits_for_a_node_that_does_not_take_it_is_bounded() {
+fn the_queue_for_a_node_that_does_not_read_is_bounded() {
     let listeners = [listener(), listener()];
     let ports = [port(&listeners[0]), port(&listeners[1])];
     let [one, two] = listeners;
@@ -292,10 +291,10 @@ fn what_waits_for_a_node_that_does_not_take_it_is_bounded() {
     let frame = Frame::Data(vec![7; 1 << 20]);
     one.send(TWO, &frame);
     let mut accepted = frame.body().len();
-    // Refused because it is full, or because the link was given up meanwhile.
+    // Sending ends when the queue is full or the connection has timed out.
     while one.peers.send(TWO, frame.clone()) {
         accepted += frame.body().len();
-        // Beside the queue: what the system holds for both ends, and one read.
+        // The bound also allows for the kernel's buffers and one read.
         assert!(accepted < 2 * QUEUE_BYTES_MAX, "there is no bound");
     }
     *gate.0.lock().unwrap() = true;
@@ -307,12 +306,12 @@ fn what_waits_for_a_node_that_does_not_take_it_is_bounded() {
 }
 
 #[test]
-fn strangers_do_not_keep_nodes_out() {
+fn unknown_callers_do_not_keep_nodes_out() {
     let listeners = [listener(), listener()];
     let ports = [port(&listeners[0]), port(&listeners[1])];
     let [one, two] = listeners;
     let two = Running::start(nodes(2, &ports), two, Some(SECRET));
-    // More than may wait, and all of them say nothing or nonsense.
+    // Open more connections than may be pending. They send garbage or nothing.
     let strangers: Vec<TcpStream> = (0..150_u8)
         .map(|number| {
             let mut stranger = TcpStream::connect(("127.0.0.1", ports[1])).unwrap();
@@ -328,7 +327,7 @@ fn strangers_do_not_keep_nodes_out() {
     for mut stranger in strangers {
         let mut said = Vec::new();
         let _ = stranger.read_to_end(&mut said);
-        assert!(said.is_empty(), "a stranger is told nothing");
+        assert!(said.is_empty(), "an unknown caller gets no answer");
     }
     one.stop();
     assert!(two.stop().is_empty());
@@ -343,7 +342,7 @@ fn without_a_secret_there_are_no_links_beyond_this_machine() {
 }
 
 #[test]
-fn a_bug_in_the_inbox_ends_the_thread_and_nothing_is_queued_any_more() {
+fn a_panic_in_the_inbox_ends_the_thread_and_closes_the_queues() {
     let listeners = [listener(), listener()];
     let ports = [port(&listeners[0]), port(&listeners[1])];
     let [one, two] = listeners;
@@ -358,16 +357,16 @@ fn a_bug_in_the_inbox_ends_the_thread_and_nothing_is_queued_any_more() {
     one.stop();
 }
 
-/// Goal: who comes later is let in, learns who the others are, and who is removed is let go.
+/// A new node is admitted and learns the list of nodes, and a removed node is disconnected.
 #[test]
-fn a_node_that_joins_learns_the_book_and_one_that_is_removed_is_not_called_any_more() {
+fn a_new_node_learns_the_list_and_a_removed_node_is_disconnected() {
     let listeners = [listener(), listener(), listener()];
     let ports: Vec<u16> = listeners.iter().map(port).collect();
     let [one, two, three] = listeners;
     let before = nodes(1, &ports[..2]);
     let one = Running::start(before.clone(), one, Some(SECRET));
     let two = Running::start(nodes(2, &ports[..2]), two, Some(SECRET));
-    // It knows nobody but itself.
+    // The new node knows only itself.
     let own = NodeInfo::parse(&format!("3=127.0.0.1:3@{}", ports[2])).unwrap();
     let alone = NodeList::parse(3, &own.to_string()).unwrap();
     let joins = Running::start(alone.clone(), three, Some(SECRET));
@@ -382,7 +381,7 @@ fn a_node_that_joins_learns_the_book_and_one_that_is_removed_is_not_called_any_m
     assert_eq!(two.next(), (ONE, told.clone()));
     joins.peers.update(Arc::new(alone.after(&addresses).unwrap()), addresses.clone());
     joins.send(TWO, &message("from who joined"));
-    // Two knows nothing of three yet, but its number is higher than all that it knows.
+    // Node 2 does not know node 3 yet, but admits it because its id is higher than all known ids.
     assert_eq!(two.next(), (THREE, told));
     assert_eq!(two.next(), (THREE, message("from who joined")));
 

@@ -1,35 +1,24 @@
-//! The book of nodes: where the members of a running cluster are reached, as its log has it.
+//! The list of nodes that a running cluster has recorded in its log.
 //!
-//! NodeList are started with a list (see [`nodes`](super::nodes)). When a member is added, moved or removed,
-//! the leader puts the whole list into the log, and from then on the book counts and what the command
-//! line says of other nodes does not. The version of a book is the index of its entry: of two books
-//! the one with the higher version is the newer, on all nodes alike.
+//! When a member is added, moved or removed, the leader appends the whole list. From then on it
+//! overrides the configured list of [`nodes`](super::nodes). Its version is the index of its entry.
 //!
-//! It travels three ways, since who does not know the others cannot be told by the log:
+//! A node cannot receive the log before it knows its peers, so the list is distributed in three
+//! ways:
 //!
-//! - with the state of the machine, by entries and in snapshots;
-//! - in the first frame of each link, so that a node that was away, that joins, or that keeps no state,
-//!   learns it from whoever calls;
-//! - in the file `nodes` of the node's directory, replaced as a whole, so that it is there after a
-//!   restart.
+//! - in the machine's state, through entries and snapshots;
+//! - in the first frame of each connection, for nodes that were away, are joining or are witnesses;
+//! - in the file `nodes` of the node's directory, for restarts.
 //!
-//! ```text
-//! 0       4         6          8          16        24        32
-//! +-------+---------+----------+----------+---------+---------+------+
-//! | magic | version | reserved | checksum | index   | id last | list |
-//! +-------+---------+----------+----------+---------+---------+------+
-//! ```
-//!
-//! Little-endian; the list is text as on the command line. The checksum is the first 8 bytes of the
-//! SHA-256 of all that follows it. A file that is corrupt is left aside: the book comes again from others.
+//! `docs/format/peer-protocol.md` describes the encoding.
 
 use std::path::Path;
 
 use strandline_wal::disk::{Disk, OpenMode, replace_file};
 
-/// The file in the node's directory.
+/// The file's name in the node's directory.
 pub const FILE_NAME: &str = "nodes";
-/// The longest book: the longest names of the most nodes fit.
+/// The longest encoding. The largest cluster fits, with the longest host names.
 pub const ADDRESSES_LEN_MAX: usize = 64 << 10;
 
 const MAGIC: [u8; 4] = *b"SLNB";
@@ -42,20 +31,20 @@ const ID_LAST: usize = INDEX + 8;
 const LIST: usize = ID_LAST + 8;
 const CHECKSUM_LEN: usize = 8;
 
-/// See the module's documentation.
+/// A version of the cluster's list of nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerAddresses {
-    /// The index of the entry that brought it; 0 for none.
+    /// The index of the entry that recorded it, or 0 if none has.
     pub index: u64,
-    /// The highest number that a node ever had. Numbers are not given twice: a node with a lower one
-    /// that is not in the list was removed.
+    /// The highest node id ever used. Ids are not reused, so an unlisted node with a lower id was
+    /// removed.
     pub id_last: u64,
-    /// The nodes, as on the command line.
+    /// The nodes, in the syntax of [`NodeList`](super::NodeList).
     pub list: String,
 }
 
 impl PeerAddresses {
-    /// As bytes; see the module's documentation.
+    /// Encodes the list with a checksum.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![0; LIST];
         bytes[..FORMAT_AT].copy_from_slice(&MAGIC);
@@ -68,7 +57,7 @@ impl PeerAddresses {
         bytes
     }
 
-    /// None if the bytes are no book, or not whole.
+    /// Decodes the list, or returns `None` if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Option<PeerAddresses> {
         let (header, list) = bytes.split_first_chunk::<LIST>()?;
         let is_ours = header[..FORMAT_AT] == MAGIC
@@ -86,7 +75,8 @@ impl PeerAddresses {
         })
     }
 
-    /// The book in the directory of a node, if there is one that is whole.
+    /// Reads the list from a node's directory. A missing or corrupt file yields `None`, because
+    /// peers send the list again.
     pub fn load(disk: &dyn Disk, dir: &Path) -> Option<PeerAddresses> {
         let path = dir.join(FILE_NAME);
         let file = disk.open(&path, OpenMode::Read).ok()?;
@@ -96,11 +86,11 @@ impl PeerAddresses {
         PeerAddresses::decode(&bytes)
     }
 
-    /// Puts it into the directory of a node, durably.
+    /// Durably saves the list in a node's directory.
     ///
     /// # Errors
     ///
-    /// Those of the disk.
+    /// If the disk fails.
     pub fn save(&self, disk: &dyn Disk, dir: &Path) -> strandline_wal::Result<()> {
         replace_file(disk, &dir.join(FILE_NAME), &self.encode())
     }
@@ -123,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_book_comes_back_whole_or_not_at_all() {
+    fn addresses_round_trip_and_any_corruption_is_detected() {
         let addresses =
             PeerAddresses { index: 1 << 40, id_last: 4, list: "1=a:1@2,4=b:1@2".into() };
         let bytes = addresses.encode();

@@ -1,17 +1,13 @@
-//! The nodes of a cluster, as they stand on the command line.
+//! The list of a cluster's nodes and their addresses.
 //!
 //! ```text
-//! --node-id 1 --cluster '1=HOST:PORT@PEERPORT,2=HOST:PORT@PEERPORT,3=HOST:PORT@PEERPORT+witness'
-//!                        | |    |    |                                                  |
-//!                        | |    |    +- where the other nodes reach it                  +- votes, has no state
-//!                        | |    +------ where clients reach it
-//!                        | +----------- a name, an IPv4 address, or an IPv6 address in brackets
-//!                        +------------- its id, for ever: a replaced disk is a new id
+//! 1=HOST:PORT@PEERPORT,2=HOST:PORT@PEERPORT,3=HOST:PORT@PEERPORT+witness    servers
+//! 1=HOST:PEERPORT,2=HOST:PEERPORT,3=HOST:PEERPORT+witness                   embedded nodes
 //! ```
 //!
-//! The list is the same on every node; only the own id differs. Names are not looked up here: they
-//! are when a link is made, each time anew, so a node may move. Once members have been added or
-//! removed, the cluster's own record of them, the [`PeerAddresses`], takes the place of the list.
+//! A host is a name, an IPv4 address, or an IPv6 address in brackets. Names are resolved for each
+//! connection, so a node can move. Every node starts with the same list. Once members have been
+//! added or removed, the [`PeerAddresses`] that the cluster has recorded replace it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,23 +15,24 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use super::{ClusterId, NodeId, PeerAddresses};
 
-/// The most nodes: each has a link to every other one, and a majority of more is no faster and hardly safer.
+/// The most nodes in a cluster. Every node connects to every other one, and a larger majority is
+/// slower and hardly safer.
 pub const NODES_MAX: usize = 32;
 
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// Its replica.
+    /// The node's id. A node that loses its disk needs a new one.
     pub id: NodeId,
-    /// `HOST:PORT` for clients.
+    /// `HOST:PORT` for clients, or an empty string for an embedded node.
     pub address: String,
     /// `HOST:PEERPORT` for the other nodes.
     pub peer_address: String,
-    /// Whether it votes and keeps the recent log, but no state.
+    /// Whether the node only votes and keeps the recent log, without a state.
     pub is_witness: bool,
 }
 
-/// The nodes of the cluster, and which of them this one is.
+/// The nodes of a cluster, as one of them knows them.
 ///
 /// ```
 /// use strandline_replication::group::{NodeId, NodeList};
@@ -50,16 +47,15 @@ pub struct NodeInfo {
 pub struct NodeList {
     /// This node.
     pub own: NodeId,
-    /// The cluster that they form, which is also its replication group; part of what the ends of a link
-    /// compare.
+    /// The cluster that the nodes form.
     pub cluster: ClusterId,
-    /// Of the book that the list is from; 0 if it is from the command line.
+    /// The index of the [`PeerAddresses`] that the list comes from, or 0 if it was configured.
     pub index: u64,
-    /// The highest id that a node ever had, as far as is known.
+    /// The highest node id that is known to have been used.
     pub id_last: u64,
-    /// Invariant: in the order of ids, none twice, `own` among them.
+    /// Sorted by id, without duplicates. It always contains `own`.
     list: Vec<NodeInfo>,
-    /// As on the command line. Who has moved is found there if the book has its address of before.
+    /// The configured list. It gives a second address to try for a node that has moved.
     given: Vec<NodeInfo>,
 }
 
@@ -74,18 +70,18 @@ impl fmt::Display for NodeInfo {
     }
 }
 
-/// What is wrong with the list of nodes.
+/// Why a list of nodes is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A part of the list cannot be read.
+    /// One node cannot be parsed.
     #[error(
         "in \"{text}\" {reason}; write each node as {syntax}, followed by +witness for a witness"
     )]
     Node {
-        /// The part.
+        /// Its text.
         text: String,
-        /// What is wrong with it.
+        /// The problem.
         reason: &'static str,
         /// The expected form.
         syntax: &'static str,
@@ -93,23 +89,23 @@ pub enum Error {
     /// Two nodes have the same id.
     #[error("two nodes have the id {0}; give each node its own id")]
     SameId(NodeId),
-    /// Two ports are at the same place.
+    /// An address appears twice.
     #[error("{0} is named twice; give each port its own address")]
     SameAddress(String),
     /// This node is not in the list.
     #[error("node {0} is not in the list; add it, or correct this node's id")]
     OwnMissing(NodeId),
-    /// More than [`NODES_MAX`].
+    /// The list has more than [`NODES_MAX`] nodes.
     #[error("{0} nodes are listed, but the limit is {NODES_MAX}")]
     TooMany(usize),
 }
 
 impl NodeList {
-    /// Reads `--node-id` and `--cluster`.
+    /// Parses a list of servers, each written as `ID=HOST:PORT@PEERPORT`. `own` is this node's id.
     ///
     /// # Errors
     ///
-    /// [`Error`] says what is wrong and what to type instead.
+    /// [`Error`] says what is wrong and how to correct it.
     pub fn parse(own: u64, text: &str) -> Result<NodeList, Error> {
         Self::new(own, parse_list(text, NodeInfo::parse)?)
     }
@@ -139,8 +135,8 @@ impl NodeList {
         })
     }
 
-    /// These nodes after a newer book: its list, and this node as it was started. None if the book is
-    /// not newer, or makes no sense.
+    /// Returns the list that results from adopting `addresses`, or `None` if they are not newer or
+    /// cannot be parsed. This node keeps its own configured entry.
     pub fn after(&self, addresses: &PeerAddresses) -> Option<NodeList> {
         if addresses.index <= self.index {
             return None;
@@ -153,13 +149,13 @@ impl NodeList {
         Some(NodeList { index: addresses.index, id_last, list, given: self.given.clone(), ..*self })
     }
 
-    /// The node with this id as the command line has it, if that is another address than the book's.
+    /// Returns a node's configured entry, if its address differs from the recorded one.
     pub fn given_elsewhere(&self, id: NodeId) -> Option<&NodeInfo> {
         let given = self.given.iter().find(|node| node.id == id)?;
         self.get(id).filter(|known| known.peer_address != given.peer_address).map(|_| given)
     }
 
-    /// The list as on the command line, and `changed` in it: put into it, or taken out.
+    /// Formats the list with one node added or replaced (`Ok`), or removed (`Err`).
     pub fn list_with(&self, changed: Result<&NodeInfo, NodeId>) -> String {
         let id = changed.map_or_else(|id| id, |node| node.id);
         let mut list: Vec<&NodeInfo> = self.list.iter().filter(|node| node.id != id).collect();
@@ -168,30 +164,30 @@ impl NodeList {
         list.into_iter().map(NodeInfo::to_string).collect::<Vec<_>>().join(",")
     }
 
-    /// Whether a node of this id may call: it is in the list, or newer than what is known here. One that
-    /// was removed is neither. A node that joins knows nobody but itself, and lets itself be called.
+    /// Whether the node `id` may connect. It must be listed, or have a higher id than any known
+    /// here, which excludes removed nodes. A joining node knows only itself and accepts any peer.
     pub fn may_connect(&self, id: NodeId) -> bool {
         let joins = self.index == 0 && self.list.len() == 1;
         id != self.own && (joins || self.get(id).is_some() || id.0 > self.id_last)
     }
 
-    /// All of them, in the order of their ids.
+    /// Returns all nodes, in order of id.
     pub fn all(&self) -> impl Iterator<Item = &NodeInfo> {
         self.list.iter()
     }
 
-    /// All but this one.
+    /// Returns all nodes except this one.
     pub fn others(&self) -> impl Iterator<Item = &NodeInfo> {
         self.list.iter().filter(|node| node.id != self.own)
     }
 
-    /// The node with this id.
+    /// Returns the node with this id.
     pub fn get(&self, id: NodeId) -> Option<&NodeInfo> {
         let place = self.list.binary_search_by_key(&id, |node| node.id).ok()?;
         Some(&self.list[place])
     }
 
-    /// This node.
+    /// Returns this node.
     ///
     /// # Panics
     ///
@@ -200,19 +196,18 @@ impl NodeList {
         self.get(self.own).expect("parsing found the own id in the list")
     }
 
-    /// Whether all of them are on this machine, so that nobody else can reach or hear them. A name
-    /// other than `localhost` may lead anywhere, so it does not count.
+    /// Whether all nodes have loopback addresses. Of all host names, only `localhost` counts.
     pub fn is_loopback(&self) -> bool {
         self.list.iter().all(NodeInfo::is_loopback)
     }
 }
 
 impl NodeInfo {
-    /// Reads `ID=HOST:PORT@PEERPORT`, with `+witness` behind it for one that keeps no state.
+    /// Parses `ID=HOST:PORT@PEERPORT`, optionally followed by `+witness`.
     ///
     /// # Errors
     ///
-    /// [`Error`] says what is wrong and what to type instead.
+    /// [`Error`] says what is wrong and how to correct it.
     pub fn parse(text: &str) -> Result<NodeInfo, Error> {
         let syntax = "ID=HOST:PORT@PEERPORT";
         parse_node(text, true).map_err(|reason| Error::Node { text: text.into(), reason, syntax })
@@ -228,7 +223,7 @@ impl NodeInfo {
         parse_node(text, false).map_err(|reason| Error::Node { text: text.into(), reason, syntax })
     }
 
-    /// Whether it is on this machine; see [`NodeList::is_loopback`].
+    /// Whether the node has a loopback address. See [`NodeList::is_loopback`].
     pub fn is_loopback(&self) -> bool {
         let (host, _) = self.peer_address.rsplit_once(':').expect("it was made with a port");
         let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -237,7 +232,7 @@ impl NodeInfo {
     }
 }
 
-/// Reads a list; its nodes in the order of their ids.
+/// Parses a list and sorts it by id.
 fn parse_list(
     text: &str,
     parse: fn(&str) -> Result<NodeInfo, Error>,
@@ -261,7 +256,7 @@ fn parse_list(
     Ok(list)
 }
 
-/// Whether these are the nodes of a cluster, as a book has them.
+/// Checks the list in a [`PeerAddresses`].
 ///
 /// # Errors
 ///
@@ -270,7 +265,7 @@ pub fn check_list(text: &str) -> Result<(), Error> {
     parse_list(text, parse_either).map(|_| ())
 }
 
-/// Reads `ID=HOST:PORT@PEERPORT+witness`, or says what is wrong with it.
+/// Parses one node, or describes the problem.
 fn parse_node(text: &str, has_clients: bool) -> Result<NodeInfo, &'static str> {
     let (id, place) = text.split_once('=').ok_or("there is no '='")?;
     let id = match id.trim().parse() {
@@ -281,7 +276,7 @@ fn parse_node(text: &str, has_clients: bool) -> Result<NodeInfo, &'static str> {
     let (place, is_witness) = match place.split_once('+') {
         None => (place, false),
         Some((place, "witness")) => (place, true),
-        Some(_) => return Err("what follows '+' is not \"witness\""),
+        Some(_) => return Err("the suffix after '+' is not \"witness\""),
     };
     if !has_clients {
         let (host, port) = place.rsplit_once(':').ok_or("there is no port after the host")?;
@@ -307,13 +302,13 @@ fn parse_either(text: &str) -> Result<NodeInfo, Error> {
 
 fn parse_port(text: &str) -> Result<u16, &'static str> {
     match text.parse() {
-        Ok(0) => Err("a port is 0, and the others could not know which it becomes"),
+        Ok(0) => Err("a port is 0, but peers need a fixed port"),
         Ok(port) => Ok(port),
         Err(_) => Err("a port is not a number from 1 to 65535"),
     }
 }
 
-/// The longest name that there is (RFC 1035, section 2.3.4).
+/// The longest DNS name (RFC 1035, section 2.3.4).
 const HOST_LEN_MAX: usize = 253;
 
 fn check_host(host: &str) -> Result<(), &'static str> {
@@ -344,7 +339,7 @@ fn check_host(host: &str) -> Result<(), &'static str> {
     }
 }
 
-const UNSPECIFIED: &str = "the host is every address of a machine, and the others need one of them";
+const UNSPECIFIED: &str = "the host means every address of a machine, but peers need one address";
 
 #[cfg(test)]
 mod tests {
@@ -355,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_read_whatever_its_order() {
+    fn a_list_is_parsed_in_any_order() {
         let text = "3=c:1@2+witness, 1=10.0.0.1:6379@7379,2=[fe80::1]:6379@7379";
         let nodes = NodeList::parse(1, text).unwrap();
         assert_eq!(nodes.all().map(|node| node.id.0).collect::<Vec<_>>(), [1, 2, 3]);
@@ -368,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told() {
+    fn errors_describe_the_problem() {
         for (text, expected) in [
             ("", "no '='"),
             ("1=a:1@2,", "no '='"),
@@ -400,16 +395,16 @@ mod tests {
         NodeList::parse(1, &many[..32].join(",")).unwrap();
     }
 
-    /// A book with it was committed, and could not be read again by any node.
+    /// A list with a huge name used to be committed, and then no node could decode it.
     #[test]
-    fn a_name_has_an_end() {
+    fn host_names_are_limited_in_length() {
         let of_len = |len| format!("1={}:1@2", "a".repeat(len));
         assert!(NodeList::parse(1, &of_len(253)).is_ok());
         assert!(reason(1, &of_len(254)).contains("253 bytes"));
     }
 
     #[test]
-    fn a_newer_book_takes_the_place_of_the_list() {
+    fn newer_addresses_replace_the_list() {
         let nodes = NodeList::parse(3, "1=a:1@2,2=b:1@2,3=c:1@2+witness").unwrap();
         let four = NodeInfo::parse("4=d:1@2").unwrap();
         let list = nodes.list_with(Ok(&four));
@@ -422,8 +417,8 @@ mod tests {
         let list = with.list_with(Err(NodeId(2)));
         let without = with.after(&PeerAddresses { index: 9, id_last: 4, list }).unwrap();
         assert!(without.get(NodeId(2)).is_none() && !without.may_connect(NodeId(2)));
-        assert!(without.may_connect(NodeId(5)), "it may be in a newer addresses");
-        // The others have moved, and nobody leads who could say so in the book.
+        assert!(without.may_connect(NodeId(5)), "it may be in a newer list");
+        // A node has moved, and there is no leader that could record it.
         let moved = NodeList::parse(3, "1=a:1@2,2=new:1@2,3=c:1@2+witness")
             .unwrap()
             .after(&addresses)
@@ -437,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_is_all_of_them_or_none() {
+    fn a_list_is_loopback_only_if_all_nodes_are() {
         for (text, expected) in [
             ("1=127.0.0.1:1@2,2=[::1]:3@4,3=localhost:5@6", true),
             ("1=127.0.0.1:1@2,2=10.0.0.1:1@2", false),

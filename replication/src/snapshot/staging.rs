@@ -1,17 +1,18 @@
-//! Files of a checkpoint on their way into `state.incoming/`, and how much of each is here for good.
+//! Receives the files of a checkpoint into a staging directory, resumably. Raft snapshots and
+//! `REPLICAOF` full syncs both use it.
 //!
-//! A file goes by the name of its content, so what an earlier transfer has brought serves the next one
-//! too, whoever offers it. It grows under another name from its beginning on, and gets its own when it
-//! is complete, synced, and has the checksum that was offered. Every so many bytes the growing file is
-//! synced, and a line in `PROGRESS` says how far, with the checksum up to there:
+//! Files are named by their content, so the files of an earlier transfer can serve a later one from
+//! any sender. A file grows under a temporary name, and is renamed once it is complete, synced and
+//! has the offered checksum. At intervals the growing file is synced and a line is appended to
+//! `PROGRESS`:
 //!
 //! ```text
 //! <bytes> <crc32 of those bytes> <name> <crc32 of this line so far>
 //! ```
 //!
-//! After a crash a file that has its own name counts whole, and a growing one as far as its last line
-//! says, if the bytes up to there have the checksum of the line. The rest is fetched again. What the
-//! new offer does not name is removed.
+//! After a crash, a renamed file counts as complete. A growing file is resumed from its last
+//! progress line if its bytes match that line's checksum. Files that the new offer does not name
+//! are removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -24,53 +25,54 @@ use strandline_wal::{Result, canary};
 use crate::Transfer;
 use crate::message::FileOffer;
 
-/// Added to the name of a file that is not complete.
+/// The suffix of an incomplete file.
 const PART_SUFFIX: &str = ".part";
 const PROGRESS_FILE: &str = "PROGRESS";
-/// After so many bytes of a file its progress is made durable: a crash costs no more than this, and a
-/// transfer two syncs for each.
+/// Progress is made durable after this many bytes of a file, at the cost of two syncs. A crash
+/// loses at most this much.
 const NOTE_EVERY: u64 = 4 << 20;
-/// Bytes read at a time when a prefix is checked.
+/// The size of the reads that verify a partial file.
 const CHECK_LEN: usize = 1 << 20;
 
-/// See the module's documentation.
+/// A checkpoint that is being received into a directory. Files are identified by their position in
+/// the offer.
 pub struct Staging {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     files: Vec<Staged>,
     /// The progress file and its length.
     progress: (Arc<dyn File>, u64),
-    /// Bytes that need not be fetched, because they were here when the transfer began.
+    /// The bytes that were already present when the transfer began.
     reused: u64,
-    /// [`NOTE_EVERY`]; tests have shorter files.
+    /// [`NOTE_EVERY`], except in tests.
     note_every: u64,
 }
 
-/// One file.
+/// The progress of one file.
 struct Staged {
     offer: FileOffer,
-    /// Bytes from the beginning that are here.
+    /// The bytes received so far.
     here: u64,
-    /// How many of them survive a crash.
+    /// The bytes that are recorded in the progress file.
     noted: u64,
-    /// Over those that are here.
+    /// The checksum of the received bytes.
     checksum: Hasher,
-    /// The file that grows.
+    /// The temporary file, once it has been opened.
     part: Option<Arc<dyn File>>,
     is_reserved: bool,
     is_complete: bool,
-    /// How often it had to be thrown away.
+    /// How often the file has been discarded as corrupt.
     corrupt: u32,
 }
 
-/// What became of a part that was written.
+/// The result of writing a part of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wrote {
-    /// It belongs to the file.
+    /// More parts are needed.
     Part,
     /// The file is complete.
     Complete,
-    /// The file is not what was offered, and begins anew.
+    /// The file had the wrong checksum and must be sent again from the start.
     Mismatch,
 }
 
@@ -79,8 +81,12 @@ fn to_u64(len: usize) -> u64 {
 }
 
 impl Staging {
-    /// Prepares the directory for the files of an offer. `state` tells where this replica has files already, by the names
-    /// of their content.
+    /// Prepares `dir` for the offered files, of which the first is the manifest. `state` maps
+    /// content names to files that this node already has; those are linked and need not be sent.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails.
     pub fn begin(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -120,7 +126,8 @@ impl Staging {
             } else if let Some(found) = state.get(name) {
                 match disk.link(found, &path) {
                     Ok(()) => staged.is_complete = true,
-                    // Of a corrupt state, or removed meanwhile: it is fetched.
+                    // The file was removed meanwhile or belongs to a corrupt state, so it is
+                    // fetched.
                     Err(error) if error.is_not_found() => {}
                     Err(error) => return Err(error),
                 }
@@ -159,17 +166,17 @@ impl Staging {
         self.files.iter().all(|file| file.is_complete)
     }
 
-    /// The file at this place in the offer: its length, and how much of it is here.
+    /// Returns the total and the received length of the file at position `at`.
     pub fn extent(&self, at: usize) -> Option<(u64, u64)> {
         self.files.get(at).map(|file| (file.offer.len, file.here))
     }
 
-    /// The first file at or after `at` that lacks something.
+    /// Returns the first incomplete file at or after position `at`.
     pub fn incomplete_from(&self, at: usize) -> Option<usize> {
         (at..self.files.len()).find(|at| !self.files[*at].is_complete)
     }
 
-    /// How far the transfer is.
+    /// Returns the progress of the whole transfer.
     pub fn transfer(&self) -> Transfer {
         let len = |file: &Staged| file.offer.len;
         Transfer {
@@ -189,7 +196,15 @@ impl Staging {
         self.dir.join(format!("{}{PART_SUFFIX}", self.files[at].offer.name))
     }
 
-    /// Adds the next bytes of a file.
+    /// Appends the next bytes of the file at position `at`.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails.
+    ///
+    /// # Panics
+    ///
+    /// If the bytes exceed the file's offered length.
     pub fn write(&mut self, at: usize, bytes: &[u8]) -> Result<Wrote> {
         let (path, part_path) = (self.path(at), self.part_path(at));
         let file = &mut self.files[at];
@@ -228,11 +243,11 @@ impl Staging {
         Ok(Wrote::Complete)
     }
 
-    /// Writes down, for good, how much of a file is durable.
+    /// Durably records how much of a file has been synced.
     fn note(&mut self, at: usize) -> Result<()> {
         let file = &mut self.files[at];
         if file.noted == 0 {
-            // Its name.
+            // The file's directory entry must be durable too.
             self.disk.sync_dir(&self.dir)?;
         }
         let line = progress_line(file);
@@ -255,8 +270,8 @@ impl Staging {
         Ok(())
     }
 
-    /// A file that was complete is not what it should be: it begins anew. `false` if that makes no
-    /// sense any more.
+    /// Discards a complete file that turned out to be corrupt. Returns false if fetching it again
+    /// is pointless.
     pub(crate) fn reject(&mut self, name: &str) -> Result<bool> {
         let Some(at) = self.files.iter().position(|file| file.offer.name == name) else {
             return Ok(false);
@@ -265,13 +280,18 @@ impl Staging {
         Ok(!self.is_hopeless(at))
     }
 
-    /// Whether a file came corrupt again and again.
+    /// Whether a file has arrived corrupt too often.
     pub(crate) fn is_hopeless(&self, at: usize) -> bool {
-        // Once for a file that was here already, once for the way; then it is the sender's.
+        // One failure may be a bad local copy and one a bad transfer. A third implicates the
+        // sender.
         self.files[at].corrupt > 2
     }
 
     /// Makes the names of all files durable.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails.
     pub fn seal(&self) -> Result<()> {
         self.disk.sync_dir(&self.dir)
     }
@@ -297,7 +317,7 @@ impl Staged {
         }
     }
 
-    /// Takes up a growing file where its progress says that it was, if its bytes agree.
+    /// Resumes a partial file at its recorded length, if its bytes match the recorded checksum.
     fn resume(&mut self, disk: &dyn Disk, path: &Path, (len, checksum): (u64, u32)) -> Result<()> {
         let file = disk.open(path, OpenMode::Read)?;
         let mut hasher = Hasher::new();
@@ -306,7 +326,7 @@ impl Staged {
         while at < len.min(self.offer.len) {
             let wanted = usize::try_from(len - at).unwrap_or(CHECK_LEN).min(CHECK_LEN);
             let count = match file.read_at(&mut buffer[..wanted], at) {
-                // What cannot be read is fetched again.
+                // An unreadable file is fetched again.
                 Ok(0) | Err(_) => break,
                 Ok(count) => count,
             };
@@ -336,7 +356,7 @@ fn progress_line(file: &Staged) -> String {
     format!("{line} {own:08x}\n")
 }
 
-/// Begins the progress file anew, with what is known now.
+/// Replaces the progress file with the current progress.
 fn begin_progress(disk: &dyn Disk, dir: &Path, files: &[Staged]) -> Result<(Arc<dyn File>, u64)> {
     let grown = files.iter().filter(|file| file.noted > 0 && !file.is_complete);
     let text: String = grown.map(progress_line).collect();
@@ -345,7 +365,7 @@ fn begin_progress(disk: &dyn Disk, dir: &Path, files: &[Staged]) -> Result<(Arc<
     Ok((disk.open(&path, OpenMode::Write)?, to_u64(text.len())))
 }
 
-/// How far each growing file was, by its last line; lines that are not whole do not count.
+/// Returns each partial file's recorded length and checksum. Torn lines are ignored.
 fn read_progress(disk: &dyn Disk, dir: &Path) -> BTreeMap<String, (u64, u32)> {
     let read = || -> Option<Vec<u8>> {
         let file = disk.open(&dir.join(PROGRESS_FILE), OpenMode::Read).ok()?;

@@ -64,8 +64,7 @@ impl Records {
     /// program wrote a group with a valid checksum and invalid records.
     pub fn iter(
         &self,
-    ) -> impl Iterator<Item = std::result::Result<(Lsn, Record<'_>), DecodeError>>
-    {
+    ) -> impl Iterator<Item = std::result::Result<(Lsn, Record<'_>), DecodeError>> {
         let bytes = &(*self.owner).as_ref()[self.body.clone()];
         let (first, end) = (self.first, self.end);
         group::records(bytes, self.body_first, self.body_count).filter(move |record| match record {

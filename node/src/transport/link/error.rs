@@ -1,45 +1,43 @@
-//! Why a link was not made, or ended.
-//!
-//! The text goes to the log, once for each peer and kind until it is repaired, so it says what to do.
+//! The errors of a peer connection. They are logged, so each message says what to do.
 
 use std::io;
 
 use strandline_replication::group::NodeId;
 
-/// Why a link was not made, or ended.
+/// Why a connection could not be established, or has ended.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The system, or the network.
+    /// A system call failed.
     #[error("cannot {operation}: {source}")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         operation: &'static str,
-        /// Why it failed.
+        /// The system's error.
         source: io::Error,
     },
-    /// The other end took too long.
+    /// The peer did not answer in time.
     #[error("timed out trying to {operation}")]
     Timeout {
-        /// For what it was waited.
+        /// The operation that timed out.
         operation: &'static str,
     },
-    /// The other end closed the connection.
+    /// The peer closed the connection.
     #[error("the connection was closed while trying to {operation}")]
     Closed {
-        /// For what it was waited.
+        /// The operation that was interrupted.
         operation: &'static str,
     },
-    /// Nothing was heard for too long.
+    /// No keepalive arrived for too long.
     #[error("the peer has been silent for too long")]
     Idle,
-    /// What is at the other end does not speak this protocol.
+    /// The peer does not speak this protocol.
     #[error("{}", wrong_magic(*found))]
     Magic {
-        /// What it sent instead.
+        /// Its first bytes.
         found: [u8; 4],
     },
-    /// The other end is of another version.
+    /// The peer speaks another version of the protocol.
     #[error(
         "the peer uses protocol version {found} and this node uses {}; run the same release on \
          both",
@@ -49,86 +47,86 @@ pub enum Error {
         /// Its version.
         found: u16,
     },
-    /// The other end is of another cluster.
+    /// The peer belongs to another cluster.
     #[error(
         "the peer belongs to cluster {found} and this node to cluster {expected}; check the \
          list of nodes and the cluster id on both"
     )]
     Cluster {
-        /// Its group.
+        /// Its cluster id.
         found: u64,
-        /// Ours.
+        /// This node's cluster id.
         expected: u64,
     },
-    /// At the address of one node there is another.
+    /// A different node answers at a node's address.
     #[error(
         "node {found} answers at the address of node {expected}; check the list of nodes and \
          the node ids"
     )]
     Node {
-        /// Which is there.
+        /// The node that answered.
         found: NodeId,
-        /// Which should be.
+        /// The node that was dialed.
         expected: NodeId,
     },
-    /// The caller is not in the list of nodes, and was once or should be.
+    /// The acceptor's list of nodes does not allow the dialer.
     #[error(
         "node {found} is unknown to its peer: it was removed from the cluster, or the nodes \
          have different lists"
     )]
     UnknownPeer {
-        /// Which it says it is.
+        /// The dialer's id.
         found: NodeId,
     },
-    /// One end has a secret, the other has none.
+    /// Only one of the two nodes has a secret.
     #[error("only {} has a cluster secret; give both the same one", if *is_ours { "this node" } else { "the peer" })]
     Protection {
-        /// Whether it is this end that has one.
+        /// Whether that is this node.
         is_ours: bool,
     },
-    /// The ends have different secrets.
+    /// The nodes have different secrets.
     #[error("the peer has a different cluster secret; give both nodes the same one")]
     Secret,
-    /// The certificate is not of the node that the other end says it is.
+    /// The dialer's certificate does not match its id.
     #[error(
         "the peer claims to be node {claimed}, but its certificate names a different node; \
          each node needs a certificate for node-ID.strandline"
     )]
     Certificate {
-        /// Which it says it is.
+        /// The id that it claims.
         claimed: NodeId,
     },
-    /// A hello that makes no sense.
+    /// A handshake message is invalid.
     #[error("invalid handshake: {reason}")]
     Hello {
-        /// What is wrong with it.
+        /// The problem.
         reason: &'static str,
     },
-    /// A frame that no node sends.
+    /// A frame's header is invalid.
     #[error("frame {number} is invalid: {reason}")]
     Frame {
-        /// How many came before it.
+        /// The frame's number on this connection.
         number: u64,
-        /// What is wrong with it.
+        /// The problem.
         reason: &'static str,
     },
-    /// A frame that is not what the other end sent at this place: changed, repeated, or one before it
-    /// is missing.
+    /// A frame's tag is wrong: the frame was changed or repeated, or an earlier one is missing.
     #[error(
         "frame {number} has a wrong tag: something between the nodes changes, repeats or \
          drops bytes"
     )]
     Altered {
-        /// How many came before it.
+        /// The frame's number on this connection.
         number: u64,
     },
 }
 
-/// The result of a step on a link.
+/// The result of an operation on a connection.
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
-    /// Whether it happens when a node stops or the network fails, and repairs itself.
+    /// Whether the error is expected when a node stops or the network fails, as opposed to a
+    /// misconfiguration.
     pub fn is_ordinary(&self) -> bool {
         matches!(
             self,

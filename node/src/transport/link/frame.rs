@@ -1,4 +1,4 @@
-//! What goes over a link once both ends know each other, on byte slices; see `docs/format/link.md`.
+//! Encodes and decodes the frames that follow the handshake. See `docs/format/peer-protocol.md`.
 //!
 //! ```text
 //! 0        4      5          8
@@ -7,12 +7,12 @@
 //! +--------+------+----------+------+-----+
 //! ```
 //!
-//! A long body leaves in pieces, which are joined again with that of the next frame that may have any. Between them words go: short
-//! messages of replicas that nobody may wait for, such as that somebody leads.
+//! A long body is sent in pieces, so that urgent frames such as heartbeats can be sent in between.
+//! The receiver prepends the pieces to the next data or reply frame.
 //!
-//! The tag covers the frame's number on this connection, its header and its body, with a key that
-//! only this connection and direction has. So a frame that was changed, left out, repeated, or taken
-//! from elsewhere is found, and the link ends there.
+//! The tag covers the frame's number, header and body, under a key that is specific to the
+//! connection and direction. A changed, dropped, repeated or foreign frame therefore ends the
+//! connection.
 
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
@@ -21,15 +21,16 @@ use super::error::{Error, Result};
 use crate::transport::secret;
 use strandline_replication::group::addresses::ADDRESSES_LEN_MAX;
 
-/// Bytes before the body.
+/// The length of a frame header.
 pub(crate) const HEADER_LEN: usize = RESERVED + 3;
-/// Bytes after it. Half of an HMAC: to guess one takes 2^127 tries, each of which ends the link.
+/// The length of a tag, which is half an HMAC. Forging one takes about 2^127 attempts, and each
+/// failure ends the connection.
 pub(crate) const TAG_LEN: usize = 16;
-/// The longest body: the longest message of a replica (96 MiB and its header), with room to spare.
+/// The longest body. The longest Raft message has 96 MiB plus its header.
 pub const BODY_LEN_MAX: usize = 97 << 20;
 /// The longest urgent frame.
 pub const URGENT_LEN_MAX: usize = 64 << 10;
-/// The longest piece. What is longer leaves in pieces.
+/// The longest piece. Bodies longer than this are split.
 pub(crate) const PIECE_LEN: usize = 256 << 10;
 
 /// A frame counts this many bytes in a queue beyond its body, which bounds the number of empty ones.
@@ -78,17 +79,17 @@ impl Frame {
         FRAME_COST + self.body().len()
     }
 
-    /// Whether it is short enough to be sent.
+    /// Whether the body is within the limit for its kind.
     pub fn is_sendable(&self) -> bool {
         self.body().len() <= len_max(self.kind())
     }
 
-    /// Whether it may overtake what waits for its turn.
+    /// Whether the frame may overtake queued frames.
     pub(crate) fn is_urgent(&self) -> bool {
         matches!(self, Frame::Urgent(_))
     }
 
-    /// Whether it leaves in pieces if it is long, and others between them.
+    /// Whether a long frame of this kind is split into pieces.
     pub(crate) fn has_pieces(&self) -> bool {
         has_pieces(self.kind())
     }
@@ -114,12 +115,12 @@ impl Frame {
     }
 }
 
-/// Whether the body of a frame of this kind may come in pieces.
+/// Whether a frame of this kind can be preceded by pieces.
 fn has_pieces(kind: u8) -> bool {
     matches!(kind, DATA | REPLY)
 }
 
-/// The longest body of this kind. Unknown kinds are refused whatever their length.
+/// The longest body of a frame of this kind.
 fn len_max(kind: u8) -> usize {
     match kind {
         KEEPALIVE => 0,
@@ -130,11 +131,11 @@ fn len_max(kind: u8) -> usize {
     }
 }
 
-/// The tags of one direction of one connection.
+/// Computes the tags for one direction of a connection.
 struct Tags {
-    /// Keyed, with nothing in it; none without a secret.
+    /// A keyed HMAC without input, or `None` without a secret.
     mac: Option<Hmac<Sha256>>,
-    /// How many frames there were.
+    /// The number of the next frame.
     number: u64,
 }
 
@@ -143,25 +144,25 @@ impl Tags {
         Tags { mac: key.map(|key| secret::mac(&key)), number: 0 }
     }
 
-    /// An HMAC over the next frame.
+    /// Returns the HMAC of the next frame.
     fn next(&mut self, header: &[u8], body: &[u8]) -> Option<Hmac<Sha256>> {
         let number = self.number;
-        // At a million frames a second it lasts half a million years.
+        // This cannot overflow in practice.
         self.number += 1;
         let mac = self.mac.clone()?;
         Some(mac.chain_update(number.to_le_bytes()).chain_update(header).chain_update(body))
     }
 }
 
-/// Turns frames into bytes.
+/// Encodes frames.
 pub(crate) struct Sealer {
     tags: Tags,
 }
 
-/// What stands around a body.
+/// The header and tag that enclose a body.
 pub(crate) struct Sealed {
     pub(crate) header: [u8; HEADER_LEN],
-    /// Empty without a secret.
+    /// Only the first `tag_len` bytes are used, which is none without a secret.
     tag: [u8; TAG_LEN],
     tag_len: usize,
 }
@@ -173,23 +174,24 @@ impl Sealed {
 }
 
 impl Sealer {
-    /// With the key of this direction.
+    /// Creates an encoder with the key of its direction.
     pub(crate) fn new(key: Option<[u8; secret::MAC_LEN]>) -> Sealer {
         Sealer { tags: Tags::new(key) }
     }
 
-    /// Seals the next frame, of whose body `rest` has not left in pieces. It must go out, or no later one is believed.
+    /// Seals the next frame. `rest` is the part of its body that has not been sent in pieces. A
+    /// sealed frame must be sent, or all later tags are wrong.
     pub(crate) fn seal(&mut self, frame: &Frame, rest: &[u8]) -> Sealed {
-        assert!(frame.is_sendable(), "the queue takes no frame that is too long");
+        assert!(frame.is_sendable(), "the queue rejects frames that are too long");
         self.seal_body(frame.kind(), rest)
     }
 
-    /// Seals a piece of the frame that follows.
+    /// Seals a piece of the next frame's body.
     pub(crate) fn seal_piece(&mut self, piece: &[u8]) -> Sealed {
         self.seal_body(PIECE, piece)
     }
 
-    /// Appends a frame that says only that this end lives.
+    /// Appends a keepalive frame.
     pub(crate) fn keepalive(&mut self, out: &mut Vec<u8>) {
         let sealed = self.seal_body(KEEPALIVE, &[]);
         out.extend_from_slice(&sealed.header);
@@ -198,7 +200,7 @@ impl Sealer {
 
     fn seal_body(&mut self, kind: u8, body: &[u8]) -> Sealed {
         let mut header = [0; HEADER_LEN];
-        let len = u32::try_from(body.len()).expect("the longest body is far shorter");
+        let len = u32::try_from(body.len()).expect("the limit fits 32 bits");
         header[..KIND].copy_from_slice(&len.to_le_bytes());
         header[KIND] = kind;
         let mut tag = [0; TAG_LEN];
@@ -211,34 +213,34 @@ impl Sealer {
     }
 }
 
-/// Turns bytes into frames.
+/// Decodes frames.
 pub(crate) struct Opener {
     tags: Tags,
-    /// The beginning of a body that is not all there yet.
+    /// The pieces received for the next frame.
     pieces: Vec<u8>,
 }
 
-/// The first frame of some bytes.
+/// The result of decoding one frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Opened {
-    /// How many bytes it took.
+    /// The number of bytes consumed.
     pub(crate) len: usize,
-    /// None: the other end only says that it lives, or it is a piece.
+    /// `None` for a keepalive or a piece.
     pub(crate) frame: Option<Frame>,
 }
 
 impl Opener {
-    /// With the key of this direction.
+    /// Creates a decoder with the key of its direction.
     pub(crate) fn new(key: Option<[u8; secret::MAC_LEN]>) -> Opener {
         Opener { tags: Tags::new(key), pieces: Vec::new() }
     }
 
-    /// The frame at the beginning of `bytes`, if all of it is there.
+    /// Decodes the frame at the start of `bytes`, if it is complete.
     ///
     /// # Errors
     ///
-    /// [`Error::Frame`] as soon as the header is there, [`Error::Altered`] when all is. Nothing that
-    /// follows may be read.
+    /// [`Error::Frame`] as soon as an invalid header has arrived, or [`Error::Altered`] for a wrong
+    /// tag. The connection must then be closed.
     pub(crate) fn open(&mut self, bytes: &[u8]) -> Result<Option<Opened>> {
         let Some(header) = bytes.first_chunk::<HEADER_LEN>() else {
             return Ok(None);
@@ -290,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_out_as_they_went_in_whatever_the_pieces() {
+    fn frames_round_trip_however_the_input_is_split() {
         for key in KEYS {
             let (mut sealer, mut opener) = (Sealer::new(key), Opener::new(key));
             let frames = [
@@ -315,9 +317,9 @@ mod tests {
         }
     }
 
-    /// A value of many megabytes held up what leaders say, and deposed each of them. Found by reading.
+    /// A value of many megabytes used to delay heartbeats and cause elections.
     #[test]
-    fn words_come_between_the_pieces_of_a_long_body() {
+    fn urgent_frames_arrive_between_the_pieces_of_a_long_body() {
         for key in KEYS {
             let (mut sealer, mut opener) = (Sealer::new(key), Opener::new(key));
             let (long, word) =
@@ -343,7 +345,7 @@ mod tests {
         for at in 0..8 * valid.len() {
             let mut bytes = valid.clone();
             bytes[at / 8] ^= 1 << (at % 8);
-            // A length that has grown waits for bytes that belong to the next frame.
+            // A corrupted length may need bytes beyond the frame.
             bytes.resize(valid.len() + BODY_LEN_MAX.min(1 << 16), 0);
             match Opener::new(KEYS[1]).open(&bytes) {
                 Err(Error::Altered { number: 0 } | Error::Frame { number: 0, .. }) | Ok(None) => {}
@@ -353,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_is_good_once_at_its_place_and_with_its_key() {
+    fn a_frame_is_valid_only_at_its_position_and_with_its_key() {
         let mut sealer = Sealer::new(KEYS[1]);
         let first = bytes_of(&mut sealer, &Frame::Data(b"same".to_vec()));
         let second = bytes_of(&mut sealer, &Frame::Data(b"same".to_vec()));
@@ -367,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_that_no_node_sends_is_refused_before_its_body_comes() {
+    fn an_invalid_header_is_rejected_before_its_body_arrives() {
         for (header, expected) in [
             ([0, 0, 0, 0, 6, 0, 0, 0], "kind is unknown"),
             ([1, 0, 1, 0, URGENT, 0, 0, 0], "too long"),

@@ -1,16 +1,17 @@
-//! Who is at the other end, on byte slices; see `docs/format/link.md`.
+//! Encodes and checks the messages of the handshake. See `docs/format/peer-protocol.md`.
 //!
 //! ```text
 //!   dialer                                   acceptor
-//!     | hello: who I am, whom I call, nonce --> |
-//!     | <-- hello: who I am, verdict, nonce     |
-//!     | proof: HMAC over both hellos ---------> |   a stranger learns nothing that the secret is in:
-//!     | <-- answer: verdict, HMAC over both     |   the dialer has to prove itself first
+//!     | hello: from, to, nonce ---------------> |
+//!     | <------------ hello: from, status, nonce|
+//!     | proof: HMAC over both hellos ---------> |
+//!     | <--- answer: status, HMAC over both     |
 //! ```
 //!
-//! Both nonces are in what both ends prove, so that no recorded handshake is good for another one. The
-//! roles are in it too, so that nobody proves himself with what we have said. The keys of the
-//! frames come from the same bytes, so that they differ for each connection and direction.
+//! The dialer proves itself first, so an unknown caller receives nothing that depends on the
+//! secret. Each proof covers both nonces, which prevents replay, and the sender's role, which
+//! prevents reflection. The frame keys are derived from the same bytes, so they differ for each
+//! connection and direction.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -22,15 +23,15 @@ use crate::transport::Security;
 use crate::transport::secret::{MAC_LEN, Secret};
 use strandline_replication::group::nodes::NodeList;
 
-/// The version of handshake and frames.
+/// The version of the handshake, the frames and the group messages.
 pub(crate) const VERSION: u16 = 2;
-/// Bytes of a hello.
+/// The length of a hello.
 pub(crate) const HELLO_LEN: usize = NONCE + NONCE_LEN;
-/// Bytes of the acceptor's answer to a proof.
+/// The length of the acceptor's answer to a proof.
 pub(crate) const ANSWER_LEN: usize = ANSWER_PROOF + MAC_LEN;
-/// Bytes of a proof.
+/// The length of a proof.
 pub(crate) const PROOF_LEN: usize = MAC_LEN;
-/// Two ends that draw so many never draw the same.
+/// The length of a nonce, which makes a collision practically impossible.
 pub(crate) const NONCE_LEN: usize = 32;
 
 const MAGIC: [u8; 4] = *b"SLLK";
@@ -49,23 +50,23 @@ const ANSWER_VERDICT: usize = 0;
 const ANSWER_RESERVED: usize = ANSWER_VERDICT + 1;
 const ANSWER_PROOF: usize = ANSWER_RESERVED + 7;
 
-/// What this node says of itself, and by what it judges others.
+/// This node's identity and credentials, and what it needs to check a peer's.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
-    /// Its id.
+    /// This node's id.
     pub(crate) own: NodeId,
-    /// Its group.
+    /// The cluster id.
     pub(crate) cluster: u64,
-    /// The nodes, as far as they are known now.
+    /// The newest known list of nodes.
     pub(crate) nodes: SharedNodes,
-    /// What it shares with them.
+    /// The cluster secret.
     pub(crate) secret: Option<Secret>,
-    /// What it shows, and by what it judges what others show.
+    /// The TLS configuration.
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::transport::tls::Tls>,
 }
 
-/// The nodes, shared by all links: they change while links live.
+/// The list of nodes. All connections share it, because it can change while they are open.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedNodes(Arc<RwLock<Arc<NodeList>>>);
 
@@ -83,16 +84,16 @@ impl SharedNodes {
     }
 }
 
-/// Which end of a connection.
+/// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// The one that called, and sends frames.
+    /// The end that connected. It sends the frames.
     Dialer,
-    /// The one that was called, and takes them.
+    /// The end that accepted. It receives them.
     Acceptor,
 }
 
-/// What the acceptor says to the dialer. Unproven: it only helps whoever reads the log.
+/// The acceptor's decision. A rejection is not authenticated, and serves only the dialer's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HelloStatus {
     Accepted,
@@ -122,7 +123,7 @@ impl HelloStatus {
         place.and_then(|place| u8::try_from(place).ok()).expect("all of them are in the table")
     }
 
-    /// What is said to a dialer that is refused for this reason.
+    /// The status that reports `error` to the dialer.
     pub(crate) fn of(error: &Error) -> HelloStatus {
         match error {
             Error::Version { .. } => HelloStatus::Version,
@@ -135,14 +136,14 @@ impl HelloStatus {
         }
     }
 
-    /// What a dialer makes of it that has compared both hellos itself.
+    /// Converts the status into an error, for the causes that the dialer cannot detect itself.
     pub(crate) fn check(self, own: NodeId) -> Result<()> {
         match self {
             HelloStatus::Accepted => Ok(()),
             HelloStatus::UnknownPeer => Err(Error::UnknownPeer { found: own }),
             HelloStatus::Secret => Err(Error::Secret),
             HelloStatus::Certificate => Err(Error::Certificate { claimed: own }),
-            _ => Err(Error::Hello { reason: "it refuses us for a reason that is not to be seen" }),
+            _ => Err(Error::Hello { reason: "the peer rejects this node for no apparent reason" }),
         }
     }
 
@@ -152,7 +153,7 @@ impl HelloStatus {
     }
 }
 
-/// The first message of each end.
+/// The first message from each end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     pub(crate) version: u16,
@@ -183,11 +184,11 @@ impl Hello {
         bytes
     }
 
-    /// Reads the hello of the end with this role.
+    /// Decodes a hello that must come from the end with this role.
     ///
     /// # Errors
     ///
-    /// [`Error::Magic`] and [`Error::Version`] before anything else is looked at, then [`Error::Hello`].
+    /// [`Error::Magic`] and [`Error::Version`] take precedence over [`Error::Hello`].
     pub(crate) fn decode(bytes: &[u8; HELLO_LEN], role: Role) -> Result<Hello> {
         let magic = [bytes[0], bytes[1], bytes[2], bytes[3]];
         if magic != MAGIC {
@@ -199,8 +200,8 @@ impl Hello {
         }
         match (bytes[ROLE], role) {
             (1, Role::Dialer) | (2, Role::Acceptor) => {}
-            // One's own hello, sent back.
-            _ => return Err(Error::Hello { reason: "it is not of the other end's role" }),
+            // This rejects a reflected hello.
+            _ => return Err(Error::Hello { reason: "the hello has the wrong role" }),
         }
         let is_protected = match bytes[PROTECTION] {
             0 => false,
@@ -213,7 +214,7 @@ impl Hello {
         let status = HelloStatus::from_number(bytes[VERDICT])?;
         let from = NodeId(number_at(bytes, FROM));
         let to = NodeId(number_at(bytes, TO));
-        // Who refuses may not know whom: only ends that welcome each other have names.
+        // A rejection may not know the dialer's id.
         if status == HelloStatus::Accepted && (from.0 == 0 || to.0 == 0) {
             return Err(Error::Hello { reason: "no node has the id 0" });
         }
@@ -236,7 +237,7 @@ impl Identity {
         }
     }
 
-    /// Whether others have to prove who they are.
+    /// Whether peers must authenticate.
     pub(crate) fn is_protected(&self) -> bool {
         #[cfg(feature = "tls")]
         let has_tls = self.tls.is_some();
@@ -245,7 +246,7 @@ impl Identity {
         has_tls || self.secret.is_some()
     }
 
-    /// The hello to another node.
+    /// Builds this node's hello.
     pub(crate) fn hello(
         &self,
         role: Role,
@@ -265,7 +266,7 @@ impl Identity {
         }
     }
 
-    /// Whether the dialer's hello is for this node and from one that it speaks with.
+    /// Checks that the dialer means this node and is allowed to connect.
     pub(crate) fn check_dialer(&self, hello: &Hello) -> Result<()> {
         if hello.cluster != self.cluster {
             return Err(Error::Cluster { found: hello.cluster, expected: self.cluster });
@@ -282,8 +283,8 @@ impl Identity {
         Ok(())
     }
 
-    /// Whether the acceptor's hello is from the node that was called and is to be spoken with. What
-    /// this end sees for itself counts before what it is told.
+    /// Checks that the acceptor is the dialed node and has accepted. The dialer's own checks come
+    /// first, because the acceptor's status is not authenticated.
     pub(crate) fn check_acceptor(&self, hello: &Hello, called: NodeId) -> Result<()> {
         if hello.cluster != self.cluster {
             return Err(Error::Cluster { found: hello.cluster, expected: self.cluster });
@@ -296,13 +297,13 @@ impl Identity {
         }
         hello.status.check(self.own)?;
         if hello.to != self.own {
-            return Err(Error::Hello { reason: "it is for another node" });
+            return Err(Error::Hello { reason: "the hello is for another node" });
         }
         Ok(())
     }
 }
 
-/// Both hellos, as they went over the wire: what is proven, and what keys come from.
+/// Both hellos as they were sent. The proofs and the keys are derived from them.
 #[derive(Clone, Debug)]
 pub(crate) struct Transcript {
     pub(crate) dialer: [u8; HELLO_LEN],
@@ -311,11 +312,11 @@ pub(crate) struct Transcript {
 
 impl Transcript {
     fn mac(&self, secret: &Secret, label: &[u8; LABEL_LEN]) -> hmac::Hmac<sha2::Sha256> {
-        // Every part has a fixed length, so no two inputs run together.
+        // All parts have fixed lengths, so the input is unambiguous.
         secret.mac().chain_update(label).chain_update(self.dialer).chain_update(self.acceptor)
     }
 
-    /// What the end with this role sends to prove that it has the secret; zeros without one.
+    /// Computes the proof of the end with this role. It is all zeros without a secret.
     pub(crate) fn proof(&self, secret: Option<&Secret>, role: Role) -> [u8; PROOF_LEN] {
         let mut proof = [0; PROOF_LEN];
         if let Some(secret) = secret {
@@ -325,7 +326,7 @@ impl Transcript {
         proof
     }
 
-    /// Whether the end with this role has the secret. How long that takes tells nothing.
+    /// Verifies the proof of the end with this role, in constant time.
     pub(crate) fn verify(
         &self,
         secret: Option<&Secret>,
@@ -341,7 +342,7 @@ impl Transcript {
         }
     }
 
-    /// The key of the frames that the end with this role sends; none without a secret.
+    /// Derives the key for the frames that the end with this role sends.
     pub(crate) fn key(&self, secret: Option<&Secret>, role: Role) -> Option<[u8; MAC_LEN]> {
         let label = match role {
             Role::Dialer => b"link 1 dialer key       ",
@@ -354,7 +355,7 @@ impl Transcript {
     }
 }
 
-/// What an HMAC over the transcript is for. All are equally long.
+/// The length of the labels that separate the uses of the HMAC.
 const LABEL_LEN: usize = 24;
 
 fn proof_label(role: Role) -> &'static [u8; LABEL_LEN] {
@@ -364,7 +365,7 @@ fn proof_label(role: Role) -> &'static [u8; LABEL_LEN] {
     }
 }
 
-/// The acceptor's answer to a proof.
+/// Encodes the acceptor's answer to a proof.
 pub(crate) fn encode_answer(status: HelloStatus, proof: &[u8; PROOF_LEN]) -> [u8; ANSWER_LEN] {
     let mut bytes = [0; ANSWER_LEN];
     bytes[ANSWER_VERDICT] = status.number();
@@ -372,11 +373,11 @@ pub(crate) fn encode_answer(status: HelloStatus, proof: &[u8; PROOF_LEN]) -> [u8
     bytes
 }
 
-/// Reads the acceptor's answer to a proof.
+/// Decodes the acceptor's answer to a proof.
 ///
 /// # Errors
 ///
-/// [`Error::Hello`] if it is none.
+/// [`Error::Hello`] if it is invalid.
 pub(crate) fn decode_answer(bytes: &[u8; ANSWER_LEN]) -> Result<(HelloStatus, [u8; PROOF_LEN])> {
     if bytes[ANSWER_RESERVED..ANSWER_PROOF].iter().any(|byte| *byte != 0) {
         return Err(Error::Hello { reason: "a reserved byte of the answer is not zero" });

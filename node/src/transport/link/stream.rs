@@ -1,4 +1,4 @@
-//! The bytes under a link: TCP, or TLS over it.
+//! The byte stream of a peer connection: TCP, or TLS over TCP.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -11,11 +11,11 @@ use tokio::net::TcpStream;
 use super::error::Result as LinkResult;
 use super::handshake::Identity;
 
-/// A connection, before or after it became secret.
+/// A peer connection, with or without TLS.
 pub(crate) enum Stream {
-    /// As it is.
+    /// Plain TCP.
     Plain(TcpStream),
-    /// Secret, and proven by certificates.
+    /// Encrypted, and authenticated by certificates.
     #[cfg(feature = "tls")]
     Tls(Box<tokio_rustls::TlsStream<TcpStream>>),
 }
@@ -37,7 +37,7 @@ impl Stream {
 
 #[cfg(feature = "tls")]
 impl Stream {
-    /// A connection that was dialled to this node; secret if it is to be.
+    /// Wraps a dialed connection, performing the TLS handshake if TLS is configured.
     pub(super) async fn dialled(
         stream: TcpStream,
         identity: &Identity,
@@ -49,7 +49,7 @@ impl Stream {
         }
     }
 
-    /// A connection that was accepted; secret if it is to be.
+    /// Wraps an accepted connection, performing the TLS handshake if TLS is configured.
     pub(super) async fn accepted(stream: TcpStream, identity: &Identity) -> io::Result<Stream> {
         match &identity.tls {
             Some(tls) => Ok(Stream::Tls(Box::new(tls.accept(stream).await?))),
@@ -57,7 +57,8 @@ impl Stream {
         }
     }
 
-    /// Whether the certificate, if there is one, is of the node that the other end says it is.
+    /// Checks that the peer's certificate, if TLS is used, belongs to the node that it claims to
+    /// be.
     pub(super) fn check_certificate(&self, claimed: NodeId) -> LinkResult<()> {
         match self {
             Stream::Tls(stream) if !crate::transport::tls::is_from(stream, claimed) => {

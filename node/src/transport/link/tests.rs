@@ -1,4 +1,4 @@
-//! Handshakes that must fail, each with the reason that both ends see; the golden file.
+//! Tests of failing handshakes and the errors on both ends, and of the golden file.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use strandline_replication::group::nodes::NodeList;
 const SECRET: &[u8] = b"a secret of the golden file";
 
 fn identity(own: u64, secret: Option<&[u8]>) -> Identity {
-    // Node 4 was removed: there is a higher id.
+    // Node 4 counts as removed, because a higher id is listed.
     let ids = [1, 2, 3, 9].into_iter().chain((own == 4).then_some(4));
     let list: Vec<String> = ids.map(|id| format!("{id}=n{id}:1@2")).collect();
     Identity {
@@ -29,7 +29,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// Both ends of a connection.
+/// Returns both ends of a TCP connection.
 async fn pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -37,8 +37,8 @@ async fn pair() -> (TcpStream, TcpStream) {
     (dialled.unwrap(), accepted.unwrap().0)
 }
 
-/// `dialer` calls node `called` and reaches `acceptor`.
-fn meet(dialer: &Identity, called: u64, acceptor: &Identity) -> (Result<Link>, Result<Link>) {
+/// Runs a handshake in which `dialer` dials node `called` and reaches `acceptor`.
+fn handshake(dialer: &Identity, called: u64, acceptor: &Identity) -> (Result<Link>, Result<Link>) {
     block_on(async {
         let (dialled, accepted) = pair().await;
         let mut caller = None;
@@ -49,7 +49,7 @@ fn meet(dialer: &Identity, called: u64, acceptor: &Identity) -> (Result<Link>, R
     })
 }
 
-/// What the acceptor makes of these bytes, and how many it sends.
+/// Sends raw bytes to an acceptor, and returns its error and its response.
 fn accept_bytes(bytes: &[u8]) -> (Error, Vec<u8>) {
     block_on(async {
         let (mut dialled, accepted) = pair().await;
@@ -59,7 +59,7 @@ fn accept_bytes(bytes: &[u8]) -> (Error, Vec<u8>) {
         let acceptor = identity(2, Some(SECRET));
         let error = Link::accept(accepted, &acceptor, &mut caller).await.map(|_| ()).unwrap_err();
         let mut said = Vec::new();
-        // Closing with unread bytes resets the connection; what was said before is what counts.
+        // Closing with unread bytes resets the connection, so only the bytes before that count.
         let _ = dialled.read_to_end(&mut said).await;
         (error, said)
     })
@@ -75,56 +75,56 @@ macro_rules! assert_refused {
 }
 
 #[test]
-fn both_ends_know_who_is_there() {
+fn both_ends_learn_the_peers_id() {
     for secret in [None, Some(SECRET)] {
-        let (dialled, accepted) = meet(&identity(1, secret), 2, &identity(2, secret));
+        let (dialled, accepted) = handshake(&identity(1, secret), 2, &identity(2, secret));
         assert_eq!(dialled.unwrap().peer, NodeId(2));
         assert_eq!(accepted.unwrap().peer, NodeId(1));
     }
 }
 
 #[test]
-fn both_ends_see_why_they_do_not_agree() {
+fn both_ends_report_why_the_handshake_failed() {
     let (one, two) = (identity(1, Some(SECRET)), identity(2, Some(SECRET)));
     let other = identity(2, Some(b"another secret of some length"));
-    assert_refused!(meet(&one, 2, &other), Error::Secret, Error::Secret);
+    assert_refused!(handshake(&one, 2, &other), Error::Secret, Error::Secret);
     let bare = identity(2, None);
     assert_refused!(
-        meet(&one, 2, &bare),
+        handshake(&one, 2, &bare),
         Error::Protection { is_ours: true },
         Error::Protection { is_ours: false }
     );
     assert_refused!(
-        meet(&bare, 1, &one),
+        handshake(&bare, 1, &one),
         Error::Protection { is_ours: false },
         Error::Protection { is_ours: true }
     );
     assert_refused!(
-        meet(&one, 3, &two),
+        handshake(&one, 3, &two),
         Error::Node { found: NodeId(2), expected: NodeId(3) },
         Error::Node { found: NodeId(2), expected: NodeId(3) }
     );
     assert_refused!(
-        meet(&identity(4, Some(SECRET)), 2, &two),
+        handshake(&identity(4, Some(SECRET)), 2, &two),
         Error::UnknownPeer { found: NodeId(4) },
         Error::UnknownPeer { found: NodeId(4) }
     );
-    // A node that was started with the id of the one that it calls.
+    // The dialer was started with the id of the node that it dials.
     assert_refused!(
-        meet(&two, 2, &two),
+        handshake(&two, 2, &two),
         Error::UnknownPeer { found: NodeId(2) },
         Error::UnknownPeer { found: NodeId(2) }
     );
     let elsewhere = Identity { cluster: 7, ..two };
     assert_refused!(
-        meet(&one, 2, &elsewhere),
+        handshake(&one, 2, &elsewhere),
         Error::Cluster { found: 7, expected: 1 },
         Error::Cluster { found: 1, expected: 7 }
     );
 }
 
 #[test]
-fn who_speaks_something_else_is_told_nothing() {
+fn a_caller_with_another_protocol_gets_no_answer() {
     let mut wrong_role = Identity::hello(
         &identity(1, Some(SECRET)),
         Role::Acceptor,
@@ -142,7 +142,7 @@ fn who_speaks_something_else_is_told_nothing() {
     let (error, said) = accept_bytes(&wrong_role.encode()[..HELLO_LEN - 1]);
     assert!(matches!(error, Error::Closed { .. }), "{error:?}");
     assert!(said.is_empty());
-    // Another version is told ours, so that whoever reads its log knows.
+    // A peer of another version is sent this node's version, for its log.
     wrong_role.version = VERSION + 1;
     let (error, said) = accept_bytes(&wrong_role.encode());
     assert!(matches!(error, Error::Version { found } if found == VERSION + 1), "{error:?}");
@@ -151,7 +151,7 @@ fn who_speaks_something_else_is_told_nothing() {
 }
 
 #[test]
-fn silence_is_given_up() {
+fn a_silent_peer_times_out() {
     block_on(async {
         let (_dialled, accepted) = pair().await;
         let mut caller = None;
@@ -172,10 +172,9 @@ fn silence_is_given_up() {
     });
 }
 
-/// Goal: who has no secret cannot use what a node says. He plays the acceptor, and sends back to
-/// the dialer what it has sent.
+/// An attacker without the secret plays the acceptor and reflects the dialer's messages.
 #[test]
-fn what_a_node_says_does_not_prove_the_same_to_itself() {
+fn a_reflected_handshake_is_rejected() {
     let one = identity(1, Some(SECRET));
     let mirror = async |stream: TcpStream, is_hello_repaired: bool| {
         let mut stream = Stream::Plain(stream);
@@ -199,7 +198,7 @@ fn what_a_node_says_does_not_prove_the_same_to_itself() {
         });
         let error = dialled.err().unwrap();
         match is_hello_repaired {
-            // Its own hello says that it is from node 1, and is a dialer's.
+            // The reflected hello has the dialer's role.
             false => assert!(matches!(error, Error::Hello { .. }), "{error:?}"),
             true => assert!(matches!(error, Error::Secret), "{error:?}"),
         }
@@ -207,7 +206,7 @@ fn what_a_node_says_does_not_prove_the_same_to_itself() {
 }
 
 #[test]
-fn a_recorded_handshake_is_good_for_nothing() {
+fn a_replayed_handshake_is_rejected() {
     let one = identity(1, Some(SECRET));
     let recorded = block_on(async {
         let (dialled, accepted) = pair().await;
@@ -235,7 +234,7 @@ fn a_recorded_handshake_is_good_for_nothing() {
     assert_eq!(answer, (HelloStatus::Secret, [0; PROOF_LEN]));
 }
 
-/// The sections of the golden file, by their titles.
+/// Returns the sections of the golden file by title.
 fn golden() -> BTreeMap<&'static str, Vec<u8>> {
     let text = include_str!("../../../testdata/format/v2/link.txt");
     let mut sections = BTreeMap::new();
@@ -302,12 +301,12 @@ mod with_tls {
     use super::*;
     use crate::transport::tls::Tls;
 
-    /// Node `own`, with these files.
+    /// Returns the identity of node `own` with the given certificate and authority.
     fn certified(own: u64, files: &str, authority: &str) -> Identity {
         use std::os::unix::fs::PermissionsExt;
         let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/tls");
         let key = dir.join(format!("{files}.key"));
-        // A checkout does not keep this.
+        // Git does not preserve this mode.
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
         let (certificate, authority) = (dir.join(format!("{files}.pem")), dir.join(authority));
         let tls = Tls::load(&certificate, &key, &authority).unwrap();
@@ -319,8 +318,8 @@ mod with_tls {
     }
 
     #[test]
-    fn both_ends_know_who_is_there() {
-        let (dialled, accepted) = meet(&valid(1), 2, &valid(2));
+    fn both_ends_learn_the_peers_id() {
+        let (dialled, accepted) = handshake(&valid(1), 2, &valid(2));
         assert_eq!(dialled.unwrap().peer, NodeId(2));
         let accepted = accepted.unwrap();
         assert_eq!(accepted.peer, NodeId(1));
@@ -328,31 +327,31 @@ mod with_tls {
     }
 
     #[test]
-    fn a_certificate_speaks_for_one_node_of_one_cluster() {
+    fn a_certificate_is_valid_for_one_node_of_one_cluster() {
         let posing = certified(1, "node-3", "authority.pem");
         let one = NodeId(1);
         assert_refused!(
-            meet(&posing, 2, &valid(2)),
+            handshake(&posing, 2, &valid(2)),
             Error::Certificate { claimed } if claimed == one,
             Error::Certificate { claimed } if claimed == one
         );
         let posing = certified(2, "node-3", "authority.pem");
-        assert_refused!(meet(&valid(1), 2, &posing), Error::Io { .. }, Error::Io { .. });
+        assert_refused!(handshake(&valid(1), 2, &posing), Error::Io { .. }, Error::Io { .. });
         let elsewhere = certified(1, "other-node-1", "other-authority.pem");
-        assert_refused!(meet(&elsewhere, 2, &valid(2)), Error::Io { .. }, _);
-        // It trusts us, and we do not trust it.
+        assert_refused!(handshake(&elsewhere, 2, &valid(2)), Error::Io { .. }, _);
+        // This node trusts the acceptor's authority, but not the other way round.
         let elsewhere = certified(1, "other-node-1", "authority.pem");
-        let (_, accepted) = meet(&elsewhere, 2, &valid(2));
+        let (_, accepted) = handshake(&elsewhere, 2, &valid(2));
         assert!(matches!(accepted.err().unwrap(), Error::Io { .. }));
     }
 
     #[test]
-    fn who_has_none_is_told_so() {
-        let (dialled, accepted) = meet(&valid(1), 2, &identity(2, None));
+    fn a_node_without_tls_reports_that_its_peer_uses_it() {
+        let (dialled, accepted) = handshake(&valid(1), 2, &identity(2, None));
         let (dialled, accepted) = (dialled.err().unwrap(), accepted.err().unwrap());
         assert!(accepted.to_string().contains("speaks TLS"), "{accepted}");
         assert!(dialled.is_ordinary(), "{dialled}");
-        let (dialled, accepted) = meet(&identity(1, None), 2, &valid(2));
+        let (dialled, accepted) = handshake(&identity(1, None), 2, &valid(2));
         assert!(dialled.is_err() && accepted.is_err());
     }
 }

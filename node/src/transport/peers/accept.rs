@@ -1,4 +1,4 @@
-//! Answering those who call: who may wait how long to say who he is, and one link for each node.
+//! Accepts peer connections, limits pending handshakes, and keeps one connection per node.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,33 +12,33 @@ use super::failures::Subject;
 use super::{Direction, Inbox, Shared};
 use crate::transport::link::Link;
 
-/// How many callers may not have proven yet who they are. When one more comes, the one who has waited
-/// longest goes: a node proves itself within milliseconds, who only holds places does not.
+/// The most pending handshakes. A new connection closes the oldest one, because a real node
+/// authenticates within milliseconds.
 pub(super) const UNAUTHENTICATED_MAX: usize = 64;
 
-/// Those who have called and are connected.
+/// The accepted connections.
 #[derive(Debug, Default)]
 pub(super) struct Incoming {
-    /// Numbers given out.
+    /// The next connection number.
     count: AtomicU64,
     calls: Mutex<Calls>,
 }
 
 #[derive(Debug, Default)]
 struct Calls {
-    /// By number, so the first has waited longest. Invariant: `UNPROVEN_MAX` at the most.
+    /// By connection number, so the first is the oldest.
     unauthenticated: BTreeMap<u64, AbortHandle>,
-    /// By the node that they are from.
+    /// By peer, with the connection number.
     authenticated: BTreeMap<NodeId, (u64, AbortHandle)>,
 }
 
 impl Incoming {
-    /// A number for a call.
+    /// Returns a new connection number.
     pub(super) fn number(&self) -> u64 {
         self.count.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Somebody has called, and nobody knows who it is.
+    /// Registers a connection that has not authenticated yet.
     pub(super) fn admit(&self, number: u64, task: AbortHandle) {
         let mut calls = self.lock();
         if calls.unauthenticated.len() >= UNAUTHENTICATED_MAX
@@ -49,17 +49,18 @@ impl Incoming {
         calls.unauthenticated.insert(number, task);
     }
 
-    /// The caller has proven to be this node. An older link from it ends.
+    /// Records that a connection has authenticated as `peer`, and closes that peer's older
+    /// connection.
     fn prove(&self, number: u64, peer: NodeId) {
         let mut calls = self.lock();
-        // Who was sent away does not run any more, and so does not come here.
+        // An evicted connection's task was aborted, so it cannot get here.
         let task = calls.unauthenticated.remove(&number).expect("every caller is admitted first");
         if let Some((_, older)) = calls.authenticated.insert(peer, (number, task)) {
             older.abort();
         }
     }
 
-    /// Ends the links from nodes that are not to call any more.
+    /// Closes the connections from nodes that have been removed.
     pub(super) fn dismiss(&self, is_gone: impl Fn(NodeId) -> bool) {
         self.lock().authenticated.retain(|peer, (_, task)| {
             let is_kept = !is_gone(*peer);
@@ -70,7 +71,7 @@ impl Incoming {
         });
     }
 
-    /// The call is over.
+    /// Forgets a connection that has ended.
     fn forget(&self, number: u64) {
         let mut calls = self.lock();
         calls.unauthenticated.remove(&number);
@@ -82,7 +83,7 @@ impl Incoming {
     }
 }
 
-/// Says so when the link from a node is dropped.
+/// Reports the end of a peer's connection when it is dropped.
 struct Ended<'a>(&'a Shared, NodeId);
 
 impl Drop for Ended<'_> {
@@ -91,7 +92,7 @@ impl Drop for Ended<'_> {
     }
 }
 
-/// Finds out who calls, and hands his frames to the inbox until the link ends.
+/// Authenticates a connection, and passes its frames to the inbox until it ends.
 pub(super) async fn answer(
     shared: Arc<Shared>,
     incoming: Arc<Incoming>,
@@ -105,7 +106,7 @@ pub(super) async fn answer(
             let peer = link.peer;
             incoming.prove(number, peer);
             shared.failures.clear(Subject::From(Some(peer)));
-            // Also if a newer link takes its place, and this task is ended.
+            // The guard also runs if this task is aborted in favour of a newer connection.
             let _ended = Ended(&shared, peer);
             link.receive_into(|frame| inbox(peer, frame)).await
         }
@@ -121,8 +122,8 @@ mod tests {
 
     use super::*;
 
-    /// Calls that end only when they are ended.
-    fn keep_connected(incoming: &Incoming) -> (u64, JoinHandle<()>) {
+    /// Registers a connection whose task runs until it is aborted.
+    fn connect(incoming: &Incoming) -> (u64, JoinHandle<()>) {
         let number = incoming.number();
         let task = tokio::spawn(std::future::pending());
         incoming.admit(number, task.abort_handle());
@@ -134,34 +135,33 @@ mod tests {
     }
 
     #[test]
-    fn who_has_waited_longest_makes_room() {
+    fn the_oldest_pending_handshake_is_evicted() {
         in_runtime(async {
             let incoming = Incoming::default();
-            let mut calls: Vec<_> =
-                (0..=UNAUTHENTICATED_MAX).map(|_| keep_connected(&incoming)).collect();
+            let mut calls: Vec<_> = (0..=UNAUTHENTICATED_MAX).map(|_| connect(&incoming)).collect();
             let (_, first) = calls.remove(0);
             assert!(first.await.unwrap_err().is_cancelled());
             assert_eq!(incoming.lock().unauthenticated.len(), UNAUTHENTICATED_MAX);
-            // Who has proven himself, or has gone, takes no place any more.
+            // Authenticated and closed connections no longer count towards the limit.
             incoming.prove(calls[0].0, NodeId(1));
             incoming.forget(calls[1].0);
-            let more = [keep_connected(&incoming), keep_connected(&incoming)];
+            let more = [connect(&incoming), connect(&incoming)];
             tokio::task::yield_now().await;
             assert!(calls.iter().chain(&more).all(|(_, task)| !task.is_finished()));
         });
     }
 
     #[test]
-    fn of_two_links_from_one_node_the_newer_stays() {
+    fn a_newer_connection_from_a_node_replaces_the_older() {
         in_runtime(async {
             let incoming = Incoming::default();
             let [(older, older_task), (newer, newer_task), (other, other_task)] =
-                std::array::from_fn(|_| keep_connected(&incoming));
+                std::array::from_fn(|_| connect(&incoming));
             incoming.prove(older, NodeId(1));
             incoming.prove(other, NodeId(2));
             incoming.prove(newer, NodeId(1));
             assert!(older_task.await.unwrap_err().is_cancelled());
-            // What is left of the older must not forget the newer.
+            // Cleaning up the older connection must not remove the newer one.
             incoming.forget(older);
             assert_eq!(incoming.lock().authenticated.len(), 2);
             assert!(!newer_task.is_finished() && !other_task.is_finished());

@@ -1,8 +1,7 @@
-//! What has been said in the log about links that fail: once for each node and kind of failure, until
-//! there is a link again.
+//! Logs each kind of connection failure once per peer, until a connection succeeds.
 //!
-//! A node that is down is called twice a second, and a stranger may call as often as he likes: a log
-//! that repeats it hides the rest.
+//! A node that is down is dialed twice a second, and anyone can connect at any rate, so logging
+//! every failure would flood the log.
 
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
@@ -13,7 +12,7 @@ use strandline_replication::group::NodeId;
 use crate::group::lock;
 use crate::transport::link::Error;
 
-/// Which connection: the one that we make, or the one that is made to us. None: from a stranger.
+/// The connection to a peer or from one. `From(None)` is from an unknown caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
     To(NodeId),
@@ -28,17 +27,17 @@ pub(crate) enum PeerFault {
     Mismatch(String),
 }
 
-/// What has been said.
+/// The failures that have been logged.
 #[derive(Debug, Default)]
 pub(super) struct FailureLog {
-    /// Invariant: no kind twice, so each list is as short as there are kinds.
+    /// Each list holds a kind at most once, so it is short.
     logged: Mutex<BTreeMap<Subject, Vec<Discriminant<Error>>>>,
     /// The last handshake failure with each peer that has no connection.
     faults: Mutex<BTreeMap<NodeId, PeerFault>>,
 }
 
 impl FailureLog {
-    /// Whether this is to be said: it has not been since there was a link.
+    /// Records a failure, and returns whether it is the first of its kind since the last success.
     pub(super) fn is_new(&self, subject: Subject, error: &Error) -> bool {
         let kind = discriminant(error);
         let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
@@ -50,7 +49,7 @@ impl FailureLog {
         is_new
     }
 
-    /// Says why there is no link, if it has not been said.
+    /// Logs a failure, as a warning if it is new.
     pub(super) fn report(&self, subject: Subject, error: &Error) {
         let is_new = self.is_new(subject, error);
         if let Subject::To(peer) = subject
@@ -63,20 +62,22 @@ impl FailureLog {
             lock(&self.faults).insert(peer, fault);
         }
         match subject {
-            Subject::To(peer) if is_new => tracing::warn!(%peer, "no link to the node: {error}"),
-            Subject::To(peer) => tracing::debug!(%peer, "no link to the node: {error}"),
-            // The other direction says it, in the same words.
+            Subject::To(peer) if is_new => {
+                tracing::warn!(%peer, "cannot connect to the node: {error}")
+            }
+            Subject::To(peer) => tracing::debug!(%peer, "cannot connect to the node: {error}"),
+            // Ordinary failures are already logged for the outgoing connection.
             Subject::From(Some(peer)) if is_new && !error.is_ordinary() => {
-                tracing::warn!(%peer, "a link from the node was refused: {error}");
+                tracing::warn!(%peer, "rejected a connection from the node: {error}");
             }
             Subject::From(None) if is_new && !error.is_ordinary() => {
-                tracing::warn!("a link from a unknown was refused: {error}");
+                tracing::warn!("rejected a connection from an unknown peer: {error}");
             }
-            Subject::From(peer) => tracing::debug!(?peer, "a link was refused: {error}"),
+            Subject::From(peer) => tracing::debug!(?peer, "rejected a connection: {error}"),
         }
     }
 
-    /// There is a link: what fails next is said again.
+    /// Records a successful connection, so that the next failure is logged again.
     pub(super) fn clear(&self, subject: Subject) {
         self.logged.lock().unwrap_or_else(PoisonError::into_inner).remove(&subject);
         if let Subject::To(peer) = subject {
@@ -94,16 +95,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_is_said_once_for_each_node_until_there_is_a_link() {
+    fn each_kind_of_failure_is_logged_once_per_peer_until_it_connects() {
         let failures = FailureLog::default();
         let (two, unknown) = (Subject::To(NodeId(2)), Subject::From(None));
         assert!(failures.is_new(two, &Error::Secret));
         assert!(!failures.is_new(two, &Error::Secret));
         assert!(failures.is_new(two, &Error::Idle), "another kind");
-        assert!(!failures.is_new(two, &Error::Secret), "though another was said since");
+        assert!(!failures.is_new(two, &Error::Secret), "even after another kind");
         assert!(failures.is_new(unknown, &Error::Secret), "another node");
         failures.clear(two);
-        assert!(failures.is_new(two, &Error::Secret), "there was a link");
+        assert!(failures.is_new(two, &Error::Secret), "after a successful connection");
         assert!(!failures.is_new(unknown, &Error::Secret));
     }
 }

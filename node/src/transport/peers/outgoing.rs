@@ -1,7 +1,7 @@
-//! What waits to be sent to one other node.
+//! The queue of frames for one peer.
 //!
-//! Bounded in bytes, and empty while there is no connection: a node that is gone costs nothing, and
-//! what is sent to it is refused at once, so that whoever sends can do something else.
+//! The queue is bounded in bytes, and rejects frames while there is no connection. A dead peer
+//! therefore costs no memory, and senders learn at once that a frame will not be sent.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -9,37 +9,37 @@ use tokio::sync::Notify;
 
 use crate::transport::link::Frame;
 
-/// Nothing more is queued for one node when so many bytes wait: two or three of the largest entries, or a second
-/// of a fast network. The last frame may reach beyond, however long it is: nobody sends the answer to a forwarded write
-/// again.
+/// The queue rejects data frames once it holds this many bytes. That is two or three of the largest
+/// entries, or a second of a fast network. The frame that crosses the limit is accepted, however
+/// long it is.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 
-/// The queue to one node.
+/// The frames that wait to be sent to one peer.
 #[derive(Debug, Default)]
 pub(crate) struct Outgoing {
     queue: Mutex<Queue>,
-    /// Told when the queue is no longer empty.
+    /// Notified when the queue stops being empty.
     filled: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Whether there is a connection. Invariant: the queue is empty if there is none.
+    /// Whether there is a connection. If not, the queue is empty.
     is_open: bool,
-    /// In the order in which they leave.
+    /// In the order in which they were queued.
     frames: Vec<Frame>,
-    /// What they cost, together with those that were taken and have not left.
+    /// The cost of the queued frames and of those that are being sent.
     cost: usize,
 }
 
 impl Queue {
-    /// Queues a frame; false if it will surely not be sent.
+    /// Queues a frame. Returns false if it is rejected.
     fn push(&mut self, frame: Frame) -> bool {
         let cost = frame.cost();
         let cost_max = match &frame {
-            // They are short, and the leader is deposed if they do not come.
+            // Dropping heartbeats would cause an election.
             frame if frame.is_urgent() => 4 * QUEUE_BYTES_MAX,
-            // Who has handed a write on waits for the answer, and for nothing else here.
+            // A reply is never resent, and a client is waiting for it.
             Frame::Reply(_) => 2 * QUEUE_BYTES_MAX,
             _ => QUEUE_BYTES_MAX,
         };
@@ -53,7 +53,7 @@ impl Queue {
 }
 
 impl Outgoing {
-    /// Queues a frame; false if it will surely not be sent.
+    /// Queues a frame. Returns false if it will certainly not be sent.
     pub(crate) fn push(&self, frame: Frame) -> bool {
         let mut queue = self.lock();
         let is_queued = queue.push(frame);
@@ -65,7 +65,7 @@ impl Outgoing {
         is_queued
     }
 
-    /// All that waits, as soon as there is something. Nothing is lost if the wait is given up.
+    /// Waits for frames and takes all of them. Dropping the future loses none.
     pub(crate) async fn take(&self) -> Vec<Frame> {
         loop {
             let frames = std::mem::take(&mut self.lock().frames);
@@ -76,20 +76,20 @@ impl Outgoing {
         }
     }
 
-    /// Those that wait now and may overtake others.
+    /// Takes the queued urgent frames.
     pub(crate) fn take_urgent(&self) -> Vec<Frame> {
         self.lock().frames.extract_if(.., |frame| frame.is_urgent()).collect()
     }
 
-    /// Frames of this cost that were taken have left.
+    /// Releases the cost of frames that have been sent.
     pub(crate) fn left(&self, cost: usize) {
         let mut queue = self.lock();
         assert!(cost <= queue.cost, "only what was queued can leave");
         queue.cost -= cost;
     }
 
-    /// There is a connection. What `first` gives leaves before all that others send, and is asked for when they can
-    /// begin to.
+    /// Opens the queue for a new connection. `first` is called under the queue's lock, so its frame
+    /// precedes all others.
     pub(crate) fn open(&self, first: impl FnOnce() -> Option<Frame>) {
         let mut queue = self.lock();
         queue.is_open = true;
@@ -99,13 +99,13 @@ impl Outgoing {
         }
     }
 
-    /// There is none any more: what waits is dropped. It may be out of date when there is one again,
-    /// and who sent it finds out in his own way what has become of it.
+    /// Closes the queue and drops its frames. They would be out of date after a reconnection, and
+    /// their senders handle the loss.
     pub(crate) fn close(&self) {
         *self.lock() = Queue::default();
     }
 
-    /// Whether all that was queued has left, or has no connection to leave by.
+    /// Whether nothing is queued or being sent.
     pub(crate) fn is_drained(&self) -> bool {
         self.lock().cost == 0
     }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn the_queue_is_bounded_until_what_was_taken_has_left() {
+    fn taken_frames_count_towards_the_bound_until_they_are_sent() {
         let outgoing = Outgoing::default();
         let frame = || Frame::Data(vec![0; QUEUE_BYTES_MAX / 4 - FRAME_COST]);
         assert!(!outgoing.push(frame()), "there is no connection");
@@ -145,20 +145,20 @@ mod tests {
         assert_eq!(outgoing.take_urgent().len(), 1);
         outgoing.left(FRAME_COST);
         assert_eq!(taken(&outgoing).len(), 4);
-        assert!(!outgoing.push(tiny()), "what was taken has not left");
+        assert!(!outgoing.push(tiny()), "the taken frames have not been sent");
         outgoing.left(QUEUE_BYTES_MAX / 4);
         assert!(outgoing.push(tiny()) && !outgoing.is_drained());
         outgoing.close();
         assert!(outgoing.is_drained());
         assert!(!outgoing.is_open());
         outgoing.open(|| None);
-        assert!(outgoing.push(frame()), "what waited has gone with the connection");
+        assert!(outgoing.push(frame()), "closing dropped the queued frames");
         assert_eq!(taken(&outgoing).len(), 1);
     }
 
-    /// A node got a message of one that it did not know yet before the book that says who that is.
+    /// A node used to receive a message from a new peer before the list that introduced that peer.
     #[test]
-    fn nobody_is_faster_than_what_a_connection_begins_with() {
+    fn the_first_frame_of_a_connection_precedes_concurrent_sends() {
         let outgoing = Outgoing::default();
         let [addresses, message] = [Frame::Addresses(vec![1]), Frame::Data(vec![2])];
         std::thread::scope(|scope| {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_frame_goes_last_and_one_that_is_too_long_never() {
+    fn a_long_frame_may_cross_the_bound_and_an_oversized_one_is_rejected() {
         let outgoing = Outgoing::default();
         outgoing.open(|| None);
         assert!(!outgoing.push(Frame::Data(vec![0; BODY_LEN_MAX + 1])));

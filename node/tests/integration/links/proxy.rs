@@ -1,19 +1,18 @@
-//! A proxy between a node that dials and the one it means to reach. It passes the handshake on, and
-//! does mischief to one frame.
+//! A proxy between two nodes. It passes the handshake through and tampers with one frame.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// Hello and proof: what the dialer says before it sends frames.
+/// The length of the dialer's hello and proof.
 const HANDSHAKE_LEN: usize = 72 + 32;
 const HEADER_LEN: usize = 8;
 const TAG_LEN: usize = 16;
 
-/// What becomes of a frame.
+/// How the proxy tampers with a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mischief {
+pub(crate) enum Tampering {
     /// A bit of its body is flipped.
     Alter,
     /// It arrives as a frame of another kind.
@@ -30,22 +29,22 @@ pub(crate) enum Mischief {
 
 pub(crate) struct Proxy {
     pub(crate) port: u16,
-    /// How many connections there were.
+    /// The number of connections so far.
     pub(crate) connections: Arc<AtomicU64>,
-    /// Done to the first frame whose body begins with `victim`, once.
-    pub(crate) mischief: Arc<Mutex<Option<Mischief>>>,
+    /// Applied once, to the first frame whose body starts with `victim`.
+    pub(crate) tampering: Arc<Mutex<Option<Tampering>>>,
 }
 
 impl Proxy {
-    /// Starts it in front of this port.
+    /// Starts a proxy that forwards to this port.
     pub(crate) fn start(to: u16) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let proxy = Proxy {
             port: listener.local_addr().unwrap().port(),
             connections: Arc::default(),
-            mischief: Arc::default(),
+            tampering: Arc::default(),
         };
-        let (connections, mischief) = (proxy.connections.clone(), proxy.mischief.clone());
+        let (connections, tampering) = (proxy.connections.clone(), proxy.tampering.clone());
         std::thread::spawn(move || {
             for dialer in listener.incoming() {
                 let dialer = dialer.unwrap();
@@ -58,9 +57,9 @@ impl Proxy {
                     let _ = std::io::copy(&mut from, &mut back);
                     let _ = back.shutdown(Shutdown::Both);
                 });
-                let mischief = mischief.clone();
+                let tampering = tampering.clone();
                 std::thread::spawn(move || {
-                    let _ = pass_on(&dialer, &node, &mischief);
+                    let _ = pass_on(&dialer, &node, &tampering);
                     let _ = dialer.shutdown(Shutdown::Both);
                     let _ = node.shutdown(Shutdown::Both);
                 });
@@ -73,7 +72,7 @@ impl Proxy {
 fn pass_on(
     mut dialer: &TcpStream,
     mut node: &TcpStream,
-    mischief: &Mutex<Option<Mischief>>,
+    tampering: &Mutex<Option<Tampering>>,
 ) -> std::io::Result<()> {
     let mut handshake = [0; HANDSHAKE_LEN];
     for part in handshake.chunks_mut(72) {
@@ -83,28 +82,28 @@ fn pass_on(
     loop {
         let mut frame = read_frame(dialer)?;
         let is_victim = frame[HEADER_LEN..].starts_with(b"victim");
-        let done = if is_victim { mischief.lock().unwrap().take() } else { None };
+        let done = if is_victim { tampering.lock().unwrap().take() } else { None };
         match done {
             None => node.write_all(&frame)?,
-            Some(Mischief::Drop) => {}
-            Some(Mischief::Repeat) => {
+            Some(Tampering::Drop) => {}
+            Some(Tampering::Repeat) => {
                 node.write_all(&frame)?;
                 node.write_all(&frame)?;
             }
-            Some(Mischief::Alter) => {
+            Some(Tampering::Alter) => {
                 frame[HEADER_LEN + 3] ^= 16;
                 node.write_all(&frame)?;
             }
-            Some(Mischief::Relabel) => {
+            Some(Tampering::Relabel) => {
                 frame[4] = 2;
                 node.write_all(&frame)?;
             }
-            Some(Mischief::Swap) => {
+            Some(Tampering::Swap) => {
                 let next = read_frame(dialer)?;
                 node.write_all(&next)?;
                 node.write_all(&frame)?;
             }
-            Some(Mischief::Cut) => {
+            Some(Tampering::Cut) => {
                 node.write_all(&frame[..frame.len() / 2])?;
                 return Ok(());
             }

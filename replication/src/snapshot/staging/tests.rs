@@ -1,8 +1,8 @@
-//! Goal: a receiver that dies at any moment loses what came since the last line of progress, no more,
-//! and never believes a byte that is not what was offered.
+//! A receiver that crashes loses at most the data since its last progress line, and never accepts a
+//! wrong byte.
 //!
-//! Method: a transfer of three files on a simulated disk, with each fault at each operation; then it is
-//! begun again, and what is fetched in both lives is counted.
+//! The main test transfers three files on a simulated disk with each fault at each operation,
+//! resumes the transfer, and counts the bytes fetched in both attempts.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use strandline_wal::disk::{Disk, OpenMode, SimulatedDisk};
 use super::*;
 
 const DIR: &str = "/incoming";
-/// A part, and after how many bytes progress is noted.
+/// The size of one part.
 const PART: u64 = 4 << 10;
 const NOTE: u64 = 64 << 10;
 
@@ -39,7 +39,7 @@ fn begin(disk: &Arc<SimulatedDisk>, contents: &[Vec<u8>]) -> Result<Staging> {
     Ok(Staging { note_every: NOTE, ..staging })
 }
 
-/// Fetches all that is missing; counts the bytes.
+/// Fetches everything that is missing, and adds the bytes to `fetched`.
 fn fetch(disk: &Arc<SimulatedDisk>, contents: &[Vec<u8>], fetched: &mut u64) -> Result<Staging> {
     let mut staging = begin(disk, contents)?;
     while let Some(at) = staging.incomplete_from(0) {
@@ -56,12 +56,12 @@ fn fetch(disk: &Arc<SimulatedDisk>, contents: &[Vec<u8>], fetched: &mut u64) -> 
 fn check(disk: &Arc<SimulatedDisk>, contents: &[Vec<u8>], what: &str) {
     for (offer, bytes) in offers(contents).iter().zip(contents) {
         let found = disk.visible_content(&Path::new(DIR).join(&offer.name)).unwrap();
-        assert!(found == *bytes, "{what}: {} is another", offer.name);
+        assert!(found == *bytes, "{what}: {} differs", offer.name);
     }
 }
 
 #[test]
-fn every_fault_at_every_operation_costs_no_more_than_a_note() {
+fn any_fault_loses_at_most_one_progress_interval() {
     let contents = contents();
     let total: u64 = contents.iter().map(|bytes| to_u64(bytes.len())).sum();
     let operations = {
@@ -84,16 +84,16 @@ fn every_fault_at_every_operation_costs_no_more_than_a_note() {
             fetch(&disk, &contents, &mut fetched).unwrap();
             let what = format!("{fault:?} at {at}");
             check(&disk, &contents, &what);
-            // A power cut may also take the manifest and what was in flight.
+            // A power failure can also lose the manifest and the parts in flight.
             let most = total + NOTE + 2 * PART;
             assert!(fetched <= most, "{what}: {fetched} bytes of {total}");
         }
     }
 }
 
-/// Killed twice, in mid-transfer, while the leader has gone on to a newer checkpoint.
+/// The receiver is killed twice during a transfer, and the leader moves on to a newer checkpoint.
 #[test]
-fn a_newer_offer_takes_what_an_older_one_has_brought() {
+fn a_newer_offer_reuses_the_files_of_an_older_one() {
     let contents = contents();
     let disk = SimulatedDisk::new(1);
     let mut staging = begin(&disk, &contents).unwrap();
@@ -117,7 +117,7 @@ fn a_newer_offer_takes_what_an_older_one_has_brought() {
 }
 
 #[test]
-fn what_is_corrupt_while_nobody_looks_is_fetched_again() {
+fn a_partial_file_that_was_corrupted_is_fetched_again() {
     let contents = contents();
     let disk = SimulatedDisk::new(1);
     let mut staging = begin(&disk, &contents).unwrap();
@@ -129,12 +129,12 @@ fn what_is_corrupt_while_nobody_looks_is_fetched_again() {
     disk.flip_bit(&Path::new(DIR).join("1-a.table.part"), 8 << 13);
     let mut fetched = 0;
     let staging = fetch(&disk, &contents, &mut fetched).unwrap();
-    assert_eq!(staging.transfer().bytes_reused, 0, "the prefix is not what its note says");
+    assert_eq!(staging.transfer().bytes_reused, 0, "the prefix does not match its checksum");
     check(&disk, &contents, "after the corruption");
 }
 
 #[test]
-fn corruption_on_the_way_is_found_at_the_end_of_the_file() {
+fn corruption_in_transit_is_found_at_the_end_of_the_file() {
     let contents = contents();
     let disk = SimulatedDisk::new(1);
     let mut staging = begin(&disk, &contents).unwrap();
@@ -161,7 +161,7 @@ fn a_file_that_the_state_has_is_linked() {
     let staging = Staging::begin(disk.clone(), Path::new(DIR), offers(&contents), &state).unwrap();
     assert_eq!(staging.incomplete_from(2), None);
     assert_eq!(staging.transfer().bytes_reused, 80 << 10);
-    // Rejected, it is not written over: another file grows, and the state keeps its own.
+    // A rejected file is not overwritten in place, because the state shares it through a hard link.
     let mut staging = staging;
     assert!(staging.reject("2-b.table").unwrap());
     for piece in contents[2].chunks(16 << 10) {

@@ -69,7 +69,8 @@ impl Log {
         let wal = self.db.log();
         while !wal.scrub(SCRUB_LEN)?.finished {}
         // A corrupt group without records has an empty range, so `end` may equal `next`.
-        let corruptions = wal.corruptions().into_iter().filter(|corruption| corruption.end.0 >= next);
+        let corruptions =
+            wal.corruptions().into_iter().filter(|corruption| corruption.end.0 >= next);
         let mut holes = corruptions.filter_map(|corruption| {
             let end = wal.segment_end(corruption.first)?;
             Some((corruption.first.0, end.0.max(corruption.end.0)))
