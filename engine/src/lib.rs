@@ -52,7 +52,7 @@ pub use tree::engine::Engine;
 pub use tree::view::View;
 pub use tree::work::Worked;
 pub use types::batch::{Batch, Op};
-pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Skipped};
+pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind};
 pub use types::keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX};
 pub use types::keyspace_entry::{create as keyspace_create_entry, drop as keyspace_drop_entry};
 pub use types::read::{Direction, Pair, Range, Read, ScanItem, Value};

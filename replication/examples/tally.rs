@@ -85,7 +85,7 @@ impl Group {
         let leader = self.leader().ok_or("there is no leader")?;
         let mut payload = EntryHeader::of_kind(EntryKind::COMMAND).encode().to_vec();
         payload.extend_from_slice(name.as_bytes());
-        self.step(leader, Event::Propose { token, entries: vec![payload], session: None })?;
+        self.step(leader, Event::Propose { token, entries: vec![payload] })?;
         let Some((_, index)) = self.accepted.filter(|(accepted, _)| *accepted == token) else {
             return Err("the leader rejected the vote".into());
         };

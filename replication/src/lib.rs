@@ -41,15 +41,10 @@
 //!
 //! # Outcomes of a proposal
 //!
-//! | outcome | meaning |
-//! |---|---|
-//! | [`Refused`](Outcome::Refused) | Nothing was appended. A retry is safe. |
-//! | [`Accepted`](Outcome::Accepted) | The entry is in the leader's log. It has taken effect once an entry with its index *and term* is applied. |
-//! | [`Overwritten`](Outcome::Overwritten) | Another entry was committed at its index. It will never be executed. |
-//! | [`Unknown`](Outcome::Unknown) | A snapshot replaced the state before the entry was applied here. |
-//!
-//! While the outcome of an accepted entry is unknown, only a numbered [`Request`] can be retried
-//! safely.
+//! After [`Outcome::Refused`] nothing was appended, so a retry is safe. After [`Outcome::Accepted`]
+//! the entry is in the leader's log, and takes effect only if an entry with its index *and term* is
+//! applied. The [`group`] module tracks that for the proposer, forwards writes from followers and
+//! recognizes retries. Most programs should use it.
 
 mod consensus;
 mod core;
@@ -65,17 +60,18 @@ mod state;
 mod storage;
 
 pub use error::{Error, Result};
+pub use group::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use message::codec::{ENVELOPE_HEADER_LEN, decode, decode_shared, encode, frame_len};
 pub use message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
 pub use options::{LeaseOptions, Options};
 pub use replica::Replica;
-pub use replica::event::{Event, Outcome, Output, RejectReason, Request};
+pub use replica::event::{Event, Outcome, Output, RejectReason};
 pub use replica::open::{identity, prepare};
 pub use replica::status::{PeerState, PeerStatus, Role, Status, Transfer};
 pub use snapshot::staging::{Staging, Wrote};
 pub use state::applier::{Applied, ApplyTask};
 pub use state::membership::{Member, MemberRole, Membership, MembershipChange};
-pub use state::session::{SESSION_WINDOW, SESSIONS_MAX, Sessions, open_session_entry};
+
 pub use storage::hard_state::{HardState, RecoveryStatus, inspect_hard_state};
 pub use strandline_engine::Index;
 

@@ -413,7 +413,7 @@ fn lost_membership_change(seed: u64) {
 }
 
 /// Each canary's number, its budget of seeds, and the scenario that must catch it.
-const CANARIES: [(u8, u64, Checker); 24] = [
+const CANARIES: [(u8, u64, Checker); 22] = [
     (canary::LEADER_COUNTS_UNSYNCED, 1_000, unsynced_leader),
     (canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED, 500, unsynced_follower),
     (canary::VOTE_NOT_PERSISTED, 2_000, double_vote),
@@ -431,8 +431,6 @@ const CANARIES: [(u8, u64, Checker); 24] = [
     (canary::READ_BEFORE_APPLY, 2_000, random),
     (canary::JOINT_QUORUM_AS_ONE_MAJORITY, 1_000, joint),
     (canary::EMPTY_DISK_VOTES, 500, empty_disk),
-    (canary::RETRY_APPLIED_TWICE, 50, random),
-    (canary::SESSIONS_NOT_IN_SNAPSHOT, 500, random),
     (canary::ELECTION_BY_HALF, 50, random),
     (canary::REPAIRED_BEHIND_ANOTHER_TERM, 100, corrupt_uncommitted_entries),
     (canary::LEADER_BELIEVED_ALONE, 10, stale_leader),

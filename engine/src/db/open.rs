@@ -243,7 +243,7 @@ mod tests {
             b"short".to_vec(),
             entry(EntryKind::BATCH, b"no batch"),
             entry(EntryKind::KEYSPACE, b""),
-            entry(EntryKind::SESSION, b"\x01"),
+            entry(EntryKind::MEMBERSHIP, b"\x01"),
             entry(EntryKind::COMMAND, b"of a server"),
         ];
         for other in &others {

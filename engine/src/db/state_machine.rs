@@ -1,6 +1,6 @@
 //! The [`StateMachine`] trait, through which a program executes its own commands.
 
-use crate::{Changes, Entry, Error, Index, Result, Skipped};
+use crate::{Changes, Entry, Error, Index, Result};
 
 /// A deterministic state machine whose data lives in the engine.
 ///
@@ -27,9 +27,6 @@ pub trait StateMachine: Send {
 
     /// Called before each entry is applied, including entries that the engine executes itself.
     fn observe(&mut self, _entry: &Entry<'_>) {}
-
-    /// Called instead of [`apply`](StateMachine::apply) for an entry that every replica skips.
-    fn skipped(&mut self, _entry: &Entry<'_>, _reason: Skipped) {}
 
     /// Called when the store has stopped. Entries that were appended but not applied have an
     /// unknown outcome.

@@ -35,9 +35,6 @@ impl EntryKind {
     pub const KEYSPACE: EntryKind = EntryKind(2);
     /// Changes the membership of the replication group. See `docs/format/entry.md`.
     pub const MEMBERSHIP: EntryKind = EntryKind(3);
-    /// Opens a session, or carries a command that is executed at most once in its session. Replicas
-    /// execute these entries. See `docs/format/entry.md`.
-    pub const SESSION: EntryKind = EntryKind(4);
     /// A command for the [`StateMachine`](crate::StateMachine).
     pub const COMMAND: EntryKind = EntryKind(16);
 }
@@ -106,15 +103,6 @@ impl EntryHeader {
         payload[offset..offset + 8].copy_from_slice(&word.to_le_bytes());
         Ok(())
     }
-}
-
-/// The reason why a committed entry was not executed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Skipped {
-    /// The entry repeats a request that was already executed.
-    Repeated,
-    /// The session is not open, or the request is too old to know whether it was executed.
-    Expired,
 }
 
 /// A committed entry.

@@ -65,7 +65,7 @@ impl RedisMachine {
 fn unsupported(entry: &Entry<'_>, opcode: u16) -> Error {
     let (index, database) = (entry.index, entry.header.database);
     match entry.header.kind {
-        EntryKind::MEMBERSHIP | EntryKind::SESSION => malformed(
+        EntryKind::MEMBERSHIP => malformed(
             "entry of a standalone store",
             format!(
                 "the entry at index {index} belongs to a cluster node, whose directory must be \

@@ -28,6 +28,7 @@ mod proposals;
 mod refusal;
 mod replica;
 mod reply_cache;
+mod sessions;
 mod time;
 
 pub use addresses::PeerAddresses;
@@ -40,4 +41,5 @@ pub use proposals::{Completion, CompletionSink, Failure, Proposal, Tag, Waiter};
 pub use refusal::Refusal;
 pub use replica::{Effects, GroupConfig, GroupReplica, Input};
 pub use reply_cache::{CACHED_REPLY_LEN_MAX, ReplyCache, RequestState};
+pub use sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use time::Now;

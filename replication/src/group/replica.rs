@@ -515,7 +515,7 @@ impl GroupReplica {
         effects: &mut Effects,
     ) -> std::result::Result<LogId, Refusal> {
         let mut output = Output::default();
-        let result = self.replica.offer(0, entries, None, &mut output);
+        let result = self.replica.offer(0, entries, &mut output);
         self.note(result);
         let refusal = match output.outcomes.pop() {
             Some(Outcome::Accepted { first, term, .. }) => {

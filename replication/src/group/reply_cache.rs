@@ -1,6 +1,6 @@
 //! Exactly-once execution of numbered requests, with the reply cached for retries.
 //!
-//! [`Sessions`] records which requests have been executed and is part of the state machine's small
+//! A table of sessions records which requests have been executed and is part of the state machine's small
 //! state. The replies are stored in a keyspace, in the same atomic batch as the request's writes.
 //!
 //! ```text
@@ -15,12 +15,12 @@
 use std::ops::Bound;
 
 use strandline_engine::{
-    Changes, Direction, Error, Index, KeyspaceId, Range, Read, Result, Skipped,
+    Changes, Direction, Error, Index, KeyspaceId, Range, Read, Result,
 };
 
 use strandline_wal::canary;
 
-use crate::{Request, SESSION_WINDOW, Sessions};
+use super::sessions::{Request, SESSION_WINDOW, Sessions, Skipped};
 
 /// Longer replies are not cached. A session caches at most [`SESSION_WINDOW`] replies.
 pub const CACHED_REPLY_LEN_MAX: usize = 1024;
@@ -141,10 +141,7 @@ impl ReplyCache {
     ///
     /// [`Error::Malformed`] if the bytes are truncated.
     pub fn restore<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8]> {
-        let (sessions, rest) = Sessions::decode(bytes).map_err(|error| Error::Malformed {
-            what: "session table",
-            offset: 0,
-            reason: error.to_string(),
+        let (sessions, rest) = Sessions::decode(bytes).ok_or_else(|| Error::Malformed { what: "session table", offset: 0, reason: "it is truncated".into(),
         })?;
         self.sessions = sessions;
         Ok(rest)

@@ -15,8 +15,6 @@ pub enum Event {
         token: u64,
         /// Each entry is an encoded header followed by a command. The replica fills in the term.
         entries: Vec<Vec<u8>>,
-        /// Numbers the entries, so that a retry does not execute them twice.
-        session: Option<Request>,
     },
     /// Requests a linearizable read. The answer is [`Outcome::Readable`] or [`Outcome::Refused`].
     Read {
@@ -52,17 +50,6 @@ pub enum Event {
     },
     /// Starts an election now, if this replica is eligible.
     Campaign,
-}
-
-/// Identifies a client's request, so that it is executed at most once however often it is proposed.
-///
-/// If several entries are proposed together, they get consecutive numbers starting at this one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Request {
-    /// The index of the entry that opened the session.
-    pub session: u64,
-    /// The number of the request within its session, starting at 1.
-    pub number: u64,
 }
 
 /// The effects of one or more steps.
@@ -113,26 +100,6 @@ pub enum Outcome {
         token: u64,
         /// The store is applied at least up to this index.
         index: Index,
-    },
-    /// Other entries were committed in place of accepted ones, which will never be executed.
-    Overwritten {
-        /// The first overwritten index.
-        first: Index,
-        /// The index after the last overwritten one.
-        end: Index,
-        /// The term in which they were accepted. This replica may have accepted other entries at
-        /// the same indexes in a later term.
-        term: Term,
-    },
-    /// A snapshot replaced the state before accepted entries were applied here. They may or may not
-    /// have been executed, and no further outcome follows for them.
-    Unknown {
-        /// The first affected index.
-        first: Index,
-        /// The index after the last affected one.
-        end: Index,
-        /// The term in which they were accepted.
-        term: Term,
     },
     /// This replica's role, term or leader has changed.
     RoleChanged {

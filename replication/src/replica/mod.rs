@@ -42,7 +42,7 @@ use crate::snapshot::retention;
 use crate::snapshot::send::{ChunkRequest, Sender};
 use crate::{
     Envelope, Error, Event, HardState, MemberRole, Options, Outcome, Output, PeerStatus,
-    RecoveryStatus, RejectReason, ReplicaId, Request, Result, Status, Term,
+    RecoveryStatus, RejectReason, ReplicaId, Result, Status, Term,
 };
 
 /// One replica of a store. See the [crate documentation](crate) for how to drive it.
@@ -159,14 +159,13 @@ impl Replica {
         &mut self,
         token: u64,
         entries: Vec<Vec<u8>>,
-        session: Option<Request>,
         output: &mut Output,
     ) -> Result<()> {
         if self.failure.is_some() {
             output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Stopped });
             return Ok(());
         }
-        self.proposals.propose(&mut self.core, token, entries, session, output)
+        self.proposals.propose(&mut self.core, token, entries, output)
     }
 
     /// Sets the current time in microseconds, for leases and [`fresh_us`](Replica::fresh_us).
@@ -295,8 +294,8 @@ impl Replica {
                 self.invalid_messages += u64::from(matches!(received, Err(Error::Message { .. })));
                 received?;
             }
-            Event::Propose { token, entries, session } => {
-                self.proposals.propose(core, token, entries, session, output)?;
+            Event::Propose { token, entries } => {
+                self.proposals.propose(core, token, entries, output)?;
             }
             Event::ChangeMembership { token, changes } => {
                 self.proposals.change_membership(core, token, &changes, output)?;
@@ -429,7 +428,7 @@ impl Replica {
     }
 
     fn snapshot_installed(&mut self, installed: &Installed, output: &mut Output) -> Result<()> {
-        self.proposals.snapshot_installed(installed.index, self.core.log(), output);
+        output.outcomes.push(Outcome::Committed(installed.index));
         self.state_repair.snapshot_installed(&mut self.core);
         self.receiver.finish(&self.core, installed, output)
     }
@@ -764,7 +763,7 @@ impl Replica {
             core.consensus.step_down();
         }
         core.consensus.report_applied(core.applier.applied());
-        self.proposals.applied(core.applier.applied(), core.log(), output);
+        output.outcomes.push(Outcome::Committed(core.applier.applied()));
         Ok(true)
     }
 

@@ -1,10 +1,10 @@
-//! Validates proposals, appends them to the leader's log and tracks their outcomes.
+//! Validates proposals and appends them to the leader's log.
 //!
 //! Every check happens before anything is appended, so a rejected proposal can safely be retried on
 //! any replica. Entries go to the log before they go to Raft. A full disk can therefore still
 //! reject them, which Raft could not.
 
-use std::collections::VecDeque;
+
 
 use bytes::Bytes;
 use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Index};
@@ -13,24 +13,13 @@ use super::lag::LagLimit;
 use super::reconfigure;
 use crate::core::Core;
 use crate::state::membership::{encode_changes, encode_initial_members};
-use crate::state::session::{self, SessionEntry};
-use crate::storage::log::{Appended, Log};
-use crate::{MembershipChange, Outcome, Output, RejectReason, Request, Result, Term};
+use crate::storage::log::Appended;
+use crate::{MembershipChange, Outcome, Output, RejectReason, Result};
 
-/// Admits proposals and reports those that are lost.
+/// Admits proposals.
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
     lag_limit: LagLimit,
-    /// The entries that this replica accepted as leader and has not applied, oldest first.
-    pending: VecDeque<Pending>,
-}
-
-/// The entries `first..end`, accepted in `term`.
-#[derive(Clone, Copy, Debug)]
-struct Pending {
-    first: u64,
-    end: u64,
-    term: Term,
 }
 
 impl Proposals {
@@ -39,16 +28,14 @@ impl Proposals {
     }
 
     /// Handles [`Event::Propose`](crate::Event::Propose).
-    pub(super) fn propose(
-        &mut self,
+    pub(super) fn propose(&self,
         core: &mut Core,
         token: u64,
         mut entries: Vec<Vec<u8>>,
-        session: Option<Request>,
         output: &mut Output,
     ) -> Result<()> {
         let len_max = core.options.db.wal.payload_len_max();
-        let invalid = || validate(&entries, session, len_max).err();
+        let invalid = || validate(&entries, len_max).err();
         let rejection = self
             .check_capacity(core)
             .or_else(|| invalid().map(|reason| RejectReason::Invalid { reason }));
@@ -56,21 +43,16 @@ impl Proposals {
             output.outcomes.push(Outcome::Refused { token, reason });
             return Ok(());
         }
-        for (entry, offset) in entries.iter_mut().zip(0..) {
-            if let Some(first) = session {
-                let request = Request { number: first.number + offset, ..first };
-                *entry = session::wrap(&Entry::decode(Index(0), entry)?, request);
-            }
+        for entry in &mut entries {
             EntryHeader::stamp_term(entry, core.consensus.term().0)?;
         }
         let payloads: Vec<Bytes> = entries.into_iter().map(Bytes::from).collect();
-        output.outcomes.push(self.append(core, token, &payloads, None)?);
+        output.outcomes.push(Self::append(core, token, &payloads, None)?);
         Ok(())
     }
 
     /// Handles [`Event::ChangeMembership`](crate::Event::ChangeMembership).
-    pub(super) fn change_membership(
-        &mut self,
+    pub(super) fn change_membership(&self,
         core: &mut Core,
         token: u64,
         changes: &[MembershipChange],
@@ -81,7 +63,7 @@ impl Proposals {
             Some(reason) => Outcome::Refused { token, reason },
             None => {
                 let entry = new_entry(core, EntryKind::MEMBERSHIP, &encode_changes(changes));
-                self.append(core, token, &[entry], Some(changes))?
+                Self::append(core, token, &[entry], Some(changes))?
             }
         };
         output.outcomes.push(outcome);
@@ -109,7 +91,6 @@ impl Proposals {
 
     /// Appends payloads that already carry the current term, and passes them to Raft.
     fn append(
-        &mut self,
         core: &mut Core,
         token: u64,
         payloads: &[Bytes],
@@ -124,49 +105,7 @@ impl Proposals {
             Appended::Full => return Ok(Outcome::Refused { token, reason: RejectReason::Full }),
         }
         let count = u64::try_from(payloads.len()).expect("a length fits 64 bits");
-        let (end, term) = (first + count, core.consensus.term());
-        match self.pending.back_mut() {
-            Some(newest) if newest.end == first && newest.term == term => newest.end = end,
-            _ => self.pending.push_back(Pending { first, end, term }),
-        }
-        Ok(Outcome::Accepted { token, first: Index(first), count, term })
-    }
-
-    /// Reports that the log is applied up to `applied`, and which accepted entries were
-    /// overwritten.
-    ///
-    /// Truncation alone does not decide that. A truncated entry can return from another replica
-    /// until a different entry is committed at its index.
-    pub(super) fn applied(&mut self, applied: Index, log: &Log, output: &mut Output) {
-        self.resolve(applied, log, false, output);
-    }
-
-    /// Like [`applied`](Proposals::applied), after a snapshot. Accepted entries that were not
-    /// overwritten are reported as unknown, because their replies were never produced here.
-    pub(super) fn snapshot_installed(&mut self, index: Index, log: &Log, output: &mut Output) {
-        self.resolve(index, log, true, output);
-    }
-
-    fn resolve(&mut self, applied: Index, log: &Log, is_snapshot: bool, output: &mut Output) {
-        // Ranges of different terms can overlap, so every range is examined.
-        for Pending { first, end, term } in &mut self.pending {
-            let (resolved_end, term) = ((*end).min(applied.0 + 1), *term);
-            // An entry whose term is no longer known may or may not have been overwritten.
-            let is_lost = |index: &u64| log.term(*index).is_some_and(|found| found != term.0);
-            // Within one term, every entry after an overwritten one is overwritten too.
-            let first_lost = (*first..resolved_end).find(is_lost).unwrap_or(resolved_end);
-            if is_snapshot && *first < first_lost {
-                let (first, end) = (Index(*first), Index(first_lost));
-                output.outcomes.push(Outcome::Unknown { first, end, term });
-            }
-            if first_lost < resolved_end {
-                let (first, end) = (Index(first_lost), Index(resolved_end));
-                output.outcomes.push(Outcome::Overwritten { first, end, term });
-            }
-            *first = resolved_end.max(*first);
-        }
-        self.pending.retain(|range| range.first < range.end);
-        output.outcomes.push(Outcome::Committed(applied));
+        Ok(Outcome::Accepted { token, first: Index(first), count, term: core.consensus.term() })
     }
 }
 
@@ -203,16 +142,11 @@ fn new_entry(core: &Core, kind: EntryKind, command: &[u8]) -> Bytes {
 /// Checks that a caller may propose these entries. `len_max` is the log's limit for one payload.
 fn validate(
     entries: &[Vec<u8>],
-    session: Option<Request>,
     len_max: usize,
 ) -> std::result::Result<(), String> {
     if entries.is_empty() {
         return Err("a proposal needs at least one entry".into());
     }
-    if session.is_some_and(|request| request.number == 0 || request.number > u64::MAX / 2) {
-        return Err("request numbers must be between 1 and 2^63 - 1".into());
-    }
-    let len_max = len_max - if session.is_some() { session::REQUEST_LEN } else { 0 };
     for payload in entries {
         if !(ENTRY_HEADER_LEN..=len_max).contains(&payload.len()) {
             let len = payload.len();
@@ -223,18 +157,8 @@ fn validate(
         let entry = Entry::decode(Index(0), payload).map_err(|error| error.to_string())?;
         entry.check().map_err(|error| error.to_string())?;
         let kind = entry.header.kind;
-        if kind == EntryKind::SESSION
-            && !matches!(session::decode_entry(entry.command), Ok(SessionEntry::Open))
-        {
-            return Err("a session entry may only open a session".into());
-        }
-        let is_allowed = kind >= EntryKind::COMMAND
-            || match session {
-                Some(_) => kind == EntryKind::BATCH,
-                None => kind <= EntryKind::SESSION && kind != EntryKind::MEMBERSHIP,
-            };
-        if !is_allowed {
-            return Err(format!("an entry of kind {} is not allowed in this proposal", kind.0));
+        if (EntryKind::MEMBERSHIP..EntryKind::COMMAND).contains(&kind) {
+            return Err(format!("an entry of kind {} cannot be proposed", kind.0));
         }
     }
     Ok(())

@@ -38,7 +38,7 @@ pub(crate) fn sole_leader() -> Replica {
         replica.step_and_apply(Event::Tick, &mut output).unwrap();
         let entries = vec![command(0)];
         replica
-            .step_and_apply(Event::Propose { token: 1, entries, session: None }, &mut output)
+            .step_and_apply(Event::Propose { token: 1, entries }, &mut output)
             .unwrap();
     }
     assert_eq!(replica.db().flushed(), Index(0));

@@ -40,7 +40,7 @@ const TASK_BYTES_MAX: u64 = 16 << 20;
 /// A range of committed entries that the driver must apply, on any thread.
 ///
 /// A replica has at most one task in flight. If the task or its result is dropped, for example
-/// because the state machine panicked, the replica stops at its next step.
+/// because its thread has died, the replica stops at its next step.
 #[must_use = "the replica applies nothing until this task has run and its result is reported"]
 pub struct ApplyTask {
     db: Db,
@@ -282,7 +282,7 @@ impl Applier {
     pub(crate) fn check(&self) -> Result<()> {
         match &self.task {
             TaskState::Running(ticket) if ticket.strong_count() == 0 => Err(Error::Stopped {
-                reason: "the state machine panicked, or the driver dropped an apply task".into(),
+                reason: "the driver dropped an apply task or its result".into(),
             }),
             _ => Ok(()),
         }

@@ -1,19 +1,18 @@
 //! Wraps the user's state machine to maintain the state that replication needs.
 //!
-//! That state consists of the terms of the log, the membership and the session table, as of the
+//! That state consists of the terms of the log and the membership, as of the
 //! last applied entry. Only entries change it, so it is identical on all replicas at the same
 //! index. It is saved with every flush and sent with every snapshot.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use strandline_engine::{
-    Changes, Entry, EntryHeader, EntryKind, Error, Index, Result, StateMachine,
+    Changes, Entry,  EntryKind, Error, Index, Result, StateMachine,
 };
 
-use strandline_wal::canary;
+
 
 use crate::state::membership::{MembershipEntry, decode_entry};
-use crate::state::session::{self, SessionEntry, Sessions};
 use crate::storage::terms::Terms;
 use crate::{Membership, Term};
 
@@ -36,8 +35,6 @@ pub(crate) struct Replicated {
     pub(crate) former: Membership,
     /// Whether the entry that records the initial members has been applied.
     pub(crate) has_initial_members: bool,
-    /// The numbered requests that have been executed.
-    pub(crate) sessions: Sessions,
     /// Applied membership entries that Raft has not learned of yet. Not saved.
     pub(crate) applied_changes: Vec<MembershipEntry>,
     /// Whether `former` was cleared since the replica last checked. Not saved.
@@ -62,7 +59,7 @@ impl SnapshotMeta {
     }
 }
 
-const STATE_VERSION: u8 = 1;
+const STATE_VERSION: u8 = 2;
 /// Flags in the second byte of the encoded state.
 const HAS_INITIAL_MEMBERS: u8 = 1;
 const HAS_FORMER: u8 = 2;
@@ -86,11 +83,6 @@ impl Replicated {
         if has_former {
             self.former.encode(&mut bytes);
         }
-        if canary::is_on(canary::SESSIONS_NOT_IN_SNAPSHOT) {
-            Sessions::default().encode(&mut bytes);
-        } else {
-            self.sessions.encode(&mut bytes);
-        }
         bytes
     }
 
@@ -108,12 +100,10 @@ impl Replicated {
             0 => (Membership::default(), rest),
             _ => Membership::decode(rest)?,
         };
-        let (sessions, rest) = Sessions::decode(rest)?;
         let replicated = Replicated {
             terms,
             membership,
             former,
-            sessions,
             has_initial_members: flags & HAS_INITIAL_MEMBERS != 0,
             applied_changes: Vec::new(),
             has_retired_former: false,
@@ -152,7 +142,7 @@ impl Replicated {
     }
 }
 
-/// Applies membership and session entries itself, and passes commands to the user's machine.
+/// Applies membership entries itself, and passes commands to the user's machine.
 pub(crate) struct ReplicatedMachine {
     inner: Box<dyn StateMachine>,
     shared: Shared,
@@ -163,30 +153,6 @@ pub(crate) struct ReplicatedMachine {
 impl ReplicatedMachine {
     pub(crate) fn new(inner: Box<dyn StateMachine>, shared: Shared, is_witness: bool) -> Self {
         Self { inner, shared, is_witness }
-    }
-
-    /// Opens a session, or executes a numbered request unless it is a duplicate.
-    fn apply_session(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
-        let decoded =
-            session::decode_entry(entry.command).map_err(|error| malformed(entry.index, &error))?;
-        let (kind, request, command) = match decoded {
-            SessionEntry::Open => {
-                self.shared.lock().sessions.open(entry.index.0);
-                return Ok(());
-            }
-            SessionEntry::Request { kind, request, command } => (kind, request, command),
-        };
-        let inner = Entry { header: EntryHeader { kind, ..entry.header }, command, ..*entry };
-        let skipped = self.shared.lock().sessions.execute(entry.index.0, request);
-        match skipped.filter(|_| !canary::is_on(canary::RETRY_APPLIED_TWICE)) {
-            _ if self.is_witness => Ok(()),
-            Some(reason) => {
-                self.inner.skipped(&inner, reason);
-                Ok(())
-            }
-            None if kind == EntryKind::BATCH => changes.put_batch(command),
-            None => self.inner.apply(&inner, changes),
-        }
     }
 }
 
@@ -206,9 +172,6 @@ impl StateMachine for ReplicatedMachine {
                 decode_entry(entry.command).map_err(|error| malformed(entry.index, &error))?;
             self.shared.lock().change_membership(decoded);
             return Ok(());
-        }
-        if entry.header.kind == EntryKind::SESSION {
-            return self.apply_session(entry, changes);
         }
         if self.is_witness {
             return Ok(());

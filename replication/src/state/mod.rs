@@ -4,4 +4,3 @@
 pub(crate) mod applier;
 pub(crate) mod machine;
 pub(crate) mod membership;
-pub(crate) mod session;

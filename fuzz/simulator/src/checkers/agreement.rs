@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use strandline_engine::{Index, Skipped};
+use strandline_engine::Index;
 
 use crate::checkers::violation::{CheckResult, Checker, Violation};
 use crate::hash::{self, Digest};
-use crate::workload::machine::{ApplyEvent, CommandRecord, link};
+use crate::workload::machine::{ApplyEvent, CommandRecord, Skipped, link};
 use crate::workload::operation::{
     Action, Answer, Operation, read_register, register_key, register_value,
 };

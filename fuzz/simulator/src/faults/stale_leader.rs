@@ -28,7 +28,7 @@ pub(crate) enum StaleLeader {
     /// A second leader has been elected.
     Superseded { first: ReplicaId, second: ReplicaId },
     /// The node with the replaced disk can reach only the first leader.
-    FollowsStaleLeader { first: ReplicaId, replaced: ReplicaId },
+    FollowsFirst { first: ReplicaId, replaced: ReplicaId },
     /// The node with the replaced disk can reach both leaders.
     ReachesBoth { replaced: ReplicaId },
 }
@@ -100,11 +100,11 @@ impl Simulation {
                 self.wake_at(first, wakes_at);
                 let duration = self.random_stage_length();
                 self.enter_stale_leader_stage(
-                    StaleLeader::FollowsStaleLeader { first, replaced },
+                    StaleLeader::FollowsFirst { first, replaced },
                     duration,
                 );
             }
-            StaleLeader::FollowsStaleLeader { first, replaced } if self.random.chance(500) => {
+            StaleLeader::FollowsFirst { first, replaced } if self.random.chance(500) => {
                 self.network.heal_all();
                 let ids = self.nodes.keys().copied();
                 let others: Vec<ReplicaId> = ids.filter(|id| *id != replaced).collect();
@@ -112,7 +112,7 @@ impl Simulation {
                 let duration = self.random_stage_length();
                 self.enter_stale_leader_stage(StaleLeader::ReachesBoth { replaced }, duration);
             }
-            StaleLeader::FollowsStaleLeader { replaced, .. }
+            StaleLeader::FollowsFirst { replaced, .. }
             | StaleLeader::ReachesBoth { replaced } => {
                 self.node(replaced).latency = (50, 400);
                 self.end_stale_leader(replaced);

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use strandline_engine::{Changes, Entry, Error, Index, KeyspaceId, Result, Skipped};
+use strandline_engine::{Changes, Entry, Error, Index, KeyspaceId, Result};
 use strandline_redis::state::machine::{RedisMachine, Shared};
 use strandline_replication::group::{Machine, ReplyBuffer};
 
@@ -48,6 +48,15 @@ impl CommandRecord {
 /// Hashes a command or a reply.
 pub fn fingerprint(bytes: &[u8]) -> u64 {
     Hash::default().bytes(bytes).get()
+}
+
+/// The reason why a numbered operation was not executed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Skipped {
+    /// It was executed before.
+    Repeated,
+    /// Its session is not open, or it is too old.
+    Expired,
 }
 
 /// An action of the state machine, reported to the simulator.

@@ -5,7 +5,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use strandline_replication::{
-    Applied, Error, Event, MemberRole, Outcome, RejectReason, ReplicaId, Role,
+    Applied, Error, Event, MemberRole, RejectReason, ReplicaId, Role,
 };
 
 use crate::common::{BEFORE_APPLY, Cluster, options, set, voters};
@@ -95,8 +95,7 @@ fn truncation_waits_for_the_running_task() {
     cluster.rounds(100);
     task.finish(&mut cluster);
     cluster.converge();
-    let is_overwritten = |outcome: &Outcome| matches!(outcome, Outcome::Overwritten { .. });
-    assert!(cluster.nodes[&old].outcomes.iter().any(is_overwritten));
+    assert!(cluster.executions(old, b"lost").is_empty());
 }
 
 #[test]

@@ -4,7 +4,7 @@ use crate::common;
 
 use common::{Cluster, options, voters};
 use strandline_replication::{
-    Body, Envelope, Event, Options, Outcome, RejectReason, ReplicaId, Role, VoteKind,
+    Body, Envelope, Event, Options, RejectReason, ReplicaId, Role, VoteKind,
 };
 
 #[test]
@@ -67,10 +67,9 @@ fn a_crashed_leader_is_replaced_and_rejoins() {
     assert!(cluster.acknowledged.len() >= 90, "{}", cluster.acknowledged.len());
 }
 
-/// The deposed leader holds entries that no other replica has. They are reported as overwritten
-/// once other entries are committed at their indexes.
+/// The deposed leader holds entries that no other replica has. The next leader overwrites them.
 #[test]
-fn a_conflicting_suffix_is_truncated_and_reported() {
+fn a_conflicting_suffix_is_truncated() {
     let mut cluster = Cluster::new(3, 5);
     let first = cluster.elect();
     cluster.isolate(first);
@@ -83,10 +82,8 @@ fn a_conflicting_suffix_is_truncated_and_reported() {
     cluster.heal();
     cluster.converge();
     assert!(!cluster.acknowledged.contains(&lost));
-    let overwritten = cluster.nodes[&first].outcomes.iter().any(|outcome| {
-        matches!(outcome, Outcome::Overwritten { first, .. } if first.0 == cluster.taken[&lost][0].index)
-    });
-    assert!(overwritten, "{:?}", cluster.nodes[&first].outcomes);
+    let entry = &cluster.taken[&lost][0];
+    assert!(cluster.history[&entry.index].0 > entry.term);
     assert!(cluster.history.values().all(|(_, command)| !command.starts_with(b"lost")));
 }
 

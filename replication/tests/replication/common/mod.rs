@@ -20,14 +20,14 @@ use std::sync::Arc;
 use strandline_engine::Index;
 use strandline_replication::{
     ApplyTask, Envelope, Error, Event, Options, Outcome, Output, RejectReason, Replica, ReplicaId,
-    Request, Role, decode, encode,
+    Role, decode, encode,
 };
 use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::disk::simulated::Random;
 
 pub use members::set;
 pub use recorder::{
-    AcceptedEntry, Applied, BEFORE_APPLY, Once, Recorder, command, options, voters,
+    AcceptedEntry, Applied, BEFORE_APPLY, IDLE, Recorder, command, options, voters,
 };
 
 pub const DIR: &str = "/store";
@@ -103,7 +103,6 @@ pub struct Cluster {
     /// The term and command that were applied at each index, by any replica.
     pub history: BTreeMap<u64, (u64, Vec<u8>)>,
     pub digests: BTreeMap<u64, u64>,
-    pub once: Once,
 }
 
 impl Cluster {
@@ -144,7 +143,6 @@ impl Cluster {
             leaders: BTreeMap::new(),
             history: BTreeMap::new(),
             digests: BTreeMap::new(),
-            once: Once::default(),
         }
     }
 
@@ -178,7 +176,6 @@ impl Cluster {
 
     /// Starts the process of a node.
     pub fn open(&mut self, id: u64) -> Result<(), Error> {
-        let once = self.once.clone();
         let node = self.node(id);
         assert!(node.replica.is_none());
         node.disk.set_stepped(false);
@@ -186,7 +183,7 @@ impl Cluster {
         node.noted = 0;
         (node.task, node.result) = (None, None);
         let applied = node.applied.clone();
-        let machine = Recorder { applied, once, count: 0 };
+        let machine = Recorder { applied, count: 0 };
         let disk = node.disk.mount();
         let opened = Replica::open(disk, Path::new(DIR), node.options.clone(), Box::new(machine));
         node.disk.set_stepped(true);
@@ -241,6 +238,8 @@ impl Cluster {
         match replica.step(event, &mut output) {
             Ok(()) => {}
             Err(error @ Error::Message { .. }) => node.refused_messages.push(error),
+            // The engine catches panics in the state machine, including failed assertions.
+            Err(Error::Engine(error @ strandline_engine::Error::ApplyPanicked { .. })) => panic!("{error}"),
             Err(error) => node.stopped = Some(error),
         }
         for envelope in output.messages {
@@ -310,16 +309,6 @@ impl Cluster {
                 self.note(id);
                 self.acknowledge(id, *index);
             }
-            Outcome::Overwritten { first, end, term: lost } => {
-                for taken in self.taken.values().flatten() {
-                    let is_here = (first.0..end.0).contains(&taken.index);
-                    let stays = self.history.get(&taken.index).is_some_and(|(term, command)| {
-                        (*term, command) == (taken.term, &taken.command)
-                    });
-                    let mine = self.leaders.get(&taken.term) == Some(&id) && taken.term == lost.0;
-                    assert!(!(is_here && mine && stays), "{taken:?} was reported as overwritten");
-                }
-            }
             _ => {}
         }
         self.node(id).outcomes.push(outcome);
@@ -370,16 +359,7 @@ impl Cluster {
         let entries = commands.iter().map(|bytes| command(bytes)).collect();
         let commands = commands.iter().map(|bytes| bytes.to_vec()).collect();
         self.proposed.insert(token, commands);
-        self.step(id, Event::Propose { token, entries, session: None });
-        token
-    }
-
-    /// Proposes one encoded entry. Returns the token.
-    pub fn propose_payload(&mut self, id: u64, payload: Vec<u8>, session: Option<Request>) -> u64 {
-        self.token += 1;
-        let token = self.token;
-        self.proposed.insert(token, vec![payload[32..].to_vec()]);
-        self.step(id, Event::Propose { token, entries: vec![payload], session });
+        self.step(id, Event::Propose { token, entries });
         token
     }
 
@@ -540,7 +520,7 @@ impl Cluster {
         for token in &self.acknowledged {
             for taken in &self.taken[token] {
                 let found = self.history.get(&taken.index);
-                // Session and membership entries have a prefix before the recorded command.
+                // Membership entries have a prefix before the recorded command.
                 let is_there = found.is_some_and(|(term, command)| {
                     *term == taken.term && command.ends_with(&taken.command)
                 });

@@ -12,8 +12,8 @@ use strandline_replication::{Member, MemberRole, Options, ReplicaId};
 /// The term and command that a replica applied at each index.
 pub type Applied = Arc<Mutex<BTreeMap<u64, (u64, Vec<u8>)>>>;
 
-/// The index at which each command starting with `once` was executed.
-pub type Once = Arc<Mutex<BTreeMap<Vec<u8>, u64>>>;
+/// A command that starts with this writes nothing.
+pub const IDLE: &[u8] = b"idle";
 
 thread_local! {
     /// Called once, before the next command that this thread applies.
@@ -24,7 +24,6 @@ thread_local! {
 /// number of commands executed so far.
 pub struct Recorder {
     pub applied: Applied,
-    pub once: Once,
     pub count: u64,
 }
 
@@ -43,12 +42,10 @@ impl StateMachine for Recorder {
         if let Some(hook) = BEFORE_APPLY.take() {
             hook();
         }
-        self.count += 1;
-        if entry.command.starts_with(b"once") {
-            let mut once = self.once.lock().unwrap();
-            let before = *once.entry(entry.command.to_vec()).or_insert(entry.index.0);
-            assert_eq!(before, entry.index.0, "executed twice");
+        if entry.command.starts_with(IDLE) {
+            return Ok(());
         }
+        self.count += 1;
         let value = [entry.index.0.to_le_bytes(), self.count.to_le_bytes()].concat();
         changes.put(KeyspaceId::DEFAULT, entry.command, &value)
     }

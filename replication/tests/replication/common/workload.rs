@@ -6,9 +6,9 @@
 //! read is stale, and that all replicas converge once the faults end.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
-use strandline_replication::{Event, ReplicaId, Request, open_session_entry};
+use strandline_replication::{Event, ReplicaId};
 
-use crate::common::{Cluster, command, options, voters};
+use crate::common::{Cluster, options, voters};
 
 /// Runs one seed. Returns the numbers of acknowledged proposals and completed reads.
 pub fn run(seed: u64) -> (usize, u64) {
@@ -76,10 +76,6 @@ pub fn run(seed: u64) -> (usize, u64) {
         if !down.contains(&node) {
             let value = cluster.token.to_le_bytes();
             match cluster.random.below(6) {
-                4 => {
-                    cluster.propose_payload(node, open_session_entry(), None);
-                }
-                5 => request(&mut cluster, node),
                 0 => {
                     cluster.read(node);
                 }
@@ -109,22 +105,4 @@ pub fn run(seed: u64) -> (usize, u64) {
     cluster.elect();
     cluster.converge();
     (cluster.acknowledged.len(), cluster.reads_done)
-}
-
-/// Proposes a numbered request in an open session. Many of these are duplicates.
-fn request(cluster: &mut Cluster, node: u64) {
-    let opened: Vec<u64> = cluster
-        .acknowledged
-        .iter()
-        .map(|token| cluster.taken[token][0].clone())
-        .filter(|taken| taken.command == [1])
-        .map(|taken| taken.index)
-        .collect();
-    if opened.is_empty() {
-        return;
-    }
-    let session = opened[cluster.random.index(opened.len())];
-    let number = 1 + cluster.random.below(10);
-    let once = [b"once ", &session.to_le_bytes()[..], &number.to_le_bytes()].concat();
-    cluster.propose_payload(node, command(&once), Some(Request { session, number }));
 }

@@ -4,7 +4,7 @@ use crate::common;
 
 use std::path::Path;
 
-use common::{Applied, Cluster, DIR, Once, Recorder, options, voters};
+use common::{Applied, Cluster, DIR, Recorder, options, voters};
 use strandline_replication::{
     Body, Envelope, Event, Index, Message, Options, RecoveryStatus, Replica, ReplicaId, Term,
 };
@@ -314,7 +314,7 @@ fn a_log_without_any_valid_entry_opens() {
             for offset in (4096..60 << 10).step_by(4096) {
                 disk.corrupt(&path, offset, &[0xa5; 300]);
             }
-            let machine = Recorder { applied: Applied::default(), once: Once::default(), count: 0 };
+            let machine = Recorder { applied: Applied::default(),  count: 0 };
             let options = cluster.nodes[&1].options.clone();
             let opened = Replica::open(disk.mount(), Path::new(DIR), options, Box::new(machine));
             opened_corrupt +=

@@ -2,10 +2,9 @@
 
 use crate::common;
 
-use common::{Cluster, command, options, set, voters};
+use common::{Cluster, options, set, voters};
 use strandline_replication::{
-    Event, MemberRole, MembershipChange, Options, RecoveryStatus, ReplicaId, Request, Role,
-    open_session_entry,
+    Event, MemberRole, MembershipChange, Options, RecoveryStatus, ReplicaId, Role,
 };
 
 pub(crate) fn acknowledged(cluster: &mut Cluster, token: u64) {
@@ -91,40 +90,6 @@ fn a_leader_that_is_removed_steps_down() {
     let token = cluster.propose(second, &[b"after"]);
     acknowledged(&mut cluster, token);
     assert_eq!(cluster.replica(second).status().membership.voters().len(), 2);
-}
-
-#[test]
-fn a_request_is_executed_once_however_often_it_is_proposed() {
-    let mut cluster = Cluster::new(3, 4);
-    let leader = cluster.elect();
-    let opened = cluster.propose_payload(leader, open_session_entry(), None);
-    acknowledged(&mut cluster, opened);
-    let session = cluster.taken[&opened][0].index;
-    for number in [1, 1, 2, 1] {
-        let request = Some(Request { session, number });
-        let key = [b"key ", &number.to_le_bytes()[..]].concat();
-        cluster.propose_payload(leader, command(&key), request);
-        cluster.rounds(3);
-    }
-    let unknown = Some(Request { session: session + 1000, number: 1 });
-    cluster.propose_payload(leader, command(b"unknown"), unknown);
-    cluster.rounds(3);
-    let key = |number: u64| [b"key ", &number.to_le_bytes()[..]].concat();
-    for id in 1..=3 {
-        assert_eq!(cluster.executions(id, &key(1))[1], 1, "executed first, and never again");
-        assert_eq!(cluster.executions(id, &key(2))[1], 2);
-        assert!(cluster.executions(id, b"unknown").is_empty());
-    }
-    // The session table survives a flush, a restart and a change of leader.
-    for id in 1..=3 {
-        cluster.replica(id).db().flush().unwrap();
-        cluster.reopen(id, true);
-    }
-    let leader = cluster.elect();
-    cluster.propose_payload(leader, command(&key(1)), Some(Request { session, number: 1 }));
-    cluster.rounds(5);
-    cluster.converge();
-    assert_eq!(cluster.executions(leader, &key(1))[1], 1);
 }
 
 /// raft-rs would make it the only candidate of an empty group, and panic when it won.

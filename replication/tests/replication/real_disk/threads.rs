@@ -162,7 +162,7 @@ fn three_replicas_on_threads_converge() {
         });
         let entries = entries.collect();
         let at = leader(&nodes);
-        let event = Event::Propose { token, entries, session: None };
+        let event = Event::Propose { token, entries };
         nodes[at].inbox.send(Input::Event(event)).unwrap();
         let answer = loop {
             let outcomes = nodes[at].outcomes.lock().unwrap();

@@ -4,7 +4,7 @@ use crate::common;
 
 use common::{Cluster, options, voters};
 use strandline_replication::{
-    Body, Event, MemberRole, Options, Outcome, ReplicaId, Request, SnapshotBody, open_session_entry,
+    Body, Event, MemberRole, Options, ReplicaId, SnapshotBody,
 };
 
 /// A cluster that retains so little log that a replica needs a snapshot after a short outage.
@@ -155,29 +155,7 @@ fn a_snapshot_is_installed_while_log_writes_hang() {
 }
 
 #[test]
-fn the_table_of_sessions_is_in_the_snapshot() {
-    let mut cluster = cluster(3);
-    let leader = cluster.elect();
-    let away = (1..=3).find(|id| *id != leader).unwrap();
-    let opened = cluster.propose_payload(leader, open_session_entry(), None);
-    cluster.until("opened", |cluster| cluster.acknowledged.contains(&opened));
-    let request = Some(Request { session: cluster.taken[&opened][0].index, number: 1 });
-    cluster.isolate(away);
-    cluster.propose_payload(leader, common::command(b"once"), request);
-    leave_behind(&mut cluster, leader, away);
-    cluster.heal();
-    cluster.converge();
-    let before = cluster.executions(away, b"once");
-    cluster.propose_payload(leader, common::command(b"once"), request);
-    cluster.rounds(5);
-    cluster.converge();
-    assert_eq!(cluster.executions(away, b"once"), before);
-}
-
-/// A deposed leader that installs a snapshot must report an outcome for the entries that it had
-/// accepted.
-#[test]
-fn proposals_covered_by_a_snapshot_are_reported_as_unknown() {
+fn a_deposed_leader_installs_a_snapshot_over_its_uncommitted_entries() {
     let mut cluster = cluster(4);
     let leader = cluster.elect();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
@@ -196,14 +174,9 @@ fn proposals_covered_by_a_snapshot_are_reported_as_unknown() {
     cluster.heal();
     cluster.converge();
     let at = |token: u64| cluster.taken[&token][0].index;
-    let outcomes = &cluster.nodes[&leader].outcomes;
-    let unknown = outcomes.iter().any(|outcome| {
-        matches!(outcome, Outcome::Unknown { first, end, .. } if (first.0..end.0).contains(&at(kept)))
-    });
-    let overwritten = outcomes.iter().any(
-        |outcome| matches!(outcome, Outcome::Overwritten { first, .. } if first.0 == at(lost)),
-    );
-    assert!(unknown && overwritten, "{outcomes:?}");
+    assert!(!cluster.executions(leader, b"kept").is_empty());
+    assert!(cluster.executions(leader, b"lost").is_empty());
+    assert_ne!(cluster.history[&at(lost)].1, b"lost");
     assert_eq!(cluster.history[&at(kept)].1, b"kept");
 }
 
@@ -283,18 +256,15 @@ fn a_full_disk_reclaims_the_log_retained_for_peers() {
 #[test]
 fn a_full_disk_reclaims_entries_that_wrote_nothing() {
     let mut cluster = Cluster::new(3, 7);
-    let leader = cluster.elect();
-    let opened = cluster.propose_payload(leader, open_session_entry(), None);
-    cluster.until("opened", |cluster| cluster.acknowledged.contains(&opened));
-    // Only the first of the duplicates is executed.
-    let request = Some(Request { session: cluster.taken[&opened][0].index, number: 1 });
+    cluster.elect();
+    let command = [common::IDLE, &[5; 1000]].concat();
     for node in cluster.nodes.values() {
         node.disk.set_capacity(Some(node.disk.used() + (600 << 10)));
     }
     let before = cluster.acknowledged.len();
     for _ in 0..3000 {
         if let Some(leader) = cluster.leader() {
-            cluster.propose_payload(leader, common::command(&[5; 1000]), request);
+            cluster.propose(leader, &[&command]);
         }
         cluster.round();
     }
