@@ -14,9 +14,7 @@
 
 use std::ops::Bound;
 
-use strandline_engine::{
-    Changes, Direction, Error, Index, KeyspaceId, Range, Read, Result,
-};
+use strandline_engine::{Changes, Direction, Error, Index, KeyspaceId, Range, Read, Result};
 
 use strandline_wal::canary;
 
@@ -141,7 +139,10 @@ impl ReplyCache {
     ///
     /// [`Error::Malformed`] if the bytes are truncated.
     pub fn restore<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8]> {
-        let (sessions, rest) = Sessions::decode(bytes).ok_or_else(|| Error::Malformed { what: "session table", offset: 0, reason: "it is truncated".into(),
+        let (sessions, rest) = Sessions::decode(bytes).ok_or_else(|| Error::Malformed {
+            what: "session table",
+            offset: 0,
+            reason: "it is truncated".into(),
         })?;
         self.sessions = sessions;
         Ok(rest)

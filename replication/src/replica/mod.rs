@@ -155,12 +155,7 @@ impl Replica {
     /// # Errors
     ///
     /// Fails if the log cannot be written. The driver must then stop using the replica.
-    pub fn offer(
-        &mut self,
-        token: u64,
-        entries: Vec<Vec<u8>>,
-        output: &mut Output,
-    ) -> Result<()> {
+    pub fn offer(&mut self, token: u64, entries: Vec<Vec<u8>>, output: &mut Output) -> Result<()> {
         if self.failure.is_some() {
             output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Stopped });
             return Ok(());

@@ -4,8 +4,6 @@
 //! any replica. Entries go to the log before they go to Raft. A full disk can therefore still
 //! reject them, which Raft could not.
 
-
-
 use bytes::Bytes;
 use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Index};
 
@@ -28,7 +26,8 @@ impl Proposals {
     }
 
     /// Handles [`Event::Propose`](crate::Event::Propose).
-    pub(super) fn propose(&self,
+    pub(super) fn propose(
+        &self,
         core: &mut Core,
         token: u64,
         mut entries: Vec<Vec<u8>>,
@@ -52,7 +51,8 @@ impl Proposals {
     }
 
     /// Handles [`Event::ChangeMembership`](crate::Event::ChangeMembership).
-    pub(super) fn change_membership(&self,
+    pub(super) fn change_membership(
+        &self,
         core: &mut Core,
         token: u64,
         changes: &[MembershipChange],
@@ -140,10 +140,7 @@ fn new_entry(core: &Core, kind: EntryKind, command: &[u8]) -> Bytes {
 }
 
 /// Checks that a caller may propose these entries. `len_max` is the log's limit for one payload.
-fn validate(
-    entries: &[Vec<u8>],
-    len_max: usize,
-) -> std::result::Result<(), String> {
+fn validate(entries: &[Vec<u8>], len_max: usize) -> std::result::Result<(), String> {
     if entries.is_empty() {
         return Err("a proposal needs at least one entry".into());
     }

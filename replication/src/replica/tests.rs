@@ -37,9 +37,7 @@ pub(crate) fn sole_leader() -> Replica {
     while replica.db().applied() < Index(5) {
         replica.step_and_apply(Event::Tick, &mut output).unwrap();
         let entries = vec![command(0)];
-        replica
-            .step_and_apply(Event::Propose { token: 1, entries }, &mut output)
-            .unwrap();
+        replica.step_and_apply(Event::Propose { token: 1, entries }, &mut output).unwrap();
     }
     assert_eq!(replica.db().flushed(), Index(0));
     replica

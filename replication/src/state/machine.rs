@@ -6,11 +6,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use strandline_engine::{
-    Changes, Entry,  EntryKind, Error, Index, Result, StateMachine,
-};
-
-
+use strandline_engine::{Changes, Entry, EntryKind, Error, Index, Result, StateMachine};
 
 use crate::state::membership::{MembershipEntry, decode_entry};
 use crate::storage::terms::Terms;

@@ -518,9 +518,13 @@ fn engine_options(swarm: &Swarm) -> strandline_engine::Options {
 /// tables.
 fn options(id: ReplicaId, swarm: &Swarm, members: &[Member]) -> Options {
     let shape = &swarm.shape;
+    // Large segments would keep a short log from being trimmed.
+    let grows_segments =
+        swarm.strength(FaultClass::SmallLogs).is_none() && swarm.stream("segments").chance(300);
     let db = DbOptions {
         wal: strandline_wal::Options {
-            segment_size: 64 << 10,
+            segment_size: if grows_segments { 256 << 10 } else { 64 << 10 },
+            segment_size_min: 64 << 10,
             preallocated_segments: 1,
             group_size_max: 8 << 10,
             pending_size_max: 64 << 10,

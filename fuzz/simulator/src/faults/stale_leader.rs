@@ -112,8 +112,7 @@ impl Simulation {
                 let duration = self.random_stage_length();
                 self.enter_stale_leader_stage(StaleLeader::ReachesBoth { replaced }, duration);
             }
-            StaleLeader::FollowsFirst { replaced, .. }
-            | StaleLeader::ReachesBoth { replaced } => {
+            StaleLeader::FollowsFirst { replaced, .. } | StaleLeader::ReachesBoth { replaced } => {
                 self.node(replaced).latency = (50, 400);
                 self.end_stale_leader(replaced);
             }

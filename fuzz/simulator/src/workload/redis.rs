@@ -27,8 +27,8 @@ use crate::workload::operation::{
 const REGISTERS: u16 = 0;
 const EXPIRING: u16 = 1;
 
-/// The number of keys that expire. There are few, so that commands often meet an expired one.
-const EXPIRING_KEYS: u64 = 8;
+/// The keys that expire. There are few, so that commands often meet an expired one.
+const EXPIRING_KEYS: [&str; 7] = ["value/1", "value/2", "value/3", "hash", "list", "set", "zset"];
 
 const NIL: &[u8] = b"$-1\r\n";
 
@@ -71,17 +71,26 @@ pub(crate) fn operation_entry(operation: &Operation, session: Option<u64>) -> Ve
 /// Returns a random write to the keys that expire. Most of the replies depend on whether the key
 /// had expired at the entry's time.
 pub(crate) fn expiring_entry(random: &mut Random) -> Vec<u8> {
-    let key = format!("expiring/{}", random.below(EXPIRING_KEYS));
+    let key = EXPIRING_KEYS[random.index(EXPIRING_KEYS.len())].as_bytes();
     let milliseconds = (1 + random.below(500)).to_string();
-    let (key, milliseconds) = (key.as_bytes(), milliseconds.as_bytes());
-    let command: &[&[u8]] = match random.below(100) {
-        0..40 => &[b"set", key, b"1", b"px", milliseconds, b"get"],
-        40..60 => &[b"incr", key],
-        60..70 => &[b"append", key, b"0"],
-        70..85 => &[b"pexpire", key, milliseconds],
-        85..92 => &[b"persist", key],
-        92..99 => &[b"del", key],
-        _ => &[b"flushdb"],
+    let milliseconds = milliseconds.as_bytes();
+    // Long elements move a collection out of its head and into rows that must be reclaimed.
+    let element = vec![b'a' + random.below(8).to_le_bytes()[0]; [1, 600][random.index(2)]];
+    let command: &[&[u8]] = match (random.below(100), key[0]) {
+        (0, _) => &[b"flushdb"],
+        (1..5, _) => &[b"del", key],
+        (5..10, _) => &[b"persist", key],
+        (10..35, _) => &[b"pexpire", key, milliseconds],
+        (35..50, b'l') => &[b"lpop", key],
+        (35..50, b's') => &[b"spop", key],
+        (35..50, b'z') => &[b"zpopmin", key],
+        (_, b'h') => &[b"hincrby", key, &element, b"1"],
+        (_, b'l') => &[b"rpush", key, &element],
+        (_, b's') => &[b"sadd", key, &element],
+        (_, b'z') => &[b"zincrby", key, milliseconds, &element],
+        (35..50, _) => &[b"incr", key],
+        (50..60, _) => &[b"append", key, b"0"],
+        _ => &[b"set", key, b"1", b"px", milliseconds, b"get"],
     };
     encode(EXPIRING, command)
 }

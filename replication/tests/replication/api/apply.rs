@@ -4,9 +4,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use strandline_replication::{
-    Applied, Error, Event, MemberRole, RejectReason, ReplicaId, Role,
-};
+use strandline_replication::{Applied, Error, Event, MemberRole, RejectReason, ReplicaId, Role};
 
 use crate::common::{BEFORE_APPLY, Cluster, options, set, voters};
 

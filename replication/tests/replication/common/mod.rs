@@ -239,7 +239,9 @@ impl Cluster {
             Ok(()) => {}
             Err(error @ Error::Message { .. }) => node.refused_messages.push(error),
             // The engine catches panics in the state machine, including failed assertions.
-            Err(Error::Engine(error @ strandline_engine::Error::ApplyPanicked { .. })) => panic!("{error}"),
+            Err(Error::Engine(error @ strandline_engine::Error::ApplyPanicked { .. })) => {
+                panic!("{error}")
+            }
             Err(error) => node.stopped = Some(error),
         }
         for envelope in output.messages {

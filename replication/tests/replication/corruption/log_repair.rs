@@ -314,7 +314,7 @@ fn a_log_without_any_valid_entry_opens() {
             for offset in (4096..60 << 10).step_by(4096) {
                 disk.corrupt(&path, offset, &[0xa5; 300]);
             }
-            let machine = Recorder { applied: Applied::default(),  count: 0 };
+            let machine = Recorder { applied: Applied::default(), count: 0 };
             let options = cluster.nodes[&1].options.clone();
             let opened = Replica::open(disk.mount(), Path::new(DIR), options, Box::new(machine));
             opened_corrupt +=

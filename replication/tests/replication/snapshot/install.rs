@@ -3,9 +3,7 @@
 use crate::common;
 
 use common::{Cluster, options, voters};
-use strandline_replication::{
-    Body, Event, MemberRole, Options, ReplicaId, SnapshotBody,
-};
+use strandline_replication::{Body, Event, MemberRole, Options, ReplicaId, SnapshotBody};
 
 /// A cluster that retains so little log that a replica needs a snapshot after a short outage.
 fn cluster(seed: u64) -> Cluster {
