@@ -87,7 +87,7 @@ pub enum Error {
     WrongDirectory {
         /// The directory.
         dir: PathBuf,
-        /// What was found there.
+        /// A description of the existing contents.
         reason: String,
     },
     /// The address for peers cannot be bound.

@@ -39,7 +39,7 @@ pub const WRITE_LEN_MAX: usize = BATCH_LEN_MAX - WRITE_OVERHEAD;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// What a group accepts from its callers.
+/// The size limits for the writes of a group.
 #[derive(Debug)]
 pub(crate) struct Limits {
     timeout: Duration,

@@ -330,7 +330,7 @@ impl Driver {
     fn shut_down(&mut self, election_timeout: Duration) {
         let deadline = Instant::now() + TRANSFER_TIMEOUT_MIN.max(2 * election_timeout);
         // Followers keep forwarding until they hear of the new leader. A former leader stays to
-        // refuse those writes, because their outcome would otherwise be in doubt for a while.
+        // refuse those writes, because their outcome would otherwise be unknown for a while.
         let linger =
             if self.replica.is_leader() { 2 * election_timeout / 3 } else { Duration::ZERO };
         let (mut has_asked, mut idle_since) = (false, None);

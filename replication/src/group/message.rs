@@ -45,7 +45,7 @@ pub enum PeerMessage {
         executed: u64,
         /// The last executed entry.
         last: LogId,
-        /// What happened to the remaining entries.
+        /// The reason why the remaining entries have no reply.
         failure: Option<Failure>,
         /// The replies of the executed entries.
         replies: Vec<u8>,

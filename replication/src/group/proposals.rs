@@ -88,7 +88,7 @@ pub struct Completion {
     pub executed: u64,
     /// The last executed entry, or the default if there is none.
     pub last: LogId,
-    /// What happened to the remaining entries, or `None` if all were executed.
+    /// The reason why the remaining entries have no reply, or `None` if all have one.
     pub failure: Option<Failure>,
 }
 

@@ -34,7 +34,7 @@ pub struct ReplyCache {
     keyspace: KeyspaceId,
 }
 
-/// What is known about a numbered request.
+/// The state of a numbered request in the cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestState {
     /// The request is new. The caller must execute it and call [`ReplyCache::record`].

@@ -1,4 +1,4 @@
-//! `COMMAND`: the table of commands, for clients that ask.
+//! `COMMAND`: describes the command table to clients.
 
 use super::object::{help, subcommand_arity, unknown_subcommand};
 use super::{Command, Next, pattern, table};
@@ -49,7 +49,7 @@ pub(super) fn command(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>
     Ok(Next::Continue)
 }
 
-/// One command as `COMMAND INFO` has it.
+/// Writes the `COMMAND INFO` reply for one command.
 fn describe(command: &Command, reply: &mut Reply<'_>) {
     reply.array(10);
     reply.bulk(command.name.as_bytes());
@@ -68,7 +68,7 @@ fn describe(command: &Command, reply: &mut Reply<'_>) {
         reply.simple(&format!("@{category}"));
     }
     reply.array(0);
-    // Key specifications and subcommands are left out: the three numbers above say where keys are.
+    // Key specifications and subcommands are omitted. The key positions above replace them.
     reply.array(0);
     reply.array(0);
 }

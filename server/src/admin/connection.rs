@@ -1,4 +1,4 @@
-//! The connection itself: who is there, which protocol, which database.
+//! Commands about the connection: authentication, protocol version and selected database.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -8,7 +8,7 @@ use crate::connection::{Context, ReplyMode};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Protocol, Reply};
 
-/// The version of Redis whose commands and answers these are.
+/// The Redis version whose commands and replies this server implements.
 pub(super) const REDIS_VERSION: &str = "7.0.15";
 
 type Result = std::result::Result<Next, Failure>;
@@ -62,7 +62,7 @@ pub(super) fn select(
     Ok(Next::Continue)
 }
 
-/// Shows other clients what has changed.
+/// Publishes the connection's database and protocol for `CLIENT LIST`.
 fn tell(connection: &Context<'_>) {
     let protocol = if connection.state.protocol == Protocol::Resp3 { 3 } else { 2 };
     connection.client.protocol.store(protocol, Ordering::Relaxed);
@@ -159,7 +159,7 @@ pub(super) fn hello(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Re
     Ok(Next::Continue)
 }
 
-/// What `HELLO` answers, in the protocol that it has just chosen.
+/// Writes the `HELLO` reply in the newly selected protocol.
 fn greet(connection: &Context<'_>, reply: &mut Reply<'_>) {
     reply.set_protocol(connection.state.protocol);
     reply.map(7);

@@ -1,4 +1,4 @@
-//! `INFO`: the server in sections, under the names that clients and tools read.
+//! `INFO`: server statistics, under the field names that Redis clients and tools expect.
 
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,7 @@ use strandline_redis::resp::{Args, Reply};
 
 type Section = fn(&Server, &mut String) -> std::fmt::Result;
 
-/// The sections, in order; those with `true` are shown unless others are asked for.
+/// The sections in output order. The flag marks the sections shown by default.
 const SECTIONS: &[(&str, bool, Section)] = &[
     ("server", true, server),
     ("clients", true, clients),
@@ -49,7 +49,7 @@ pub(super) fn info(
             }
             let title = name[..1].to_uppercase() + &name[1..];
             let title = if *name == "cpu" { "CPU" } else { &title };
-            // Writing to a string does not fail.
+            // Writing to a string cannot fail.
             let _ = write!(text, "# {title}\r\n");
             let _ = section(connection.server, &mut text);
         }
@@ -83,7 +83,7 @@ fn clients(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "tracking_clients:0\r\nclients_in_timeout_table:0\r\n")
 }
 
-/// Pages of memory that the process has, by the system's own account; 0 where that is not to be had.
+/// Returns the resident memory of the process, or 0 if the system does not report it.
 fn resident_bytes() -> u64 {
     let Ok(text) = std::fs::read_to_string("/proc/self/statm") else { return 0 };
     let pages: u64 = text.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
@@ -117,7 +117,7 @@ fn persistence(server: &Server, out: &mut String) -> std::fmt::Result {
     log(&server.store.db().stats().1, out)
 }
 
-/// What the log counts; sizes in bytes, times in microseconds.
+/// Writes the log's counters. Sizes are in bytes and times in microseconds.
 fn log(log: &strandline_wal::Stats, out: &mut String) -> std::fmt::Result {
     let sync_method = log.sync_method.map_or("none", strandline_wal::disk::SyncMethod::name);
     let space = if log.is_full { "full" } else { "ok" };
@@ -170,9 +170,9 @@ fn stats(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "pubsub_channels:0\r\npubsub_patterns:0\r\nlatest_fork_usec:0\r\n")
 }
 
-/// Ticks of user and system time by the system's own account, in seconds.
+/// Writes the user and system CPU time in seconds.
 fn cpu(_: &Server, out: &mut String) -> std::fmt::Result {
-    /// What `/proc` counts in, on every system that has it.
+    /// The unit of CPU times in `/proc`.
     const TICKS_PER_SECOND: u32 = 100;
     let text = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = text.rsplit_once(") ").map_or("", |(_, rest)| rest);
@@ -214,7 +214,7 @@ fn errorstats(_: &Server, _: &mut String) -> std::fmt::Result {
     Ok(())
 }
 
-/// What Redis has no name for.
+/// Writes the fields that have no Redis equivalent.
 fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
     let store = &server.store;
     let (engine, wal) = store.db().stats();

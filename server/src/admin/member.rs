@@ -1,14 +1,14 @@
-//! `MEMBER`: the nodes of the cluster, and how they come and go. `strandline cluster` speaks it.
+//! `MEMBER`: lists and changes the cluster's members. `strandline cluster` uses it.
 //!
 //! ```text
-//! MEMBER LIST                              one line for each node
+//! MEMBER LIST                              one line per node
 //! MEMBER ADD ID=HOST:PORT@PEERPORT[+witness]
-//! MEMBER PROMOTE ID                        a learner that has caught up votes
+//! MEMBER PROMOTE ID                        makes a caught-up learner a voter
 //! MEMBER REMOVE ID [FORCE]
 //! ```
 //!
-//! All but `LIST` are for the leader, and are answered when the change stands in its log: `LIST` shows when
-//! it has come to pass. Asking twice is harmless.
+//! Changes must be sent to the leader, which replies once the change is in its log. `LIST` shows
+//! when it has taken effect. Repeating a change is harmless.
 
 use std::fmt::Write;
 
@@ -29,7 +29,7 @@ pub(super) fn member(
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
     let Some(cluster) = connection.server.store.group().status().cluster else {
-        return Err(CommandError::other("ERR this node stands alone: it has no cluster").into());
+        return Err(CommandError::other("ERR this node is standalone: it has no cluster").into());
     };
     if args.is(1, "list") && args.len() == 2 {
         let lines = lines(&cluster.nodes, &cluster.replica);
@@ -62,11 +62,11 @@ fn id(argument: &[u8]) -> Result<NodeId, CommandError> {
     let id = std::str::from_utf8(argument).ok().and_then(|text| text.parse().ok());
     match id {
         Some(id) if id > 0 => Ok(NodeId(id)),
-        _ => Err(CommandError::other("ERR a node's number is 1 or more")),
+        _ => Err(CommandError::other("ERR a node id must be 1 or more")),
     }
 }
 
-/// One line for each node, of members and of those that are known: `name=value,...`.
+/// Returns one `name=value,...` line for each member and each other known node.
 fn lines(nodes: &NodeList, status: &Status) -> Vec<String> {
     let mut ids: Vec<NodeId> = nodes.all().map(|node| node.id).collect();
     ids.extend(status.membership.members.iter().map(|member| NodeId::hosting(member.id)));
@@ -92,7 +92,7 @@ fn line(id: NodeId, node: Option<&NodeInfo>, status: &Status, peer: Option<&Peer
     let leads = u8::from(status.leader == Some(id.replica()));
     let mut line =
         format!("id={id},address={address},peer_address={peer_address},role={role},leads={leads}");
-    // Writing to a string does not fail.
+    // Writing to a string cannot fail.
     if id.replica() == status.id && status.role == Role::Leader {
         let _ = write!(line, ",state=online,matched={},lag_entries=0,lag_bytes=0", status.durable);
         let _ = write!(line, ",lag_ms=0");
@@ -124,7 +124,7 @@ fn line(id: NodeId, node: Option<&NodeInfo>, status: &Status, peer: Option<&Peer
     line
 }
 
-/// How its leader reaches a peer, in one word.
+/// Returns the leader's replication state for a peer, in one word.
 pub(super) fn state(peer: &PeerStatus) -> &'static str {
     match (peer.is_active, peer.state) {
         (false, _) => "offline",
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_read() {
+    fn node_ids_must_be_positive_integers() {
         assert_eq!(id(b"7").ok(), Some(NodeId(7)));
         assert!(id(b"0").is_err() && id(b"x").is_err());
     }

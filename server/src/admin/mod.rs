@@ -25,32 +25,31 @@ use crate::connection::Context;
 /// Executes a connection or administration command.
 pub type Handler = fn(&mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result<Next, Failure>;
 
-/// What the session does after a session command.
+/// The connection's next action after a connection or administration command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Takes the next request.
+    /// Executes the next request.
     Continue,
     /// Sends the replies and closes the connection.
     Close,
-    /// Sleeps for so many milliseconds, then goes on.
+    /// Sleeps for this many milliseconds.
     Sleep(u64),
-    /// Waits until all that was acknowledged is on disk, then goes on.
+    /// Waits until all acknowledged writes are on disk.
     Sync,
-    /// Waits until so many replicas have everything, or the time is over (0: never), and answers with
-    /// how many have.
+    /// Waits until enough replicas have the client's writes, and replies with their number.
     Replicas {
-        /// How many.
+        /// The number of replicas to wait for.
         wanted: usize,
-        /// Whether the leader's own disk is asked for as well, and must have it; part of the answer then.
+        /// For `WAITAOF`, whether to wait for the leader's disk too. `None` for `WAIT`.
         local: Option<bool>,
-        /// How long to wait.
+        /// The timeout, or 0 to wait forever.
         timeout_ms: u64,
     },
-    /// Asks the cluster for something, and answers with what becomes of it.
+    /// Sends a command to the cluster and replies with its result.
     Command(strandline_node::AdminCommand),
-    /// Follows another node, or none any more, and answers with what becomes of it.
+    /// Starts or stops following a primary and replies with the result.
     Follow(crate::replicaof::role_change::RoleChange),
-    /// Replicas a backup over this connection, until it ends.
+    /// Turns this connection into a replication stream to a replica.
     Stream(crate::replicaof::replicas::Request),
     /// Asks the server to stop.
     Shutdown,

@@ -1,4 +1,4 @@
-//! A node among others, as Redis' clients ask about it: its role, its replicas, handing over.
+//! Redis's replication commands: roles, replicas and failover.
 
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
@@ -53,7 +53,7 @@ fn leader(cluster: &ClusterStatus) -> Option<&NodeInfo> {
     cluster.nodes.get(NodeId::hosting(cluster.replica.leader?))
 }
 
-/// `REPLICAOF NO ONE | host port`: who follows whom is decided by the cluster.
+/// `REPLICAOF NO ONE | host port`. In a cluster, elections decide the roles.
 pub(super) fn replicaof(
     connection: &mut Context<'_>,
     args: Args<'_>,
@@ -74,8 +74,8 @@ pub(super) fn replicaof(
             return Ok(Next::Continue);
         }
         return refusal(format!(
-            "ERR the cluster elects who leads, and does so by itself when a leader dies: {leads}; to \
-             hand the lead to this node type FAILOVER TO {} there",
+            "ERR the cluster elects its leader automatically: {leads}; to make this node the \
+             leader, type FAILOVER TO {} there",
             nodes.get(own).map_or(String::new(), |node| node.address.replace(':', " "))
         ));
     };
@@ -91,16 +91,17 @@ pub(super) fn replicaof(
             reply.simple("OK Already connected to specified master");
             Ok(Next::Continue)
         }
-        // What is wished is that the other one leads and this one follows: without losing a write.
+        // The caller wants the target to lead. A leadership transfer does that safely.
         Some(leader) if leader.id == own => Ok(Next::Command(AdminCommand::Transfer(asked.id))),
         _ => refusal(format!(
-            "ERR the cluster elects who leads: {leads}; to change that type FAILOVER TO {} on the leader",
+            "ERR the cluster elects its leader: {leads}; to change that, type FAILOVER TO {} on \
+             the leader",
             asked.address.replace(':', " ")
         )),
     }
 }
 
-/// Whether this is where the node's clients reach it: all names of loopback are one.
+/// Returns whether `target` is the node's client address. All loopback names are equivalent.
 fn is_at(node: &NodeInfo, target: &Target) -> bool {
     let (host, port) = host_and_port(node);
     let [host, wanted] = [host, &target.host].map(|host| host.trim_matches(['[', ']']));
@@ -112,7 +113,7 @@ fn is_at(node: &NodeInfo, target: &Target) -> bool {
     port == target.port && (is_same || is_loopback(host) && is_loopback(wanted))
 }
 
-/// `FAILOVER [TO host port] [TIMEOUT ms]`: hands the lead over without losing a write. `FAILOVER ABORT`: no more.
+/// `FAILOVER [TO host port] [TIMEOUT ms] | ABORT`: transfers leadership without losing a write.
 pub(super) fn failover(
     connection: &mut Context<'_>,
     args: Args<'_>,
@@ -136,15 +137,15 @@ pub(super) fn failover(
     Ok(Next::Command(AdminCommand::Transfer(node.id)))
 }
 
-/// `READONLY`: from now on reads may be answered from this node's state alone, as long as that is proven
-/// to be no older than `stale-read-max-ms`. On a node that stands alone it changes nothing.
+/// `READONLY`: allows reads from this node's local state if it is at most `stale-read-max-ms` old.
+/// It has no effect on a standalone server.
 pub(super) fn readonly(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     connection.state.reads_stale = true;
     reply.ok();
     Ok(Next::Continue)
 }
 
-/// `READWRITE`: reads are as of now again.
+/// `READWRITE`: makes reads linearizable again.
 pub(super) fn readwrite(
     connection: &mut Context<'_>,
     _: Args<'_>,
@@ -155,7 +156,7 @@ pub(super) fn readwrite(
     Ok(Next::Continue)
 }
 
-/// `WAIT replicas timeout`: how many replicas have all that this client was told is written.
+/// `WAIT replicas timeout`: counts the replicas that have this client's acknowledged writes.
 pub(super) fn wait(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let wanted = numbers::integer(args.at(1))?;
     let timeout_ms = timeout(args.at(2))?;
@@ -165,7 +166,7 @@ pub(super) fn wait(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Rep
     Ok(Next::Replicas { wanted, local: None, timeout_ms })
 }
 
-/// `WAITAOF local replicas timeout`: the same, and whether the disk of who leads has it.
+/// `WAITAOF local replicas timeout`: like `WAIT`, but also reports on the leader's disk.
 pub(super) fn waitaof(
     connection: &mut Context<'_>,
     args: Args<'_>,
@@ -185,7 +186,7 @@ pub(super) fn waitaof(
     Ok(Next::Replicas { wanted, local: Some(local == 1), timeout_ms })
 }
 
-/// A backup takes no writes, so there is nothing to wait for.
+/// A replica accepts no writes, so there is nothing to wait for.
 fn refuse_on_replica(
     connection: &Context<'_>,
     name: &str,
@@ -218,14 +219,14 @@ fn host_and_port(node: &NodeInfo) -> (&str, u16) {
     (host, port.parse().unwrap_or(0))
 }
 
-/// The nodes that follow, and what their leader knows of them; no witnesses.
+/// Returns the followers that hold data, with the leader's view of each.
 fn data<'a>(nodes: &'a NodeList, status: &Status) -> Vec<(&'a NodeInfo, PeerStatus)> {
     let peers = status.peers.iter();
     let known = peers.filter_map(|peer| Some((nodes.get(NodeId::hosting(peer.id))?, peer.clone())));
     known.filter(|(node, _)| !node.is_witness).collect()
 }
 
-/// The section of `INFO`.
+/// Writes the replication section of `INFO`.
 pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
     let group = server.store.group();
     let Some(cluster) = group.status().cluster else { return replicaof::info(server, out) };
@@ -289,7 +290,7 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "state_corruption:{}\r\n", status.state_corruption.as_deref().unwrap_or("none"))?;
     write!(out, "states_replaced:{}\r\n", status.states_replaced)?;
     let age_us_max = server.live.stale_read_max_us.load(Ordering::Relaxed);
-    // -1: it is not known yet; who asks has it found out.
+    // -1 means not known yet. Asking starts a measurement.
     let age = group.staleness(Duration::from_micros(age_us_max));
     let age_ms = age.map_or("-1".to_owned(), |age| age.as_micros().div_ceil(1000).to_string());
     write!(out, "stale_read_max_ms:{}\r\nstaleness_ms:{age_ms}\r\n", age_us_max / 1000)?;
@@ -297,7 +298,7 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "lease_reads:{}\r\n", status.lease_reads)
 }
 
-/// What a replica cannot be sure of, in one word.
+/// Returns a replica's recovery status in one word.
 pub(super) fn recovery_status(recovery_status: RecoveryStatus) -> &'static str {
     match recovery_status {
         RecoveryStatus::Normal => "normal",
@@ -306,6 +307,6 @@ pub(super) fn recovery_status(recovery_status: RecoveryStatus) -> &'static str {
     }
 }
 
-/// Ticks of the replica in a second; see [`TICK`](strandline_node::TICK).
+/// Raft ticks per second; see [`TICK`](strandline_node::TICK).
 const TICKS_PER_SECOND: u64 = 100;
 const _: () = assert!(strandline_node::TICK.as_millis() == 10);

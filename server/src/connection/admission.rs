@@ -1,8 +1,8 @@
-//! What is refused before it is executed or logged.
+//! Checks that run before a command is executed or logged.
 //!
-//! Everything that can be said without looking at the data: who asks, how many arguments there are,
-//! how long they are, whether what the command would write fits into an entry and a batch. A command
-//! that is refused here has not been proposed, and trying it again is safe.
+//! They need no data: authentication, the number and length of arguments, and whether the write
+//! fits into a log entry and a write batch. A command refused here was never proposed, so it is
+//! safe to retry.
 
 use std::sync::atomic::Ordering;
 
@@ -16,22 +16,21 @@ use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::error::{CommandError, DISK_FULL};
 use strandline_redis::resp::Args;
 
-/// What one operation of a batch costs beyond its keys and values, at most: two prefixes and two
-/// headers of operations, rounded up.
+/// An upper bound on the overhead of one key in a write batch: two prefixes and two operation
+/// headers.
 const OPERATION_LEN: usize = 100;
 
-/// The answer to everything but the handshake before the password was given.
+/// The reply to any command other than the handshake before authentication.
 pub(super) const NO_AUTH: &str = "NOAUTH Authentication required.";
 
-/// Whether a request may be executed, as far as that can be said without looking at the data.
+/// Checks a request as far as is possible without reading data.
 pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<(), CommandError> {
     if !state.is_authenticated && !command.flags.contains(&"no_auth") {
         return Err(CommandError::other(NO_AUTH));
     }
     command.check_shape(args)?;
     let Handler::Write { check, .. } = command.handler else { return Ok(()) };
-    // What a command writes is a batch, which is bounded: keys may be written twice, once for
-    // their expiry.
+    // A write batch has a size limit. A key may be written twice, once for its expiry.
     let (mut len, mut len_max) = (0, 0);
     for argument in args.from(1) {
         len += argument.len() + OPERATION_LEN;
@@ -48,7 +47,7 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
 }
 
 impl Connection {
-    /// Who was asked for a password goes on when nobody needs one any more.
+    /// Authenticates the connection if the server no longer requires a password.
     pub(super) fn let_in(&mut self) {
         if !self.state.is_authenticated && !self.server.needs_password() {
             self.state.is_authenticated = true;
@@ -57,10 +56,10 @@ impl Connection {
     }
 }
 
-/// The answer to a write on a backup.
+/// The reply to a write on a replica.
 pub(super) const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
 
-/// Why this command is refused now, if it is: nothing has been done.
+/// Returns the error reply if the server's replication state forbids this command.
 pub(super) fn refused_now(command: &Command, admission_flags: u8) -> Option<&'static str> {
     match command.handler {
         Handler::Write { .. } if admission_flags & admission_flags::READ_ONLY != 0 => {
@@ -79,28 +78,28 @@ pub(super) fn refused_now(command: &Command, admission_flags: u8) -> Option<&'st
     }
 }
 
-/// Whether this is a line of an HTTP request: a web page has its reader's browser send it, and what follows would be executed. The
-/// connection is closed without an answer, as Redis does.
+/// Returns whether the request is a line of HTTP. A web page can make a browser send such a request
+/// with commands in its body, so the connection is closed without a reply, as in Redis.
 pub(super) fn is_http(args: Args<'_>) -> bool {
     let is_http = [&b"post"[..], b"host:"].iter().any(|name| args.at(0).eq_ignore_ascii_case(name));
     if is_http {
         tracing::warn!(
-            "a connection that speaks HTTP was closed: somebody may try to use a browser for an attack"
+            "closed a connection that sent HTTP: this may be an attack through a browser"
         );
     }
     is_http
 }
 
-/// The answer to `CLUSTER ...`, which there is not: nodes that keep the same log need no slots.
-const CLUSTER_OFF: &str = "ERR This instance has cluster support disabled: there are no slots here; who leads and who \
-                           follows is in INFO replication and in `strandline cluster status`";
+/// The reply to `CLUSTER ...`. Redis Cluster is not supported.
+const CLUSTER_OFF: &str = "ERR This instance has cluster support disabled: there are no hash slots; for the nodes' \
+     roles see INFO replication or `strandline cluster status`";
 
-/// The name of a setting is typed where a command belongs.
+/// Returns a hint if the unknown command is the name of a setting.
 fn setting_hint(name: &[u8]) -> Option<String> {
     let name = std::str::from_utf8(name).ok().filter(|name| config::is_setting(name))?;
     let name = name.to_lowercase();
     if name == "cluster" {
-        // Redis' words where clusters are off: clients know them.
+        // Clients recognize this Redis error text.
         return Some(CLUSTER_OFF.into());
     }
     Some(format!(
@@ -109,7 +108,7 @@ fn setting_hint(name: &[u8]) -> Option<String> {
     ))
 }
 
-/// Redis' words for a command that does not exist: the beginning of each argument, up to a length.
+/// Formats Redis's error for an unknown command, with its arguments truncated.
 pub(super) fn unknown_command(args: Args<'_>) -> String {
     if let Some(hint) = setting_hint(args.at(0)) {
         return hint;
@@ -134,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cluster_is_answered_as_where_clusters_are_off() {
+    fn cluster_command_replies_like_redis_without_cluster_support() {
         let hint = setting_hint(b"CLUSTER").expect("it is a setting, too");
         assert!(hint.starts_with("ERR This instance has cluster support disabled"), "{hint}");
         assert!(setting_hint(b"maxclients").is_some_and(|hint| hint.contains("CONFIG SET")));

@@ -1,4 +1,4 @@
-//! The connected clients, as the whole server knows them.
+//! The registry of connected clients.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -10,7 +10,7 @@ use super::socket::Address;
 use strandline_node::clock;
 use strandline_redis::resp::Args;
 
-/// What a client has told about itself.
+/// The names that a client has set for itself.
 #[derive(Clone, Debug, Default)]
 pub struct Identity {
     /// `CLIENT SETNAME`
@@ -24,48 +24,47 @@ pub struct Identity {
 /// One connected client.
 #[derive(Debug)]
 pub struct Client {
-    /// Counted from 1 and never used again.
+    /// A unique id, starting at 1.
     pub id: u64,
-    /// The other end.
+    /// The client's address.
     pub address: Address,
-    /// Our end.
+    /// The server's address on this connection.
     pub local_address: Address,
-    /// When it connected, in milliseconds since 1970.
+    /// The time of connecting, in Unix milliseconds.
     pub connected_ms: u64,
-    /// When it last sent something, in milliseconds since 1970.
+    /// The time of the last request, in Unix milliseconds.
     pub active_ms: AtomicU64,
-    /// Its database.
+    /// The selected database.
     pub database: AtomicUsize,
-    /// Which version of the protocol it speaks, 2 or 3.
+    /// The RESP version, 2 or 3.
     pub protocol: AtomicUsize,
-    /// Place of the last command in the table, plus one; 0 for none.
+    /// The last command's index in the command table plus one, or 0 for none.
     pub last_command: AtomicUsize,
     /// Whether `CLIENT NO-EVICT` exempts it from `maxmemory-clients`.
     pub no_evict: AtomicBool,
-    /// Whether it has given the password, or needed none.
+    /// Whether the client has authenticated or needs no password.
     pub is_known: AtomicBool,
-    /// What it told about itself.
     identity: Mutex<Identity>,
-    /// Ends its session.
+    /// Aborts the connection's task.
     abort: Mutex<Ending>,
 }
 
-/// How a session is ended.
+/// The state needed to abort a connection's task.
 #[derive(Debug, Default)]
 struct Ending {
-    /// None before it has begun.
+    /// `None` until the task has started.
     handle: Option<AbortHandle>,
-    /// Whether it is to end: perhaps as soon as it begins.
+    /// Whether an abort was requested, possibly before the task started.
     is_wanted: bool,
 }
 
 impl Client {
-    /// What it told about itself.
+    /// Locks the client's names.
     pub fn identity(&self) -> MutexGuard<'_, Identity> {
         lock(&self.identity)
     }
 
-    /// Remembers how to end its session.
+    /// Registers the handle that aborts the connection's task.
     pub fn set_abort(&self, handle: AbortHandle) {
         let mut ending = lock(&self.abort);
         if ending.is_wanted {
@@ -74,15 +73,15 @@ impl Client {
         ending.handle = Some(handle);
     }
 
-    /// Ends its session, wherever that is.
+    /// Closes the connection. Any thread may call this.
     pub fn kill(&self) {
         let mut ending = lock(&self.abort);
         ending.is_wanted = true;
         ending.handle.iter().for_each(AbortHandle::abort);
     }
 
-    /// The line of `CLIENT LIST`. The client that asks, with `asking`, is shown with its subcommand
-    /// and the bytes of its request; of the others only the command is remembered.
+    /// Formats the client's line of `CLIENT LIST`. For the calling client, `asking` supplies the
+    /// subcommand and the request length.
     pub fn line(&self, asking: Option<Args<'_>>) -> String {
         let now_ms = clock::now_ms();
         let identity = self.identity();
@@ -115,7 +114,7 @@ impl Client {
     }
 }
 
-/// How many bytes a request takes as an array of bulk strings.
+/// Returns the length of a request encoded as an array of bulk strings.
 fn request_len(args: Args<'_>) -> usize {
     let line_len = |number: usize| 3 + number.to_string().len();
     let bulks = args.from(0).map(|arg| line_len(arg.len()) + arg.len() + 2);
@@ -130,8 +129,9 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Takes a client in, unless `count_max` are connected. If clients must authenticate, who has not done so for longest makes room:
-    /// else anybody could keep all others out.
+    /// Registers a client unless `count_max` are connected. If authentication is required, the
+    /// oldest unauthenticated client is evicted to make room, so that strangers cannot lock others
+    /// out.
     pub fn admit(
         &self,
         address: Address,
@@ -165,23 +165,23 @@ impl Clients {
         Some(client)
     }
 
-    /// Forgets a client.
+    /// Unregisters a client.
     pub fn remove(&self, id: u64) {
         lock(&self.by_id).remove(&id);
     }
 
-    /// How many are connected.
+    /// Returns the number of connected clients.
     pub fn count(&self) -> usize {
         lock(&self.by_id).len()
     }
 
-    /// All of them, in the order in which they connected.
+    /// Returns all clients, oldest first.
     pub fn all(&self) -> Vec<Arc<Client>> {
         lock(&self.by_id).values().cloned().collect()
     }
 }
 
-/// What these locks guard is whole at every step.
+/// Ignores poisoning, because no panic can leave the guarded data inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

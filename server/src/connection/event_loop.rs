@@ -1,20 +1,18 @@
-//! A thread of sessions: takes connections in, hands finished runs to their sessions, sees to idle
-//! ones, and drains.
+//! A connection thread: accepts connections, delivers write completions, closes idle connections
+//! and drains at shutdown.
 //!
-//! Everything here lives on one thread. Other threads reach it through its [`Post`] only: the
-//! machine delivers finished runs, the listener delivers connections. One wake-up serves all that has
-//! been delivered.
+//! Other threads reach it only through its [`Inbox`]. The group delivers completions there and the
+//! listener delivers connections. One wake-up handles everything delivered so far.
 //!
-//! In a store that stands alone these threads drive the log as well, and no other thread is on the way of
-//! a write:
+//! On a standalone server these threads also drive the log, so a write involves no other thread:
 //!
 //! ```text
-//! sockets that are ready --> sessions append --> submit what is due --> sleep
-//!            the disk's bell --> apply, deliver --> sessions answer --> submit ... --> sleep
+//! ready sockets        --> connections append --> flush the log     --> sleep
+//! completion descriptor --> apply and deliver --> connections reply --> flush --> sleep
 //! ```
 //!
-//! Every thread submits what its sessions have appended; the first one is told by the disk's *bell*, a
-//! descriptor among its sockets, when something has become durable.
+//! Each thread flushes its own appends. The first thread also polls the log's completion
+//! descriptor, which becomes readable when a disk write finishes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -37,51 +35,51 @@ use crate::runtime::server::Server;
 use strandline_node::Completion;
 use strandline_node::clock;
 
-/// What was appended waits for so many turns of a busy thread at the most; each is some dozens of requests.
+/// A busy thread flushes its appends after this many turns. A turn handles a few dozen requests.
 const TURNS_MAX: u32 = 4;
-/// How often idle sessions are looked for.
+/// The interval between checks for idle connections.
 const TICK: Duration = Duration::from_secs(1);
-/// How long sessions may take to finish when the server stops.
+/// The time that connections get to finish at shutdown.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 
-/// How other threads reach a thread of sessions.
+/// The channel from other threads to a connection thread.
 #[derive(Debug, Default)]
 pub struct Inbox {
-    /// Finished runs; its notification is for connections as well.
+    /// Completed write batches. Its wake-up also announces new connections.
     pub mailbox: Arc<Mailbox>,
     /// New connections.
     connections: Mutex<Vec<(Accepted, Arc<Client>)>>,
 }
 
 impl Inbox {
-    /// Hands a connection over.
+    /// Hands a new connection to the thread.
     pub fn connect(&self, stream: Accepted, client: Arc<Client>) {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner).push((stream, client));
         self.mailbox.notify.notify_one();
     }
 }
 
-/// Where a session waits for its run.
+/// The place where a connection waits for its write batch to complete.
 #[derive(Debug, Default)]
 pub struct Slot {
-    /// Which run it waits for.
+    /// The number of the awaited batch.
     awaited: Cell<u64>,
-    /// That run, finished.
+    /// The completion of that batch.
     finished: RefCell<Option<Completion>>,
-    /// Wakes the session.
+    /// Wakes the connection's task.
     waker: RefCell<Option<Waker>>,
-    /// Whether the session waits for requests, and has none that is not answered.
+    /// Whether the connection is waiting for input with no request outstanding.
     pub idle: Cell<bool>,
 }
 
 impl Slot {
-    /// Begins to wait for a run.
+    /// Starts waiting for the batch with this number.
     pub fn expect(&self, number: u64) {
         self.awaited.set(number);
         self.finished.borrow_mut().take();
     }
 
-    /// The run that was waited for.
+    /// Waits for the completion of the expected batch.
     pub async fn finished(&self) -> Completion {
         std::future::poll_fn(|context| match self.finished.borrow_mut().take() {
             Some(run) => Poll::Ready(run),
@@ -98,7 +96,7 @@ impl Slot {
     }
 
     fn deliver(&self, run: Completion) {
-        // A run that came too late was answered as unknown.
+        // Ignore late completions. Their writes were already reported as unknown.
         if run.tag.sequence == self.awaited.get() {
             *self.finished.borrow_mut() = Some(run);
             if let Some(waker) = &*self.waker.borrow() {
@@ -108,38 +106,37 @@ impl Slot {
     }
 }
 
-/// Submits what was appended and is due, if anything was.
+/// Flushes the log if a connection has appended to it.
 fn flush_if_requested(server: &Server, mailbox: &Mailbox) {
     if mailbox.take_flush_request() {
         server.store.group().flush();
     }
 }
 
-/// A session of this thread.
+/// A connection's task on this thread.
 struct Task {
     slot: Rc<Slot>,
     client: Arc<Client>,
     abort: Option<AbortHandle>,
 }
 
-/// See the module's documentation.
+/// The state of one connection thread.
 pub struct EventLoop {
-    /// What all share.
+    /// The state shared by all threads.
     pub server: Arc<Server>,
-    /// How others reach this thread.
+    /// Deliveries from other threads.
     pub inbox: Arc<Inbox>,
     connections: RefCell<HashMap<u64, Task>>,
-    /// Tells that something has become durable.
+    /// Becomes readable when a log write finishes.
     completion_fd: Option<AsyncFd<OwnedFd>>,
 }
 
 impl EventLoop {
-    /// Runs until the server is asked to stop and all sessions have ended. `bell` tells when the log is
-    /// to be looked after.
+    /// Runs until shutdown is requested and all connections have ended.
     ///
     /// # Errors
     ///
-    /// If the system has no resources for a loop.
+    /// If the system cannot create an event loop.
     pub fn run(
         server: Arc<Server>,
         inbox: Arc<Inbox>,
@@ -159,7 +156,7 @@ impl EventLoop {
         let (busy, tasks) = (event_loop.clone(), LocalSet::new());
         let mut serving = std::pin::pin!(tasks.run_until(event_loop.serve()));
         let mut turns = 0_u32;
-        // A thread that always has something to do never parks.
+        // A thread that is always busy never parks, so it must also flush between turns.
         runtime.block_on(std::future::poll_fn(|context| {
             turns = turns.wrapping_add(1);
             if turns.is_multiple_of(TURNS_MAX) {
@@ -186,8 +183,8 @@ impl EventLoop {
         self.drain().await;
     }
 
-    /// Waits until something has been delivered, or the bell has sync method. Then what has become durable is
-    /// applied, which delivers.
+    /// Waits for a delivery or a finished log write. After a log write it applies the newly durable
+    /// entries, which delivers their completions.
     async fn woken(&self) {
         let Some(completion_fd) = &self.completion_fd else {
             return self.inbox.mailbox.notify.notified().await;
@@ -199,8 +196,8 @@ impl EventLoop {
                     ready.clear_ready();
                     self.poll_completions();
                 }
-                // Only while the runtime is shut down.
-                Err(error) => tracing::debug!(%error, "the completion_fd is gone"),
+                // This happens only while the runtime shuts down.
+                Err(error) => tracing::debug!(%error, "cannot poll the log's completion descriptor"),
             },
             () = self.inbox.mailbox.notify.notified() => {}
         }
@@ -214,7 +211,7 @@ impl EventLoop {
         }
     }
 
-    /// Takes what has been delivered.
+    /// Handles all pending deliveries.
     fn take_inbox(self: &Rc<Self>) {
         let mut runs = Vec::new();
         self.inbox.mailbox.take(&mut runs);
@@ -263,7 +260,7 @@ impl EventLoop {
         }
     }
 
-    /// Ends sessions that have been idle for longer than `timeout`.
+    /// Closes connections that have been idle for longer than the `timeout` setting.
     fn end_idle(&self) {
         let timeout_s = self.server.live.timeout_s.load(Ordering::Relaxed);
         if timeout_s == 0 {
@@ -278,7 +275,7 @@ impl EventLoop {
         }
     }
 
-    /// Ends idle sessions at once, lets the others finish, and ends what does not.
+    /// Closes idle connections, lets the others finish, and aborts them after [`DRAIN_MAX`].
     async fn drain(self: &Rc<Self>) {
         let deadline = Instant::now() + DRAIN_MAX;
         loop {
@@ -296,7 +293,7 @@ impl EventLoop {
             tokio::select! {
                 () = self.woken() => self.take_inbox(),
                 () = tokio::time::sleep(Duration::from_millis(5)) => {
-                    // The thread that watches the bell may have ended.
+                    // The thread that polls the completion descriptor may have exited.
                     self.poll_completions();
                     self.take_inbox();
                 }
@@ -305,16 +302,16 @@ impl EventLoop {
     }
 }
 
-/// Has the runtime that is entered watch a descriptor.
+/// Registers a descriptor with the current runtime.
 #[expect(
     deprecated,
-    reason = "its successor is unsafe, and an owned descriptor is what that demands"
+    reason = "the replacement is unsafe; an owned descriptor already meets its requirement"
 )]
 fn watch(completion_fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(completion_fd, Interest::READABLE)
 }
 
-/// Removes a session from the lists when it ends, however it ends.
+/// Unregisters a connection when its task ends, even by abort.
 struct Registration {
     event_loop: Rc<EventLoop>,
     id: u64,

@@ -1,4 +1,4 @@
-//! Replies on their way out.
+//! Socket I/O for a connection, and accounting of the memory that slow clients hold.
 
 use std::io::{self, ErrorKind};
 use std::pin::{Pin, pin};
@@ -14,11 +14,11 @@ use super::{Connection, KEPT_LEN_MAX};
 use crate::runtime::server::Server;
 use crate::runtime::stats::{SlowCommand, SlowLog};
 
-/// So many bytes of requests are taken from a client that does not read its replies yet.
+/// The most request bytes buffered for a client that is not reading its replies.
 const UNREAD_LEN_MAX: usize = 256 << 20;
-/// How often to look what all clients hold.
+/// The interval between checks of the memory that all clients hold.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// So long a client may go on sending after the last reply.
+/// The time that a client may keep sending after the last reply.
 const LINGER_MAX: Duration = Duration::from_secs(5);
 
 /// The number of bytes that one step of [`Connection::transfer`] moved, and their direction.
@@ -30,12 +30,12 @@ enum Transfer {
 impl Connection {
     /// Sends all replies.
     pub(super) async fn send(&mut self) -> std::io::Result<()> {
-        // Most replies fit into the socket's buffer: the timer is only set up for those that do not.
+        // Most replies fit into the socket buffer, so try that before setting a timer.
         self.send_what_fits();
         if !self.output.is_empty() || self.stream.needs_flush() {
             self.count_output(self.output.len());
             let sent = self.send_while_reading().await;
-            // Also if it failed: what the client has taken it must not get again.
+            // Clear it even after an error, so that no reply is sent twice.
             self.output.clear();
             sent?;
         }
@@ -45,14 +45,14 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends the replies of a batch that is not over, and lets the other sessions of the thread go first.
+    /// Sends the replies so far in the middle of a pipeline, and yields to other connections.
     pub(super) async fn send_in_between(&mut self) -> std::io::Result<()> {
-        // A client that is slow keeps no old state alive, and what it asks next sees the state of then.
+        // A slow client must not keep an old view alive.
         self.view = None;
         self.send().await?;
         yield_to_others().await;
         self.forget_state();
-        // A client that goes on asking may keep the batch from ending.
+        // A client that keeps sending may never let the pipeline end, so compact the input here.
         if 2 * self.taken > self.input.len() {
             self.input.drain(..self.taken);
             self.taken = 0;
@@ -60,12 +60,12 @@ impl Connection {
         Ok(())
     }
 
-    /// Many clients write all requests of a pipeline before they read the first reply: what they write is taken meanwhile, or
-    /// both sides would wait for each other.
+    /// Sends the replies while buffering new input. Many clients write a whole pipeline before they
+    /// read, so both sides would otherwise deadlock.
     async fn send_while_reading(&mut self) -> std::io::Result<()> {
         let stalled = self.server.stall_timeout();
         let (mut sent, mut has_ended) = (0, !self.state.is_authenticated);
-        // A client that takes no replies, and asks only now and then, is gone, too.
+        // A client that sends occasionally but never reads also counts as stalled.
         let (mut moved, mut deadline) = (0, Instant::now() + stalled);
         let mut held = HeldMemory::new(&self.server);
         while sent < self.output.len() || self.stream.needs_flush() {
@@ -119,11 +119,11 @@ impl Connection {
         .await
     }
 
-    /// The last reply has been sent. If a connection is closed while the client still sends, that is reset, and the reply may
-    /// be lost: why a request was too large. So what comes is read for a while, and dropped.
+    /// Discards input for a while after the last reply. Closing a socket with unread input resets
+    /// the connection, and the client could lose the error that explains why it was closed.
     pub(super) async fn part(&mut self) {
         self.input = Vec::new();
-        // Nobody waits for this when the server stops.
+        // Shutdown does not wait for this.
         self.slot.idle.set(true);
         if self.stream.shutdown().await.is_err() {
             return;
@@ -132,11 +132,11 @@ impl Connection {
             let mut dropped = vec![0; READ_LEN];
             while self.stream.read(&mut dropped).await.is_ok_and(|len| len > 0) {}
         };
-        // Who goes on for longer is none that waits for a reply.
+        // A client that keeps sending for longer is not waiting for a reply.
         let _ = tokio::time::timeout(LINGER_MAX, is_over).await;
     }
 
-    /// Sends the replies that the socket takes at once. What fails here fails again when the rest is sent.
+    /// Sends as much as the socket accepts without blocking. An error recurs in the next send.
     pub(super) fn send_what_fits(&mut self) {
         if self.output.is_empty() {
             return;
@@ -153,7 +153,7 @@ impl Connection {
     }
 }
 
-/// Writes all, unless the other end takes nothing for so long. One that is slow may take its time.
+/// Writes all bytes. Fails only if the peer accepts nothing for the whole timeout.
 pub(super) async fn write_all(
     output: &mut (impl AsyncWrite + Unpin),
     mut bytes: &[u8],
@@ -169,11 +169,10 @@ pub(super) async fn write_all(
     tokio::time::timeout(stalled, output.flush()).await?
 }
 
-/// Lets the other sessions of the thread that are ready go first.
+/// Lets the thread's other ready connections run first.
 ///
-/// Replies of many sessions then leave in one go. A client that waits for several of them, on another core,
-/// is woken once and finds most of them there; woken for each, it costs this thread more than
-/// all else that a read of memory needs.
+/// Replies of many connections then leave together, so a client that waits on several of them is
+/// woken once. Waking it per reply would cost this thread more than executing a cached read.
 pub(super) async fn yield_to_others() {
     let mut has_waited = false;
     std::future::poll_fn(|context| {
@@ -186,13 +185,13 @@ pub(super) async fn yield_to_others() {
     .await;
 }
 
-/// Room for what is read at once.
+/// The minimum size of one read.
 pub(super) const READ_LEN: usize = 16 << 10;
-/// A client that sends more than there is room for is given room for so many of its requests, up to [`KEPT_LEN_MAX`].
+/// The input buffer grows to hold this many requests of a pipeline, up to [`KEPT_LEN_MAX`].
 const REQUESTS_AT_ONCE: usize = 16;
 
 impl Connection {
-    /// Waits for more input; how many bytes came, 0 if the client has closed.
+    /// Waits for more input. Returns the number of bytes read, or 0 if the client has closed.
     pub(super) async fn receive(&mut self) -> std::io::Result<usize> {
         self.make_room();
         let len = self.stream.read_buf(&mut self.input).await?;
@@ -202,12 +201,12 @@ impl Connection {
 
     pub(super) fn make_room(&mut self) {
         if self.input.capacity() - self.input.len() < READ_LEN / 2 {
-            // Doubles for a large request: as fast as its bytes arrive, not as it announces.
+            // Grow with the bytes received, never with the length that a request announces.
             self.input.reserve(READ_LEN.max(self.input.len()));
         }
     }
 
-    /// A batch has ended, after so many requests: their bytes go.
+    /// Removes the executed requests from the input buffer.
     pub(super) fn drop_taken(&mut self, requests: usize) {
         let was_full = self.input.len() == self.input.capacity();
         let wanted = room_for(self.taken, requests);
@@ -221,7 +220,7 @@ impl Connection {
     }
 }
 
-/// The room for a pipeline of requests like these, which took `len` bytes together.
+/// Returns the input buffer size for a pipeline whose `requests` took `len` bytes.
 fn room_for(len: usize, requests: usize) -> usize {
     len.checked_div(requests).unwrap_or(0).saturating_mul(REQUESTS_AT_ONCE).min(KEPT_LEN_MAX)
 }
@@ -232,7 +231,7 @@ impl Connection {
         self.server.stats.input_bytes.fetch_add(len, Ordering::Relaxed);
     }
 
-    /// The command at this place of the table took so long.
+    /// Records the execution time of the command at this table index.
     pub(super) fn count(&self, place: usize, elapsed: Duration) {
         let nanoseconds = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
         let stats = &self.server.stats;
@@ -254,10 +253,10 @@ impl Connection {
     }
 }
 
-/// Who holds no more than this is not sent away, whatever others hold.
+/// A client that holds at most this much is never evicted.
 const SMALL_LEN: u64 = 1 << 20;
 
-/// One client's part.
+/// One client's share of the memory held by slow clients.
 pub(super) struct HeldMemory {
     server: Arc<Server>,
     len: u64,
@@ -269,11 +268,12 @@ impl HeldMemory {
         Self { server: server.clone(), len: 0 }
     }
 
-    /// It is so many bytes now.
+    /// Sets the share to `len` bytes.
     ///
     /// # Errors
     ///
-    /// If all clients together hold more than `maxmemory-clients`, and this one no less than they do on the average: it is to go.
+    /// If the total exceeds `maxmemory-clients` and this client holds at least the average. The
+    /// caller must disconnect it.
     pub(super) fn set(&mut self, len: usize) -> io::Result<()> {
         let len = u64::try_from(len).unwrap_or(u64::MAX);
         let stats = &self.server.stats;
@@ -292,7 +292,7 @@ impl HeldMemory {
         tracing::warn!(
             held = len,
             total,
-            "a client that is slow to read was disconnected: all of them together hold more than maxmemory-clients"
+            "disconnected a slow client: slow clients hold more than maxmemory-clients"
         );
         Err(io::ErrorKind::OutOfMemory.into())
     }
@@ -309,9 +309,9 @@ impl Drop for HeldMemory {
 mod tests {
     use super::*;
 
-    /// Each SET of 16 KiB in a pipeline was a batch of its own, and waited for the disk alone.
+    /// With too small a buffer, each 16 KiB `SET` of a pipeline would wait for its own disk write.
     #[test]
-    fn long_requests_get_room_for_several_and_short_ones_no_more() {
+    fn input_buffer_grows_only_for_long_requests() {
         assert_eq!(room_for(4 * 4096, 4), 16 * 4096);
         assert_eq!(room_for(17_000, 1), KEPT_LEN_MAX);
         assert!(room_for(READ_LEN, 50) <= READ_LEN);

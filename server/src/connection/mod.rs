@@ -1,20 +1,18 @@
-//! One connection: requests in, replies out, in order.
+//! One client connection: executes its requests and sends the replies in order.
 //!
-//! The loop reads what is there, executes every complete request, and writes the replies in one go.
-//! Reads are answered at once, from a view taken for the batch. Consecutive writes are collected
-//! and proposed as one run, whose answers are waited for together: before anything else is
-//! executed, so that a client sees its own writes, and before the batch ends.
+//! The loop reads the available input, executes every complete request and sends the replies
+//! together. Reads use one view per pipeline. Consecutive writes are proposed as one batch. The
+//! batch completes before any other command runs, so a client always sees its own writes.
 //!
-//! Backpressure needs no queue: a session reads nothing more while its replies are not taken or
-//! its writes are not answered, and a run waits for room among the writes in flight before it is
-//! proposed; if there is none for long it is refused. A client that does not take its replies for long
-//! is disconnected.
+//! Backpressure needs no queue. A connection reads no more while its replies are unsent or its
+//! writes are pending. A batch waits for in-flight permits before it is proposed, and is refused if
+//! none become free in time. A client that stops reading is eventually disconnected.
 //!
-//! Replies that are there leave before the session waits for anything: a client that hears nothing gives up,
-//! and sends again what was done long ago.
+//! Finished replies are sent before the connection waits for anything. Otherwise a client could
+//! time out and repeat a write that has already succeeded.
 //!
-//! After a write was proposed it is answered, whatever happens: with its reply, or as unknown once
-//! the server's deadline has passed or the log has stopped. The connection is not closed instead.
+//! Every proposed write gets a reply: its result, or `UNKNOWN` after a timeout or a log failure.
+//! The connection is never closed instead.
 
 mod admission;
 pub mod auth;
@@ -51,73 +49,72 @@ use strandline_redis::error::Failure;
 use strandline_redis::resp::{Limits, Parsed, Parser, Protocol, Reply};
 use strandline_redis::state::reader::{Reader, Source};
 
-/// Replies are written out when there are so many bytes of them: with one reply more this is the
-/// bound of the output buffer.
+/// Replies are sent once they reach this size. The output buffer exceeds it by at most one reply.
 const OUTPUT_LEN_MAX: usize = 256 << 10;
-/// Buffers above this are given back when they are empty.
+/// Empty buffers above this capacity are freed.
 const KEPT_LEN_MAX: usize = 256 << 10;
-/// What takes so long makes the time be looked at again.
+/// The clock is read again after commands have run for this long.
 const CLOCK_REFRESH_INTERVAL: Duration = Duration::from_millis(1);
-/// How long a paused command sleeps before it looks again.
+/// The interval at which a paused command checks whether the pause has ended.
 const PAUSE_SLICE: Duration = Duration::from_millis(5);
 
 /// Whether a client wants replies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReplyMode {
-    /// All of them.
+    /// Send all replies.
     #[default]
     On,
-    /// None.
+    /// Send no replies.
     Off,
-    /// Not the next one.
+    /// Skip the next reply.
     SkipNext,
 }
 
-/// What a session remembers of its client.
+/// The settings that a client has chosen for its connection.
 #[derive(Debug, Default)]
 pub struct State {
-    /// Its database.
+    /// The selected database.
     pub database: usize,
-    /// The version of the protocol that it speaks.
+    /// The RESP version.
     pub protocol: Protocol,
-    /// Whether it has given the password.
+    /// Whether the client has authenticated.
     pub is_authenticated: bool,
-    /// Whether it wants replies.
+    /// Set by `CLIENT REPLY`.
     pub reply_mode: ReplyMode,
-    /// Whether it takes what is a little old: `READONLY`.
+    /// Whether `READONLY` has allowed bounded-stale reads.
     pub reads_stale: bool,
-    /// Whether it has begun a transaction, of which nothing is executed.
+    /// Whether the client is inside `MULTI`. None of those commands are executed.
     pub in_transaction: bool,
 }
 
-/// What a session command works on.
+/// The state available to a connection or administration command.
 pub struct Context<'a> {
-    /// What all share.
+    /// The state shared by all connections.
     pub server: &'a Server,
-    /// The client, as the server knows it.
+    /// The client's entry in the registry.
     pub client: &'a Client,
-    /// What the session remembers.
+    /// The connection's settings.
     pub state: &'a mut State,
 }
 
-/// What became of a request.
+/// The result of processing one request.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// It is answered, or collected.
+    /// It was answered or added to the write batch.
     Done,
-    /// It must be taken again after the run is answered.
+    /// It must be retried after the write batch completes.
     CommitFirst,
-    /// It is collected, and the run is to be proposed.
+    /// It was added to the write batch, which is now full.
     DoneThenCommit,
-    /// It must be taken again after a pause.
+    /// It must be retried after `CLIENT PAUSE` ends.
     Paused,
-    /// It must be taken again when it is known whether the state may be read.
+    /// It must be retried after the group has confirmed that reads are up to date.
     ConfirmFirst,
-    /// There is more to do, whose answer the client wants or not.
+    /// It needs a further action. `is_muted` suppresses that action's reply.
     Next { next: Next, is_muted: bool },
 }
 
-/// See the module's documentation.
+/// A client connection and its buffers.
 pub struct Connection {
     server: Arc<Server>,
     mailbox: Arc<Mailbox>,
@@ -126,34 +123,35 @@ pub struct Connection {
     stream: socket::Stream,
     state: State,
     parser: Parser,
-    /// What was received; requests before `taken` are done.
+    /// Received bytes. The requests before `taken` have been processed.
     input: Vec<u8>,
     taken: usize,
-    /// Whether more came while replies were sent.
+    /// Whether more input arrived while replies were being sent.
     has_more: bool,
-    /// Replies that are not sent yet.
+    /// Unsent replies.
     output: Vec<u8>,
     batch: ProposalBatch,
-    /// Where the last write stands that was answered.
+    /// The log position of the last acknowledged write.
     last_write: LogId,
-    /// The number of the last run.
+    /// The number of the last write batch.
     batch_number: u64,
-    /// In a cluster, whether reads may be answered, once that was asked; dropped with the view.
+    /// The result of the last read confirmation. It is cleared together with the view.
     readable: Option<std::result::Result<(), String>>,
-    /// Taken by the first read of a batch, dropped before a run or a wait and at the end of the batch: it keeps old data on the disk.
+    /// The view that reads use. It keeps old data on disk, so it is dropped before any write or
+    /// wait and at the end of the pipeline.
     view: Option<View>,
-    /// Where the databases were when it was taken.
+    /// The count of database moves when the view was taken.
     moves: u64,
-    /// The time, as it was looked at last in this batch,
+    /// The time at the last clock read.
     now_ms: u64,
-    /// and how long commands have taken since.
+    /// The execution time of commands since then.
     since_clock_read: Duration,
     randomness: Randomness,
     scratch: Vec<u8>,
 }
 
 impl Connection {
-    /// A session with a client that has just connected.
+    /// Creates the state for a new connection.
     pub fn new(
         server: Arc<Server>,
         mailbox: Arc<Mailbox>,
@@ -188,7 +186,7 @@ impl Connection {
         }
     }
 
-    /// Serves the client until either side ends it.
+    /// Serves the client until either side closes the connection.
     pub async fn run(mut self) {
         loop {
             if !std::mem::take(&mut self.has_more) {
@@ -215,7 +213,7 @@ impl Connection {
         }
     }
 
-    /// Executes every complete request that has been received; false to close the connection.
+    /// Executes every complete request received. Returns false if the connection must close.
     async fn execute_requests(&mut self) -> bool {
         self.now_ms = self.server.store.now_ms();
         self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
@@ -252,7 +250,8 @@ impl Connection {
                 }
                 Step::Paused => {
                     self.commit_batch().await;
-                    // What a client has given up must not be done behind what it has written since.
+                    // A client that has left may have written again elsewhere. Do not overwrite
+                    // that.
                     if self.send().await.is_err() || self.has_closed().await {
                         return false;
                     }
@@ -262,7 +261,7 @@ impl Connection {
                 }
                 Step::ConfirmFirst => {
                     self.send_what_fits();
-                    // What was read before the question may be old.
+                    // A view from before the confirmation may be stale.
                     self.view = None;
                     self.readable = Some(self.confirm_read().await);
                     self.now_ms = self.server.store.now_ms();
@@ -291,16 +290,16 @@ impl Connection {
         stays_open
     }
 
-    /// The next read sees the state of then, and in a cluster asks again whether it may: what this client has
-    /// written or waited for may not have come to this node yet.
+    /// Makes the next read take a new view and a new confirmation. This node may not yet have
+    /// applied the client's latest writes.
     fn forget_state(&mut self) {
         self.view = None;
         self.readable = None;
-        // Time has passed: what is written next begins now.
+        // Time has passed, so refresh the clock for the next command.
         self.now_ms = self.server.store.now_ms();
     }
 
-    /// Executes or collects the request that was just parsed.
+    /// Executes the request just parsed, or adds it to the write batch.
     fn step(&mut self) -> Step {
         if self.state.in_transaction
             && let Some(step) = self.refuse_transaction()
@@ -367,7 +366,7 @@ impl Connection {
         }
     }
 
-    /// Executes a read or a session command.
+    /// Executes a read, or a connection or administration command.
     fn execute(&mut self, place: usize) -> Step {
         let command = &table::COMMANDS[place];
         let args = self.parser.args(&self.input[self.taken..]);
@@ -386,7 +385,7 @@ impl Connection {
                 let mut reply = Reply::new(&mut self.output, state.protocol);
                 handler(&mut Context { server, client: &self.client, state }, args, &mut reply)
             }
-            Handler::Write { .. } => unreachable!("writes are batch"),
+            Handler::Write { .. } => unreachable!("writes go to the batch"),
         };
         let next = match done {
             Ok(next) => next,
@@ -402,7 +401,7 @@ impl Connection {
             }
         };
         let is_muted = self.state.reply_mode != ReplyMode::On;
-        // `CLIENT REPLY` itself is answered by what it has just chosen.
+        // The new mode already applies to the reply of `CLIENT REPLY` itself.
         match self.state.reply_mode {
             ReplyMode::On => {}
             ReplyMode::Off => self.output.truncate(before),
@@ -425,14 +424,15 @@ impl Connection {
         }
     }
 
-    /// Executes a read of one state: databases may move meanwhile, and what is found would be another one's.
+    /// Executes a read. It is repeated if databases moved meanwhile, because it may have read the
+    /// wrong one.
     fn read(&mut self, handler: ReadHandler, is_single: bool) -> std::result::Result<(), Failure> {
         let (store, before) = (&self.server.store, self.output.len());
         let args = self.parser.args(&self.input[self.taken..]);
         let directory = &store.redis().directory;
         loop {
             let moves = directory.moves();
-            // The value of a single key may be newer than the view: what follows must not be older.
+            // A single-key read may be newer than the view, and later reads must not go back.
             if std::mem::replace(&mut self.moves, moves) != moves || is_single {
                 self.view = None;
             }
@@ -456,13 +456,13 @@ impl Connection {
         }
     }
 
-    /// Answers the current request with an error.
+    /// Replies to the current request with an error.
     fn refuse(&mut self, text: &str) -> Step {
         self.server.stats.errors.fetch_add(1, Ordering::Relaxed);
         self.respond(|reply| reply.error(text))
     }
 
-    /// Answers the current request, if the client wants an answer.
+    /// Replies to the current request, unless the client has turned replies off.
     fn respond(&mut self, answer: impl FnOnce(&mut Reply<'_>)) -> Step {
         if self.state.reply_mode == ReplyMode::On {
             answer(&mut Reply::new(&mut self.output, self.state.protocol));

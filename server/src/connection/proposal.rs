@@ -1,4 +1,5 @@
-//! A session's writes: collected, proposed as one run, waited for.
+//! Collects a connection's consecutive writes, proposes them as one batch and waits for the
+//! replies.
 
 use std::sync::atomic::Ordering;
 
@@ -18,37 +19,37 @@ use strandline_redis::error::{DISK_FULL, THROTTLED};
 use strandline_redis::resp::Reply;
 use strandline_redis::state::entry;
 
-/// In so many parts a run is waited for, and in so many at the least if the thread was kept from looking: what was appended is
-/// submitted after some turns, and then applied.
+/// The timeout is split into this many waits, and at least [`WAIT_PARTS_MIN`] of them must pass. A
+/// busy thread thus gets enough turns to flush and apply the batch before it times out.
 const WAIT_PARTS: u32 = 16;
 const WAIT_PARTS_MIN: u32 = 6;
 
-/// A run is proposed when it has so many writes, or so many bytes.
+/// A batch is proposed when it reaches this many writes or [`BATCH_BYTES_MAX`] bytes.
 const BATCH_WRITES_MAX: usize = 1024;
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Or so many that answer a value, which may be of the largest size: its replies are held until the last write is
-/// answered, and a node that has forwarded it gets them in one frame.
+/// The most writes per batch that return a value. Each value may have the maximum size, and all
+/// replies are buffered together and may have to fit into one peer frame.
 const BATCH_VALUES_MAX: usize = 3;
 const _: () = assert!(BATCH_VALUES_MAX * PAYLOAD_LEN_MAX + BATCH_WRITES_MAX * 512 < BODY_LEN_MAX);
 
 /// The reply to a write whose outcome is unknown. Client libraries do not retry on this code.
 const UNKNOWN: &str = "UNKNOWN the outcome of this write is not known: read before writing again";
 
-/// Writes that are collected to be proposed together.
+/// Writes that will be proposed together.
 #[derive(Debug, Default)]
 pub(super) struct ProposalBatch {
-    /// Their entries, one after the other.
+    /// The concatenated log entries.
     pub(super) entries: Vec<u8>,
-    /// Where each ends.
+    /// The end offset of each entry.
     pub(super) ends: Vec<usize>,
-    /// How many of them answer a value.
+    /// The number of writes that return a value.
     values: usize,
-    /// Takes their replies.
+    /// A reusable buffer for the replies.
     pub(super) replies: Vec<u8>,
 }
 
 impl Connection {
-    /// Adds the current request to the writes that are proposed together.
+    /// Adds the current request to the batch.
     pub(super) fn collect(&mut self, opcode: u16, command: &Command) -> Step {
         let args = self.parser.args(&self.input[self.taken..]);
         let slot = command.key_positions(args).next().map_or(0, |place| slot_of(args.at(place)));
@@ -70,7 +71,7 @@ impl Connection {
         if is_full { Step::DoneThenCommit } else { Step::Done }
     }
 
-    /// Proposes what is collected, waits for it, and takes its replies.
+    /// Proposes the batch, waits for it and appends its replies to the output.
     pub(super) async fn commit_batch(&mut self) {
         if self.batch.ends.is_empty() {
             return;
@@ -85,7 +86,7 @@ impl Connection {
                 self.state.reply_mode = ReplyMode::On;
             }
         }
-        debug_assert!(count > 0, "an empty run is not proposed");
+        debug_assert!(count > 0, "an empty batch is never proposed");
         if self.output.is_empty() {
             std::mem::swap(&mut self.output, &mut replies);
         } else {
@@ -104,14 +105,14 @@ impl Connection {
         self.now_ms = self.server.store.now_ms();
     }
 
-    /// Proposes what is collected and returns the replies, one for each write.
+    /// Proposes the batch and returns one reply per write.
     async fn propose(&mut self) -> Vec<u8> {
         let count = self.batch.ends.len();
         let kibibytes = self.batch.entries.len().div_ceil(PERMIT_LEN);
-        // A single write may be larger than all the room there is: it waits for all of it.
+        // A write larger than the in-flight limit takes all permits.
         let room = self.server.permits();
         let cost = u32::try_from(kibibytes.min(room)).unwrap_or(u32::MAX);
-        // Half of the time is for room: a write that finds none is refused, and one that is late is unknown.
+        // Waiting for permits may use half the timeout. A write that gets none is safely refused.
         let (began, timeout) = (Instant::now(), self.server.write_timeout());
         if !self.acquire_permits(cost, began + timeout / 2).await {
             let replies = std::mem::take(&mut self.batch.replies);
@@ -120,7 +121,7 @@ impl Connection {
         if began.elapsed() >= CLOCK_REFRESH_INTERVAL {
             self.restamp();
         }
-        // Whoever has shut the gate has had all permits since: no write is appended behind its back.
+        // A role change sets this flag and then takes all permits, so no write can slip past it.
         if self.server.store.replication().admission_flags() & admission_flags::READ_ONLY != 0 {
             self.server.in_flight.add_permits(usize::try_from(cost).expect("u32 fits"));
             let replies = std::mem::take(&mut self.batch.replies);
@@ -170,24 +171,24 @@ impl Connection {
         }
     }
 
-    /// Waits for the run that was submitted; none if it does not come before `deadline`.
+    /// Waits for the submitted batch. Returns `None` if it misses `deadline`.
     async fn finished(&self, deadline: Instant) -> Option<Completion> {
         let part = deadline.saturating_duration_since(Instant::now()) / WAIT_PARTS;
         for waited in 1.. {
             if let Ok(run) = tokio::time::timeout(part, self.slot.finished()).await {
                 return Some(run);
             }
-            // However long another session has kept this thread busy, it counts as one part.
+            // A long stall caused by another connection counts as only one wait.
             if waited >= WAIT_PARTS_MIN && Instant::now() >= deadline {
                 break;
             }
-            // The thread that hears of the disk may be kept busy as well.
+            // The thread that polls the log may be busy too.
             self.server.store.group().drive();
         }
         None
     }
 
-    /// The writes that are collected happen now, not when their requests were read.
+    /// Sets the time in the batch's entries to now, after a wait.
     fn restamp(&mut self) {
         self.now_ms = self.server.store.now_ms();
         let mut start = 0;
@@ -197,19 +198,20 @@ impl Connection {
         }
     }
 
-    /// Takes room among the writes in flight; whether there was any before `deadline`. Writes whose outcome is unknown
-    /// keep theirs until it is known, on a disk that stands still for ever.
+    /// Takes in-flight permits. Returns false if they are not free before `deadline`. Timed-out
+    /// writes keep their permits until they complete, so a hung disk cannot cause unbounded
+    /// buffering.
     async fn acquire_permits(&self, cost: u32, deadline: Instant) -> bool {
         let in_flight = &self.server.in_flight;
         let permits = match in_flight.try_acquire_many(cost) {
             Ok(permits) => Ok(permits),
             Err(_) => match tokio::time::timeout_at(deadline, in_flight.acquire_many(cost)).await {
                 Ok(permits) if Instant::now() < deadline => permits,
-                // What has room too late would have no time left.
+                // Permits that arrive this late leave no time for the write.
                 _ => return false,
             },
         };
-        // The semaphore is never closed; were it so, going on would be right.
+        // The semaphore is never closed.
         if let Ok(permits) = permits {
             permits.forget();
         }

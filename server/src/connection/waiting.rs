@@ -1,5 +1,4 @@
-//! What a session waits for beside its own writes: that the state may be read, that replicas have
-//! caught up, that the disk has everything, that the cluster has done something.
+//! Waits other than for writes: read confirmation, replicas, the disk and cluster commands.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -14,25 +13,25 @@ use crate::replicaof::role_change;
 use strandline_node::{AdminCommand, Copies, LogId, Refusal};
 use strandline_redis::resp::Reply;
 
-/// The answer to a read that no majority has confirmed in time.
+/// The reply to a read that no majority confirmed in time.
 const UNCONFIRMED: &str =
     "CLUSTERDOWN no majority of the nodes answers in time: not read; try again";
 
-/// The answer to how many have a write, where who leads is not known or does not answer.
-const NO_LEADER: &str =
-    "CLUSTERDOWN no node that leads can be asked how many others have it: try again";
+/// The reply to `WAIT` when the leader is unknown or does not respond.
+const NO_LEADER: &str = "CLUSTERDOWN the leader cannot be reached to count replicas: try again";
 
-/// How long an operator's command to the cluster may take: a disk that hangs may hold up the replica's thread.
+/// The timeout of a cluster command. A hung disk can block the Raft thread.
 const COMMAND_MAX: Duration = Duration::from_secs(30);
 
-/// The answer if it takes longer.
-const COMMAND_TIMED_OUT: &str = "UNKNOWN this node's replica has not said in 30 s what became of that: see 'strandline cluster status', and look at this node's disk";
+/// The reply after that timeout.
+const COMMAND_TIMED_OUT: &str =
+    "UNKNOWN no result after 30 s: see 'strandline cluster status' and check this node's disk";
 
-/// How often to look whether replicas have caught up.
+/// The interval between checks of the replicas' progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Connection {
-    /// What a session command asked for beyond its reply.
+    /// Performs the action that a command asked for. Returns false if the connection must close.
     pub(super) async fn perform(&mut self, next: Next) -> bool {
         match next {
             Next::Continue => true,
@@ -92,7 +91,7 @@ impl Connection {
         }
     }
 
-    /// Waits until all that is applied now is on disk, whatever others write meanwhile, as long as for a write.
+    /// Waits, up to the write timeout, until everything applied so far is on disk.
     async fn wait_for_disk(&self) -> std::result::Result<(), String> {
         let store = &self.server.store;
         let wanted = store.db().applied();
@@ -110,7 +109,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether reads that arrived by now may be answered from this node's state: once for a batch.
+    /// Waits until this node's state is recent enough for all reads received so far.
     pub(super) async fn confirm_read(&self) -> std::result::Result<(), String> {
         let confirmed = self.server.store.group().confirm_read();
         match timeout(self.server.write_timeout(), confirmed).await {
@@ -141,9 +140,9 @@ impl Connection {
         })
     }
 
-    /// Waits until so many replicas, and the leader if `on_leader`, have what is applied now and what
-    /// this client has written, no longer than `timeout_ms` unless that is 0, and not for long if the client
-    /// has gone; returns who has. None if nobody who leads could be asked.
+    /// Waits until enough replicas, and the leader if `on_leader`, have this client's writes and
+    /// everything applied so far. A `timeout_ms` of 0 means no timeout. Returns `None` if no leader
+    /// could be asked.
     async fn wait_for_replicas(
         &self,
         wanted: usize,
@@ -151,7 +150,7 @@ impl Connection {
         timeout_ms: u64,
     ) -> Option<Copies> {
         let store = &self.server.store;
-        // Backups are sent what is on disk.
+        // Replicas are sent only durable entries.
         store.group().drive();
         let last_write = self.last_write.max(LogId { index: store.db().applied(), term: 0 });
         let mut deadline =
@@ -166,7 +165,7 @@ impl Connection {
                 return known;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-            // Who has closed his end is gone, or has nothing more to ask and takes this answer yet.
+            // A client that has closed its end may still read the reply, so wait a little longer.
             let last = Instant::now() + self.server.write_timeout();
             if deadline.is_none_or(|deadline| deadline > last) && self.has_closed().await {
                 deadline = Some(last);
@@ -174,7 +173,7 @@ impl Connection {
         }
     }
 
-    /// Whether the client has closed its end, be it behind requests that were not read yet.
+    /// Returns whether the client has closed its end, even if unread requests remain.
     pub(super) async fn has_closed(&self) -> bool {
         tokio::select! {
             biased;
@@ -185,7 +184,7 @@ impl Connection {
         }
     }
 
-    /// Who has everything up to `mark`; none if nobody can tell now.
+    /// Counts the copies of the log up to `last_write`. Returns `None` if that is not known now.
     async fn copies(&self, last_write: LogId) -> Option<Copies> {
         let store = &self.server.store;
         let mut copies = store.group().copies(last_write).await?;

@@ -1,15 +1,14 @@
-//! What is deleted in the background, by entries of its own: expired keys, and the keys of databases
-//! that were emptied.
+//! The background thread: active expiry, deletion of flushed databases, periodic syncs and log
+//! retention.
 //!
-//! One thread looks, several times a second, whether there is anything to delete, and proposes a slice if
-//! there is. The next look comes sooner then, but clients have their turn in between, and so has all else that
-//! the thread does. What a slice deletes is decided when it is applied (see [`crate::runtime::machine`]).
+//! Several times a second it looks for keys to delete and proposes an entry that deletes a bounded
+//! slice of them. The state machine decides which keys when it applies the entry. Clients and the
+//! thread's other duties get a turn between slices.
 //!
-//! A backup and a follower leave it to who leads, and a primary begins when a client has written since it was
-//! started (see [`Store::keep_house`](crate::runtime::store::Store::keep_house)).
+//! Only a leader or primary proposes deletions. A primary starts after the first client write (see
+//! [`Store::propose_housekeeping`](crate::runtime::store::Store::propose_housekeeping)).
 //!
-//! Left out: expiry by sampling. Keys are found in the order of their expiry, so that nothing that has
-//! expired stays for long, however many keys there are.
+//! Keys are found in expiry order rather than by sampling, so expired keys never linger.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,30 +22,30 @@ use crate::runtime::server::Server;
 use crate::runtime::watch::Watch;
 use strandline_node::clock;
 
-/// How often to look: expired keys are hidden at once, this is about their memory.
+/// The interval between checks. Expired keys are hidden at once; deleting them only frees space.
 const PERIOD: Duration = Duration::from_millis(100);
-/// How often expired keys are looked for from the beginning: a clock that was set back may have left
-/// some before the place where the last slice began.
+/// The interval between scans from the start of the expiry index. After the clock is set back, keys
+/// can expire before the current scan position.
 const FULL_PERIOD: Duration = Duration::from_secs(60);
-/// How often writes that were acknowledged from memory are made durable.
+/// The interval between syncs of writes that were acknowledged from memory.
 const SYNC_PERIOD: Duration = Duration::from_secs(1);
 
-/// What was written goes into tables when nothing has been written for so long, if it is as much: deleted data keeps its
-/// space until then, and the log its own.
+/// A large enough memtable is flushed after this long without writes. Until a flush, neither
+/// deleted data nor the log frees its space.
 const IDLE_FLUSH_AFTER: Duration = Duration::from_secs(60);
 const IDLE_FLUSH_BYTES_MIN: u64 = 1 << 20;
 
-/// What is in memory goes into tables also when the log has grown by so many bytes since the last flush: writes that come to
-/// nothing, such as `SET NX` of a key that is there, take room in the log only.
+/// The memtable is also flushed after this much log growth. Writes without effect, such as `SET NX`
+/// of an existing key, fill the log but not the memtable.
 const FLUSHED_WITHIN: u64 = 1 << 30;
 
-/// How much was written, since when and since what.
+/// Tracks write activity, to decide when to flush.
 struct Writes {
     applied: Index,
-    /// When that was seen first.
+    /// The time of the last observed change.
     since: Instant,
     flushed: Index,
-    /// Bytes that the log had written when that was seen first.
+    /// The log's written bytes at that time.
     log_bytes: u64,
 }
 
@@ -71,22 +70,22 @@ impl Writes {
     }
 }
 
-/// Tells in the server's log when there is no room for writes any more, and when there is again.
+/// Logs when the log runs out of space and when it recovers.
 fn log_space_change(space: Space, before: &mut Space) {
     if std::mem::replace(before, space) == space {
         return;
     }
     match space {
-        Space::Normal => tracing::info!("there is room for the log again: writes are taken"),
+        Space::Normal => tracing::info!("disk space is available again: accepting writes"),
         Space::Full => tracing::warn!(
-            "the disk is full: writes are refused once the log's spare files are used up, and reads go on; free space on it, \
-             and writes resume by themselves"
+            "the disk is full: writes will be refused once the preallocated log segments are used \
+             up; reads continue, and writes resume when you free space"
         ),
-        _ => tracing::warn!("the log takes no writes now: {space:?}"),
+        _ => tracing::warn!("the log is not accepting writes: {space:?}"),
     }
 }
 
-/// Keeps house until the server is asked to stop.
+/// Runs until shutdown is requested.
 pub fn run(server: &Arc<Server>) {
     let mut cleanup = Cleanup::default();
     let (mut is_log_short, mut watch) = (false, Watch::default());
@@ -101,7 +100,7 @@ pub fn run(server: &Arc<Server>) {
         std::thread::sleep(rest);
         server.refresh_admission();
         if let Err(error) = server.store.replication().settle() {
-            tracing::debug!(%error, "what this node goes by could not be written down again");
+            tracing::debug!(%error, "cannot save the replication state");
         }
         match server.store.group().status().cluster {
             Some(cluster) => watch.check(server, &cluster),
@@ -116,7 +115,7 @@ pub fn run(server: &Arc<Server>) {
             full = Instant::now();
             cleanup.expiry.rewind();
         }
-        // Whatever the level is now: what was acknowledged from memory before it changed waits as well.
+        // Check regardless of the durability setting, which may have changed since the write.
         if synced.elapsed() > SYNC_PERIOD && db.durable() < db.applied() {
             if db.durable() == asked {
                 server.store.group().report_timeout();
@@ -126,25 +125,24 @@ pub fn run(server: &Arc<Server>) {
         }
         let begun = Instant::now();
         rest = match cleanup.work(server) {
-            // Clients have the log and the processor for as long as the slice had them.
+            // Leave clients as much time as the slice took.
             Ok(true) => begun.elapsed().min(PERIOD),
             Ok(false) => PERIOD,
-            // A full disk or a stopped log: deletes will be possible later, or never again.
+            // The disk is full or the log has stopped. Try again later.
             Err(error) => {
-                tracing::debug!(%error, "housekeeping was put off");
+                tracing::debug!(%error, "housekeeping was postponed");
                 PERIOD
             }
         };
     }
 }
 
-/// While a backup is sent a copy, which takes the longer the more there is, and until it has what was written meanwhile, so
-/// many times as much log is kept: else the next copy would be in vain, too.
+/// During a full sync and the catch-up after it, the retention limit is multiplied by this factor.
+/// Otherwise a large store could need one full sync after another.
 const FULL_SYNC_RETENTION_FACTOR: u64 = 4;
 
-/// Keeps the part of the log that backups still need, within bounds: the disk must not fill because one is gone, which gets
-/// a copy of the whole state then, and on a full one nobody is kept from writing for its sake. `is_short` is whether they need
-/// more, which is told once.
+/// Retains the log that replicas need, up to a limit and only while the disk has space. A replica
+/// that falls further behind gets a full sync. `is_short` remembers that the warning was logged.
 fn retain_log(server: &Server, is_short: &mut bool) {
     let (replicas, db) = (server.store.replicas(), server.store.db());
     let Some(needed) = replicas.needed() else { return db.keep_from(None) };
@@ -161,33 +159,34 @@ fn retain_log(server: &Server, is_short: &mut bool) {
         tracing::warn!(
             %needed,
             lacks_room,
-            "a backup lags by more log than is kept, or than the disk has room for: it will get a copy; if that comes to nothing \
-             again and again, raise retention-bytes-max, or make room"
+            "a replica lags by more log than can be retained and will need a full sync; if this \
+             keeps happening, raise retention-bytes-max or free disk space"
         );
     }
     replicas.forget_absent();
-    // Those that are there may need less. For want of room only those are given up that are gone.
+    // Other replicas may need less. A full disk drops only disconnected replicas.
     db.keep_from(replicas.needed().filter(|left| !is_long || *left > needed));
 }
 
-/// Where the last slices began: nothing is left before.
+/// The progress of background deletion.
 #[derive(Default)]
 struct Cleanup {
     expiry: ActiveExpiry,
-    /// How many keys had been swept when that was counted last, and whether this node has it done.
+    /// The count of expired keys at the last check, and whether this node proposed the deletion.
     swept: u64,
     sweeps: bool,
 }
 
 impl Cleanup {
-    /// Deletes a slice of what has expired, and one of what is dead; false if there is neither.
+    /// Deletes one slice of expired keys and one of flushed keys. Returns false if there were none.
     fn work(&mut self, server: &Server) -> Result<bool> {
         let expires = server.live.active_expire.load(Ordering::Relaxed);
         let swept = expires && self.sweep(server)?;
         Ok(self.reclaim(server)? || swept)
     }
 
-    /// Deletes a slice of the expired keys; false if there are none, or it is not for this node to do so.
+    /// Deletes one slice of expired keys. Returns false if there were none or this node does not
+    /// lead.
     fn sweep(&mut self, server: &Server) -> Result<bool> {
         self.count(server);
         let store = &server.store;
@@ -198,7 +197,8 @@ impl Cleanup {
         Ok(self.sweeps)
     }
 
-    /// Counts what was swept since the last time, if it was for this node: in a cluster that may end after it was waited for.
+    /// Adds newly expired keys to the statistics if this node proposed their deletion. In a cluster
+    /// the entry may be applied after the wait for it has ended.
     fn count(&mut self, server: &Server) {
         let swept = server.store.redis().swept.load(Ordering::Relaxed);
         let new = swept - std::mem::replace(&mut self.swept, swept);
@@ -207,7 +207,7 @@ impl Cleanup {
         }
     }
 
-    /// Deletes a slice of what lies in dead spaces; false as for [`sweep`](Places::sweep).
+    /// Deletes one slice of the keys of flushed databases. Returns false like [`Self::sweep`].
     fn reclaim(&mut self, server: &Server) -> Result<bool> {
         let store = &server.store;
         let entry = self.expiry.next_reclaim(store.db(), store.redis(), clock::now_ms())?;
@@ -215,10 +215,10 @@ impl Cleanup {
     }
 }
 
-/// How many commands are called in a second.
+/// Measures commands per second.
 struct Rate {
     since: Instant,
-    /// Until then.
+    /// The total calls at the last measurement.
     calls: u64,
 }
 
@@ -251,10 +251,10 @@ mod tests {
     use strandline_redis::encoding::key;
     use strandline_redis::state::expiry::SLICE_KEYS_MAX;
 
-    /// A primary on a full disk took no writes any more, because of a log that was in tables and kept for a backup that was gone.
-    /// And when that one was given up, another that was catching up lost what it needed.
+    /// Log retained for a disconnected replica must not block writes on a full disk. Releasing it
+    /// must not affect a connected replica that is catching up.
     #[test]
-    fn on_a_full_disk_no_log_is_kept_for_who_is_gone() {
+    fn full_disk_releases_the_log_of_disconnected_replicas() {
         let disk = SimulatedDisk::new(2);
         let mut options = DbOptions::default();
         options.wal.segment_size = 256 << 10;
@@ -293,7 +293,7 @@ mod tests {
         server.store.close().unwrap();
     }
 
-    /// While there was something to delete nothing else was done: no gate was shut, no log trimmed, nothing synced.
+    /// A long deletion must not starve the thread's other duties.
     #[test]
     fn a_turn_deletes_one_slice() {
         let disk = SimulatedDisk::new(1);
@@ -301,7 +301,7 @@ mod tests {
         let mut batch = Batch::new();
         let count = 2 * SLICE_KEYS_MAX + 10;
         for number in 0..count {
-            // A space that belongs to no database.
+            // An epoch that belongs to no database.
             let mut data_key = key::epoch_prefix(u32::MAX);
             data_key.extend_from_slice(format!("hash, slot: {number:05}").as_bytes());
             batch.put(DATA, &data_key, &header(Kind::String, None)).unwrap();

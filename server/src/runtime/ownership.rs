@@ -1,5 +1,4 @@
-//! Whose a store's directory is: one that stands alone, or a cluster's node. Files beside the log say so, and each opens as what it
-//! is only.
+//! Prevents opening a standalone directory as a cluster node, and the reverse.
 
 use std::path::Path;
 
@@ -8,29 +7,30 @@ use strandline_wal::disk::Disk;
 
 use crate::replicaof::state_file::STATE_FILE;
 
-/// A replica's directory is never opened alone: what it would acknowledge, the others would not have.
+/// Refuses to open a cluster node's directory as standalone. The other nodes would never see its
+/// writes.
 ///
 /// # Errors
 ///
-/// If it is one, or that cannot be told.
+/// If the directory belongs to a cluster node or cannot be read.
 pub fn refuse_cluster_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
     let refused = |reason: String| Error::Malformed { what: "directory", offset: 0, reason };
     match strandline_replication::identity(disk, dir) {
         Ok(None) => Ok(()),
         Ok(Some((cluster, node))) => Err(refused(format!(
-            "it is of node {node} of cluster {cluster}: start it with --node-id, --cluster and --cluster-id, \
-             or the file of settings that has them"
+            "it belongs to node {node} of cluster {cluster}: start it with --node-id, --cluster \
+             and --cluster-id, or with its configuration file"
         ))),
         Err(error) => Err(refused(error.to_string())),
     }
 }
 
-/// A store that stood alone and holds something never becomes a cluster's node: the others would not have it. What is left of one
-/// that was only tried out goes once the directory is a node's.
+/// Refuses to open a standalone directory with data as a cluster node. The other nodes would not
+/// have that data. A standalone directory with an empty log is accepted.
 ///
 /// # Errors
 ///
-/// If it is one.
+/// If the directory holds a standalone store with data.
 pub fn refuse_standalone_directory(
     disk: &dyn Disk,
     dir: &Path,
@@ -43,13 +43,13 @@ pub fn refuse_standalone_directory(
     if is_node {
         return Ok(disk.remove(&path).map_err(Error::from)?);
     }
-    // Who has only tried it out has nothing to lose.
+    // An empty log holds nothing to lose.
     if strandline_wal::verify(disk, &log_dir(dir)).is_ok_and(|log| log.last.0 == 0) {
         return Ok(());
     }
     let reason = format!(
-        "{} says that this store stood alone: start it without --cluster and --node-id; a cluster begins with empty \
-         directories, and its data is copied there by clients",
+        "{} marks this store as standalone: start it without --cluster and --node-id; to move it \
+         to a cluster, start the cluster with empty directories and copy the data with a client",
         path.display()
     );
     Err(strandline_replication::Error::Identity { reason })
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_that_stood_alone_is_told_how_to_start() {
+    fn standalone_directory_error_says_how_to_start() {
         let (disk, dir) = (SimulatedDisk::new(1), Path::new("/node"));
         let options = Options { segment_size: 1 << 20, ..Options::default() };
         let (wal, _) = Wal::open(disk.clone(), &log_dir(dir), options).unwrap();

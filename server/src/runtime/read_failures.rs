@@ -1,8 +1,7 @@
-//! What could not be read for a client, told in the server's own log.
+//! Reports failed reads in the server's log, so that the operator learns of them.
 //!
-//! The client gets the error; who can repair it reads the log. One corrupt table is met by any number of reads, so each
-//! file is told of once, and of a store that is corrupt all over no more than sixteen.
-//! In a cluster the replica tells, and replaces its state.
+//! Many reads can hit the same corrupt file, so each file is reported once. In a cluster the Raft
+//! replica reports the error instead and replaces its state.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,24 +11,24 @@ use strandline_engine::Error;
 
 use crate::cli::shell::quoted;
 
-/// Of how many files the log tells: enough to see that it is not one alone. `strandline verify` lists them all.
+/// The most files reported. `strandline verify` lists all corrupt files.
 const FILES_MAX: usize = 16;
 
-/// See the module's documentation.
+/// Remembers which read failures have been logged.
 #[derive(Debug, Default)]
 pub struct ReadFailures {
-    /// The files that were told of; an error that names none counts as one without a name.
+    /// The reported files. Errors without a file share the empty path.
     reported: Mutex<BTreeSet<PathBuf>>,
 }
 
 impl ReadFailures {
-    /// Tells of an error that a client has met in the store in `dir`, if it is the first one of its file.
+    /// Logs a read error of the store in `dir`, if it is the first one for its file.
     pub fn report(&self, error: &Error, dir: &Path) {
         if self.is_new(error) {
             tracing::error!(
-                "a client was refused what cannot be read: {error}; copy out what can still be read, for the store \
-                 may not open again; then stop the server: `strandline repair {}` says what is corrupt, and whether it \
-                 comes back without a backup",
+                "a read failed: {error}; copy out the readable data first, because the store may \
+                 not open again; then stop the server and run `strandline repair {}` to see what \
+                 is corrupt and whether it can be repaired",
                 quoted(dir)
             );
         }
@@ -53,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_file_is_told_of_once_and_not_all_of_many() {
+    fn each_file_is_reported_once_up_to_the_limit() {
         let failures = ReadFailures::default();
         let of = |number: usize| {
             Error::Wal(strandline_wal::Error::Corruption {

@@ -1,4 +1,4 @@
-//! What all sessions share: the store, the settings in force, the clients, the counters.
+//! The state shared by all connections: the store, settings, clients and counters.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -20,15 +20,15 @@ use crate::runtime::stats::Stats;
 use crate::runtime::store::Store;
 use strandline_node::clock::{self, Randomness};
 
-/// What one permit of [`Server::in_flight`] stands for, in bytes.
+/// The bytes that one permit of [`Server::in_flight`] represents.
 pub const PERMIT_LEN: usize = 1024;
 
-/// Settings that sessions look at for every command: kept apart from the text.
+/// Atomic copies of the settings that are read on hot paths.
 #[derive(Debug, Default)]
 pub struct Live {
     /// `maxclients`
     pub clients_max: AtomicUsize,
-    /// Bytes of log kept for backups that lag.
+    /// The most log bytes retained for lagging replicas.
     pub retention_bytes_max: AtomicU64,
     /// `timeout`, in seconds.
     pub timeout_s: AtomicU64,
@@ -50,7 +50,7 @@ pub struct Live {
     pub replica_lag_s: AtomicU64,
     /// `replica-serve-stale-data`
     pub serves_stale: AtomicBool,
-    /// `maxmemory-clients`, in bytes; 0: no bound.
+    /// `maxmemory-clients`, in bytes, or 0 for no limit.
     pub held_bytes_max: AtomicU64,
     /// `stale-read-max-ms`, in microseconds.
     pub stale_read_max_us: AtomicU64,
@@ -59,47 +59,47 @@ pub struct Live {
 /// `CLIENT PAUSE`.
 #[derive(Debug, Default)]
 pub struct Pause {
-    /// Until when, in milliseconds of a clock that is never set.
+    /// The end of the pause, in milliseconds of a monotonic clock.
     pub until_ms: AtomicU64,
-    /// Whether reads are held up as well.
+    /// Whether reads are paused too.
     pub all: AtomicBool,
 }
 
-/// See the module's documentation.
+/// The state shared by all threads of a server.
 #[derive(Debug)]
 pub struct Server {
-    /// Where the data is.
+    /// The data.
     pub store: Store,
-    /// The settings in force.
+    /// The current settings.
     config: RwLock<Config>,
-    /// Those of them that are looked at often.
+    /// The frequently read settings.
     pub live: Live,
     /// What clients must know.
     pub password: RwLock<Password>,
-    /// Who is connected.
+    /// The connected clients.
     pub clients: Clients,
-    /// What has happened.
+    /// Counters for `INFO`.
     pub stats: Stats,
-    /// What could not be read, and was told.
+    /// The read failures logged so far.
     read_failures: ReadFailures,
-    /// Whether commands are held up.
+    /// The state of `CLIENT PAUSE`.
     pub pause: Pause,
-    /// Room for writes on their way through the log, in units of [`PERMIT_LEN`].
+    /// Limits the bytes of uncompleted writes, in units of [`PERMIT_LEN`].
     pub in_flight: Arc<Semaphore>,
-    /// How many permits there are in all.
+    /// The total number of permits.
     permits: usize,
-    /// Asks everything to stop.
+    /// Signals all threads to stop.
     pub shutdown: Shutdown,
     /// When the server started.
     pub started: Instant,
-    /// Names this run of the server: 40 hexadecimal digits.
+    /// A random id of this process: 40 hexadecimal digits.
     pub run_id: String,
-    /// Where it listens.
+    /// The listening addresses.
     addresses: Mutex<Vec<SocketAddr>>,
 }
 
 impl Server {
-    /// Puts the parts together.
+    /// Creates the shared state around an open store.
     pub fn new(store: Store, config: Config) -> Self {
         let mut randomness = Randomness::new();
         let digits: String = (0..3).map(|_| format!("{:016x}", randomness.draw())).collect();
@@ -125,16 +125,16 @@ impl Server {
         server
     }
 
-    /// The settings in force.
+    /// Returns the current settings.
     pub fn config(&self) -> RwLockReadGuard<'_, Config> {
         self.config.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `CONFIG SET`: all of the changes or none.
+    /// Applies all changes of a `CONFIG SET`, or none.
     ///
     /// # Errors
     ///
-    /// The first change that is refused.
+    /// The error of the first invalid change.
     pub fn change_config(&self, changes: &[(String, String)]) -> Result<(), ConfigError> {
         let mut current = self.config.write().unwrap_or_else(PoisonError::into_inner);
         let changed = current.with_changes(changes)?;
@@ -146,14 +146,14 @@ impl Server {
             let reason = "other machines can connect: to allow that, set protected-mode no first";
             return Err(changed.invalid("requirepass", reason));
         }
-        // A backup goes by what it has written down: what cannot be, it would never use.
+        // A replica uses the saved password, so the change fails if it cannot be saved.
         if changes.iter().any(|(name, _)| name.eq_ignore_ascii_case("masterauth"))
             && let Err(error) = self.store.replication().set_password(changed.get("masterauth"))
         {
             return Err(ConfigError::Invalid {
                 name: "masterauth",
                 value: String::new(),
-                expected: format!("it cannot be kept: {error}; nothing has changed"),
+                expected: format!("it cannot be saved: {error}; nothing has changed"),
                 origin: Origin::Command,
             });
         }
@@ -164,8 +164,8 @@ impl Server {
         Ok(())
     }
 
-    /// Refuses, or does not, what depends on how near the other nodes are. Asked for whenever that may
-    /// have changed, and several times a second.
+    /// Recomputes which commands are refused because of the replication state. It is called after
+    /// each change of that state and several times a second.
     pub fn refresh_admission(&self) {
         if !self.store.is_standalone() {
             return;
@@ -182,14 +182,14 @@ impl Server {
             && lag_s > 0
             && replicas.responsive(Duration::from_secs(lag_s)) < wanted;
         replication.set(admission_flags::NO_REPLICAS, is_alone);
-        // A primary that hands over is shut, too, and serves what is its own.
+        // A primary is also read-only during a failover, but its data is not stale.
         let is_stale = replication.follows().is_some()
             && !self.live.serves_stale.load(Ordering::Relaxed)
             && !matches!(replication.link(), LinkState::Up { .. });
         replication.set(admission_flags::STALE, is_stale);
     }
 
-    /// Copies the settings that are looked at often.
+    /// Copies the frequently read settings into [`Live`].
     fn take_effect(&self, config: &Config) {
         super::logging::set_level(config);
         let live = &self.live;
@@ -227,7 +227,7 @@ impl Server {
         self.password.read().unwrap_or_else(PoisonError::into_inner).is_needed()
     }
 
-    /// The answer to a client who has met this error of the store; the log tells of it as well.
+    /// Logs a read error and returns the error reply for it.
     pub fn read_failed(&self, error: &strandline_engine::Error) -> String {
         if self.store.is_standalone() {
             self.read_failures.report(error, self.store.location().1);
@@ -235,22 +235,22 @@ impl Server {
         format!("ERR the store cannot be read: {error}")
     }
 
-    /// How many permits there are in all.
+    /// Returns the total number of in-flight permits.
     pub fn permits(&self) -> usize {
         self.permits
     }
 
-    /// How long a write may take before its outcome is called unknown.
+    /// Returns the time after which a write's outcome is reported as unknown.
     pub fn write_timeout(&self) -> Duration {
         Duration::from_millis(self.live.write_timeout_ms.load(Ordering::Relaxed))
     }
 
-    /// How long a client may not read before it is disconnected.
+    /// Returns the time after which a client that does not read is disconnected.
     pub fn stall_timeout(&self) -> Duration {
         Duration::from_millis(self.live.stall_timeout_ms.load(Ordering::Relaxed))
     }
 
-    /// Whether commands (`is_write`: writes) are held up now.
+    /// Returns whether `CLIENT PAUSE` currently holds back this kind of command.
     pub fn is_paused(&self, is_write: bool) -> bool {
         let until_ms = self.pause.until_ms.load(Ordering::Relaxed);
         until_ms != 0
@@ -258,12 +258,12 @@ impl Server {
             && clock::steady_us() / 1000 < until_ms
     }
 
-    /// Remembers where the server listens.
+    /// Records the listening addresses.
     pub fn set_addresses(&self, addresses: Vec<SocketAddr>) {
         *self.addresses.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
     }
 
-    /// Where the server listens.
+    /// Returns the listening addresses.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -279,9 +279,9 @@ mod tests {
     use super::*;
     use crate::replicaof::state_file::Target;
 
-    /// The answer was OK, and the backup went on with the old password.
+    /// Otherwise the client would get `OK` while the replica kept using the old password.
     #[test]
-    fn a_password_that_cannot_be_kept_is_refused() {
+    fn masterauth_is_refused_if_it_cannot_be_saved() {
         let disk = SimulatedDisk::new(1);
         let store = Store::open_on(disk.clone(), Path::new("/node"), DbOptions::default()).unwrap();
         let server = Server::new(store, Config::default());

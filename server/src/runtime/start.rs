@@ -1,7 +1,7 @@
-//! Starting a node: the parts, in the order in which each needs those before it.
+//! Starts and stops a server.
 //!
-//! Settings are checked and ports are bound before the store is opened, so that the usual mistakes
-//! are told at once; connections are accepted when everything stands.
+//! Settings are checked and ports are bound before the store is opened, so that common mistakes are
+//! reported at once. Connections are accepted last.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -92,13 +92,13 @@ pub type Result<T> = std::result::Result<T, Error>;
 #[derive(Debug)]
 pub struct Node {
     server: Arc<Server>,
-    /// Those that serve clients: they end when the server is asked to stop.
+    /// The threads that serve clients. They exit at shutdown.
     serving: Vec<JoinHandle<std::io::Result<()>>>,
-    /// Keeps house; ends when the server is asked to stop.
+    /// The housekeeping thread. It exits at shutdown.
     housekeeping: Option<JoinHandle<()>>,
-    /// Follows a primary, when told to; ends when the store's standing does.
+    /// The thread that follows a primary after `REPLICAOF`.
     follower: Option<JoinHandle<()>>,
-    /// The sockets that it listens on, kept for who opens it again.
+    /// The listening sockets, kept for a restart.
     listeners: Vec<Listener>,
 }
 
@@ -106,12 +106,12 @@ pub struct Node {
 ///
 /// # Errors
 ///
-/// If a setting cannot work, an address is taken, or the store cannot be opened.
+/// If a setting is invalid, an address is in use, or the store cannot be opened.
 pub fn start(config: Config) -> Result<Node> {
     start_on(config, Vec::new())
 }
 
-/// Starts a node on sockets that listen already; on those of the settings if there are none.
+/// Starts a node on existing listeners, or binds new ones if the list is empty.
 fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     config.validate()?;
     let sync_method = parse_sync_method(config.get("wal-sync-method"));
@@ -126,11 +126,11 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     start_listening(config, listeners, |dir| Ok(Store::open_node(node, dir, options)?))
 }
 
-/// Sees whether a node could start with these settings, as far as that can be told without starting it.
+/// Checks the settings as far as is possible without starting a node.
 ///
 /// # Errors
 ///
-/// Why it could not.
+/// The first problem found.
 pub fn check(config: &Config) -> Result<()> {
     listener::check(config)?;
     node_options(config)?.map_or(Ok(()), |node| Ok(node.validate()?))
@@ -202,7 +202,7 @@ fn group_options(config: &Config, db: DbOptions) -> GroupOptions {
     }
 }
 
-/// Starts a node whose store is opened by `open`: for tests on simulated disks.
+/// Starts a node whose store is opened by `open`. Tests use it with simulated disks.
 ///
 /// # Errors
 ///
@@ -244,7 +244,7 @@ fn start_listening(
         .and_then(|()| node.spawn(listeners, threads).map_err(Error::System));
     if let Err(error) = spawned {
         node.server.shutdown.ask();
-        // The first error is the one to tell.
+        // Report the first error.
         let _ = node.finish();
         return Err(error);
     }
@@ -287,18 +287,18 @@ impl Node {
         Ok(())
     }
 
-    /// What all sessions share.
+    /// Returns the shared server state.
     pub fn server(&self) -> &Arc<Server> {
         &self.server
     }
 
-    /// Where it listens.
+    /// Returns the listening addresses.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.server.addresses()
     }
 
-    /// Stops the node and opens it again, on the same sockets and with the settings in force: who connects
-    /// meanwhile waits.
+    /// Stops the node and reopens it with the same sockets and the current settings. New
+    /// connections wait meanwhile.
     ///
     /// # Errors
     ///
@@ -308,7 +308,7 @@ impl Node {
         let config = self.server.config().clone();
         let has_stopped =
             self.server.store.group().status().cluster.is_some_and(|cluster| cluster.has_stopped);
-        // What has stopped a replica may not last: that is found out by opening it.
+        // The error that stopped the replica may be temporary, so try to reopen anyway.
         self.finish().or_else(|error| if has_stopped { Ok(()) } else { Err(error) })?;
         start_on(config, listeners)
     }

@@ -10,11 +10,11 @@ use strandline_redis::state::reader::Lookups;
 /// Counters of one command.
 #[derive(Debug, Default)]
 pub struct CommandStats {
-    /// How often it was called.
+    /// The number of calls.
     pub calls: AtomicU64,
-    /// How long that took, in nanoseconds, without waiting for the disk.
+    /// The total execution time, excluding waits for the disk.
     pub nanoseconds: AtomicU64,
-    /// How often it was refused before it was executed.
+    /// The number of calls refused before execution.
     pub rejected: AtomicU64,
 }
 
@@ -29,13 +29,13 @@ pub struct Stats {
     pub evicted_clients: AtomicU64,
     /// Commands called within the last second.
     pub calls_per_second: AtomicU64,
-    /// Bytes that slow clients hold now,
+    /// Bytes currently held for slow clients.
     pub held_bytes: AtomicU64,
-    /// and how many they are.
+    /// The number of those clients.
     pub holders: AtomicU64,
-    /// Reads of a key that was there.
+    /// Lookups that found their key.
     pub hits: AtomicU64,
-    /// Reads of a key that was not.
+    /// Lookups that did not find their key.
     pub misses: AtomicU64,
     /// Bytes read from clients.
     pub input_bytes: AtomicU64,
@@ -47,9 +47,9 @@ pub struct Stats {
     pub errors: AtomicU64,
     /// Writes whose outcome was not known in time.
     pub unknown_outcomes: AtomicU64,
-    /// By place in the table.
+    /// Counters per command, in command table order.
     pub commands: Vec<CommandStats>,
-    /// The slowest commands.
+    /// The slow log.
     pub slow: Mutex<SlowLog>,
 }
 
@@ -99,12 +99,12 @@ impl Stats {
         }
     }
 
-    /// How many commands were called.
+    /// Returns the total number of commands called.
     pub fn calls(&self) -> u64 {
         self.commands.iter().map(|stats| stats.calls.load(Ordering::Relaxed)).sum()
     }
 
-    /// Takes what a command has looked up.
+    /// Adds a command's hits and misses.
     pub fn count_lookups(&self, lookups: Lookups) {
         for (counter, count) in [(&self.hits, lookups.hits), (&self.misses, lookups.misses)] {
             if count > 0 {
@@ -113,7 +113,7 @@ impl Stats {
         }
     }
 
-    /// The log of slow commands.
+    /// Locks the slow log.
     pub fn slow(&self) -> MutexGuard<'_, SlowLog> {
         self.slow.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -122,13 +122,13 @@ impl Stats {
 /// One slow command.
 #[derive(Clone, Debug)]
 pub struct SlowCommand {
-    /// Counted from 0 and never used again.
+    /// A unique id, starting at 0.
     pub id: u64,
-    /// When, in seconds since 1970.
+    /// The time of execution, in Unix seconds.
     pub time_s: u64,
-    /// How long it took, in microseconds.
+    /// The execution time.
     pub microseconds: u64,
-    /// Its arguments, shortened.
+    /// The truncated arguments.
     pub arguments: Vec<Vec<u8>>,
     /// The client's address.
     pub address: String,
@@ -143,12 +143,12 @@ pub struct SlowLog {
     next_id: u64,
 }
 
-/// How many arguments of a slow command are kept, and how many bytes of each: Redis' numbers.
+/// The limits on a slow command's arguments are the same as in Redis.
 const SLOW_ARGUMENTS_MAX: usize = 32;
 const SLOW_ARGUMENT_LEN_MAX: usize = 128;
 
 impl SlowLog {
-    /// Adds a command and forgets the oldest beyond `len_max`.
+    /// Adds a command and drops the oldest ones beyond `len_max`.
     pub fn push(&mut self, mut command: SlowCommand, len_max: usize) {
         command.id = self.next_id;
         self.next_id += 1;
@@ -156,17 +156,17 @@ impl SlowLog {
         self.entries.truncate(len_max);
     }
 
-    /// The newest first.
+    /// Iterates over the entries, newest first.
     pub fn entries(&self) -> impl ExactSizeIterator<Item = &SlowCommand> {
         self.entries.iter()
     }
 
-    /// Forgets all.
+    /// Removes all entries.
     pub fn clear(&mut self) {
         self.entries.clear();
     }
 
-    /// Arguments as they are kept. What comes with a command that takes a password is left out.
+    /// Prepares arguments for the slow log: truncates them and redacts passwords.
     pub fn keep<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
         let all: Vec<&[u8]> = arguments.collect();
         let is = |at: usize, name: &str| {
@@ -185,7 +185,7 @@ impl SlowLog {
         Self::shorten(kept.into_iter())
     }
 
-    /// The first arguments, and the beginning of each.
+    /// Truncates the argument list and each argument.
     pub fn shorten<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
         let count = arguments.len();
         let kept = if count > SLOW_ARGUMENTS_MAX { SLOW_ARGUMENTS_MAX - 1 } else { count };

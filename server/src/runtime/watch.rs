@@ -1,4 +1,4 @@
-//! What a node of a cluster looks at from outside of its replica's thread, now and then.
+//! Periodic health checks of a cluster node, run outside the Raft thread.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -8,21 +8,21 @@ use strandline_replication::{MemberRole, PeerStatus};
 use crate::runtime::server::Server;
 use strandline_node::ClusterStatus;
 
-/// So long after an error has stopped its replica a node opens again: not at once, for the reason may last.
+/// The delay before a node reopens after an error has stopped its replica.
 const REOPENED_AFTER: Duration = Duration::from_secs(5);
 
-/// What was seen before.
+/// The state that is kept between checks.
 #[derive(Debug, Default)]
 pub struct Watch {
-    /// Since when the replica has stopped.
+    /// The time when the replica was first seen stopped.
     stopped: Option<Instant>,
-    /// Whether a node lacks more than a witness keeps.
+    /// Whether a node lags by more log than a witness retains.
     is_short: bool,
 }
 
 impl Watch {
-    /// Has the node opened again if its replica has stopped: if that fails, it ends. Says once when a witness cannot keep
-    /// what a node lacks.
+    /// Requests a restart if the replica has stopped, and warns once about a node that lags by more
+    /// log than a witness retains.
     pub fn check(&mut self, server: &Server, cluster: &ClusterStatus) {
         if cluster.has_stopped
             && self.stopped.get_or_insert_with(Instant::now).elapsed() > REOPENED_AFTER
@@ -34,15 +34,15 @@ impl Watch {
         if let Some(peer) = lagging.filter(|_| !self.is_short) {
             tracing::warn!(
                 node = %peer.id,
-                "this node lacks more of the log than a witness keeps (retention-bytes-max): until it has caught up, the \
-                 oldest of that is on the leader's disk alone"
+                "this node lags by more log than a witness retains (retention-bytes-max): until \
+                 it catches up, the oldest of those entries are only on the leader's disk"
             );
         }
         self.is_short = lagging.is_some();
     }
 }
 
-/// A node that lacks more than so many bytes, if there is a witness to keep them.
+/// Returns a node that lags by more than `kept_max` bytes, if the cluster has a witness.
 fn lagging(peers: &[PeerStatus], kept_max: u64) -> Option<&PeerStatus> {
     let has_witness = peers.iter().any(|peer| peer.role == MemberRole::Witness);
     let lags = |peer: &&PeerStatus| peer.role == MemberRole::Voter && peer.lag_bytes > kept_max;
