@@ -44,10 +44,11 @@ fn open_log(dir: &Path, sync_method: Option<SyncMethod>) -> Result<Box<dyn Store
     let disk = RealDisk::open(dir, sync_method).map_err(Error::store(NAME, "open the disk"))?;
     let sync_method = disk.profile().sync_method;
     // Keep the segments at the size that a busy WAL reaches. Otherwise they would shrink while the
-// other stores have their turn.
-let options = Options { segment_size_min: Options::default().segment_size, ..Options::default() };
-let (wal, _) = Wal::open(Arc::new(disk), dir, options)
-        .map_err(Error::store(NAME, "open the log"))?;
+    // other stores have their turn.
+    let options =
+        Options { segment_size_min: Options::default().segment_size, ..Options::default() };
+    let (wal, _) =
+        Wal::open(Arc::new(disk), dir, options).map_err(Error::store(NAME, "open the log"))?;
     let log = Log { wal, sync_method, trimmed: AtomicU64::new(0) };
     // Measure the steady state, in which segments are recycled instead of preallocated.
     let block = vec![1; WARM_UP_RECORD_LEN];

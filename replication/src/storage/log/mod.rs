@@ -436,6 +436,7 @@ mod tests {
         let mut options =
             DbOptions { commit: Commit::External, background: false, ..DbOptions::default() };
         options.wal.segment_size = 4 << 20;
+        options.wal.segment_size_min = 4 << 20;
         let disk = SimulatedDisk::new(1);
         let db = Db::open_with(disk, Path::new("/store"), options.clone(), Box::new(NoCommands))
             .unwrap();

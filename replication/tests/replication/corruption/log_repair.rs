@@ -333,6 +333,7 @@ fn cluster_with_large_log(seed: u64) -> (Cluster, [u64; 3]) {
         let mut options = options(id, &voters(&[1, 2, 3]), seed);
         options.db.engine.memtable_size = 64 << 20;
         options.db.wal.segment_size = 1 << 20;
+        options.db.wal.segment_size_min = 1 << 20;
         options.db.wal.group_size_max = 256 << 10;
         options.db.wal.pending_size_max = 512 << 10;
         let (message_len_max, uncommitted_len_max) = (256 << 10, 64 << 20);

@@ -44,6 +44,7 @@ fn options(id: u64) -> Options {
         ..Options::default()
     };
     options.db.wal.segment_size = 1 << 20;
+    options.db.wal.segment_size_min = 1 << 20;
     options.db.engine.memtable_size = 256 << 10;
     options
 }

@@ -20,6 +20,7 @@ fn run(arguments: &[&str], dir: &Path) -> (Option<i32>, String) {
 fn open(dir: &Path) -> Db {
     let mut options = DbOptions { background: false, ..DbOptions::default() };
     options.wal.segment_size = 4 << 20;
+    options.wal.segment_size_min = 4 << 20;
     Db::open(dir, options).unwrap()
 }
 
