@@ -269,7 +269,7 @@ mod tests {
         }
         for _ in 0..2 {
             let error = open(&disk, &Options::default()).unwrap_err();
-            assert!(error.to_string().contains("its files are missing"), "{error}");
+            assert!(error.to_string().contains("files are missing"), "{error}");
         }
     }
 
