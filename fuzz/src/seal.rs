@@ -128,8 +128,8 @@ pub(crate) fn table(file: &mut [u8]) {
         let entry = index.0.saturating_add(number * INDEX_ENTRY_LEN);
         section(file, id, (u64_at(file, entry), u32_at(file, entry.saturating_add(24))));
     }
-    // A value file has no filter.
-    for extent in [index, filter, properties].into_iter().filter(|extent| *extent != (0, 0)) {
+    // A missing filter, as in a value file, has length 0 and no trailer.
+    for extent in [index, filter, properties].into_iter().filter(|(_, len)| *len > 0) {
         section(file, id, extent);
     }
     let footer = &mut file[footer..];

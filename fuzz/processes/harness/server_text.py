@@ -8,7 +8,7 @@ _COLOR = rb"(?:\x1b\[[0-9;]*m)*"
 # Log messages. The group of ELECTED is the term.
 ELECTED = re.compile(rb"new role.*role%s=%sLeader.*term%s=%s(\d+)" % ((_COLOR,) * 4))
 DISK_FULL = b"its disk is full"
-LOW_MEMORY = b"little memory"
+LOW_MEMORY = b"low on memory"
 
 # Fields of INFO replication.
 COMMITTED = "committed"
