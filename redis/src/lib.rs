@@ -5,8 +5,10 @@
 //! - [`commands`] has the command table and one handler for each command.
 //! - [`types`] builds hashes, lists, sets and sorted sets from rows.
 //! - [`state`] is the state machine, with the interfaces through which handlers read and write.
+//! - [`acl`] defines users and checks their permissions.
 //! - [`encoding`] defines the stored formats.
 
+pub mod acl;
 pub mod commands;
 pub mod encoding;
 pub mod error;

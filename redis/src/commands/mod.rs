@@ -14,7 +14,7 @@ pub mod table;
 
 mod collections;
 mod keys;
-mod numbered;
+pub(crate) mod numbered;
 mod parse;
 mod server;
 mod string;

@@ -31,6 +31,17 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "strandline" -3 WRITE NUMBERED_KEYS "generic" checked(56, check, apply);
 };
 
+/// Returns the command that a valid `STRANDLINE SESSION DO` encloses, with its arguments.
+pub(crate) fn inner_command<'a>(
+    outer: &Command,
+    args: Args<'a>,
+) -> Option<(&'static Command, Args<'a>)> {
+    match (outer.name == "strandline").then(|| parse(args)) {
+        Some(Ok(Subcommand::Do { command, args, .. })) => Some((command, args)),
+        _ => None,
+    }
+}
+
 /// The keys of the enclosed command.
 const NUMBERED_KEYS: Keys = Keys::range(0, 0, 0).and(|args| match parse(args) {
     Ok(Subcommand::Do { command, args, .. }) => {

@@ -9,6 +9,7 @@ use strandline_replication::group::{Machine, ReplyBuffer};
 use super::apply::{Apply, Effects, KEYSPACES, State};
 use super::cache::Cache;
 use super::{entry, expiry};
+use crate::acl::{self, SharedUsers, UserTable};
 use crate::commands::{Handler, table};
 use crate::encoding::databases::{self, DATABASE_COUNT, Databases, Directory};
 use crate::error::{Failure, malformed};
@@ -23,6 +24,8 @@ pub struct Shared {
     pub cache: Cache,
     /// The number of keys that active expiry has deleted since the restart.
     pub swept: AtomicU64,
+    /// The users created with `ACL SETUSER`.
+    pub users: SharedUsers,
 }
 
 impl Default for Shared {
@@ -31,6 +34,7 @@ impl Default for Shared {
             directory: Directory::new(&Databases::default()),
             cache: Cache::new(),
             swept: AtomicU64::new(0),
+            users: SharedUsers::default(),
         }
     }
 }
@@ -100,7 +104,7 @@ impl Machine for RedisMachine {
         let opcode = entry::decode(entry.command, &mut self.spans)?;
         let args = Args::new(entry.command, &self.spans);
         let mut reply = Reply::new(reply.bytes, Protocol::from_format(reply.format));
-        let Shared { cache, swept, directory } = &*self.shared;
+        let Shared { cache, swept, directory, users } = &*self.shared;
         let mut apply =
             Apply::new(changes, &mut self.state, &mut self.effects, Some(cache), *index, header);
         let result = apply.atomically(&mut reply, |apply, reply| match opcode {
@@ -110,6 +114,11 @@ impl Machine for RedisMachine {
             }
             expiry::OPCODE_RECLAIM_KEYS => expiry::reclaim_keys(apply, args),
             expiry::OPCODE_RECLAIM_ELEMENTS => expiry::reclaim_elements(apply),
+            acl::OPCODE_SET_USER => Ok(users.change(|table| table.set_user(index.0, args, reply))?),
+            acl::OPCODE_DELETE_USERS => {
+                users.change(|table| table.delete_users(args, reply));
+                Ok(())
+            }
             _ => {
                 let command = table::with_opcode(opcode).filter(|found| found.takes(args.len()));
                 match command.map(|command| command.handler) {
@@ -136,6 +145,7 @@ impl Machine for RedisMachine {
     fn state(&self) -> Vec<u8> {
         let mut bytes = self.state.databases.encode();
         self.state.replies.encode(&mut bytes);
+        self.shared.users.table().encode(&mut bytes);
         bytes
     }
 
@@ -144,9 +154,11 @@ impl Machine for RedisMachine {
         self.state.databases = Databases::decode(databases)?;
         // The log may have nothing more to apply, so readers need the databases now.
         self.shared.directory.publish(&self.state.databases);
-        if !self.state.replies.restore(rest)?.is_empty() {
-            return Err(malformed("machine state", "unexpected bytes after the session table"));
+        let (users, rest) = UserTable::decode(self.state.replies.restore(rest)?)?;
+        if !rest.is_empty() {
+            return Err(malformed("machine state", "unexpected bytes after the user table"));
         }
+        self.shared.users.change(|table| *table = users);
         // Cached heads and pending events belong to the state that was replaced.
         self.finish_cache_writes();
         self.shared.cache.clear();

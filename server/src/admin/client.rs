@@ -178,14 +178,21 @@ struct Filter {
     id: Option<u64>,
     address: Option<String>,
     local_address: Option<String>,
+    user: Option<String>,
     normal: bool,
     skips_me: bool,
 }
 
 impl Filter {
     fn parse(args: Args<'_>) -> std::result::Result<Self, CommandError> {
-        let mut filter =
-            Self { id: None, address: None, local_address: None, normal: true, skips_me: true };
+        let mut filter = Self {
+            id: None,
+            address: None,
+            local_address: None,
+            user: None,
+            normal: true,
+            skips_me: true,
+        };
         if args.len() % 2 == 1 {
             return Err(CommandError::Syntax);
         }
@@ -203,9 +210,7 @@ impl Filter {
             } else if args.is(at, "type") {
                 filter.normal = is_normal(value)?;
             } else if args.is(at, "user") {
-                if text != "default" {
-                    return Err(CommandError::Other(format!("ERR No such user '{text}'").into()));
-                }
+                filter.user = Some(text);
             } else if args.is(at, "skipme") {
                 filter.skips_me = match text.to_ascii_lowercase().as_str() {
                     "yes" => true,
@@ -227,6 +232,7 @@ impl Filter {
             && self.id.is_none_or(|id| id == client.id)
             && same(&self.address, &client.address)
             && same(&self.local_address, &client.local_address)
+            && self.user.as_ref().is_none_or(|user| user == client.identity().user_name())
             && !(self.skips_me && client.id == own_id)
     }
 }
@@ -236,10 +242,15 @@ fn kill(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
     let is_old_form = args.len() == 3;
     let filter = if is_old_form {
         let address = Some(String::from_utf8_lossy(args.at(2)).into_owned());
-        Filter { id: None, address, local_address: None, normal: true, skips_me: false }
+        Filter { id: None, address, local_address: None, user: None, normal: true, skips_me: false }
     } else {
         Filter::parse(args)?
     };
+    if let Some(user) =
+        filter.user.as_ref().filter(|user| connection.server.users.get(user).is_none())
+    {
+        return Err(CommandError::Other(format!("ERR No such user '{user}'").into()).into());
+    }
     let all = connection.server.clients.all();
     let meant: Vec<Arc<Client>> =
         all.into_iter().filter(|client| filter.means(client, own_id)).collect();

@@ -1,6 +1,5 @@
 //! Commands about the connection: authentication, protocol version and selected database.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use super::{Next, numbers};
@@ -42,8 +41,7 @@ pub(super) fn reset(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply
     connection.state.reply_mode = ReplyMode::On;
     connection.state.reads_stale = false;
     connection.state.in_transaction = false;
-    connection.state.is_authenticated = !connection.server.needs_password();
-    connection.client.is_known.store(connection.state.is_authenticated, Ordering::Relaxed);
+    connection.log_out();
     connection.client.identity().name.clear();
     tell(connection);
     reply.simple("RESET");
@@ -78,36 +76,19 @@ pub(super) fn auth(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Rep
         2 => (None, args.at(1)),
         _ => (Some(args.at(1)), args.at(2)),
     };
-    if user.is_none() && !connection.server.needs_password() {
+    let default = connection.server.users.get(strandline_redis::acl::DEFAULT_USER);
+    if user.is_none()
+        && default.is_some_and(|default| default.passwords().is_none() && default.is_enabled())
+    {
         return Err(CommandError::other(
             "ERR AUTH <password> called without any password configured for the default user. Are \
              you sure your configuration is correct?",
         )
         .into());
     }
-    authenticate(connection, user.unwrap_or(b"default"), password)?;
+    connection.log_in(user.unwrap_or(b"default"), password)?;
     reply.ok();
     Ok(Next::Continue)
-}
-
-fn authenticate(
-    connection: &mut Context<'_>,
-    user: &[u8],
-    given: &[u8],
-) -> std::result::Result<(), CommandError> {
-    let is_right = {
-        let password = connection.server.password.read().unwrap_or_else(PoisonError::into_inner);
-        // Without a password every one is right, as with Redis' user that needs none.
-        password.is(given) || !password.is_needed()
-    };
-    if user != b"default" || !is_right {
-        return Err(CommandError::other(
-            "WRONGPASS invalid username-password pair or user is disabled.",
-        ));
-    }
-    connection.state.is_authenticated = true;
-    connection.client.is_known.store(true, Ordering::Relaxed);
-    Ok(())
 }
 
 /// `HELLO [version [AUTH username password] [SETNAME name]]`
@@ -140,9 +121,9 @@ pub(super) fn hello(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Re
         }
     }
     if let Some((user, password)) = credentials {
-        authenticate(connection, user, password)?;
+        connection.log_in(user, password)?;
     }
-    if !connection.state.is_authenticated {
+    if !connection.state.login.is_authenticated() {
         return Err(CommandError::other(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
              HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and \

@@ -3,6 +3,7 @@
 //! The command table in `strandline-redis` lists these commands without a handler, because they
 //! need the connection or the server. [`handler`] supplies it.
 
+mod acl;
 mod client;
 mod command;
 mod config;
@@ -51,6 +52,13 @@ pub enum Next {
     Follow(crate::replicaof::role_change::RoleChange),
     /// Turns this connection into a replication stream to a replica.
     Stream(crate::replicaof::replicas::Request),
+    /// Commits an entry for the state machine and sends its reply.
+    Propose {
+        /// The opcode of the entry.
+        opcode: u16,
+        /// Its arguments.
+        arguments: Vec<String>,
+    },
     /// Asks the server to stop.
     Shutdown,
 }
@@ -90,7 +98,7 @@ fn by_name(name: &str) -> Option<Handler> {
         "bgsave" => server::no_dump,
         "lastsave" => server::no_dump,
         "bgrewriteaof" => server::no_dump,
-        "acl" => server::acl,
+        "acl" => acl::acl,
         "lolwut" => server::lolwut,
         "role" => replication::role,
         "replicaof" => replication::replicaof,

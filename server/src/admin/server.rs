@@ -183,26 +183,6 @@ pub(super) fn no_dump(_: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Re
     .into())
 }
 
-/// `ACL WHOAMI | USERS | CAT | LIST`: there is one user.
-pub(super) fn acl(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    match args.at(1).to_ascii_lowercase().as_slice() {
-        b"whoami" => reply.bulk(b"default"),
-        b"users" => {
-            reply.array(1);
-            reply.bulk(b"default");
-        }
-        b"list" => {
-            reply.array(1);
-            let secret = if connection.server.needs_password() { "#hidden" } else { "nopass" };
-            reply.bulk(format!("user default on {secret} ~* &* +@all").as_bytes());
-        }
-        b"cat" | b"log" => reply.array(0),
-        b"help" => help(reply, &["ACL <subcommand>", "LIST", "USERS", "WHOAMI"]),
-        _ => return Err(unknown_subcommand(args).into()),
-    }
-    Ok(Next::Continue)
-}
-
 /// `LOLWUT`
 pub(super) fn lolwut(_: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let line = "~-._.-~^~-._.-~^~-._  a strandline: nothing above it is lost";

@@ -4,11 +4,9 @@
 //! fits into a log entry and a write batch. A command refused here was never proposed, so it is
 //! safe to retry.
 
-use std::sync::atomic::Ordering;
-
 use strandline_engine::BATCH_LEN_MAX;
 
-use super::{Connection, State};
+use super::State;
 use crate::config;
 use crate::replicaof::state::admission_flags;
 use strandline_redis::commands::{Command, Handler};
@@ -25,7 +23,7 @@ pub(super) const NO_AUTH: &str = "NOAUTH Authentication required.";
 
 /// Checks a request as far as is possible without reading data.
 pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<(), CommandError> {
-    if !state.is_authenticated && !command.flags.contains(&"no_auth") {
+    if !state.login.is_authenticated() && !command.flags.contains(&"no_auth") {
         return Err(CommandError::other(NO_AUTH));
     }
     command.check_shape(args)?;
@@ -46,36 +44,28 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
     check(args)
 }
 
-impl Connection {
-    /// Authenticates the connection if the server no longer requires a password.
-    pub(super) fn let_in(&mut self) {
-        if !self.state.is_authenticated && !self.server.needs_password() {
-            self.state.is_authenticated = true;
-            self.client.is_known.store(true, Ordering::Relaxed);
-        }
-    }
-}
-
 /// The reply to a write on a replica.
 pub(super) const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
 
 /// Returns the error reply if the server's replication state forbids this command.
 pub(super) fn refused_now(command: &Command, admission_flags: u8) -> Option<&'static str> {
     match command.handler {
-        Handler::Write { .. } if admission_flags & admission_flags::READ_ONLY != 0 => {
-            Some(READ_ONLY)
-        }
-        Handler::Write { .. } if admission_flags & admission_flags::NO_TIMELINE != 0 => {
-            Some(DISK_FULL)
-        }
-        Handler::Write { .. } if admission_flags & admission_flags::NO_REPLICAS != 0 => {
-            Some("NOREPLICAS Not enough good replicas to write.")
-        }
+        Handler::Write { .. } => write_refused(admission_flags),
         Handler::Read(_) if admission_flags & admission_flags::STALE != 0 => {
             Some("MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.")
         }
         _ => None,
     }
+}
+
+/// Returns the error reply if the node currently accepts no writes.
+pub(super) fn write_refused(flags: u8) -> Option<&'static str> {
+    let reasons = [
+        (admission_flags::READ_ONLY, READ_ONLY),
+        (admission_flags::NO_TIMELINE, DISK_FULL),
+        (admission_flags::NO_REPLICAS, "NOREPLICAS Not enough good replicas to write."),
+    ];
+    reasons.into_iter().find_map(|(flag, reply)| (flags & flag != 0).then_some(reply))
 }
 
 /// Returns whether the request is a line of HTTP. A web page can make a browser send such a request

@@ -1,56 +1,340 @@
-//! Who may do what: one password, or none.
+//! The users of a server, and the authentication and authorization of its connections.
+//!
+//! A user comes from the first of these sources that defines it:
+//!
+//! 1. The node's `aclfile`. Commands cannot change these users, so the file is always the truth, and
+//!    it lets an operator back in after a mistake with `ACL SETUSER`.
+//! 2. The replicated table that `ACL SETUSER` changes.
+//! 3. For `default` only, a built-in user that may do everything.
+//!
+//! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.
 
-use std::hint::black_box;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The password that clients must give.
-#[derive(Clone, Default)]
-pub struct Password {
-    /// Empty: none is needed.
-    text: Vec<u8>,
+use strandline_node::clock;
+use strandline_redis::acl::{self, DEFAULT_USER, Denied, RuleError, User};
+use strandline_redis::commands::Command;
+use strandline_redis::error::CommandError;
+use strandline_redis::resp::Args;
+use strandline_redis::state::machine::Shared;
+
+use super::Context;
+use super::client::{Client, Clients};
+use crate::config::{Config, ConfigError};
+
+/// The number of bytes of a key, channel or user name that the ACL log keeps.
+const LOGGED_LEN_MAX: usize = 256;
+
+type FileUsers = BTreeMap<String, Arc<User>>;
+
+/// All users that a server knows.
+#[derive(Debug)]
+pub struct Users {
+    machine: Arc<Shared>,
+    local: Mutex<Local>,
+    /// Increases after each change of `local`.
+    local_version: AtomicU64,
+    /// The version at which the connections of deleted users were last closed.
+    swept_version: AtomicU64,
+    log: Mutex<VecDeque<Denial>>,
 }
 
-impl std::fmt::Debug for Password {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("Password(..)")
-    }
+/// The parts that come from this node's settings.
+#[derive(Debug, Default)]
+struct Local {
+    file: FileUsers,
+    /// The rule that adds the hash of `requirepass`, if that is set.
+    password_rule: Option<String>,
+    log_len_max: usize,
 }
 
-impl Password {
-    /// This one; empty: none is needed.
-    pub fn new(text: &str) -> Self {
-        Self { text: text.as_bytes().to_vec() }
-    }
+/// An entry of `ACL LOG`. Repeated denials share one entry.
+#[derive(Debug)]
+pub(crate) struct Denial {
+    pub(crate) count: usize,
+    /// `auth`, `command`, `key` or `channel`.
+    pub(crate) reason: &'static str,
+    pub(crate) object: Vec<u8>,
+    pub(crate) user: Vec<u8>,
+    /// The `CLIENT LIST` line of the latest client.
+    pub(crate) client: String,
+    pub(crate) time_ms: u64,
+}
 
-    /// Whether clients must give it.
-    pub fn is_needed(&self) -> bool {
-        !self.text.is_empty()
-    }
-
-    /// Whether `given` is the password. How long that takes depends on the length of what is given
-    /// alone, so that the time tells nothing about the password.
-    pub fn is(&self, given: &[u8]) -> bool {
-        let mut difference = self.text.len() ^ given.len();
-        for (at, byte) in given.iter().enumerate() {
-            // Beyond the end of the password there is something to compare with all the same.
-            let own = self.text.get(at % self.text.len().max(1)).copied().unwrap_or(0);
-            difference |= usize::from(black_box(own ^ byte));
+impl Users {
+    /// Creates the users of a server without local settings.
+    pub fn new(machine: Arc<Shared>) -> Self {
+        // Version 0 is reserved for a connection that has not looked up its user yet.
+        let (local_version, swept_version) = (AtomicU64::new(1), AtomicU64::new(0));
+        Self {
+            machine,
+            local: Mutex::default(),
+            local_version,
+            swept_version,
+            log: Mutex::default(),
         }
-        black_box(difference) == 0
+    }
+
+    fn local(&self) -> MutexGuard<'_, Local> {
+        self.local.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn change_local(&self, change: impl FnOnce(&mut Local)) {
+        change(&mut self.local());
+        self.local_version.fetch_add(1, Ordering::Release);
+    }
+
+    /// Returns a number that increases whenever any user may have changed.
+    fn version(&self) -> u64 {
+        self.local_version.load(Ordering::Acquire) + self.machine.users.version()
+    }
+
+    /// Applies `requirepass` and `acllog-max-len`.
+    pub(crate) fn configure(&self, config: &Config) {
+        let password = Some(config.get("requirepass")).filter(|password| !password.is_empty());
+        self.change_local(|local| {
+            local.password_rule =
+                password.map(|it| format!("#{}", acl::hash_password(it.as_bytes())));
+            local.log_len_max = config.size("acllog-max-len");
+        });
+    }
+
+    /// Replaces the users from `aclfile`. An error changes nothing.
+    pub(crate) fn load_file(&self, config: &Config) -> Result<(), ConfigError> {
+        let file = read_file(config)?;
+        self.change_local(|local| local.file = file);
+        if self.requirepass_rule().is_some() && self.overrides_requirepass() {
+            tracing::warn!("requirepass is ignored: ACL SETUSER has set the passwords of default");
+        }
+        Ok(())
+    }
+
+    /// Returns the user with this name.
+    pub(crate) fn get(&self, name: &str) -> Option<Arc<User>> {
+        let from_file = self.local().file.get(name).cloned();
+        let stored = from_file.or_else(|| self.machine.users.table().get(name).cloned());
+        if name != DEFAULT_USER || self.overrides_requirepass() {
+            return stored;
+        }
+        let mut user = stored.map_or_else(User::unrestricted_default, Arc::unwrap_or_clone);
+        if let Some(rule) = self.requirepass_rule() {
+            user.apply(&rule).expect("the hash is valid");
+        }
+        Some(Arc::new(user))
+    }
+
+    /// Returns all users, sorted by name.
+    pub(crate) fn all(&self) -> Vec<Arc<User>> {
+        let mut names: BTreeSet<String> = self.local().file.keys().cloned().collect();
+        names.extend(self.machine.users.table().names().chain([DEFAULT_USER]).map(str::to_owned));
+        names.iter().filter_map(|name| self.get(name)).collect()
+    }
+
+    /// Returns whether `aclfile` defines this user.
+    pub(crate) fn is_from_file(&self, name: &str) -> bool {
+        self.local().file.contains_key(name)
+    }
+
+    /// Returns whether a cluster node should apply all committed entries before it runs this command,
+    /// because the command reads the replicated users. Authenticating a local user does not wait, so
+    /// that an operator can get into a node that has no leader.
+    pub(super) fn needs_catch_up(&self, command: &Command, args: Args<'_>) -> bool {
+        let name = match command.name {
+            "acl" => return true,
+            "auth" if args.len() == 3 => args.at(1),
+            "hello" => match (2..args.len() - 1).find(|at| args.is(*at, "auth")) {
+                Some(at) => args.at(at + 1),
+                None => return false,
+            },
+            _ => return false,
+        };
+        name != DEFAULT_USER.as_bytes() && !self.is_from_file(&String::from_utf8_lossy(name))
+    }
+
+    /// Returns the rule that adds the password in `requirepass`, if that is set.
+    pub(crate) fn requirepass_rule(&self) -> Option<String> {
+        self.local().password_rule.clone()
+    }
+
+    /// Returns whether `ACL SETUSER` has set the passwords of `default`, which disables
+    /// `requirepass`.
+    pub(crate) fn overrides_requirepass(&self) -> bool {
+        let table = self.machine.users.table();
+        table.get(DEFAULT_USER).is_some_and(|user| user.passwords().is_some())
+            && !self.is_from_file(DEFAULT_USER)
+    }
+
+    /// Returns the default user if a new connection may use it without authenticating.
+    pub(crate) fn anonymous(&self) -> Option<Arc<User>> {
+        self.get(DEFAULT_USER).filter(|user| is_open(user))
+    }
+
+    /// Returns the current version of `user`, or `None` if it was deleted, even if another user now
+    /// has its name.
+    fn current(&self, user: &User) -> Option<Arc<User>> {
+        self.get(user.name()).filter(|current| current.created() == user.created())
+    }
+
+    /// Closes the connections of deleted users. This reaches idle and blocked connections, which do
+    /// not look up their user.
+    pub(crate) fn disconnect_deleted(&self, clients: &Clients) {
+        let version = self.version();
+        if self.swept_version.swap(version, Ordering::Relaxed) == version {
+            return;
+        }
+        for client in clients.all() {
+            let user = client.identity().user.clone();
+            if user.is_some_and(|user| user.name() != DEFAULT_USER && self.current(&user).is_none())
+            {
+                client.kill();
+            }
+        }
+    }
+
+    /// Returns the ACL log, newest entry first.
+    pub(crate) fn log(&self) -> MutexGuard<'_, VecDeque<Denial>> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn record(&self, reason: &'static str, object: &[u8], user: &[u8], client: &Client) {
+        let [object, user] = [object, user].map(|bytes| &bytes[..bytes.len().min(LOGGED_LEN_MAX)]);
+        let (len_max, client) = (self.local().log_len_max, client.line(None));
+        let mut log = self.log();
+        let same = |old: &Denial| (old.reason, &*old.object, &*old.user) == (reason, object, user);
+        let earlier = log.iter().position(same).and_then(|index| log.remove(index));
+        let count = earlier.map_or(1, |earlier| earlier.count + 1);
+        let (object, user, time_ms) = (object.to_vec(), user.to_vec(), clock::now_ms());
+        log.push_front(Denial { count, reason, object, user, client, time_ms });
+        log.truncate(len_max);
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn is_open(user: &User) -> bool {
+    user.is_enabled() && user.passwords().is_none()
+}
 
-    #[test]
-    fn only_the_password_is_the_password() {
-        let password = Password::new("tide");
-        assert!(password.is(b"tide"));
-        for wrong in [&b""[..], b"tid", b"tides", b"Tide", b"tidetide", b"eeee"] {
-            assert!(!password.is(wrong), "{}", wrong.escape_ascii());
+/// Returns whether the settings alone let clients in without a password. Fails if `aclfile` is
+/// invalid.
+pub(crate) fn allows_anonymous(config: &Config) -> Result<bool, ConfigError> {
+    let is_open = read_file(config)?.get(DEFAULT_USER).is_none_or(|user| is_open(user));
+    Ok(is_open && config.get("requirepass").is_empty())
+}
+
+/// Reads `aclfile`, whose lines have the form `user NAME RULE ...`.
+fn read_file(config: &Config) -> Result<FileUsers, ConfigError> {
+    let mut users = FileUsers::new();
+    let Some(path) = config.path("aclfile") else { return Ok(users) };
+    let text = std::fs::read_to_string(path)
+        .map_err(|source| ConfigError::Unreadable { path: path.into(), source })?;
+    for (line, content) in (1..).zip(text.lines()) {
+        let words: Vec<&str> = content.split_whitespace().collect();
+        let malformed = |reason| ConfigError::Malformed { path: path.into(), line, reason };
+        match words[..] {
+            [] => {}
+            [first, ..] if first.starts_with('#') => {}
+            ["user", name, ..] if users.contains_key(name) => {
+                return Err(malformed(format!("user {name} is defined twice")));
+            }
+            ["user", name, ref rules @ ..] => {
+                let user = parse_user(name, rules).map_err(|error| malformed(error.to_string()))?;
+                users.insert(name.to_owned(), Arc::new(user));
+            }
+            _ => return Err(malformed("a line must have the form: user NAME RULE ...".into())),
         }
-        assert!(!Password::new("").is_needed());
-        assert!(!Password::new("").is(b"x"));
+    }
+    Ok(users)
+}
+
+fn parse_user(name: &str, rules: &[&str]) -> Result<User, RuleError> {
+    let mut user = User::new(acl::normalize_name(name.as_bytes())?, 0);
+    rules.iter().try_for_each(|rule| user.apply(&acl::normalize_rule(rule.as_bytes())?))?;
+    Ok(user)
+}
+
+/// The user of one connection.
+#[derive(Debug, Default)]
+pub struct Login {
+    /// `None` until the connection has authenticated.
+    user: Option<Arc<User>>,
+    /// The version of [`Users`] at which `user` was looked up.
+    version: u64,
+}
+
+impl Login {
+    /// Returns the user, if the connection has authenticated.
+    pub fn user(&self) -> Option<&Arc<User>> {
+        self.user.as_ref()
+    }
+
+    /// Returns whether the connection has authenticated, or does not need to.
+    pub fn is_authenticated(&self) -> bool {
+        self.user.is_some()
+    }
+
+    /// Checks that the user may run a command whose number of arguments is valid. Rejecting
+    /// unauthenticated connections is left to the caller.
+    ///
+    /// # Errors
+    ///
+    /// Returns the missing permission, to be passed to [`deny`](Self::deny).
+    pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
+        self.user.as_ref().map_or(Ok(()), |user| user.check(command, args))
+    }
+
+    /// Records a denial in the ACL log and returns the `NOPERM` reply.
+    pub fn deny(&self, denied: Denied, users: &Users, client: &Client) -> CommandError {
+        let (reason, object) = match &denied {
+            Denied::Command(name) => ("command", name.as_bytes()),
+            Denied::Key(key) => ("key", &key[..]),
+            Denied::Channel(channel) => ("channel", &channel[..]),
+        };
+        let user = self.user.as_ref().map_or(DEFAULT_USER, |user| user.name());
+        users.record(reason, object, user.as_bytes(), client);
+        denied.into()
+    }
+
+    /// Picks up changes to the users. A connection whose user was deleted is closed, and one that
+    /// has not authenticated becomes `default` if that needs no password.
+    pub(super) fn refresh(&mut self, users: &Users, client: &Client) {
+        let version = users.version();
+        if std::mem::replace(&mut self.version, version) == version {
+            return;
+        }
+        let user = match &self.user {
+            None => users.anonymous(),
+            Some(user) => users.current(user).or_else(|| {
+                client.kill();
+                None
+            }),
+        };
+        self.set(user, client);
+    }
+
+    fn set(&mut self, user: Option<Arc<User>>, client: &Client) {
+        client.is_known.store(user.is_some(), Ordering::Relaxed);
+        client.identity().user.clone_from(&user);
+        self.user = user;
+    }
+}
+
+impl Context<'_> {
+    /// Authenticates the connection as the user `name`. A failure keeps its current user.
+    pub(crate) fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
+        let users = &self.server.users;
+        let user = std::str::from_utf8(name).ok().and_then(|name| users.get(name));
+        let Some(user) = user.filter(|user| user.accepts(password)) else {
+            users.record("auth", b"AUTH", name, self.client);
+            let text = "WRONGPASS invalid username-password pair or user is disabled.";
+            return Err(CommandError::other(text));
+        };
+        self.state.login.set(Some(user), self.client);
+        Ok(())
+    }
+
+    /// Returns the connection to the state of a new one, for `RESET`.
+    pub(crate) fn log_out(&mut self) {
+        self.state.login.set(self.server.users.anonymous(), self.client);
     }
 }

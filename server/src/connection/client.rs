@@ -8,6 +8,7 @@ use tokio::task::AbortHandle;
 
 use super::socket::Address;
 use strandline_node::clock;
+use strandline_redis::acl::{DEFAULT_USER, User};
 use strandline_redis::resp::Args;
 
 /// The names that a client has set for itself.
@@ -19,6 +20,15 @@ pub struct Identity {
     pub library: String,
     /// `CLIENT SETINFO LIB-VER`
     pub library_version: String,
+    /// The user, once the client has authenticated.
+    pub user: Option<Arc<User>>,
+}
+
+impl Identity {
+    /// Returns the name of the user. As in Redis, it is `default` before authentication.
+    pub fn user_name(&self) -> &str {
+        self.user.as_ref().map_or(DEFAULT_USER, |user| user.name())
+    }
 }
 
 /// One connected client.
@@ -94,11 +104,12 @@ impl Client {
             command = format!("{command}|{}", String::from_utf8_lossy(args.at(1)).to_lowercase());
             query_len = request_len(args);
         }
+        let user = identity.user_name();
         let seconds = |since_ms: u64| now_ms.saturating_sub(since_ms) / 1000;
         format!(
             "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={} db={} sub=0 psub=0 ssub=0 \
              multi=-1 qbuf={query_len} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 \
-             tot-mem=0 events=r cmd={command} user=default redir=-1 resp={} lib-name={} lib-ver={}",
+             tot-mem=0 events=r cmd={command} user={user} redir=-1 resp={} lib-name={} lib-ver={}",
             self.id,
             self.address,
             self.local_address,

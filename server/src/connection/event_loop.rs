@@ -176,7 +176,10 @@ impl EventLoop {
             tokio::select! {
                 biased;
                 () = self.woken() => self.take_inbox(),
-                _ = tick.tick() => self.end_idle(),
+                _ = tick.tick() => {
+                    self.end_idle();
+                    server.users.disconnect_deleted(&server.clients);
+                }
                 () = &mut asked => break,
             }
         }

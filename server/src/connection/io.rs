@@ -64,7 +64,7 @@ impl Connection {
     /// read, so both sides would otherwise deadlock.
     async fn send_while_reading(&mut self) -> std::io::Result<()> {
         let stalled = self.server.stall_timeout();
-        let (mut sent, mut has_ended) = (0, !self.state.is_authenticated);
+        let (mut sent, mut has_ended) = (0, !self.state.login.is_authenticated());
         // A client that sends occasionally but never reads also counts as stalled.
         let (mut moved, mut deadline) = (0, Instant::now() + stalled);
         let mut held = HeldMemory::new(&self.server);
@@ -214,7 +214,7 @@ impl Connection {
         self.taken = 0;
         if self.input.is_empty() && self.input.capacity() > KEPT_LEN_MAX {
             self.input = Vec::new();
-        } else if was_full && self.state.is_authenticated {
+        } else if was_full && self.state.login.is_authenticated() {
             self.input.reserve_exact(wanted.saturating_sub(self.input.len()));
         }
     }

@@ -77,8 +77,8 @@ pub struct State {
     pub database: usize,
     /// The RESP version.
     pub protocol: Protocol,
-    /// Whether the client has authenticated.
-    pub is_authenticated: bool,
+    /// The user that it has authenticated as.
+    pub login: auth::Login,
     /// Set by `CLIENT REPLY`.
     pub reply_mode: ReplyMode,
     /// Whether `READONLY` has allowed bounded-stale reads.
@@ -159,8 +159,8 @@ impl Connection {
         slot: Rc<Slot>,
         stream: socket::Stream,
     ) -> Self {
-        let state = State { is_authenticated: !server.needs_password(), ..State::default() };
-        client.is_known.store(state.is_authenticated, Ordering::Relaxed);
+        let mut state = State::default();
+        state.login.refresh(&server.users, &client);
         Self {
             server,
             mailbox,
@@ -222,8 +222,8 @@ impl Connection {
             if self.output.len() > OUTPUT_LEN_MAX && self.send_in_between().await.is_err() {
                 return false;
             }
-            self.let_in();
-            let limits = match self.state.is_authenticated {
+            self.state.login.refresh(&self.server.users, &self.client);
+            let limits = match self.state.login.is_authenticated() {
                 true => Limits::AFTER_AUTH,
                 false => Limits::BEFORE_AUTH,
             };
@@ -315,7 +315,7 @@ impl Connection {
             if admission::is_http(args) {
                 return Step::Next { next: Next::Close, is_muted: true };
             }
-            if !self.state.is_authenticated {
+            if !self.state.login.is_authenticated() {
                 return self.refuse(admission::NO_AUTH);
             }
             let text = admission::unknown_command(args);
@@ -331,6 +331,21 @@ impl Connection {
             }
             self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
             return self.refuse(&refusal.to_string());
+        }
+        if let Err(denied) = self.state.login.check(command, args) {
+            if is_collecting {
+                return Step::CommitFirst;
+            }
+            self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
+            let error = self.state.login.deny(denied, &self.server.users, &self.client);
+            return self.refuse(&error.to_string());
+        }
+        // A node that cannot catch up goes on with the users that it has.
+        if self.server.users.needs_catch_up(command, args)
+            && self.readable.is_none()
+            && !self.is_readable()
+        {
+            return Step::ConfirmFirst;
         }
         let admission_flags = self.server.store.replication().admission_flags();
         if admission_flags != 0

@@ -105,6 +105,27 @@ impl Connection {
         self.now_ms = self.server.store.now_ms();
     }
 
+    /// Commits one entry that a server command has built, and appends its reply. The batch is empty,
+    /// because it is committed before any server command runs.
+    pub(super) async fn commit_entry(&mut self, opcode: u16, arguments: &[String]) {
+        let flags = self.server.store.replication().admission_flags();
+        if let Some(text) = super::admission::write_refused(flags) {
+            return self.answer_error(text);
+        }
+        let header =
+            EntryHeader { time_ms: self.now_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
+        entry::encode(
+            &mut self.batch.entries,
+            &header,
+            opcode,
+            arguments.iter().map(String::as_bytes),
+        );
+        self.batch.ends.push(self.batch.entries.len());
+        let reply = self.propose().await;
+        self.output.extend_from_slice(&reply);
+        self.batch = Default::default();
+    }
+
     /// Proposes the batch and returns one reply per write.
     async fn propose(&mut self) -> Vec<u8> {
         let count = self.batch.ends.len();

@@ -84,6 +84,10 @@ impl Connection {
                 self.stream_to_replica(request).await;
                 false
             }
+            Next::Propose { opcode, arguments } => {
+                self.commit_entry(opcode, &arguments).await;
+                true
+            }
             Next::Shutdown => {
                 self.server.shutdown.ask();
                 false

@@ -9,7 +9,7 @@ use strandline_engine::Durability;
 use tokio::sync::Semaphore;
 
 use crate::config::{Config, ConfigError, Origin};
-use crate::connection::auth::Password;
+use crate::connection::auth::{self, Users};
 use crate::connection::client::Clients;
 use crate::connection::listener;
 use crate::replicaof::link_state::LinkState;
@@ -74,8 +74,8 @@ pub struct Server {
     config: RwLock<Config>,
     /// The frequently read settings.
     pub live: Live,
-    /// What clients must know.
-    pub password: RwLock<Password>,
+    /// The users and their permissions.
+    pub users: Users,
     /// The connected clients.
     pub clients: Clients,
     /// Counters for `INFO`.
@@ -106,8 +106,8 @@ impl Server {
         let permits =
             (config.size("in-flight-bytes-max") / PERMIT_LEN).clamp(1, Semaphore::MAX_PERMITS);
         let server = Self {
+            users: Users::new(store.redis().clone()),
             store,
-            password: RwLock::new(Password::new(config.get("requirepass"))),
             config: RwLock::new(config),
             live: Live::default(),
             clients: Clients::default(),
@@ -138,13 +138,8 @@ impl Server {
     pub fn change_config(&self, changes: &[(String, String)]) -> Result<(), ConfigError> {
         let mut current = self.config.write().unwrap_or_else(PoisonError::into_inner);
         let changed = current.with_changes(changes)?;
-        if !listener::allows_open_access(&changed)
-            && changed.get("requirepass").is_empty()
-            && !current.get("requirepass").is_empty()
-            && self.addresses().iter().any(|address| listener::is_public(address.ip()))
-        {
-            let reason = "other machines can connect: to allow that, set protected-mode no first";
-            return Err(changed.invalid("requirepass", reason));
+        if changes.iter().any(|(name, _)| name.eq_ignore_ascii_case("requirepass")) {
+            self.check_requirepass(&changed)?;
         }
         // A replica uses the saved password, so the change fails if it cannot be saved.
         if changes.iter().any(|(name, _)| name.eq_ignore_ascii_case("masterauth"))
@@ -218,13 +213,24 @@ impl Server {
             _ => Durability::Disk,
         };
         self.store.group().set_durability(durability);
-        let password = Password::new(config.get("requirepass"));
-        *self.password.write().unwrap_or_else(PoisonError::into_inner) = password;
+        self.users.configure(config);
+    }
+
+    /// Rejects a new `requirepass` that would have no effect or would leave the server open.
+    fn check_requirepass(&self, config: &Config) -> Result<(), ConfigError> {
+        let reason = if config.get("requirepass").is_empty() {
+            (listener::is_exposed(self, config) && auth::allows_anonymous(config)?)
+                .then_some("other machines can connect: to allow that, set protected-mode no first")
+        } else {
+            let reason = "the user default has its own passwords: change them with ACL SETUSER";
+            self.users.overrides_requirepass().then_some(reason)
+        };
+        reason.map_or(Ok(()), |reason| Err(config.invalid("requirepass", reason)))
     }
 
     /// Whether clients must authenticate.
     pub fn needs_password(&self) -> bool {
-        self.password.read().unwrap_or_else(PoisonError::into_inner).is_needed()
+        self.users.anonymous().is_none()
     }
 
     /// Logs a read error and returns the error reply for it.

@@ -241,6 +241,7 @@ fn start_listening(
     };
     let spawned = began
         .map_err(Error::Store)
+        .and_then(|()| Ok(node.server.users.load_file(&node.server.config())?))
         .and_then(|()| node.spawn(listeners, threads).map_err(Error::System));
     if let Err(error) = spawned {
         node.server.shutdown.ask();

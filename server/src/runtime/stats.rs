@@ -176,7 +176,7 @@ impl SlowLog {
             ["requirepass", "masterauth"].iter().any(|name| (2..all.len()).any(|at| is(at, name)));
         let shown = match () {
             () if is(0, "auth") => 1,
-            () if is(0, "hello") => 2,
+            () if is(0, "hello") || is(0, "acl") => 2,
             () if is(0, "config") && secret => 2,
             () => all.len(),
         };

@@ -103,7 +103,7 @@ impl Store {
     }
 
     /// The databases and the value cache.
-    pub fn redis(&self) -> &Shared {
+    pub fn redis(&self) -> &Arc<Shared> {
         &self.redis
     }
 

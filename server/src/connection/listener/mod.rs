@@ -63,26 +63,34 @@ pub(crate) fn check(config: &Config) -> Result<()> {
 }
 
 /// Returns whether the settings allow listening on a public address without a password.
-pub(crate) fn allows_open_access(config: &Config) -> bool {
+fn allows_open_access(config: &Config) -> bool {
     config.is_on("insecure") || !config.is_on("protected-mode")
+}
+
+/// Returns whether other machines can connect to `address` without a client certificate.
+fn is_reachable(config: &Config, address: SocketAddr) -> bool {
+    let is_tls = address.port() != 0 && i64::from(address.port()) == config.number("tls-port");
+    is_public(address.ip()) && !(is_tls && config.get("tls-auth-clients") == "yes")
+}
+
+/// Returns whether a running server depends on passwords to keep other machines out.
+pub(crate) fn is_exposed(server: &Server, config: &Config) -> bool {
+    let is_reachable = |address| is_reachable(config, address);
+    !allows_open_access(config) && server.addresses().into_iter().any(is_reachable)
 }
 
 /// Fails if clients on other machines could connect without any credentials.
 fn check_protection(config: &Config) -> Result<()> {
-    let needs_certificate = config.get("tls-auth-clients") == "yes";
-    let exposed = addresses::endpoints(config)?.into_iter().find(|endpoint| {
-        is_public(endpoint.address.ip()) && !(endpoint.is_tls && needs_certificate)
-    });
-    match exposed {
-        Some(endpoint) if config.get("requirepass").is_empty() => {
-            if !allows_open_access(config) {
-                return Err(Error::Public(endpoint.address));
-            }
-            tracing::warn!("other machines can connect to {} without a password", endpoint.address);
-            Ok(())
+    let mut addresses = addresses::endpoints(config)?.into_iter().map(|endpoint| endpoint.address);
+    let is_open = super::auth::allows_anonymous(config)?;
+    match addresses.find(|address| is_open && is_reachable(config, *address)) {
+        Some(address) if !allows_open_access(config) => return Err(Error::Public(address)),
+        Some(address) => {
+            tracing::warn!("other machines can connect to {address} without a password")
         }
-        _ => Ok(()),
+        None => {}
     }
+    Ok(())
 }
 
 /// Binds every configured socket: plain TCP first, then TLS, then the Unix socket.

@@ -6,3 +6,4 @@ mod service;
 mod settings;
 #[cfg(feature = "tls")]
 mod tls;
+mod users;

@@ -52,6 +52,7 @@ fn a_replica_that_is_too_far_behind_gets_a_full_sync() {
     let primary = short_log(&dir);
     let port = primary.addresses()[0].port();
     let mut client = client_of(port);
+    assert_eq!(client.ask("acl setuser alice on >secret"), "OK");
     fill(&mut client, "before");
     assert!(first(&mut client) > 1, "the log has been trimmed");
     // One replica is new, one was flushed, and one has data and uses `DISCARD`.
@@ -74,6 +75,7 @@ fn a_replica_that_is_too_far_behind_gets_a_full_sync() {
     assert_eq!(client.ask("wait 3 60000"), "3");
     for replica in &replicas {
         assert_eq!(replica.ask("dbsize"), "301");
+        assert_eq!(replica.ask("auth alice secret"), "OK", "users are part of a full sync");
         assert_eq!(replica.ask("debug digest"), client.ask("debug digest"));
         assert_eq!(replica.ask("get own"), "(nil)");
     }
@@ -83,9 +85,9 @@ fn a_replica_that_is_too_far_behind_gets_a_full_sync() {
     away.kill();
     let begins = first(&mut client);
     fill(&mut client, "meanwhile");
-    // The replica has 303 entries: two that create keyspaces, 300 values and the last write.
+    // The replica has 305 entries: three keyspaces, a user, 300 values and the last write.
     let kept = first(&mut client);
-    assert!(kept <= begins.max(304), "{kept}: the log is kept for a replica that is away");
+    assert!(kept <= begins.max(306), "{kept}: the log is kept for a replica that is away");
     away.restart();
     assert_eq!(client.ask("wait 3 60000"), "3");
     assert_eq!(away.ask("debug digest"), client.ask("debug digest"));

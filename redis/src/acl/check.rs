@@ -1,0 +1,178 @@
+//! Decides whether a user may run a command.
+
+use super::user::User;
+use crate::commands::{Command, numbered, pattern_matches, table};
+use crate::error::CommandError;
+use crate::resp::Args;
+
+/// Subcommands that every client library uses, although their command is administrative.
+const ORDINARY_SUBCOMMANDS: [(&str, &[&str]); 2] = [
+    ("acl", &["cat", "genpass", "help", "whoami"]),
+    (
+        "client",
+        &[
+            "getname",
+            "getredir",
+            "help",
+            "id",
+            "info",
+            "reply",
+            "setinfo",
+            "setname",
+            "trackinginfo",
+        ],
+    ),
+];
+
+/// Writes that do not return or copy stored data, so that write access to their keys is enough.
+/// Any write that is not listed also needs read access, which is the safe default.
+#[rustfmt::skip]
+const WRITE_ONLY: &[&str] = &[
+    "append", "del", "expire", "expireat", "geoadd", "hdel", "hmset", "hset", "hsetnx", "linsert",
+    "lpush", "lpushx", "lrem", "lset", "ltrim", "mset", "msetnx", "persist", "pexpire", "pexpireat",
+    "pfadd", "psetex", "rpush", "rpushx", "sadd", "setex", "setnx", "setrange", "srem", "unlink",
+    "xack", "xadd", "xdel", "xtrim", "zrem", "zremrangebylex", "zremrangebyrank",
+    "zremrangebyscore",
+];
+
+/// Writes that store a result in their first key and only read the others.
+#[rustfmt::skip]
+const STORES: &[&str] = &[
+    "bitop", "geosearchstore", "sdiffstore", "sinterstore", "sunionstore", "zdiffstore",
+    "zinterstore", "zrangestore", "zunionstore",
+];
+
+/// The permission that a user lacks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Denied {
+    /// The command with this name.
+    Command(String),
+    /// This key.
+    Key(Vec<u8>),
+    /// This channel or channel pattern.
+    Channel(Vec<u8>),
+}
+
+impl From<Denied> for CommandError {
+    fn from(denied: Denied) -> Self {
+        let action = match denied {
+            Denied::Command(name) => format!("run the '{name}' command"),
+            Denied::Key(_) => "access one of the keys used as arguments".into(),
+            Denied::Channel(_) => "access one of the channels used as arguments".into(),
+        };
+        CommandError::Other(format!("NOPERM this user has no permissions to {action}").into())
+    }
+}
+
+impl User {
+    /// Checks whether this user may run `command` with `args`, whose number must be valid.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first permission that is missing.
+    pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
+        let has_all_keys = self.keys.iter().any(|key| key.read && key.write && key.pattern == "*");
+        if has_all_keys && self.allows_all && self.commands.is_empty() && self.channels == ["*"] {
+            return Ok(());
+        }
+        // A client can always authenticate as another user, or leave.
+        if command.flags.contains(&"no_auth") {
+            return Ok(());
+        }
+        self.check_command(command, args)?;
+        if let Some((inner, args)) = numbered::inner_command(command, args) {
+            return self.check(inner, args);
+        }
+        if !has_all_keys {
+            self.check_keys(command, args)?;
+        }
+        self.check_channels(command, args)
+    }
+
+    fn check_command(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
+        let matches = |target: &str| match (target.strip_prefix('@'), target.split_once('|')) {
+            (Some(category), _) => is_in_category(command, args.get(1), category),
+            (None, Some((name, first))) => name == command.name && args.is(1, first),
+            (None, None) => target == command.name,
+        };
+        let deciding = self.commands.iter().rfind(|rule| matches(&rule.target));
+        match deciding.map_or(self.allows_all, |rule| rule.allows) {
+            true => Ok(()),
+            false => Err(Denied::Command(command.name.to_owned())),
+        }
+    }
+
+    fn check_keys(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
+        // The patterns of SORT can name any key.
+        if command.name.starts_with("sort")
+            && (2..args.len()).any(|at| args.is(at, "by") || args.is(at, "get"))
+            && !self.keys.iter().any(|key| key.read && key.pattern == "*")
+        {
+            return Err(Denied::Key(b"*".to_vec()));
+        }
+        for (index, position) in command.key_positions(args).enumerate() {
+            let (key, (read, write)) = (args.at(position), required_access(command, args, index));
+            let is_granted = self.keys.iter().any(|grant| {
+                (grant.read || !read)
+                    && (grant.write || !write)
+                    && pattern_matches(grant.pattern.as_bytes(), key, false)
+            });
+            if !is_granted {
+                return Err(Denied::Key(key.to_vec()));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_channels(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
+        let (count, is_pattern) = match command.name {
+            "publish" | "spublish" => (1, false),
+            "subscribe" | "ssubscribe" => (usize::MAX, false),
+            "psubscribe" => (usize::MAX, true),
+            _ => return Ok(()),
+        };
+        match args.from(1).take(count).find(|channel| !self.may_use_channel(channel, is_pattern)) {
+            Some(channel) => Err(Denied::Channel(channel.to_vec())),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether this user may use a channel. A pattern of `PSUBSCRIBE` must equal one of the
+    /// user's patterns, because matching one pattern against another could widen the access.
+    pub fn may_use_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
+        self.channels.iter().any(|grant| match is_pattern {
+            true => grant == "*" || grant.as_bytes() == channel,
+            false => grant == "*" || pattern_matches(grant.as_bytes(), channel, false),
+        })
+    }
+}
+
+/// Returns whether a command needs to read and to write its key number `index`.
+fn required_access(command: &Command, args: Args<'_>, index: usize) -> (bool, bool) {
+    let has_option = |from, word| (from..args.len()).any(|at| args.is(at, word));
+    match command.name {
+        _ if command.flags.contains(&"readonly") => (true, false),
+        "watch" => (true, false),
+        "set" => (has_option(3, "get"), true),
+        "zadd" => (has_option(2, "incr"), true),
+        "copy" => (index == 0, index != 0),
+        name if STORES.contains(&name) => (index != 0, index == 0),
+        name => (!WRITE_ONLY.contains(&name), true),
+    }
+}
+
+fn is_in_category(command: &Command, subcommand: Option<&[u8]>, category: &str) -> bool {
+    let container = ORDINARY_SUBCOMMANDS.iter().find(|(name, _)| *name == command.name);
+    match (container, subcommand) {
+        (Some((_, ordinary)), Some(subcommand)) if matches!(category, "admin" | "dangerous") => {
+            !ordinary.iter().any(|name| name.as_bytes().eq_ignore_ascii_case(subcommand))
+        }
+        _ => command.is_in_category(category),
+    }
+}
+
+/// Returns the names of the commands in a category.
+pub fn commands_in_category(category: &str) -> Vec<&'static str> {
+    let commands = table::COMMANDS.iter().filter(|one| is_in_category(one, None, category));
+    commands.map(|command| command.name).collect()
+}

@@ -1,0 +1,137 @@
+//! The replicated users, which are part of the machine's state.
+//!
+//! The table is encoded as a 32-bit little-endian length and that many bytes of text, with one line
+//! per user: `created name rule ...`. It ends the machine's state, and is omitted if it is empty.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use super::user::{DEFAULT_USER, User, normalize_name};
+use crate::error::{CommandError, malformed};
+use crate::resp::{Args, Reply};
+
+/// The opcode of the entry `name rule ...`, which creates or changes a user.
+pub const OPCODE_SET_USER: u16 = 1040;
+/// The opcode of the entry `name ...`, which deletes users.
+pub const OPCODE_DELETE_USERS: u16 = 1041;
+
+/// The maximum size of the encoded table. It is written to the manifest at every flush.
+const TABLE_LEN_MAX: usize = 256 << 10;
+/// The maximum number of rules in one entry.
+const RULES_MAX: usize = 4096;
+
+/// The users created with `ACL SETUSER`. Cloning is cheap.
+#[derive(Clone, Debug, Default)]
+pub struct UserTable(Arc<BTreeMap<String, Arc<User>>>);
+
+impl UserTable {
+    /// Returns the user with this name.
+    pub fn get(&self, name: &str) -> Option<&Arc<User>> {
+        self.0.get(name)
+    }
+
+    /// Returns the names of all users.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
+    /// Applies an [`OPCODE_SET_USER`] entry with log index `index`. An error changes nothing.
+    pub(crate) fn set_user(
+        &mut self,
+        index: u64,
+        args: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), CommandError> {
+        let too_large = CommandError::other("ERR the users are limited to 256 KiB of rules");
+        let name = normalize_name(args.get(1).unwrap_or_default())?;
+        let mut user = match self.get(name) {
+            _ if args.len() > RULES_MAX => return Err(too_large),
+            Some(user) => User::clone(user),
+            None if name == DEFAULT_USER => User::unrestricted_default(),
+            None => User::new(name, index),
+        };
+        for rule in args.from(2) {
+            user.apply(&String::from_utf8_lossy(rule))?;
+        }
+        let mut changed = self.clone();
+        Arc::make_mut(&mut changed.0).insert(name.to_owned(), Arc::new(user));
+        if changed.text().len() > TABLE_LEN_MAX {
+            return Err(too_large);
+        }
+        *self = changed;
+        reply.ok();
+        Ok(())
+    }
+
+    /// Applies an [`OPCODE_DELETE_USERS`] entry.
+    pub(crate) fn delete_users(&mut self, args: Args<'_>, reply: &mut Reply<'_>) {
+        let users = Arc::make_mut(&mut self.0);
+        let deleted = args.from(1).filter_map(|name| users.remove(&*String::from_utf8_lossy(name)));
+        reply.count(deleted.count());
+    }
+
+    fn text(&self) -> String {
+        self.0.values().map(|user| format!("{} {} {user}\n", user.created(), user.name())).collect()
+    }
+
+    /// Appends the table to a machine state.
+    pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
+        if self.0.is_empty() {
+            return;
+        }
+        let text = self.text();
+        bytes.extend(u32::try_from(text.len()).expect("the table is bounded").to_le_bytes());
+        bytes.extend(text.bytes());
+    }
+
+    /// Decodes the table at the start of `bytes`, and returns it with the remaining bytes.
+    pub(crate) fn decode(bytes: &[u8]) -> strandline_engine::Result<(Self, &[u8])> {
+        if bytes.is_empty() {
+            return Ok((Self::default(), bytes));
+        }
+        let decode_user = |line: &str| {
+            let mut words = line.split(' ');
+            let (created, name) = (words.next()?.parse().ok()?, words.next()?);
+            let mut user = User::new(name, created);
+            words.try_for_each(|rule| user.apply(rule)).ok()?;
+            Some((name.to_owned(), Arc::new(user)))
+        };
+        let decode = || {
+            let (len, rest) = bytes.split_first_chunk()?;
+            let (text, rest) = rest.split_at_checked(u32::from_le_bytes(*len).try_into().ok()?)?;
+            let users = std::str::from_utf8(text).ok()?.lines().map(decode_user);
+            Some((Self(Arc::new(users.collect::<Option<_>>()?)), rest))
+        };
+        decode().ok_or_else(|| malformed("machine state", "the user table is invalid"))
+    }
+}
+
+/// The current [`UserTable`], shared between the state machine and the connections.
+#[derive(Debug, Default)]
+pub struct SharedUsers {
+    table: RwLock<UserTable>,
+    version: AtomicU64,
+}
+
+impl SharedUsers {
+    /// Returns the current table.
+    pub fn table(&self) -> UserTable {
+        self.table.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns a number that increases after each change, so that a connection can cache its user.
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Changes the table. Only the state machine does this, for committed entries, so the change can
+    /// be visible at once. Connections keep using the old table until `change` has returned.
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut UserTable) -> T) -> T {
+        let mut table = self.table();
+        let result = change(&mut table);
+        *self.table.write().unwrap_or_else(PoisonError::into_inner) = table;
+        self.version.fetch_add(1, Ordering::Release);
+        result
+    }
+}

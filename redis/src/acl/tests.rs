@@ -1,0 +1,112 @@
+use super::*;
+use crate::commands::table::find;
+use crate::resp::{Args, Protocol, Reply, Span};
+
+fn with_args<T>(line: &str, use_args: impl FnOnce(Args<'_>) -> T) -> T {
+    let mut spans: Vec<Span> = Vec::new();
+    for word in line.split(' ') {
+        let start = spans.last().map_or(0, |previous| previous.end + 1);
+        spans.push(Span { start, end: start + word.len() });
+    }
+    use_args(Args::new(line.as_bytes(), &spans))
+}
+
+fn user(rules: &str) -> Result<User, RuleError> {
+    let mut user = User::new("alice", 0);
+    rules.split(' ').try_for_each(|rule| user.apply(&normalize_rule(rule.as_bytes())?))?;
+    Ok(user)
+}
+
+#[test]
+fn commands_and_keys_are_checked() {
+    for (rules, line, is_allowed) in [
+        ("~*", "get a", false),
+        ("on", "auth x", true),
+        ("~* +@read", "get a", true),
+        ("~* +@read", "set a 1", false),
+        ("~* +@all -@write +set", "set a 1", true),
+        ("~* +set -@write", "set a 1", false),
+        ("+@all -@dangerous", "flushall", false),
+        ("+@all -@dangerous", "client setname a", true),
+        ("+@all -@dangerous", "client kill id 1", false),
+        ("+@all -@admin", "acl whoami", true),
+        ("+@all -@admin", "acl setuser alice +@all", false),
+        ("+@all -@admin", "follow copy 1 1", false),
+        ("+config|get", "CONFIG GET port", true),
+        ("+config -config|set", "config SET timeout 1", false),
+        ("+@all ~app:*", "mset app:1 x app:2 y", true),
+        ("+@all ~app:*", "mset app:1 x other y", false),
+        ("+@all ~app:*", "get APP:1", false),
+        ("+@all %R~*", "del a", false),
+        ("+@all %W~*", "set a 1", true),
+        ("+@all %W~*", "set a 1 get", false),
+        ("+@all %W~*", "incr a", false),
+        ("+@all %R~a %W~b", "copy a b", true),
+        ("+@all %R~a %W~b", "copy b a", false),
+        ("+@all %R~a %W~b", "sunionstore b a a", true),
+        ("+@all ~a", "zunion 2 a b", false),
+        ("+@all %W~*", "lpop a", false),
+        ("+@hash ~*", "hset a f v", true),
+        ("+@all %R~a ~b", "rename a b", false),
+        ("+@all ~a", "strandline session do 1 1 incr a", true),
+        ("+@all ~a", "strandline session do 1 1 incr b", false),
+        ("+@all -flushall ~*", "strandline session do 1 1 flushall", false),
+    ] {
+        let user = user(rules).unwrap();
+        let result = with_args(line, |args| user.check(find(args.at(0)).unwrap(), args));
+        assert_eq!(result.is_ok(), is_allowed, "{rules}: {line}: {result:?}");
+    }
+}
+
+#[test]
+fn a_subscription_pattern_must_be_granted_literally() {
+    let user = user("&news.?").unwrap();
+    assert!(user.may_use_channel(b"news.1", false) && user.may_use_channel(b"news.?", true));
+    assert!(!user.may_use_channel(b"sport", false) && !user.may_use_channel(b"news.*", true));
+}
+
+#[test]
+fn passwords_are_added_removed_and_never_kept_in_clear() {
+    let alice = user("on >one >two >three <two").unwrap();
+    assert!(alice.accepts(b"one") && alice.accepts(b"three") && !alice.accepts(b"two"));
+    assert!(!alice.to_string().contains("three"));
+    assert!(!user(">one").unwrap().accepts(b"one"), "the user is off");
+    assert!(!user("on").unwrap().accepts(b"") && user("on nopass").unwrap().accepts(b"any"));
+    assert!(!user("on <secret").unwrap_err().to_string().contains("secret"));
+}
+
+#[test]
+fn invalid_rules_are_rejected() {
+    for rule in ["bogus", "+nosuch", "+@nosuch", "+get|", "#abc", "%X~a", "%R", "(+get)", "é", ""]
+    {
+        assert!(user(rule).is_err(), "{rule}");
+    }
+    assert!(normalize_rule(b"~a b").is_err() && normalize_name(b"a\nb").is_err());
+}
+
+#[test]
+fn the_table_round_trips_and_a_failed_change_leaves_it_alone() {
+    let mut table = UserTable::default();
+    let mut set = |line: &str| {
+        let mut output = Vec::new();
+        let mut reply = Reply::new(&mut output, Protocol::Resp2);
+        with_args(line, |args| table.set_user(7, args, &mut reply)).is_ok()
+    };
+    assert!(set("- alice on nopass ~a* %R~b &c +@read -get +config|get"));
+    assert!(set("- default -flushall"));
+    assert!(!set("- alice off bogus"));
+    let patterns: String = (0..300).map(|number| format!(" ~{number:01000}")).collect();
+    assert!(!set(&format!("- alice{patterns}")));
+
+    let mut bytes = Vec::new();
+    table.encode(&mut bytes);
+    let text = "7 alice on nopass ~a* %R~b resetchannels &c -@all +@read -get +config|get\n\
+                0 default on nopass ~* &* +@all -flushall\n";
+    assert_eq!(
+        bytes,
+        [&u32::try_from(text.len()).unwrap().to_le_bytes(), text.as_bytes()].concat()
+    );
+    let (decoded, rest) = UserTable::decode(&bytes).unwrap();
+    assert!(rest.is_empty() && table.names().all(|name| decoded.get(name) == table.get(name)));
+    assert!(UserTable::decode(&bytes[..bytes.len() - 1]).is_err());
+}

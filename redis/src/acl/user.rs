@@ -1,0 +1,300 @@
+//! A user, and the rules that change it.
+
+use std::fmt;
+
+use sha2::{Digest, Sha256};
+
+use crate::commands::{CATEGORIES, table};
+use crate::error::CommandError;
+
+/// The user of connections that have not named another one.
+pub const DEFAULT_USER: &str = "default";
+/// The maximum length of a name or a rule, in bytes.
+const WORD_LEN_MAX: usize = 1024;
+
+/// An invalid user name or rule. It never contains a password.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RuleError {
+    /// The name is empty, too long, or not printable text without spaces.
+    #[error("Usernames can't be empty, exceed 1024 bytes, or contain spaces or null characters")]
+    Name,
+    /// A rule is invalid.
+    #[error("Error in ACL SETUSER modifier '{rule}': {reason}")]
+    Rule {
+        /// The rule.
+        rule: String,
+        /// The description of the error.
+        reason: &'static str,
+    },
+}
+
+impl From<RuleError> for CommandError {
+    fn from(error: RuleError) -> Self {
+        CommandError::Other(format!("ERR {error}").into())
+    }
+}
+
+fn invalid(rule: &str, reason: &'static str) -> RuleError {
+    RuleError::Rule { rule: rule.to_owned(), reason }
+}
+
+/// Returns the SHA-256 of a password in hexadecimal, which is how Redis stores it.
+pub fn hash_password(password: &[u8]) -> String {
+    Sha256::digest(password).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn as_word(bytes: &[u8]) -> Option<&str> {
+    let word = std::str::from_utf8(bytes).ok()?;
+    let has_separator = word.chars().any(|letter| letter.is_whitespace() || letter.is_control());
+    ((1..=WORD_LEN_MAX).contains(&word.len()) && !has_separator).then_some(word)
+}
+
+/// Validates a user name.
+///
+/// # Errors
+///
+/// Returns [`RuleError::Name`].
+pub fn normalize_name(name: &[u8]) -> Result<&str, RuleError> {
+    as_word(name).ok_or(RuleError::Name)
+}
+
+/// Prepares a rule from a client or a file for [`User::apply`]: replaces a password by its hash and
+/// checks that a named command or category exists.
+///
+/// This is separate from applying, because a logged rule must have the same effect on every node,
+/// whichever commands its version knows.
+///
+/// # Errors
+///
+/// Fails if the rule is not a single word or names an unknown command or category.
+pub fn normalize_rule(rule: &[u8]) -> Result<String, RuleError> {
+    match rule {
+        [b'>', password @ ..] => return Ok(format!("#{}", hash_password(password))),
+        [b'<', password @ ..] => return Ok(format!("!{}", hash_password(password))),
+        [b'(', ..] => return Err(invalid("(", "Selectors are not supported; create another user")),
+        _ => {}
+    }
+    let word = as_word(rule).ok_or_else(|| invalid("...", "Syntax error"))?;
+    if let Some(target) = word.strip_prefix(['+', '-']).map(str::to_ascii_lowercase) {
+        let is_known = match (target.strip_prefix('@'), target.split_once('|')) {
+            (Some(category), _) => category == "all" || CATEGORIES.contains(&category),
+            (None, Some((name, first))) => {
+                !first.is_empty() && !first.contains('|') && table::find(name.as_bytes()).is_some()
+            }
+            (None, None) => table::find(target.as_bytes()).is_some(),
+        };
+        if !is_known {
+            return Err(invalid(word, "Unknown command or category name in ACL"));
+        }
+    }
+    Ok(word.to_owned())
+}
+
+/// A rule that allows or denies commands.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct CommandRule {
+    pub(super) allows: bool,
+    /// `@category`, `command` or `command|subcommand`, in lower case.
+    pub(super) target: String,
+}
+
+/// A glob pattern and the access that it grants to matching keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct KeyPattern {
+    pub(super) pattern: String,
+    pub(super) read: bool,
+    pub(super) write: bool,
+}
+
+/// A user with its passwords and permissions. Its `Display` form is the list of rules that
+/// recreates it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct User {
+    name: String,
+    /// The log index that created the user, or 0 if it comes from the configuration.
+    created: u64,
+    is_enabled: bool,
+    /// The password hashes, or `None` if any password is accepted.
+    passwords: Option<Vec<String>>,
+    /// Whether a command is allowed if none of `commands` matches it.
+    pub(super) allows_all: bool,
+    /// The last matching rule decides.
+    pub(super) commands: Vec<CommandRule>,
+    pub(super) keys: Vec<KeyPattern>,
+    pub(super) channels: Vec<String>,
+}
+
+impl fmt::Debug for User {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("User").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+impl User {
+    /// Creates a disabled user without passwords or permissions. `created` distinguishes it from
+    /// earlier users with the same name.
+    pub fn new(name: &str, created: u64) -> Self {
+        Self {
+            name: name.to_owned(),
+            created,
+            is_enabled: false,
+            passwords: Some(Vec::new()),
+            allows_all: false,
+            commands: Vec::new(),
+            keys: Vec::new(),
+            channels: Vec::new(),
+        }
+    }
+
+    /// Creates the default user, which needs no password and may do everything.
+    pub fn unrestricted_default() -> Self {
+        let mut user = Self::new(DEFAULT_USER, 0);
+        for rule in ["on", "nopass", "~*", "&*", "+@all"] {
+            user.apply(rule).expect("the rule is valid");
+        }
+        user
+    }
+
+    /// Returns the name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the value given to [`new`](Self::new).
+    pub fn created(&self) -> u64 {
+        self.created
+    }
+
+    /// Returns whether clients can authenticate as this user.
+    pub fn is_enabled(&self) -> bool {
+        self.is_enabled
+    }
+
+    /// Returns the password hashes, or `None` if the user has the `nopass` flag.
+    pub fn passwords(&self) -> Option<&[String]> {
+        self.passwords.as_deref()
+    }
+
+    /// Returns whether `password` authenticates this user. Only hashes are compared, so the time
+    /// taken reveals nothing about a password.
+    pub fn accepts(&self, password: &[u8]) -> bool {
+        self.is_enabled && self.passwords().is_none_or(|all| all.contains(&hash_password(password)))
+    }
+
+    /// Applies one rule from [`normalize_rule`].
+    ///
+    /// # Errors
+    ///
+    /// Fails, without a change, if the rule is malformed or removes a password that is not set.
+    pub fn apply(&mut self, rule: &str) -> Result<(), RuleError> {
+        match rule.to_ascii_lowercase().as_str() {
+            "on" => self.is_enabled = true,
+            "off" => self.is_enabled = false,
+            "nopass" => self.passwords = None,
+            "resetpass" => self.passwords = Some(Vec::new()),
+            "allkeys" => self.add_keys("*", true, true),
+            "resetkeys" => self.keys.clear(),
+            "allchannels" | "&*" => self.channels = vec!["*".into()],
+            "resetchannels" => self.channels.clear(),
+            "allcommands" | "+@all" => (self.allows_all, self.commands) = (true, Vec::new()),
+            "nocommands" | "-@all" => (self.allows_all, self.commands) = (false, Vec::new()),
+            "reset" => *self = Self::new(&self.name, self.created),
+            // Redis writes these into its ACL files. They concern features that do not exist here.
+            "sanitize-payload" | "skip-sanitize-payload" | "clearselectors" => {}
+            _ => self.apply_prefixed(rule).map_err(|reason| invalid(rule, reason))?,
+        }
+        Ok(())
+    }
+
+    fn apply_prefixed(&mut self, rule: &str) -> Result<(), &'static str> {
+        const SYNTAX: &str = "Syntax error";
+        match rule.split_at_checked(1).ok_or(SYNTAX)? {
+            (sign @ ("+" | "-"), target) => {
+                let target = target.to_ascii_lowercase();
+                self.commands.retain(|earlier| earlier.target != target);
+                self.commands.push(CommandRule { allows: sign == "+", target });
+            }
+            ("~", pattern) => self.add_keys(pattern, true, true),
+            ("%", rest) => {
+                let (access, pattern) = rest.split_once('~').ok_or(SYNTAX)?;
+                match access.to_ascii_uppercase().as_str() {
+                    "R" => self.add_keys(pattern, true, false),
+                    "W" => self.add_keys(pattern, false, true),
+                    "RW" | "WR" => self.add_keys(pattern, true, true),
+                    _ => return Err(SYNTAX),
+                }
+            }
+            ("&", pattern) => {
+                if !self.channels.iter().any(|known| known == pattern || known == "*") {
+                    self.channels.push(pattern.to_owned());
+                }
+            }
+            ("#", hash) => {
+                let is_digit = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+                if hash.len() != 64 || !hash.bytes().all(is_digit) {
+                    return Err(
+                        "The password hash must be exactly 64 characters and contain only \
+                                lowercase hexadecimal characters",
+                    );
+                }
+                let passwords = self.passwords.get_or_insert_default();
+                if !passwords.iter().any(|known| known == hash) {
+                    passwords.push(hash.to_owned());
+                }
+            }
+            ("!", hash) => {
+                let missing = "The password you are trying to remove from the user does not exist";
+                let passwords = self.passwords.as_mut().ok_or(missing)?;
+                passwords.remove(passwords.iter().position(|known| known == hash).ok_or(missing)?);
+            }
+            _ => return Err(SYNTAX),
+        }
+        Ok(())
+    }
+
+    fn add_keys(&mut self, pattern: &str, read: bool, write: bool) {
+        match self.keys.iter_mut().find(|known| known.pattern == pattern) {
+            Some(known) => (known.read, known.write) = (known.read || read, known.write || write),
+            None => self.keys.push(KeyPattern { pattern: pattern.to_owned(), read, write }),
+        }
+    }
+
+    /// Returns the command rules, such as `-@all +get`.
+    pub fn command_rules(&self) -> String {
+        let sign = |allows| if allows { '+' } else { '-' };
+        let rules =
+            self.commands.iter().map(|rule| format!(" {}{}", sign(rule.allows), rule.target));
+        format!("{}@all{}", sign(self.allows_all), rules.collect::<String>())
+    }
+
+    /// Returns the key rules, such as `~a:* %R~b:*`.
+    pub fn key_rules(&self) -> String {
+        let rules =
+            self.keys.iter().map(|KeyPattern { pattern, read, write }| match (read, write) {
+                (true, false) => format!("%R~{pattern}"),
+                (false, true) => format!("%W~{pattern}"),
+                _ => format!("~{pattern}"),
+            });
+        rules.collect::<Vec<_>>().join(" ")
+    }
+
+    /// Returns the channel rules, such as `&news.*`.
+    pub fn channel_rules(&self) -> String {
+        self.channels.iter().map(|pattern| format!("&{pattern}")).collect::<Vec<_>>().join(" ")
+    }
+}
+
+impl fmt::Display for User {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut rules = vec![if self.is_enabled { "on" } else { "off" }.to_owned()];
+        match self.passwords() {
+            None => rules.push("nopass".into()),
+            Some(hashes) => rules.extend(hashes.iter().map(|hash| format!("#{hash}"))),
+        }
+        rules.push(self.key_rules());
+        rules.extend((self.channels != ["*"]).then(|| "resetchannels".into()));
+        rules.extend([self.channel_rules(), self.command_rules()]);
+        rules.retain(|rule| !rule.is_empty());
+        out.write_str(&rules.join(" "))
+    }
+}

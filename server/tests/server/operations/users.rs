@@ -1,0 +1,119 @@
+//! ACL users on one node, in a cluster and over `REPLICAOF`.
+
+use std::fs;
+
+use super::harness::{Server, is_available, run, strandline};
+use crate::cluster::harness::Cluster;
+use crate::common::directory::Directory;
+use crate::common::process::Client;
+
+const CREATE_ALICE: &str = "acl setuser alice on >wonder-land ~app:* +@read +set +acl|whoami";
+
+/// Authenticates as alice and checks her permissions, except for a write that should succeed.
+fn assert_restricted(client: &mut Client) {
+    client.await_answer("auth alice wonder-land", "OK");
+    assert_eq!(client.ask("acl whoami"), "alice");
+    assert_eq!(client.ask("get app:none"), "(nil)");
+    for command in ["get other", "set other 1", "del app:1", "flushall", "acl setuser alice +@all"]
+    {
+        let reply = client.ask(command);
+        assert!(reply.starts_with("-NOPERM"), "{command}: {reply}");
+    }
+}
+
+#[test]
+fn a_user_is_restricted_on_every_node_and_after_a_restart() {
+    let mut cluster = Cluster::start(3);
+    let follower = (cluster.leader() + 1) % 3;
+    cluster.client(follower).await_answer(CREATE_ALICE, "OK");
+    (0..3).for_each(|index| assert_restricted(&mut cluster.client(index)));
+    (0..3).for_each(|index| cluster.kill(index));
+    (0..3).for_each(|index| cluster.restart(index));
+    cluster.leader();
+    let mut clients = [0, 1, 2].map(|index| cluster.client(index));
+    for client in &mut clients {
+        assert_restricted(client);
+        client.await_answer("set app:1 x", "OK");
+    }
+    cluster.client(follower).await_answer("acl deluser alice", "1");
+    for client in &mut clients {
+        let closed = client.take().unwrap_err();
+        assert_eq!(closed.kind(), std::io::ErrorKind::UnexpectedEof, "idle connections are closed");
+    }
+}
+
+#[test]
+fn users_reach_a_replica_and_their_passwords_are_not_stored() {
+    let primary = Server::start("--slowlog-log-slower-than 0");
+    let mut admin = primary.client();
+    assert_eq!(admin.ask(CREATE_ALICE), "OK");
+    assert!(!admin.ask("slowlog get -1").contains("wonder-land"));
+    let replica = Server::start(&format!("--replicaof 127.0.0.1 {}", primary.port));
+    assert_restricted(&mut replica.client());
+    assert!(replica.client().ask("acl setuser bob on").starts_with("-READONLY"));
+    assert!(replica.client().ask("acl log").contains("reason key context toplevel object other"));
+    assert_eq!(run("grep", &primary.dir.0, "-r -l wonder-land .").0, 1);
+    if is_available("redis-cli --version") {
+        let output = replica
+            .redis_cli(&format!("-p {} --user alice --pass wonder-land get a", replica.port));
+        assert!(output.contains("NOPERM"), "{output}");
+    }
+}
+
+#[test]
+fn changes_apply_to_open_connections_and_keep_the_order_of_a_pipeline() {
+    let server = Server::start("");
+    let (mut admin, mut alice) = (server.client(), server.client());
+    assert_eq!(admin.ask(CREATE_ALICE), "OK");
+    assert_eq!(alice.ask("auth alice wonder-land"), "OK");
+    alice.send("set app:1 1\r\nset other 1\r\nget app:1");
+    let replies = [(); 3].map(|()| alice.take().unwrap());
+    assert!(replies[0] == "OK" && replies[1].starts_with("-NOPERM") && replies[2] == "1");
+    assert!(admin.ask("acl setuser alice -set bogus").contains("Syntax error"));
+    assert_eq!(admin.ask("acl dryrun alice set app:1 2"), "OK");
+    assert_eq!(admin.ask("acl setuser alice -set"), "OK");
+    assert!(alice.ask("set app:1 2").starts_with("-NOPERM"));
+    assert!(admin.ask("acl getuser alice").contains("-@all +@read +acl|whoami -set keys ~app:*"));
+    assert_eq!(admin.ask("client kill user alice"), "1");
+}
+
+#[test]
+fn requirepass_applies_until_setuser_sets_the_passwords_of_default() {
+    let server = Server::start("--requirepass one");
+    let accepts = |password| server.client().ask(&format!("auth {password}")) == "OK";
+    let mut admin = server.client();
+    for command in ["auth one", "acl setuser default -flushall", "config set requirepass two"] {
+        assert_eq!(admin.ask(command), "OK", "{command}");
+    }
+    assert!(!accepts("one") && accepts("two"));
+    assert!(admin.ask("acl setuser default nopass").starts_with("-ERR"));
+    assert_eq!(admin.ask("acl setuser default >three"), "OK");
+    assert!(accepts("two") && accepts("three"));
+    assert_eq!(admin.ask("acl setuser default <two"), "OK");
+    assert!(!accepts("two") && accepts("three"));
+    assert!(admin.ask("config set requirepass four").contains("ACL SETUSER"));
+}
+
+#[test]
+fn the_acl_file_defines_users_and_a_bad_one_changes_nothing() {
+    let dir = Directory::new();
+    let path = dir.sibling("users.acl");
+    let base = "user default off\nuser admin on >root ~* &* +@all\n";
+    fs::write(&path, base).unwrap();
+    // With `default` off, a public address needs no `requirepass`.
+    let server = Server::start_in(dir, "--aclfile users.acl --bind 0.0.0.0", |_| {});
+    let mut admin = server.client();
+    assert!(admin.ask("get a").starts_with("-NOAUTH"));
+    assert_eq!(admin.ask("auth admin root"), "OK");
+    assert!(admin.ask("acl setuser admin off").contains("aclfile"));
+
+    fs::write(&path, format!("{base}user bob on +nosuch\n")).unwrap();
+    assert!(admin.ask("acl load").contains("line 3"));
+    assert_eq!(strandline(&server.dir, "config check --aclfile users.acl").0, 2);
+    fs::write(&path, "").unwrap();
+    assert!(admin.ask("acl load").contains("without a password"));
+    assert_eq!(admin.ask("acl users"), "admin default");
+    fs::write(&path, format!("{base}user bob on nopass\n")).unwrap();
+    assert_eq!(admin.ask("acl load"), "OK");
+    assert_eq!(server.client().ask("auth bob any"), "OK");
+}
