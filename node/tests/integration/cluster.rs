@@ -99,6 +99,10 @@ pub(crate) fn wait_for<T>(mut condition: impl FnMut() -> Option<T>) -> T {
     }
 }
 
+pub(crate) fn term(group: &Group) -> u64 {
+    group.status().cluster.expect("the group is replicated").replica.term.0
+}
+
 pub(crate) fn batch(key: &str, value: &[u8]) -> Batch {
     let mut batch = Batch::new();
     batch.put(KeyspaceId::DEFAULT, key.as_bytes(), value).expect("the pair fits");

@@ -3,4 +3,5 @@
 mod cluster;
 mod errors;
 mod links;
+mod slow_link;
 mod store;

@@ -6,14 +6,10 @@ use strandline_node::{
     Error, Group, Index, KeyspaceId, NodeId, NodeOptions, Payload, Read, Refusal, Request,
 };
 
-use crate::cluster::{Cluster, PATIENCE, batch, get, wait_for};
+use crate::cluster::{Cluster, PATIENCE, batch, get, term, wait_for};
 
 fn id(position: usize) -> NodeId {
     NodeId(u64::try_from(position).expect("it is small") + 1)
-}
-
-fn term(group: &Group) -> u64 {
-    group.status().cluster.expect("the group is replicated").replica.term.0
 }
 
 #[test]

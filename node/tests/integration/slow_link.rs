@@ -1,0 +1,70 @@
+//! A cluster whose nodes are connected by slow links.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::time::{Duration, Instant};
+
+use socket2::SockRef;
+
+use crate::cluster::{Cluster, batch, get, term};
+
+const LINK_BYTES_PER_SECOND: u32 = 4 << 20;
+
+/// Kernel buffers on the way would delay heartbeats in a manner that no sender can prevent.
+const PROXY_BUFFER_LEN: usize = 64 << 10;
+
+/// Forwards connections from `public` to a free port at a limited rate, and returns that port.
+fn start_slow_proxy(public: &str) -> io::Result<SocketAddr> {
+    let listener = TcpListener::bind(public)?;
+    SockRef::from(&listener).set_recv_buffer_size(PROXY_BUFFER_LEN)?;
+    let private = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    std::thread::spawn(move || {
+        for dialer in listener.incoming().flatten() {
+            let Ok(node) = TcpStream::connect(private) else { continue };
+            std::thread::spawn(move || {
+                std::thread::scope(|scope| {
+                    scope.spawn(|| relay(&dialer, &node));
+                    relay(&node, &dialer);
+                });
+            });
+        }
+    });
+    Ok(private)
+}
+
+fn relay(mut from: &TcpStream, mut to: &TcpStream) {
+    let _ = to.set_nodelay(true);
+    let mut buffer = vec![0; PROXY_BUFFER_LEN];
+    while let Ok(len @ 1..) = from.read(&mut buffer) {
+        if to.write_all(&buffer[..len]).is_err() {
+            break;
+        }
+        let len = u32::try_from(len).expect("the buffer is small");
+        std::thread::sleep(Duration::from_secs(1) * len / LINK_BYTES_PER_SECOND);
+    }
+    let _ = to.shutdown(Shutdown::Both);
+}
+
+#[test]
+fn a_32_mib_value_on_a_slow_link_causes_no_election() {
+    let mut cluster = Cluster::new(3);
+    cluster.options.election_timeout = Duration::from_secs(2);
+    cluster.options.db.wal.segment_size = 64 << 20;
+    let peers = cluster.peers.clone();
+    cluster.start_all(|id, options| {
+        let prefix = format!("{id}=");
+        let public = peers.iter().find_map(|peer| peer.strip_prefix(&prefix)).unwrap();
+        options.listen(start_slow_proxy(public).unwrap().to_string())
+    });
+    for group in &cluster.groups {
+        group.write(&batch("key", b"small")).unwrap();
+    }
+    let before: Vec<u64> = cluster.groups.iter().map(term).collect();
+
+    let value = vec![7; 32 << 20];
+    let started = Instant::now();
+    cluster.groups[cluster.leader()].write(&batch("key", &value)).unwrap();
+    assert!(started.elapsed() > 3 * cluster.options.election_timeout, "the link must be slow");
+    assert!(cluster.groups.iter().all(|group| get(group, "key").as_ref() == Some(&value)));
+    assert_eq!(cluster.groups.iter().map(term).collect::<Vec<_>>(), before);
+}
