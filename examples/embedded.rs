@@ -1,27 +1,26 @@
-//! A store in a directory: write, read a consistent view, open again.
+//! The basics: open a store, write to it, and find the data again after reopening.
 
-use strandline::{Batch, Db, DbOptions, Durability, KeyspaceId, Range, Read};
+use strandline::Db;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let dir = std::env::temp_dir().join(format!("strandline-example-{}", std::process::id()));
-    {
-        let db = Db::open(&dir, DbOptions::default())?;
-        let tides = db.create_keyspace("tides")?;
-        let mut batch = Batch::new();
-        batch.put(tides, b"2026-11-23", b"high at 04:12")?;
-        batch.put(KeyspaceId::DEFAULT, b"station", b"harbour")?;
-        let index = db.write(&batch, Durability::Disk)?;
-        println!("on disk as entry {index}");
-    }
-    let db = Db::open(&dir, DbOptions::default())?;
-    let tides = db.keyspace("tides").ok_or("the keyspace was created above")?;
-    let view = db.view();
-    for pair in view.range(tides, Range::all()) {
+    let dir = tempfile::tempdir()?;
+
+    let db = Db::open(&dir)?;
+    db.put("station", "harbour")?; // Returns when the write is on disk.
+
+    let tides = db.keyspace("tides")?;
+    let mut batch = db.batch();
+    batch.put(&tides, "2026-11-23", "high at 04:12")?;
+    batch.put(&db, "last update", "2026-11-23")?;
+    batch.commit()?;
+    db.close()?;
+
+    let db = Db::open(&dir)?;
+    assert_eq!(db.get("station")?.as_deref(), Some(&b"harbour"[..]));
+    for pair in db.keyspace("tides")?.iter() {
         let (day, tide) = pair?;
         println!("{}: {}", day.escape_ascii(), tide.escape_ascii());
+        assert_eq!(tide, "high at 04:12");
     }
-    drop(view);
-    db.close()?;
-    std::fs::remove_dir_all(&dir)?;
     Ok(())
 }

@@ -1,11 +1,88 @@
-#![doc = include_str!("../README.md")]
+//! An embedded, ordered key-value store that does not lose acknowledged writes.
+//!
+//! Strandline is an LSM tree behind a write-ahead log (WAL), written in Rust. By default a write
+//! returns once it is on disk, and concurrent writers share one fsync.
+//!
+//! # Reading and writing
+//!
+//! A [`Db`] holds named [`Keyspace`]s, each an ordered map from bytes to bytes. The `Db` itself
+//! acts as the keyspace named `default`. Both are cheap to clone and can be shared between threads.
+//!
+//! ```
+//! # let dir = tempfile::tempdir()?;
+//! # let path = dir.path();
+//! let db = strandline::Db::open(path)?;
+//! db.put("greeting", "hello")?;
+//! assert_eq!(db.get("greeting")?.unwrap(), "hello");
+//!
+//! let moons = db.keyspace("moons")?;
+//! let mut batch = db.batch(); // All of these writes take effect, or none.
+//! batch.put(&moons, "mars/deimos", "12 km")?;
+//! batch.put(&moons, "mars/phobos", "22 km")?;
+//! batch.delete(&db, "greeting")?;
+//! batch.commit()?;
+//!
+//! for pair in moons.prefix("mars/").rev() {
+//!     let (name, size) = pair?;
+//!     println!("{}: {}", name.escape_ascii(), size.escape_ascii());
+//! }
+//! assert_eq!(moons.range("mars/e"..).count(), 1);
+//!
+//! // A transaction is serializable, and is run again if it conflicts with another write.
+//! db.transact(|tx| {
+//!     let count = tx.iter(&moons).count();
+//!     tx.put(&db, "moon count", count.to_string())
+//! })?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Finding your way
+//!
+//! | To | Use |
+//! |---|---|
+//! | limit memory, or trade durability for speed | [`Options`], [`MemoryBudget`], [`Durability`] |
+//! | read several keys at one point in time | [`Db::snapshot`] |
+//! | read and then write safely | [`Db::transact`], [`Keyspace::compare_and_swap`] |
+//! | write from async code, on any runtime | [`Keyspace::put_async`], [`Batch::commit_async`] |
+//! | delete many keys | [`Keyspace::delete_range`], [`Db::drop_keyspace`] |
+//! | take a backup | [`Db::checkpoint`] |
+//! | follow all writes | [`Db::changes`] |
+//! | test your own code against power cuts | [`testing::crash_test`] |
+//! | replicate a store with Raft | the module `replicated`, behind the feature of that name |
+//!
+//! # Limits
+//!
+//! A key has 1 byte to 64 KiB, a value at most 32 MiB, and a batch or transaction at most 48 MiB of
+//! writes. Keys are compared as bytes, so store numbers in big-endian order. One process at a time
+//! can open a directory.
 
+mod changes;
+mod db;
+mod error;
+mod keyspace;
+mod options;
+mod read;
 #[cfg(feature = "replicated")]
 pub mod replicated;
+pub mod testing;
+mod write;
 
-pub use strandline_engine as engine;
+pub use changes::{Change, ChangeFeed, Commit, Position};
+pub use db::Db;
+pub use error::{Error, Result, StorageError};
+pub use keyspace::Keyspace;
+pub use options::Options;
+pub use read::iter::Iter;
+pub use read::range::KeyRange;
+pub use read::snapshot::Snapshot;
 pub use strandline_engine::{
-    Batch, Db, DbOptions, Direction, Durability, Error, Index, KeyspaceId, Range, Read, Result,
-    Value, View,
+    BATCH_LEN_MAX, Durability, KEY_LEN_MAX, MemoryBudget, MemoryReservation, MemoryUsage,
+    VALUE_LEN_MAX, Value,
 };
-pub use strandline_wal as wal;
+pub use write::batch::Batch;
+pub use write::transaction::Transaction;
+
+/// Compiles and runs the code in the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -1,6 +1,6 @@
 //! An ordered key-value store in a directory: a write-ahead log (WAL) in front of an LSM tree.
 //!
-//! [`Db`] is the type that a program embeds. It appends each write to the WAL as an *entry* and
+//! [`Db`] is the store behind the `strandline` crate and the server. It appends each write to the WAL as an *entry* and
 //! applies committed entries to the [`Engine`], which keeps the state in memtables and tables. An
 //! entry is either a [`Batch`] of puts and deletes or a command that a [`StateMachine`] executes.
 //! Applying the same entries always produces the same state, so the store can be replicated.
@@ -49,12 +49,15 @@ pub use stats::{LevelStats, Stats, ValueFileStats};
 pub use table::fuzzing;
 pub use table::{Compression, MemoryReservation, inspect as inspect_table};
 pub use tree::engine::Engine;
-pub use tree::view::View;
+pub use tree::view::{Scan, View};
 pub use tree::work::Worked;
 pub use types::batch::{Batch, Op};
 pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind};
 pub use types::keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX};
-pub use types::keyspace_entry::{create as keyspace_create_entry, drop as keyspace_drop_entry};
+pub use types::keyspace_entry::{
+    Decoded as KeyspaceCommand, create as keyspace_create_entry, decode as decode_keyspace_command,
+    delete_range as delete_range_entry, drop as keyspace_drop_entry,
+};
 pub use types::read::{Direction, Pair, Range, Read, ScanItem, Value};
 
 /// The position of an entry in the log, which is also the version number of everything that the

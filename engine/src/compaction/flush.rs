@@ -8,13 +8,14 @@ use std::sync::Arc;
 
 use crate::compaction::CELL_COST;
 use crate::compaction::output::{OlderTables, OutputWriter, Retention, Storage};
+use crate::compaction::range_deletion::Expansion;
 use crate::manifest::VALUES;
 use crate::manifest::edit::Edit;
 use crate::manifest::version::Version;
 use crate::memtable::Memtable;
 use crate::table::pointer;
 use crate::types::cursor::Cursor;
-use crate::types::key::{Cell, CellKind};
+use crate::types::key::{Cell, CellKind, compare};
 use crate::types::keyspace::Keyspaces;
 use crate::value::separation::Separation;
 use crate::{Index, Options, Result};
@@ -35,6 +36,8 @@ pub(crate) struct Flush {
     sealed: Arc<Sealed>,
     /// The position of the last cell processed.
     reached: Option<(Vec<u8>, Index)>,
+    /// The tombstones for the memtable's range deletions, which are merged with its cells.
+    expansion: Expansion,
     retention: Retention,
     separation: Separation,
     table: OutputWriter,
@@ -53,6 +56,7 @@ impl Flush {
         options: &Options,
     ) -> Flush {
         Flush {
+            expansion: Expansion::new(sealed.memtable.deleted_ranges.to_vec(), version),
             sealed,
             reached: None,
             separation: Separation::new(options, &keyspaces),
@@ -74,18 +78,37 @@ impl Flush {
     ///
     /// If the disk fails. The flush must then be abandoned.
     pub(crate) fn step(&mut self, budget: usize) -> Result<bool> {
-        let mut cursor = self.sealed.memtable.cursor();
+        let memtable = Arc::clone(&self.sealed.memtable);
+        let mut cursor = memtable.cursor();
         match &self.reached {
             Some((key, index)) => {
                 cursor.seek(key, *index)?;
-                cursor.next()?;
+                if cursor.cell().is_some_and(|cell| (cell.key, cell.index) == (key, *index)) {
+                    cursor.next()?;
+                }
             }
-            None => cursor.first()?,
+            None => {
+                cursor.first()?;
+                self.expansion.advance()?;
+            }
         }
         let mut spent = 0;
-        while let Some(cell) = cursor.cell() {
-            spent += cell.key.len() + cell.value.len() + CELL_COST;
-            if self.retention.keeps(&cell) {
+        loop {
+            let (cell, is_expanded) = match (cursor.cell(), self.expansion.tombstone()) {
+                (None, None) => return Ok(true),
+                (Some(own), Some(tombstone))
+                    if compare((own.key, own.index), (tombstone.key, tombstone.index)).is_lt() =>
+                {
+                    (own, false)
+                }
+                (_, Some(tombstone)) => (tombstone, true),
+                (Some(own), None) => (own, false),
+            };
+            let is_obsolete = match is_expanded {
+                true => self.expansion.is_redundant(),
+                false => memtable.deleted_ranges.hides(cell.key, cell.index, self.sealed.last),
+            };
+            if !is_obsolete && self.retention.keeps(&cell) {
                 if self.separation.is_large(&cell) {
                     self.values.add(cell)?;
                     let value = &pointer::encode(cell.value);
@@ -94,13 +117,15 @@ impl Flush {
                     self.table.add(cell)?;
                 }
             }
+            spent += cell.key.len() + cell.value.len() + CELL_COST;
             if spent >= budget {
                 self.reached = Some((cell.key.to_vec(), cell.index));
+            }
+            if is_expanded { self.expansion.advance() } else { cursor.next() }?;
+            if spent >= budget {
                 return Ok(false);
             }
-            cursor.next()?;
         }
-        Ok(true)
     }
 
     /// Makes the output durable and returns the edit that adds it. There are no files if every cell

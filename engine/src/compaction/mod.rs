@@ -34,6 +34,7 @@ pub(crate) mod flush;
 pub(crate) mod merge_cursor;
 pub(crate) mod output;
 pub(crate) mod picker;
+pub(crate) mod range_deletion;
 pub(crate) mod rewrite;
 pub(crate) mod scheduler;
 

@@ -20,7 +20,7 @@
 use crate::manifest::LEVELS;
 use crate::manifest::version::Shape;
 use crate::table::{TableId, TableMeta};
-use crate::types::key::keyspace_of;
+use crate::types::key::{FullRange, keyspace_of};
 use crate::types::keyspace::Keyspaces;
 use crate::{Index, KeyspaceId, Options};
 
@@ -89,6 +89,35 @@ pub(crate) fn pick(shape: &Shape<'_>, keyspaces: &Keyspaces, options: &Options) 
     }
     let table = least_below(&shape[level], &shape[level + 1])?;
     Some(push_down(shape, level, table, options))
+}
+
+/// A request to compact all data that was in a range at one moment. Later writes do not prolong it.
+pub(crate) struct ManualCompaction {
+    pub range: FullRange,
+    /// The flushed index at that moment.
+    pub flushed: Index,
+    /// Tables from this number on were written after that moment.
+    pub first_new_table: TableId,
+}
+
+/// Returns the next task of a manual compaction. It pushes the data down to the last level in use,
+/// and then rewrites the tables there that no merge has replaced.
+pub(crate) fn pick_manual(
+    shape: &Shape<'_>,
+    manual: &ManualCompaction,
+    options: &Options,
+) -> Option<Task> {
+    let last = shape.iter().rposition(|level| !level.is_empty())?.max(1);
+    let (level, table) = find_table(shape, last + 1, |level, table| {
+        manual.range.overlaps(&table.smallest, &table.largest)
+            && table.index_min <= manual.flushed
+            && (level < last || table.id < manual.first_new_table)
+    })?;
+    Some(match level_number(level) {
+        0 => pick_level_0(shape, options),
+        _ if level < last => push_down(shape, level, table, options),
+        to => Task::Merge(Inputs { tables: vec![(to, table.id)], to }),
+    })
 }
 
 /// Merges a batch of tables of dropped keyspaces. This writes nothing but counts their pointers as

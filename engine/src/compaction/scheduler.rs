@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use super::dead_bytes::DeadBytes;
-use super::picker::{self, Inputs, Task};
+use super::picker::{self, Inputs, ManualCompaction, Task};
 use crate::compaction::rewrite;
 use crate::manifest::VALUES;
 use crate::manifest::version::Version;
@@ -58,6 +58,17 @@ impl Scheduler {
         }
         task
     }
+}
+
+/// Returns the next task of a manual compaction, which ends by collecting garbage in value files.
+pub(crate) fn pick_manual(
+    version: &Version,
+    manual: &ManualCompaction,
+    options: &Options,
+) -> Option<Task> {
+    picker::pick_manual(&version.shape(), manual, options)
+        .or_else(|| dead_values(version))
+        .or_else(|| rewrite_values(version, options, false))
 }
 
 /// Removes value files that hold only garbage without reading them, which works on a full disk. As

@@ -60,6 +60,8 @@ pub(crate) struct Background {
     trims: bool,
     /// The WAL is retained from this index on.
     kept: AtomicU64,
+    /// The number of most recent durable entries that are retained as well.
+    retained_entries: u64,
     state: Mutex<State>,
     /// Signalled when there may be new work or when work has progressed.
     changed: Condvar,
@@ -108,10 +110,11 @@ impl Background {
         committer: Arc<Committer>,
         wal: Wal,
         trims: bool,
+        retained_entries: u64,
     ) -> Arc<Self> {
         let (state, changed) = (Mutex::new(State::default()), Condvar::new());
         let kept = AtomicU64::new(u64::MAX);
-        Arc::new(Self { engine, committer, wal, trims, kept, state, changed })
+        Arc::new(Self { engine, committer, wal, trims, kept, retained_entries, state, changed })
     }
 
     /// Retains the WAL from `index` on. With `None`, only entries that are not flushed are
@@ -129,7 +132,8 @@ impl Background {
             return;
         }
         let kept = self.kept.load(Ordering::Acquire);
-        self.wal.trim(Lsn(self.engine.trimmable().0.min(kept.saturating_sub(1))));
+        let old = self.wal.durable().0.saturating_sub(self.retained_entries);
+        self.wal.trim(Lsn(self.engine.trimmable().0.min(kept.saturating_sub(1)).min(old)));
     }
 
     /// Starts one flush thread and one compaction thread.

@@ -490,6 +490,10 @@ fn apply_keyspace_entry(engine: &Engine, index: Index, command: &[u8]) -> Result
             Err(Error::UnknownKeyspace { .. }) => Ok(false),
             dropped => dropped.map(|()| true),
         },
+        Decoded::DeleteRange { keyspace, start, end } => {
+            engine.delete_range(index, keyspace, &Range::half_open(start, end));
+            Ok(false)
+        }
     }
 }
 

@@ -20,6 +20,7 @@ mod background;
 pub(crate) mod changes;
 mod commit;
 mod driver;
+mod maintenance;
 mod open;
 mod replicated;
 pub(crate) mod state_machine;
@@ -30,7 +31,7 @@ pub use self::open::{group_dir, log_dir, state_dir};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
     /// Acknowledge once the write is in memory. A crash of the process or the machine may lose
-    /// every write made at this level since the last write at level `Disk`; no timer syncs the WAL.
+    /// every write made at this level since the last write at level `Disk` or the last sync.
     /// Writes are applied in log order, so this write still waits for earlier writes at level
     /// `Disk`.
     Memory,
@@ -73,6 +74,9 @@ pub struct DbOptions {
     /// Whether the store starts background threads. Without them, the caller must call [`Db::work`]
     /// regularly. The default is true.
     pub background: bool,
+    /// The number of most recent entries that a standalone store keeps in its WAL even after they
+    /// are flushed. The default is 0.
+    pub retained_entries: u64,
 }
 
 impl Default for DbOptions {
@@ -84,6 +88,7 @@ impl Default for DbOptions {
             commit: Commit::default(),
             allow_corrupt_tail: false,
             background: true,
+            retained_entries: 0,
         }
     }
 }
@@ -344,6 +349,16 @@ impl Db {
     /// Looks up a keyspace by name.
     pub fn keyspace(&self, name: &str) -> Option<KeyspaceId> {
         self.inner.engine.keyspace(name)
+    }
+
+    /// Returns the name of a keyspace that exists or was dropped.
+    pub fn keyspace_name(&self, keyspace: KeyspaceId) -> Option<String> {
+        self.inner.engine.state().keyspaces.get(keyspace).map(|keyspace| keyspace.name.clone())
+    }
+
+    /// Returns whether the keyspace exists.
+    pub fn has_keyspace(&self, keyspace: KeyspaceId) -> bool {
+        self.inner.engine.has_keyspace(keyspace)
     }
 
     fn check_keyspace(&self, keyspace: KeyspaceId) -> Result<()> {

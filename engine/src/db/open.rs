@@ -58,7 +58,16 @@ impl Db {
     /// newer format, or cannot be read.
     pub fn open(dir: &Path, options: DbOptions) -> Result<Db> {
         let disk = RealDisk::open(dir, options.sync_method)?;
-        Db::open_with(Arc::new(disk), dir, options, Box::new(Batches))
+        Db::open_on_disk(Arc::new(disk), dir, options)
+    }
+
+    /// Like [`open`](Db::open), but on `disk`.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`open`](Db::open).
+    pub fn open_on_disk(disk: Arc<dyn Disk>, dir: &Path, options: DbOptions) -> Result<Db> {
+        Db::open_with(disk, dir, options, Box::new(Batches))
     }
 
     /// Opens the store in `dir` on `disk`, with `machine` executing its commands.
@@ -135,8 +144,13 @@ impl Db {
         let has_commands = machine.has_commands();
         let committer = Committer::new(engine.clone(), machine, limit, keeps_state)?;
         let committer = Arc::new(committer);
-        let background =
-            Background::new(engine.clone(), committer.clone(), wal.clone(), !is_replica);
+        let background = Background::new(
+            engine.clone(),
+            committer.clone(),
+            wal.clone(),
+            !is_replica,
+            options.retained_entries,
+        );
         let mut can_flush = true;
         committer.replay(&wal, &mut || {
             while can_flush && engine.stalled() {

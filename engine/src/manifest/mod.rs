@@ -403,7 +403,7 @@ fn to_u64(len: usize) -> u64 {
 }
 
 /// Encodes `CURRENT`: one human-readable line with a checksum.
-fn encode_current(number: u64) -> String {
+pub(crate) fn encode_current(number: u64) -> String {
     let name = manifest_name(number);
     format!("{name} crc32 {:08x}\n", crc32fast::hash(name.as_bytes()))
 }

@@ -143,8 +143,8 @@ impl Version {
     }
 
     /// Returns cursors that together cover all cells.
-    pub(crate) fn cursors(&self) -> Vec<Box<dyn Cursor>> {
-        let mut cursors: Vec<Box<dyn Cursor>> = Vec::new();
+    pub(crate) fn cursors(&self) -> Vec<Box<dyn Cursor + Send>> {
+        let mut cursors: Vec<Box<dyn Cursor + Send>> = Vec::new();
         for table in self.levels[0].iter() {
             cursors.push(Box::new(table.cursor()));
         }

@@ -17,15 +17,18 @@
 //!
 //! A memtable is *active* until it is sealed, after which it is immutable.
 
+mod deleted_ranges;
 mod leaf;
 pub(crate) mod sample;
 
+use std::ops::Deref;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use crate::types::cursor::Cursor;
-use crate::types::key::{Cell, CellKind, Found, compare};
+use crate::types::key::{Cell, CellKind, Found, FullRange, compare};
 use crate::{BATCH_LEN_MAX, Index, Op, Result, Value};
+use deleted_ranges::DeletedRanges;
 use leaf::{Cells, Leaf, NewCell, SearchKey};
 use sample::WriteSamples;
 
@@ -40,6 +43,7 @@ pub(crate) struct Memtable {
     /// The counter of a memory budget, which includes `size`.
     budget: Option<Arc<AtomicUsize>>,
     samples: Mutex<WriteSamples>,
+    pub deleted_ranges: DeletedRanges,
 }
 
 impl Drop for Memtable {
@@ -75,7 +79,13 @@ impl Memtable {
     pub(crate) fn new() -> Self {
         let leaves = vec![RwLock::new(Leaf::default())];
         let directory = RwLock::new(Directory { bounds: Leaf::default(), leaves });
-        Self { directory, size: AtomicUsize::new(0), budget: None, samples: Mutex::default() }
+        Self {
+            directory,
+            size: AtomicUsize::new(0),
+            budget: None,
+            samples: Mutex::default(),
+            deleted_ranges: DeletedRanges::default(),
+        }
     }
 
     /// Creates an empty memtable that keeps its size added to `budget`.
@@ -181,14 +191,16 @@ impl Memtable {
     }
 
     /// Returns a cursor over all cells.
-    pub(crate) fn cursor(&self) -> MemtableCursor<'_> {
-        MemtableCursor {
-            memtable: self,
-            run: Cells::default(),
-            next_run: Cells::default(),
-            at: 0,
-            run_len: RUN_LEN_MIN,
-        }
+    pub(crate) fn cursor(&self) -> MemtableCursor<&Self> {
+        MemtableCursor::new(self)
+    }
+
+    /// Estimates the bytes of the keys and values in `range` from a sample of the puts.
+    pub(crate) fn estimate_size(&self, range: &FullRange) -> u64 {
+        self.samples().puts.estimate(|key, index| {
+            let found = range.contains(key).then(|| self.get(key, index)).flatten();
+            found.map_or(0, |found| (key.len() + found.value.len()) as u64)
+        })
     }
 
     /// Returns the estimated memory use, in bytes.
@@ -216,8 +228,9 @@ const RUN_LEN_MAX: usize = 256;
 ///
 /// It holds no lock between calls. Instead it copies a run of cells and fetches the next run when
 /// that one is exhausted.
-pub(crate) struct MemtableCursor<'a> {
-    memtable: &'a Memtable,
+pub(crate) struct MemtableCursor<M> {
+    /// A reference to the memtable, or an `Arc` for a cursor that borrows nothing.
+    memtable: M,
     /// A copy of consecutive cells.
     run: Cells,
     /// A buffer for the next run.
@@ -240,7 +253,13 @@ enum RunStart<'s> {
     Last,
 }
 
-impl MemtableCursor<'_> {
+impl<M: Deref<Target = Memtable>> MemtableCursor<M> {
+    /// Creates an invalid cursor.
+    pub(crate) fn new(memtable: M) -> Self {
+        let (run, next_run) = (Cells::default(), Cells::default());
+        Self { memtable, run, next_run, at: 0, run_len: RUN_LEN_MIN }
+    }
+
     /// Copies a run of cells and moves to the one nearest to `from`.
     fn take(&mut self, from: RunStart<'_>) {
         self.run.clear();
@@ -301,7 +320,7 @@ impl MemtableCursor<'_> {
     }
 }
 
-impl Cursor for MemtableCursor<'_> {
+impl<M: Deref<Target = Memtable>> Cursor for MemtableCursor<M> {
     fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
         self.restart();
         self.take(RunStart::AtOrAfter(&SearchKey::new(key, index)));

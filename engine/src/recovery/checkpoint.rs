@@ -9,14 +9,15 @@
 //! earlier checkpoint.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_wal::canary;
+use strandline_wal::disk::{Disk, OpenMode, replace_file};
 
 use crate::manifest::contents::Contents;
-use crate::manifest::encode_base;
-use crate::table::{Table, TableId, TableMeta};
+use crate::manifest::{CURRENT, encode_base, encode_current, manifest_name};
+use crate::table::{Table, TableId, TableMeta, file_name};
 use crate::tree::engine::LIST_LOCK;
 use crate::{Engine, Index, Result};
 
@@ -93,6 +94,28 @@ impl Checkpoint {
         table.touch(range.clone())?;
         Ok(table.bytes().get(range))
     }
+
+    /// Durably writes the checkpoint to the empty directory `dir`, in the layout of an engine.
+    pub(crate) fn write_state(&self, disk: &dyn Disk, dir: &Path) -> Result<()> {
+        disk.create_dir_all(dir)?;
+        for table in &self.tables {
+            let path = dir.join(file_name(table.meta().id));
+            // Linking fails across file systems, and on those without hard links.
+            if disk.link(table.path(), &path).is_err() {
+                table.touch(0..table.bytes().len())?;
+                write_file(disk, &path, table.bytes())?;
+            }
+        }
+        write_file(disk, &dir.join(manifest_name(1)), &self.manifest)?;
+        disk.sync_dir(dir)?;
+        Ok(replace_file(disk, &dir.join(CURRENT), encode_current(1).as_bytes())?)
+    }
+}
+
+fn write_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
+    let file = disk.open(path, OpenMode::Create)?;
+    file.write_at(bytes, 0)?;
+    Ok(file.sync()?)
 }
 
 impl Engine {

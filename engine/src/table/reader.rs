@@ -220,6 +220,17 @@ impl Table {
         (*self.file).as_ref()
     }
 
+    /// Estimates the bytes of the blocks that overlap `range`, with the values that they point to.
+    pub(crate) fn estimate_size(&self, range: &crate::types::key::FullRange) -> Result<u64> {
+        if !range.overlaps(&self.meta.smallest, &self.meta.largest) {
+            return Ok(0);
+        }
+        let count = self.block_count();
+        let first = self.find_block(&range.start, Index(u64::MAX))?.unwrap_or(count);
+        let end = self.find_block(&range.end, Index(u64::MAX))?.map_or(count, |last| last + 1);
+        Ok(self.meta.weight() / count.max(1) as u64 * end.saturating_sub(first) as u64)
+    }
+
     /// Returns the first block that can hold a cell at or after the position, or `None` if all
     /// cells are before it.
     pub(super) fn find_block(&self, key: &[u8], index: Index) -> Result<Option<usize>> {

@@ -39,8 +39,9 @@ use crate::table::{BlockCache, Table, TableId, TableMeta};
 use crate::tree::scrub::Scrub;
 use crate::tree::view::{Pins, State};
 use crate::tree::work::Compacting;
+use crate::types::key::FullRange;
 use crate::types::keyspace::Keyspaces;
-use crate::{Batch, Index, KeyspaceId, Options, Result, Value, View};
+use crate::{Batch, Index, KeyspaceId, Options, Range, Result, Value, View};
 
 /// An LSM tree: a deterministic, ordered key-value state without a log or threads of its own.
 pub struct Engine {
@@ -232,9 +233,21 @@ impl Engine {
         Ok(())
     }
 
+    /// Deletes the keys in `range` for the entry at `index`. The deletion becomes visible when the
+    /// caller then applies an empty batch at `index`.
+    pub fn delete_range(&self, index: Index, keyspace: KeyspaceId, range: &Range) {
+        let _applier = self.applier.lock().expect("an earlier apply panicked");
+        assert!(index > self.applied(), "entries are applied in order, each once");
+        let state = self.state();
+        if state.keyspaces.is_live(keyspace) {
+            state.active.deleted_ranges.add(FullRange::new(keyspace, range), index);
+        }
+    }
+
     /// Returns whether the active memtable is large enough to be sealed.
     pub fn wants_seal(&self) -> bool {
-        self.state().active.size() >= self.memtable_size()
+        let active = &self.state().active;
+        active.size() >= self.memtable_size() || active.deleted_ranges.is_full()
     }
 
     /// Returns the size at which a memtable is sealed. The memory budget can change it at any time.
@@ -316,7 +329,7 @@ impl Engine {
         state.get(keyspace, key, applied)
     }
 
-    /// Returns the index of the last entry that put or deleted `key`.
+    /// Returns the index of the last entry that put or deleted `key`, ignoring range deletions.
     ///
     /// The result is exact for changes after the index of any open view, which is what a
     /// transaction needs to detect conflicts. Older deletions may have been compacted away.

@@ -16,6 +16,9 @@ impl Engine {
     /// at most a few hundred lookups and reads no value file.
     pub(crate) fn is_flush_worthwhile(&self) -> bool {
         let state = self.state();
+        if !state.active.deleted_ranges.is_empty() {
+            return true;
+        }
         let samples = state.active.samples();
         let capacity = self.memtable_size() as u64;
         let (puts, deletes) = (samples.puts.count(), samples.deletes.count());

@@ -13,12 +13,12 @@ use std::sync::{Arc, Mutex};
 use crate::compaction::flush::Sealed;
 use crate::compaction::merge_cursor::MergeCursor;
 use crate::manifest::version::Version;
-use crate::memtable::Memtable;
+use crate::memtable::{Memtable, MemtableCursor};
 use crate::tree::dead_ranges::DeadRanges;
-use crate::tree::visible::{Visible, visible_value};
+use crate::tree::visible::Visible;
 use crate::types::cursor::Cursor;
-use crate::types::key::Found;
 use crate::types::key::full_key;
+use crate::types::key::{CellKind, Found};
 use crate::types::keyspace::Keyspaces;
 use crate::{Index, KeyspaceId, Pair, Range, Read, Result, ScanItem, Value};
 
@@ -49,7 +49,29 @@ impl State {
             return Ok(None);
         }
         let full_key = full_key(keyspace, key);
-        visible_value(&self.version, &full_key, self.newest(&full_key, at)?)
+        self.visible_value(&full_key, self.newest(&full_key, at)?, at)
+    }
+
+    /// Returns the value that a reader at `at` sees of `full_key`, given its newest visible cell.
+    ///
+    /// # Errors
+    ///
+    /// If the cell is a pointer whose value cannot be read.
+    pub(crate) fn visible_value(
+        &self,
+        full_key: &[u8],
+        newest: Option<Found>,
+        at: Index,
+    ) -> Result<Option<Value>> {
+        let Some(Found { index, kind, value }) = newest else { return Ok(None) };
+        if self.memtables().any(|memtable| memtable.deleted_ranges.hides(full_key, index, at)) {
+            return Ok(None);
+        }
+        match kind {
+            CellKind::Put => Ok(Some(value)),
+            CellKind::Delete => Ok(None),
+            CellKind::Pointer => self.version.follow(full_key, index, &value).map(Some),
+        }
     }
 
     /// Returns the index of the last entry at or below `at` that changed `key`.
@@ -84,20 +106,35 @@ impl State {
         }
     }
 
-    fn memtables(&self) -> impl Iterator<Item = &Memtable> {
-        std::iter::once(&*self.active).chain(self.sealed.iter().map(|sealed| &*sealed.memtable))
+    /// Iterates over the memtables, newest first.
+    pub(crate) fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
+        std::iter::once(&self.active).chain(self.sealed.iter().map(|sealed| &sealed.memtable))
     }
 
     /// Returns a cursor over the cells of all memtables and tables.
-    pub(crate) fn cursor(&self) -> MergeCursor<Box<dyn Cursor + '_>> {
-        let mut cursors: Vec<Box<dyn Cursor + '_>> = Vec::new();
+    pub(crate) fn cursor(&self) -> StateCursor {
+        let mut cursors: Vec<Box<dyn Cursor + Send>> = Vec::new();
         for memtable in self.memtables() {
-            cursors.push(Box::new(memtable.cursor()));
+            cursors.push(Box::new(MemtableCursor::new(Arc::clone(memtable))));
         }
         for cursor in self.version.cursors() {
             cursors.push(cursor);
         }
         MergeCursor::new(cursors)
+    }
+}
+
+/// A cursor over a whole state. It keeps the memtables and tables alive.
+type StateCursor = MergeCursor<Box<dyn Cursor + Send>>;
+
+/// An iterator over a range of a [`View`] that borrows nothing. It ends after its first error.
+pub struct Scan(Visible<Arc<State>, StateCursor>);
+
+impl Iterator for Scan {
+    type Item = Result<Pair>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.0.next()
     }
 }
 
@@ -181,6 +218,12 @@ impl View {
         &self.state
     }
 
+    /// Like [`Read::range`], but the iterator can outlive the view and move to another thread.
+    pub fn scan(&self, keyspace: KeyspaceId, range: &Range) -> Scan {
+        let state = Arc::clone(&self.state);
+        Scan(Visible::new(self.state.cursor(), state, self.index(), keyspace, range))
+    }
+
     /// Looks up a keyspace by name, as of the view's index.
     pub fn keyspace(&self, name: &str) -> Option<KeyspaceId> {
         self.state.keyspaces.find(name)
@@ -227,7 +270,7 @@ impl Read for View {
         keyspace: KeyspaceId,
         range: Range,
     ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
-        Box::new(Visible::new(self.state.cursor(), &self.state, self.index(), keyspace, &range))
+        Box::new(Visible::new(self.state.cursor(), self.state(), self.index(), keyspace, &range))
     }
 
     fn range_bounded<'a>(
@@ -237,7 +280,7 @@ impl Read for View {
         skip_limit: usize,
     ) -> Box<dyn Iterator<Item = Result<ScanItem>> + 'a> {
         let mut scan =
-            Visible::new(self.state.cursor(), &self.state, self.index(), keyspace, &range);
+            Visible::new(self.state.cursor(), self.state(), self.index(), keyspace, &range);
         scan.limit_skips(skip_limit);
         Box::new(std::iter::from_fn(move || scan.next_item()))
     }

@@ -6,11 +6,12 @@
 //! of deleted keys are recorded in [`DeadRanges`](super::dead_ranges::DeadRanges), so that later
 //! scans can seek past them too.
 
+use std::ops::Deref;
+
 use super::view::State;
-use crate::manifest::version::Version;
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind, Found, FullRange, KEYSPACE_LEN, successor};
-use crate::{Direction, Index, KeyspaceId, Pair, Range, Result, ScanItem, Value};
+use crate::{Direction, Index, KeyspaceId, Pair, Range, Result, ScanItem};
 
 /// The number of steps over versions of one key after which a seek is cheaper.
 const VERSION_STEPS_MAX: usize = 8;
@@ -27,10 +28,10 @@ const RECORD_EVERY: usize = 32;
 const NEWEST: Index = Index(u64::MAX);
 
 /// Iterates over the visible pairs in a range of one keyspace.
-pub(crate) struct Visible<'a, C> {
+pub(crate) struct Visible<S, C> {
     cursor: C,
     /// The state that the cursor reads.
-    state: &'a State,
+    state: S,
     at: Index,
     keyspace: KeyspaceId,
     direction: Direction,
@@ -49,15 +50,9 @@ pub(crate) struct Visible<'a, C> {
     has_ended: bool,
 }
 
-impl<'a, C: Cursor> Visible<'a, C> {
+impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
     /// Prepares to scan `range` as of `at`. `cursor` must cover all cells of `state`.
-    pub(crate) fn new(
-        cursor: C,
-        state: &'a State,
-        at: Index,
-        keyspace: KeyspaceId,
-        range: &Range,
-    ) -> Self {
+    pub(crate) fn new(cursor: C, state: S, at: Index, keyspace: KeyspaceId, range: &Range) -> Self {
         Self {
             cursor,
             state,
@@ -119,7 +114,7 @@ impl<'a, C: Cursor> Visible<'a, C> {
                 Direction::Forward => self.read_key_forward()?,
                 Direction::Backward => self.read_key_backward()?,
             };
-            match visible_value(&self.state.version, &self.key, newest)? {
+            match self.state.visible_value(&self.key, newest, self.at)? {
                 Some(value) => {
                     self.run_len = 0;
                     self.start_run_after_key();
@@ -203,8 +198,7 @@ impl<'a, C: Cursor> Visible<'a, C> {
         if self.run_len != LOOKUP_AFTER && !should_record {
             return Ok(());
         }
-        let dead_ranges = &self.state.dead_ranges;
-        let skip_to = dead_ranges.skip(&self.key, self.at, self.direction);
+        let skip_to = self.state.dead_ranges.skip(&self.key, self.at, self.direction);
         // A short run that leads into a dead range is recorded too, so that the two can merge.
         if should_record || skip_to.is_some() {
             let from = std::mem::take(&mut self.run_from);
@@ -212,14 +206,14 @@ impl<'a, C: Cursor> Visible<'a, C> {
                 Direction::Forward => FullRange { start: from, end: successor(&self.key) },
                 Direction::Backward => FullRange { start: self.key.clone(), end: from },
             };
-            dead_ranges.record(run, self.at);
+            self.state.dead_ranges.record(run, self.at);
             self.start_run_after_key();
         }
         skip_to.map_or(Ok(()), |bound| self.seek_to(bound))
     }
 }
 
-impl<C: Cursor> Iterator for Visible<'_, C> {
+impl<S: Deref<Target = State>, C: Cursor> Iterator for Visible<S, C> {
     type Item = Result<Pair>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -227,23 +221,5 @@ impl<C: Cursor> Iterator for Visible<'_, C> {
             ScanItem::Pair(pair) => pair,
             ScanItem::Paused { .. } => unreachable!("a scan with a limit is read with `next_item`"),
         }))
-    }
-}
-
-/// Returns the value that a reader sees of `full_key`, given its newest visible cell.
-///
-/// # Errors
-///
-/// If the cell is a pointer whose value cannot be read.
-pub(crate) fn visible_value(
-    version: &Version,
-    full_key: &[u8],
-    newest: Option<Found>,
-) -> Result<Option<Value>> {
-    let Some(Found { index, kind, value }) = newest else { return Ok(None) };
-    match kind {
-        CellKind::Put => Ok(Some(value)),
-        CellKind::Delete => Ok(None),
-        CellKind::Pointer => version.follow(full_key, index, &value).map(Some),
     }
 }

@@ -13,8 +13,8 @@ use std::sync::{Arc, PoisonError, TryLockError};
 
 use crate::compaction::Compaction;
 use crate::compaction::flush::Flush;
-use crate::compaction::picker::Task;
-use crate::compaction::scheduler::Scheduler;
+use crate::compaction::picker::{ManualCompaction, Task};
+use crate::compaction::scheduler::{Scheduler, pick_manual};
 use crate::manifest::edit::{Edit, Flushed};
 use crate::manifest::version::Version;
 use crate::stats::Counters;
@@ -172,6 +172,12 @@ impl Engine {
     ///
     /// The same as [`work`](Engine::work).
     pub fn compact_work(&self) -> Result<Worked> {
+        self.compact_step(None)
+    }
+
+    /// Runs one slice of compaction. With `manual`, it waits for other threads' slices and is idle
+    /// only when that compaction is complete.
+    pub(crate) fn compact_step(&self, manual: Option<&ManualCompaction>) -> Result<Worked> {
         let _guard = self.storage.lock_for_changes()?;
         // Remove files first. Under load there is always something to compact, and on a full disk
         // only removal frees space.
@@ -180,10 +186,13 @@ impl Engine {
         }
         let mut compacting = match self.compacting.try_lock() {
             Ok(compacting) => compacting,
+            Err(TryLockError::WouldBlock) if manual.is_some() => {
+                self.compacting.lock().expect("an earlier compaction panicked")
+            }
             Err(TryLockError::WouldBlock) => return Ok(Worked::Idle),
             Err(TryLockError::Poisoned(_)) => panic!("an earlier compaction panicked"),
         };
-        let worked = self.compact_slice(&mut compacting);
+        let worked = self.compact_slice(&mut compacting, manual);
         if let Err(error) = &worked {
             compacting.scheduler.is_disk_full |= error.is_full();
             // If the job is already gone, the error came from installing its output, not from its
@@ -203,7 +212,11 @@ impl Engine {
         worked
     }
 
-    fn compact_slice(&self, compacting: &mut Compacting) -> Result<Worked> {
+    fn compact_slice(
+        &self,
+        compacting: &mut Compacting,
+        manual: Option<&ManualCompaction>,
+    ) -> Result<Worked> {
         if let Some(job) = compacting.job.as_mut() {
             if job.step(SLICE_LEN)? {
                 let edit = job.finish()?;
@@ -215,6 +228,15 @@ impl Engine {
         let state = self.state();
         let version = &state.version;
         let floor = self.pins.floor(|| self.applied());
+        if let Some(manual) = manual {
+            // Stalled writers are waiting for regular compactions, so those go first.
+            let urgent =
+                self.stalled().then(|| compacting.scheduler.pick(version, floor, &self.options));
+            return match urgent.flatten().or_else(|| pick_manual(version, manual, &self.options)) {
+                Some(task) => self.start(task, compacting, version, floor),
+                None => Ok(Worked::Idle),
+            };
+        }
         let conditions = (version.number, floor.min(version.flushed));
         if self.is_compaction_corrupt() || compacting.idle_at == Some(conditions) {
             return Ok(Worked::Idle);
@@ -226,6 +248,17 @@ impl Engine {
             compacting.idle_at = Some(conditions);
             return Ok(Worked::Idle);
         };
+        self.start(task, compacting, version, floor)
+    }
+
+    /// Starts a merge, or completes a task that only edits the manifest.
+    fn start(
+        &self,
+        task: Task,
+        compacting: &mut Compacting,
+        version: &Arc<Version>,
+        floor: Index,
+    ) -> Result<Worked> {
         self.manifest().check()?;
         match task {
             Task::Remove(removed) => {

@@ -100,6 +100,16 @@ impl FullRange {
         Self { start, end }
     }
 
+    /// Returns whether `full_key` is in the range.
+    pub(crate) fn contains(&self, full_key: &[u8]) -> bool {
+        &self.start[..] <= full_key && full_key < &self.end[..]
+    }
+
+    /// Returns whether the range has a key in common with `smallest..=largest`.
+    pub(crate) fn overlaps(&self, smallest: &[u8], largest: &[u8]) -> bool {
+        self.start < self.end && &self.start[..] <= largest && smallest < &self.end[..]
+    }
+
     /// Shrinks the range to the keys that follow `key` in `direction`.
     pub(crate) fn advance_past(&mut self, key: &[u8], direction: Direction) {
         let bound = if direction == Direction::Forward { &mut self.start } else { &mut self.end };

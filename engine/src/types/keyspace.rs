@@ -83,7 +83,8 @@ impl Keyspaces {
         self.all.iter().filter(|keyspace| keyspace.dropped.is_none())
     }
 
-    fn get(&self, id: KeyspaceId) -> Option<&Keyspace> {
+    /// Looks up a live or dropped keyspace by number.
+    pub(crate) fn get(&self, id: KeyspaceId) -> Option<&Keyspace> {
         self.all.get(usize::try_from(id.0).ok()?)
     }
 

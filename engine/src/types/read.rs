@@ -48,11 +48,19 @@ impl std::fmt::Debug for Value {
     }
 }
 
-impl PartialEq<[u8]> for Value {
-    fn eq(&self, other: &[u8]) -> bool {
-        **self == *other
+impl AsRef<[u8]> for Value {
+    fn as_ref(&self) -> &[u8] {
+        self
     }
 }
+
+impl<T: AsRef<[u8]> + ?Sized> PartialEq<T> for Value {
+    fn eq(&self, other: &T) -> bool {
+        **self == *other.as_ref()
+    }
+}
+
+impl Eq for Value {}
 
 /// A key and its value.
 pub type Pair = (Vec<u8>, Value);
@@ -81,6 +89,12 @@ impl Range {
     /// Returns the range of all keys, in ascending order.
     pub fn all() -> Self {
         Self { start: Bound::Unbounded, end: Bound::Unbounded, direction: Direction::Forward }
+    }
+
+    /// Returns the keys from `start` up to but excluding `end`, in ascending order.
+    pub fn half_open(start: &[u8], end: Option<&[u8]>) -> Self {
+        let end = end.map_or(Bound::Unbounded, |end| Bound::Excluded(end.to_vec()));
+        Self { start: Bound::Included(start.to_vec()), end, direction: Direction::Forward }
     }
 
     /// Returns the range of keys that start with `prefix`, in ascending order.

@@ -1,0 +1,81 @@
+//! Operations that a program requests explicitly: checkpoints, compaction and size estimates.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use strandline_wal::disk::Disk;
+use strandline_wal::{Lsn, Wal};
+
+use crate::compaction::picker::ManualCompaction;
+use crate::table::TableId;
+use crate::types::key::FullRange;
+use crate::{Db, Error, Index, KeyspaceId, Range, Result, Worked, log_dir, state_dir};
+
+impl Db {
+    /// Flushes the store and writes a copy of it to `dir` on `disk`, with a new, empty WAL that is
+    /// created with `wal_options`. Returns the index of the last entry in the copy.
+    ///
+    /// Tables are hard-linked if possible and copied otherwise. The WAL is completed last, and a
+    /// store whose WAL does not continue its tables is refused. An interrupted copy therefore never
+    /// opens with a part of the data.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidOption`] if `dir` is not empty, or any error of the disk.
+    pub fn checkpoint_to(
+        &self,
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        wal_options: strandline_wal::Options,
+    ) -> Result<Index> {
+        if disk.exists(dir)? && !disk.list(dir)?.is_empty() {
+            let reason = format!("the checkpoint directory {} is not empty", dir.display());
+            return Err(Error::InvalidOption { reason });
+        }
+        self.flush()?;
+        let checkpoint = self.checkpoint();
+        checkpoint.write_state(&*disk, &state_dir(dir))?;
+        let wal_options = strandline_wal::Options { background: false, ..wal_options };
+        let (wal, _) = Wal::open(disk, &log_dir(dir), wal_options)?;
+        wal.reset(Lsn(checkpoint.index().0 + 1))?;
+        wal.close()?;
+        Ok(checkpoint.index())
+    }
+
+    /// Flushes the store and compacts every table that overlaps `range` down to the last level in
+    /// use, on the calling thread. Data that an open view can see is kept.
+    ///
+    /// # Errors
+    ///
+    /// If the disk is full or fails, or if a table is corrupt.
+    pub fn compact_range(&self, keyspace: KeyspaceId, range: &Range) -> Result<()> {
+        self.flush()?;
+        let engine = &self.inner.engine;
+        let manual = ManualCompaction {
+            range: FullRange::new(keyspace, range),
+            flushed: engine.flushed(),
+            first_new_table: TableId(engine.storage.next_table.load(Ordering::Relaxed)),
+        };
+        while engine.compact_step(Some(&manual))? == Worked::Done {}
+        self.inner.background.wake();
+        Ok(())
+    }
+
+    /// Estimates the bytes that `range` occupies in tables, value files and memtables, including
+    /// old versions and tombstones. It reads only table indexes.
+    ///
+    /// # Errors
+    ///
+    /// If the index of a table is corrupt.
+    pub fn estimate_size(&self, keyspace: KeyspaceId, range: &Range) -> Result<u64> {
+        let state = self.inner.engine.state();
+        state.check()?;
+        let range = FullRange::new(keyspace, range);
+        let mut size = state.memtables().map(|memtable| memtable.estimate_size(&range)).sum();
+        for table in state.version.levels.iter().flat_map(|level| level.iter()) {
+            size += table.estimate_size(&range)?;
+        }
+        Ok(size)
+    }
+}

@@ -1,0 +1,58 @@
+//! Mirrors one keyspace into a second store, and resumes after a restart.
+//!
+//! The mirror saves the feed's position in the same batch as the changes, so it applies each commit
+//! exactly once, wherever it crashes.
+
+use strandline::{Change, Db, Position};
+
+type Error = Box<dyn std::error::Error>;
+
+/// Copies the commits that the mirror has not seen, and returns their number.
+fn catch_up(source: &Db, mirror: &Db) -> Result<usize, Error> {
+    let saved = match mirror.get("position")? {
+        Some(bytes) => Position(u64::from_le_bytes(bytes[..].try_into()?)),
+        None => Position::START,
+    };
+    let (mut feed, users, mut count) = (source.changes(saved)?, mirror.keyspace("users")?, 0);
+    // A long-running consumer would call `next_timeout` instead.
+    while let Some(commit) = feed.try_next()? {
+        let mut batch = mirror.batch();
+        for change in commit.changes {
+            match change {
+                Change::Put { keyspace, key, value } if keyspace == "users" => {
+                    batch.put(&users, key, value)?;
+                }
+                Change::Delete { keyspace, key } if keyspace == "users" => {
+                    batch.delete(&users, key)?;
+                }
+                // This program never deletes a range of users or drops their keyspace.
+                _ => {}
+            }
+        }
+        batch.put(mirror, "position", commit.position.0.to_le_bytes())?;
+        batch.commit()?;
+        count += 1;
+    }
+    Ok(count)
+}
+
+fn main() -> Result<(), Error> {
+    let dir = tempfile::tempdir()?;
+    let open_source = || Db::options().retain_commits(100_000).open(dir.path().join("source"));
+    let mirror = Db::open(dir.path().join("mirror"))?;
+
+    let source = open_source()?;
+    source.keyspace("users")?.put("ada", "Lovelace")?;
+    assert_eq!(catch_up(&source, &mirror)?, 2); // Creating the keyspace is a commit too.
+    source.keyspace("users")?.put("grace", "Hopper")?;
+    source.close()?;
+
+    let source = open_source()?;
+    source.keyspace("users")?.delete("ada")?;
+    assert_eq!(catch_up(&source, &mirror)?, 2);
+
+    let users = |db: &Db| db.keyspace("users")?.iter().collect::<Result<Vec<_>, _>>();
+    assert_eq!(users(&mirror)?, users(&source)?);
+    println!("the mirror is at position {}", source.position());
+    Ok(())
+}

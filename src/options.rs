@@ -1,0 +1,95 @@
+//! The settings with which a store is opened.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use strandline_engine::DbOptions;
+use strandline_wal::disk::RealDisk;
+
+use crate::{Db, Durability, Error, MemoryBudget, Result};
+
+/// A builder for opening a store. No option is saved, so each can change at the next opening.
+///
+/// ```
+/// use strandline::{Db, Durability, MemoryBudget};
+///
+/// # let dir = tempfile::tempdir()?;
+/// let options = Db::options().memory_budget(MemoryBudget::new(64 << 20));
+/// let orders = options.open(dir.path().join("orders"))?;
+/// let cache = options.durability(Durability::Memory).open(dir.path().join("cache"))?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Options {
+    pub(crate) engine: DbOptions,
+    pub(crate) durability: Durability,
+    pub(crate) sync_interval: Duration,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            engine: DbOptions::default(),
+            durability: Durability::Disk,
+            sync_interval: Duration::from_secs(1),
+        }
+    }
+}
+
+impl Options {
+    /// Sets when writes are acknowledged. The default is [`Durability::Disk`]. A batch or a
+    /// transaction can override it.
+    pub fn durability(mut self, durability: Durability) -> Self {
+        self.durability = durability;
+        self
+    }
+
+    /// Sets how often writes at [`Durability::Memory`] are synced. A crash loses at most the writes
+    /// of one interval plus the time of a sync. It must be at least 1 ms. The default is 1 second.
+    pub fn sync_interval(mut self, interval: Duration) -> Self {
+        self.sync_interval = interval;
+        self
+    }
+
+    /// Limits the memory of memtables, caches and WAL buffers. Stores that are opened with clones
+    /// of one budget share it. Without a budget, a busy store uses up to about 640 MiB.
+    pub fn memory_budget(mut self, budget: MemoryBudget) -> Self {
+        self.engine.engine.memory_budget = Some(budget);
+        self
+    }
+
+    /// Sets the size at which a memtable is flushed to a table, from 1 byte to 2 GiB. The default
+    /// is 64 MiB. A memory budget may lower it.
+    pub fn memtable_size(mut self, bytes: usize) -> Self {
+        self.engine.engine.memtable_size = bytes;
+        self
+    }
+
+    /// Keeps at least the latest `count` commits in the WAL, so that a [change feed](Db::changes)
+    /// can fall that far behind. They take their own size on disk, and each fsync adds up to 4 KiB.
+    /// With the default of 0, commits can be trimmed as soon as they are flushed.
+    pub fn retain_commits(mut self, count: u64) -> Self {
+        self.engine.retained_entries = count;
+        self
+    }
+
+    /// Opens the store in the directory `path`, creating it if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Db::open`], and [`Error::InvalidArgument`] if an option is out of range.
+    pub fn open(&self, path: impl AsRef<Path>) -> Result<Db> {
+        self.validate()?;
+        let disk = RealDisk::open(path.as_ref(), None)?;
+        Db::open_on(Arc::new(disk), path.as_ref(), self)
+    }
+
+    pub(crate) fn validate(&self) -> Result<()> {
+        if self.sync_interval < Duration::from_millis(1) {
+            return Err(Error::InvalidArgument("sync_interval must be at least 1 ms".into()));
+        }
+        Ok(self.engine.engine.validate()?)
+    }
+}

@@ -1,0 +1,109 @@
+//! Atomic batches.
+
+use std::sync::Arc;
+
+use strandline_engine as engine;
+
+use super::Store;
+use super::history::ReadSet;
+use super::writer::Write;
+use crate::{Durability, Keyspace, Position, Result};
+
+/// Puts and deletes in any keyspaces that take effect atomically, also across a crash. The last
+/// operation on a key wins. Create one with [`Db::batch`](crate::Db::batch).
+///
+/// A batch holds at most 48 MiB, counting keys, values and 13 bytes for each operation.
+#[must_use = "a batch does nothing until it is committed"]
+pub struct Batch {
+    store: Arc<Store>,
+    ops: engine::Batch,
+    durability: Durability,
+}
+
+impl std::fmt::Debug for Batch {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Batch").field("len", &self.len()).finish_non_exhaustive()
+    }
+}
+
+impl Batch {
+    pub(crate) fn new(store: Arc<Store>) -> Self {
+        Self { durability: store.durability(), store, ops: engine::Batch::new() }
+    }
+
+    /// Sets `key` to `value`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`](crate::Error::InvalidArgument) if the key is empty, a
+    /// [limit](crate#limits) would be exceeded, or the keyspace belongs to another store. The batch
+    /// is then unchanged.
+    pub fn put(
+        &mut self,
+        keyspace: &Keyspace,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Result<()> {
+        Ok(self.ops.put(keyspace.id_in(&self.store)?, key.as_ref(), value.as_ref())?)
+    }
+
+    /// Deletes `key`.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`put`](Batch::put).
+    pub fn delete(&mut self, keyspace: &Keyspace, key: impl AsRef<[u8]>) -> Result<()> {
+        Ok(self.ops.delete(keyspace.id_in(&self.store)?, key.as_ref())?)
+    }
+
+    /// Returns the number of operations.
+    pub fn len(&self) -> usize {
+        self.ops.len()
+    }
+
+    /// Returns whether the batch has no operations.
+    pub fn is_empty(&self) -> bool {
+        self.ops.is_empty()
+    }
+
+    /// Overrides the store's [durability](crate::Options::durability) for this batch.
+    pub fn set_durability(&mut self, durability: Durability) {
+        self.durability = durability;
+    }
+
+    /// Applies the batch, waits until it has reached its durability, and returns its position. An
+    /// empty batch writes nothing and returns the current position.
+    ///
+    /// # Errors
+    ///
+    /// Those of a write to a [`Keyspace`](Keyspace#errors).
+    pub fn commit(self) -> Result<Position> {
+        Arc::clone(&self.store).commit(&self.into_write())
+    }
+
+    /// Like [`commit`](Batch::commit), but does not block. It works on any async runtime, and
+    /// concurrent writes share one fsync. If the future is dropped after its first poll, the batch
+    /// may still be applied.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let db = strandline::Db::open(&dir)?;
+    /// # futures_lite::future::block_on(async {
+    /// let mut batch = db.batch();
+    /// batch.put(&db, "key", "value")?;
+    /// batch.commit_async().await
+    /// # })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The same as [`commit`](Batch::commit).
+    pub async fn commit_async(self) -> Result<Position> {
+        Arc::clone(&self.store).commit_async(self.into_write()).await
+    }
+
+    pub(crate) fn into_write(self) -> Write {
+        Write { batch: self.ops, durability: self.durability, reads: ReadSet::default() }
+    }
+}

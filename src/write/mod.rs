@@ -1,0 +1,97 @@
+//! Writing. Every write goes through the [`writer`], which validates transactions against the
+//! [`history`] of recent writes and appends to the WAL. The [`threads`] serve async writes and the
+//! periodic sync.
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use strandline_engine as engine;
+use strandline_wal::disk::Disk;
+
+use crate::{Durability, Options, Position, Result};
+use threads::{AsyncQueue, PeriodicSync};
+use writer::{Write, Writer};
+
+pub(crate) mod batch;
+mod history;
+mod threads;
+pub(crate) mod transaction;
+mod writer;
+
+/// The state that all handles of a store share. Dropping it stops the threads and closes the store.
+pub(crate) struct Store {
+    /// Started by the first async write.
+    async_queue: OnceLock<AsyncQueue>,
+    /// Started by the first write at level `Memory`.
+    periodic_sync: OnceLock<PeriodicSync>,
+    writer: Arc<Writer>,
+    durability: Durability,
+    sync_interval: Duration,
+    /// The disk of a store under a crash test. Such a store starts no threads, so that its I/O
+    /// happens in the same order in every run.
+    simulated_disk: Option<Arc<dyn Disk>>,
+}
+
+impl Store {
+    pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Self> {
+        let has_threads = options.engine.background;
+        let engine = engine::Db::open_on_disk(Arc::clone(&disk), path, options.engine.clone())?;
+        Ok(Self {
+            async_queue: OnceLock::new(),
+            periodic_sync: OnceLock::new(),
+            writer: Arc::new(Writer::new(engine, has_threads)),
+            durability: options.durability,
+            sync_interval: options.sync_interval,
+            simulated_disk: (!has_threads).then_some(disk),
+        })
+    }
+
+    pub(crate) fn engine(&self) -> &engine::Db {
+        self.writer.engine()
+    }
+
+    pub(crate) fn writer(&self) -> &Writer {
+        &self.writer
+    }
+
+    pub(crate) fn durability(&self) -> Durability {
+        self.durability
+    }
+
+    pub(crate) fn simulated_disk(&self) -> Option<&Arc<dyn Disk>> {
+        self.simulated_disk.as_ref()
+    }
+
+    /// Returns the writer, after starting the periodic sync if a write at `durability` needs it.
+    pub(crate) fn prepare(&self, durability: Durability) -> Result<&Writer> {
+        if durability == Durability::Memory && self.simulated_disk.is_none() {
+            get_or_start(&self.periodic_sync, || {
+                PeriodicSync::start(self.engine().clone(), self.sync_interval)
+            })?;
+        }
+        Ok(&self.writer)
+    }
+
+    fn commit(&self, write: &Write) -> Result<Position> {
+        let writer = self.prepare(write.durability)?;
+        writer.finish(writer.append(write)?)
+    }
+
+    async fn commit_async(&self, write: Write) -> Result<Position> {
+        if self.simulated_disk.is_some() {
+            return self.commit(&write);
+        }
+        self.prepare(write.durability)?;
+        let start = || AsyncQueue::start(Arc::clone(&self.writer));
+        get_or_start(&self.async_queue, start)?.commit(write).await
+    }
+}
+
+/// Returns the thread in `slot`, starting it if necessary. The loser of a race stops its own.
+fn get_or_start<T>(slot: &OnceLock<T>, start: impl FnOnce() -> Result<T>) -> Result<&T> {
+    match slot.get() {
+        Some(running) => Ok(running),
+        None => start().map(|started| slot.get_or_init(|| started)),
+    }
+}

@@ -1,0 +1,68 @@
+//! Large range deletions, compaction, size estimates and checkpoints on a real disk.
+
+use strandline::{BATCH_LEN_MAX, Db, Durability, Error};
+
+use crate::{keys, open};
+
+#[test]
+fn a_range_with_more_key_bytes_than_a_batch_is_deleted_and_reclaimed() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Db::options().memtable_size(8 << 20).durability(Durability::Memory);
+    let db = options.open(&dir).unwrap();
+    for number in 0..=BATCH_LEN_MAX / 10_000 {
+        db.put(format!("b{number:05}{}", " ".repeat(10_000)), "").unwrap();
+    }
+    db.put("a", "").unwrap();
+    db.put("c", "").unwrap();
+    db.delete_prefix("b").unwrap();
+    db.put("b1", "").unwrap();
+    assert_eq!(keys(db.iter()), "a b1 c");
+    db.close().unwrap();
+    let db = options.open(&dir).unwrap();
+    assert_eq!(keys(db.iter().rev()), "c b1 a");
+    db.compact_range(..).unwrap();
+    assert_eq!(keys(db.iter()), "a b1 c");
+    assert!(db.estimate_size(..).unwrap() < 4096);
+}
+
+#[test]
+fn size_estimates_follow_the_data_in_memory_and_in_tables() {
+    let (_dir, db) = open();
+    let mut batch = db.batch();
+    (0..4000).for_each(|key| batch.put(&db, format!("{key:04}"), [0; 2000]).unwrap());
+    batch.commit().unwrap();
+    for _ in 0..2 {
+        let megabytes = [db.estimate_size(..), db.estimate_size("2000"..), db.estimate_size("x"..)]
+            .map(|size| size.unwrap() as f64 / 1e6);
+        for (estimate, actual) in megabytes.into_iter().zip([8.0, 4.0, 0.0]) {
+            assert!((estimate - actual).abs() <= actual / 3.0, "{megabytes:?}");
+        }
+        db.compact_range(..).unwrap();
+    }
+    db.delete_range(..).unwrap();
+    db.compact_range(..).unwrap();
+    assert_eq!(db.estimate_size(..).unwrap(), 0);
+}
+
+#[test]
+fn a_checkpoint_taken_during_writes_is_an_independent_store() {
+    let dir = tempfile::tempdir().unwrap();
+    // Where /dev/shm exists it is another file system, so the tables have to be copied.
+    let backups = [tempfile::tempdir(), tempfile::tempdir_in("/dev/shm")];
+    let db = Db::options().memtable_size(8 << 10).open(&dir).unwrap();
+    db.put("first", [1; 5000]).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| (0..200).for_each(|key| db.put(key.to_string(), "").unwrap()));
+        for backup in backups.iter().flatten() {
+            let position = db.checkpoint(backup).unwrap();
+            db.compact_range(..).unwrap();
+            let copy = Db::open(backup).unwrap();
+            assert_eq!((copy.position(), copy.iter().count() as u64), (position, position.0));
+            assert_eq!(copy.get("first").unwrap().unwrap(), [1; 5000]);
+            assert!(matches!(copy.changes(Default::default()), Err(Error::ChangesTrimmed { .. })));
+            copy.delete_range(..).unwrap();
+            copy.compact_range(..).unwrap();
+        }
+    });
+    assert_eq!(db.iter().count(), 201);
+}
