@@ -253,7 +253,7 @@ pub(super) fn refusal_text(refusal: &Refusal) -> String {
         Refusal::Overloaded => THROTTLED.into(),
         Refusal::DiskFull => DISK_FULL.into(),
         Refusal::Overwritten | Refusal::Closed => {
-            format!("TRYAGAIN {refusal}: nothing was done")
+            format!("TRYAGAIN {refusal}; the command was not executed")
         }
         Refusal::NotLeader(_) => format!("READONLY {refusal}"),
         Refusal::Storage(reason) => format!("MISCONF {reason}"),
@@ -263,6 +263,6 @@ pub(super) fn refusal_text(refusal: &Refusal) -> String {
         Refusal::Witness | Refusal::Corrupt | Refusal::Stopped => {
             format!("CLUSTERDOWN {refusal}; ask another node")
         }
-        _ => format!("CLUSTERDOWN {refusal}: nothing was done; try again"),
+        _ => format!("CLUSTERDOWN {refusal}; the command was not executed, try again"),
     }
 }

@@ -349,7 +349,7 @@ mod with_tls {
     fn a_node_without_tls_reports_that_its_peer_uses_it() {
         let (dialled, accepted) = handshake(&valid(1), 2, &identity(2, None));
         let (dialled, accepted) = (dialled.err().unwrap(), accepted.err().unwrap());
-        assert!(accepted.to_string().contains("speaks TLS"), "{accepted}");
+        assert!(accepted.to_string().contains("uses TLS"), "{accepted}");
         assert!(dialled.is_ordinary(), "{dialled}");
         let (dialled, accepted) = handshake(&identity(1, None), 2, &valid(2));
         assert!(dialled.is_err() && accepted.is_err());

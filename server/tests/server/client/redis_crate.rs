@@ -189,8 +189,8 @@ fn the_client_recognizes_error_replies() {
         assert_eq!(unknown.0, general);
         assert!(unknown.1.starts_with("unknown command 'NOSUCH'"), "{}", unknown.1);
         // An unsupported command gets an error, and the connection stays usable.
-        let list = server_error(connection.lpush::<_, _, i64>("list", 1));
-        assert!(list.1.starts_with("unknown command 'LPUSH'"), "{}", list.1);
+        let module = server_error(redis::cmd("JSON.GET").arg("text").query::<()>(connection));
+        assert!(module.1.starts_with("unknown command 'JSON.GET'"), "{}", module.1);
         assert_eq!(connection.get::<_, String>("text").unwrap(), "tide");
         assert!(connection.is_open());
     });

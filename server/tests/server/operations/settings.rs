@@ -98,7 +98,8 @@ fn the_memory_budget_follows_the_cgroup_limit_and_maxmemory() {
         await_file(&server.dir.sibling("log"), "the memory budget is 64 MiB");
     }
 
-    let server = Server::start("--maxmemory 1gb");
+    // The WAL buffers keep the size that they got at startup, so start with a moderate budget.
+    let server = Server::start("--maxmemory 256mb");
     let mut client = server.client();
     assert_eq!(client.ask("config set maxmemory 16mb"), "OK");
     for number in 0..200 {

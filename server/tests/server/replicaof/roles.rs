@@ -72,7 +72,7 @@ fn a_replica_with_data_does_not_follow_a_wiped_primary() {
     assert!(why.contains("REPLICAOF NO ONE") && why.contains("DISCARD"), "{why}");
     both_keys(&replica);
     primary.ask("set other thing");
-    replica.await_answer("info replication", "another history");
+    replica.await_answer("info replication", "different history");
     both_keys(&replica);
     // Promoting the replica keeps the data. The old primary has a key that the new one lacks.
     assert_eq!(replica.ask("replicaof no one"), "OK");
@@ -155,7 +155,7 @@ fn a_replica_can_be_followed() {
     assert_eq!(middle.ask("replicaof no one"), "OK");
     middle.ask("set second two");
     last.await_answer("get second", "two");
-    assert!(middle.ask("role").starts_with("master 4 127.0.0.1"), "{}", middle.ask("role"));
+    assert!(middle.ask("role").starts_with("master 5 127.0.0.1"), "{}", middle.ask("role"));
 }
 
 /// After a planned failover under load, all nodes have every acknowledged write and keep
@@ -289,7 +289,7 @@ fn replication_settings_refuse_commands_without_side_effects() {
     // The password is missing, then wrong, then right.
     let reply = follow(&replica, &primary);
     assert!(reply.contains("CONFIG SET masterauth"), "{reply}");
-    replica.await_answer("info replication", "does not take the password");
+    replica.await_answer("info replication", "rejects the password");
     assert_eq!(replica.ask("config set masterauth ebb"), "OK");
     replica.await_answer("info replication", "WRONGPASS");
     assert_eq!(replica.ask("config set masterauth tide"), "OK");

@@ -237,7 +237,7 @@ fn a_write_over_the_in_flight_limit_is_refused() {
     let line = first.ask("set a 2");
     assert!(line.starts_with("-UNKNOWN "), "{line}");
     let line = second.ask("set b 1");
-    assert!(line.starts_with("-THROTTLED ") && line.ends_with("nothing was done"), "{line}");
+    assert!(line.starts_with("-THROTTLED ") && line.ends_with("not executed"), "{line}");
     *stalled.0.lock().unwrap() = false;
     stalled.1.notify_all();
     while second.ask("set c 1") != "+OK" {}
