@@ -145,8 +145,9 @@ fn a_node_is_added_takes_over_leadership_and_removes_another() {
     new.write(&batch("key", b"new")).unwrap();
     wait_for(|| match new.remove_node(id(position)) {
         Err(Error::Refused(Refusal::TooFewNodes(_))) => None,
-        result => Some(result.unwrap()),
-    });
+        result => Some(result),
+    })
+    .unwrap();
     assert_eq!(new.status().cluster.unwrap().nodes.all().count(), 3);
     assert_eq!(get(follower, "key"), Some(b"new".to_vec()));
 }

@@ -90,6 +90,8 @@ pub(super) fn addresses_entry(list: &str, id_last: u64) -> Vec<u8> {
         .concat()
 }
 
+type Hook = Box<dyn Fn(Option<&Error>) + Send + Sync>;
+
 /// The state that a [`GroupMachine`] shares with the threads that propose and read.
 #[derive(Default)]
 pub struct Shared {
@@ -98,7 +100,7 @@ pub struct Shared {
     pub(super) addresses: Mutex<Option<PeerAddresses>>,
     published: AtomicU64,
     failure: OnceLock<String>,
-    hook: OnceLock<Box<dyn Fn(Option<&Error>) + Send + Sync>>,
+    hook: OnceLock<Hook>,
 }
 
 impl Shared {

@@ -93,7 +93,7 @@ pub fn peer_address(config: &Config, advertised: &str) -> Result<SocketAddr> {
     let address = best.unwrap_or(SocketAddr::new(localhost, port));
     match own {
         // A cluster on loopback needs no secret, so its peer port must not follow a wildcard.
-        Some(own) if !is_public(own) && !(is_authenticated && address.ip().is_unspecified()) => {
+        Some(own) if !(is_public(own) || (is_authenticated && address.ip().is_unspecified())) => {
             Ok(SocketAddr::new(own, port))
         }
         _ => {
