@@ -1,7 +1,7 @@
 //! The state machine that every simulated replica runs: the server's [`RedisMachine`], wrapped so
 //! that the checkers can see what it does.
 //!
-//! The wrapper reports every command and its reply through an [`ApplyLog`]. For each operation on a
+//! The wrapper reports every command and its reply as an [`ApplyEvent`]. For each operation on a
 //! register it also stores the answer in a keyspace of its own, and extends a hash chain over the
 //! index, term and answer. Two replicas with equal chains have executed the same operations in the
 //! same order.
@@ -192,6 +192,10 @@ impl Machine for RecordingMachine {
         &self.keyspaces
     }
 
+    fn published(&mut self, index: Index) {
+        self.redis.published(index);
+    }
+
     fn apply(
         &mut self,
         entry: &Entry<'_>,
@@ -214,10 +218,6 @@ impl Machine for RecordingMachine {
         }
         self.apply_log.add(ApplyEvent::Applied { index, record });
         Ok(())
-    }
-
-    fn published(&mut self, index: Index) {
-        self.redis.published(index);
     }
 
     fn state(&self) -> Vec<u8> {
