@@ -1,7 +1,7 @@
 //! The errors of commands.
 //!
-//! A [`CommandError`] is an ordinary reply: every replica computes the same one, and the command has
-//! changed nothing. A [`Failure::Store`] is a fault of the node.
+//! A [`CommandError`] is an ordinary reply: every replica computes the same one, and the command
+//! has changed nothing. A [`Failure::Store`] is a fault of the node.
 
 use std::borrow::Cow;
 

@@ -1,14 +1,13 @@
-//! `STRANDLINE`: what this server has and Redis has not.
+//! `STRANDLINE SESSION`: numbered writes that execute at most once.
 //!
-//! `STRANDLINE SESSION OPEN` opens a session and answers its number; `STRANDLINE SESSION DO session number
-//! command [argument ...]` executes a command that writes, once: whoever sends the same again, because
-//! he does not know what became of it, gets the first answer, on any node, whoever led then and leads
-//! now. Both are entries of the log like any write, and so is a retry: what was forwarded, or stands in
-//! the log of a leader that has died, meets the same table of numbers when it is applied.
+//! `STRANDLINE SESSION OPEN` returns a session id. `STRANDLINE SESSION DO session number command
+//! [argument ...]` executes a write. A client that does not know the outcome sends the same request
+//! again, to any node, and gets the cached reply. A retry is an ordinary log entry, so duplicates
+//! are detected when they are applied, even after a change of leader.
 //!
-//! Which numbers were executed is in a table of [`Sessions`](strandline_replication::Sessions), part of
-//! the machine's state; the answers lie in a keyspace of their own and change with what they answer, in
-//! one batch. What is not known is not guessed: `EXPIRED`.
+//! The [`ReplyCache`](strandline_replication::group::ReplyCache) in the machine state records which
+//! numbers were executed. It writes each reply in the same batch as the command's changes. If it no
+//! longer knows about a request, the client gets `EXPIRED`.
 
 use strandline_engine::{BATCH_LEN_MAX, Error};
 use strandline_replication::group::RequestState;
@@ -20,11 +19,12 @@ use crate::error::{CommandError, Failure, Result};
 use crate::resp::{Args, Protocol, Reply};
 use crate::state::apply::Apply;
 
-/// What an argument costs in a batch beyond its bytes, at most; see `session/admission.rs`.
+/// An upper bound on the bytes that one argument adds to a batch besides its own.
 const ARGUMENT_LEN: usize = 100;
-/// What keeping an answer adds to a batch, at most: the answer, and deleting a whole window of others.
-const ANSWERS_LEN: usize = 64 << 10;
-/// Where the command begins.
+/// An upper bound on the bytes that caching a reply adds to a batch, including the deletion of a
+/// whole window of older replies.
+const REPLY_CACHE_LEN: usize = 64 << 10;
+/// The position of the enclosed command among the arguments.
 const COMMAND_AT: usize = 5;
 
 pub(super) const COMMANDS: &[Command] = commands! {
@@ -69,10 +69,9 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
     }
     let number = |at: usize| {
         let number = integer(args.at(at))?;
-        u64::try_from(number)
-            .ok()
-            .filter(|number| *number > 0)
-            .ok_or(CommandError::other("ERR session and number are whole numbers from 1 on"))
+        u64::try_from(number).ok().filter(|number| *number > 0).ok_or(CommandError::other(
+            "ERR the session and the request number must be positive integers",
+        ))
     };
     let request = Request { session: number(3)?, number: number(4)? };
     let inner = args.rest(COMMAND_AT);
@@ -83,39 +82,40 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
             Ok(Subcommand::Do { request, command, args: inner })
         }
         _ => Err(CommandError::other(
-            "ERR only a command that writes is numbered: send others as they are",
+            "ERR only write commands can be numbered; send other commands directly",
         )),
     }
 }
 
-/// Refuses what cannot be numbered, and what the command itself refuses.
+/// Checks the subcommand, and then the enclosed command.
 pub(super) fn check(args: Args<'_>) -> Result<(), CommandError> {
     let Subcommand::Do { command, args, .. } = parse(args)? else { return Ok(()) };
     let len: usize = args.from(1).map(|one| one.len() + ARGUMENT_LEN).sum();
     let keys: usize = command.key_positions(args).map(|at| args.at(at).len()).sum();
-    if len + keys + ANSWERS_LEN > BATCH_LEN_MAX {
+    if len + keys + REPLY_CACHE_LEN > BATCH_LEN_MAX {
         return Err(CommandError::CommandTooLarge);
     }
     match command.handler {
         Handler::Write { check, .. } => check(args),
-        Handler::Read(_) | Handler::Server => unreachable!("parse takes writes only"),
+        Handler::Read(_) | Handler::Server => unreachable!("parse accepts only writes"),
     }
 }
 
-/// Whether the command that is numbered may answer a whole value.
+/// Returns whether the reply of the enclosed command may contain stored data.
 pub(super) fn returns_value(args: Args<'_>) -> bool {
     let inner = args.rest(COMMAND_AT);
     let command = inner.get(0).and_then(table::find);
     command.is_some_and(|command| command.returns_value(inner))
 }
 
-/// Opens a session, or executes the command of a request that was not executed yet.
+/// Opens a session, or executes a request unless it was executed before.
 pub(super) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    // It was checked before it was logged: only a newer program can have logged what is refused here.
-    let subcommand = parse(args).map_err(|refusal| Error::Malformed {
+    // The command was checked before it was logged, so only a newer program can cause an error
+    // here.
+    let subcommand = parse(args).map_err(|error| Error::Malformed {
         what: "numbered command",
         offset: 0,
-        reason: format!("{refusal}: a newer program wrote it"),
+        reason: format!("{error}; a newer program wrote it"),
     })?;
     let (request, command, args) = match subcommand {
         Subcommand::Open => {
@@ -129,28 +129,28 @@ pub(super) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
     let digest = digest(args);
     match apply.state.replies.begin(apply.index, request, digest, apply.changes)? {
         RequestState::New => {
-            let answer = execute(apply, command, args)?;
-            apply.state.replies.record(request, digest, &answer, apply.changes)?;
-            reply.replay(&answer);
+            let bytes = execute(apply, command, args)?;
+            apply.state.replies.record(request, digest, &bytes, apply.changes)?;
+            reply.replay(&bytes);
         }
-        RequestState::Cached(answer) => reply.replay(&answer),
+        RequestState::Cached(bytes) => reply.replay(&bytes),
         RequestState::TooLong { len } => reply.error(&format!(
-            "REPEATED request {number} of session {session} was executed before; its answer of {len} bytes \
-             was too long to be kept"
+            "REPEATED request {number} of session {session} was executed before; its reply of {len} bytes \
+             was too long to be cached"
         )),
         RequestState::Missing => reply.error(&format!(
-            "REPEATED request {number} of session {session} was executed before, and its answer is not here"
+            "REPEATED request {number} of session {session} was executed before, but its reply is not cached"
         )),
         RequestState::Mismatch => reply.error(&format!(
-            "ERR request {number} of session {session} was another command: this one was not executed; give \
-             it a number of its own"
+            "ERR request {number} of session {session} was a different command; this one was not executed, so give \
+             it a new number"
         )),
         RequestState::Expired { is_open } => reply.error(&expired(request, is_open)),
     }
     Ok(())
 }
 
-/// A checksum of the lower-case command name and the arguments.
+/// Returns a checksum of the lower-case command name and the arguments.
 fn digest(args: Args<'_>) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&args.at(0).to_ascii_lowercase());
@@ -162,33 +162,34 @@ fn digest(args: Args<'_>) -> u32 {
     crc.finalize()
 }
 
-/// Executes the command; returns its answer in RESP2, which is the same on every replica.
+/// Executes the command and returns its reply. The reply is stored, so it is always in RESP2 and
+/// does not depend on the client's protocol.
 fn execute(
     apply: &mut Apply<'_, '_>,
     command: &Command,
     args: Args<'_>,
 ) -> Result<Vec<u8>, strandline_engine::Error> {
-    let mut answer = Vec::new();
-    let mut reply = Reply::new(&mut answer, Protocol::Resp2);
+    let mut bytes = Vec::new();
+    let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
     match apply.execute(command, args, &mut reply) {
         Ok(()) => {}
         Err(Failure::Refused(error)) => reply.error(&error.to_string()),
         Err(Failure::Store(error)) => return Err(error),
     }
-    Ok(answer)
+    Ok(bytes)
 }
 
 fn expired(request: Request, is_open: bool) -> String {
     let Request { session, number } = request;
     if is_open {
         return format!(
-            "EXPIRED request {number} of session {session} is not among its last {SESSION_WINDOW}: not \
-             executed now; whether it was before is not known"
+            "EXPIRED request {number} of session {session} is older than the last {SESSION_WINDOW}; it was not \
+             executed now, but may have been executed before"
         );
     }
     format!(
-        "EXPIRED session {session} is not open (any more): request {number} was not executed now; whether it \
-         was before is not known; open another one for what comes"
+        "EXPIRED session {session} is not open; request {number} was not executed now, but may have \
+         been executed before; open a new session for further requests"
     )
 }
 
@@ -206,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_gets_the_first_answer_and_is_not_executed() {
+    fn a_retry_gets_the_cached_reply_and_is_not_executed() {
         let mut fixture = Fixture::new();
         let session = open(&mut fixture);
         let mut ask = |number: u64, line: &str| {
@@ -217,7 +218,7 @@ mod tests {
         assert_eq!(ask(3, "incrby n 10"), ":11\r\n");
         assert_eq!(ask(2, "getset n 5"), "$2\r\n11\r\n");
         assert_eq!(ask(2, "getset n 5"), "$2\r\n11\r\n");
-        // A refusal of the command is an answer, too.
+        // An error reply is cached too.
         assert_eq!(ask(4, "set s x"), "+OK\r\n");
         assert!(ask(5, "incr s").starts_with("-ERR value is not an integer"));
         assert_eq!(ask(6, "set s 1"), "+OK\r\n");
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_numbered_is_refused() {
+    fn invalid_numbered_requests_are_rejected() {
         let mut fixture = Fixture::new();
         for line in [
             "strandline session",
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_keeps_a_window_of_answers_that_are_not_too_long() {
+    fn a_session_keeps_a_window_of_short_replies() {
         let mut fixture = Fixture::new();
         let session = open(&mut fixture);
         let mut ask = |number: u64, line: &str| {
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_recently_used_session_expires_with_its_answers() {
+    fn the_least_recently_used_session_expires_with_its_replies() {
         let mut fixture = Fixture::new();
         let session = open(&mut fixture);
         fixture.run(&format!("strandline session do {session} 1 incr n"));
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_travel_with_the_state() {
+    fn sessions_are_part_of_the_machine_state() {
         let mut fixture = Fixture::new();
         let session = open(&mut fixture);
         let line = format!("strandline session do {session} 1 incr n");

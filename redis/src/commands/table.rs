@@ -14,7 +14,6 @@
 //! | 192 to 223   | streams                            |
 //! | 224 to 255   | HyperLogLog and geospatial indexes |
 //! | 256 to 287   | transactions, pub/sub and scripts  |
-//! | 288 to 319   | users                              |
 //! | 1024 or more | internal entries, not in the table |
 
 use std::sync::LazyLock;
@@ -23,8 +22,8 @@ use super::{
     ApplyHandler, CheckHandler, Command, Handler, Keys, collections, keys, numbered, server, string,
 };
 
-/// Defines part of the table. Each row has a name, an arity, flags, keys, a group and a handler. The
-/// flags, the keys and the handler can use the names in [`row`].
+/// Defines part of the table. Each row has a name, an arity, flags, keys, a group and a handler.
+/// The flags, the keys and the handler can use the names in [`row`].
 macro_rules! commands {
     ($($name:literal $arity:literal $flags:ident $keys:ident $group:literal $handler:expr;)*) => {{
         #[allow(unused_imports, reason = "a family may define all of its flags and keys itself")]

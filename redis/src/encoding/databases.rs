@@ -206,8 +206,8 @@ impl Directory {
         self.moves.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Returns a number that changes whenever an epoch changes. If two calls return the same number,
-    /// the epochs that were read between them are consistent.
+    /// Returns a number that changes whenever an epoch changes. If two calls return the same
+    /// number, the epochs that were read between them are consistent.
     pub fn moves(&self) -> u64 {
         loop {
             let moves = self.moves.load(Ordering::Acquire);

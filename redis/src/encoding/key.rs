@@ -23,7 +23,7 @@
 //!
 //! A `SCAN` cursor is a position in this order: the 14 bits of the slot, followed by the upper 39
 //! bits of the hash. The server keeps no state between calls. A key that exists during a whole scan
-//! is returned exactly once, because keys with the same cursor are returned together.
+//! is never missed, however many other keys come and go.
 
 use siphasher::sip::SipHasher13;
 

@@ -1,18 +1,18 @@
-//! The hash slot of a key: Redis Cluster's CRC16 over the key, or over its hash tag.
+//! The hash slot of a key, as in Redis Cluster: CRC16 of the key or of its hash tag.
 //!
-//! The tag is what stands between the first `{` and the next `}`, if that is not empty: keys with
+//! The hash tag is the text between the first `{` and the next `}`, unless that is empty. Keys with
 //! the same tag share a slot.
 
-/// How many slots there are.
+/// The number of hash slots.
 pub const SLOT_COUNT: u16 = 1 << 14;
 
-/// CRC16/XMODEM of every byte.
+/// The CRC16/XMODEM lookup table.
 const TABLE: [u16; 256] = table();
 
 const fn table() -> [u16; 256] {
     let mut table = [0; 256];
     let mut byte = 0;
-    // A constant function has neither `for` nor conversions; both counters stay below 256.
+    // `high` mirrors `byte` as a `u16`, because a constant function cannot call `try_from`.
     let mut high: u16 = 0;
     while byte < 256 {
         let mut crc = high << 8;
@@ -28,7 +28,7 @@ const fn table() -> [u16; 256] {
     table
 }
 
-/// The slot of a user's key.
+/// Returns the hash slot of a user key.
 pub fn slot_of(key: &[u8]) -> u16 {
     let crc = tag(key).iter().fold(0u16, |crc, byte| {
         let [low, high] = crc.to_le_bytes();

@@ -1,16 +1,16 @@
-//! Inline requests: one line, split into words by Redis' quoting rules.
+//! Inline requests: one line that is split into words by the quoting rules of Redis.
 //!
-//! Words are separated by white space. Within double quotes `\n \r \t \b \a`, `\xHH` and `\` before
-//! any other byte are escapes; within single quotes only `\'` is. A closing quote must be followed by
-//! white space or the end of the line.
+//! Words are separated by white space. Within double quotes, `\n \r \t \b \a` and `\xHH` are
+//! escapes, and `\` before any other byte yields that byte. Within single quotes, only `\'` is an
+//! escape. A closing quote must be followed by white space or the end of the line.
 
 use super::Span;
 
-/// A quote that is not closed, or is closed in the middle of a word.
+/// The error for a quote that is not closed, or is closed in the middle of a word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Unbalanced;
 
-/// Splits `line` into words: appends their bytes to `bytes` and their places to `spans`.
+/// Splits `line` into words, and appends their contents to `bytes` and their positions to `spans`.
 pub(super) fn split(
     line: &[u8],
     bytes: &mut Vec<u8>,
@@ -28,7 +28,7 @@ pub(super) fn split(
     }
 }
 
-/// Appends the word at `at` to `bytes`; returns where it ends.
+/// Appends the word that starts at `at` to `bytes`, and returns the offset of its end.
 fn take_word(line: &[u8], mut at: usize, bytes: &mut Vec<u8>) -> Result<usize, Unbalanced> {
     while let Some(&byte) = line.get(at) {
         match byte {
@@ -39,7 +39,7 @@ fn take_word(line: &[u8], mut at: usize, bytes: &mut Vec<u8>) -> Result<usize, U
                     _ => Ok(end),
                 };
             }
-            // Redis' own words end at a zero byte as well.
+            // Redis also ends a word at a zero byte.
             0 => return Ok(at + 1),
             byte if is_space(byte) => return Ok(at),
             byte => bytes.push(byte),
@@ -49,7 +49,7 @@ fn take_word(line: &[u8], mut at: usize, bytes: &mut Vec<u8>) -> Result<usize, U
     Ok(at)
 }
 
-/// Appends what stands in quotes from `at` on; returns the place after the closing quote.
+/// Appends the quoted text that starts at `at`, and returns the offset after the closing quote.
 fn take_quoted(
     line: &[u8],
     mut at: usize,
@@ -81,7 +81,8 @@ fn take_quoted(
     }
 }
 
-/// The byte that is meant by what follows a backslash in double quotes, and how many bytes say so.
+/// Decodes the escape that follows a backslash in double quotes. Returns the byte and the length of
+/// the escape.
 fn unescape(rest: &[u8]) -> Option<(u8, usize)> {
     if let [b'x', high, low, ..] = rest
         && let (Some(high), Some(low)) = (hex(*high), hex(*low))

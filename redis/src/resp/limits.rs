@@ -1,29 +1,29 @@
-//! How much a client may ask of the parser, before and after it has said who it is.
+//! The size limits of requests, before and after authentication.
 //!
-//! A client that has not authenticated gets Redis' small limits, so that a stranger cannot make the
-//! server hold more than about a mebibyte.
+//! An unauthenticated client gets the small limits of Redis, so it cannot make the server buffer
+//! more than about 1 MiB.
 
 use strandline_engine::VALUE_LEN_MAX;
 
-/// Bounds on one request.
+/// The limits for one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The most arguments, the name included.
+    /// The maximum number of arguments, including the name.
     pub args_max: usize,
-    /// The longest argument, in bytes.
+    /// The maximum length of an argument in bytes.
     pub bulk_len_max: usize,
-    /// The longest request, in bytes.
+    /// The maximum length of a request in bytes.
     pub request_len_max: usize,
-    /// Whether these are the limits before authentication, which have error texts of their own.
+    /// Whether the client is unauthenticated, which selects different error messages.
     pub before_auth: bool,
 }
 
-/// The longest inline line, and the longest header of an array or bulk string, in bytes: Redis'
-/// number.
+/// The maximum length in bytes of an inline request, or of the header of an array or bulk string.
+/// Redis has the same limit.
 pub(super) const LINE_LEN_MAX: usize = 64 << 10;
 
 impl Limits {
-    /// For a client that has not authenticated where a password is required.
+    /// The limits for a client that must still authenticate.
     pub const BEFORE_AUTH: Limits = Limits {
         args_max: 10,
         bulk_len_max: 16 << 10,
@@ -31,9 +31,9 @@ impl Limits {
         before_auth: true,
     };
 
-    /// For everyone else. Arguments are bounded by the largest value that the store takes; the whole
-    /// request by somewhat more than the largest entry of the log, so that a request which is only
-    /// slightly too large gets a clear answer instead of a closed connection.
+    /// The limits for all other clients. An argument can be as long as the largest value in the
+    /// store. A request can be longer than the largest log entry, so that one which is only
+    /// slightly too large gets an error reply and does not close the connection.
     pub const AFTER_AUTH: Limits = Limits {
         args_max: 1 << 20,
         bulk_len_max: VALUE_LEN_MAX,

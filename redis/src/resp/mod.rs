@@ -1,9 +1,10 @@
-//! The Redis protocol on byte slices: requests in, replies out. No sockets, no waiting.
+//! The Redis protocol: parses requests from byte slices and writes replies to buffers. It does no
+//! I/O.
 //!
-//! A request is a flat array of bulk strings or an inline line. The parser iterates and never
-//! recurses, borrows the arguments from the read buffer, and allocates for bytes that have arrived,
-//! never for a length that was merely announced. Replies are written in RESP2 or RESP3, whichever
-//! the client chose with `HELLO`.
+//! A request is a flat array of bulk strings or an inline line. The parser never recurses, and it
+//! borrows the arguments from the read buffer. It allocates only for bytes that have arrived, never
+//! for an announced length. Replies are written in RESP2 or RESP3, as the client chose with
+//! `HELLO`.
 
 mod args;
 mod inline;

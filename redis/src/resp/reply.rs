@@ -1,14 +1,14 @@
-//! Replies: written to the end of a byte buffer, in RESP2 or RESP3.
+//! Appends replies in RESP2 or RESP3 to a buffer.
 //!
-//! What RESP2 has no type for is written as its customary stand-in: a map as a flat array, a double
-//! as a bulk string, null as the null bulk string, a boolean as 0 or 1.
+//! Types that RESP2 lacks are written as Redis writes them: a map as a flat array, a double as a
+//! bulk string, null as the null bulk string, and a boolean as 0 or 1.
 
 use crate::error::CommandError;
 
 /// The version of the protocol that a client speaks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
-    /// Understood by every client; the default.
+    /// The default, which every client supports.
     #[default]
     Resp2,
     /// Chosen with `HELLO 3`.
@@ -16,7 +16,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// The reply format that a proposal carries to the state machine.
+    /// Returns the number that represents this protocol in a proposal.
     pub fn format(self) -> u8 {
         u8::from(self == Protocol::Resp3)
     }
@@ -30,9 +30,8 @@ impl Protocol {
 /// Writes one reply.
 #[derive(Debug)]
 pub struct Reply<'a> {
-    /// Where it is appended.
+    /// The buffer to append to.
     out: &'a mut Vec<u8>,
-    /// In which version.
     protocol: Protocol,
     /// The size of the strings and doubles written so far. It does not depend on the protocol, so
     /// all replicas agree on whether a reply is too large.
@@ -52,7 +51,7 @@ pub struct Mark {
 const STRING_OVERHEAD: usize = 8;
 
 impl<'a> Reply<'a> {
-    /// Appends to `out`.
+    /// Creates a writer that appends to `out` and has no size limit.
     pub fn new(out: &'a mut Vec<u8>, protocol: Protocol) -> Self {
         Self { out, protocol, data_len: 0, data_len_max: usize::MAX }
     }
@@ -101,7 +100,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Writes the number of elements of a collection as an integer.
+    /// Writes an unsigned integer.
     pub fn unsigned(&mut self, value: u64) {
         self.integer(i64::try_from(value).unwrap_or(i64::MAX));
     }
@@ -119,22 +118,22 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// The version of the protocol.
+    /// Returns the protocol version.
     pub fn protocol(&self) -> Protocol {
         self.protocol
     }
 
-    /// Goes on in another version: `HELLO` answers in the one that it has chosen.
+    /// Changes the protocol version. `HELLO` replies in the version that it selects.
     pub fn set_protocol(&mut self, protocol: Protocol) {
         self.protocol = protocol;
     }
 
-    /// `+OK`.
+    /// Writes `+OK`.
     pub fn ok(&mut self) {
         self.out.extend_from_slice(b"+OK\r\n");
     }
 
-    /// A simple string: short, without line ends.
+    /// Writes a simple string, which must not contain line breaks.
     pub fn simple(&mut self, text: &str) {
         debug_assert!(!text.contains(['\r', '\n']), "a simple string is one line");
         self.out.push(b'+');
@@ -142,7 +141,7 @@ impl<'a> Reply<'a> {
         self.line_end();
     }
 
-    /// An error whose text begins with its code word. Line ends in it become spaces.
+    /// Writes an error. The text starts with the error code, and line breaks in it become spaces.
     pub fn error(&mut self, text: &str) {
         self.out.push(b'-');
         self.out.extend(
@@ -151,18 +150,18 @@ impl<'a> Reply<'a> {
         self.line_end();
     }
 
-    /// An integer.
+    /// Writes an integer.
     pub fn integer(&mut self, value: i64) {
         self.out.push(b':');
         self.decimal(value);
     }
 
-    /// A count as an integer.
+    /// Writes a length or count as an integer.
     pub fn count(&mut self, count: usize) {
         self.integer(i64::try_from(count).unwrap_or(i64::MAX));
     }
 
-    /// A bulk string.
+    /// Writes a bulk string.
     pub fn bulk(&mut self, bytes: &[u8]) {
         if !self.admit(bytes.len()) {
             return;
@@ -173,7 +172,7 @@ impl<'a> Reply<'a> {
         self.line_end();
     }
 
-    /// A text for people: verbatim in RESP3.
+    /// Writes human-readable text, as a verbatim string in RESP3.
     pub fn verbatim(&mut self, text: &str) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text.as_bytes()),
@@ -189,7 +188,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// No value.
+    /// Writes a null in place of a string.
     pub fn null(&mut self) {
         match self.protocol {
             Protocol::Resp2 => self.out.extend_from_slice(b"$-1\r\n"),
@@ -197,7 +196,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// No array.
+    /// Writes a null in place of an array.
     pub fn null_array(&mut self) {
         match self.protocol {
             Protocol::Resp2 => self.out.extend_from_slice(b"*-1\r\n"),
@@ -205,8 +204,8 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// A whole reply that was written in RESP2, to a command that writes: all that differs between the
-    /// versions there is having no value.
+    /// Appends a complete reply that was encoded in RESP2. A top-level null is converted to the
+    /// current protocol, and anything else is copied unchanged.
     pub fn replay(&mut self, reply: &[u8]) {
         match reply {
             b"$-1\r\n" => self.null(),
@@ -215,12 +214,12 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// The beginning of an array of `len` replies, which must follow.
+    /// Starts an array. The caller must then write `len` elements.
     pub fn array(&mut self, len: usize) {
         self.length(b'*', len);
     }
 
-    /// The beginning of a set of `len` replies.
+    /// Starts a set of `len` elements.
     pub fn set(&mut self, len: usize) {
         match self.protocol {
             Protocol::Resp2 => self.length(b'*', len),
@@ -228,7 +227,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// The beginning of a map of `len` pairs.
+    /// Starts a map of `len` keys and values.
     pub fn map(&mut self, len: usize) {
         match self.protocol {
             Protocol::Resp2 => self.length(b'*', len * 2),
@@ -252,7 +251,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// True or false.
+    /// Writes a boolean.
     pub fn boolean(&mut self, value: bool) {
         match (self.protocol, value) {
             (Protocol::Resp2, value) => self.integer(i64::from(value)),
@@ -295,14 +294,14 @@ pub fn format_double(value: f64) -> String {
     }
 }
 
-/// Appends `value` in decimal digits, without the detour through a formatter.
+/// Appends `value` in decimal. This is faster than going through `std::fmt`.
 pub(crate) fn push_decimal(out: &mut Vec<u8>, value: i64) {
     let mut digits = [0; 20];
     let mut at = digits.len();
     let mut rest = value.unsigned_abs();
     loop {
         at -= 1;
-        digits[at] = b'0' + u8::try_from(rest % 10).expect("below ten");
+        digits[at] = b'0' + u8::try_from(rest % 10).expect("a digit fits in a byte");
         rest /= 10;
         if rest == 0 {
             break;
@@ -325,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn both_protocols_say_what_they_can() {
+    fn each_type_is_encoded_in_both_protocols() {
         type Write = fn(&mut Reply<'_>);
         let cases: [(Write, &str, &str); 9] = [
             (|reply| reply.bulk(b"ab"), "$2\r\nab\r\n", "$2\r\nab\r\n"),
@@ -345,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn decimals_of_every_size() {
+    fn integers_of_every_size_are_formatted() {
         for value in [0, 7, -7, 10, 12_345, i64::MAX, i64::MIN] {
             let mut out = Vec::new();
             push_decimal(&mut out, value);

@@ -1,123 +1,110 @@
-//! Requests: from the bytes that have arrived to the spans of arguments, step by step.
+//! An incremental parser for requests.
 //!
-//! The parser keeps what it knows of an unfinished request, so that a large request which arrives in
-//! many pieces is looked at once. It never keeps bytes: every call gets the buffer from the
-//! beginning of the current request on, with more at its end than before. Where the pieces are cut
-//! changes nothing.
+//! The parser remembers its progress in an unfinished request, so a large request that arrives in
+//! many pieces is scanned only once. It does not copy the input: each call gets the buffer from the
+//! start of the current request, with more bytes at its end. The result does not depend on how the
+//! input is split.
 //!
-//! Left out on purpose: nested arrays and all types but bulk strings, which no client sends.
-
-use std::fmt;
+//! Nested arrays and types other than bulk strings are rejected, because no client sends them.
 
 use super::inline::{self, Unbalanced};
 use super::limits::LINE_LEN_MAX;
 use super::{Args, Limits, Span};
 
-/// Places of so many arguments are kept for the next request.
+/// The capacity for argument spans that is kept between requests.
 const SPANS_KEPT: usize = 1024;
 
-/// What the bytes so far amount to.
+/// The result of parsing the bytes received so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Parsed {
-    /// A request of so many bytes; its arguments are at [`Parser::args`].
+    /// A complete request of this many bytes. [`Parser::args`] returns its arguments.
     Request(usize),
-    /// So many bytes that ask for nothing: an empty line or an empty array.
+    /// An empty line or empty array of this many bytes, which gets no reply.
     Nothing(usize),
     /// More bytes are needed.
     Incomplete,
 }
 
-/// Why a client's bytes are not the protocol. The connection is closed after saying so.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A violation of the protocol. The server reports it to the client and closes the connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
-    /// The count of arguments is no number, or over the limit.
+    /// The number of arguments is malformed or over the limit.
+    #[error("invalid multibulk length")]
     MultibulkLength,
-    /// The length of an argument is no number, or negative, or absurd.
+    /// The length of an argument is malformed, negative or over the limit of Redis.
+    #[error("invalid bulk length")]
     BulkLength,
     /// An argument does not begin with `$`.
+    #[error("expected '$', got '{}'", on_one_line(*.0))]
     ExpectedBulk(u8),
     /// An argument is not followed by CRLF.
+    #[error("expected CRLF after a bulk string")]
     ExpectedLineEnd,
-    /// More arguments than a stranger may send.
+    /// An unauthenticated client sent too many arguments.
+    #[error("unauthenticated multibulk length")]
     UnauthenticatedMultibulkLength,
-    /// A longer argument than a stranger may send.
+    /// An unauthenticated client sent an argument that is too long.
+    #[error("unauthenticated bulk length")]
     UnauthenticatedBulkLength,
-    /// An inline line without an end.
+    /// An inline request is too long.
+    #[error("too big inline request")]
     InlineTooBig,
-    /// A count of arguments without an end.
+    /// The line with the number of arguments is too long.
+    #[error("too big mbulk count string")]
     MultibulkHeaderTooBig,
-    /// A length of an argument without an end.
+    /// The line with the length of an argument is too long.
+    #[error("too big bulk count string")]
     BulkHeaderTooBig,
-    /// Quotes of an inline line that do not match.
+    /// An inline request has unbalanced quotes.
+    #[error("unbalanced quotes in request")]
     UnbalancedQuotes,
-    /// An argument that is over the limit.
+    /// An argument is over the size limit.
+    #[error("an argument of {len} bytes is over the limit of {len_max} bytes")]
     ArgumentTooBig {
         /// Its announced length in bytes.
         len: usize,
-        /// The largest allowed.
+        /// The limit in bytes.
         len_max: usize,
     },
-    /// A request that is over the limit as a whole.
+    /// The whole request is over the size limit.
+    #[error("the request is over the limit of {len_max} bytes")]
     RequestTooBig {
-        /// The largest allowed.
+        /// The limit in bytes.
         len_max: usize,
     },
 }
 
-impl fmt::Display for ProtocolError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::MultibulkLength => out.write_str("invalid multibulk length"),
-            Self::BulkLength => out.write_str("invalid bulk length"),
-            Self::ExpectedBulk(b'\r' | b'\n') => out.write_str("expected '$', got ' '"),
-            Self::ExpectedBulk(found) => write!(out, "expected '$', got '{}'", char::from(*found)),
-            Self::ExpectedLineEnd => out.write_str("expected CRLF after a bulk string"),
-            Self::UnauthenticatedMultibulkLength => {
-                out.write_str("unauthenticated multibulk length")
-            }
-            Self::UnauthenticatedBulkLength => out.write_str("unauthenticated bulk length"),
-            Self::InlineTooBig => out.write_str("too big inline request"),
-            Self::MultibulkHeaderTooBig => out.write_str("too big mbulk count string"),
-            Self::BulkHeaderTooBig => out.write_str("too big bulk count string"),
-            Self::UnbalancedQuotes => out.write_str("unbalanced quotes in request"),
-            Self::ArgumentTooBig { len, len_max } => {
-                write!(out, "an argument of {len} bytes is over the limit of {len_max} bytes")
-            }
-            Self::RequestTooBig { len_max } => {
-                write!(out, "the request is over the limit of {len_max} bytes")
-            }
-        }
-    }
+/// Returns a byte as a character that does not break the line of an error reply.
+fn on_one_line(byte: u8) -> char {
+    if matches!(byte, b'\r' | b'\n') { ' ' } else { char::from(byte) }
 }
 
-impl std::error::Error for ProtocolError {}
-
-/// The longest bulk string that Redis takes by default; a longer announcement is no mistake about
-/// our limit but nonsense, and is answered in Redis' words.
+/// The default limit of Redis for a bulk string. A longer one gets the error message of Redis, and
+/// a shorter one that is over our limit gets a message that names the limit.
 const REDIS_BULK_LEN_MAX: usize = 512 << 20;
 
 /// The state of the request that is being received.
 #[derive(Debug, Default)]
 pub struct Parser {
-    /// The arguments that are complete, in bytes from the beginning of the request.
+    /// The spans of the complete arguments, relative to the start of the request.
     spans: Vec<Span>,
-    /// The bytes of an inline request after unquoting; empty for an array.
+    /// The unquoted bytes of an inline request. It is empty for an array.
     inline: Vec<u8>,
-    /// How many bytes of the request are understood.
+    /// The number of bytes that have been parsed.
     at: usize,
-    /// How many arguments are still to come; none while the header is not complete.
+    /// The number of arguments still to come, or `None` while the header is incomplete.
     missing: Option<usize>,
     /// The length of the argument that is being received.
     bulk_len: Option<usize>,
 }
 
 impl Parser {
-    /// At the beginning of a request.
+    /// Creates a parser that expects the start of a request.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The arguments of the request that was just found at the start of `buffer`.
+    /// Returns the arguments of the request that was just parsed from the start of `buffer`.
     pub fn args<'a>(&'a self, buffer: &'a [u8]) -> Args<'a> {
         if self.inline.is_empty() {
             Args::new(buffer, &self.spans)
@@ -126,7 +113,7 @@ impl Parser {
         }
     }
 
-    /// Forgets the current request, finished or not.
+    /// Discards the current request, whether it is complete or not.
     pub fn reset(&mut self) {
         self.spans.clear();
         self.spans.shrink_to(SPANS_KEPT);
@@ -136,12 +123,12 @@ impl Parser {
         self.bulk_len = None;
     }
 
-    /// Goes on with the request that starts at the start of `buffer`. After
-    /// [`Parsed::Request`] and [`Parsed::Nothing`] call [`Parser::reset`] and drop these bytes.
+    /// Continues parsing the request at the start of `buffer`. After [`Parsed::Request`] or
+    /// [`Parsed::Nothing`], call [`Parser::reset`] and remove those bytes from the buffer.
     ///
     /// # Errors
     ///
-    /// If the bytes are not a request within the limits.
+    /// If the request is malformed or exceeds the limits.
     pub fn parse(&mut self, buffer: &[u8], limits: &Limits) -> Result<Parsed, ProtocolError> {
         if self.missing.is_none() {
             match buffer.first() {
@@ -174,7 +161,7 @@ impl Parser {
         Ok(Parsed::Request(self.at))
     }
 
-    /// Takes the next argument of an array; false if it is not all there.
+    /// Parses the next argument of an array. Returns false if it is incomplete.
     fn parse_bulk(&mut self, buffer: &[u8], limits: &Limits) -> Result<bool, ProtocolError> {
         let len = match self.bulk_len {
             Some(len) => len,
@@ -189,8 +176,8 @@ impl Parser {
                     .and_then(|len| usize::try_from(len).ok())
                     .ok_or(ProtocolError::BulkLength)?;
                 check_bulk_len(len, limits)?;
-                // By what is announced, not by what has arrived: else the answer would depend on
-                // where the bytes are cut.
+                // Check the announced length and not the received bytes, so that the result does
+                // not depend on how the input is split.
                 if line + 2 + len + 2 > limits.request_len_max {
                     return Err(ProtocolError::RequestTooBig { len_max: limits.request_len_max });
                 }
@@ -212,8 +199,8 @@ impl Parser {
     }
 
     fn parse_inline(&mut self, buffer: &[u8]) -> Result<Parsed, ProtocolError> {
-        // What was searched before is not searched again. A line is too long wherever its bytes are
-        // cut, so its end is not looked for where it must not be.
+        // Resume the search where it stopped. End it at the limit, so that an overlong line is
+        // rejected even if it arrives in one piece.
         let from = self.at;
         let searched = &buffer[from..buffer.len().min(LINE_LEN_MAX + 1)];
         let Some(found) = searched.iter().position(|byte| *byte == b'\n') else {
@@ -234,7 +221,7 @@ impl Parser {
             return Ok(Parsed::Nothing(end + 1));
         }
         if self.inline.is_empty() {
-            // All words are empty: give the spans something to point into.
+            // All words are empty. `args` recognizes an inline request by a non-empty buffer.
             self.inline.push(0);
         }
         Ok(Parsed::Request(end + 1))
@@ -255,14 +242,14 @@ fn check_bulk_len(len: usize, limits: &Limits) -> Result<(), ProtocolError> {
     Ok(())
 }
 
-/// Where the line that goes through `from` has its CR, if CR and LF have arrived.
+/// Returns the offset of the CR that ends the line starting at `from`, once CR and LF have arrived.
 fn take_line(
     buffer: &[u8],
     from: usize,
     too_big: ProtocolError,
 ) -> Result<Option<usize>, ProtocolError> {
     let rest = &buffer[from..];
-    // A header is a few digits: looking at them one by one is faster than a search by words.
+    // A header has only a few digits, so a simple loop is faster than a vectorized search.
     match rest.iter().take(LINE_LEN_MAX + 1).position(|byte| *byte == b'\r') {
         Some(cr) if rest.len() > cr + 1 => Ok(Some(from + cr)),
         Some(_) => Ok(None),
@@ -271,7 +258,7 @@ fn take_line(
     }
 }
 
-/// A decimal integer as Redis' strict parser takes it: no spaces, no plus sign, no leading zeros.
+/// Parses a decimal integer as strictly as Redis does: no spaces, plus sign or leading zeros.
 pub(crate) fn parse_integer(bytes: &[u8]) -> Option<i64> {
     let (negative, digits) = match bytes {
         [b'-', digits @ ..] => (true, digits),
@@ -292,7 +279,7 @@ pub(crate) fn parse_integer(bytes: &[u8]) -> Option<i64> {
     if negative { 0i64.checked_sub_unsigned(value) } else { i64::try_from(value).ok() }
 }
 
-/// A decimal number without a sign, as Redis takes cursors.
+/// Parses an unsigned decimal number, as used for cursors.
 pub(crate) fn parse_unsigned(bytes: &[u8]) -> Option<u64> {
     if bytes.is_empty() || !bytes.iter().all(u8::is_ascii_digit) {
         return None;
@@ -304,7 +291,7 @@ pub(crate) fn parse_unsigned(bytes: &[u8]) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// All requests in `bytes`, which arrive in the pieces that `cuts` make of them.
+    /// Parses all requests in `bytes`, which are split into pieces at the offsets in `cuts`.
     fn requests(
         bytes: &[u8],
         cuts: &[usize],
@@ -333,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn where_the_bytes_are_cut_changes_nothing() {
+    fn requests_do_not_depend_on_how_the_input_is_split() {
         let bytes =
             b"*2\r\n$4\r\nECHO\r\n$5\r\na\r\nbc\r\n*0\r\nPING\r\n\r\n*-1\r\nset \"a b\" ''\n\
                       *3\r\n$3\r\nSET\r\n$0\r\n\r\n$11\r\nhello world\r\n";
@@ -351,10 +338,9 @@ mod tests {
         assert_eq!(requests(bytes, &each, &Limits::AFTER_AUTH).unwrap(), whole);
     }
 
-    /// An inline line over its bound, and a request over its own, were taken when they arrived in one
-    /// piece and refused in several.
+    /// Regression test: an overlong inline line or request was accepted if it arrived in one piece.
     #[test]
-    fn where_the_bytes_are_cut_changes_no_refusal() {
+    fn errors_do_not_depend_on_how_the_input_is_split() {
         let mut line = vec![b'x'; LINE_LEN_MAX + 1];
         line.push(b'\n');
         let limits = Limits { request_len_max: 50, ..Limits::AFTER_AUTH };
@@ -369,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_the_protocol_is_refused_in_redis_words() {
+    fn protocol_errors_have_the_messages_of_redis() {
         let cases: [(&[u8], &str); 12] = [
             (b"*3000000000\r\n", "invalid multibulk length"),
             (b"*x\r\n", "invalid multibulk length"),
@@ -394,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stranger_is_kept_short() {
+    fn unauthenticated_clients_have_small_limits() {
         let strict = Limits::BEFORE_AUTH;
         let error = requests(b"*11\r\n", &[], &strict).unwrap_err();
         assert_eq!(error, ProtocolError::UnauthenticatedMultibulkLength);
@@ -404,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_without_an_end_are_refused() {
+    fn unterminated_headers_are_rejected() {
         let endless = |start: u8, second: u8| -> Vec<u8> {
             let mut bytes = vec![0; LINE_LEN_MAX + 3];
             (bytes[0], bytes[1]) = (start, second);

@@ -65,7 +65,8 @@ pub struct Effects {
 
 /// The context of one log entry.
 pub struct Apply<'a, 'c> {
-    /// The rows. Writing to them directly bypasses the budget, the cache and the key counts.
+    /// The rows. Writing to them directly bypasses the budget, the checksum, the cache and the
+    /// key counts.
     pub changes: &'a mut Changes<'c>,
     /// The state in memory. A rollback restores only its `databases`.
     pub state: &'a mut State,
@@ -79,13 +80,15 @@ pub struct Apply<'a, 'c> {
     pub time_ms: u64,
     /// Randomness for write commands.
     pub random: Random,
-    /// Randomness for read commands. It is separate so that a sequence of writes has the same effect
-    /// with and without the reads between them.
+    /// Randomness for read commands. It is separate so that a sequence of writes has the same
+    /// effect with and without the reads between them.
     read_random: Random,
     cache: Option<&'a Cache>,
     budget: Budget,
     /// The number of bytes written so far.
     write_len: usize,
+    /// The CRC-32 of the rows written so far.
+    checksum: u32,
 }
 
 /// A key that was looked up, with the head that it had at that time.
@@ -127,8 +130,8 @@ impl KeyState {
         self.live().map(Head::string).transpose()
     }
 
-    /// Returns the collection under the key, or `WRONGTYPE` if the key holds another type. An absent
-    /// key yields an empty collection.
+    /// Returns the collection under the key, or `WRONGTYPE` if the key holds another type. An
+    /// absent key yields an empty collection.
     pub fn collection(&self, kind: Kind) -> Result<Collection> {
         Collection::open(self.live(), kind)
     }
@@ -157,6 +160,7 @@ impl<'a, 'c> Apply<'a, 'c> {
             cache,
             budget: Budget::for_entry(),
             write_len: 0,
+            checksum: 0,
         }
     }
 
@@ -189,7 +193,7 @@ impl<'a, 'c> Apply<'a, 'c> {
     ) -> Result {
         let savepoint = self.changes.savepoint();
         let databases = self.state.databases.clone();
-        let (random, write_len, mark) = (self.random, self.write_len, reply.mark());
+        let (before, mark) = ((self.random, self.write_len, self.checksum), reply.mark());
         let (cache_writes, events) =
             (self.effects.cache_writes.len(), self.effects.events.iter().len());
         reply.set_limit(ENTRY_REPLY_LEN_MAX);
@@ -197,7 +201,7 @@ impl<'a, 'c> Apply<'a, 'c> {
         if result.is_err() {
             self.changes.rollback(savepoint);
             self.state.databases = databases;
-            (self.random, self.write_len) = (random, write_len);
+            (self.random, self.write_len, self.checksum) = before;
             self.effects.cache_writes[cache_writes..].iter_mut().for_each(Write::cancel);
             self.effects.events.truncate(events);
             reply.rewind(mark);
@@ -242,11 +246,11 @@ impl<'a, 'c> Apply<'a, 'c> {
         self.put_head(key, Kind::String, string, expire_ms)
     }
 
-    /// Saves a collection that was opened from `key` and then changed, and reports the event `name`.
-    /// The key keeps its expiry time.
+    /// Saves a collection that was opened from `key` and then changed, and reports the event
+    /// `name`. The key keeps its expiry time.
     ///
-    /// An empty collection, unless it is a stream, is deleted and also reports `del`. The caller must
-    /// have deleted all of its rows.
+    /// An empty collection, unless it is a stream, is deleted and also reports `del`. The caller
+    /// must have deleted all of its rows.
     pub fn save(&mut self, key: &KeyState, collection: &Collection, name: &'static str) -> Result {
         let is_deleted = collection.len == 0 && collection.kind() != Kind::Stream;
         if is_deleted {
@@ -261,8 +265,8 @@ impl<'a, 'c> Apply<'a, 'c> {
         Ok(())
     }
 
-    /// Replaces any value and expiry time with a new collection and reports the event `name`, as the
-    /// `STORE` commands do. An empty collection deletes the key instead.
+    /// Replaces any value and expiry time with a new collection and reports the event `name`, as
+    /// the `STORE` commands do. An empty collection deletes the key instead.
     pub fn store(&mut self, key: &KeyState, collection: &Collection, name: &'static str) -> Result {
         if collection.len == 0 {
             return self.delete_and_notify(key);
@@ -398,18 +402,37 @@ impl<'a, 'c> Apply<'a, 'c> {
         key: &[u8],
         value: [&[u8]; 2],
     ) -> Result {
-        self.count_write(key.len() + value[0].len() + value[1].len())?;
+        self.count_write(keyspace, key, Some(value))?;
         self.changes.put_parts(keyspace, key, value).map_err(engine_limit)
     }
 
     /// Deletes a row.
     pub(crate) fn delete_row(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result {
-        self.count_write(key.len())?;
+        self.count_write(keyspace, key, None)?;
         self.changes.delete(keyspace, key).map_err(engine_limit)
     }
 
-    fn count_write(&mut self, len: usize) -> Result<(), CommandError> {
-        self.write_len += len + WRITE_OVERHEAD;
+    /// Returns the checksum of the rows that this entry has written, if there are any.
+    pub(super) fn checksum(&self) -> Option<u32> {
+        (self.write_len > 0).then_some(self.checksum)
+    }
+
+    /// Adds a write to the checksum and counts it against the budget. `None` is a deletion.
+    fn count_write(
+        &mut self,
+        keyspace: KeyspaceId,
+        key: &[u8],
+        value: Option<[&[u8]; 2]>,
+    ) -> Result<(), CommandError> {
+        let [first, second] = value.unwrap_or_default();
+        let value_len = first.len() + second.len();
+        let fields = [keyspace.0, key.len() as u32, value.map_or(u32::MAX, |_| value_len as u32)];
+        let mut hasher = crc32fast::Hasher::new_with_initial(self.checksum);
+        for part in [fields.map(u32::to_le_bytes).as_flattened(), key, first, second] {
+            hasher.update(part);
+        }
+        self.checksum = hasher.finalize();
+        self.write_len += key.len() + value_len + WRITE_OVERHEAD;
         if self.write_len > ENTRY_WRITE_LEN_MAX {
             let limit = ENTRY_WRITE_LEN_MAX;
             return Err(CommandError::OverBudget { limit, unit: "bytes written" });

@@ -1,25 +1,26 @@
-//! Values that were read or written lately, by data key: so that most reads of one key, and most
-//! looks at what a write replaces, cost one look into a hash table.
+//! A cache of recently read or written heads, by data key. It reduces most single-key reads, and
+//! most lookups before a write, to one hash table lookup.
 //!
-//! What is found here is exactly what the newest applied entry left. Three rules make it so:
+//! A cached head is always the one that the newest visible entry wrote. Three rules ensure this:
 //!
-//! - Before an entry becomes visible, the machine takes the keys that it writes out of the cache and
-//!   marks their shard as *being written* ([`Cache::begin_write`]).
-//! - When the entry is visible the machine may put in what it wrote, and takes the mark away
-//!   ([`Cache::finish_write`]), before anybody is told that the entry is applied. What a later entry of the same
-//!   run replaces is left out: readers may have seen the later one.
-//! - A reader that finds nothing takes a [`Ticket`] before it reads the store, and what it read is
-//!   put in only if no write of the shard has begun in between, and none was under way.
+//! - Before an entry becomes visible, the machine removes its keys from the cache and marks their
+//!   shards as being written ([`Cache::begin_write`]).
+//! - When the entry is visible, and before it is acknowledged, the machine inserts the new heads
+//!   and removes the marks ([`Cache::finish_write`]). It skips a key that a later pending entry
+//!   also writes, because readers may already have seen the later value.
+//! - On a miss, a reader takes a [`Ticket`] before it reads the store. Its result is inserted only
+//!   if no write to the shard was pending or has begun since.
 //!
-//! So a reader cannot put in what it read before a write after that write, and nobody sees a value,
-//! and later an older one.
+//! A reader therefore cannot insert a stale value, and no client sees a value followed by an older
+//! one.
 //!
-//! A write is put in only if its key was known, here or in the store: filling a store would push out all that is in use, and
-//! every replica would pay for what few of them are asked for. A new key comes in when it is read, or written again.
+//! A write is cached only if its key was already in the cache or in the store. Otherwise a bulk
+//! load would evict the working set on every replica. A new key is cached when it is first read or
+//! rewritten.
 //!
-//! Memory is bounded by two generations: new and used entries live in the younger one; when that
-//! has grown to half the bound it becomes the older one, and what is still in the one before is
-//! forgotten. Large values are left to the store's own cache of blocks.
+//! Two generations bound the memory. New and recently used entries are in the young one. When that
+//! reaches half of the limit, it replaces the old one. Large values are left to the engine's block
+//! cache.
 
 use std::borrow::Borrow;
 use std::collections::{HashSet, VecDeque};
@@ -30,48 +31,49 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::encoding::head::Head;
 use crate::encoding::key::hash_in;
 
-/// How many parts with a lock of their own there are. The writing thread and a few reading threads
-/// seldom meet in one.
+/// The number of independently locked shards. It keeps contention between the apply thread and the
+/// readers low.
 const SHARDS: usize = 64;
-/// The largest entry that is kept here, in bytes: copying a larger one costs more than finding it.
+/// The maximum size of an entry in bytes. Copying a larger one costs more than reading it from the
+/// store.
 const ENTRY_LEN_MAX: usize = 8 << 10;
-/// With more writes of a shard under way none of them is looked for among the others, and what was written is not
-/// put in: only commands that write thousands of keys have so many.
+/// With more pending writes in a shard, a finished write is not cached, because searching them for
+/// a later write to the same key would be slow. Only commands with thousands of keys reach this.
 const COMPARED_MAX: usize = 64;
-/// What an entry takes beyond its own bytes, roughly.
+/// An estimate of the memory that an entry needs besides its bytes.
 const ENTRY_OVERHEAD: usize = 64;
 
-/// Allows what was read to be put in.
+/// The permission to insert the result of a read after a miss.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticket {
-    /// How many writes of the shard had begun; none if one was under way.
+    /// The shard's write count at the time of the miss, or `None` if a write was pending.
     writes: Option<u64>,
 }
 
-/// What the cache knows of a key.
+/// The result of a lookup.
 #[derive(Debug)]
 pub enum Found {
-    /// The newest value, or that there is none.
+    /// The newest head, or `None` if the key is known to be absent.
     Hit(Option<Head>),
-    /// Nothing.
+    /// The key is not cached.
     Miss(Ticket),
 }
 
-/// See the module's documentation.
+/// A sharded, size-limited cache of heads that is consistent with the applied log.
 #[derive(Debug)]
 pub struct Cache {
     shards: Vec<Mutex<Shard>>,
-    /// The most bytes of one generation of one shard.
+    /// The maximum size in bytes of one generation of one shard.
     generation_len_max: AtomicUsize,
 }
 
-/// A write that has begun, to be [finished](Cache::finish_write).
+/// A pending write, which must be passed to [`Cache::finish_write`].
 #[derive(Debug)]
 #[must_use]
 pub struct Write {
-    /// That of its key.
+    /// The hash of the key.
     hash: u64,
-    /// What is to be put in, if anything is.
+    /// The entry to insert, if the write is to be cached.
     entry: Option<Entry>,
 }
 
@@ -82,11 +84,11 @@ impl Write {
     }
 }
 
-/// Takes the hash that is in a data key already.
+/// Builds hashers that reuse the hash stored in a data key.
 #[derive(Clone, Debug, Default)]
 struct FromKey;
 
-/// See [`FromKey`].
+/// The hasher that [`FromKey`] builds.
 #[derive(Debug, Default)]
 struct KeyHasher(u64);
 
@@ -107,7 +109,7 @@ impl Hasher for KeyHasher {
     }
 }
 
-/// A key and what it has, in one piece of memory: whoever finds it has touched all of it.
+/// A key and its head in one allocation, so that a hit touches few cache lines.
 ///
 /// ```text
 /// 0         4        5
@@ -118,11 +120,12 @@ impl Hasher for KeyHasher {
 #[derive(Clone, Debug)]
 struct Entry(Arc<[u8]>);
 
-/// Bytes of an entry before the key.
+/// The offset of the key in an entry.
 const KEY_START: usize = 5;
 
 impl Entry {
-    /// A key that has this value, in its stored form and in parts, or none. No entry if that is too large to be kept.
+    /// Creates an entry from an encoded head in two parts, or from `None` for an absent key.
+    /// Returns `None` if the entry would be too large.
     fn new(data_key: &[u8], value: Option<[&[u8]; 2]>) -> Option<Self> {
         let [first, second] = value.unwrap_or_default();
         let key_len = u32::try_from(data_key.len()).expect("the engine bounds keys");
@@ -132,9 +135,9 @@ impl Entry {
         if len > ENTRY_LEN_MAX {
             return None;
         }
-        // One allocation: a vector would be copied into another.
+        // Fill the `Arc` in place, because converting a `Vec` would allocate twice.
         let mut bytes: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
-        let room = Arc::get_mut(&mut bytes).expect("it was made just now");
+        let room = Arc::get_mut(&mut bytes).expect("the entry is not shared yet");
         let mut at = 0;
         for part in parts {
             room[at..at + part.len()].copy_from_slice(part);
@@ -156,7 +159,7 @@ impl Entry {
         (self.0[4] != 0).then(|| Head::in_cache(self.0.clone(), self.value_start()))
     }
 
-    /// What it takes, roughly, in bytes.
+    /// Returns the approximate memory usage in bytes.
     fn len(&self) -> usize {
         self.0.len() + ENTRY_OVERHEAD
     }
@@ -190,9 +193,9 @@ struct Shard {
     old: Generation,
     /// The size of `young` in bytes.
     young_len: usize,
-    /// How many writes have begun.
+    /// The number of writes that have begun.
     writes: u64,
-    /// The hashes of the keys whose writes are under way, in the order in which those began.
+    /// The key hashes of the pending writes, oldest first.
     writing: VecDeque<u64>,
     hits: u64,
     misses: u64,
@@ -216,7 +219,7 @@ impl Shard {
         self.young_len += len;
     }
 
-    /// Whether it was there.
+    /// Removes a key and returns whether it was cached.
     fn remove(&mut self, key: &[u8]) -> bool {
         let Some(before) = self.young.take(key) else { return self.old.remove(key) };
         self.young_len -= before.len();
@@ -225,13 +228,13 @@ impl Shard {
 }
 
 impl Cache {
-    /// Empty, and staying so until it is given room.
+    /// Creates a cache that holds nothing until [`set_len_max`](Self::set_len_max) is called.
     pub fn new() -> Self {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
         Self { shards, generation_len_max: AtomicUsize::new(0) }
     }
 
-    /// Changes how many bytes may be kept. If it is less than before everything goes, and what is read comes back.
+    /// Sets the size limit in bytes. Lowering it empties the cache.
     pub fn set_len_max(&self, len_max: usize) {
         let len_max = len_max / SHARDS / 2;
         if self.generation_len_max.swap(len_max, Ordering::Relaxed) > len_max {
@@ -240,12 +243,12 @@ impl Cache {
     }
 
     fn shard(&self, hash: u64) -> MutexGuard<'_, Shard> {
-        // Bits that the table inside the shard uses last.
-        let place = usize::try_from(hash >> 32).unwrap_or(0) % SHARDS;
-        lock(&self.shards[place])
+        // Use bits that the hash table inside the shard does not depend on.
+        let index = usize::try_from(hash >> 32).unwrap_or(0) % SHARDS;
+        lock(&self.shards[index])
     }
 
-    /// What is known of a key.
+    /// Looks up a data key.
     pub fn find(&self, data_key: &[u8]) -> Found {
         let mut shard = self.shard(hash_in(data_key));
         if let Some(entry) = shard.young.get(data_key) {
@@ -264,7 +267,7 @@ impl Cache {
         Found::Miss(Ticket { writes })
     }
 
-    /// Puts in what was read from the store after the ticket was taken, if it is still the newest.
+    /// Inserts a head that was read after `ticket` was taken, unless it may be stale.
     pub fn fill(&self, data_key: &[u8], ticket: Ticket, value: Option<&Head>) {
         let value = value.map(|stored| [stored.encoded(), &[]]);
         let Some(entry) = Entry::new(data_key, value) else { return };
@@ -275,8 +278,8 @@ impl Cache {
         }
     }
 
-    /// The key is about to be written, by an entry that is not visible yet: it gets this value, in its stored form and in
-    /// parts, or none. `is_new` if it has none in the store.
+    /// Announces a write that is not visible yet. `value` is the encoded head in two parts, or
+    /// `None` for a deletion. `is_new` means that the store has no head for the key.
     pub fn begin_write(&self, data_key: &[u8], value: Option<[&[u8]; 2]>, is_new: bool) -> Write {
         let hash = hash_in(data_key);
         let mut shard = self.shard(hash);
@@ -287,14 +290,19 @@ impl Cache {
         Write { hash, entry: is_known.then(|| Entry::new(data_key, value)).flatten() }
     }
 
-    /// The log entry is visible; what it wrote is put in, unless the key is being written again.
+    /// Completes a write that has become visible, and caches it unless another write to the key is
+    /// pending.
     ///
     /// # Panics
     ///
     /// If writes are not finished in the order in which they began.
     pub fn finish_write(&self, Write { hash, entry }: Write) {
         let mut shard = self.shard(hash);
-        assert_eq!(shard.writing.pop_front(), Some(hash), "writes are finished in their order");
+        assert_eq!(
+            shard.writing.pop_front(),
+            Some(hash),
+            "writes are finished in the order in which they began"
+        );
         let Some(entry) = entry else { return };
         if shard.writing.len() <= COMPARED_MAX && !shard.writing.contains(&hash) {
             let len_max = self.generation_len_max.load(Ordering::Relaxed);
@@ -302,8 +310,7 @@ impl Cache {
         }
     }
 
-    /// Forgets everything: another state takes the place of the one that was read. What is being read
-    /// meanwhile is not put in.
+    /// Empties the cache and invalidates all tickets. Call this when a snapshot replaces the state.
     pub fn clear(&self) {
         for shard in &self.shards {
             let mut shard = lock(shard);
@@ -314,7 +321,7 @@ impl Cache {
         }
     }
 
-    /// How often something was found, and how often not.
+    /// Returns the numbers of hits and misses.
     pub fn hits_and_misses(&self) -> (u64, u64) {
         self.shards.iter().fold((0, 0), |(hits, misses), shard| {
             let shard = lock(shard);
@@ -329,7 +336,7 @@ impl Default for Cache {
     }
 }
 
-/// What this lock guards is whole at every step.
+/// Locks a shard. Poisoning is ignored, because a shard is consistent after every step.
 fn lock(mutex: &Mutex<Shard>) -> MutexGuard<'_, Shard> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

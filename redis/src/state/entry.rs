@@ -1,4 +1,4 @@
-//! A command as it stands in a log entry, after the engine's header.
+//! The encoding of a command in a log entry, after the engine's header.
 //!
 //! ```text
 //! 0        2         3   4       8
@@ -7,8 +7,8 @@
 //! +--------+---------+---+-------+--------+----------+
 //! ```
 //!
-//! The opcode stands for the name; the arguments are those after the name, as the client sent them.
-//! Relative times in them count from the time in the entry's header.
+//! The opcode replaces the name. The remaining arguments are stored as the client sent them, and
+//! relative times in them count from the time in the entry's header.
 
 use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader, Error, Result};
 
@@ -18,8 +18,7 @@ use crate::resp::{Args, Span};
 const HEADER_LEN: usize = 8;
 const LENGTH_LEN: usize = 4;
 
-/// Appends an entry to `into`: the header, then the command `opcode` with the arguments after the
-/// name.
+/// Appends an entry to `into`. `arguments` excludes the command's name.
 pub fn encode<'a>(
     into: &mut Vec<u8>,
     header: &EntryHeader,
@@ -40,16 +39,17 @@ pub fn encode<'a>(
     }
 }
 
-/// The opcode of a command; puts the places of the name (empty) and of the arguments into `spans`.
+/// Decodes a command and returns its opcode. `spans` receives an empty span for the name and then
+/// the span of each argument.
 ///
 /// # Errors
 ///
-/// [`Error::Malformed`] if the bytes are not a command.
+/// [`Error::Malformed`] if the command is malformed or has another format version.
 pub fn decode(command: &[u8], spans: &mut Vec<Span>) -> Result<u16> {
     let malformed =
         |offset, reason: &str| Error::Malformed { what: "command", offset, reason: reason.into() };
     let Some((header, _)) = command.split_first_chunk::<HEADER_LEN>() else {
-        return Err(malformed(0, "it is shorter than its header"));
+        return Err(malformed(0, "the header is truncated"));
     };
     // Version 1 had a zero in this byte.
     check_version(u32::from(header[2].max(1)))?;
@@ -63,22 +63,22 @@ pub fn decode(command: &[u8], spans: &mut Vec<Span>) -> Result<u16> {
     let mut at = HEADER_LEN;
     for _ in 0..count {
         let Some(length) = command[at..].first_chunk::<LENGTH_LEN>() else {
-            return Err(malformed(at, "an argument's length is cut off"));
+            return Err(malformed(at, "the length of an argument is truncated"));
         };
         let start = at + LENGTH_LEN;
         let len = usize::try_from(u32::from_le_bytes(*length)).unwrap_or(usize::MAX);
         let end = start.checked_add(len).filter(|end| *end <= command.len());
-        let Some(end) = end else { return Err(malformed(start, "an argument is cut off")) };
+        let Some(end) = end else { return Err(malformed(start, "an argument is truncated")) };
         spans.push(Span { start, end });
         at = end;
     }
     if at != command.len() {
-        return Err(malformed(at, "there is more after the last argument"));
+        return Err(malformed(at, "unexpected bytes after the last argument"));
     }
     Ok(opcode)
 }
 
-/// The arguments of the command that was just decoded.
+/// Returns the arguments of a command that [`decode`] has just decoded.
 pub fn args<'a>(command: &'a [u8], spans: &'a [Span]) -> Args<'a> {
     Args::new(command, spans)
 }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_comes_back_and_no_part_of_it_does() {
+    fn a_command_round_trips_and_truncated_ones_are_rejected() {
         let mut bytes = Vec::new();
         let header = EntryHeader::of_kind(EntryKind::COMMAND);
         encode(&mut bytes, &header, 7, [&b"key"[..], b"", b"value"].into_iter());

@@ -1,10 +1,11 @@
 //! Active expiry: deletes expired keys, the keys of flushed databases and the elements of deleted
 //! collections.
 //!
-//! On the leader, [`ActiveExpiry`] searches for such rows and builds log entries. The caller supplies
-//! the time and proposes them. Each entry deletes one bounded slice, which the state machine chooses
-//! from its state and the entry's time alone. A late, repeated or lost proposal is therefore
-//! harmless. Keys are found in order of expiry and not by sampling, so none remains for long.
+//! On the leader, [`ActiveExpiry`] searches for such rows and builds log entries. The caller
+//! supplies the time and proposes them. Each entry deletes one bounded slice, which the state
+//! machine chooses from its state and the entry's time alone. A late, repeated or lost proposal is
+//! therefore harmless. Keys are found in order of expiry and not by sampling, so none remains for
+//! long.
 //!
 //! Each slice starts where the previous one ended. Starting from the beginning would step over the
 //! tombstones of all earlier slices and take quadratic time.
@@ -163,8 +164,8 @@ struct Slice {
 }
 
 impl Slice {
-    /// Counts a row of `len` bytes and returns whether it belongs to the slice. The first row always
-    /// does, however large it is.
+    /// Counts a row of `len` bytes and returns whether it belongs to the slice. The first row
+    /// always does, however large it is.
     fn takes(&mut self, len: usize) -> bool {
         let has_room = self.rows < SLICE_KEYS_MAX && self.bytes < SLICE_BYTES_MAX;
         self.rows += 1;
@@ -233,7 +234,8 @@ pub(super) fn reclaim_keys(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result 
 
 /// Deletes a slice of the element rows of the collections at the front of the garbage queue.
 ///
-/// The value of a queue row is the element key at which deletion continues. It starts as the bare id.
+/// The value of a queue row is the element key at which deletion continues. It starts as the bare
+/// id.
 pub(super) fn reclaim_elements(apply: &mut Apply<'_, '_>) -> Result {
     let mut slice = Slice::default();
     while !apply.state.databases.garbage.is_empty() && slice.takes(0) {

@@ -8,6 +8,7 @@ use strandline_replication::group::{Machine, ReplyBuffer};
 
 use super::apply::{Apply, Effects, KEYSPACES, State};
 use super::cache::Cache;
+use super::consistency::{Checksums, Consistency, OPCODE_CHECK};
 use super::{entry, expiry};
 use crate::acl::{self, SharedUsers, UserTable};
 use crate::commands::{Handler, table};
@@ -22,6 +23,8 @@ pub struct Shared {
     pub directory: Directory,
     /// Recently read and written heads.
     pub cache: Cache,
+    /// The checksums that detect divergence between replicas.
+    pub consistency: Consistency,
     /// The number of keys that active expiry has deleted since the restart.
     pub swept: AtomicU64,
     /// The users created with `ACL SETUSER`.
@@ -33,6 +36,7 @@ impl Default for Shared {
         Self {
             directory: Directory::new(&Databases::default()),
             cache: Cache::new(),
+            consistency: Consistency::default(),
             swept: AtomicU64::new(0),
             users: SharedUsers::default(),
         }
@@ -44,6 +48,7 @@ impl Default for Shared {
 pub struct RedisMachine {
     /// The state as of the last applied entry.
     state: State,
+    checksums: Checksums,
     /// Updated whenever applied entries become visible.
     shared: Arc<Shared>,
     /// The effects of the entries that are applied but not visible yet.
@@ -55,7 +60,13 @@ pub struct RedisMachine {
 impl RedisMachine {
     /// Creates a machine with all databases empty.
     pub fn new(shared: Arc<Shared>) -> Self {
-        Self { state: State::default(), shared, effects: Effects::default(), spans: Vec::new() }
+        Self {
+            state: State::default(),
+            checksums: Checksums::default(),
+            shared,
+            effects: Effects::default(),
+            spans: Vec::new(),
+        }
     }
 
     fn finish_cache_writes(&mut self) {
@@ -104,7 +115,7 @@ impl Machine for RedisMachine {
         let opcode = entry::decode(entry.command, &mut self.spans)?;
         let args = Args::new(entry.command, &self.spans);
         let mut reply = Reply::new(reply.bytes, Protocol::from_format(reply.format));
-        let Shared { cache, swept, directory, users } = &*self.shared;
+        let Shared { cache, consistency, swept, directory, users } = &*self.shared;
         let mut apply =
             Apply::new(changes, &mut self.state, &mut self.effects, Some(cache), *index, header);
         let result = apply.atomically(&mut reply, |apply, reply| match opcode {
@@ -112,6 +123,7 @@ impl Machine for RedisMachine {
                 swept.fetch_add(expiry::sweep(apply, args)?, Ordering::Relaxed);
                 Ok(())
             }
+            OPCODE_CHECK => Ok(self.checksums.check(*index, args, consistency)?),
             expiry::OPCODE_RECLAIM_KEYS => expiry::reclaim_keys(apply, args),
             expiry::OPCODE_RECLAIM_ELEMENTS => expiry::reclaim_elements(apply),
             acl::OPCODE_SET_USER => Ok(users.change(|table| table.set_user(index.0, args, reply))?),
@@ -132,11 +144,15 @@ impl Machine for RedisMachine {
             Err(Failure::Refused(error)) => reply.error(&error.to_string()),
             Err(Failure::Store(error)) => return Err(error),
         }
+        if let Some(checksum) = apply.checksum() {
+            self.checksums.add(checksum);
+        }
         directory.publish_moves(&self.state.databases);
         Ok(())
     }
 
     fn published(&mut self, _: Index) {
+        self.shared.consistency.publish(self.checksums);
         self.shared.directory.publish(&self.state.databases);
         self.finish_cache_writes();
         self.effects.events.truncate(0);
@@ -144,6 +160,7 @@ impl Machine for RedisMachine {
 
     fn state(&self) -> Vec<u8> {
         let mut bytes = self.state.databases.encode();
+        self.checksums.encode(&mut bytes);
         self.state.replies.encode(&mut bytes);
         self.shared.users.table().encode(&mut bytes);
         bytes
@@ -154,6 +171,9 @@ impl Machine for RedisMachine {
         self.state.databases = Databases::decode(databases)?;
         // The log may have nothing more to apply, so readers need the databases now.
         self.shared.directory.publish(&self.state.databases);
+        let (checksums, rest) = Checksums::decode(rest)?;
+        self.checksums = checksums;
+        self.shared.consistency.reset(checksums);
         let (users, rest) = UserTable::decode(self.state.replies.restore(rest)?)?;
         if !rest.is_empty() {
             return Err(malformed("machine state", "unexpected bytes after the user table"));

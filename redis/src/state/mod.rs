@@ -7,6 +7,7 @@
 pub mod apply;
 pub mod budget;
 pub mod cache;
+pub mod consistency;
 pub mod entry;
 pub mod events;
 pub mod expiry;

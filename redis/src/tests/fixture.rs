@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use strandline_engine::{
     Batch, Changes, Direction, Entry, EntryHeader, EntryKind, Index, KeyspaceId, Pair, Range, Read,
-    Result, Value,
+    Result, ScanItem, Value,
 };
 use strandline_replication::group::{Machine, ReplyBuffer};
 
@@ -42,23 +42,54 @@ impl Read for Map {
         keyspace: KeyspaceId,
         range: Range,
     ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
+        let rows = self.visit(keyspace, range);
+        Box::new(rows.filter_map(|(key, value)| Some(Ok((key.clone(), value?.clone())))))
+    }
+
+    fn range_bounded<'a>(
+        &'a self,
+        keyspace: KeyspaceId,
+        range: Range,
+        skip_limit: usize,
+    ) -> Box<dyn Iterator<Item = Result<ScanItem>> + 'a> {
+        let (mut rows, mut skipped) = (self.visit(keyspace, range), 0);
+        Box::new(std::iter::from_fn(move || {
+            while skipped <= skip_limit {
+                match rows.next()? {
+                    (key, Some(value)) => {
+                        return Some(Ok(ScanItem::Pair((key.clone(), value.clone()))));
+                    }
+                    (key, None) if skipped == skip_limit => {
+                        skipped += 1;
+                        return Some(Ok(ScanItem::Paused { resume_at: key.clone() }));
+                    }
+                    (_, None) => skipped += 1,
+                }
+            }
+            None
+        }))
+    }
+}
+
+impl Map {
+    /// Returns the rows and tombstones in a range, and counts them as visited.
+    fn visit(
+        &self,
+        keyspace: KeyspaceId,
+        range: Range,
+    ) -> impl Iterator<Item = (&Vec<u8>, Option<&Value>)> {
         let key = |bound: &Bound<Vec<u8>>| match bound {
             Bound::Included(key) | Bound::Excluded(key) => Some((keyspace, key.clone())),
             Bound::Unbounded => None,
         };
         let start = key(&range.start).unwrap_or((keyspace, Vec::new()));
         let end = key(&range.end).unwrap_or((KeyspaceId(keyspace.0 + 1), Vec::new()));
-        let direction = range.direction;
-        let rows = self.rows.range(start.clone()..=end.max(start));
-        let rows =
-            rows.filter(move |((_, key), _)| range.contains(key)).filter_map(|(key, value)| {
-                self.visited.set(self.visited.get() + 1);
-                Some(Ok((key.1.clone(), value.clone()?)))
-            });
-        match direction {
-            Direction::Forward => Box::new(rows),
-            Direction::Backward => Box::new(rows.rev()),
-        }
+        let is_forward = range.direction == Direction::Forward;
+        let mut rows = self.rows.range(start.clone()..=end.max(start));
+        std::iter::from_fn(move || if is_forward { rows.next() } else { rows.next_back() })
+            .map(|((_, key), value)| (key, value.as_ref()))
+            .filter(move |(key, _)| range.contains(key))
+            .inspect(|_| self.visited.set(self.visited.get() + 1))
     }
 }
 
@@ -168,8 +199,6 @@ impl Fixture {
         opcode: u16,
         arguments: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
     ) -> Vec<u8> {
-        self.last_index += 1;
-        let index = Index(self.last_index);
         let header = EntryHeader {
             database: u16::try_from(self.database).unwrap(),
             time_ms: self.now_ms,
@@ -178,11 +207,18 @@ impl Fixture {
         };
         let mut payload = Vec::new();
         entry::encode(&mut payload, &header, opcode, arguments);
+        self.apply(&payload).unwrap()
+    }
+
+    /// Applies an encoded entry and returns its reply.
+    pub(crate) fn apply(&mut self, payload: &[u8]) -> Result<Vec<u8>> {
+        self.last_index += 1;
+        let index = Index(self.last_index);
         let mut batch = Batch::new();
         let mut changes = Changes::new(&self.map, &mut batch);
         let mut bytes = Vec::new();
         let reply = ReplyBuffer { bytes: &mut bytes, format: self.protocol.format() };
-        self.machine.apply(&Entry::decode(index, &payload).unwrap(), &mut changes, reply).unwrap();
+        self.machine.apply(&Entry::decode(index, payload)?, &mut changes, reply)?;
         for op in batch.ops() {
             let value = op.value.map(|value| value.to_vec().into());
             self.map.rows.insert((op.keyspace, op.key.to_vec()), value);
@@ -191,7 +227,7 @@ impl Fixture {
         self.events =
             events.map(|event| format!("{} {}", event.name, event.key.escape_ascii())).collect();
         self.machine.published(index);
-        bytes
+        Ok(bytes)
     }
 
     /// Deletes one slice of flushed keys or discarded elements. Returns false if there are none.

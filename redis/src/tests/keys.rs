@@ -8,9 +8,9 @@ use super::fixture::{Fixture, check, with_args};
 use crate::commands::table;
 use crate::state::expiry::{OPCODE_SWEEP, SLICE_BYTES_MAX, SLICE_KEYS_MAX};
 
-/// How many of them are under way at once is bounded by this.
+/// The server uses this to limit the number of large replies in flight.
 #[test]
-fn writes_that_answer_a_value_are_known() {
+fn writes_that_return_a_value_are_recognized() {
     let returns_value =
         |line: &str| with_args(line, |args| table::find(args.at(0)).unwrap().returns_value(args));
     let with = ["getset k v", "GETDEL k", "getex k", "set k v px 9 GET"];
@@ -60,7 +60,7 @@ fn set_has_all_its_options() {
 }
 
 #[test]
-fn counters_refuse_what_is_no_number() {
+fn counters_reject_invalid_numbers() {
     let mut fixture = Fixture::new();
     check(
         &mut fixture,
@@ -107,7 +107,7 @@ fn several_keys_change_together_or_not_at_all() {
 }
 
 #[test]
-fn an_expired_key_is_gone_before_it_is_deleted() {
+fn an_expired_key_is_hidden_before_it_is_deleted() {
     let mut fixture = Fixture::new();
     check(&mut fixture, &[("set a 1 px 100", "+OK"), ("set b 1 px 200", "+OK")]);
     fixture.now_ms += 99;
@@ -134,7 +134,7 @@ fn an_expired_key_is_gone_before_it_is_deleted() {
 }
 
 #[test]
-fn expire_keeps_its_conditions() {
+fn expire_honours_its_conditions() {
     let mut fixture = Fixture::new();
     check(
         &mut fixture,
@@ -190,7 +190,7 @@ fn flushing_hides_at_once_and_reclaims_in_slices() {
     check(&mut fixture, &[("flushall async", "+OK"), ("dbsize", ":0")]);
 }
 
-/// All of a value is read to delete it: 512 large ones kept everybody waiting. Found by reading.
+/// Deleting a key reads its whole value, so a full slice of large values would stall all writes.
 #[test]
 fn slices_end_after_some_large_values() {
     let mut fixture = Fixture::new();
@@ -221,19 +221,19 @@ fn a_flushed_key_that_expires_is_swept_without_touching_counts() {
     assert_eq!(fixture.stored(), (1, 1));
 }
 
-/// Keys that are there during the whole scan are met exactly once, while others come and go.
+/// Keys that exist during the whole scan are returned exactly once, while others come and go.
 #[test]
-fn a_scan_meets_every_key_that_stays() {
+fn a_scan_returns_every_key_that_stays() {
     let mut fixture = Fixture::new();
     for number in 0..500 {
         fixture.run(&format!("set stays:{number} v"));
         fixture.run(&format!("set goes:{number} v"));
     }
     let mut cursor = "0".to_owned();
-    let mut met = Vec::new();
+    let mut seen = Vec::new();
     for step in 0.. {
         let (next, keys) = fixture.scan(&format!("scan {cursor} count 7"));
-        met.extend(keys.into_iter().filter(|key| key.starts_with("stays:")));
+        seen.extend(keys.into_iter().filter(|key| key.starts_with("stays:")));
         if next == "0" {
             break;
         }
@@ -241,15 +241,15 @@ fn a_scan_meets_every_key_that_stays() {
         fixture.run(&format!("del goes:{step}"));
         fixture.run(&format!("set comes:{step} v"));
     }
-    let unique: BTreeSet<_> = met.iter().collect();
-    assert_eq!((met.len(), unique.len()), (500, 500));
+    let unique: BTreeSet<_> = seen.iter().collect();
+    assert_eq!((seen.len(), unique.len()), (500, 500));
 }
 
-/// Random commands against a model that knows only keys, values and expiries: the answers of
-/// `DBSIZE` and the indexes of expiries stay exact, and a machine that takes over the state goes on.
+/// Runs random commands against a model of keys and expiry times. `DBSIZE` and the expiry index
+/// must stay exact, also after the machine state is saved and restored.
 #[test]
 fn counts_and_expiries_stay_exact() {
-    let seed = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0);
+    let seed = super::random_seed();
     println!("seed {seed}");
     let mut state = seed;
     let mut draw = |below: u64| {
@@ -317,19 +317,20 @@ fn counts_and_expiries_stay_exact() {
 }
 
 #[test]
-fn random_keys_are_keys() {
+fn randomkey_returns_an_existing_key() {
     let mut fixture = Fixture::new();
     check(&mut fixture, &[("randomkey", "$-1"), ("set only 1", "+OK"), ("randomkey", "$4 only")]);
 }
 
-/// Keys with one tag share a slot, and of one slot always the same key was drawn.
+/// Regression test: keys with one hash tag share a slot, and the same key of a slot was always
+/// chosen.
 #[test]
-fn a_random_key_may_be_any_of_a_tag() {
+fn randomkey_returns_every_key_of_a_hash_tag() {
     let mut fixture = Fixture::new();
-    let mut met = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for turn in 0..60 {
         fixture.run(&format!("set {{u}}{} v", turn % 4));
-        met.insert(fixture.run("randomkey"));
+        seen.insert(fixture.run("randomkey"));
     }
-    assert_eq!(met.len(), 4, "{met:?}");
+    assert_eq!(seen.len(), 4, "{seen:?}");
 }

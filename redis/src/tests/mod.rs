@@ -1,5 +1,16 @@
-//! Tests that run commands against the state machine, without sockets, threads or disks.
+//! Tests that run commands against the state machine on an in-memory store.
 
+mod behaviour;
+mod collections;
+#[cfg(unix)]
+mod differential;
+mod documentation;
 pub(crate) mod fixture;
 mod keys;
 mod storage;
+
+/// Returns the seed in `STRANDLINE_SEED`, or a random one.
+fn random_seed() -> u64 {
+    let given = std::env::var("STRANDLINE_SEED").map(|seed| seed.parse().unwrap());
+    given.unwrap_or_else(|_| std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0))
+}

@@ -1,8 +1,8 @@
 //! The storage of lists: one row for each element, keyed by a dense 64-bit position.
 //!
-//! The metadata is the position of the first element (8 bytes, big-endian). A new list starts in the
-//! middle of the position space, so it can grow in both directions. Inserting or removing in the
-//! middle shifts the shorter side.
+//! The metadata is the position of the first element (8 bytes, big-endian). A new list starts in
+//! the middle of the position space, so it can grow in both directions. Inserting or removing in
+//! the middle shifts the shorter side.
 
 use std::ops::{Bound, Range};
 

@@ -1,7 +1,8 @@
 //! The storage of sorted sets.
 //!
 //! A [counted tree](super::tree) orders the members. Each key in it is the score, encoded so that
-//! byte order is numeric order, followed by the member. One more row for each member gives its score:
+//! byte order is numeric order, followed by the member. One more row for each member gives its
+//! score:
 //!
 //! | row key                                          | value                                  |
 //! |--------------------------------------------------|----------------------------------------|

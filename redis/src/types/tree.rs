@@ -1,16 +1,17 @@
 //! A counted B+tree of byte strings, stored in the rows of a collection.
 //!
-//! Each node is one row under `t` and the node's id (8 bytes, big-endian). The root has id 0, and the
-//! collection's metadata holds the highest id used so far as a varint. An inner node records how many
-//! keys are below each child, so finding a key's rank, or the key at a rank, reads one node per level.
+//! Each node is one row under `t` and the node's id (8 bytes, big-endian). The root has id 0, and
+//! the collection's metadata holds the highest id used so far as a varint. An inner node records
+//! how many keys are below each child, so finding a key's rank, or the key at a rank, reads one
+//! node per level.
 //!
 //! ```text
 //! leaf:   0 | key | key | ...
 //! inner:  1 | key, child id, count | ...
 //! ```
 //!
-//! Numbers are varints, and each key is preceded by its length. In an inner node, an entry's key is a
-//! lower bound for its child. The first entry's key is ignored.
+//! Numbers are varints, and each key is preceded by its length. In an inner node, an entry's key is
+//! a lower bound for its child. The first entry's key is ignored.
 //!
 //! Modified nodes stay in memory until [`Tree::flush`], so a command writes each node only once.
 
@@ -318,8 +319,8 @@ impl Tree {
         })
     }
 
-    /// Returns the key at `rank`. `path` holds the nodes of the previous call with the ranks that they
-    /// cover, so consecutive ranks read each node once.
+    /// Returns the key at `rank`. `path` holds the nodes of the previous call with the ranks that
+    /// they cover, so consecutive ranks read each node once.
     fn select<'a>(
         &'a self,
         store: &dyn Store,

@@ -444,6 +444,7 @@ impl Connection {
     fn read(&mut self, handler: ReadHandler, is_single: bool) -> std::result::Result<(), Failure> {
         let (store, before) = (&self.server.store, self.output.len());
         let args = self.parser.args(&self.input[self.taken..]);
+        store.redis().consistency.check_readable()?;
         let directory = &store.redis().directory;
         loop {
             let moves = directory.moves();

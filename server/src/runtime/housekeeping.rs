@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Db, Index, Result};
+use strandline_redis::state::consistency::CheckSchedule;
 use strandline_redis::state::expiry::ActiveExpiry;
 use strandline_wal::Space;
 
@@ -88,6 +89,7 @@ fn log_space_change(space: Space, before: &mut Space) {
 /// Runs until shutdown is requested.
 pub fn run(server: &Arc<Server>) {
     let mut cleanup = Cleanup::default();
+    let mut checks = CheckSchedule::default();
     let (mut is_log_short, mut watch) = (false, Watch::default());
     let (mut full, mut synced) = (Instant::now(), Instant::now());
     let mut asked = Index(u64::MAX);
@@ -122,6 +124,9 @@ pub fn run(server: &Arc<Server>) {
             }
             (synced, asked) = (Instant::now(), db.durable());
             server.store.group().drive();
+        }
+        if let Some(entry) = checks.next(&server.store.redis().consistency, clock::now_ms()) {
+            server.store.propose_housekeeping(&entry);
         }
         let begun = Instant::now();
         rest = match cleanup.work(server) {

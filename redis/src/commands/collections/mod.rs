@@ -58,7 +58,8 @@ enum Operation {
     Difference,
 }
 
-/// Parses `[LIMIT limit]` for `SINTERCARD` and `ZINTERCARD`. Returns `u64::MAX` if there is no limit.
+/// Parses `[LIMIT limit]` for `SINTERCARD` and `ZINTERCARD`. Returns `u64::MAX` if there is no
+/// limit.
 fn parse_cardinality_limit(args: Args<'_>) -> Result<u64, CommandError> {
     let mut limit = 0;
     for at in (0..args.len()).step_by(2) {
@@ -78,7 +79,8 @@ struct MultiPop<'a> {
 }
 
 impl<'a> MultiPop<'a> {
-    /// Parses `name numkeys key [key ...] end [COUNT count]`, where `ends` are the names of the ends.
+    /// Parses `name numkeys key [key ...] end [COUNT count]`, where `ends` are the names of the
+    /// ends.
     fn parse(args: Args<'a>, ends: [&str; 2]) -> Result<Self, CommandError> {
         let key_count = numbers::at_least(args.at(1), 1, "ERR numkeys should be greater than 0")?;
         let key_count = usize::try_from(key_count).unwrap_or(usize::MAX);

@@ -1,6 +1,7 @@
-//! Expiry: setting, asking, removing.
+//! Commands that set, query and remove expiry times.
 //!
-//! A relative expiry counts from the entry's time. An expiry that has passed deletes the key at once.
+//! A relative time counts from the time of the log entry. A time in the past deletes the key at
+//! once.
 
 use crate::commands::numbers;
 use crate::encoding::head::Head;
@@ -10,24 +11,24 @@ use crate::state::apply::{Apply, KeyState};
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
 
-/// In what a time is given.
+/// The unit of a time argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TimeUnit {
     Seconds,
     Milliseconds,
 }
 
-/// An expiry as the client gave it.
+/// An absolute or relative expiry time from an argument.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expiry {
-    /// In milliseconds.
+    /// The time in milliseconds.
     ms: i64,
-    /// Whether it counts from now.
+    /// Whether the time counts from the present.
     is_relative: bool,
 }
 
 impl Expiry {
-    /// A positive expiry.
+    /// Parses a time that must be positive. `name` is the command's name for error messages.
     pub(crate) fn parse(
         argument: &[u8],
         unit: TimeUnit,
@@ -53,7 +54,7 @@ impl Expiry {
         Ok(Self { ms, is_relative })
     }
 
-    /// The absolute time in milliseconds since 1970; 0 stands for all times before that.
+    /// Returns the Unix time in milliseconds. Times before 1970 yield 0.
     pub(crate) fn at_ms(self, now_ms: u64, name: &'static str) -> Result<u64, CommandError> {
         if !self.is_relative {
             return Ok(u64::try_from(self.ms).unwrap_or(0));
@@ -64,8 +65,8 @@ impl Expiry {
     }
 }
 
-/// An expiry among options: `EX`, `PX`, `EXAT` or `PXAT`, and its value, which is looked at only once
-/// all options have been.
+/// An `EX`, `PX`, `EXAT` or `PXAT` option with its unparsed value. Redis reports syntax errors in
+/// later options before it examines this value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ExpiryOption<'a> {
     argument: &'a [u8],
@@ -74,7 +75,7 @@ pub(crate) struct ExpiryOption<'a> {
 }
 
 impl<'a> ExpiryOption<'a> {
-    /// The option at `at`, and the value after it.
+    /// Reads the option at position `at` and the value that follows it.
     pub(crate) fn find(args: Args<'a>, at: usize) -> Result<Self, CommandError> {
         let options = [
             ("ex", TimeUnit::Seconds, true),
@@ -91,13 +92,13 @@ impl<'a> ExpiryOption<'a> {
         }
     }
 
-    /// The expiry.
+    /// Parses the value.
     pub(crate) fn parse(self, name: &'static str) -> Result<Expiry, CommandError> {
         Expiry::parse(self.argument, self.unit, self.is_relative, name)
     }
 }
 
-/// The conditions of `EXPIRE` and its kin.
+/// The options `NX`, `XX`, `GT` and `LT` of the `EXPIRE` family.
 #[derive(Clone, Copy, Debug, Default)]
 struct Conditions {
     nx: bool,
@@ -136,7 +137,8 @@ impl Conditions {
         Ok(conditions)
     }
 
-    /// Whether an expiry may be replaced by `after`. No expiry is later than any.
+    /// Returns whether the options allow the change. A missing expiry time counts as infinitely
+    /// late.
     fn allow(self, before: Option<u64>, after: u64) -> bool {
         !(self.nx && before.is_some()
             || self.xx && before.is_none()
@@ -145,7 +147,7 @@ impl Conditions {
     }
 }
 
-/// Refuses conditions that do not fit together, and times that are none.
+/// Rejects conflicting options and times that are not integers.
 pub(super) fn check_expire(args: Args<'_>) -> Result<(), CommandError> {
     Conditions::parse(args)?;
     numbers::integer(args.at(2)).map(drop)
@@ -251,7 +253,8 @@ pub(super) fn pexpiretime(
     reply_expiry(reader, args, reply, |expire_ms| expire_ms)
 }
 
-/// -2 where there is no key, -1 where it has no expiry.
+/// Replies with the converted expiry time, with -1 if the key has none, or with -2 if the key is
+/// absent.
 fn reply_expiry(
     reader: &mut Reader<'_>,
     args: Args<'_>,

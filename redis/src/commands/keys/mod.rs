@@ -43,7 +43,7 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "swapdb" 3 REMOVE_FAST NO_KEYS "server" checked(50, check_swapdb, swapdb);
 };
 
-/// `EXISTS key [key ...]` and `TOUCH`: a key that is named twice counts twice.
+/// `EXISTS key [key ...]` and `TOUCH`. A key that is named twice counts twice.
 fn exists(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let mut count = 0;
     for key in args.from(1) {
@@ -114,7 +114,7 @@ fn copy_value(apply: &mut Apply<'_, '_>, source: &KeyState, target: &KeyState) -
     apply.put_collection(target, &copy, head.expire_ms())
 }
 
-/// Where `COPY` copies to, and whether over what is there.
+/// Parses the options of `COPY`, and returns the target database and whether to replace a key.
 fn parse_copy(args: Args<'_>) -> Result<(Option<usize>, bool), CommandError> {
     let (mut database, mut replaces) = (None, false);
     let mut at = 3;
@@ -132,7 +132,6 @@ fn parse_copy(args: Args<'_>) -> Result<(Option<usize>, bool), CommandError> {
     Ok((database, replaces))
 }
 
-/// Refuses options that do not exist.
 fn check_copy(args: Args<'_>) -> Result<(), CommandError> {
     parse_copy(args).map(drop)
 }
@@ -155,7 +154,6 @@ fn copy(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
     Ok(())
 }
 
-/// Refuses a database that does not exist.
 fn check_move(args: Args<'_>) -> Result<(), CommandError> {
     numbers::database(args.at(2)).map(drop)
 }
@@ -178,7 +176,7 @@ fn move_key(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) ->
     Ok(())
 }
 
-/// Refuses options that do not exist. `SYNC` and `ASYNC` make no difference here.
+/// Checks the option. `SYNC` and `ASYNC` behave alike, because a flush always takes constant time.
 fn check_flush(args: Args<'_>) -> Result<(), CommandError> {
     match args.len() {
         1 => Ok(()),
@@ -210,7 +208,6 @@ fn parse_swapdb(args: Args<'_>) -> Result<(usize, usize), CommandError> {
     Ok((numbers::database(args.at(1))?, numbers::database(args.at(2))?))
 }
 
-/// Refuses databases that do not exist.
 fn check_swapdb(args: Args<'_>) -> Result<(), CommandError> {
     parse_swapdb(args).map(drop)
 }

@@ -1,4 +1,4 @@
-//! What keys are like inside: `OBJECT` and `MEMORY`, as far as the question makes sense here.
+//! The introspection commands `OBJECT` and `MEMORY`, and helpers for commands with subcommands.
 
 use strandline_engine::Range;
 
@@ -9,26 +9,26 @@ use crate::resp::{Args, Reply, parse_integer};
 use crate::state::reader::Reader;
 use crate::types::Collection;
 
-/// The longest string that Redis calls `embstr`.
+/// The maximum length of a string for which Redis reports the encoding `embstr`.
 const EMBEDDED_LEN_MAX: usize = 44;
-/// What the engine adds to a key and a value, roughly: `MEMORY USAGE` is an estimate.
+/// An estimate of the bytes that the engine adds to each row.
 const OVERHEAD_LEN: usize = 32;
 
-/// The refusal of a subcommand that does not exist.
+/// Returns the error for an unknown subcommand.
 pub fn unknown_subcommand(args: Args<'_>) -> CommandError {
     let name = String::from_utf8_lossy(args.at(0)).to_uppercase();
     let subcommand = String::from_utf8_lossy(&args.at(1)[..args.at(1).len().min(128)]);
     CommandError::Other(format!("ERR unknown subcommand '{subcommand}'. Try {name} HELP.").into())
 }
 
-/// The refusal of a subcommand with too few or too many arguments.
+/// Returns the error for a subcommand with too few or too many arguments.
 pub fn subcommand_arity(args: Args<'_>) -> CommandError {
     let name = String::from_utf8_lossy(args.at(0)).to_lowercase();
     let subcommand = String::from_utf8_lossy(args.at(1)).to_lowercase();
     CommandError::Arity(format!("{name}|{subcommand}"))
 }
 
-/// Answers `HELP`.
+/// Writes the reply to a `HELP` subcommand.
 pub fn help(reply: &mut Reply<'_>, lines: &[&str]) {
     reply.array(lines.len());
     for line in lines {
@@ -46,11 +46,11 @@ pub(super) fn object(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<
                 "ENCODING <key>",
                 "    Return the kind of internal representation of the value at <key>.",
                 "FREQ <key>",
-                "    Refused: accesses are not counted.",
+                "    Return an error, because accesses are not counted.",
                 "IDLETIME <key>",
-                "    Return 0: accesses are not timed.",
+                "    Return 0, because access times are not recorded.",
                 "REFCOUNT <key>",
-                "    Return 1: values are not shared.",
+                "    Return 1, because values are not shared.",
                 "HELP",
                 "    Print this help.",
             ],
@@ -108,7 +108,9 @@ pub(super) fn memory(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<
             None => reply.null(),
         }
     } else if args.is(1, "doctor") {
-        reply.verbatim("Memory is bounded by the sizes of memtables and caches. All is well.");
+        reply.verbatim(
+            "Memory is bounded by the sizes of memtables and caches. No issues were found.",
+        );
     } else if args.is(1, "help") {
         help(reply, &["MEMORY <subcommand>. Subcommands are:", "DOCTOR", "USAGE <key>", "HELP"]);
     } else {

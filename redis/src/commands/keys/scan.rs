@@ -9,7 +9,7 @@ use crate::encoding::head::Head;
 use crate::encoding::{DATA, key};
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply, parse_unsigned};
-use crate::state::budget::{READ_REPLY_LEN_MAX, Store};
+use crate::state::budget::{READ_REPLY_LEN_MAX, Store, range_bounded};
 use crate::state::reader::Reader;
 
 /// The number of elements that a scan call examines by default, as in Redis.
@@ -84,13 +84,15 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
     let mut found = Vec::new();
     // Expired keys count as examined. Otherwise one call could run through all of them.
     let (mut examined, mut len, mut last, mut next) = (0, 0, 0, 0);
-    for row in reader.view().range(DATA, range) {
+    for row in range_bounded(reader.view(), DATA, range) {
         let (data_key, value) = row?;
         let here = key::cursor_of(&data_key);
-        if (examined >= options.count || ScanOptions::is_full(len)) && here != last {
+        let is_full = examined >= options.count || ScanOptions::is_full(len);
+        // Keys with the same cursor must be returned together.
+        let Some(value) = value.filter(|_| !is_full || here == last) else {
             next = here;
             break;
-        }
+        };
         reader.budget().count_row(0)?;
         (examined, len, last) = (examined + 1, len + data_key.len() + value.len(), here);
         let head = Head::decode(value)?;
@@ -145,7 +147,12 @@ pub(super) fn keys(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
 pub(super) fn randomkey(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let epoch = reader.database.epoch;
     let start = key::cursor_start(epoch, reader.random.bits() & key::CURSOR_MAX);
-    let Some(first) = following(reader, &key::epoch_prefix(epoch), start)? else {
+    // The count avoids a scan over the tombstones of a database whose keys were all deleted.
+    let first = match reader.database.keys {
+        0 => None,
+        _ => following(reader, &key::epoch_prefix(epoch), start)?,
+    };
+    let Some(first) = first else {
         reply.null();
         return Ok(());
     };

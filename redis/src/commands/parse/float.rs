@@ -1,34 +1,34 @@
-//! Floating point numbers as `INCRBYFLOAT` has them.
+//! The arithmetic of `INCRBYFLOAT` and `HINCRBYFLOAT`.
 //!
-//! Redis computes in the machine's long double and prints 17 decimals, so that 3 + 0.1 is 3.1. What a
-//! long double is differs between machines, and replicas must agree: here numbers of common size
-//! are exact decimals with 17 places, and only larger ones are doubles.
+//! Redis computes with the platform's `long double` and prints 17 decimal places, so 3 + 0.1 is
+//! 3.1. That type differs between platforms, but replicas must agree. This module therefore uses
+//! exact decimals with 17 places, and falls back to doubles only for very large numbers.
 
 use std::fmt;
 
-/// How many decimals are kept.
+/// The number of decimal places.
 const DECIMALS: u32 = 17;
 /// 10 to the power of [`DECIMALS`].
 const ONE: i128 = 100_000_000_000_000_000;
-/// Whole parts below this are decimals: sums of two then fit by far.
+/// Limits the magnitude of a decimal, so that the sum of two cannot overflow.
 const WHOLE_MAX: i128 = 1_000_000_000_000_000_000_000;
-/// No number is longer than this, in Redis neither.
+/// The maximum length of a number in bytes, as in Redis.
 const TEXT_LEN_MAX: usize = 5 * 1024;
 
-/// A number.
+/// An operand or result.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Float {
-    /// In units of the last decimal.
+    /// An exact number, in units of the last decimal place.
     Decimal(i128),
-    /// Too large for a decimal, or infinite.
+    /// A number that is too large for a decimal, or is infinite.
     Double(f64),
 }
 
 impl Float {
-    /// Nothing.
+    /// Zero.
     pub(crate) const ZERO: Float = Float::Decimal(0);
 
-    /// A number as text: no spaces, not NaN.
+    /// Parses a number. Returns `None` for NaN and for text with spaces.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         if bytes.is_empty() || bytes.len() > TEXT_LEN_MAX {
             return None;
@@ -40,7 +40,7 @@ impl Float {
         (!double.is_nan()).then_some(Float::Double(double))
     }
 
-    /// The sum; none if it is not finite.
+    /// Returns the sum, or `None` if it is not finite.
     pub(crate) fn add(self, other: Self) -> Option<Self> {
         if let (Float::Decimal(one), Float::Decimal(other)) = (self, other) {
             return Some(Float::Decimal(one + other));
@@ -59,7 +59,8 @@ impl Float {
     }
 }
 
-/// `-12.5e3` in units of the last decimal; none if it is no such number, or too large.
+/// Parses text such as `-12.5e3` into units of the last decimal place. Returns `None` if it is
+/// malformed or too large.
 fn parse_decimal(bytes: &[u8]) -> Option<i128> {
     let (is_negative, bytes) = match bytes {
         [b'-', rest @ ..] => (true, rest),
@@ -94,7 +95,7 @@ fn parse_decimal(bytes: &[u8]) -> Option<i128> {
     } else if scale >= 0 {
         mantissa.checked_mul(10i128.checked_pow(power)?)?
     } else {
-        // Rounded to the nearest, halves away from zero.
+        // Round to the nearest unit, with ties away from zero.
         match 10i128.checked_pow(power) {
             Some(divisor) => mantissa.checked_add(divisor / 2)? / divisor,
             None => 0,
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_are_what_a_person_would_write() {
+    fn sums_have_no_binary_rounding_errors() {
         let cases = [
             ("1", "0.25", "1.25"),
             ("3.0e3", "200", "3200"),
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_is_refused() {
+    fn invalid_numbers_are_rejected() {
         for text in ["", " 1", "1 ", "abc", "1.2.3", "nan", "1\x001", "-", "e5"] {
             assert!(Float::parse(text.as_bytes()).is_none(), "{text:?}");
         }

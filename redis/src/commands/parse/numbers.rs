@@ -48,7 +48,8 @@ pub fn double(bytes: &[u8]) -> Result<f64, CommandError> {
     number.filter(is_valid).ok_or(CommandError::NotFloat)
 }
 
-/// Converts inclusive indexes, of which negative ones count from the end, to a range within `0..len`.
+/// Converts inclusive indexes, of which negative ones count from the end, to a range within
+/// `0..len`.
 pub fn index_range(len: u64, start: i64, stop: i64) -> Range<u64> {
     let resolve = |index: i64| i128::from(index) + if index < 0 { i128::from(len) } else { 0 };
     let clamp = |index: i128| u64::try_from(index).unwrap_or(0).min(len);

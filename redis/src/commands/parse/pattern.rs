@@ -1,12 +1,12 @@
-//! Glob patterns as Redis has them: `*`, `?`, `[a-z]`, `[^a]` and `\` before any byte.
+//! The glob patterns of Redis: `*`, `?`, `[a-z]`, `[^a]`, and `\` to escape any byte.
 
-/// Whether `text` matches `pattern`.
+/// Returns whether `text` matches `pattern`.
 ///
-/// Iterative, with one place to go back to, so that no pattern takes more than the product of both
-/// lengths in steps.
+/// The algorithm backtracks only to the last star, so its cost is at most the product of the two
+/// lengths.
 pub fn matches(pattern: &[u8], text: &[u8], ignores_case: bool) -> bool {
     let (mut at, mut text_at) = (0, 0);
-    // After the last star: where the pattern goes on, and which byte the star takes next.
+    // The pattern offset after the last star, and the text offset up to which that star matches.
     let mut star: Option<(usize, usize)> = None;
     while text_at < text.len() || at < pattern.len() {
         if pattern.get(at) == Some(&b'*') {
@@ -33,7 +33,8 @@ pub fn matches(pattern: &[u8], text: &[u8], ignores_case: bool) -> bool {
     true
 }
 
-/// Whether the one-byte element at the start of `pattern` matches, and its length.
+/// Matches the first element of `pattern` against one byte. Returns the result and the length of
+/// the element.
 fn match_one(pattern: &[u8], byte: u8, ignores_case: bool) -> (bool, usize) {
     let same =
         |one: u8, other: u8| one == other || ignores_case && one.eq_ignore_ascii_case(&other);
@@ -46,7 +47,7 @@ fn match_one(pattern: &[u8], byte: u8, ignores_case: bool) -> (bool, usize) {
     }
 }
 
-/// A class such as `[^a-z\]]`; one without an end goes to the end of the pattern.
+/// Matches a class such as `[^a-z\]]`. An unterminated class extends to the end of the pattern.
 fn match_class(pattern: &[u8], byte: u8, ignores_case: bool) -> (bool, usize) {
     let fold = |byte: u8| if ignores_case { byte.to_ascii_lowercase() } else { byte };
     let byte = fold(byte);
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hostile_pattern_takes_no_time() {
+    fn many_stars_do_not_cause_exponential_backtracking() {
         let text = vec![b'a'; 10_000];
         assert!(!matches(
             &b"*a".repeat(50).into_iter().chain(*b"b").collect::<Vec<_>>(),

@@ -15,7 +15,8 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "setbit" 4 WRITE ONE "bitmap" checked(17, check_setbit, setbit);
 };
 
-/// The longest string of Redis, in bytes: the bits that follow the end of a string are 0 up to there.
+/// The longest string of Redis, in bytes: the bits that follow the end of a string are 0 up to
+/// there.
 const REDIS_LEN_MAX: usize = 512 << 20;
 
 /// A bit's byte, and its mask there.
@@ -59,6 +60,7 @@ fn setbit(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
     let (byte, mask, bit) = parse_setbit(args)?;
     let key = apply.find(args.at(1))?;
     let mut payload = key.string()?.unwrap_or_default().to_vec();
+    let grows = byte >= payload.len();
     payload.resize(payload.len().max(byte + 1), 0);
     let before = payload[byte] & mask != 0;
     if bit {
@@ -66,8 +68,10 @@ fn setbit(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
     } else {
         payload[byte] &= !mask;
     }
-    apply.put(&key, &payload, key.expire_ms())?;
-    apply.notify(EventClass::String, "setbit", &key);
+    if grows || before != bit {
+        apply.put(&key, &payload, key.expire_ms())?;
+        apply.notify(EventClass::String, "setbit", &key);
+    }
     reply.integer(i64::from(before));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Strings that are numbers.
+//! Commands that treat a string as a number.
 
 use crate::commands::numbers::integer;
 use crate::commands::parse::float::Float;
@@ -17,7 +17,6 @@ pub(super) fn decr(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<
     add(apply, args, -1, reply)
 }
 
-/// Refuses an increment that is no number.
 pub(super) fn check_incrby(args: Args<'_>) -> Result<(), CommandError> {
     integer(args.at(2)).map(drop)
 }
@@ -31,7 +30,6 @@ fn parse_decrement(args: Args<'_>) -> Result<i64, CommandError> {
     integer(args.at(2))?.checked_neg().ok_or(CommandError::other("ERR decrement would overflow"))
 }
 
-/// Refuses a decrement that is no number, or has no negative.
 pub(super) fn check_decrby(args: Args<'_>) -> Result<(), CommandError> {
     parse_decrement(args).map(drop)
 }

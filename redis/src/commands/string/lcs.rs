@@ -5,7 +5,7 @@ use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::state::reader::Reader;
 
-/// The most cells of the table of lengths: 64 Mi, a quarter of a gibibyte for the length of the call.
+/// The maximum number of cells in the dynamic programming table, which then takes 256 MiB.
 const CELLS_MAX: usize = 64 << 20;
 
 /// The options of `LCS`.
@@ -44,7 +44,7 @@ fn parse(args: Args<'_>) -> Result<Options, CommandError> {
     Ok(options)
 }
 
-/// The lengths of common subsequences of all pairs of beginnings.
+/// The length of the longest common subsequence for each pair of prefixes.
 struct Lengths {
     cells: Vec<u32>,
     width: usize,
@@ -76,10 +76,10 @@ impl Lengths {
     }
 }
 
-/// Where equal bytes stand side by side: in the one string, in the other, and how many.
+/// A contiguous match: its offset in the first string, its offset in the second, and its length.
 type Match = (usize, usize, usize);
 
-/// The subsequence, and its parts from the last to the first.
+/// Returns the subsequence, and its contiguous matches from the last to the first.
 fn walk_back(lengths: &Lengths, one: &[u8], other: &[u8]) -> (Vec<u8>, Vec<Match>) {
     let (mut i, mut j) = (one.len(), other.len());
     let mut common = Vec::new();

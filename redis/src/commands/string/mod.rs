@@ -65,7 +65,7 @@ fn strlen(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
     Ok(())
 }
 
-/// `GETRANGE key start end`, both inclusive, negative from the end.
+/// `GETRANGE key start end`
 fn getrange(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (start, end) = (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?);
     let found = reader.string(args.at(1))?;
@@ -74,7 +74,8 @@ fn getrange(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
     Ok(())
 }
 
-/// The half-open range that is meant by two inclusive ends, negative ones counted from the end.
+/// Converts inclusive offsets, of which negative ones count from the end, to a half-open range. As
+/// in Redis, an end before the start of the string selects the first byte.
 fn inclusive_range(len: usize, start: i64, end: i64) -> std::ops::Range<usize> {
     let signed_len = i64::try_from(len).expect("a length in memory is below 2^63");
     if start < 0 && end < 0 && start > end {
@@ -85,11 +86,11 @@ fn inclusive_range(len: usize, start: i64, end: i64) -> std::ops::Range<usize> {
     if start > end || len == 0 {
         return 0..0;
     }
-    let unsigned = |at: i64| usize::try_from(at).expect("made non-negative just above");
+    let unsigned = |at: i64| usize::try_from(at).expect("the offset was clamped");
     unsigned(start)..unsigned(end) + 1
 }
 
-/// Refuses `MSET` and `MSETNX` with a key that lacks its value.
+/// Rejects `MSET` and `MSETNX` if the last key has no value.
 fn check_pairs(args: Args<'_>, name: &str) -> Result<(), CommandError> {
     if args.len() % 2 == 1 { Ok(()) } else { Err(CommandError::Arity(name.into())) }
 }
@@ -137,13 +138,12 @@ fn append(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
     Ok(())
 }
 
-/// Where `SETRANGE` writes.
+/// Parses the offset of `SETRANGE`.
 fn parse_setrange(args: Args<'_>) -> Result<usize, CommandError> {
     let offset = numbers::integer(args.at(2))?;
     usize::try_from(offset).map_err(|_| CommandError::other("ERR offset is out of range"))
 }
 
-/// Refuses a `SETRANGE` at no place or beyond the longest string.
 fn check_setrange(args: Args<'_>) -> Result<(), CommandError> {
     parse_setrange(args).map(drop)
 }
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_cut_to_the_string() {
+    fn ranges_are_clamped_to_the_string() {
         let cases = [
             ((0, 3), 0..4),
             ((-3, -1), 2..5),

@@ -1,4 +1,4 @@
-//! Setting one string: `SET` with its options, and the older commands that it replaces.
+//! `SET` with its options, and the other commands that replace or delete a whole string.
 
 use crate::commands::keys::expire::{Expiry, ExpiryOption, TimeUnit, set_expiry};
 use crate::error::{CommandError, Result};
@@ -6,7 +6,7 @@ use crate::resp::{Args, Reply};
 use crate::state::apply::{Apply, KeyState};
 use crate::state::events::EventClass;
 
-/// Whether the key must be there.
+/// A condition on the existence of the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Condition {
     /// `NX`
@@ -19,7 +19,7 @@ enum Condition {
 #[derive(Clone, Copy, Debug, Default)]
 struct SetOptions {
     condition: Option<Condition>,
-    /// `GET`: answer with what was there before.
+    /// `GET`: reply with the previous value.
     get: bool,
     /// `KEEPTTL`
     keeps_expiry: bool,
@@ -51,7 +51,7 @@ fn parse_set(args: Args<'_>) -> Result<SetOptions, CommandError> {
     Ok(options)
 }
 
-/// Refuses options that do not fit together.
+/// Rejects conflicting options and invalid expiry times.
 pub(super) fn check_set(args: Args<'_>) -> Result<(), CommandError> {
     if args.len() == 3 {
         return Ok(());
@@ -112,12 +112,10 @@ pub(super) fn setnx(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
     Ok(())
 }
 
-/// Refuses an expiry that cannot be.
 pub(super) fn check_setex(args: Args<'_>) -> Result<(), CommandError> {
     Expiry::parse(args.at(2), TimeUnit::Seconds, true, "setex").map(drop)
 }
 
-/// Refuses an expiry that cannot be.
 pub(super) fn check_psetex(args: Args<'_>) -> Result<(), CommandError> {
     Expiry::parse(args.at(2), TimeUnit::Milliseconds, true, "psetex").map(drop)
 }
@@ -163,7 +161,7 @@ pub(super) fn getdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
     Ok(())
 }
 
-/// What `GETEX` does to the expiry.
+/// The change that `GETEX` makes to the expiry time.
 #[derive(Clone, Copy, Debug)]
 enum NewExpiry<'a> {
     Keep,
@@ -180,7 +178,6 @@ fn parse_getex(args: Args<'_>) -> Result<NewExpiry<'_>, CommandError> {
     }
 }
 
-/// Refuses options that do not fit together.
 pub(super) fn check_getex(args: Args<'_>) -> Result<(), CommandError> {
     parse_getex(args).map(drop)
 }

@@ -1,4 +1,4 @@
-//! Tests of the cache: what is put in, and what must not be.
+//! Tests of which values the cache may and may not hold.
 
 use super::*;
 use crate::encoding::head::encode_string;
@@ -8,12 +8,12 @@ fn stored(text: &str) -> Head {
     Head::decode(encode_string(text.as_bytes(), None).into()).unwrap()
 }
 
-/// Begins to give another value to a key that has one.
+/// Begins a write that replaces the value of an existing key.
 fn replace(cache: &Cache, key: &[u8], text: &str) -> Write {
     cache.begin_write(key, Some([&encode_string(text.as_bytes(), None), &[]]), false)
 }
 
-/// Gives a key its first value.
+/// Writes a key that did not exist.
 fn create(cache: &Cache, key: &[u8], text: &str) {
     let value = encode_string(text.as_bytes(), None);
     cache.finish_write(cache.begin_write(key, Some([&value, &[]]), true));
@@ -38,12 +38,12 @@ fn hit(cache: &Cache, key: &[u8]) -> Option<String> {
 fn ticket(cache: &Cache, key: &[u8]) -> Ticket {
     match cache.find(key) {
         Found::Miss(ticket) => ticket,
-        Found::Hit(_) => panic!("nothing was put in"),
+        Found::Hit(_) => panic!("expected a miss"),
     }
 }
 
 #[test]
-fn what_was_read_before_a_write_is_not_put_in_after_it() {
+fn a_read_that_overlaps_a_write_is_not_cached() {
     let cache = cache();
     let key = data_key(0, b"a");
     let early = ticket(&cache, &key);
@@ -58,9 +58,9 @@ fn what_was_read_before_a_write_is_not_put_in_after_it() {
     assert_eq!(hit(&cache, &key).as_deref(), Some("new"));
 }
 
-/// A node that took over another state went on to serve values of the one before.
+/// Regression test: a node served cached values of its previous state after installing a snapshot.
 #[test]
-fn nothing_survives_a_change_of_the_whole_state() {
+fn clearing_removes_entries_and_invalidates_tickets() {
     let (cache, key) = (cache(), data_key(0, b"key"));
     cache.finish_write(replace(&cache, &key, "old"));
     assert_eq!(hit(&cache, &key), Some("old".into()));
@@ -69,11 +69,11 @@ fn nothing_survives_a_change_of_the_whole_state() {
     cache.clear();
     assert_eq!(hit(&cache, &key), None);
     cache.fill(&other, begun, Some(&stored("old")));
-    assert_eq!(hit(&cache, &other), None, "it was read before");
+    assert_eq!(hit(&cache, &other), None, "the ticket predates the clear");
 }
 
 #[test]
-fn a_read_without_a_write_is_put_in_and_so_is_absence() {
+fn the_absence_of_a_key_is_cached_until_it_is_written() {
     let cache = cache();
     let key = data_key(0, b"a");
     let first = ticket(&cache, &key);
@@ -84,7 +84,7 @@ fn a_read_without_a_write_is_put_in_and_so_is_absence() {
 }
 
 #[test]
-fn a_new_key_is_put_in_only_if_it_was_asked_for() {
+fn a_new_key_is_cached_only_if_it_was_read() {
     let cache = cache();
     let (asked, unasked) = (data_key(0, b"asked"), data_key(0, b"unasked"));
     cache.fill(&asked, ticket(&cache, &asked), None);
@@ -93,13 +93,13 @@ fn a_new_key_is_put_in_only_if_it_was_asked_for() {
     let early = ticket(&cache, &unasked);
     create(&cache, &unasked, "2");
     cache.fill(&unasked, early, None);
-    assert_eq!(hit(&cache, &unasked), None, "nor is it taken for absent");
+    assert_eq!(hit(&cache, &unasked), None, "the key is not cached as absent");
     cache.fill(&unasked, ticket(&cache, &unasked), Some(&stored("2")));
     assert_eq!(hit(&cache, &unasked).as_deref(), Some("2"));
 }
 
 #[test]
-fn a_key_that_is_deleted_and_made_anew_at_once_is_not_taken_for_absent() {
+fn a_deleted_and_recreated_key_is_not_cached_as_absent() {
     let (cache, key) = (cache(), data_key(0, b"a"));
     let deleted = cache.begin_write(&key, None, false);
     let made = cache.begin_write(&key, Some([&encode_string(b"new", None), &[]]), true);
@@ -108,9 +108,10 @@ fn a_key_that_is_deleted_and_made_anew_at_once_is_not_taken_for_absent() {
     assert_eq!(hit(&cache, &key), None);
 }
 
-/// A client read the later value from the store, and then the earlier one here.
+/// Regression test: a client read the later value from the store and then the earlier one from the
+/// cache.
 #[test]
-fn what_is_being_written_again_is_not_put_in() {
+fn a_write_is_not_cached_while_a_later_one_is_pending() {
     let cache = cache();
     let key = data_key(0, b"a");
     let [first, second] = ["1", "2"].map(|text| replace(&cache, &key, text));
@@ -118,7 +119,7 @@ fn what_is_being_written_again_is_not_put_in() {
     assert_eq!(hit(&cache, &key), None);
     cache.finish_write(second);
     assert_eq!(hit(&cache, &key).as_deref(), Some("2"));
-    // More at once than are compared: the last ones are put in.
+    // With more than `COMPARED_MAX` pending writes, only the last one is cached.
     let earlier: Vec<_> = (1..2 * COMPARED_MAX).map(|_| replace(&cache, &key, "3")).collect();
     let last = replace(&cache, &key, "last");
     for write in earlier {

@@ -196,8 +196,8 @@ fn unread_replies_are_bounded() {
     client.send(b"\r\n");
     client.expect("+OK\r\n");
     // A single reply is limited.
-    let refused = "-ERR the values are over the limit of 268435456 bytes for one answer: ask for fewer keys \
-                   at a time\r\n";
+    let refused = "-ERR the command is over the limit of 268435456 bytes in one reply; nothing was \
+                   changed, so split it into smaller commands\r\n";
     client.ask(&format!("mget{}", " k".repeat(65)), refused);
     // The replies of one pipeline are limited too.
     client.send("getex k\r\n".repeat(COUNT).as_bytes());

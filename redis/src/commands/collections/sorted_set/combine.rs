@@ -93,7 +93,8 @@ type Aggregate = fn(f64, f64) -> f64;
 
 const SUM: Aggregate = |one, other| nan_as_zero(one + other);
 
-/// Parses the options, sets the weights, and returns the aggregate and whether to reply with scores.
+/// Parses the options, sets the weights, and returns the aggregate and whether to reply with
+/// scores.
 fn parse_options(
     mut args: Args<'_>,
     inputs: &mut [Input],

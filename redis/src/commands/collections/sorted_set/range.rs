@@ -1,6 +1,7 @@
 //! Commands that read, count or remove a range of a sorted set.
 //!
-//! Every kind of range is first converted to a range of ranks, which takes two descents of the tree.
+//! Every kind of range is first converted to a range of ranks, which takes two descents of the
+//! tree.
 
 use std::ops::Range;
 

@@ -1,0 +1,400 @@
+//! Sends seeded random commands to the state machine and to `redis-server`, and compares the
+//! replies, the keyspace events and the final contents.
+//!
+//! `STRANDLINE_DIFF_COMMANDS` sets the number of commands and `STRANDLINE_SEED` the seed.
+
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use super::fixture::{Fixture, encode_request};
+use crate::encoding::ELEMENTS;
+use crate::resp::Protocol;
+use crate::state::random::Random;
+
+/// The commands to generate. Groups of words are separated by commas. A group that ends in `?` is
+/// optional, one that ends in `+` repeats a few times, and one that ends in `*` repeats many times.
+/// `a/b` is a choice, and [`Generator::word`] expands `$x`. Arguments are sometimes corrupted,
+/// unless the line starts with `=`. That protects keys and times whose results Redis leaves
+/// unspecified.
+const TEMPLATES: &str = "
+    set $s $v, nx/xx?, get?, keepttl?
+    =set $s $v pxat $t
+    =getex $s, pxat $t?
+    get/getdel/strlen/incr/decr $s
+    setnx/getset/append $s $v
+    incrby/decrby/getbit $s $i
+    mset/msetnx, $s $v+
+    mget, $a+
+    getrange $s $i $i
+    =setrange $s $c $v
+    =setbit $s $c 0/1
+    bitcount $s, $i $i?, bit/byte?
+    lcs $s $s, len?
+    =incrbyfloat float $q
+    type/exists/pexpiretime/persist/touch $a
+    type/exists/pexpiretime/del/unlink $a
+    =pexpireat $a $t/$t/$t/1, nx/xx/gt/lt?
+    rename/renamenx $a $a
+    copy $a $a, replace?, db 1?
+    =move $a 1
+    dbsize
+    keys */h*/?1
+    hset/hmset $h, $m $v+
+    hset $h, $m $v*
+    hsetnx $h $m $v
+    hget/hexists/hstrlen $h $m
+    hmget/hdel $h, $m+
+    hdel $h, $m*
+    hlen/hgetall/hkeys/hvals $h
+    hincrby $h $m $i
+    =hincrbyfloat floats a/b $q
+    =hrandfield $h, $i?, withvalues?
+    lpush/rpush/lpushx/rpushx $l, $v+
+    lpush/rpush $l, $m*
+    lpop/rpop $l, $c?
+    lmpop 2 $l $l left/right, count $c?
+    lmove $l $l left/right left/right
+    rpoplpush $l $l
+    llen $l
+    lindex $l $i
+    lrange/ltrim $l $i $i
+    lset/lrem $l $i $m
+    linsert $l before/after $m $v
+    lpos $l $m, rank $i?, count $c?, maxlen $c?
+    sadd/srem/smismember $e, $m+
+    sadd/sadd/srem $e, $m*
+    sismember $e $m
+    scard/smembers $e
+    smove $e $e $m
+    sunion/sinter/sdiff, $e+
+    sunionstore/sinterstore/sdiffstore $e, $e+
+    sintercard 2 $e $e, limit $c?
+    =spop $e, $c?
+    =srandmember $e, $i?
+    zadd $z, nx/xx?, gt/lt?, ch?, $f $m+
+    zadd $z, nx/xx?, gt/lt?, incr $f $m
+    zadd $z, $f $m*
+    zadd $z, $f $m*
+    zincrby $z $f $m
+    zrem/zmscore $z, $m+
+    zrem $z, $m*
+    zscore/zrank/zrevrank $z $m
+    zcard $z
+    zpopmin/zpopmax $z, $c?
+    zmpop 2 $z $z min/max, count $c?
+    zcount/zremrangebyscore $z $b $b
+    zremrangebyrank $z $i $i
+    zrange/zrevrange $z $i $i, rev?, withscores?
+    zrange $z $b $b byscore, rev?, limit $i $i?, withscores?
+    zrangebyscore/zrevrangebyscore $z $b $b, limit $i $i?, withscores?
+    zrangestore $z $z $i $i, rev?
+    zrangestore $z $z $b $b byscore, rev?, limit $i $i?
+    zunion/zinter 2 $z $z/$e, weights $f $f?, aggregate sum/min/max?, withscores?
+    zunionstore/zinterstore $z 3 $z $z $z/$e, weights $f $f $f?, aggregate sum/min/max?
+    zdiff 2 $z/$e $z, withscores?
+    zdiffstore $z 2 $z $z/$e
+    zintercard 2 $z $z/$e, limit $c?
+    =zrandmember $z, $i?, withscores?
+    =zadd lex, 0 $m*
+    =zlexcount/zremrangebylex lex $x $x
+    =zrangebylex/zrevrangebylex lex $x $x, limit $i $i?
+    =zrange lex $x $x bylex, rev?, limit $i $i?, withscores?
+";
+
+/// Arguments that replace or follow valid ones.
+const JUNK: [&str; 12] = [
+    "",
+    "x",
+    "0",
+    "-1",
+    "1.5",
+    "nan",
+    "1e999",
+    "(",
+    "count",
+    "withscores",
+    "9223372036854775807",
+    "-9223372036854775807",
+];
+
+struct Generator(Random);
+
+impl Generator {
+    fn below(&mut self, bound: usize) -> usize {
+        self.0.below(bound as u64) as usize
+    }
+
+    fn pick<'a>(&mut self, choices: &[&'a str]) -> &'a str {
+        choices[self.below(choices.len())]
+    }
+
+    fn word(&mut self, template: &str) -> String {
+        let template = self.pick(&template.split('/').collect::<Vec<_>>());
+        // Small numbers are more likely, so that commands often hit the same elements.
+        let scale = [4, 20, 400][self.below(3)];
+        let number = self.below(scale);
+        match template {
+            // A key of any type.
+            "$a" => format!("{}{}", self.pick(&["s", "h", "l", "e", "z"]), self.below(4)),
+            // A key that usually holds a string, hash, list, set or sorted set.
+            "$s" | "$h" | "$l" | "$e" | "$z" if self.below(50) == 0 => self.word("$a"),
+            "$s" | "$h" | "$l" | "$e" | "$z" => format!("{}{}", &template[1..], self.below(4)),
+            // A member. Long ones with a common prefix make deep trees.
+            "$m" if number % 7 == 3 => format!("{}{number}", "long".repeat(80)),
+            "$m" => format!("m{number}"),
+            "$v" => self.word("$m/$i"),
+            "$c" => number.to_string(),
+            "$i" => format!("{}{}", self.pick(&["", "-"]), number + 1).replace("400", "0"),
+            "$f" => self.word("$i/$i/$i/$i/$q/0/0.1/1e20/1.5e-7/inf/-inf"),
+            "$q" => format!("{}.{}", self.word("$i"), self.pick(&["5", "25", "0"])),
+            // A bound of a range by score, and of a lexicographical range.
+            "$b" => format!("{}{}", self.pick(&["", "("]), self.word("$f")),
+            "$x" if self.below(4) == 0 => self.word("-/+/-/+/x/["),
+            "$x" => format!("{}{}", self.pick(&["[", "("]), self.word("$m")),
+            // An absolute time that is in the future on both clocks.
+            "$t" => self.word("9000000000000/9000000000001/9000000000002"),
+            literal => literal.to_owned(),
+        }
+    }
+
+    fn command(&mut self, templates: &[&str]) -> Vec<String> {
+        let template = self.pick(templates);
+        let mut words = Vec::new();
+        for group in template.trim_start_matches('=').split(", ") {
+            let (group, repeats) = match group.split_at(group.len() - 1) {
+                (group, "?") => (group, self.below(2)),
+                (group, "+") => (group, 1 + self.below(3)),
+                (group, "*") => (group, 1 + self.below(200)),
+                _ => (group, 1),
+            };
+            for _ in 0..repeats {
+                words.extend(group.split(' ').map(|word| self.word(word)));
+            }
+        }
+        if !template.starts_with('=') && words.len() > 1 && self.below(12) == 0 {
+            let (at, junk) = (1 + self.below(words.len() - 1), self.pick(&JUNK).to_owned());
+            match self.below(3) {
+                0 => words[at] = junk,
+                1 => words.push(junk),
+                _ => drop(words.remove(at)),
+            }
+        }
+        words
+    }
+}
+
+/// A reply: its first line, and the payload or the elements that follow.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Frame {
+    Line(String),
+    Bulk(String),
+    Aggregate(char, Vec<Frame>),
+}
+
+impl Frame {
+    fn read(input: &mut impl BufRead) -> Self {
+        let mut line = String::new();
+        input.read_line(&mut line).unwrap();
+        let (kind, len) = (line.chars().next().unwrap(), line[1..].trim_end().parse::<usize>());
+        match (kind, len) {
+            ('$', Ok(len)) => {
+                let mut bytes = vec![0; len + 2];
+                input.read_exact(&mut bytes).unwrap();
+                Self::Bulk(bytes[..len].escape_ascii().to_string())
+            }
+            ('*' | '~' | '%', Ok(len)) => {
+                let len = if kind == '%' { 2 * len } else { len };
+                Self::Aggregate(kind, (0..len).map(|_| Self::read(input)).collect())
+            }
+            _ => Self::Line(line.trim_end().to_owned()),
+        }
+    }
+
+    /// Returns all bulk strings in the reply.
+    fn strings(&self) -> Vec<String> {
+        match self {
+            Self::Line(_) => Vec::new(),
+            Self::Bulk(text) => vec![text.clone()],
+            Self::Aggregate(_, frames) => frames.iter().flat_map(Self::strings).collect(),
+        }
+    }
+
+    /// Removes the parts of a reply to the command `name` that Redis leaves unspecified.
+    fn normalize(self, name: &str) -> Self {
+        let is_random = name.contains("rand") || name == "spop";
+        match self {
+            Self::Bulk(_) if is_random => Self::Bulk(String::new()),
+            Self::Line(line) if is_random && line.starts_with(',') => Self::Line(",".into()),
+            // Redis keeps the sign of a zero score only in large sorted sets.
+            Self::Bulk(text) if name.starts_with('z') && text == "-0" => Self::Bulk("0".into()),
+            Self::Line(line) if line == ",-0" => Self::Line(",0".into()),
+            Self::Aggregate(kind, frames) => {
+                let mut frames: Vec<_> =
+                    frames.into_iter().map(|one| one.normalize(name)).collect();
+                match name {
+                    "hgetall" => frames.as_chunks_mut::<2>().0.sort(),
+                    "keys" | "hkeys" | "hvals" | "smembers" | "sunion" | "sinter" | "sdiff" => {
+                        frames.sort()
+                    }
+                    _ => {}
+                }
+                Self::Aggregate(kind, frames)
+            }
+            frame => frame,
+        }
+    }
+}
+
+struct Connection(BufReader<UnixStream>);
+
+impl Connection {
+    fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Frame {
+        self.0.get_mut().write_all(&encode_request(words)).unwrap();
+        Frame::read(&mut self.0)
+    }
+}
+
+/// A `redis-server` process that is killed when this is dropped.
+struct Server(Child, tempfile::TempDir);
+
+impl Server {
+    fn start() -> Option<Self> {
+        let version = Command::new("redis-server").arg("--version").output().ok()?;
+        String::from_utf8_lossy(&version.stdout).find("v=7.0.")?;
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new("redis-server");
+        command.args([
+            "--port",
+            "0",
+            "--save",
+            "",
+            "--notify-keyspace-events",
+            "EA",
+            "--unixsocket",
+        ]);
+        command.arg(dir.path().join("socket")).current_dir(&dir).stdout(Stdio::null());
+        Some(Self(command.spawn().unwrap(), dir))
+    }
+
+    fn connect(&mut self) -> Connection {
+        loop {
+            if let Ok(stream) = UnixStream::connect(self.1.path().join("socket")) {
+                return Connection(BufReader::new(stream));
+            }
+            assert!(self.0.try_wait().unwrap().is_none(), "redis-server has exited");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+struct Comparison {
+    fixture: Fixture,
+    redis: Connection,
+    subscriber: Connection,
+    /// The differences found so far. Collecting them shows several in one run.
+    differences: Vec<String>,
+}
+
+impl Comparison {
+    /// Returns the events that Redis has published since the last call.
+    fn redis_events(&mut self) -> Vec<String> {
+        let mut events = Vec::new();
+        let mut message = self.subscriber.call(&["ping"]).strings();
+        while let [_, _, channel, key] = &message[..] {
+            events.push(format!("{} {key}", channel.rsplit(':').next().unwrap()));
+            message = Frame::read(&mut self.subscriber.0).strings();
+        }
+        events
+    }
+
+    /// Executes a command on both sides, records any difference and returns the reply.
+    fn compare(&mut self, words: &[impl AsRef<str>]) -> Frame {
+        let words: Vec<_> = words.iter().map(AsRef::as_ref).collect();
+        let ours = Frame::read(&mut &self.fixture.call(&words)[..]);
+        let mut our_events = std::mem::take(&mut self.fixture.events);
+        our_events.retain(|event| !event.starts_with("new "));
+        let is_spop = words[0] == "spop" && !our_events.is_empty();
+        if is_spop {
+            // Let Redis pop from a copy, and then remove the members that the machine chose.
+            self.redis.call(&["copy", words[1], "copy"]);
+        }
+        let theirs = match is_spop {
+            true => self.redis.call(&[&["spop", "copy"], &words[2..]].concat()),
+            false => self.redis.call(&words),
+        };
+        if is_spop {
+            self.redis.call(&["del", "copy"]);
+            self.redis.call(&[vec!["srem".into(), words[1].to_owned()], ours.strings()].concat());
+        }
+        let their_events = self.redis_events();
+        let ours = ours.normalize(words[0]);
+        let theirs = theirs.normalize(words[0]);
+        if ours != theirs {
+            self.differences.push(format!("{words:?}: ours {ours:?}, Redis {theirs:?}"));
+        } else if !is_spop && our_events != their_events {
+            self.differences
+                .push(format!("{words:?}: ours {our_events:?}, Redis {their_events:?}"));
+        }
+        ours
+    }
+
+    fn select(&mut self, database: usize, protocol: Protocol) {
+        (self.fixture.database, self.fixture.protocol) = (database, protocol);
+        self.redis.call(&["select", &database.to_string()]);
+        self.redis.call(&["hello", if protocol == Protocol::Resp2 { "2" } else { "3" }]);
+    }
+
+    /// Compares everything that is stored, flushes it, and checks that no rows remain.
+    fn compare_and_flush(&mut self) {
+        for database in 0..2 {
+            self.select(database, Protocol::Resp2);
+            for key in self.compare(&["keys", "*"]).strings() {
+                for name in ["type", "pexpiretime", "get", "hgetall", "smembers"] {
+                    self.compare(&[name, &key]);
+                }
+                self.compare(&["lrange", &key, "0", "-1"]);
+                self.compare(&["zrange", &key, "0", "-1", "withscores"]);
+            }
+        }
+        self.compare(&["flushall"]);
+        while self.fixture.reclaim() {}
+        assert_eq!((self.fixture.stored(), self.fixture.rows(ELEMENTS)), ((0, 0), 0));
+        self.fixture = Fixture::new();
+    }
+}
+
+#[test]
+fn random_commands_behave_as_in_redis() {
+    /// The number of commands after which the contents are compared and flushed.
+    const ROUND: u64 = 2_000;
+    let Some(mut server) = Server::start() else {
+        println!("skipped: redis-server 7.0 is not installed");
+        return;
+    };
+    let setting = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
+    let seed = super::random_seed();
+    println!("seed {seed}");
+    let mut generator = Generator(Random::new(seed));
+    let templates: Vec<_> = TEMPLATES.trim().lines().map(str::trim).collect();
+    let (redis, mut subscriber) = (server.connect(), server.connect());
+    subscriber.call(&["psubscribe", "*"]);
+    let mut comparison =
+        Comparison { fixture: Fixture::new(), redis, subscriber, differences: Vec::new() };
+    for round in 0..setting("STRANDLINE_DIFF_COMMANDS").unwrap_or(4 * ROUND).div_ceil(ROUND) {
+        comparison.select(0, if round % 2 == 0 { Protocol::Resp2 } else { Protocol::Resp3 });
+        for _ in 0..ROUND {
+            comparison.compare(&generator.command(&templates));
+        }
+        comparison.compare_and_flush();
+        assert!(comparison.differences.is_empty(), "{}", comparison.differences.join("\n"));
+    }
+}
