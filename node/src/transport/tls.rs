@@ -75,7 +75,8 @@ impl Tls {
     ///
     /// # Errors
     ///
-    /// Fails if a file is unreadable or invalid, the key is not private, or the processor is too old.
+    /// Fails if a file is unreadable or invalid, the key is not private, or the processor is too
+    /// old.
     pub fn load(certificate: &Path, key: &Path, authority: &Path) -> Result<Tls, Error> {
         let paths = [certificate, key, authority].map(Path::to_owned);
         let configs = Reloading::new(paths.to_vec(), move || {

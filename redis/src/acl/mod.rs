@@ -2,13 +2,13 @@
 //!
 //! A [`User`] is built by applying rules in the syntax of Redis 7.0, without selectors.
 //! [`User::check`] decides whether a user may run a command with given arguments. It takes the
-//! categories and key positions from the command table, so a new command is covered without a change
-//! here. Code that runs a command on a client's behalf, such as a transaction or a script, must call
-//! it for each command.
+//! categories and key positions from the command table, so a new command is covered without a
+//! change here. Code that runs a command on a client's behalf, such as a transaction or a script,
+//! must call it for each command.
 //!
-//! Users created with `ACL SETUSER` form the [`UserTable`], which is part of the state machine. They
-//! reach other nodes through the log and through snapshots, like data. Passwords are hashed before
-//! they are logged.
+//! Users created with `ACL SETUSER` form the [`UserTable`], which is part of the state machine.
+//! They reach other nodes through the log and through snapshots, like data. Passwords are hashed
+//! before they are logged.
 
 mod check;
 mod table;

@@ -125,8 +125,8 @@ impl SharedUsers {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Changes the table. Only the state machine does this, for committed entries, so the change can
-    /// be visible at once. Connections keep using the old table until `change` has returned.
+    /// Changes the table. Only the state machine does this, for committed entries, so the change
+    /// can be visible at once. Connections keep using the old table until `change` has returned.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut UserTable) -> T) -> T {
         let mut table = self.table();
         let result = change(&mut table);

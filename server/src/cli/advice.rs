@@ -34,11 +34,12 @@ pub(crate) fn advice_on(error: &(dyn Error + 'static)) -> String {
 }
 
 /// Advice for a full disk. The user reads it after the program has exited.
-pub(crate) const DISK_FULL: &str = "; free some space on that file system (64 MiB per log segment and as much \
-                       again for tables) and start again; do not delete any file of the store";
+pub(crate) const DISK_FULL: &str = "; free some space on that file system (64 MiB per log \
+    segment and as much again for tables) and start again; do not delete any file of the store";
 
-const READ_ONLY: &str = "; the file system is read-only; unless it was mounted that way, the kernel has detected a disk error: check \
-                         `dmesg`, and copy the directory elsewhere before doing anything else";
+const READ_ONLY: &str = "; the file system is read-only; unless it was mounted that way, the \
+    kernel has detected a disk error: check `dmesg`, and copy the directory elsewhere before \
+    doing anything else";
 
 /// Returns advice for an error on `path`, or an empty string if there is none.
 pub(crate) fn advice(path: &Path, error: &io::Error) -> String {
@@ -67,13 +68,15 @@ fn permission_advice(user: u32, path: &Path, metadata: &Metadata) -> String {
     let needed = if metadata.is_dir() { OWNER_DIR } else { OWNER_FILE };
     if user != 0 && owner != user {
         return format!(
-            "; running as user {user}, but {path} belongs to user {owner} (mode {mode:o}): start as the user who \
-             owns the data directory, or change its owner: `sudo chown -R {user} DIR`"
+            "; running as user {user}, but {path} belongs to user {owner} (mode {mode:o}): start \
+             as the user who owns the data directory, or change its owner: `sudo chown -R {user} \
+             DIR`"
         );
     }
     if user != 0 && mode & needed != needed {
         return format!(
-            "; {path} belongs to this user ({user}), but its mode {mode:o} denies access: run chmod u+rwX"
+            "; {path} belongs to this user ({user}), but its mode {mode:o} denies access: run \
+             chmod u+rwX"
         );
     }
     format!(

@@ -100,7 +100,11 @@ impl Report {
             );
         }
         if disk.file_system.free_bytes < FREE_BYTES_MIN {
-            advice.push("less than 2 GiB is free: writes are refused when the disk is full; free some space".into());
+            advice.push(
+                "less than 2 GiB is free: writes are refused when the disk is full; free \
+                some space"
+                    .into(),
+            );
         }
         match &disk.device {
             Some(device) if !device.needs_no_flush() && device.volatile_cache == Some(true) => {
@@ -122,8 +126,8 @@ impl Report {
         }
         if let Some(reason) = &disk.io_uring_refused {
             advice.push(format!(
-                "io_uring is not allowed ({reason}): see /proc/sys/kernel/io_uring_disabled and, in \
-                 a container, its seccomp profile; pwritev2 is nearly as good on many disks"
+                "io_uring is not allowed ({reason}): see /proc/sys/kernel/io_uring_disabled and, \
+                 in a container, its seccomp profile; pwritev2 is nearly as good on many disks"
             ));
         }
         advice.extend(self.advice_on_speed());
@@ -146,15 +150,15 @@ impl Report {
         let ProbeResult::Works(timing) = &chosen.result else { return None };
         if timing.median_micros > MEDIAN_MICROS_MAX {
             return Some(format!(
-                "a durable write takes {} us, which is slow: use pipelining or more connections to share \
-                 one",
+                "a durable write takes {} us, which is slow: use pipelining or more connections \
+                 to share one",
                 timing.median_micros
             ));
         }
         if timing.p99_micros > timing.median_micros.saturating_mul(TAIL_FACTOR_MAX) {
             return Some(format!(
-                "the 99th percentile of durable writes is {} us and the median {} us: something else uses \
-                 this disk, or it is throttled",
+                "the 99th percentile of durable writes is {} us and the median {} us: something \
+                 else uses this disk, or it is throttled",
                 timing.p99_micros, timing.median_micros
             ));
         }

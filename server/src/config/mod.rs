@@ -375,9 +375,9 @@ impl Config {
         }
     }
 
-    /// Returns the bytes of the budget that are left for the engine's memtables, block cache and WAL
-    /// buffers. It is at least a quarter, because the buffer limits are rarely reached and may be set
-    /// high.
+    /// Returns the bytes of the budget that are left for the engine's memtables, block cache and
+    /// WAL buffers. It is at least a quarter, because the buffer limits are rarely reached and may
+    /// be set high.
     pub fn engine_memory(&self) -> usize {
         let budget = self.memory_budget();
         let others = ["cache-bytes", "maxmemory-clients", "in-flight-bytes-max"];

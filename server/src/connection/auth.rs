@@ -2,8 +2,8 @@
 //!
 //! A user comes from the first of these sources that defines it:
 //!
-//! 1. The node's `aclfile`. Commands cannot change these users, so the file is always the truth, and
-//!    it lets an operator back in after a mistake with `ACL SETUSER`.
+//! 1. The node's `aclfile`. Commands cannot change these users, so the file is always the truth,
+//!    and it lets an operator back in after a mistake with `ACL SETUSER`.
 //! 2. The replicated table that `ACL SETUSER` changes.
 //! 3. For `default` only, a built-in user that may do everything.
 //!
@@ -137,9 +137,9 @@ impl Users {
         self.local().file.contains_key(name)
     }
 
-    /// Returns whether a cluster node should apply all committed entries before it runs this command,
-    /// because the command reads the replicated users. Authenticating a local user does not wait, so
-    /// that an operator can get into a node that has no leader.
+    /// Returns whether a cluster node should apply all committed entries before it runs this
+    /// command, because the command reads the replicated users. Authenticating a local user does
+    /// not wait, so that an operator can get into a node that has no leader.
     pub(super) fn needs_catch_up(&self, command: &Command, args: Args<'_>) -> bool {
         let name = match command.name {
             "acl" => return true,

@@ -1,7 +1,7 @@
 //! Generates a certificate authority and one certificate per node, for testing TLS.
 //!
-//! The authority's key is stored next to the certificates, and anyone who has it can impersonate any
-//! node. An existing authority is reused, so nodes can be added and certificates renewed later.
+//! The authority's key is stored next to the certificates, and anyone who has it can impersonate
+//! any node. An existing authority is reused, so nodes can be added and certificates renewed later.
 //!
 //! `rcgen` encodes the certificates. Its own signing needs C code, so `graviola` signs them.
 

@@ -77,8 +77,8 @@ pub(super) fn add(args: &AddArgs) -> Result<bool> {
     let fields = leader_fields(&args.target)?;
     let cluster = fields.get("cluster_id").map_or("1", String::as_str);
     let hint = format!(
-        "is it running, as: strandline serve --node-id {} --cluster '{node}' --cluster-id {cluster} --join? \
-         Run the same command again to resume",
+        "is it running, as: strandline serve --node-id {} --cluster '{node}' --cluster-id \
+         {cluster} --join? Run the same command again to resume",
         node.id
     );
     change(&args.target, Duration::from_secs(args.seconds), node.id.0, &hint, step)

@@ -102,8 +102,8 @@ pub(super) fn init(args: &InitArgs) -> Result<bool> {
     let nodes = match (&args.nodes, settings.get("cluster")) {
         (Some(nodes), _) => nodes.clone(),
         (None, "") => {
-            let reason = "name the nodes, as 1=HOST:PORT@PEERPORT,2=...,3=..., or a file that has them \
-                          with --config";
+            let reason = "name the nodes, as 1=HOST:PORT@PEERPORT,2=...,3=..., or a file that \
+                has them with --config";
             return Err(Error::Usage { reason: reason.into() });
         }
         (None, nodes) => nodes.to_owned(),
@@ -375,15 +375,16 @@ impl PreparedCluster {
             ));
             if !has_password {
                 lines.push(
-                    "clients can connect from other machines: put requirepass = \"...\" into each node-N.toml"
+                    "clients can connect from other machines: put requirepass = \"...\" into \
+                     each node-N.toml"
                         .into(),
                 );
             }
         }
         if !tls {
             lines.push(
-                "peer links are not encrypted: use --tls, or generate certificates with strandline cluster \
-                 certificates"
+                "peer links are not encrypted: use --tls, or generate certificates with \
+                 strandline cluster certificates"
                     .into(),
             );
         }

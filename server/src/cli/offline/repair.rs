@@ -61,9 +61,9 @@ pub(crate) fn run(args: RepairArgs) -> ExitCode {
 }
 
 /// The reason why the log is not truncated when the manifest is unreadable.
-const NO_MANIFEST: &str = "the manifest cannot be read, so it is unknown which log entries are still needed: if a volume \
-                           is not mounted, mount it; otherwise restore the whole directory from one backup, never single \
-                           files";
+const NO_MANIFEST: &str = "the manifest cannot be read, so it is unknown which log entries are \
+    still needed: if a volume is not mounted, mount it; otherwise restore the whole directory \
+    from one backup, never single files";
 
 /// Missing files may only mean that a volume is not mounted.
 const MOUNT: &str = "if a volume is not mounted, mount it; otherwise ";
@@ -78,8 +78,9 @@ const COPY_OUT: &str =
     "make a copy of the directory, start the store, and if it opens export the readable data";
 
 /// Advice for a cluster node that cannot start.
-pub(crate) const REPLACE_NODE: &str = "move the directory away, and start the node with an empty one: with a new ID (cluster add) if the cluster has a leader, and \
-                                        otherwise with its own ID and all nodes listed in --cluster";
+pub(crate) const REPLACE_NODE: &str = "move the directory away, and start the node with an empty \
+    one: with a new ID (cluster add) if the cluster has a leader, and otherwise with its own ID \
+    and all nodes listed in --cluster";
 
 /// The findings and the actions taken.
 #[derive(Debug)]
@@ -192,7 +193,8 @@ fn remedy(found: &verify::Report, dir: &Path) -> Option<String> {
     }
     if found.other_corruptions.iter().any(|one| one.is_in(&state)) {
         steps.push(format!(
-            "the log is valid and has every entry since the first, so the tables can be rebuilt from it: {}, and start the store",
+            "the log is valid and has every entry since the first, so the tables can be rebuilt \
+             from it: {}, and start the store",
             move_aside(&state)
         ));
         if !is_whole {
@@ -209,15 +211,16 @@ fn both_corrupt(found: &verify::Report, state: &Path, command: &str) -> String {
     let from_log = match found.first {
         0 | 1 => {
             format!(
-                "; then stop it, move the copy back, run {}, and run `{command}` to see what the log alone can recover",
+                "; then stop it, move the copy back, run {}, and run `{command}` to see what the \
+                 log alone can recover",
                 move_aside(state)
             )
         }
         _ => String::new(),
     };
     format!(
-        "tables are also corrupt and the log may have the only good copy of their data, so it is left untouched: \
-         {RESTORE}; if there is none, {COPY_OUT}{from_log}"
+        "tables are also corrupt and the log may have the only good copy of their data, so it is \
+         left untouched: {RESTORE}; if there is none, {COPY_OUT}{from_log}"
     )
 }
 
@@ -226,13 +229,15 @@ fn peer(disk: &dyn Disk, dir: &Path) -> Option<String> {
     let group = group_dir(dir);
     if group.join(HARD_STATE_FILE).exists() {
         return Some(format!(
-            "this is a node of a cluster: start it, and its peers will repair it; if it does not start, {REPLACE_NODE}"
+            "this is a node of a cluster: start it, and its peers will repair it; if it does not \
+             start, {REPLACE_NODE}"
         ));
     }
     let follows = state_file::read(disk, &group.join(state_file::STATE_FILE)).ok()?.follows?;
     Some(format!(
-        "this is a replica of {follows}: move the directory away, start with an empty one, and run REPLICAOF {} \
-         (unless replicaof is configured; set masterauth first if the primary has a password) to get a full sync",
+        "this is a replica of {follows}: move the directory away, start with an empty one, and \
+         run REPLICAOF {} (unless replicaof is configured; set masterauth first if the primary \
+         has a password) to get a full sync",
         follows.as_words()
     ))
 }
@@ -258,8 +263,8 @@ impl Report {
                 }
                 (None, _) => "repaired without loss: start the store".into(),
                 (Some(cut), _) => format!(
-                    "repaired: the log continues at position {}; the remains of the discarded entries are kept in the \
-                     files named above",
+                    "repaired: the log continues at position {}; the remains of the discarded \
+                     entries are kept in the files named above",
                     cut.first
                 ),
             };
@@ -287,8 +292,8 @@ impl Report {
         }
         match (salvage.cut, salvage.is_needed()) {
             (Some(cut), _) => format!(
-                "nothing was changed: {}{RESTORE}; if there is none, discard the entries listed above with \
-                 `{} --apply --lose-from {}`",
+                "nothing was changed: {}{RESTORE}; if there is none, discard the entries listed \
+                 above with `{} --apply --lose-from {}`",
                 if cut.is_open() { MOUNT } else { "" },
                 self.command,
                 cut.first
@@ -297,14 +302,18 @@ impl Report {
                 format!("nothing was changed; `{} --apply` repairs it without loss", self.command)
             }
             (None, true) => format!(
-                "nothing was changed; `{} --apply` repairs the log without loss, and says what to do about the rest",
+                "nothing was changed; `{} --apply` repairs the log without loss, and says what \
+                 to do about the rest",
                 self.command
             ),
-            (None, false) if self.other_corruptions.is_empty() && self.log_corruptions.is_empty() => {
+            (None, false)
+                if self.other_corruptions.is_empty() && self.log_corruptions.is_empty() =>
+            {
                 "there is nothing to repair".into()
             }
             (None, false) if self.other_corruptions.is_empty() => {
-                "nothing has to be repaired: the tables already hold the corrupt entries; start the store"
+                "nothing has to be repaired: the tables already hold the corrupt entries; start \
+                 the store"
                     .into()
             }
             (None, false) => {
@@ -325,8 +334,8 @@ impl Report {
         text += &format!("the tables hold everything up to {}\n", describe_flushed(self.flushed));
         if let Tail::Suspect { path, offset, first } = &salvage.tail {
             text += &format!(
-                "suspect: {} from offset {offset} on: position {first} and later were being written during a \
-                 crash or are corrupt; the log opens without them\n",
+                "suspect: {} from offset {offset} on: position {first} and later were being \
+                 written during a crash or are corrupt; the log opens without them\n",
                 path.display()
             );
         }
@@ -338,8 +347,8 @@ impl Report {
             (&suspect, "cannot be read, and were perhaps never acknowledged"),
             (
                 &cut_off,
-                "cannot be read, and may have been acknowledged: the newest file was cut off, which no \
-                 crash does",
+                "cannot be read, and may have been acknowledged: the newest file was cut off, \
+                 which no crash does",
             ),
             (&salvage.unreadable, "cannot be read, but the tables hold them"),
         ] {

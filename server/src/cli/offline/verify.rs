@@ -324,8 +324,8 @@ impl Report {
         );
         if let Tail::Suspect { path, offset, first } = &self.tail {
             text += &format!(
-                "suspect {} at {offset}: position {first} and later were being written during a crash or \
-                 are corrupt\n",
+                "suspect {} at {offset}: position {first} and later were being written during a \
+                 crash or are corrupt\n",
                 path.display()
             );
         }
@@ -340,16 +340,16 @@ impl Report {
         }
         if let Some(copy) = self.copy {
             text += &format!(
-                "unfinished: this replica was installing a full sync up to position {copy}, which is not checked \
-                 here; start the store to resume it\n"
+                "unfinished: this replica was installing a full sync up to position {copy}, \
+                 which is not checked here; start the store to resume it\n"
             );
         }
         if let Some(path) =
             self.missing_state_file.as_ref().filter(|_| self.other_corruptions.is_empty())
         {
             text += &format!(
-                "neither {} nor {HARD_STATE_FILE} exists: an embedded store needs neither, but a standalone server needs \
-                 the first and a cluster node the second\n",
+                "neither {} nor {HARD_STATE_FILE} exists: an embedded store needs neither, but a \
+                 standalone server needs the first and a cluster node the second\n",
                 path.display()
             );
         }

@@ -1,4 +1,5 @@
-//! Accepts client connections, up to `maxclients`, and distributes them over the connection threads.
+//! Accepts client connections, up to `maxclients`, and distributes them over the connection
+//! threads.
 
 mod addresses;
 pub mod tls;
