@@ -17,7 +17,7 @@ const CANARIES: [(u8, u64); 4] = [
 
 /// The canary switch is process-wide, so this binary has a single test.
 #[test]
-fn each_is_caught_within_its_budget() {
+fn every_canary_is_caught_within_its_budget() {
     let mut missed = Vec::new();
     for (number, budget) in CANARIES {
         canary::switch_on(number);

@@ -143,7 +143,7 @@ fn section(file: &mut [u8], id: [u8; 8], (offset, len): (usize, usize)) {
     let Some(trailer) = file.get(end..).and_then(<[u8]>::first_chunk::<TRAILER_LEN>) else {
         return;
     };
-    let (trailer, place) = (*trailer, u64::try_from(offset).expect("an offset is a word"));
+    let (trailer, place) = (*trailer, u64::try_from(offset).expect("an offset fits 64 bits"));
     let sum = crc(&[&id, &place.to_le_bytes(), &file[offset..end], &trailer[..8]]);
     file[end + 8..end + TRAILER_LEN].copy_from_slice(&sum);
 }

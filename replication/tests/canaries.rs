@@ -440,7 +440,7 @@ const CANARIES: [(u8, u64, Checker); 22] = [
 ];
 
 #[test]
-fn each_is_caught_within_its_budget() {
+fn every_canary_is_caught_within_its_budget() {
     // A canary is caught by a panic, whose message is printed below.
     std::panic::set_hook(Box::new(|_| {}));
     let only: Option<u8> =

@@ -41,7 +41,7 @@ pub const STALE_READ_ON_DEPOSED_LEADER: u8 = 15;
 pub const READ_BEFORE_FIRST_COMMIT: u8 = 16;
 /// A read is answered before its read index has been applied.
 pub const READ_BEFORE_APPLY: u8 = 17;
-/// Corruption is taken for a torn tail.
+/// Corruption is mistaken for a torn tail.
 pub const CORRUPTION_TAKEN_FOR_TORN_TAIL: u8 = 18;
 /// A sync error is ignored.
 pub const SYNC_ERROR_IGNORED: u8 = 19;
@@ -61,7 +61,7 @@ pub const EMPTY_DISK_VOTES: u8 = 25;
 pub const RETRY_APPLIED_TWICE: u8 = 26;
 /// The table of sessions is missing from the snapshot.
 pub const SESSIONS_NOT_IN_SNAPSHOT: u8 = 27;
-/// An election is won by half the votes.
+/// An election is won with half of the votes instead of a majority.
 pub const ELECTION_BY_HALF: u8 = 28;
 /// A lease is measured by a clock that jumps.
 pub const LEASE_BY_WALL_CLOCK: u8 = 29;
@@ -75,7 +75,8 @@ pub const HALF_BATCH_VISIBLE: u8 = 32;
 pub const REWRITE_DROPS_LIVE_VALUE: u8 = 33;
 /// The durable watermark does not advance.
 pub const WATERMARK_STANDS_STILL: u8 = 34;
-/// A thread that was woken to lead too late parks where it cannot be woken alone.
+/// A thread that was woken too late to lead a group commit parks on the shared waiter, where it
+/// cannot be woken individually.
 pub const LEADER_PARKS_ON_SHARED_WAITER: u8 = 35;
 /// No thread takes over reaping when the reaping thread leaves.
 pub const REAPER_NOT_REPLACED: u8 = 36;
@@ -94,7 +95,7 @@ pub const LEADER_BELIEVED_ALONE: u8 = 44;
 pub const TAIL_HINT_AHEAD_OF_DISK: u8 = 45;
 /// A restart forgets the newest membership change.
 pub const MEMBERS_FORGOTTEN: u8 = 46;
-/// A directory is locked while writes of an earlier process are under way in it.
+/// A directory is locked while writes of an earlier process to it are still in flight.
 pub const LATE_WRITES_NOT_AWAITED: u8 = 47;
 /// A reply is matched to a proposal by its index, without regard to the term.
 pub const REPLY_MATCHED_BY_INDEX: u8 = 48;

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_with_a_probe_far_off_is_dropped_from_every_score() {
+    fn a_round_with_an_outlying_disk_probe_is_dropped_for_all() {
         let score = |name| Score { name, turns: Ok(vec![turn(1.0), turn(2.0), turn(3.0)]) };
         let rounds = Rounds::without_outliers(vec![score("a"), score("b")], &millis(&[10, 31, 9]));
         assert_eq!((rounds.kept, rounds.dropped), (2, 1));
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_are_taken_in_turn_and_the_last_one_counts() {
+    fn contestants_alternate_slices_and_report_their_last_result() {
         /// Reports the number of slices that all contestants have run.
         struct Sliced(Rc<Cell<u32>>);
         impl Contestant for Sliced {

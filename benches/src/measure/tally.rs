@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_count_by_their_writes_and_their_time() {
+    fn slices_are_weighted_by_their_writes_and_duration() {
         let mut all = Tally::default();
         for (writes, nanos, seconds) in [(199, 1_000, 1), (1, 1_000_000, 3)] {
             let elapsed = Duration::from_secs(seconds);

@@ -48,7 +48,7 @@ enum Outcome {
     Skipped { skipped: String },
 }
 
-/// Throughput and latency.
+/// The result of a timed workload: throughput and latency, for Strandline and for the peer.
 #[derive(Clone, Debug, Serialize)]
 struct Timed {
     ours_ops_per_s: f64,

@@ -27,7 +27,8 @@ use crate::{Error, Result};
 pub const ROLE: &str = "run_and_kill-log";
 /// The number of records per sync.
 const BATCH: u64 = 64;
-/// Memory is first sampled after one in this many records, to exclude the log's fixed overhead.
+/// Memory is first sampled after `1 / SETTLED_PART` of the records have been written, to exclude
+/// the log's fixed overhead.
 const SETTLED_PART: u64 = 4;
 /// A purge threshold high enough that raft-engine never removes a file.
 const PURGE_GIB: u64 = 64;

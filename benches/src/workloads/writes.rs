@@ -136,7 +136,7 @@ impl DurableWrites {
         DurableWrites { slices: u32::try_from(slices).unwrap_or(u32::MAX).max(1), ..self }
     }
 
-    /// Recreates the store for each turn, because some regions of a virtual disk are permanently up
+    /// Recreates the store in each round, because some regions of a virtual disk are permanently up
     /// to 20% slower than others.
     #[must_use]
     pub fn with_new_files_each_turn(self) -> DurableWrites {
@@ -296,7 +296,7 @@ impl Load {
     pub fn next_pair(&mut self) -> ([u8; KEY_LEN], &[u8]) {
         let key = key(self.random.below(KEYS));
         let places = u64::try_from(self.noise.len() - self.value_len).expect("small");
-        let at = usize::try_from(self.random.below(places)).expect("parent a usize");
+        let at = usize::try_from(self.random.below(places)).expect("the value fits a usize");
         (key, &self.noise[at..at + self.value_len])
     }
 }
@@ -367,12 +367,12 @@ mod tests {
 
     /// Dropping this write would hide every stall that is longer than a slice.
     #[test]
-    fn the_write_that_outlasts_the_time_counts() {
+    fn a_write_that_ends_after_the_deadline_is_counted() {
         let mut latencies = histogram();
-        let mut goes_on = |phase| {
+        let mut continues = |phase| {
             record_unless_warming_up(&mut latencies, &AtomicU8::new(phase), Duration::from_secs(1))
         };
-        assert_eq!([WARMING_UP, COUNTING, OVER].map(&mut goes_on), [true, true, false]);
+        assert_eq!([WARMING_UP, COUNTING, OVER].map(&mut continues), [true, true, false]);
         assert_eq!(latencies.len(), 2);
     }
 

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pressure_rises_without_a_step_until_it_stops_writers() {
+    fn pressure_rises_smoothly_until_it_stops_writers() {
         let options = Options::default();
         let mut last = 0;
         for mib in 0..400_u64 {

@@ -22,7 +22,7 @@ use crate::{Index, Options, Result};
 
 /// A memtable that no longer receives writes.
 pub(crate) struct Sealed {
-    /// Its cells.
+    /// The memtable's cells.
     pub memtable: Arc<Memtable>,
     /// The index of the last entry applied before it was sealed.
     pub last: Index,

@@ -63,7 +63,7 @@ impl<C: Cursor> MergeCursor<C> {
             (cell.key, cell.index)
         };
         let order = compare(place(a), place(b));
-        debug_assert_ne!(order, Ordering::Equal, "a cell lives in one place only");
+        debug_assert_ne!(order, Ordering::Equal, "a cell is in only one input");
         match self.direction {
             Direction::Forward => order == Ordering::Less,
             Direction::Backward => order == Ordering::Greater,
@@ -126,7 +126,11 @@ impl<C: Cursor> MergeCursor<C> {
         }
         self.direction = direction;
         self.rebuild();
-        debug_assert_eq!(self.heap.first(), Some(&top), "the current cell is still the foremost");
+        debug_assert_eq!(
+            self.heap.first(),
+            Some(&top),
+            "the current cell is still first in the heap"
+        );
         Ok(())
     }
 }

@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_in_order_only_move() {
+    fn sequential_keys_cause_only_trivial_moves() {
         let tables = [table(2, ("c", "d"), 10), table(1, ("a", "b"), 10)];
         let levels = [(0, &tables[0]), (0, &tables[1])];
         assert_eq!(picked(&levels), Some(Task::Move { from: 0, table: TableId(1) }));
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_tables_with_pointers_are_batched_and_yield_to_level_0() {
+    fn dropped_keyspace_tables_with_values_are_batched_after_level_0() {
         let mut keyspaces = Keyspaces::new();
         let id = keyspaces.create(Index(1), "one").unwrap();
         keyspaces.drop(Index(2), id).unwrap();

@@ -444,7 +444,7 @@ mod tests {
 
     /// Regression: all entries of one append were applied before memory use was checked.
     #[test]
-    fn memory_is_bounded_when_short_unsynced_entries_write_much() {
+    fn memory_is_bounded_when_short_unsynced_entries_have_large_effects() {
         let db = store(64 << 10, Amplifying);
         let header = EntryHeader::of_kind(EntryKind::COMMAND).encode();
         let entries: Vec<Vec<u8>> =

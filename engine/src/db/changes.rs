@@ -7,7 +7,8 @@ use std::ops::Bound;
 use crate::types::key::{FullRange, KEYSPACE_LEN, full_key, successor};
 use crate::{Batch, Direction, KeyspaceId, Pair, Range, Read, Result, Value};
 
-/// A scan remembers the deleted keys before its first pair if there are at least this many.
+/// If a scan steps over at least this many deleted keys before its first live one, it remembers
+/// that range so that later scans can skip it.
 const DEAD_RUN_MIN: usize = 4;
 
 /// The maximum number of such runs that an entry remembers.

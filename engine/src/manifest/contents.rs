@@ -53,30 +53,45 @@ impl Contents {
     pub(crate) fn check(&self, edit: &Edit) -> Result<(), String> {
         for (level, id) in &edit.removed {
             if !self.levels[usize::from(*level)].contains_key(id) {
-                return Err(format!("removes table {} from level {level}: it is not there", id.0));
+                return Err(format!(
+                    "an edit that removes table {}, which is not in level {level}",
+                    id.0
+                ));
             }
         }
         if edit.next_table > NUMBER_MAX {
-            return Err(format!("table number {}, which is out of range", edit.next_table));
+            return Err(format!(
+                "a next table number of {}, which is out of range",
+                edit.next_table
+            ));
         }
         let mut added = BTreeSet::new();
         for (_, table) in &edit.added {
             let is_moved = edit.removed.iter().any(|(_, id)| *id == table.id);
             let is_there = self.levels.iter().any(|tables| tables.contains_key(&table.id));
             if is_there && !is_moved || !added.insert(table.id) {
-                return Err(format!("adds table {}, which is there already", table.id.0));
+                return Err(format!(
+                    "an edit that adds table {}, which is there already",
+                    table.id.0
+                ));
             }
             if table.id.0 >= edit.next_table.max(self.next_table) {
-                return Err(format!("adds table {}, a number not yet assigned", table.id.0));
+                return Err(format!(
+                    "an edit that adds table {} before that number was assigned",
+                    table.id.0
+                ));
             }
         }
         let flushed = edit.flushed.as_ref().map_or(self.flushed, |flushed| flushed.index);
         if flushed < self.flushed {
-            return Err(format!("flushed goes back from {} to {flushed}", self.flushed));
+            return Err(format!(
+                "a flushed index that decreases from {} to {flushed}",
+                self.flushed
+            ));
         }
         if let Some((_, table)) = edit.added.iter().find(|(_, table)| table.index_max > flushed) {
             let (id, index) = (table.id.0, table.index_max);
-            return Err(format!("adds table {id}, which goes to {index}, with {flushed} flushed"));
+            return Err(format!("table {id} with entry {index}, beyond flushed index {flushed}"));
         }
         for keyspace in &edit.keyspaces {
             let dropped = keyspace.dropped.unwrap_or(flushed);
@@ -95,11 +110,11 @@ impl Contents {
         for (id, _) in &edit.usage {
             let stays = self.usage.contains_key(id) && !edit.removed.contains(&(VALUES, *id));
             if !unknown.remove(id) && !stays {
-                return Err(format!("the usage of table {id}, which is no value file"));
+                return Err(format!("usage totals for table {id}, which is not a value file"));
             }
         }
         match unknown.first() {
-            Some(id) => Err(format!("adds value file {id} without its usage")),
+            Some(id) => Err(format!("an edit that adds value file {id} without its usage totals")),
             None => Ok(()),
         }
     }
@@ -231,11 +246,11 @@ mod tests {
         let without = Edit { usage: Vec::new(), ..first.clone() };
         assert!(contents.check(&without).unwrap_err().contains("without its usage"));
         let garbage = Edit { added: Vec::new(), ..first.clone() };
-        assert!(contents.check(&garbage).unwrap_err().contains("no value file"));
+        assert!(contents.check(&garbage).unwrap_err().contains("not a value file"));
         contents.apply(&first).unwrap();
         contents.apply(&garbage).unwrap();
         let gone = Edit { removed: vec![(VALUES, TableId(8))], ..garbage };
-        assert!(contents.check(&gone).unwrap_err().contains("no value file"));
+        assert!(contents.check(&gone).unwrap_err().contains("not a value file"));
         contents.apply(&value_file(9, 21, 30)).unwrap();
         contents.check_levels().unwrap();
         contents.apply(&value_file(10, 30, 31)).unwrap();

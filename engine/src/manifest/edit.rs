@@ -77,7 +77,7 @@ pub(crate) struct Record {
     pub position: RecordPosition,
     /// The last record known to be durable when this one was written.
     pub durable: u64,
-    /// The marker or edit.
+    /// The record's content: an edit, or a marker that only records `durable`.
     pub body: RecordBody,
 }
 
@@ -196,10 +196,13 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Record, String> {
     let position = RecordPosition { number: input.u64()?, sequence: input.u64()? };
     let durable = input.u64()?;
     if position.sequence > NUMBER_MAX {
-        return Err(format!("record {}, a number that is out of range", position.sequence));
+        return Err(format!("record number {}, which is out of range", position.sequence));
     }
     if durable >= position.sequence {
-        return Err(format!("record {} that was durable before it was written", position.sequence));
+        return Err(format!(
+            "record {}, whose durable sequence number is too high",
+            position.sequence
+        ));
     }
     let flags = input.take(1)?[0];
     if input.take(7)?.iter().any(|byte| *byte != 0) {
@@ -255,7 +258,7 @@ fn decode_usage(input: &mut Input<'_>) -> Result<Vec<(TableId, Usage)>, String> 
         let id = TableId(input.u64()?);
         let usage = Usage { bytes: input.u64()?, garbage: input.u64()? };
         if usage.garbage > usage.bytes || usage.bytes > USAGE_BYTES_MAX {
-            return Err(format!("value file {id} with {usage:?}, which is impossible"));
+            return Err(format!("value file {id} with impossible usage totals {usage:?}"));
         }
         all.push((id, usage));
     }
@@ -268,7 +271,7 @@ fn decode_keyspace(input: &mut Input<'_>) -> Result<Keyspace, String> {
     let created = Index(input.u64()?);
     let dropped = Some(Index(input.u64()?)).filter(|index| index.0 != 0);
     let name = String::from_utf8(input.take(name_len)?.to_vec())
-        .map_err(|_| "a keyspace's name that is not UTF-8".to_owned())?;
+        .map_err(|_| "a keyspace name that is not UTF-8".to_owned())?;
     Ok(Keyspace { id, name, created, dropped })
 }
 
@@ -318,7 +321,11 @@ impl<'a> Input<'a> {
     fn take(&mut self, len: usize) -> Result<&'a [u8], String> {
         let rest = &self.bytes[self.offset..];
         let Some(taken) = rest.get(..len) else {
-            return Err(format!("{} bytes at {}, expected {len}", rest.len(), self.offset));
+            return Err(format!(
+                "only {} bytes at offset {} for a field of {len}",
+                rest.len(),
+                self.offset
+            ));
         };
         self.offset += len;
         Ok(taken)
@@ -340,7 +347,7 @@ impl<'a> Input<'a> {
         let len = self.u32()?;
         match usize::try_from(len) {
             Ok(len) if len <= len_max => Ok(len),
-            _ => Err(format!("a length of {len} over {len_max}")),
+            _ => Err(format!("a length of {len}, which exceeds the limit of {len_max}")),
         }
     }
 }
@@ -348,7 +355,7 @@ impl<'a> Input<'a> {
 fn level(level: u64) -> Result<u8, String> {
     match u8::try_from(level) {
         Ok(level) if level <= VALUES => Ok(level),
-        _ => Err(format!("level {level} is not in 0 to {VALUES}")),
+        _ => Err(format!("level {level}, which is outside the range 0 to {VALUES}")),
     }
 }
 

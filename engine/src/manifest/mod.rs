@@ -144,7 +144,7 @@ impl Manifest {
                 table_of_name(name).is_none()
             };
             if !is_unused {
-                let found = format!("no such file, but {name}");
+                let found = format!("no such file, although {name} exists");
                 let expected = "the name of the manifest in use".into();
                 return Err(corruption(&self.dir.join(CURRENT), 0, expected, found).into());
             }
@@ -428,7 +428,7 @@ pub(crate) fn read_current(disk: &dyn Disk, dir: &Path) -> Result<u64> {
 pub(crate) fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
     let file = twice(|| disk.open(path, OpenMode::Read))?;
     let len = usize::try_from(twice(|| file.len())?).map_err(|_| {
-        corruption(path, 0, "a file that fits into memory".into(), "a larger one".into())
+        corruption(path, 0, "a file that fits in memory".into(), "a larger one".into())
     })?;
     let mut bytes = vec![0; len];
     let mut filled = 0;

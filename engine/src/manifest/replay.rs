@@ -101,12 +101,17 @@ impl Header {
         }
         if version == 0 || header[10..12] != [0; 2] || header[32..36] != [0; 4] {
             let found = format!("version {version}, or a reserved byte that is not zero");
-            return Err(corruption(path, 8, "a known header".into(), found));
+            return Err(corruption(path, 8, "a supported manifest header".into(), found));
         }
         let (base_records, number, first_sequence) = (u32_at(12), u64_at(16), u64_at(24));
         let header = Header { version, base_records, number, first_sequence };
         if header.number.max(header.first_sequence) > NUMBER_MAX || header.first_sequence == 0 {
-            return Err(corruption(path, 16, "numbers within range".into(), format!("{header:?}")));
+            return Err(corruption(
+                path,
+                16,
+                "header fields within their valid ranges".into(),
+                format!("{header:?}"),
+            ));
         }
         Ok(header)
     }

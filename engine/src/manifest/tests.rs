@@ -127,7 +127,7 @@ fn an_unsynced_edit_behind_a_lost_marker_is_a_torn_tail() {
 }
 
 #[test]
-fn a_cut_into_the_base_is_corruption() {
+fn truncation_within_the_base_records_is_corruption() {
     let disk = SimulatedDisk::new(1);
     open(&disk).unwrap();
     let bytes = disk.visible_content(&path(1)).unwrap();
@@ -140,7 +140,7 @@ fn a_cut_into_the_base_is_corruption() {
 }
 
 #[test]
-fn a_record_at_a_wrong_place_does_not_count() {
+fn a_misplaced_record_is_not_valid() {
     let bytes = filled().visible_content(&path(1)).unwrap();
     let starts: Vec<usize> = records(&bytes).iter().map(|(offset, _)| *offset).collect();
     // Repeat the second edit in place of the third. It is valid but stale.
@@ -155,7 +155,7 @@ fn a_record_at_a_wrong_place_does_not_count() {
 /// Regression: the store was rejected as corrupt. A power cut kept the manifest's length but not
 /// its data, which exposed valid records of a deleted manifest.
 #[test]
-fn a_piece_of_a_deleted_manifest_in_a_torn_tail_is_no_corruption() {
+fn stale_bytes_of_a_deleted_manifest_in_a_torn_tail_are_not_corruption() {
     let disk = filled();
     let deleted = disk.visible_content(&path(1)).unwrap();
     let expected = open(&disk).unwrap().contents().clone();

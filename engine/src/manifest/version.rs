@@ -221,7 +221,7 @@ impl Version {
         let expected = format!("a pointer to a value that entry {index} wrote");
         let found = match self.values.covering(index) {
             Some(file) => format!("no such value in {}", file.table.path().display()),
-            None => "no value file of that entry".to_owned(),
+            None => "no value file that covers that entry".to_owned(),
         };
         match self.pointing_at(full_key, index) {
             Ok(Some(table)) => table.corrupt_at(full_key, index, expected, found),

@@ -281,7 +281,7 @@ impl Leaf {
 
     /// Inserts a cell at `position`, which must be its place in the sort order.
     pub(super) fn insert_at(&mut self, position: usize, sought: &SearchKey<'_>, new: &NewCell<'_>) {
-        let number = u32::try_from(self.cells.len()).expect("memory ends long before 2^32 cells");
+        let number = u32::try_from(self.cells.len()).expect("a memtable has fewer than 2^32 cells");
         self.prefixes.insert(position, sought.prefix);
         self.order.insert(position, number);
         let cell = self.cells.append(new);

@@ -90,8 +90,8 @@ fn check_pointed(table: &Table, expected: u64, found: u64) -> Result<()> {
     if expected == found {
         return Ok(());
     }
-    let expected = format!("{expected} bytes behind pointers, as the manifest says");
-    Err(table.corrupt_as_a_whole(expected, found.to_string()))
+    let expected = format!("{expected} bytes of referenced values, as the manifest records");
+    Err(table.file_corruption(expected, found.to_string()))
 }
 
 impl Engine {
@@ -137,7 +137,7 @@ impl Engine {
         }
         if replayed.contents != *manifest.contents() {
             let expected = "the edits that were acknowledged".into();
-            return Err(corruption(&path, 0, expected, "others".into()).into());
+            return Err(corruption(&path, 0, expected, "different edits".into()).into());
         }
         report.manifest = true;
         Ok(())

@@ -47,6 +47,6 @@ impl Table {
             return Ok(());
         }
         let expected = format!("a table with the digest {expected:016x}");
-        Err(self.corrupt_as_a_whole(expected, format!("{found:016x}")))
+        Err(self.file_corruption(expected, format!("{found:016x}")))
     }
 }

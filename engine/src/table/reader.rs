@@ -106,7 +106,7 @@ impl Table {
                 found: format!("table {id}"),
             }));
         }
-        let size = u64::try_from(map.len()).expect("a length is a word");
+        let size = u64::try_from(map.len()).expect("a length fits 64 bits");
         if size != meta.size {
             let expected = format!("a table of {} bytes", meta.size);
             return Err(Corruption::new(size, expected, format!("{size} bytes")).of(&path));
@@ -305,7 +305,7 @@ impl Table {
     pub(crate) fn check_file(&self, found: u32) {
         if found != self.meta.checksum {
             let expected = format!("a file with the checksum {:#010x}", self.meta.checksum);
-            let _ = self.corrupt_as_a_whole(expected, format!("{found:#010x}"));
+            let _ = self.file_corruption(expected, format!("{found:#010x}"));
         }
     }
 
@@ -319,7 +319,7 @@ impl Table {
 
     /// Records that the table as a whole differs from the manifest, and returns the error.
     #[cold]
-    pub(crate) fn corrupt_as_a_whole(&self, expected: String, found: String) -> crate::Error {
+    pub(crate) fn file_corruption(&self, expected: String, found: String) -> crate::Error {
         self.corrupt(Corruption::new(0, expected, found))
     }
 
@@ -406,7 +406,7 @@ impl Parts {
     pub(super) fn decode(file: &[u8], id: TableId) -> std::result::Result<Self, Corruption> {
         let footer = Footer::decode(file, id)?;
         let section = |extent| trailer::check(file, id, extent)?.raw();
-        let size = u64::try_from(file.len()).expect("a length is a word");
+        let size = u64::try_from(file.len()).expect("a length fits 64 bits");
         let filter = match footer.filter {
             Some(extent) => Some(Filter::decode(section(extent)?, extent)?),
             None => None,

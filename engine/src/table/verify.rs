@@ -86,16 +86,16 @@ impl Table {
                 && separator_before
                     .is_some_and(|before| compare(before, (&key, cell.index)).is_ge())
             {
-                return corruption("a first cell after the separator before".into());
+                return corruption("a first cell after the previous block's separator".into());
             }
             // A search must find every cell that a scan finds.
             let found = block.seek(&key, cell.index).map_err(malformed)?;
             if found.map(|(at, _)| at) != Some(offset) {
-                return corruption("cells that a search finds".into());
+                return corruption("every cell to be found by a seek".into());
             }
             let hash = filter::hash(&key);
             if parts.filter.is_some_and(|filter| !filter.may_contain(self.bytes(), hash)) {
-                return corruption(format!("the filter to have the key {}", key.escape_ascii()));
+                return corruption(format!("the filter to contain the key {}", key.escape_ascii()));
             }
             seen.add(&key, &cell);
             offset = cell.value.end;

@@ -163,7 +163,7 @@ impl TableWriter {
     pub(crate) fn size_estimate(&self) -> u64 {
         let filter = self.filter.as_ref().map_or(0, FilterBuilder::size_estimate);
         let rest = self.block.len() + self.index.len() + filter + FOOTER_LEN;
-        self.position() + u64::try_from(rest).expect("a length is a word")
+        self.position() + u64::try_from(rest).expect("a length fits 64 bits")
     }
 
     /// Estimates the table's [weight](TableMeta::weight) if it were finished now.
@@ -192,7 +192,7 @@ impl TableWriter {
             }
             None => None,
         };
-        let block_count = u64::try_from(self.index.count()).expect("a count is a word");
+        let block_count = u64::try_from(self.index.count()).expect("a count fits 64 bits");
         let section = std::mem::take(&mut self.index).encode();
         let index = self.write_section(&section, Compression::None, section.len())?;
         let section = properties::encode(&self.meta);
@@ -250,7 +250,7 @@ impl TableWriter {
         decoded_len: usize,
     ) -> Result<Extent> {
         let offset = self.position();
-        let len = u64::try_from(stored.len()).expect("a length is a word");
+        let len = u64::try_from(stored.len()).expect("a length fits 64 bits");
         let trailer = trailer::encode(self.meta.id, offset, stored, compression, decoded_len);
         // The digest is read after the last block, so later sections do not affect it.
         self.digest.add(&trailer);
@@ -276,7 +276,7 @@ impl TableWriter {
 
     /// Returns the file offset of the next byte.
     fn position(&self) -> u64 {
-        self.written + u64::try_from(self.pending.len()).expect("a length is a word")
+        self.written + u64::try_from(self.pending.len()).expect("a length fits 64 bits")
     }
 }
 

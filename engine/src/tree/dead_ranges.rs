@@ -92,7 +92,7 @@ impl DeadRanges {
     /// Records that no key in `range` has a value at index `at`.
     pub(crate) fn record(&self, range: FullRange, at: Index) {
         let mut inner = self.lock();
-        // Start logging even if this scan is too old, so that the next one succeeds.
+        // Start logging puts even if this scan is too old to be recorded, so that the next can be.
         inner.puts_left = UNUSED_PUTS_MAX;
         if at < inner.logged_after {
             return;

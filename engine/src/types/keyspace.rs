@@ -175,7 +175,7 @@ impl Keyspaces {
                 Ok(())
             }
             _ => Err(format!(
-                "keyspace {} does not fit a catalogue of {}",
+                "keyspace {} is out of sequence in a catalogue of {} keyspaces",
                 keyspace.id.0,
                 self.all.len()
             )),

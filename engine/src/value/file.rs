@@ -80,7 +80,9 @@ impl ValueFiles {
         if written.bytes == live && written.tables.iter().all(is_within) {
             return Ok(());
         }
-        let expected = format!("{live} bytes of the entries {from} to {to} that tables point at");
-        Err(first.table.corrupt_as_a_whole(expected, format!("{} bytes, or others", written.bytes)))
+        let expected = format!("{live} bytes of live values from entries {from} to {to}");
+        Err(first
+            .table
+            .file_corruption(expected, format!("{} bytes, or different values", written.bytes)))
     }
 }

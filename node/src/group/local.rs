@@ -55,7 +55,8 @@ impl Local {
         keyspaces: &[(&str, KeyspaceId)],
     ) -> Result<Self> {
         let has_other_id = |(name, id): &(&str, _)| db.keyspace(name).is_some_and(|at| at != *id);
-        // The first entry of the log creates the first keyspace.
+        // The first log entry creates the first keyspace, so a non-empty log without that keyspace
+        // was written by another program.
         let lacks_first = keyspaces.first().is_some_and(|(name, _)| db.keyspace(name).is_none());
         if keyspaces.iter().any(has_other_id) || lacks_first && db.log().last().0 > 0 {
             let reason = "it holds the keyspaces of another program; use a separate directory";

@@ -182,8 +182,8 @@ impl Group {
         self.local().map_or(Ok(None), Local::completion_fd)
     }
 
-    /// Applies the entries that have become durable, on this thread if they are few. Returns true if
-    /// the caller must call [`flush`](Self::flush) before it sleeps.
+    /// Applies the entries that have become durable, on this thread if they are few. Returns true
+    /// if the caller must call [`flush`](Self::flush) before it sleeps.
     #[must_use = "later proposals may not be sent until the group is flushed"]
     pub fn poll_completions(&self) -> bool {
         self.local().is_some_and(Local::poll_completions)
@@ -197,8 +197,8 @@ impl Group {
         }
     }
 
-    /// Blocks until the log is on this node's disk up to `index`. In a local group, those entries are
-    /// then also applied.
+    /// Blocks until the log is on this node's disk up to `index`. In a local group, those entries
+    /// are then also applied.
     ///
     /// # Errors
     ///
@@ -220,9 +220,9 @@ impl Group {
         self.local().map_or(Durability::Disk, Local::durability)
     }
 
-    /// Whether this node's state may be read at once. In a replicated group, that requires proof that
-    /// the state is no older than `max_age`; asking keeps such proofs coming for a while. Otherwise
-    /// call [`confirm_read`](Self::confirm_read) first.
+    /// Whether this node's state may be read at once. In a replicated group, that requires proof
+    /// that the state is no older than `max_age`; each call makes the replica renew that proof for
+    /// a while. Otherwise call [`confirm_read`](Self::confirm_read) first.
     pub fn is_readable(&self, max_age: Duration) -> bool {
         self.replicated().is_none_or(|replicated| replicated.is_readable(max_age))
     }
@@ -267,14 +267,14 @@ impl Group {
         }
     }
 
-    /// Completes the next time that entries are applied. Create the future before checking the state,
-    /// so that no notification is missed.
+    /// Completes the next time that entries are applied. Create the future before checking the
+    /// state, so that no notification is missed.
     pub fn progress(&self) -> Notified<'_> {
         self.inner.progress.notified()
     }
 
-    /// The leader's wall clock, in milliseconds since the Unix epoch. Entries are stamped with it, so
-    /// reads that depend on time should use it too.
+    /// The leader's wall clock, in milliseconds since the Unix epoch. Entries are stamped with it,
+    /// so reads that depend on time should use it too.
     pub fn now_ms(&self) -> u64 {
         self.replicated().map_or_else(clock::now_ms, Replicated::now_ms)
     }
@@ -307,8 +307,8 @@ impl Group {
         &self.inner.db
     }
 
-    /// Transfers leadership if this node has it, makes everything durable, stops the group's threads
-    /// and releases the directory. Later requests on any handle are refused.
+    /// Transfers leadership if this node has it, makes everything durable, stops the group's
+    /// threads and releases the directory. Later requests on any handle are refused.
     ///
     /// # Errors
     ///
@@ -391,7 +391,7 @@ fn watch_progress(shared: &Shared) -> Arc<Notify> {
     progress
 }
 
-/// Logs what recovery found. A write that a crash interrupted cannot be told from corruption.
+/// Logs what recovery found. A write torn by a crash is indistinguishable from corruption.
 fn log_recovery(db: &Db) {
     if let Tail::Suspect { path, offset, first } = &db.recovery().tail {
         tracing::warn!(

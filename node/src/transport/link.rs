@@ -393,8 +393,8 @@ fn io_error(operation: &'static str) -> impl FnOnce(io::Error) -> Error {
 fn nonce() -> Result<[u8; NONCE_LEN]> {
     let operation = "draw random bytes";
     let mut nonce = [0; NONCE_LEN];
-    let drawn = rustix::rand::getrandom(&mut nonce, rustix::rand::GetRandomFlags::empty());
-    match drawn.map_err(io::Error::from) {
+    let filled = rustix::rand::getrandom(&mut nonce, rustix::rand::GetRandomFlags::empty());
+    match filled.map_err(io::Error::from) {
         // A request this small is never answered in part.
         Ok(NONCE_LEN) => Ok(nonce),
         Ok(_) => Err(Error::Io { operation, source: io::ErrorKind::UnexpectedEof.into() }),

@@ -198,7 +198,7 @@ fn a_node_with_another_secret_cannot_connect() {
     wait_for(|| proxies[2].connections.load(Ordering::SeqCst) >= 6);
     for (node, to) in [(&one, THREE), (&two, THREE), (&three, ONE), (&three, TWO)] {
         assert!(!node.peers.is_connected(to));
-        assert!(!node.peers.send(to, message("to a stranger")));
+        assert!(!node.peers.send(to, message("to an unknown node")));
     }
     assert!(three.stop().is_empty());
     one.stop();
@@ -312,22 +312,22 @@ fn unknown_callers_do_not_keep_nodes_out() {
     let [one, two] = listeners;
     let two = Running::start(nodes(2, &ports), two, Some(SECRET));
     // Open more connections than may be pending. They send garbage or nothing.
-    let strangers: Vec<TcpStream> = (0..150_u8)
+    let unknown_callers: Vec<TcpStream> = (0..150_u8)
         .map(|number| {
-            let mut stranger = TcpStream::connect(("127.0.0.1", ports[1])).unwrap();
+            let mut unknown_caller = TcpStream::connect(("127.0.0.1", ports[1])).unwrap();
             let garbage = vec![number; usize::from(number)];
             // The node may have closed already.
-            let _ = stranger.write_all(&garbage);
-            stranger
+            let _ = unknown_caller.write_all(&garbage);
+            unknown_caller
         })
         .collect();
     let one = Running::start(nodes(1, &ports), one, Some(SECRET));
     one.send(TWO, &message("in spite of them"));
     assert_eq!(two.next(), (ONE, message("in spite of them")));
-    for mut stranger in strangers {
-        let mut said = Vec::new();
-        let _ = stranger.read_to_end(&mut said);
-        assert!(said.is_empty(), "an unknown caller gets no answer");
+    for mut unknown_caller in unknown_callers {
+        let mut response = Vec::new();
+        let _ = unknown_caller.read_to_end(&mut response);
+        assert!(response.is_empty(), "an unknown caller gets no answer");
     }
     one.stop();
     assert!(two.stop().is_empty());
@@ -376,13 +376,13 @@ fn a_new_node_learns_the_list_and_a_removed_node_is_disconnected() {
     let addresses = PeerAddresses { index: 5, id_last: 3, list: before.list_with(Ok(&own)) };
     let with = before.after(&addresses).unwrap();
     one.peers.update(Arc::new(with.clone()), addresses.clone());
-    let told = Frame::Addresses(addresses.encode());
-    assert_eq!(joins.next(), (ONE, told.clone()));
-    assert_eq!(two.next(), (ONE, told.clone()));
+    let announcement = Frame::Addresses(addresses.encode());
+    assert_eq!(joins.next(), (ONE, announcement.clone()));
+    assert_eq!(two.next(), (ONE, announcement.clone()));
     joins.peers.update(Arc::new(alone.after(&addresses).unwrap()), addresses.clone());
     joins.send(TWO, &message("from who joined"));
     // Node 2 does not know node 3 yet, but admits it because its id is higher than all known ids.
-    assert_eq!(two.next(), (THREE, told));
+    assert_eq!(two.next(), (THREE, announcement));
     assert_eq!(two.next(), (THREE, message("from who joined")));
 
     let addresses = PeerAddresses { index: 9, id_last: 3, list: with.list_with(Err(TWO)) };

@@ -104,7 +104,7 @@ fn timeout_jitter(seed: u64, term: u64, role: StateRole) -> u64 {
 }
 
 fn to_usize(ticks: u32) -> usize {
-    usize::try_from(ticks).expect("a count of ticks fits memory sizes")
+    usize::try_from(ticks).expect("a tick count fits a usize")
 }
 
 fn raft_error(error: &raft::Error) -> Error {

@@ -81,7 +81,7 @@ pub enum Error {
     Node {
         /// Its text.
         text: String,
-        /// The problem.
+        /// The reason why it is invalid.
         reason: &'static str,
         /// The expected form.
         syntax: &'static str,

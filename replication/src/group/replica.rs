@@ -44,8 +44,8 @@ pub struct GroupConfig {
 /// An event for a [`GroupReplica`].
 ///
 /// A driver works in rounds. It passes all inputs that are ready and ends the round with `Flush`,
-/// or with `Tick` if one is due. Proposals, reads and replies wait for the end of the round, so that
-/// a busy replica handles them in batches.
+/// or with `Tick` if one is due. Proposals, reads and replies wait for the end of the round, so
+/// that a busy replica handles them in batches.
 #[derive(Debug)]
 pub enum Input {
     /// Ends a round, and advances logical time.
@@ -776,7 +776,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_write_that_dies_with_the_leader_is_refused() {
+    fn a_write_that_is_lost_with_the_leader_is_refused() {
         let (mut cluster, leader, follower) = Cluster::start();
         cluster.drops = Box::new(move |from, _| from == leader);
         cluster.propose(follower);

@@ -195,7 +195,7 @@ mod tests {
 
     /// The state advanced while a snapshot was being verified, and was then found corrupt.
     #[test]
-    fn a_state_is_not_replaced_by_an_older_one() {
+    fn a_state_is_not_replaced_by_an_older_snapshot() {
         let mut replica = sole_leader();
         let (core, ..) = parts(&mut replica);
         core.applier.mark_corrupt("a table".into(), false);

@@ -1,4 +1,4 @@
-//! `CLIENT`: who is connected.
+//! The `CLIENT` command, which inspects and controls connections.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,7 +14,7 @@ use strandline_redis::resp::{Args, Reply};
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 
-/// A client's name, which has neither spaces nor line ends nor special characters.
+/// Validates a client name, which must not contain spaces, newlines or special characters.
 pub(super) fn checked_name(name: &[u8]) -> std::result::Result<String, CommandError> {
     match std::str::from_utf8(name) {
         Ok(name) if name.bytes().all(|byte| byte.is_ascii_graphic()) => Ok(name.to_owned()),
@@ -109,7 +109,7 @@ fn on_or_off(argument: &[u8]) -> std::result::Result<bool, CommandError> {
     }
 }
 
-/// Whether clients of this type are meant; there is only one type here.
+/// Parses a client type and returns true for `normal`.
 fn is_normal(argument: &[u8]) -> std::result::Result<bool, CommandError> {
     match argument.to_ascii_lowercase().as_slice() {
         b"normal" => Ok(true),
@@ -173,7 +173,7 @@ fn set_info(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
     Ok(())
 }
 
-/// Which clients `CLIENT KILL` means.
+/// Selects the clients that `CLIENT KILL` disconnects.
 struct Filter {
     id: Option<u64>,
     address: Option<String>,

@@ -80,7 +80,7 @@ pub(super) fn replicaof(
         ));
     };
     let Some(asked) = nodes.all().find(|node| is_at(node, &target)) else {
-        return refusal(format!("ERR {target} is no node of this cluster, and {leads}"));
+        return refusal(format!("ERR {target} is not a node of this cluster, and {leads}"));
     };
     match leader {
         _ if asked.is_witness => {

@@ -34,8 +34,8 @@ pub(crate) fn advice_on(error: &(dyn Error + 'static)) -> String {
 }
 
 /// Advice for a full disk. The user reads it after the program has exited.
-pub(crate) const DISK_FULL: &str = "; free some space on that file system (64 MiB per log \
-    segment and as much again for tables) and start again; do not delete any file of the store";
+pub(crate) const DISK_FULL: &str = "; free some space on that file system (up to 64 MiB per log \
+    segment, and the same for tables) and start again; do not delete any file of the store";
 
 const READ_ONLY: &str = "; the file system is read-only; unless it was mounted that way, the \
     kernel has detected a disk error: check `dmesg`, and copy the directory elsewhere before \

@@ -106,7 +106,9 @@ impl Users {
         let file = read_file(config)?;
         self.change_local(|local| local.file = file);
         if self.requirepass_rule().is_some() && self.overrides_requirepass() {
-            tracing::warn!("requirepass is ignored: ACL SETUSER has set the passwords of default");
+            tracing::warn!(
+                "requirepass is ignored: ACL SETUSER has set the default user's passwords"
+            );
         }
         Ok(())
     }

@@ -141,8 +141,8 @@ pub struct Clients {
 
 impl Clients {
     /// Registers a client unless `count_max` are connected. If authentication is required, the
-    /// oldest unauthenticated client is evicted to make room, so that strangers cannot lock others
-    /// out.
+    /// oldest unauthenticated client is evicted to make room, so that unauthenticated clients
+    /// cannot lock others out.
     pub fn admit(
         &self,
         address: Address,
@@ -152,9 +152,10 @@ impl Clients {
     ) -> Option<Arc<Client>> {
         let mut by_id = lock(&self.by_id);
         if by_id.len() >= count_max {
-            let is_stranger = |client: &&Arc<Client>| !client.is_known.load(Ordering::Relaxed);
-            let stranger = by_id.values().find(is_stranger).filter(|_| needs_password)?.id;
-            by_id.remove(&stranger)?.kill();
+            let is_unauthenticated =
+                |client: &&Arc<Client>| !client.is_known.load(Ordering::Relaxed);
+            let evicted_id = by_id.values().find(is_unauthenticated).filter(|_| needs_password)?.id;
+            by_id.remove(&evicted_id)?.kill();
         }
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let now_ms = clock::now_ms();

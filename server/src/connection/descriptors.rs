@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_leave_files_to_the_store() {
+    fn the_client_limit_reserves_descriptors_for_the_store() {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let most = clients_at_most(usize::MAX);
         assert!(u64::try_from(most).unwrap() < files || files == u64::MAX);

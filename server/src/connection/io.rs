@@ -76,8 +76,8 @@ impl Connection {
             if moved >= READ_LEN {
                 (moved, deadline) = (0, Instant::now() + stalled);
             }
-            let look = deadline.min(Instant::now() + POLL_INTERVAL);
-            match tokio::time::timeout_at(look, self.transfer(sent, reads)).await {
+            let next_check = deadline.min(Instant::now() + POLL_INTERVAL);
+            match tokio::time::timeout_at(next_check, self.transfer(sent, reads)).await {
                 Ok(Ok(Transfer::Sent(len))) => (sent, moved) = (sent + len, READ_LEN),
                 Ok(Ok(Transfer::Received(len))) => {
                     has_ended = len == 0;
@@ -132,7 +132,8 @@ impl Connection {
             let mut dropped = vec![0; READ_LEN];
             while self.stream.read(&mut dropped).await.is_ok_and(|len| len > 0) {}
         };
-        // A client that keeps sending for longer is not waiting for a reply.
+        // Give up after `LINGER_MAX`. A client that is still sending then is not waiting for a
+        // reply.
         let _ = tokio::time::timeout(LINGER_MAX, is_over).await;
     }
 

@@ -144,7 +144,7 @@ pub struct Connection {
     moves: u64,
     /// The time at the last clock read.
     now_ms: u64,
-    /// The execution time of commands since then.
+    /// The time spent executing commands since the clock was last read.
     since_clock_read: Duration,
     randomness: Randomness,
     scratch: Vec<u8>,

@@ -15,7 +15,7 @@ use strandline_redis::resp::Reply;
 
 /// The reply to a read that no majority confirmed in time.
 const UNCONFIRMED: &str =
-    "CLUSTERDOWN no majority of the nodes answers in time: not read; try again";
+    "CLUSTERDOWN no majority of the nodes answers in time, so the read was not executed; try again";
 
 /// The reply to `WAIT` when the leader is unknown or does not respond.
 const NO_LEADER: &str = "CLUSTERDOWN the leader cannot be reached to count replicas: try again";

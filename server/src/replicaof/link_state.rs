@@ -28,7 +28,7 @@ pub enum LinkState {
 }
 
 impl LinkState {
-    /// Returns a connection that is down from now on.
+    /// Returns the state of a link that has just gone down for this reason.
     pub fn down(reason: impl Into<String>, is_refused: bool) -> Self {
         LinkState::Down { since: Instant::now(), reason: reason.into(), is_refused }
     }

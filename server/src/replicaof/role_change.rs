@@ -198,7 +198,7 @@ async fn block_writes(server: &Arc<Server>) -> Result<(), String> {
     drop(quiet.map_err(
         |_| "ERR writes are still waiting for the disk: nothing has changed; try again",
     )?);
-    // Housekeeping has either finished its append or will see the flag.
+    // Taking the append lock waits for a running housekeeping append. Later ones see the flag.
     let on = server.clone();
     blocking(move || drop(on.store.replication().appending())).await
 }

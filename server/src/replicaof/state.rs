@@ -83,10 +83,10 @@ pub struct ReplicationState {
 /// Returns a random, nonzero id for a node or a timeline.
 pub fn random_id() -> u128 {
     let mut bytes = [0; 16];
-    let mut drawn = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
-    while drawn != Ok(bytes.len()) {
+    let mut filled = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
+    while filled != Ok(bytes.len()) {
         // A signal interrupted the call.
-        drawn = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
+        filled = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
     }
     u128::from_le_bytes(bytes).max(1)
 }

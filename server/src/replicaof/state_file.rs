@@ -411,7 +411,7 @@ mod tests {
             }
         }
         assert_eq!(decode(&bytes).unwrap(), content(2));
-        // The golden file sets the unused flag, so its checksum differs.
+        // The golden file sets a flag that `encode` never writes, so the flags and checksum differ.
         let written = encode(&content(2));
         assert_eq!((&written[..6], &written[12..]), (&bytes[..6], &bytes[12..]));
         assert_eq!(

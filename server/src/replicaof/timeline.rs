@@ -134,7 +134,7 @@ impl TimelineHistory {
         let mut text = String::new();
         for (place, one) in self.list.iter().enumerate() {
             let comma = if place > 0 { "," } else { "" };
-            // Writing to a string does not fail.
+            // Writing to a string cannot fail.
             let _ = write!(text, "{comma}{:032x}:{}", one.id, one.first);
         }
         text
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     /// After the state file was recreated by hand, a replica that ended among the older entries
-    /// used to be refused for ever.
+    /// used to be refused forever.
     #[test]
     fn entries_without_a_history_get_a_timeline() {
         let mut own = TimelineHistory::default();

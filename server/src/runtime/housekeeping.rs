@@ -300,7 +300,7 @@ mod tests {
 
     /// A long deletion must not starve the thread's other duties.
     #[test]
-    fn a_turn_deletes_one_slice() {
+    fn each_housekeeping_step_deletes_one_slice() {
         let disk = SimulatedDisk::new(1);
         let store = Store::open_on(disk, Path::new("/node"), DbOptions::default()).unwrap();
         let mut batch = Batch::new();

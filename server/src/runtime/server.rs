@@ -285,7 +285,7 @@ mod tests {
     use super::*;
     use crate::replicaof::state_file::Target;
 
-    /// Otherwise the client would get `OK` while the replica kept using the old password.
+    /// The client must not get `OK` while the replica keeps using the old password.
     #[test]
     fn masterauth_is_refused_if_it_cannot_be_saved() {
         let disk = SimulatedDisk::new(1);

@@ -72,8 +72,9 @@ impl Shared {
             let has_failed = self.lock().core.counters().rewrites > rewrites;
             failures = if has_failed { failures + 1 } else { 0 };
             if failures == HEADER_ATTEMPTS {
-                let source =
-                    std::io::Error::other("the header could not be written in two segments");
+                let source = std::io::Error::other(
+                    "writing the segment header failed twice, in two different files",
+                );
                 return result.and(Err(io_error("segment start", &self.dir, 0, source)));
             }
         }

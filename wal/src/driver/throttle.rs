@@ -179,7 +179,7 @@ mod tests {
 
     /// A bulk load leaves only the reserve and a nearly full active segment.
     #[test]
-    fn small_commits_after_a_bulk_load_rarely_meet_a_slice() {
+    fn small_commits_after_a_bulk_load_rarely_wait_for_preallocation() {
         let mut model = Model::new(LEN / 5);
         let zeros: Vec<u64> = (0..1000).map(|_| model.commit(4096)).collect();
         assert!(zeros.iter().all(|zeros| *zeros <= SLICE_LEN as u64), "one small slice at a time");

@@ -189,7 +189,7 @@ impl ServedLog {
             true => throttle.next_slice(&shared, left),
             false => unthrottled(left),
         };
-        // An append that lacks a segment repeats the attempt and reports the error.
+        // An error can be ignored here: an append that needs a segment tries again and reports it.
         let has_more = shared.preallocate_one(&mut pace).unwrap_or(false);
         shared.announce_segment();
         let is_idle =

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_not_compressed_if_that_saves_little() {
+    fn a_group_is_not_compressed_if_the_saving_is_small() {
         assert!(compressed(&[7; 4000]).is_none(), "it takes one block already");
         assert!(compressed(&[7; 4033]).is_some());
         let mut noise = vec![0; 20_000];
@@ -185,7 +185,7 @@ mod tests {
 
     /// Corruption is reported without a panic, even if the group's checksum is valid.
     #[test]
-    fn every_flipped_bit_and_every_cut_is_refused_or_means_the_same() {
+    fn every_bit_flip_and_truncation_is_rejected_or_harmless() {
         let body = compressed(&records()).unwrap();
         for bit in (0..body.len() * 8).step_by(3) {
             let mut corrupt = body.clone();

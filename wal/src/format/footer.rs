@@ -214,7 +214,7 @@ pub(crate) fn can_index(header: &SegmentHeader, first: Lsn) -> bool {
 
 /// Converts a byte offset to blocks.
 fn blocks(offset: u64) -> u32 {
-    u32::try_from(offset / BLOCK_LEN).expect("a segment has 4 GiB at the most")
+    u32::try_from(offset / BLOCK_LEN).expect("a segment is at most 4 GiB")
 }
 
 impl Segment {

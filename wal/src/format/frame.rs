@@ -13,7 +13,7 @@ use crate::{Error, Lsn, disk::ALIGNMENT_MAX};
 
 /// Groups and segment headers start at multiples of this many bytes.
 pub(crate) const BLOCK_LEN: u64 = 4096;
-const _: () = assert!(ALIGNMENT_MAX == 4096, "a block is what any disk writes aligned");
+const _: () = assert!(ALIGNMENT_MAX == 4096, "a block is aligned for every disk");
 
 /// The size of a group header, in bytes.
 pub const GROUP_HEADER_LEN: usize = 64;
@@ -73,7 +73,7 @@ pub enum GroupDecodeError {
         found: u32,
     },
     /// The group has a newer format version.
-    #[error("format version {0}")]
+    #[error("unsupported format version {0}")]
     FormatVersion(u16),
     /// The checksum is valid, but a field has an unknown value.
     #[error("{found} at byte {offset} instead of {expected}")]
@@ -89,7 +89,7 @@ pub enum GroupDecodeError {
     #[error("{0}")]
     Impossible(&'static str),
     /// The group has another sequence number, so it is old data in a recycled segment.
-    #[error("a group of sequence {0}")]
+    #[error("a group of sequence {0}, left from another use of the file")]
     Stale(u64),
     /// The header is valid but was written for another offset.
     #[error("a group that belongs at offset {offset}")]
@@ -98,7 +98,7 @@ pub enum GroupDecodeError {
         offset: u64,
     },
     /// The body's length does not fit the segment or its records.
-    #[error("a body of {0} bytes")]
+    #[error("an impossible body length of {0} bytes")]
     Length(u32),
     /// The checksum of the body does not match.
     #[error("body checksum {found:#010x} instead of {expected:#010x}")]
@@ -251,17 +251,17 @@ impl GroupHeader {
             Err(GroupDecodeError::Unknown { offset, expected, found: found.to_string() })
         };
         if version == 0 {
-            return unknown(4, "a format version from 1 on", version);
+            return unknown(4, "a format version of 1 or higher", version);
         }
         const LZ4_ENCRYPTED: u16 = FLAG_LZ4 | FLAG_ENCRYPTED;
         match (self.flags, self.count) {
             (0, _) | (FLAG_CLOSED, 0) => Ok(()),
             (FLAG_LZ4 | FLAG_ENCRYPTED | LZ4_ENCRYPTED, 1..) => Ok(()),
-            (FLAG_LZ4, 0) => unknown(6, "the flag of compression on a group with records only", 2),
+            (FLAG_LZ4, 0) => unknown(6, "the compression flag only on a group with records", 2),
             (FLAG_ENCRYPTED | LZ4_ENCRYPTED, 0) => {
-                unknown(6, "the flag of encryption on a group with records only", self.flags)
+                unknown(6, "the encryption flag only on a group with records", self.flags)
             }
-            (FLAG_CLOSED, _) => unknown(6, "the flag of a clean close on a marker only", 1),
+            (FLAG_CLOSED, _) => unknown(6, "the clean-close flag only on a marker", 1),
             (flags, _) => {
                 let known = "the flags 0, 1 (closed cleanly) or 2 (compressed)";
                 unknown(6, known, flags)

@@ -275,7 +275,7 @@ pub(crate) fn check_records(body: &[u8], count: u32) -> Result<(), GroupDecodeEr
             Ok((_, taken)) => at += taken,
             Err(DecodeError::Reserved) => {
                 let offset = GROUP_HEADER_LEN + at + FORM_AT;
-                let offset = u64::try_from(offset).expect("it lies in memory");
+                let offset = u64::try_from(offset).expect("an offset in memory fits 64 bits");
                 let found = "other values".into();
                 let expected = "the form of a record and its reserved bytes, all zero";
                 return Err(GroupDecodeError::Unknown { offset, expected, found });

@@ -63,7 +63,7 @@ pub enum DecodeError {
     #[error("a length of {0} bytes")]
     Length(u32),
     /// The form is unknown or invalid for this length, or a reserved byte is not zero.
-    #[error("an unknown form or a reserved byte that is not zero")]
+    #[error("an unknown record layout or a reserved byte that is not zero")]
     Reserved,
     /// The checksum does not match.
     #[error("checksum {found:#010x} instead of {expected:#010x}")]
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_refused() {
+    fn every_bit_flip_and_truncation_is_rejected() {
         let bytes = encoded(b"strandline");
         for bit in 0..bytes.len() * 8 {
             let mut corrupt = bytes.clone();

@@ -180,7 +180,7 @@ impl SegmentHeader {
             Err(Error::Unknown { path, offset, expected, found })
         };
         if version == 0 {
-            return unknown(4, "a format version from 1 on", "0".into());
+            return unknown(4, "a format version of 1 or higher", "0".into());
         }
         let in_use = match u16::from_le_bytes([bytes[6], bytes[7]]) {
             STATE_FREE => false,

@@ -59,7 +59,7 @@ impl Window {
         if !within {
             self.fill(segment, offset, len.max(self.len));
         }
-        let from = usize::try_from(offset - self.start).expect("it lies in the window");
+        let from = usize::try_from(offset - self.start).expect("the offset is within the window");
         let to = (from + len).min(self.bytes.len());
         &self.bytes[from.min(to)..to]
     }
@@ -139,7 +139,7 @@ fn fill_block_by_block(segment: &Segment, bytes: &mut [u8], offset: u64) -> u64 
     let mut at = offset;
     let mut unreadable = 0;
     for block in bytes.chunks_mut(block_len) {
-        // Retry once, because a block that fails here is treated as corrupt for good.
+        // Retry once, because a block that fails here is permanently treated as corrupt.
         let read = segment.file.read_at(block, at).or_else(|_| segment.file.read_at(block, at));
         block[*read.as_ref().unwrap_or(&0)..].fill(u8::MAX);
         unreadable += u64::from(read.is_err());

@@ -36,7 +36,8 @@ pub(crate) fn create_segment(
     pace: Pace<'_>,
 ) -> Result<Segment> {
     let path = dir.join(id.file_name());
-    // Ids are never reused, but the rename below would silently destroy such a file.
+    // Ids are never reused, so the file should not exist. If it does, the rename below would
+    // silently destroy it.
     if disk.exists(&path)? {
         let source = std::io::ErrorKind::AlreadyExists.into();
         return Err(io_error("create", &path, 0, source));

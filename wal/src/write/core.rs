@@ -177,7 +177,7 @@ impl Core {
         !self.in_flight.is_empty()
     }
 
-    /// Whether a group waits that will not grow any more.
+    /// Returns true if a pending group is complete and ready to be written.
     pub(crate) fn has_full_group(&self) -> bool {
         self.pending.first_full().is_some()
     }
@@ -378,7 +378,8 @@ impl Core {
         let may_start = match next.new_segment {
             // Recovery relies on a segment being durable to its end before the next one starts.
             true => self.in_flight.is_empty() || canary::is_on(canary::SEGMENT_BEGINS_EARLY),
-            // A group beyond the scan limit makes its submitter write the next tail hint first.
+            // A group may pass the scan limit only if a tail hint is due. The submitting thread
+            // then writes that hint first, which raises the limit.
             false => self.hints_allow(self.pending.next_len()) || self.is_tail_hint_due(),
         };
         may_start.then_some(reason)

@@ -168,7 +168,8 @@ impl PendingGroups {
         }
     }
 
-    /// Whether the next group would start a segment although compression has saved space.
+    /// Whether the next group is planned for a new segment although compression has left more room
+    /// in the active one than the plan assumed.
     pub(super) fn has_unplanned_room(&self) -> bool {
         self.unplanned_room > 0 && self.front().is_some_and(|group| group.new_segment)
     }

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_turn_is_whole_batches() {
+    fn the_request_count_is_a_multiple_of_the_batch_size() {
         assert_eq!(requests_for(1000.0, 64), 1024);
         assert_eq!(requests_for(0.0, 64), 64);
         assert!(requests_for(f64::INFINITY, 64) >= REQUESTS_MAX);

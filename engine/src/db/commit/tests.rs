@@ -238,7 +238,7 @@ fn fill_capped(durability: Durability) {
 /// Regression: the whole WAL was flushed, but a crash lost the trim. With nothing left to flush,
 /// the WAL stayed full forever.
 #[test]
-fn a_log_that_was_full_takes_writes_after_a_restart() {
+fn a_log_that_was_full_accepts_writes_after_a_restart() {
     let disk = SimulatedDisk::new(7);
     let open = || {
         let mut options = DbOptions { background: false, ..DbOptions::default() };
@@ -270,7 +270,7 @@ impl StateMachine for Growing {
 /// Regression: a group of short entries with large writes was applied entirely before any flush,
 /// also during replay.
 #[test]
-fn short_entries_that_write_much_are_flushed_in_between() {
+fn short_entries_with_large_effects_trigger_flushes() {
     let disk = SimulatedDisk::new(3);
     let open = || {
         let engine = Options { memtable_size: 128 << 10, sealed_max: 1, ..Options::default() };

@@ -74,7 +74,7 @@ fn install_checkpoint(disk: &Arc<SimulatedDisk>, checkpoint: &Checkpoint) -> Res
 
 /// Regression: the new tables became visible at the old index, where they lack most keys.
 #[test]
-fn a_view_taken_during_the_installation_is_of_one_state() {
+fn a_view_taken_during_an_installation_is_consistent() {
     let source = source();
     let disk = SimulatedDisk::new(6);
     let engine = prepare(&disk, &source.checkpoint()).unwrap();
@@ -95,7 +95,7 @@ fn a_view_taken_during_the_installation_is_of_one_state() {
 
 /// Regression: the linked tables used space until the store was reopened.
 #[test]
-fn a_checkpoint_that_is_given_up_leaves_nothing_behind() {
+fn an_abandoned_checkpoint_leaves_no_files() {
     let checkpoint = source().checkpoint();
     let disk = SimulatedDisk::new(7);
     let engine = prepare(&disk, &checkpoint).unwrap();
@@ -228,7 +228,7 @@ fn table_with_the_same_crc_and_other_values_is_rejected() {
 
 /// An installed table is the same file and keeps its content name.
 #[test]
-fn files_that_are_here_already_are_found() {
+fn files_that_the_store_already_has_are_recognized() {
     let source = source();
     let disk = SimulatedDisk::new(4);
     let engine = install_checkpoint(&disk, &source.checkpoint()).unwrap();

@@ -111,7 +111,7 @@ impl BlockBuilder {
             CellKind::Pointer => 3,
         });
         for len in [shared, suffix.len(), cell.value.len()] {
-            push_varint(&mut self.bytes, u64::try_from(len).expect("a length is a word"));
+            push_varint(&mut self.bytes, u64::try_from(len).expect("a length fits 64 bits"));
         }
         push_varint(&mut self.bytes, cell.index.0);
         self.bytes.extend_from_slice(suffix);

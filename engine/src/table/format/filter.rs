@@ -38,14 +38,14 @@ const PROBE_MULTIPLIER: u64 = 0xA24B_AED4_963E_E407;
 /// Returns the XOR of the two halves of the 128-bit product.
 fn fold(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);
-    let high = u64::try_from(product >> 64).expect("the upper half of a product is one word");
+    let high = u64::try_from(product >> 64).expect("the upper half of a product fits 64 bits");
     high ^ a.wrapping_mul(b)
 }
 
 /// Hashes a full key. One hash serves the filters of all tables.
 pub(crate) fn hash(key: &[u8]) -> u64 {
     let (words, tail) = key.as_chunks::<8>();
-    let mut state = KEY_MULTIPLIER ^ u64::try_from(key.len()).expect("a length is a word");
+    let mut state = KEY_MULTIPLIER ^ u64::try_from(key.len()).expect("a length fits 64 bits");
     for word in words {
         state = fold(state ^ u64::from_le_bytes(*word), BLOCK_MULTIPLIER);
     }
@@ -147,20 +147,20 @@ impl Filter {
         let pad = pad_at(extent.offset);
         let (start, body) = match (extent.range(), section.get(pad..)) {
             (Some(range), Some(body)) => (range.start + pad, body),
-            _ => return Err(corruption("a section too short")),
+            _ => return Err(corruption("a section that is too short")),
         };
         let Some((lines, tail)) = body.split_last_chunk::<TAIL_LEN>() else {
-            return Err(corruption("a section too short"));
+            return Err(corruption("a section that is too short"));
         };
         if lines.is_empty() || !lines.len().is_multiple_of(LINE_LEN) {
-            return Err(corruption("a broken line"));
+            return Err(corruption("a missing or incomplete cache line"));
         }
         if section[..pad].iter().chain(&tail[1..]).any(|&byte| byte != 0) {
             return Err(corruption("reserved bytes that are not 0"));
         }
         let probes = u32::from(tail[0]);
         if probes == 0 || probes > PROBES_MAX {
-            return Err(corruption("a count of probes that is not 1 to 7"));
+            return Err(corruption("a probe count outside the range 1 to 7"));
         }
         Ok(Self { start, lines: lines.len() / LINE_LEN, probes })
     }
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_key_is_missed_and_few_others_pass() {
+    fn no_false_negatives_and_few_false_positives() {
         for (count, offset) in [(1_u32, 0_u64), (100, 1), (20_000, 63)] {
             let mut builder = FilterBuilder::new(10);
             (0..count).for_each(|key| builder.add(hash(format!("key{key:08}").as_bytes())));

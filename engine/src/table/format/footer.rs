@@ -104,7 +104,7 @@ pub(in crate::table) fn decode_header(file: &[u8], path: &Path) -> Result<TableI
         .chain(&header[HEADER_PAD_AT..HEADER_CRC_AT]);
     if version == 0 || reserved.copied().any(|byte| byte != 0) {
         return Err(
-            Corruption::new(0, "format version 1 and reserved bytes of 0", "others").of(path)
+            Corruption::new(0, "format version 1 and reserved bytes of 0", "other values").of(path)
         );
     }
     Ok(TableId(Bytes(header).u64(HEADER_ID_AT)))
@@ -155,7 +155,7 @@ impl Footer {
         let Some((body, footer)) = file.split_last_chunk::<FOOTER_LEN>() else {
             return Err(Corruption::new(0, "a footer", format!("{} bytes", file.len())));
         };
-        let offset = u64::try_from(body.len()).expect("a length is a word");
+        let offset = u64::try_from(body.len()).expect("a length fits 64 bits");
         if footer[FOOTER_MAGIC_AT..] != FOOTER_MAGIC {
             let found = format!("{}", footer[FOOTER_MAGIC_AT..].escape_ascii());
             return Err(Corruption::new(offset, "the end of a table", found));
@@ -182,7 +182,11 @@ impl Footer {
         }
         if decoded.id != id {
             let expected = format!("a footer of table {}", id.0);
-            return Err(Corruption::new(offset, expected, format!("one of {}", decoded.id.0)));
+            return Err(Corruption::new(
+                offset,
+                expected,
+                format!("the footer of table {}", decoded.id.0),
+            ));
         }
         let filter_end = decoded.filter.map_or(Some(decoded.index.offset), Extent::end);
         let contiguous = filter_end == Some(decoded.index.offset)
@@ -190,7 +194,7 @@ impl Footer {
             && decoded.properties.end() == Some(offset)
             && usize::try_from(decoded.blocks_end()).is_ok_and(|end| end >= HEADER_LEN);
         if !contiguous {
-            return Err(Corruption::new(offset, "contiguous sections", "others"));
+            return Err(Corruption::new(offset, "contiguous sections", "a gap or an overlap"));
         }
         Ok(decoded)
     }

@@ -65,7 +65,7 @@ impl IndexBuilder {
             None => last,
         };
         self.keys.extend_from_slice(separator.0);
-        let key_end = u64::try_from(self.keys.len()).expect("a length is a word");
+        let key_end = u64::try_from(self.keys.len()).expect("a length fits 64 bits");
         let stored_len = u32::try_from(extent.len).expect("a block is under 4 GiB");
         self.entries.extend_from_slice(&extent.offset.to_le_bytes());
         self.entries.extend_from_slice(&separator.1.0.to_le_bytes());
@@ -132,7 +132,7 @@ impl BlockIndex {
         blocks: std::ops::Range<u64>,
     ) -> Result<Self, Corruption> {
         let corruption = |at: usize, expected: &'static str| {
-            let at = u64::try_from(at).expect("a length is a word");
+            let at = u64::try_from(at).expect("a length fits 64 bits");
             Corruption::new(extent.offset + at, expected, "something else")
         };
         let keys_start = usize::try_from(count)
@@ -159,12 +159,12 @@ impl BlockIndex {
         if block_offset != blocks.end {
             return Err(corruption(
                 keys_start - ENTRY_LEN,
-                "a last block that ends with the blocks",
+                "a last block that ends where the data blocks end",
             ));
         }
         let keys_end = Bytes(section).u64(keys_start - ENTRY_LEN + KEY_END_AT);
         if usize::try_from(keys_end).ok() != Some(section.len() - keys_start) {
-            return Err(corruption(keys_start, "separator keys to the section's end"));
+            return Err(corruption(keys_start, "separator keys that fill the section"));
         }
         Ok(Self { extent, lead: lead.len(), heads: heads.into() })
     }
@@ -212,7 +212,7 @@ impl BlockIndex {
                 return Err(Corruption::new(
                     self.extent.offset,
                     "a block index",
-                    "other bytes now",
+                    "bytes that changed after the table was opened",
                 ));
             };
             match compare(entry.separator, (key, index)) {
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn heads_order_as_keys_do() {
+    fn key_heads_sort_like_their_keys() {
         let keys: [&[u8]; 6] = [b"x", b"x\0\x01", b"xa", b"xabcdefgh", b"xabcdefgz", b"x\xff"];
         for pair in keys.windows(2) {
             assert!(head(pair[0], 1) <= head(pair[1], 1), "{pair:?}");

@@ -152,7 +152,7 @@ pub(in crate::table) fn check(
         return Err(Corruption::new(trailer_offset, "compression 0 or 1", found));
     };
     if trailer[RESERVED_AT..DECODED_LEN_AT] != [0; DECODED_LEN_AT - RESERVED_AT] {
-        return Err(Corruption::new(trailer_offset, "reserved bytes of 0", "others"));
+        return Err(Corruption::new(trailer_offset, "reserved bytes of 0", "other values"));
     }
     let decoded_len = usize::try_from(Bytes(trailer).u32(DECODED_LEN_AT)).unwrap_or(usize::MAX);
     let decoded_len_max = match compression {
@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_section_is_valid_only_in_its_place() {
+    fn a_section_is_valid_only_at_its_own_location() {
         let stored = b"strandline strandline";
         let mut file = b"before".to_vec();
         file.extend_from_slice(stored);

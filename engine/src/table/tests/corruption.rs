@@ -115,7 +115,7 @@ fn every_changed_byte_is_noticed() {
 }
 
 #[test]
-fn every_cut_and_every_addition_is_noticed() {
+fn every_truncation_and_extension_is_detected() {
     for options in all_options() {
         let (model, meta, bytes) = small_table(&options);
         for len in 0..bytes.len() {
@@ -234,7 +234,7 @@ fn table_that_differs_from_the_manifest_is_rejected() {
 }
 
 #[test]
-fn a_table_without_its_end_still_shows_its_cells() {
+fn a_truncated_table_can_still_be_dumped() {
     for options in all_options() {
         let (model, meta, bytes) = small_table(&options);
         let (disk, _) = opened(bytes[..bytes.len() - 1].to_vec(), &meta);

@@ -215,7 +215,7 @@ fn cursors_agree_with_a_map_both_ways() {
 }
 
 #[test]
-fn a_whole_pass_gives_every_cell_once_each_way() {
+fn a_full_scan_returns_every_cell_once_in_both_directions() {
     for seed in seeds(10) {
         let mut random = Random::new(seed);
         let model = random.model(1_000);
@@ -278,7 +278,7 @@ fn tables_and_cursors_move_between_threads() {
 }
 
 #[test]
-fn an_unfinished_table_leaves_no_file_and_a_present_one_stays() {
+fn an_unfinished_table_is_removed_and_an_existing_file_is_kept() {
     let disk: Arc<dyn Disk> = empty_disk();
     let create =
         || TableWriter::create(&disk, Path::new("/t"), TableId(5), &TableOptions::default());

@@ -123,7 +123,7 @@ fn operations(seed: u64) -> u64 {
 }
 
 #[test]
-fn nothing_flushed_is_lost_by_any_fault_at_any_operation() {
+fn flushed_data_survives_any_fault_at_any_operation() {
     for seed in seeds(11..12) {
         let last = operations(seed);
         println!("seed {seed}, {last} operations");

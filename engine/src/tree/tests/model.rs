@@ -253,7 +253,7 @@ fn obsolete_tables_are_removed_between_compactions() {
 }
 
 #[test]
-fn a_change_after_a_view_is_not_forgotten_even_if_it_deleted_the_key() {
+fn a_deletion_after_a_view_is_still_detected_as_a_change() {
     let engine = open(&SimulatedDisk::new(4)).unwrap();
     let key = b"contested";
     let mut batch = Batch::new();
@@ -284,7 +284,7 @@ fn digest_depends_on_keyspaces() {
 
 /// Regression: a view at the previous index already showed the new keyspace.
 #[test]
-fn a_view_has_a_keyspace_with_the_entry_that_made_it() {
+fn a_keyspace_is_visible_from_the_entry_that_created_it() {
     let engine = open(&SimulatedDisk::new(1)).unwrap();
     engine.create_keyspace(Index(1), "x").unwrap();
     assert_eq!((engine.view().index(), engine.view().keyspaces().len()), (Index(1), 2));

@@ -77,7 +77,7 @@ fn readers_see_whole_batches_in_order() {
 }
 
 #[test]
-fn the_engine_and_its_views_go_to_other_threads() {
+fn the_engine_and_its_views_can_be_sent_to_other_threads() {
     fn check<T: Send + Sync + 'static>() {}
     check::<Engine>();
     check::<crate::View>();

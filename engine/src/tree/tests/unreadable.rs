@@ -129,7 +129,7 @@ fn a_sector_that_becomes_bad_while_it_is_open_is_found() {
 }
 
 #[test]
-fn a_read_that_fails_once_is_no_corruption() {
+fn a_transient_read_error_is_not_corruption() {
     let (disk, model) = filled(33);
     for (path, sector) in sectors(&disk) {
         for opened_before in [true, false] {
@@ -152,7 +152,7 @@ fn a_read_that_fails_once_is_no_corruption() {
 /// A single failed operation during opening must not be mistaken for corruption, even if it opens a
 /// file for writing. Found by the cluster simulator (profile `state`, seed 31028442).
 #[test]
-fn no_operation_that_fails_once_opens_without_tables() {
+fn a_transient_error_never_opens_the_store_without_tables() {
     let (disk, model) = filled(36);
     disk.kill();
     let open = |disk: &Arc<SimulatedDisk>| {
@@ -188,7 +188,7 @@ fn no_operation_that_fails_once_opens_without_tables() {
 /// Any one operation fails once. Reads are retried, and a failed write says nothing about stored
 /// data.
 #[test]
-fn no_write_that_fails_is_corruption() {
+fn a_failed_write_is_not_reported_as_corruption() {
     let run = |disk: &Arc<SimulatedDisk>| -> Result<()> {
         let engine = open(disk)?;
         for index in 61..=100 {

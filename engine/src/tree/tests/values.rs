@@ -193,7 +193,7 @@ fn a_dropped_keyspace_gives_the_space_of_its_values_back() {
 }
 
 #[test]
-fn a_rewrite_changes_no_table_and_takes_nothing_from_a_view() {
+fn a_rewrite_changes_neither_tables_nor_views() {
     let mut store = Store::new();
     store.make_garbage();
     let (view, before) = (store.engine.view(), store.engine.stats().values.bytes);
@@ -210,7 +210,7 @@ fn a_rewrite_changes_no_table_and_takes_nothing_from_a_view() {
 }
 
 #[test]
-fn a_rewrite_loses_nothing_by_any_fault_at_any_operation() {
+fn a_rewrite_survives_any_fault_at_any_operation() {
     let operations = {
         let mut store = Store::new();
         store.make_garbage();

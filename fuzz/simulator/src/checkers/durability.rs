@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_holds_what_was_acknowledged() {
+    fn a_state_must_contain_all_acknowledged_writes() {
         let full: Vec<_> = executed().model().clone().into_iter().collect();
         check_state(&history_with(CallResult::Done), "1", &full).unwrap();
         check_state(&history_with(CallResult::Unknown), "1", &[]).unwrap();

@@ -72,7 +72,7 @@ fn relevant(calls: &[Call]) -> Vec<Call> {
             _ => None,
         })
         .collect();
-    let says_something = |call: &&Call| match (call.kind, call.result) {
+    let is_informative = |call: &&Call| match (call.kind, call.result) {
         (_, CallResult::Rejected) | (CallKind::Read { .. }, CallResult::Unknown) => false,
         (CallKind::Write(Action::Put { value, .. }), CallResult::Unknown)
         | (CallKind::Write(Action::CompareAndSwap { value, .. }), CallResult::Unknown) => {
@@ -80,7 +80,7 @@ fn relevant(calls: &[Call]) -> Vec<Call> {
         }
         _ => true,
     };
-    calls.iter().filter(says_something).copied().collect()
+    calls.iter().filter(is_informative).copied().collect()
 }
 
 /// Formats the last calls for an error message.
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_do_not_go_back() {
+    fn reads_are_monotonic() {
         use CallResult::{Done, Found};
         let bad = [
             (put(1), 1, 2, Done),
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_write_happens_late_or_never_but_once() {
+    fn a_write_with_an_unknown_outcome_takes_effect_at_most_once() {
         use CallResult::{Done, Found, Unknown};
         let never = [(put(1), 1, 0, Unknown), (put(2), 2, 3, Done), (READ, 4, 5, Found(2))];
         assert_eq!(is_linearizable(&never), Some(true));

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn registers_are_read_as_they_were_written_and_corruption_shows() {
+    fn registers_round_trip_and_corruption_is_detected() {
         let mut bytes = register_value(0x1234, 5);
         assert_eq!(read_register(&bytes), Some(0x1234));
         bytes[10] ^= 1;

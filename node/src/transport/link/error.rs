@@ -99,7 +99,7 @@ pub enum Error {
     /// A handshake message is invalid.
     #[error("invalid handshake: {reason}")]
     Hello {
-        /// The problem.
+        /// The reason why it is invalid.
         reason: &'static str,
     },
     /// A frame's header is invalid.
@@ -107,7 +107,7 @@ pub enum Error {
     Frame {
         /// The frame's number on this connection.
         number: u64,
-        /// The problem.
+        /// The reason why it is invalid.
         reason: &'static str,
     },
     /// A frame's tag is wrong: the frame was changed or repeated, or an earlier one is missing.

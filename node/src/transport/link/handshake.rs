@@ -39,15 +39,15 @@ const MAGIC_AT: usize = 0;
 const VERSION_AT: usize = MAGIC_AT + 4;
 const ROLE: usize = VERSION_AT + 2;
 const PROTECTION: usize = ROLE + 1;
-const VERDICT: usize = PROTECTION + 1;
-const RESERVED: usize = VERDICT + 1;
+const STATUS: usize = PROTECTION + 1;
+const RESERVED: usize = STATUS + 1;
 const CLUSTER: usize = RESERVED + 7;
 const FROM: usize = CLUSTER + 8;
 const TO: usize = FROM + 8;
 const NONCE: usize = TO + 8;
 
-const ANSWER_VERDICT: usize = 0;
-const ANSWER_RESERVED: usize = ANSWER_VERDICT + 1;
+const ANSWER_STATUS: usize = 0;
+const ANSWER_RESERVED: usize = ANSWER_STATUS + 1;
 const ANSWER_PROOF: usize = ANSWER_RESERVED + 7;
 
 /// This node's identity and credentials, and what it needs to check a peer's.
@@ -176,7 +176,7 @@ impl Hello {
             Role::Acceptor => 2,
         };
         bytes[PROTECTION] = u8::from(self.is_protected);
-        bytes[VERDICT] = self.status.number();
+        bytes[STATUS] = self.status.number();
         bytes[CLUSTER..FROM].copy_from_slice(&self.cluster.to_le_bytes());
         bytes[FROM..TO].copy_from_slice(&self.from.0.to_le_bytes());
         bytes[TO..NONCE].copy_from_slice(&self.to.0.to_le_bytes());
@@ -184,7 +184,7 @@ impl Hello {
         bytes
     }
 
-    /// Decodes a hello that must come from the end with this role.
+    /// Decodes a hello message and checks that its sender has the given `role`.
     ///
     /// # Errors
     ///
@@ -211,7 +211,7 @@ impl Hello {
         if bytes[RESERVED..CLUSTER].iter().any(|byte| *byte != 0) {
             return Err(Error::Hello { reason: "a reserved byte is not zero" });
         }
-        let status = HelloStatus::from_number(bytes[VERDICT])?;
+        let status = HelloStatus::from_number(bytes[STATUS])?;
         let from = NodeId(number_at(bytes, FROM));
         let to = NodeId(number_at(bytes, TO));
         // A rejection may not know the dialer's id.
@@ -368,7 +368,7 @@ fn proof_label(role: Role) -> &'static [u8; LABEL_LEN] {
 /// Encodes the acceptor's answer to a proof.
 pub(crate) fn encode_answer(status: HelloStatus, proof: &[u8; PROOF_LEN]) -> [u8; ANSWER_LEN] {
     let mut bytes = [0; ANSWER_LEN];
-    bytes[ANSWER_VERDICT] = status.number();
+    bytes[ANSWER_STATUS] = status.number();
     bytes[ANSWER_PROOF..].copy_from_slice(proof);
     bytes
 }
@@ -382,7 +382,7 @@ pub(crate) fn decode_answer(bytes: &[u8; ANSWER_LEN]) -> Result<(HelloStatus, [u
     if bytes[ANSWER_RESERVED..ANSWER_PROOF].iter().any(|byte| *byte != 0) {
         return Err(Error::Hello { reason: "a reserved byte of the answer is not zero" });
     }
-    Ok((HelloStatus::from_number(bytes[ANSWER_VERDICT])?, array_at(bytes, ANSWER_PROOF)))
+    Ok((HelloStatus::from_number(bytes[ANSWER_STATUS])?, array_at(bytes, ANSWER_PROOF)))
 }
 
 fn number_at(bytes: &[u8], at: usize) -> u64 {

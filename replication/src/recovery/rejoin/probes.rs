@@ -107,7 +107,7 @@ impl ProbeAnswers {
     }
 
     /// The newest answer alone is not enough, because its sender may still be catching up. Not
-    /// every answer may count either. A removed replica can report an old membership for ever, and
+    /// every answer may count either. A removed replica can report an old membership forever, and
     /// so can a `RecoveringAll` replica that is waiting for this one.
     fn relevant_memberships<'a>(&'a self, newest: &'a ProbeAnswer) -> Option<Vec<&'a Membership>> {
         let mut relevant: Vec<&Membership> = newest.groups.iter().collect();

@@ -129,7 +129,7 @@ fn corruption_at_rest_is_found() {
     check_valid(&mut cluster, id, "replaced");
 }
 
-/// Its log is intact, so it counts toward a quorum while it waits for a snapshot.
+/// The replica's log is intact, so it counts toward a quorum while it waits for a snapshot.
 #[test]
 fn a_replica_with_a_corrupt_state_acknowledges_and_votes() {
     let mut cluster = cluster(3);

@@ -233,7 +233,7 @@ fn a_leader_demoted_to_learner_steps_down() {
     assert_ne!(cluster.replica(leader).status().role, Role::Leader);
 }
 
-/// Otherwise its reads would wait for ever.
+/// If the learner did not notice, its reads would wait forever.
 #[test]
 fn a_learner_notices_that_its_leader_is_gone() {
     let mut cluster = Cluster::new(2, 34);

@@ -223,7 +223,7 @@ fn a_snapshot_waits_for_room() {
     cluster.converge();
 }
 
-/// Otherwise the retained entries would block all writes, and eventually elections.
+/// If the retained entries were kept, they would block all writes, and eventually elections.
 #[test]
 fn a_full_disk_reclaims_the_log_retained_for_peers() {
     let mut cluster = Cluster::new(3, 6);

@@ -292,9 +292,9 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
 
 fn random_bytes() -> Result<[u8; SECRET_LEN]> {
     let mut bytes = [0; SECRET_LEN];
-    let drawn = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
+    let filled = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
     let what = "random bytes";
-    match drawn.map_err(std::io::Error::from) {
+    match filled.map_err(std::io::Error::from) {
         // `getrandom` never returns a short read for a buffer this small.
         Ok(SECRET_LEN) => Ok(bytes),
         Ok(_) => Err(Error::System { what, source: std::io::ErrorKind::UnexpectedEof.into() }),

@@ -240,7 +240,7 @@ fn run(test: impl Future<Output = ()>) {
 
 /// One connection carries the commands of many tasks at a time.
 #[test]
-fn a_multiplexed_connection_keeps_answers_apart() {
+fn a_multiplexed_connection_matches_replies_to_requests() {
     for protocol in PROTOCOLS {
         let dir = Directory::new();
         let node = serve(&dir, &[]);

@@ -28,7 +28,7 @@ fn is_compressed(cluster: &Cluster, index: usize) -> bool {
 }
 
 #[test]
-fn some_logs_are_compressed_and_all_nodes_hold_the_same() {
+fn nodes_with_and_without_log_compression_hold_the_same_data() {
     let lines = |index| if index < 2 { "log-compression = \"lz4\"" } else { "" };
     let mut cluster = Cluster::start_with(3, lines);
     let leader = cluster.leader();

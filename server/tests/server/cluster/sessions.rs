@@ -22,7 +22,7 @@ fn is_known(answer: &str) -> bool {
 }
 
 #[test]
-fn a_retry_after_the_leader_died_gets_the_first_answer() {
+fn a_retry_after_the_leader_died_gets_the_cached_reply() {
     let mut cluster = Cluster::start(3);
     let session = retry(&cluster, &[0, 1, 2], "strandline session open");
     for round in 1..=3 {

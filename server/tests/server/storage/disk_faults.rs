@@ -216,7 +216,7 @@ fn a_waiting_client_holds_no_view() {
     assert_eq!(writes.ask("set a 0"), "+OK");
     waits.send("dbsize\r\nwait 1 0\r\n");
     assert_eq!(waits.line(), ":1");
-    // After this write, the only connection thread has reached the `WAIT`.
+    // Both clients share one thread, so this reply shows that the thread has reached the `WAIT`.
     assert_eq!(writes.ask("set a 1"), "+OK");
     assert_eq!(node.server().store.db().stats().0.views, 0);
     drop(waits);

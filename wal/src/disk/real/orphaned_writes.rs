@@ -167,10 +167,10 @@ mod tests {
             let other = fs::File::open(&path).unwrap();
             rustix::fs::flock(&other, FlockOperation::NonBlockingLockExclusive).is_err()
         };
-        let looked_at = fs::File::open(&path).unwrap();
-        let childs = looked_at.try_clone().unwrap();
-        wait_for(&looked_at, Instant::now()).unwrap();
-        drop(looked_at);
+        let inspected = fs::File::open(&path).unwrap();
+        let childs = inspected.try_clone().unwrap();
+        wait_for(&inspected, Instant::now()).unwrap();
+        drop(inspected);
         file.mark();
         drop(childs);
         assert!(is_marked());

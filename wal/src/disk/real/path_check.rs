@@ -1,7 +1,7 @@
 //! Detects that an open log file was removed, renamed or replaced by another program.
 //!
 //! The kernel lets a process keep writing to such a file, and every sync succeeds. The log would
-//! go on acknowledging writes that the next recovery cannot find. Before a durable write, the file
+//! keep acknowledging writes that the next recovery cannot find. Before a durable write, the file
 //! therefore checks that its path still leads to the same inode. This also covers the removal or
 //! renaming of any directory above it, and a file system mounted over one.
 //!

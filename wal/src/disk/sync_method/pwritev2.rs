@@ -38,7 +38,7 @@ impl WriteQueue for Pwritev2Queue {
 ///
 /// # Errors
 ///
-/// Those of [`RealFile::of`], and [`Error::Io`](crate::Error::Io) of the failed call.
+/// The errors of [`RealFile::of`], or [`Error::Io`](crate::Error::Io) if the system call fails.
 pub(crate) fn write_durably(write: &DurableWrite) -> Result<()> {
     let file = RealFile::of(write)?;
     file.verify_path()?;

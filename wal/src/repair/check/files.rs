@@ -177,12 +177,12 @@ impl Files {
         if first.0 <= newest.trimmed.0 && sequence > newest.sequence {
             return None;
         }
-        // Segments differ in size, so an older file is believed unless its length is impossible.
+        // Segments differ in size, so an older file's length is trusted unless it is impossible.
         // Records that were cut off from it still show as a hole. For the newest file nothing would
         // show that.
         let is_plausible = segment.len >= SEGMENT_LEN_MIN && segment.len.is_multiple_of(BLOCK_LEN);
-        let is_believed = is_plausible && sequence < newest.sequence;
-        let len = if is_believed { segment.len } else { segment.len.max(newest.len) };
+        let is_len_trusted = is_plausible && sequence < newest.sequence;
+        let len = if is_len_trusted { segment.len } else { segment.len.max(newest.len) };
         let trimmed = newest.trimmed.min(Lsn(first.0 - 1));
         let mut header = SegmentHeader {
             in_use: true,

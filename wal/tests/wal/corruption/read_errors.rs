@@ -130,7 +130,7 @@ fn a_fence_keeps_a_temporarily_unreadable_tail() {
 /// Regression test: stale `0xff` payloads in a recycled segment were mistaken for an unreadable
 /// block, so a cleanly closed log reported a suspect tail.
 #[test]
-fn stale_payloads_of_ones_are_not_an_unreadable_block() {
+fn stale_0xff_payloads_are_not_mistaken_for_an_unreadable_block() {
     let disk = SimulatedDisk::new(1);
     let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options()).unwrap();
     for _ in 0..8 {

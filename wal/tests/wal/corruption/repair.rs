@@ -254,7 +254,7 @@ fn a_wrong_replacement_record_is_rejected() {
 /// must not fill the gaps either. A peer's committed record was once placed between two uncommitted
 /// ones. (Cluster simulator, profile `corruption`, seed 31127943.)
 #[test]
-fn offered_records_must_match_the_valid_ones() {
+fn replacement_records_must_match_the_intact_ones() {
     let disk = SimulatedDisk::new(4);
     let wal = written(&disk);
     for lsn in [10, 14] {

@@ -125,7 +125,7 @@ fn every_fault_at_every_operation_leaves_one_log_or_the_other() {
 
 /// A non-blocking caller makes progress only as the disk completes writes, and never blocks.
 #[test]
-fn a_pumped_log_never_waits() {
+fn a_log_driven_by_an_event_loop_never_blocks() {
     let disk = SimulatedDisk::new(1);
     let (wal, _) = Wal::open(disk.clone(), Path::new(DIR), options()).unwrap();
     disk.set_stepped(true);

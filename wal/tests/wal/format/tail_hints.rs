@@ -87,7 +87,8 @@ fn a_hint_limits_the_scan_and_every_record_is_found() {
         let (disk, _) = killed(count);
         let (wal, recovery) = open(&disk).unwrap();
         assert_eq!((recovery.last, &recovery.tail), (Lsn(count), &Tail::Clean));
-        // Allow for one interval back and two ahead, one read-ahead, and the start of each file.
+        // Recovery reads at most one hint interval before the end of the log and two after it, plus
+        // one read-ahead window and the header of each file.
         assert!(recovery.bytes_read < 3 * INTERVAL + (1 << 20) + 16 * BLOCK, "{count}");
         for from in (1..=count).step_by(7) {
             assert_eq!(read(&wal, from).unwrap(), count - from + 1);

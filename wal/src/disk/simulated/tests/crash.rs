@@ -183,7 +183,7 @@ fn a_failed_sync_is_never_healed_by_a_later_one() {
 }
 
 #[test]
-fn a_failed_sync_hides_until_the_power_is_cut() {
+fn data_lost_by_a_failed_sync_is_readable_until_a_power_cut() {
     // A kill keeps the cache, so only a power cut exposes the data that a failed sync lost.
     let disk = disk(4, Survival::NOTHING);
     let file = durable_file(&disk, "a", b"old");
