@@ -79,7 +79,10 @@ mod tests {
         for mib in 0..400_u64 {
             let backlog = Backlog { memtable_bytes: mib << 20, ..Backlog::default() };
             let now = pressure(&backlog, options.memtable_size, &options);
-            assert!(now >= last && now - last <= 10, "a cliff at {mib} MiB: {last} to {now}");
+            assert!(
+                now >= last && now - last <= 10,
+                "pressure jumps at {mib} MiB: {last} to {now}"
+            );
             last = now;
         }
         assert_eq!(last, PRESSURE_MAX);

@@ -99,7 +99,7 @@ fn corruption_before_a_valid_record_is_corruption() {
         corrupt[bit / 8] ^= 1 << (bit % 8);
         match open(&with_bytes(&corrupt)) {
             Ok(manifest) => {
-                assert!(bit / 8 >= marker, "bit {bit} was taken for a torn tail");
+                assert!(bit / 8 >= marker, "bit {bit} was mistaken for a torn tail");
                 assert_eq!(manifest.contents().flushed, Index(41));
             }
             Err(Error::Wal(strandline_wal::Error::Corruption { offset, .. })) => {
@@ -223,7 +223,7 @@ fn a_failed_sync_is_final_but_a_full_disk_is_not() {
             assert_eq!(disk.counters().syncs, syncs, "nothing is synced again");
         } else {
             retried.unwrap();
-            assert_eq!(manifest.number(), 3, "the file of the failed sync is given up");
+            assert_eq!(manifest.number(), 3, "the file whose sync failed is abandoned");
             disk.power_cut();
             assert_eq!(open(&disk).unwrap().contents().flushed, Index(50));
         }

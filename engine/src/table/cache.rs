@@ -285,7 +285,7 @@ mod tests {
                 assert!(cache.size() <= capacity);
             }
             cache.insert((9, 9), &block(capacity + 1));
-            assert!(cache.get((9, 9)).is_none(), "larger than all of the cache");
+            assert!(cache.get((9, 9)).is_none(), "the block exceeds the cache's capacity");
             assert!(cache.size() <= capacity);
         }
     }
@@ -296,9 +296,9 @@ mod tests {
         cache.insert((1, 0), &block(1_000));
         for offset in 1..1_000 {
             cache.insert((1, offset), &block(1_000));
-            assert!(cache.get((1, 0)).is_some(), "the block that is read all the time is there");
+            assert!(cache.get((1, 0)).is_some(), "the hot block stays cached");
         }
-        assert!(cache.get((1, 1)).is_none(), "the one that was read once is not");
-        assert!(cache.get((2, 0)).is_none(), "nor that of another owner");
+        assert!(cache.get((1, 1)).is_none(), "the block that was read once is evicted");
+        assert!(cache.get((2, 0)).is_none(), "another owner's block is not returned");
     }
 }

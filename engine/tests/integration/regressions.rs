@@ -23,7 +23,7 @@ fn the_directory_of_a_new_store_outlives_a_power_cut() {
 
     let db = open();
     assert_eq!(db.get(KeyspaceId::DEFAULT, b"key").unwrap().as_deref(), Some(&b"value"[..]));
-    assert!(!dir.exists(), "nothing was made on the real disk");
+    assert!(!dir.exists(), "nothing was created on the real disk");
 }
 
 /// Deleted data was never reclaimed, because its tombstones were too small to trigger a compaction.

@@ -264,7 +264,7 @@ fn a_restarted_node_is_reconnected() {
         assert_eq!(one.next(), (TWO, message(round)));
         let peers = two.peers.clone();
         two.stop();
-        assert!(!peers.is_connected(ONE), "a node that has stopped is connected to none");
+        assert!(!peers.is_connected(ONE), "a stopped node has no connections");
         assert!(!peers.send(ONE, message("too late")));
         wait_for(|| !one.peers.is_connected(TWO));
         assert!(!one.peers.send(TWO, message("into the void")));
@@ -295,7 +295,7 @@ fn the_queue_for_a_node_that_does_not_read_is_bounded() {
     while one.peers.send(TWO, frame.clone()) {
         accepted += frame.body().len();
         // The bound also allows for the kernel's buffers and one read.
-        assert!(accepted < 2 * QUEUE_BYTES_MAX, "there is no bound");
+        assert!(accepted < 2 * QUEUE_BYTES_MAX, "the queue is unbounded");
     }
     *gate.0.lock().unwrap() = true;
     gate.1.notify_all();

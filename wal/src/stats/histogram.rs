@@ -136,7 +136,7 @@ mod tests {
             assert_eq!(bucket_of(upper_of(bucket)), bucket, "{bucket}");
             from = upper_of(bucket).wrapping_add(1);
         }
-        assert_eq!(from, 0, "the last one goes up to the greatest number");
+        assert_eq!(from, 0, "the last bucket ends at the maximum value");
     }
 
     #[test]

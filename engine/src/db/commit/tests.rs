@@ -27,7 +27,7 @@ fn memory_write_returns_behind_a_pending_disk_write() {
     let (appending, writing) = (db.clone(), db.clone());
     let append = move || appending.append(&[batch(b"b").as_entry()], Durability::Memory);
     assert_eq!(returns(append).unwrap(), Index(2));
-    assert_eq!(db.applied(), Index(0), "its turn comes when the first is durable");
+    assert_eq!(db.applied(), Index(0), "it is applied only after the first write is durable");
     let write = move || writing.write(&batch(b"c"), Durability::Memory);
     assert_eq!(returns(write).unwrap(), Index(3));
     assert_eq!(db.applied(), Index(3));

@@ -406,10 +406,10 @@ mod tests {
             assert_eq!(at, bytes.len());
             assert_eq!(read_varint(&bytes[..bytes.len() - 1], &mut 0), None);
         }
-        assert_eq!(read_varint(&[0xff; 11], &mut 0), None, "a number without an end");
+        assert_eq!(read_varint(&[0xff; 11], &mut 0), None, "an unterminated varint");
         let mut too_large = [0xff; 10];
         too_large[9] = 2;
-        assert_eq!(read_varint(&too_large, &mut 0), None, "a number of 65 bits");
+        assert_eq!(read_varint(&too_large, &mut 0), None, "a varint of 65 bits");
     }
 
     #[test]

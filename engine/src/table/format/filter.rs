@@ -203,7 +203,7 @@ mod tests {
                 .filter(|key| filter.may_contain(&file, hash(format!("key{key:08}").as_bytes())))
                 .count();
             // The theoretical rate is 1%. Twice that would indicate a bad hash.
-            assert!(passed < 2_000, "{passed} of 100000 keys that are not there passed");
+            assert!(passed < 2_000, "{passed} false positives in 100000 lookups");
         }
     }
 
@@ -214,7 +214,7 @@ mod tests {
         let first = hash(b"strandline");
         assert_eq!(
             first, 0x4bae_b615_28b3_fa84,
-            "a table written before would not find its keys: {first:#x}"
+            "the hash has changed, which breaks existing tables: {first:#x}"
         );
     }
 }

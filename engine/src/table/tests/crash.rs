@@ -37,7 +37,10 @@ fn finished_tables_survive_and_failed_ones_are_removed() {
     let process: Arc<dyn Disk> = machine.mount();
     write_durably(&process, &model).unwrap();
     let operations = before + 1..=machine.operations();
-    assert!(operations.clone().count() >= 5, "create, two writes, a sync, one of the directory");
+    assert!(
+        operations.clone().count() >= 5,
+        "expected a create, two writes, a sync and a directory sync"
+    );
     for (fault, operation) in Fault::ALL
         .iter()
         .flat_map(|&fault| operations.clone().map(move |operation| (fault, operation)))

@@ -98,7 +98,7 @@ fn a_corrupt_table_ends_compaction_but_not_reads_and_flushes() {
     let flushed = engine.flushed();
     while engine.work(Index(300)).unwrap() == crate::Worked::Done {}
     assert!(engine.flushed() >= flushed && engine.flushed() == Index(300));
-    assert!(!engine.stalled(), "nobody waits for a compaction that does not come");
+    assert!(!engine.stalled(), "writers do not wait for a stopped compaction");
     assert!(!engine.verify().unwrap().is_clean());
 }
 
@@ -112,7 +112,7 @@ fn first_flush_after_a_rebuild_removes_the_old_tables() {
     let engine =
         Engine::open_allowing_corruption(disk.clone(), Path::new(DIR), tiny(), Lsn(1)).unwrap();
     assert!(engine.rebuilt().is_some());
-    assert_eq!(tables(&disk), old, "nothing is removed before there is another state");
+    assert_eq!(tables(&disk), old, "no file is removed until the state is replaced");
     apply(&engine, Index(1), &Logged::Create("new".into()));
     engine.seal(machine_state(engine.applied()));
     work_all(&engine);

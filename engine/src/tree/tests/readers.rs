@@ -36,7 +36,10 @@ fn readers_see_whole_batches_in_order() {
                     }
                     let value = engine.get(KeyspaceId::DEFAULT, &[KEYS - 1]).unwrap();
                     let number = value.map_or(0, |value| number_of(&value));
-                    assert!(number >= view.index().0 && number >= last, "time goes back");
+                    assert!(
+                        number >= view.index().0 && number >= last,
+                        "a later view is older than an earlier one"
+                    );
                     last = number;
                 }
             });

@@ -380,5 +380,5 @@ fn after_a_full_disk_one_file_is_rewritten_at_a_time() {
     while store.engine.stats().rewrites == 0 {
         assert_eq!(store.engine.compact_work().unwrap(), Worked::Done);
     }
-    assert_eq!(store.engine.stats().values.files, 2, "one of the two, not both into one");
+    assert_eq!(store.engine.stats().values.files, 2, "only one of the two files is rewritten");
 }

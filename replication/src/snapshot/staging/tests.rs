@@ -103,7 +103,7 @@ fn a_newer_offer_reuses_the_files_of_an_older_one() {
     }
     disk.kill();
     let staging = begin(&disk, &contents).unwrap();
-    assert_eq!(staging.extent(1), Some((144 << 10, 64 << 10)), "up to the last note");
+    assert_eq!(staging.extent(1), Some((144 << 10, 64 << 10)), "up to the last saved progress");
     drop(staging);
     disk.kill();
     let mut newer = contents.clone();

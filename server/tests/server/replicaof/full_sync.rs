@@ -87,7 +87,7 @@ fn a_replica_that_is_too_far_behind_gets_a_full_sync() {
     fill(&mut client, "meanwhile");
     // The replica has 305 entries: three keyspaces, a user, 300 values and the last write.
     let kept = first(&mut client);
-    assert!(kept <= begins.max(306), "{kept}: the log is kept for a replica that is away");
+    assert!(kept <= begins.max(306), "{kept}: the log is kept for a disconnected replica");
     away.restart();
     assert_eq!(client.ask("wait 3 60000"), "3");
     assert_eq!(away.ask("debug digest"), client.ask("debug digest"));
@@ -102,7 +102,7 @@ fn a_replica_that_is_too_far_behind_gets_a_full_sync() {
     assert!(first(&mut client) > 700);
     away.restart();
     let reply = away.ask(&format!("replicaof 127.0.0.1 {port}"));
-    assert_eq!(reply, "OK", "its log is a prefix, though no entry of it is left there");
+    assert_eq!(reply, "OK", "its log is a prefix, although the primary has trimmed it");
     away.await_link();
     assert_eq!(client.ask("wait 1 60000"), "1");
     assert_eq!(away.ask("debug digest"), client.ask("debug digest"));
