@@ -5,6 +5,7 @@
 //! - [`commands`] has the command table and one handler for each command.
 //! - [`types`] builds hashes, lists, sets and sorted sets from rows.
 //! - [`state`] is the state machine, with the interfaces through which handlers read and write.
+//! - [`session`] has transactions, pub/sub and the lines of blocked clients.
 //! - [`acl`] defines users and checks their permissions.
 //! - [`encoding`] defines the stored formats.
 
@@ -13,6 +14,7 @@ pub mod commands;
 pub mod encoding;
 pub mod error;
 pub mod resp;
+pub mod session;
 pub mod state;
 #[cfg(test)]
 mod tests;

@@ -12,7 +12,7 @@
 #[macro_use]
 pub mod table;
 
-mod collections;
+pub(crate) mod collections;
 mod keys;
 pub(crate) mod numbered;
 mod parse;
@@ -166,6 +166,7 @@ impl Command {
             "getset" | "getdel" | "getex" => true,
             "lpop" | "rpop" | "lmpop" | "lmove" | "rpoplpush" => true,
             "spop" | "zpopmin" | "zpopmax" | "zmpop" => true,
+            _ if self.flags.contains(&"blocking") => true,
             "set" => args.from(3).any(|option| option.eq_ignore_ascii_case(b"get")),
             "strandline" => numbered::returns_value(args),
             _ => false,

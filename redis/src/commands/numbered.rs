@@ -77,7 +77,8 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
     let inner = args.rest(COMMAND_AT);
     let command = table::find(inner.at(0)).filter(|command| command.name != "strandline");
     match command {
-        Some(command) if command.is_write() => {
+        // The reply of `PUBLISH` differs between replicas, so it cannot be stored.
+        Some(command) if command.is_write() && command.group != "pubsub" => {
             command.check_shape(inner)?;
             Ok(Subcommand::Do { request, command, args: inner })
         }

@@ -38,9 +38,10 @@ macro_rules! commands {
         },)*]
     }};
 }
+pub(crate) use commands;
 
 /// The common flags, key positions and handlers for rows of the table.
-pub(super) mod row {
+pub(crate) mod row {
     use super::{ApplyHandler, CheckHandler, Handler, Keys};
     pub(crate) use crate::commands::Handler::{Read, Server};
     use crate::commands::counted_keys;
@@ -84,6 +85,8 @@ const FAMILIES: &[&[Command]] = &[
     collections::list::COMMANDS,
     collections::set::COMMANDS,
     collections::sorted_set::COMMANDS,
+    collections::blocking::COMMANDS,
+    crate::session::commands::COMMANDS,
     numbered::COMMANDS,
     server::COMMANDS,
 ];

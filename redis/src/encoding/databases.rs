@@ -18,7 +18,7 @@
 //! The last three fields are repeated for each database. All numbers are little-endian.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use strandline_engine::Result;
 
@@ -28,7 +28,7 @@ use crate::error::malformed;
 pub const DATABASE_COUNT: usize = 16;
 
 /// The version of the formats in this module's parent.
-pub const FORMAT_VERSION: u8 = 2;
+pub const FORMAT_VERSION: u8 = 3;
 const HEADER_LEN: usize = 32;
 const DATABASE_LEN: usize = 20;
 /// The length of the encoded state in bytes.
@@ -180,13 +180,15 @@ pub struct Directory {
     list: [SharedDatabase; DATABASE_COUNT],
     /// A sequence lock for the epochs. It is odd while they are being changed.
     moves: AtomicU64,
+    /// Whether an epoch was changed by an entry that is not visible yet.
+    is_ahead: AtomicBool,
     garbage: AtomicU64,
 }
 
 impl Directory {
     /// Creates a copy of `databases`.
     pub fn new(databases: &Databases) -> Self {
-        let directory = Self { list: Default::default(), moves: 0.into(), garbage: 0.into() };
+        let directory = Self { list: Default::default(), moves: 0.into(), is_ahead: false.into(), garbage: 0.into() };
         directory.publish(databases);
         directory
     }
@@ -199,6 +201,7 @@ impl Directory {
         {
             return;
         }
+        self.is_ahead.store(true, Ordering::Release);
         self.moves.fetch_add(1, Ordering::AcqRel);
         for (shared, database) in pairs() {
             shared.epoch.store(database.epoch, Ordering::Release);
@@ -218,7 +221,12 @@ impl Directory {
         }
     }
 
-    /// Copies the epochs and all counts.
+    /// Returns whether the epochs include a change whose entry is not visible yet.
+    pub fn is_ahead(&self) -> bool {
+        self.is_ahead.load(Ordering::Acquire)
+    }
+
+    /// Copies the epochs and all counts, once the entries that changed them are visible.
     pub fn publish(&self, databases: &Databases) {
         self.publish_moves(databases);
         for (shared, database) in self.list.iter().zip(&databases.list) {
@@ -226,6 +234,7 @@ impl Directory {
             shared.expires.store(database.expires, Ordering::Release);
         }
         self.garbage.store(databases.garbage.end - databases.garbage.start, Ordering::Release);
+        self.is_ahead.store(false, Ordering::Release);
     }
 
     /// Returns the database with this number.

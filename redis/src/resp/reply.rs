@@ -128,6 +128,16 @@ impl<'a> Reply<'a> {
         self.protocol = protocol;
     }
 
+    /// Appends bytes that are already encoded. They do not count towards the limit.
+    pub fn raw(&mut self, bytes: &[u8]) {
+        self.out.extend_from_slice(bytes);
+    }
+
+    /// Starts a pub/sub message of `len` elements, which is an array in RESP2.
+    pub fn push(&mut self, len: usize) {
+        self.length(if self.protocol == Protocol::Resp2 { b'*' } else { b'>' }, len);
+    }
+
     /// Writes `+OK`.
     pub fn ok(&mut self) {
         self.out.extend_from_slice(b"+OK\r\n");

@@ -24,6 +24,7 @@ use crate::encoding::number::ordered;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY, REPLIES, key};
 use crate::error::{CommandError, Failure, Result};
 use crate::resp::{Args, Reply};
+use crate::session::{self, Broker, ChangeHistory, Message};
 use crate::types::Collection;
 
 /// The keyspaces that the state machine needs besides the default one, in order of creation.
@@ -46,11 +47,13 @@ pub struct State {
     pub databases: Databases,
     /// The sessions of numbered requests.
     pub replies: ReplyCache,
+    /// The changes that guards of transactions cannot find in the heads.
+    pub history: ChangeHistory,
 }
 
 impl Default for State {
     fn default() -> Self {
-        Self { databases: Databases::default(), replies: ReplyCache::new(REPLIES) }
+        Self { databases: Databases::default(), replies: ReplyCache::new(REPLIES), history: ChangeHistory::default() }
     }
 }
 
@@ -61,6 +64,8 @@ pub struct Effects {
     pub(super) cache_writes: Vec<Write>,
     /// The keyspace events, in order.
     pub events: Events,
+    /// The published messages, in order.
+    pub messages: Vec<Message>,
 }
 
 /// The context of one log entry.
@@ -80,6 +85,8 @@ pub struct Apply<'a, 'c> {
     pub time_ms: u64,
     /// Randomness for write commands.
     pub random: Random,
+    /// The subscribers that `PUBLISH` counts in its reply.
+    pub broker: Option<&'a Broker>,
     /// Randomness for read commands. It is separate so that a sequence of writes has the same
     /// effect with and without the reads between them.
     read_random: Random,
@@ -157,6 +164,7 @@ impl<'a, 'c> Apply<'a, 'c> {
             time_ms: header.time_ms,
             random: Random::new(header.seed),
             read_random: Random::new(!header.seed),
+            broker: None,
             cache,
             budget: Budget::for_entry(),
             write_len: 0,
@@ -178,10 +186,7 @@ impl<'a, 'c> Apply<'a, 'c> {
                 handler(apply, args, reply)
             }
             Handler::Read(handler) => apply.read(|reader| handler(reader, args, reply)),
-            Handler::Server => {
-                let text = format!("ERR '{}' cannot be executed as part of a write", command.name);
-                Err(CommandError::Other(text.into()).into())
-            }
+            Handler::Server => session::commands::execute_in_entry(apply, command, args, reply),
         })
     }
 
@@ -196,6 +201,7 @@ impl<'a, 'c> Apply<'a, 'c> {
         let (before, mark) = ((self.random, self.write_len, self.checksum), reply.mark());
         let (cache_writes, events) =
             (self.effects.cache_writes.len(), self.effects.events.iter().len());
+        let messages = self.effects.messages.len();
         reply.set_limit(ENTRY_REPLY_LEN_MAX);
         let result = action(self, reply).and_then(|()| Ok(reply.check_limit()?));
         if result.is_err() {
@@ -204,7 +210,10 @@ impl<'a, 'c> Apply<'a, 'c> {
             (self.random, self.write_len, self.checksum) = before;
             self.effects.cache_writes[cache_writes..].iter_mut().for_each(Write::cancel);
             self.effects.events.truncate(events);
+            self.effects.messages.truncate(messages);
             reply.rewind(mark);
+        } else {
+            self.state.history.record_moves(&databases, &self.state.databases, self.index);
         }
         result
     }
@@ -339,7 +348,8 @@ impl<'a, 'c> Apply<'a, 'c> {
             self.remove_head(key)?;
             return self.discard_elements(new_id);
         }
-        let header = head::header(kind, expire_ms);
+        let header = head::header(kind, expire_ms, self.index);
+        self.state.history.record_write(key.database, self.index);
         let (value, is_new) = ([&header[..], payload], key.stored.is_none());
         self.put_row(DATA, &key.data_key, value)?;
         if let Some(cache) = self.cache {
@@ -365,6 +375,7 @@ impl<'a, 'c> Apply<'a, 'c> {
             self.effects.cache_writes.push(cache.begin_write(&key.data_key, None, false));
         }
         self.state.databases.get_mut(key.database).keys -= 1;
+        self.state.history.record_deletion(key.database, key.name(), self.index);
         if key.is_expired {
             self.notify(EventClass::Expired, "expired", key);
         }

@@ -15,6 +15,7 @@ use crate::commands::{Handler, table};
 use crate::encoding::databases::{self, DATABASE_COUNT, Databases, Directory};
 use crate::error::{Failure, malformed};
 use crate::resp::{Args, Protocol, Reply, Span};
+use crate::session::{Broker, ChangeHistory, Waiters, transaction};
 
 /// The state that the machine shares with readers.
 #[derive(Debug)]
@@ -29,6 +30,13 @@ pub struct Shared {
     pub swept: AtomicU64,
     /// The users created with `ACL SETUSER`.
     pub users: SharedUsers,
+    /// The subscribers on this node.
+    pub broker: Arc<Broker>,
+    /// The blocked clients on this node.
+    pub waiters: Arc<Waiters>,
+    /// The number of times that the state was replaced. A full resynchronization can install another
+    /// history, in which the indexes of the old one mean nothing.
+    pub restores: AtomicU64,
 }
 
 impl Default for Shared {
@@ -39,6 +47,9 @@ impl Default for Shared {
             consistency: Consistency::default(),
             swept: AtomicU64::new(0),
             users: SharedUsers::default(),
+            broker: Arc::default(),
+            waiters: Arc::default(),
+            restores: AtomicU64::new(0),
         }
     }
 }
@@ -55,6 +66,8 @@ pub struct RedisMachine {
     effects: Effects,
     /// A reusable buffer for the positions of a command's arguments.
     spans: Vec<Span>,
+    /// The numbers of database moves and of restores when waiters were last woken.
+    replacements: (u64, u64),
 }
 
 impl RedisMachine {
@@ -63,6 +76,7 @@ impl RedisMachine {
         Self {
             state: State::default(),
             checksums: Checksums::default(),
+            replacements: (shared.directory.moves(), 0),
             shared,
             effects: Effects::default(),
             spans: Vec::new(),
@@ -115,10 +129,12 @@ impl Machine for RedisMachine {
         let opcode = entry::decode(entry.command, &mut self.spans)?;
         let args = Args::new(entry.command, &self.spans);
         let mut reply = Reply::new(reply.bytes, Protocol::from_format(reply.format));
-        let Shared { cache, consistency, swept, directory, users } = &*self.shared;
+        let Shared { cache, consistency, swept, directory, users, broker, .. } = &*self.shared;
         let mut apply =
             Apply::new(changes, &mut self.state, &mut self.effects, Some(cache), *index, header);
+        apply.broker = Some(broker);
         let result = apply.atomically(&mut reply, |apply, reply| match opcode {
+            transaction::OPCODE => transaction::apply(apply, args, reply),
             expiry::OPCODE_SWEEP => {
                 swept.fetch_add(expiry::sweep(apply, args)?, Ordering::Relaxed);
                 Ok(())
@@ -155,13 +171,23 @@ impl Machine for RedisMachine {
         self.shared.consistency.publish(self.checksums);
         self.shared.directory.publish(&self.state.databases);
         self.finish_cache_writes();
+        let Shared { broker, waiters, directory, restores, .. } = &*self.shared;
+        broker.deliver(&self.effects.events, &self.effects.messages);
+        waiters.wake(&self.effects.events);
+        // A snapshot, `SWAPDB` and `FLUSHDB` change keys without reporting events.
+        let replacements = (directory.moves(), restores.load(Ordering::Acquire));
+        if std::mem::replace(&mut self.replacements, replacements) != replacements {
+            waiters.wake_all();
+        }
         self.effects.events.truncate(0);
+        self.effects.messages.clear();
     }
 
     fn state(&self) -> Vec<u8> {
         let mut bytes = self.state.databases.encode();
         self.checksums.encode(&mut bytes);
         self.state.replies.encode(&mut bytes);
+        self.state.history.encode(&mut bytes);
         self.shared.users.table().encode(&mut bytes);
         bytes
     }
@@ -174,7 +200,9 @@ impl Machine for RedisMachine {
         let (checksums, rest) = Checksums::decode(rest)?;
         self.checksums = checksums;
         self.shared.consistency.reset(checksums);
-        let (users, rest) = UserTable::decode(self.state.replies.restore(rest)?)?;
+        let (history, rest) = ChangeHistory::decode(self.state.replies.restore(rest)?)?;
+        self.state.history = history;
+        let (users, rest) = UserTable::decode(rest)?;
         if !rest.is_empty() {
             return Err(malformed("machine state", "unexpected bytes after the user table"));
         }
@@ -183,6 +211,8 @@ impl Machine for RedisMachine {
         self.finish_cache_writes();
         self.shared.cache.clear();
         self.effects.events.truncate(0);
+        self.effects.messages.clear();
+        self.shared.restores.fetch_add(1, Ordering::AcqRel);
         Ok(())
     }
 }

@@ -11,6 +11,7 @@ use crate::connection::{Context, ReplyMode};
 use strandline_node::clock;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
+use strandline_redis::session::Interrupt;
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 
@@ -60,10 +61,7 @@ pub(super) fn client(
             reply.ok();
         }
         ("reply", 3) => set_reply_mode(connection, args, reply)?,
-        ("unblock", 3 | 4) => {
-            numbers::integer(args.at(2))?;
-            reply.integer(0);
-        }
+        ("unblock", 3 | 4) => reply.integer(i64::from(unblock(connection, args)?)),
         ("trackinginfo", 2) => tracking_info(reply),
         ("getredir", 2) => reply.integer(-1),
         ("help", 2) => help(reply, HELP),
@@ -95,6 +93,8 @@ const HELP: &[&str] = &[
     "    Control the replies sent to the current connection.",
     "SETNAME <name>",
     "    Assign the name <name> to the current connection.",
+    "UNBLOCK <id> [TIMEOUT|ERROR]",
+    "    End the wait of a blocked client.",
     "UNPAUSE",
     "    Stop the current client pause.",
     "HELP",
@@ -109,11 +109,31 @@ fn on_or_off(argument: &[u8]) -> std::result::Result<bool, CommandError> {
     }
 }
 
-/// Parses a client type and returns true for `normal`.
-fn is_normal(argument: &[u8]) -> std::result::Result<bool, CommandError> {
+/// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`. Returns whether the client was blocked.
+fn unblock(connection: &Context<'_>, args: Args<'_>) -> Result<bool> {
+    let interrupt = match args.len() {
+        4 if args.is(3, "error") => Interrupt::Error,
+        4 if !args.is(3, "timeout") => {
+            let text = "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR";
+            return Err(CommandError::other(text).into());
+        }
+        _ => Interrupt::Timeout,
+    };
+    let id = u64::try_from(numbers::integer(args.at(2))?).ok();
+    let client = connection.server.clients.all().into_iter().find(|client| Some(client.id) == id);
+    let waiter = client.and_then(|client| client.activity().waiter.clone());
+    Ok(waiter.is_some_and(|waiter| waiter.interrupt(interrupt)))
+}
+
+/// A test for the type of a client.
+type TypeFilter = fn(&Client) -> bool;
+
+/// Parses the argument of `TYPE`.
+fn parse_type(argument: &[u8]) -> std::result::Result<TypeFilter, CommandError> {
     match argument.to_ascii_lowercase().as_slice() {
-        b"normal" => Ok(true),
-        b"master" | b"replica" | b"slave" | b"pubsub" => Ok(false),
+        b"normal" => Ok(|client| !client.activity().is_subscribed()),
+        b"pubsub" => Ok(|client| client.activity().is_subscribed()),
+        b"master" | b"replica" | b"slave" => Ok(|_| false),
         _ => {
             let name = String::from_utf8_lossy(argument);
             Err(CommandError::Other(format!("ERR Unknown client type '{name}'").into()))
@@ -124,9 +144,8 @@ fn is_normal(argument: &[u8]) -> std::result::Result<bool, CommandError> {
 fn list(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
     let mut clients = connection.server.clients.all();
     if args.len() == 4 && args.is(2, "type") {
-        if !is_normal(args.at(3))? {
-            clients.clear();
-        }
+        let has_type = parse_type(args.at(3))?;
+        clients.retain(|client| has_type(client));
     } else if args.len() > 3 && args.is(2, "id") {
         let ids: std::result::Result<Vec<u64>, CommandError> = args
             .from(3)
@@ -179,7 +198,7 @@ struct Filter {
     address: Option<String>,
     local_address: Option<String>,
     user: Option<String>,
-    normal: bool,
+    has_type: TypeFilter,
     skips_me: bool,
 }
 
@@ -190,7 +209,7 @@ impl Filter {
             address: None,
             local_address: None,
             user: None,
-            normal: true,
+            has_type: |_| true,
             skips_me: true,
         };
         if args.len() % 2 == 1 {
@@ -208,7 +227,7 @@ impl Filter {
             } else if args.is(at, "laddr") {
                 filter.local_address = Some(text);
             } else if args.is(at, "type") {
-                filter.normal = is_normal(value)?;
+                filter.has_type = parse_type(value)?;
             } else if args.is(at, "user") {
                 filter.user = Some(text);
             } else if args.is(at, "skipme") {
@@ -228,7 +247,7 @@ impl Filter {
         let same = |wanted: &Option<String>, address: &Address| {
             wanted.as_ref().is_none_or(|wanted| *wanted == address.to_string())
         };
-        self.normal
+        (self.has_type)(client)
             && self.id.is_none_or(|id| id == client.id)
             && same(&self.address, &client.address)
             && same(&self.local_address, &client.local_address)
@@ -242,7 +261,7 @@ fn kill(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
     let is_old_form = args.len() == 3;
     let filter = if is_old_form {
         let address = Some(String::from_utf8_lossy(args.at(2)).into_owned());
-        Filter { id: None, address, local_address: None, user: None, normal: true, skips_me: false }
+        Filter { id: None, address, local_address: None, user: None, has_type: |_| true, skips_me: false }
     } else {
         Filter::parse(args)?
     };

@@ -13,8 +13,13 @@ pub(super) const REDIS_VERSION: &str = "7.0.15";
 type Result = std::result::Result<Next, Failure>;
 
 /// `PING [message]`
-pub(super) fn ping(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn ping(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     match args.len() {
+        1 | 2 if connection.state.is_listening() => {
+            reply.array(2);
+            reply.bulk(b"pong");
+            reply.bulk(args.get(1).unwrap_or_default());
+        }
         1 => reply.simple("PONG"),
         2 => reply.bulk(args.at(1)),
         _ => return Err(CommandError::Arity("ping".into()).into()),
@@ -40,7 +45,7 @@ pub(super) fn reset(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply
     connection.state.protocol = Protocol::Resp2;
     connection.state.reply_mode = ReplyMode::On;
     connection.state.reads_stale = false;
-    connection.state.in_transaction = false;
+    connection.state.session.reset(connection.client);
     connection.log_out();
     connection.client.identity().name.clear();
     tell(connection);

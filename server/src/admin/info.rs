@@ -11,6 +11,7 @@ use crate::runtime::server::Server;
 use strandline_node::clock;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::error::Failure;
+use strandline_redis::session::Topic;
 use strandline_redis::resp::{Args, Reply};
 
 type Section = fn(&Server, &mut String) -> std::fmt::Result;
@@ -79,7 +80,9 @@ fn clients(server: &Server, out: &mut String) -> std::fmt::Result {
     let clients_max = server.live.clients_max.load(Ordering::Relaxed);
     write!(out, "connected_clients:{}\r\ncluster_connections:0\r\n", server.clients.count())?;
     write!(out, "maxclients:{clients_max}\r\nclient_recent_max_input_buffer:0\r\n")?;
-    write!(out, "client_recent_max_output_buffer:0\r\nblocked_clients:0\r\n")?;
+    let clients = server.clients.all();
+    let blocked = clients.iter().filter(|client| client.activity().waiter.is_some()).count();
+    write!(out, "client_recent_max_output_buffer:0\r\nblocked_clients:{blocked}\r\n")?;
     write!(out, "tracking_clients:0\r\nclients_in_timeout_table:0\r\n")
 }
 
@@ -167,7 +170,10 @@ fn stats(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "evicted_keys:0\r\n")?;
     write!(out, "sync_full:0\r\nsync_partial_ok:0\r\nsync_partial_err:0\r\n")?;
     write!(out, "expired_stale_perc:0.00\r\nexpire_cycle_cpu_milliseconds:0\r\n")?;
-    write!(out, "pubsub_channels:0\r\npubsub_patterns:0\r\nlatest_fork_usec:0\r\n")
+    let [channels, patterns, shards] =
+        Topic::ALL.map(|topic| server.store.redis().broker.name_count(topic));
+    write!(out, "pubsub_channels:{channels}\r\npubsub_patterns:{patterns}\r\n")?;
+    write!(out, "pubsubshard_channels:{shards}\r\nlatest_fork_usec:0\r\n")
 }
 
 /// Writes the user and system CPU time in seconds.

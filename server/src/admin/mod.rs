@@ -22,6 +22,7 @@ use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 
 use crate::connection::Context;
+use crate::connection::session::{pubsub, transaction};
 
 /// Executes a connection or administration command.
 pub type Handler = fn(&mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result<Next, Failure>;
@@ -31,6 +32,10 @@ pub type Handler = fn(&mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result<Next
 pub enum Next {
     /// Executes the next request.
     Continue,
+    /// Executes the next request with a new view and the current time.
+    Refresh,
+    /// Executes the open transaction.
+    Exec,
     /// Sends the replies and closes the connection.
     Close,
     /// Sleeps for this many milliseconds.
@@ -84,6 +89,15 @@ fn by_name(name: &str) -> Option<Handler> {
         "auth" => connection::auth,
         "select" => connection::select,
         "client" => client::client,
+        "multi" => transaction::multi,
+        "exec" => transaction::exec,
+        "discard" => transaction::discard,
+        "watch" => transaction::watch,
+        "unwatch" => transaction::unwatch,
+        "subscribe" | "psubscribe" | "ssubscribe" => pubsub::subscribe,
+        "unsubscribe" | "punsubscribe" | "sunsubscribe" => pubsub::unsubscribe,
+        "pubsub" => pubsub::pubsub,
+        "monitor" => pubsub::monitor,
         "readonly" => replication::readonly,
         "readwrite" => replication::readwrite,
         "command" => command::command,

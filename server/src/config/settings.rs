@@ -5,7 +5,7 @@
 //! it. A setting has Redis's name if Redis has one with the same meaning.
 
 use super::value::Kind::{
-    self, Address, Bytes, BytesOrPercent, Choice, Mode, Number, Path, Primary, Secret, Switch, Text,
+    self, Address, Bytes, BytesOrPercent, Choice, Events, Mode, Number, Path, Primary, Secret, Switch, Text,
 };
 
 /// The definition of a setting.
@@ -124,6 +124,8 @@ const CONNECTIONS: &[Setting] = &[
     live("slowlog-log-slower-than", ANY, "10000",
         "Slow log threshold in microseconds. A negative value disables it."),
     live("slowlog-max-len", COUNT, "128", "Number of slow log entries kept."),
+    live("notify-keyspace-events", Events, "",
+        "Keyspace events published to this node's subscribers, in the letters of Redis."),
 ];
 
 #[rustfmt::skip]
@@ -225,8 +227,6 @@ const UNSUPPORTED: &[Setting] = &[
         "Replicas never accept writes. Promote one with `REPLICAOF NO ONE`."),
     unsupported("cluster-enabled", Switch, "no",
         "There is no sharding. For replication with failover, set `cluster`."),
-    unsupported("notify-keyspace-events", Text, "",
-        "There are no keyspace notifications. Poll the keys instead."),
     unsupported("latency-monitor-threshold", COUNT, "0",
         "There is no latency monitor. Use `SLOWLOG` and `INFO commandstats`."),
     unsupported("proto-max-bulk-len", Bytes, "33554432",

@@ -1,5 +1,7 @@
 //! The types of setting values, and their conversion to a normal form.
 
+use strandline_redis::session::NotifyFlags;
+
 use crate::replicaof::state_file::Target;
 
 /// The values that a setting accepts.
@@ -27,6 +29,8 @@ pub enum Kind {
     Address,
     /// `HOST PORT`. `no one` means empty.
     Primary,
+    /// Letters that select keyspace events.
+    Events,
 }
 
 impl Kind {
@@ -51,6 +55,9 @@ impl Kind {
                 Ok(_) => Err(format!("argument must be between {min} and {max} inclusive")),
                 Err(_) => Err("argument couldn't be parsed into an integer".into()),
             },
+            Kind::Events => NotifyFlags::parse(value)
+                .map(|flags| flags.to_string())
+                .ok_or_else(|| "Invalid event class character. Use 'Ag$lshzxeKEtdn'.".into()),
             Kind::Mode => match u32::from_str_radix(value, 8) {
                 Ok(mode @ ..=0o777) => Ok(format!("{mode:o}")),
                 _ => Err("argument must be octal permission bits, such as 770".into()),

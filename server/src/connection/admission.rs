@@ -41,7 +41,8 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
     if len > BATCH_LEN_MAX {
         return Err(CommandError::CommandTooLarge);
     }
-    check(args)
+    // In a transaction, invalid arguments are an error of the command and do not abort the others.
+    if state.session.in_transaction() { Ok(()) } else { check(args) }
 }
 
 /// The reply to a write on a replica.

@@ -270,6 +270,11 @@ impl Login {
         self.user.as_ref()
     }
 
+    /// Returns a number that changes whenever the user's permissions may have changed.
+    pub(super) fn version(&self) -> u64 {
+        self.version
+    }
+
     /// Returns whether the connection has authenticated, or does not need to.
     pub fn is_authenticated(&self) -> bool {
         self.user.is_some()

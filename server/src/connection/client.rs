@@ -10,6 +10,7 @@ use super::socket::Address;
 use strandline_node::clock;
 use strandline_redis::acl::{DEFAULT_USER, User};
 use strandline_redis::resp::Args;
+use strandline_redis::session::Waiter;
 
 /// The names that a client has set for itself.
 #[derive(Clone, Debug, Default)]
@@ -28,6 +29,31 @@ impl Identity {
     /// Returns the name of the user. As in Redis, it is `default` before authentication.
     pub fn user_name(&self) -> &str {
         self.user.as_ref().map_or(DEFAULT_USER, |user| user.name())
+    }
+}
+
+/// The special states that a client is in.
+#[derive(Debug, Default)]
+pub struct Activity {
+    /// The numbers of channels, patterns and shard channels that it has subscribed to.
+    pub subscriptions: [usize; 3],
+    /// The number of commands since `MULTI`, or `None` outside a transaction.
+    pub queued: Option<usize>,
+    /// Whether it has run `MONITOR`.
+    pub is_monitor: bool,
+    /// Set while it is blocked.
+    pub waiter: Option<Arc<Waiter>>,
+}
+
+impl Activity {
+    /// Returns whether the client has any subscription.
+    pub fn is_subscribed(&self) -> bool {
+        self.subscriptions != [0; 3]
+    }
+
+    /// Returns whether the client waits for the server, so that it does not count as idle.
+    pub fn is_waiting(&self) -> bool {
+        self.is_subscribed() || self.is_monitor || self.waiter.is_some()
     }
 }
 
@@ -55,6 +81,7 @@ pub struct Client {
     /// Whether the client has authenticated or needs no password.
     pub is_known: AtomicBool,
     identity: Mutex<Identity>,
+    activity: Mutex<Activity>,
     /// Aborts the connection's task.
     abort: Mutex<Ending>,
 }
@@ -72,6 +99,24 @@ impl Client {
     /// Locks the client's names.
     pub fn identity(&self) -> MutexGuard<'_, Identity> {
         lock(&self.identity)
+    }
+
+    /// Locks the client's special states.
+    pub fn activity(&self) -> MutexGuard<'_, Activity> {
+        lock(&self.activity)
+    }
+
+    /// Returns the `flags` field of `CLIENT LIST`.
+    fn flags(&self, activity: &Activity) -> String {
+        let flags = [
+            (activity.is_monitor, 'O'),
+            (activity.is_subscribed(), 'P'),
+            (activity.queued.is_some(), 'x'),
+            (activity.waiter.is_some(), 'b'),
+            (self.no_evict.load(Ordering::Relaxed), 'e'),
+        ];
+        let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, it)| it).collect();
+        if flags.is_empty() { "N".into() } else { flags }
     }
 
     /// Registers the handle that aborts the connection's task.
@@ -104,11 +149,14 @@ impl Client {
             command = format!("{command}|{}", String::from_utf8_lossy(args.at(1)).to_lowercase());
             query_len = request_len(args);
         }
-        let user = identity.user_name();
+        let (user, activity) = (identity.user_name(), self.activity());
+        let [channels, patterns, shards] = activity.subscriptions;
+        let queued = activity.queued.map_or("-1".into(), |count| count.to_string());
         let seconds = |since_ms: u64| now_ms.saturating_sub(since_ms) / 1000;
         format!(
-            "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={} db={} sub=0 psub=0 ssub=0 \
-             multi=-1 qbuf={query_len} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 \
+            "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={} db={} sub={channels} \
+             psub={patterns} ssub={shards} multi={queued} \
+             qbuf={query_len} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 \
              tot-mem=0 events=r cmd={command} user={user} redir=-1 resp={} lib-name={} lib-ver={}",
             self.id,
             self.address,
@@ -116,7 +164,7 @@ impl Client {
             identity.name,
             seconds(self.connected_ms),
             seconds(self.active_ms.load(Ordering::Relaxed)),
-            if self.no_evict.load(Ordering::Relaxed) { "e" } else { "N" },
+            self.flags(&activity),
             self.database.load(Ordering::Relaxed),
             self.protocol.load(Ordering::Relaxed),
             identity.library,
@@ -170,6 +218,7 @@ impl Clients {
             last_command: AtomicUsize::new(0),
             no_evict: AtomicBool::new(false),
             identity: Mutex::default(),
+            activity: Mutex::default(),
             abort: Mutex::default(),
             is_known: AtomicBool::new(false),
         });

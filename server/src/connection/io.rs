@@ -72,6 +72,10 @@ impl Connection {
             if !self.client.no_evict.load(Ordering::Relaxed) {
                 held.set(self.output.capacity() + self.input.capacity())?;
             }
+            if self.state.session.has_overflowed() {
+                self.evict_subscriber();
+                return Err(ErrorKind::OutOfMemory.into());
+            }
             let reads = !has_ended && self.input.len() - self.taken < UNREAD_LEN_MAX;
             if moved >= READ_LEN {
                 (moved, deadline) = (0, Instant::now() + stalled);

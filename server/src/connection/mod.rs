@@ -24,8 +24,8 @@ pub mod listener;
 mod mailbox;
 mod proposal;
 mod replica_stream;
+pub mod session;
 pub mod socket;
-mod transaction;
 mod waiting;
 
 use std::rc::Rc;
@@ -39,6 +39,7 @@ use crate::admin::{self, Next};
 use crate::connection::client::Client;
 use crate::connection::event_loop::Slot;
 use crate::connection::mailbox::Mailbox;
+use crate::replicaof::state::admission_flags::READ_ONLY;
 use crate::runtime::server::Server;
 use io::yield_to_others;
 use proposal::ProposalBatch;
@@ -47,6 +48,7 @@ use strandline_node::clock::{self, Randomness};
 use strandline_redis::commands::{Handler, ReadHandler, table};
 use strandline_redis::error::Failure;
 use strandline_redis::resp::{Limits, Parsed, Parser, Protocol, Reply};
+use strandline_redis::session::{BlockingRequest, Ticket};
 use strandline_redis::state::reader::{Reader, Source};
 
 /// Replies are sent once they reach this size. The output buffer exceeds it by at most one reply.
@@ -83,8 +85,8 @@ pub struct State {
     pub reply_mode: ReplyMode,
     /// Whether `READONLY` has allowed bounded-stale reads.
     pub reads_stale: bool,
-    /// Whether the client is inside `MULTI`. None of those commands are executed.
-    pub in_transaction: bool,
+    /// The transaction and the subscriptions.
+    pub session: session::Session,
 }
 
 /// The state available to a connection or administration command.
@@ -110,6 +112,8 @@ enum Step {
     Paused,
     /// It must be retried after the group has confirmed that reads are up to date.
     ConfirmFirst,
+    /// It is the blocking command at this position in the table.
+    Block(usize, BlockingRequest),
     /// It needs a further action. `is_muted` suppresses that action's reply.
     Next { next: Next, is_muted: bool },
 }
@@ -148,6 +152,8 @@ pub struct Connection {
     since_clock_read: Duration,
     randomness: Randomness,
     scratch: Vec<u8>,
+    /// The place in line of the blocking command in progress.
+    ticket: Option<Rc<Ticket>>,
 }
 
 impl Connection {
@@ -183,6 +189,7 @@ impl Connection {
             since_clock_read: Duration::ZERO,
             randomness: Randomness::new(),
             scratch: Vec::new(),
+            ticket: None,
         }
     }
 
@@ -191,9 +198,9 @@ impl Connection {
         loop {
             if !std::mem::take(&mut self.has_more) {
                 self.slot.idle.set(true);
-                match self.receive().await {
-                    Ok(0) => return,
-                    Ok(_) => {}
+                match self.receive_or_message().await {
+                    Ok(false) => return,
+                    Ok(true) => {}
                     Err(error) => {
                         tracing::debug!(client = self.client.id, %error, "connection lost");
                         return;
@@ -217,7 +224,7 @@ impl Connection {
     async fn execute_requests(&mut self) -> bool {
         self.now_ms = self.server.store.now_ms();
         self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
-        let (mut stays_open, mut requests) = (true, 0);
+        let (mut stays_open, mut requests) = (self.take_messages(), 0);
         while stays_open {
             if self.output.len() > OUTPUT_LEN_MAX && self.send_in_between().await.is_err() {
                 return false;
@@ -268,6 +275,10 @@ impl Connection {
                     continue;
                 }
                 Step::Done => {}
+                Step::Block(place, request) => {
+                    self.view = None;
+                    stays_open = self.block(&table::COMMANDS[place], request).await;
+                }
                 Step::DoneThenCommit => self.commit_batch().await,
                 Step::Next { next, is_muted } => {
                     self.send_what_fits();
@@ -301,11 +312,6 @@ impl Connection {
 
     /// Executes the request just parsed, or adds it to the write batch.
     fn step(&mut self) -> Step {
-        if self.state.in_transaction
-            && let Some(step) = self.refuse_transaction()
-        {
-            return step;
-        }
         let args = self.parser.args(&self.input[self.taken..]);
         let is_collecting = !self.batch.ends.is_empty();
         let Some(place) = table::index_of(args.at(0)) else {
@@ -319,7 +325,7 @@ impl Connection {
                 return self.refuse(admission::NO_AUTH);
             }
             let text = admission::unknown_command(args);
-            return self.refuse_transaction().unwrap_or_else(|| self.refuse(&text));
+            return self.refuse(&text);
         };
         let command = &table::COMMANDS[place];
         if is_collecting && !command.is_write() {
@@ -340,8 +346,13 @@ impl Connection {
             let error = self.state.login.deny(denied, &self.server.users, &self.client);
             return self.refuse(&error.to_string());
         }
-        // A node that cannot catch up goes on with the users that it has.
-        if self.server.users.needs_catch_up(command, args)
+        if let Some(text) = self.state.refused_while_listening(command) {
+            return self.refuse(&text);
+        }
+        // Catching up keeps older messages from reaching a new subscriber. A node that cannot catch
+        // up continues with the users and the messages that it has.
+        if (self.server.users.needs_catch_up(command, args)
+            || matches!(command.name, "subscribe" | "psubscribe" | "ssubscribe"))
             && self.readable.is_none()
             && !self.is_readable()
         {
@@ -354,17 +365,33 @@ impl Connection {
             if is_collecting {
                 return Step::CommitFirst;
             }
+            let is_replica = admission_flags & READ_ONLY != 0;
+            if is_replica && command.group == "pubsub" && !self.state.session.in_transaction() {
+                return self.publish_locally();
+            }
             self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
             return self.refuse(text);
         }
-        if self.server.is_paused(command.is_write()) && command.name != "client" {
+        if self.state.session.queues(command) {
+            return self.enqueue(place);
+        }
+        let writes = command.is_write() || self.state.session.commits_writes(command);
+        if self.server.is_paused(writes) && command.name != "client" {
             return Step::Paused;
+        }
+        let blocking = BlockingRequest::parse(command, args);
+        if is_collecting && blocking.is_some() {
+            return Step::CommitFirst;
         }
         self.client.last_command.store(place + 1, Ordering::Relaxed);
         self.server.stats.commands[place].calls.fetch_add(1, Ordering::Relaxed);
+        if let Some(request) = blocking {
+            return Step::Block(place, request);
+        }
         match command.handler {
             Handler::Write { opcode, .. } => self.collect(opcode, command),
-            Handler::Read(_) => match self.readable.take() {
+            Handler::Server if command.name != "watch" => self.execute(place),
+            Handler::Read(_) | Handler::Server => match self.readable.take() {
                 None if self.is_readable() => self.execute(place),
                 None => Step::ConfirmFirst,
                 Some(Ok(())) => {
@@ -377,7 +404,6 @@ impl Connection {
                     step
                 }
             },
-            Handler::Server => self.execute(place),
         }
     }
 
@@ -385,6 +411,10 @@ impl Connection {
     fn execute(&mut self, place: usize) -> Step {
         let command = &table::COMMANDS[place];
         let args = self.parser.args(&self.input[self.taken..]);
+        // `EXEC` is shown after its commands.
+        if command.name != "exec" {
+            self.show_to_monitors(args);
+        }
         let before = self.output.len();
         let started = Instant::now();
         let mode = self.state.reply_mode;
@@ -449,8 +479,12 @@ impl Connection {
         loop {
             let moves = directory.moves();
             // A single-key read may be newer than the view, and later reads must not go back.
-            if std::mem::replace(&mut self.moves, moves) != moves || is_single {
+            let has_moved = std::mem::replace(&mut self.moves, moves) != moves;
+            if has_moved || is_single {
                 self.view = None;
+            }
+            if has_moved {
+                store.wait_for_moves();
             }
             let database = directory.get(self.state.database);
             let source = match is_single {
@@ -472,10 +506,12 @@ impl Connection {
         }
     }
 
-    /// Replies to the current request with an error.
+    /// Replies to the current request with an error, and makes an open transaction fail.
     fn refuse(&mut self, text: &str) -> Step {
         self.server.stats.errors.fetch_add(1, Ordering::Relaxed);
-        self.respond(|reply| reply.error(text))
+        let args = self.parser.args(&self.input[self.taken..]);
+        let replaced = self.state.session.abort(args, text, &self.client);
+        self.respond(|reply| reply.error(replaced.as_deref().unwrap_or(text)))
     }
 
     /// Replies to the current request, unless the client has turned replies off.

@@ -48,19 +48,18 @@ pub(super) struct ProposalBatch {
     pub(super) replies: Vec<u8>,
 }
 
+fn header(database: usize, slot: u16, time_ms: u64, seed: u64) -> EntryHeader {
+    let database = u16::try_from(database).expect("there are 16 databases");
+    EntryHeader { kind: EntryKind::COMMAND, database, slot, time_ms, seed, term: 0 }
+}
+
 impl Connection {
     /// Adds the current request to the batch.
     pub(super) fn collect(&mut self, opcode: u16, command: &Command) -> Step {
         let args = self.parser.args(&self.input[self.taken..]);
+        self.show_to_monitors(args);
         let slot = command.key_positions(args).next().map_or(0, |place| slot_of(args.at(place)));
-        let header = EntryHeader {
-            kind: EntryKind::COMMAND,
-            database: u16::try_from(self.state.database).expect("there are 16 databases"),
-            slot,
-            time_ms: self.now_ms,
-            seed: self.randomness.draw(),
-            term: 0,
-        };
+        let header = header(self.state.database, slot, self.now_ms, self.randomness.draw());
         entry::encode(&mut self.batch.entries, &header, opcode, args.from(1));
         self.batch.ends.push(self.batch.entries.len());
         self.batch.values += usize::from(command.returns_value(args));
@@ -126,6 +125,21 @@ impl Connection {
         self.batch = Default::default();
     }
 
+    /// Commits the entry that `encode` appends, and returns its reply. The batch must be empty.
+    pub(super) async fn propose_alone(
+        &mut self,
+        slot: u16,
+        encode: impl FnOnce(&mut Vec<u8>, &EntryHeader),
+    ) -> Vec<u8> {
+        self.forget_state();
+        let header = header(self.state.database, slot, self.now_ms, self.randomness.draw());
+        encode(&mut self.batch.entries, &header);
+        self.batch.ends.push(self.batch.entries.len());
+        let reply = self.propose().await;
+        self.batch = ProposalBatch::default();
+        reply
+    }
+
     /// Proposes the batch and returns one reply per write.
     async fn propose(&mut self) -> Vec<u8> {
         let count = self.batch.ends.len();
@@ -149,6 +163,9 @@ impl Connection {
             return self.refusals(replies, READ_ONLY, count);
         }
         self.submit(cost);
+        if let Some(ticket) = &self.ticket {
+            ticket.begin_pop();
+        }
         let (replies, left, failure) = match self.finished(began + timeout).await {
             Some(Completion { replies, executed, last, failure, .. }) => {
                 self.last_write = self.last_write.max(last);

@@ -34,7 +34,8 @@ impl Connection {
     /// Performs the action that a command asked for. Returns false if the connection must close.
     pub(super) async fn perform(&mut self, next: Next) -> bool {
         match next {
-            Next::Continue => true,
+            Next::Continue | Next::Refresh => true,
+            Next::Exec => self.execute_transaction().await,
             Next::Close => false,
             Next::Sleep(ms) => {
                 tokio::time::sleep(Duration::from_millis(ms)).await;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use strandline_engine::Durability;
+use strandline_redis::session::NotifyFlags;
 use tokio::sync::Semaphore;
 
 use crate::config::{Config, ConfigError, Origin};
@@ -214,6 +215,8 @@ impl Server {
         };
         self.store.group().set_durability(durability);
         self.users.configure(config);
+        let events = NotifyFlags::parse(config.get("notify-keyspace-events"));
+        self.store.redis().broker.set_flags(events.expect("the setting is normalized"));
     }
 
     /// Rejects a new `requirepass` that would have no effect or would leave the server open.

@@ -102,6 +102,14 @@ impl Store {
         self.db().view()
     }
 
+    /// Waits until the entries that flushed or swapped a database are visible. The directory shows
+    /// their effect a moment earlier, which would expose half of a transaction.
+    pub fn wait_for_moves(&self) {
+        while self.redis.directory.is_ahead() && self.group.failure().is_none() {
+            std::thread::yield_now();
+        }
+    }
+
     /// The databases and the value cache.
     pub fn redis(&self) -> &Arc<Shared> {
         &self.redis

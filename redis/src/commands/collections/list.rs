@@ -45,7 +45,7 @@ fn open(apply: &Apply<'_, '_>, name: &[u8]) -> Result<(KeyState, List)> {
     Ok((key, list))
 }
 
-fn parse_end(args: Args<'_>, at: usize) -> Result<End, CommandError> {
+pub(super) fn parse_end(args: Args<'_>, at: usize) -> Result<End, CommandError> {
     let ends = [("left", Left), ("right", Right)];
     let found = ends.into_iter().find(|(word, _)| args.is(at, word));
     found.map(|(_, end)| end).ok_or(CommandError::Syntax)
@@ -177,7 +177,7 @@ fn pop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>, end: En
 }
 
 /// Pops up to `count` elements and writes each as a bulk string.
-fn pop_elements(
+pub(super) fn pop_elements(
     apply: &mut Apply<'_, '_>,
     key: &KeyState,
     mut list: List,
@@ -193,7 +193,7 @@ fn pop_elements(
 }
 
 /// `LMPOP numkeys key [key ...] LEFT | RIGHT [COUNT count]`
-fn lmpop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn lmpop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let pop = MultiPop::parse(args, ["left", "right"])?;
     let Some((key, rows)) = pop.find(apply, Kind::List, reply)? else { return Ok(()) };
     pop_elements(
@@ -207,12 +207,12 @@ fn lmpop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Re
 }
 
 /// `LMOVE source destination LEFT | RIGHT LEFT | RIGHT`
-fn lmove(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn lmove(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     move_element(apply, args, reply, parse_end(args, 3)?, parse_end(args, 4)?)
 }
 
 /// `RPOPLPUSH source destination`
-fn rpoplpush(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn rpoplpush(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     move_element(apply, args, reply, Right, Left)
 }
 

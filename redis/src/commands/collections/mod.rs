@@ -1,5 +1,6 @@
 //! The commands for hashes, lists, sets and sorted sets, and the parts that they share.
 
+pub(crate) mod blocking;
 pub(super) mod hash;
 pub(super) mod list;
 pub(super) mod set;

@@ -106,7 +106,7 @@ fn flag(setting: &Setting) -> Arg {
         Kind::Secret => flag.value_name("PASSWORD"),
         Kind::Address => flag.value_name("HOST:PORT"),
         Kind::Primary => flag.value_name("HOST PORT"),
-        Kind::Text | Kind::Mode => flag.value_name("VALUE"),
+        Kind::Text | Kind::Mode | Kind::Events => flag.value_name("VALUE"),
     }
 }
 

@@ -459,24 +459,6 @@ fn a_slow_reader_is_evicted_at_maxmemory_clients() {
     node.finish().unwrap();
 }
 
-/// If `MULTI` alone were refused, the commands after it would run although the client sees a failed
-/// transaction.
-#[test]
-fn nothing_of_a_transaction_is_executed() {
-    let dir = Directory::new();
-    let node = start(config(&dir.0, &[])).unwrap();
-    let mut client = Client::new(&node);
-    let taken = "+QUEUED\r\n";
-    let aborted = "-EXECABORT transactions are not supported: nothing of this one was executed\r\n";
-    client.send(
-        b"set a 1\r\nmulti\r\nincr a\r\nget a\r\nexec\r\nget a\r\nmulti\r\ndiscard\r\nincr a\r\n",
-    );
-    client.expect(&format!("+OK\r\n+OK\r\n{taken}{taken}{aborted}$1\r\n1\r\n+OK\r\n+OK\r\n:2\r\n"));
-    client.send(b"multi\r\nreset\r\nincr a\r\n");
-    client.expect("+OK\r\n+RESET\r\n:3\r\n");
-    node.finish().unwrap();
-}
-
 #[test]
 fn info_reports_value_files() {
     let dir = Directory::new();

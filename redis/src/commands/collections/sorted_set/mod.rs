@@ -296,7 +296,7 @@ fn zrem(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 }
 
 /// Removes and returns up to `count` members, starting with the lowest if `direction` is forward.
-fn pop_members(
+pub(super) fn pop_members(
     apply: &mut Apply<'_, '_>,
     key: &KeyState,
     mut set: SortedSet,
@@ -339,7 +339,7 @@ fn pop(
 }
 
 /// `ZMPOP numkeys key [key ...] MIN | MAX [COUNT count]`
-fn zmpop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn zmpop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let pop = MultiPop::parse(args, ["min", "max"])?;
     let Some((key, rows)) = pop.find(apply, Kind::SortedSet, reply)? else { return Ok(()) };
     let direction = if pop.is_first { Forward } else { Backward };

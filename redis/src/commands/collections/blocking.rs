@@ -1,0 +1,111 @@
+//! The blocking pops, as they are executed in the log: they reply with null instead of waiting.
+//!
+//! This is also their behaviour inside a transaction or script. Outside of those, the connection
+//! waits for an element and then proposes the command; see [`crate::session::Waiters`].
+
+use strandline_engine::Direction::{self, Backward, Forward};
+
+use super::{MultiPop, list, sorted_set};
+use crate::commands::table::row::{Flags, NO_KEYS};
+use crate::commands::{Command, Keys, counted_keys, numbers};
+use crate::encoding::head::Kind;
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply};
+use crate::state::apply::{Apply, KeyState};
+use crate::types::Collection;
+use crate::types::End::{self, Left, Right};
+
+const POP: Flags = &["write", "blocking"];
+const POP_FAST: Flags = &["write", "blocking", "fast"];
+const MOVE: Flags = &["write", "denyoom", "blocking"];
+/// `key [key ...] timeout`
+const BEFORE_LAST: Keys = Keys::range(1, -2, 1);
+/// `timeout numkeys key [key ...]`
+const AFTER_COUNT: Keys = NO_KEYS.and(counted_keys::<2>);
+
+pub(crate) const COMMANDS: &[Command] = commands! {
+    "blpop" -3 POP BEFORE_LAST "list"
+        checked(260, check_last, |apply, args, reply| pop_list(apply, args, reply, Left));
+    "brpop" -3 POP BEFORE_LAST "list"
+        checked(261, check_last, |apply, args, reply| pop_list(apply, args, reply, Right));
+    "blmove" 6 MOVE TWO "list" checked(262, check_move, list::lmove);
+    "brpoplpush" 4 MOVE TWO "list" checked(263, check_last, list::rpoplpush);
+    "blmpop" -5 POP AFTER_COUNT "list" checked(264, |args| check_multi(args, ["left", "right"]),
+        |apply, args, reply| list::lmpop(apply, args.rest(1), reply));
+    "bzpopmin" -3 POP_FAST BEFORE_LAST "sorted-set"
+        checked(265, check_last, |apply, args, reply| pop_member(apply, args, reply, Forward));
+    "bzpopmax" -3 POP_FAST BEFORE_LAST "sorted-set"
+        checked(266, check_last, |apply, args, reply| pop_member(apply, args, reply, Backward));
+    "bzmpop" -5 POP AFTER_COUNT "sorted-set" checked(267, |args| check_multi(args, ["min", "max"]),
+        |apply, args, reply| sorted_set::zmpop(apply, args.rest(1), reply));
+};
+
+/// Converts a timeout in seconds to milliseconds. It rounds up, because 0 means forever.
+pub(crate) fn timeout_ms(argument: &[u8]) -> Result<u64, CommandError> {
+    let seconds = numbers::double(argument)
+        .map_err(|_| CommandError::other("ERR timeout is not a float or out of range"))?;
+    match (seconds * 1000.0).ceil() {
+        ms if ms < 0.0 => Err(CommandError::other("ERR timeout is negative")),
+        ms if ms >= i64::MAX as f64 => Err(CommandError::other("ERR timeout is out of range")),
+        ms => Ok(ms as u64),
+    }
+}
+
+fn check_last(args: Args<'_>) -> Result<(), CommandError> {
+    timeout_ms(args.at(args.len() - 1)).map(drop)
+}
+
+fn check_move(args: Args<'_>) -> Result<(), CommandError> {
+    list::parse_end(args, 3)?;
+    list::parse_end(args, 4)?;
+    check_last(args)
+}
+
+fn check_multi(args: Args<'_>, ends: [&str; 2]) -> Result<(), CommandError> {
+    MultiPop::parse(args.rest(1), ends)?;
+    timeout_ms(args.at(1)).map(drop)
+}
+
+/// Finds the first key that exists. Starts a reply of `len` elements with its name, or writes null.
+fn first_key(
+    apply: &Apply<'_, '_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    kind: Kind,
+    len: usize,
+) -> Result<Option<(KeyState, Collection)>> {
+    for name in args.from(1).take(args.len() - 2) {
+        let key = apply.find(name)?;
+        let rows = key.collection(kind)?;
+        if rows.len > 0 {
+            reply.array(len);
+            reply.bulk(name);
+            return Ok(Some((key, rows)));
+        }
+    }
+    reply.null_array();
+    Ok(None)
+}
+
+/// `BLPOP key [key ...] timeout` and `BRPOP`
+fn pop_list(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>, end: End) -> Result {
+    let Some((key, rows)) = first_key(apply, args, reply, Kind::List, 2)? else { return Ok(()) };
+    list::pop_elements(apply, &key, rows.into(), end, 1, reply)
+}
+
+/// `BZPOPMIN key [key ...] timeout` and `BZPOPMAX`
+fn pop_member(
+    apply: &mut Apply<'_, '_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    direction: Direction,
+) -> Result {
+    let Some((key, rows)) = first_key(apply, args, reply, Kind::SortedSet, 3)? else {
+        return Ok(());
+    };
+    for member in sorted_set::pop_members(apply, &key, rows.into(), direction, 1)? {
+        reply.bulk(&member.name);
+        reply.double(member.score);
+    }
+    Ok(())
+}

@@ -1,0 +1,352 @@
+//! Delivers published messages, keyspace notifications and `MONITOR` lines to this node's clients.
+//!
+//! The state machine calls the broker when entries become visible, so it must never wait for a
+//! client. Each subscriber has a bounded queue of encoded messages, which it shares with the other
+//! recipients. A subscriber whose queue overflows receives nothing more and must be disconnected,
+//! so that it cannot miss a message without noticing.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+
+use super::{NotifyFlags, lock};
+use crate::commands::pattern_matches;
+use crate::error::CommandError;
+use crate::resp::{Protocol, Reply};
+use crate::state::events::{Event, Events};
+
+/// The maximum length of a channel name or pattern in bytes. Patterns are matched while entries are
+/// applied, so this bounds the delay that one of them can cause.
+pub const CHANNEL_LEN_MAX: usize = 4 << 10;
+/// The maximum number of bytes queued for one subscriber, which is the default of Redis. An empty
+/// queue accepts a message of any size.
+const QUEUE_LEN_MAX: usize = 32 << 20;
+/// The maximum number of bytes that the subscriptions of one client take.
+const SUBSCRIPTIONS_LEN_MAX: usize = 64 << 20;
+/// The memory that a queued message or a subscription takes in addition to its bytes.
+const OVERHEAD: usize = 64;
+
+/// The kind of a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Topic {
+    /// A channel of `SUBSCRIBE` and `PUBLISH`.
+    Channel,
+    /// A pattern of `PSUBSCRIBE`, which matches the channels of `PUBLISH`.
+    Pattern,
+    /// A channel of `SSUBSCRIBE` and `SPUBLISH`.
+    Shard,
+}
+
+impl Topic {
+    /// All kinds.
+    pub const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::Shard];
+}
+
+/// A published message whose entry is not visible yet.
+#[derive(Debug)]
+pub struct Message {
+    /// The number of keyspace events that happened before it.
+    pub(crate) position: usize,
+    pub(crate) topic: Topic,
+    pub(crate) channel: Vec<u8>,
+    pub(crate) payload: Vec<u8>,
+}
+
+/// The messages that wait for one connection.
+#[derive(Debug, Default)]
+struct Queue {
+    /// Each message in RESP2.
+    frames: VecDeque<Arc<[u8]>>,
+    len: usize,
+    has_overflowed: bool,
+    waker: Option<Waker>,
+}
+
+/// The queues of some clients, by client id.
+type Recipients = BTreeMap<u64, Arc<Mutex<Queue>>>;
+
+fn send(recipients: &Recipients, frame: &Arc<[u8]>) {
+    for queue in recipients.values() {
+        let mut queue = lock(queue);
+        queue.has_overflowed |= queue.len > 0 && queue.len + frame.len() > QUEUE_LEN_MAX;
+        if queue.has_overflowed {
+            queue.frames = VecDeque::new();
+        } else {
+            queue.len += frame.len() + OVERHEAD;
+            queue.frames.push_back(frame.clone());
+        }
+        if let Some(waker) = queue.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+fn encode(parts: &[&[u8]]) -> Arc<[u8]> {
+    let mut frame = Vec::new();
+    let mut reply = Reply::new(&mut frame, Protocol::Resp2);
+    reply.array(parts.len());
+    parts.iter().for_each(|part| reply.bulk(part));
+    frame.into()
+}
+
+#[derive(Debug, Default)]
+struct Registry {
+    /// For each [`Topic`], the subscribers of each name. No name has an empty list.
+    topics: [BTreeMap<Vec<u8>, Recipients>; 3],
+    flags: NotifyFlags,
+}
+
+impl Registry {
+    /// Calls `visit` for the subscribers of a channel, and for those of each matching pattern.
+    /// Returns the number of subscriptions.
+    fn visit(
+        &self,
+        topic: Topic,
+        channel: &[u8],
+        mut visit: impl FnMut(Option<&[u8]>, &Recipients),
+    ) -> usize {
+        let direct = self.topics[topic as usize].get(channel).map(|recipients| (None, recipients));
+        let patterns = self.topics[Topic::Pattern as usize]
+            .iter()
+            .take_while(|_| topic == Topic::Channel)
+            .filter(|(pattern, _)| pattern_matches(pattern, channel, false))
+            .map(|(pattern, recipients)| (Some(&pattern[..]), recipients));
+        let mut count = 0;
+        for (pattern, recipients) in direct.into_iter().chain(patterns) {
+            visit(pattern, recipients);
+            count += recipients.len();
+        }
+        count
+    }
+
+    fn publish(&self, topic: Topic, channel: &[u8], payload: &[u8]) -> usize {
+        self.visit(topic, channel, |pattern, recipients| {
+            let frame = match (pattern, topic) {
+                (Some(pattern), _) => encode(&[b"pmessage", pattern, channel, payload]),
+                (None, Topic::Shard) => encode(&[b"smessage", channel, payload]),
+                (None, _) => encode(&[b"message", channel, payload]),
+            };
+            send(recipients, &frame);
+        })
+    }
+
+    fn notify(&self, event: Event<'_>) {
+        if !self.flags.includes(event.class) {
+            return;
+        }
+        let (name, key) = (event.name.as_bytes(), event.key);
+        for (letter, kind, suffix, payload) in [('K', "space", key, name), ('E', "event", name, key)]
+        {
+            if self.flags.has(letter) {
+                let prefix = format!("__key{kind}@{}__:", event.database);
+                self.publish(Topic::Channel, &[prefix.as_bytes(), suffix].concat(), payload);
+            }
+        }
+    }
+}
+
+/// The subscriptions of all clients of one node.
+#[derive(Debug, Default)]
+pub struct Broker {
+    registry: Mutex<Registry>,
+    monitors: Mutex<Recipients>,
+    /// The length of `monitors`, which every command checks.
+    monitor_count: AtomicUsize,
+}
+
+impl Broker {
+    /// Selects the keyspace events that are published.
+    pub fn set_flags(&self, flags: NotifyFlags) {
+        lock(&self.registry).flags = flags;
+    }
+
+    /// Sends a message to this node's subscribers only, and returns their number.
+    pub fn publish(&self, topic: Topic, channel: &[u8], payload: &[u8]) -> usize {
+        lock(&self.registry).publish(topic, channel, payload)
+    }
+
+    /// Returns the number of subscriptions that a message to `channel` would reach.
+    pub fn reach(&self, topic: Topic, channel: &[u8]) -> usize {
+        lock(&self.registry).visit(topic, channel, |_, _| {})
+    }
+
+    /// Returns the number of clients that have subscribed to exactly this name.
+    pub fn subscribers(&self, topic: Topic, name: &[u8]) -> usize {
+        lock(&self.registry).topics[topic as usize].get(name).map_or(0, Recipients::len)
+    }
+
+    /// Returns the number of names that have a subscriber.
+    pub fn name_count(&self, topic: Topic) -> usize {
+        lock(&self.registry).topics[topic as usize].len()
+    }
+
+    /// Returns the names that have a subscriber.
+    pub fn names(&self, topic: Topic) -> Vec<Vec<u8>> {
+        lock(&self.registry).topics[topic as usize].keys().cloned().collect()
+    }
+
+    /// Returns whether any client has run `MONITOR`.
+    pub fn has_monitors(&self) -> bool {
+        self.monitor_count.load(Ordering::Relaxed) > 0
+    }
+
+    /// Sends a line of text to the clients that have run `MONITOR`.
+    pub fn send_to_monitors(&self, line: &str) {
+        send(&lock(&self.monitors), &format!("+{line}\r\n").into_bytes().into());
+    }
+
+    /// Sends the notifications and messages of entries that have become visible, in log order.
+    pub(crate) fn deliver(&self, events: &Events, messages: &[Message]) {
+        let registry = lock(&self.registry);
+        if registry.topics.iter().all(BTreeMap::is_empty) {
+            return;
+        }
+        let (mut events, mut position) = (events.iter(), 0);
+        for message in messages {
+            events.by_ref().take(message.position - position).for_each(|one| registry.notify(one));
+            position = message.position;
+            registry.publish(message.topic, &message.channel, &message.payload);
+        }
+        events.for_each(|event| registry.notify(event));
+    }
+}
+
+/// The subscriptions and the queue of one client. Dropping it cancels the subscriptions.
+#[derive(Debug)]
+pub struct Subscriber {
+    broker: Arc<Broker>,
+    id: u64,
+    queue: Arc<Mutex<Queue>>,
+    names: [BTreeSet<Vec<u8>>; 3],
+    /// The memory that `names` takes.
+    names_len: usize,
+}
+
+impl Subscriber {
+    /// Creates a subscriber without subscriptions. `id` must be unique within the broker.
+    pub fn new(broker: Arc<Broker>, id: u64) -> Self {
+        Self { broker, id, queue: Arc::default(), names: Default::default(), names_len: 0 }
+    }
+
+    /// Returns the names that the client has subscribed to.
+    pub fn names(&self, topic: Topic) -> &BTreeSet<Vec<u8>> {
+        &self.names[topic as usize]
+    }
+
+    /// Returns whether the client has any subscription.
+    pub fn is_subscribed(&self) -> bool {
+        self.names_len > 0
+    }
+
+    /// Returns the count in the confirmation of a change to a subscription of this kind.
+    pub fn count(&self, topic: Topic) -> usize {
+        match topic {
+            Topic::Shard => self.names(Topic::Shard).len(),
+            _ => self.names(Topic::Channel).len() + self.names(Topic::Pattern).len(),
+        }
+    }
+
+    /// Checks that the client can subscribe to all of `names`.
+    ///
+    /// # Errors
+    ///
+    /// If a name is too long, or the client has too many subscriptions.
+    pub fn check_room<'a>(
+        &self,
+        names: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<(), CommandError> {
+        let mut len = self.names_len;
+        for name in names {
+            super::check_channel(name)?;
+            len += name.len() + OVERHEAD;
+        }
+        if len > SUBSCRIPTIONS_LEN_MAX {
+            return Err(CommandError::other("ERR this connection has too many subscriptions"));
+        }
+        Ok(())
+    }
+
+    /// Adds a subscription, unless it exists.
+    pub fn subscribe(&mut self, topic: Topic, name: &[u8]) {
+        if self.names[topic as usize].insert(name.to_vec()) {
+            self.names_len += name.len() + OVERHEAD;
+            let names = &mut lock(&self.broker.registry).topics[topic as usize];
+            names.entry(name.to_vec()).or_default().insert(self.id, self.queue.clone());
+        }
+    }
+
+    /// Cancels a subscription, if it exists.
+    pub fn unsubscribe(&mut self, topic: Topic, name: &[u8]) {
+        if !self.names[topic as usize].remove(name) {
+            return;
+        }
+        self.names_len -= name.len() + OVERHEAD;
+        let names = &mut lock(&self.broker.registry).topics[topic as usize];
+        if let Some(recipients) = names.get_mut(name) {
+            recipients.remove(&self.id);
+            if recipients.is_empty() {
+                names.remove(name);
+            }
+        }
+    }
+
+    /// Starts or stops receiving the lines of `MONITOR`.
+    pub fn set_monitor(&self, is_on: bool) {
+        let mut monitors = lock(&self.broker.monitors);
+        match is_on {
+            true => monitors.insert(self.id, self.queue.clone()),
+            false => monitors.remove(&self.id),
+        };
+        self.broker.monitor_count.store(monitors.len(), Ordering::Relaxed);
+    }
+
+    /// Returns whether messages were dropped because the client was too slow.
+    pub fn has_overflowed(&self) -> bool {
+        lock(&self.queue).has_overflowed
+    }
+
+    /// Is ready when a message is queued or the queue has overflowed.
+    pub fn poll_ready(&self, context: &Context<'_>) -> Poll<()> {
+        let mut queue = lock(&self.queue);
+        if queue.len > 0 {
+            return Poll::Ready(());
+        }
+        queue.waker = Some(context.waker().clone());
+        Poll::Pending
+    }
+
+    /// Moves queued messages to `reply`, until there are none or `len_max` bytes have been moved.
+    pub fn take(&self, reply: &mut Reply<'_>, len_max: usize) {
+        let (mut frames, mut len) = (Vec::new(), 0);
+        let mut queue = lock(&self.queue);
+        while len < len_max
+            && let Some(frame) = queue.frames.pop_front()
+        {
+            queue.len -= frame.len() + OVERHEAD;
+            len += frame.len();
+            frames.push(frame);
+        }
+        drop(queue);
+        for frame in frames {
+            match (reply.protocol(), frame.strip_prefix(b"*")) {
+                (Protocol::Resp3, Some(rest)) => {
+                    reply.raw(b">");
+                    reply.raw(rest);
+                }
+                _ => reply.raw(&frame),
+            }
+        }
+    }
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        self.set_monitor(false);
+        for topic in Topic::ALL {
+            while let Some(name) = self.names(topic).first().cloned() {
+                self.unsubscribe(topic, &name);
+            }
+        }
+    }
+}

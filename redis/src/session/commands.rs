@@ -1,0 +1,141 @@
+//! The table rows of transactions and pub/sub, and the commands that touch no key but can be part of
+//! a log entry.
+
+use super::{CHANNEL_LEN_MAX, Message, Topic};
+use crate::commands::collections::blocking;
+use crate::commands::table::commands;
+use crate::commands::table::row::Flags;
+use crate::commands::{Command, numbers};
+use crate::encoding::head::Kind;
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply, parse_integer};
+use crate::state::apply::Apply;
+
+const CONTROL: Flags = &["noscript", "loading", "stale", "fast", "allow_busy"];
+const EXEC: Flags = &["noscript", "loading", "stale", "skip_slowlog"];
+const SUBSCRIBE: Flags = &["pubsub", "noscript", "loading", "stale"];
+const PUBLISH: Flags = &["pubsub", "loading", "stale", "fast"];
+const INSPECT: Flags = &["pubsub", "loading", "stale"];
+const MONITOR: Flags = &["admin", "noscript", "loading", "stale"];
+
+pub(crate) const COMMANDS: &[Command] = commands! {
+    "multi" 1 CONTROL NO_KEYS "transactions" Server;
+    "exec" 1 EXEC NO_KEYS "transactions" Server;
+    "discard" 1 CONTROL NO_KEYS "transactions" Server;
+    "watch" -2 CONTROL ALL "transactions" Server;
+    "unwatch" 1 CONTROL NO_KEYS "transactions" Server;
+    "subscribe" -2 SUBSCRIBE NO_KEYS "pubsub" Server;
+    "psubscribe" -2 SUBSCRIBE NO_KEYS "pubsub" Server;
+    "ssubscribe" -2 SUBSCRIBE NO_KEYS "pubsub" Server;
+    "unsubscribe" -1 SUBSCRIBE NO_KEYS "pubsub" Server;
+    "punsubscribe" -1 SUBSCRIBE NO_KEYS "pubsub" Server;
+    "sunsubscribe" -1 SUBSCRIBE NO_KEYS "pubsub" Server;
+    "pubsub" -2 INSPECT NO_KEYS "pubsub" Server;
+    "publish" 3 PUBLISH NO_KEYS "pubsub" checked(256, |args| check_channel(args.at(1)),
+        |apply, args, reply| publish(apply, args, reply, Topic::Channel));
+    "spublish" 3 PUBLISH NO_KEYS "pubsub" checked(257, |args| check_channel(args.at(1)),
+        |apply, args, reply| publish(apply, args, reply, Topic::Shard));
+    "monitor" 1 MONITOR NO_KEYS "server" Server;
+};
+
+/// Checks the length of a channel name or pattern.
+///
+/// # Errors
+///
+/// If it exceeds [`CHANNEL_LEN_MAX`].
+pub fn check_channel(name: &[u8]) -> Result<(), CommandError> {
+    if name.len() <= CHANNEL_LEN_MAX {
+        return Ok(());
+    }
+    let text = format!("ERR a channel name is over the limit of {CHANNEL_LEN_MAX} bytes");
+    Err(CommandError::Other(text.into()))
+}
+
+/// `PUBLISH channel message` and `SPUBLISH`. The reply counts the subscribers of the node that
+/// applies the entry, so it must never be stored.
+fn publish(
+    apply: &mut Apply<'_, '_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    topic: Topic,
+) -> Result {
+    let (channel, payload) = (args.at(1).to_vec(), args.at(2).to_vec());
+    reply.count(apply.broker.map_or(0, |broker| broker.reach(topic, &channel)));
+    let position = apply.effects.events.iter().len();
+    apply.effects.messages.push(Message { position, topic, channel, payload });
+    Ok(())
+}
+
+/// Executes a server command as part of a log entry. Only those that need no connection can be.
+pub(crate) fn execute_in_entry(
+    apply: &mut Apply<'_, '_>,
+    command: &Command,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    match (command.name, args.len()) {
+        ("ping", 1) => reply.simple("PONG"),
+        ("ping" | "echo", 2) => reply.bulk(args.at(1)),
+        ("ping", _) => return Err(CommandError::Arity("ping".into()).into()),
+        ("select", _) => {
+            apply.database = numbers::database(args.at(1))?;
+            reply.ok();
+        }
+        ("time", _) => {
+            reply.array(2);
+            reply.bulk((apply.time_ms / 1000).to_string().as_bytes());
+            reply.bulk((apply.time_ms % 1000 * 1000).to_string().as_bytes());
+        }
+        (name, _) => {
+            let text = format!("ERR '{name}' cannot be executed as part of a write");
+            return Err(CommandError::Other(text.into()).into());
+        }
+    }
+    Ok(())
+}
+
+/// The wait that a blocking command asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlockingRequest {
+    /// The type of value that it waits for.
+    pub kind: Kind,
+    /// The positions of the keys that it waits for.
+    pub keys: std::ops::Range<usize>,
+    /// The timeout, or 0 to wait forever.
+    pub timeout_ms: u64,
+}
+
+impl BlockingRequest {
+    /// Returns `None` if the command does not block. That includes invalid arguments, which the
+    /// command itself reports.
+    pub fn parse(command: &Command, args: Args<'_>) -> Option<Self> {
+        let last = args.len() - 1;
+        let (keys, timeout_at) = match command.name {
+            "blpop" | "brpop" | "bzpopmin" | "bzpopmax" => (1..last, last),
+            "blmove" | "brpoplpush" => (1..2, last),
+            "blmpop" | "bzmpop" => (3..3 + command.key_positions(args).count(), 1),
+            "xread" | "xreadgroup" => return Self::parse_stream_read(args),
+            _ => return None,
+        };
+        let kind = if command.group == "list" { Kind::List } else { Kind::SortedSet };
+        Some(Self { kind, keys, timeout_ms: blocking::timeout_ms(args.at(timeout_at)).ok()? })
+    }
+
+    /// Parses `[option ...] STREAMS key [key ...] id [id ...]`.
+    fn parse_stream_read(args: Args<'_>) -> Option<Self> {
+        let (mut at, mut timeout_ms) = (1, None);
+        while !args.is(at, "streams") {
+            let next = args.get(at + 1)?;
+            if args.is(at, "block") {
+                timeout_ms = Some(u64::try_from(parse_integer(next)?).ok()?);
+            }
+            at += match () {
+                () if args.is(at, "group") => 3,
+                () if args.is(at, "noack") => 1,
+                () => 2,
+            };
+        }
+        let count = Some(args.len() - at - 1).filter(|count| count.is_multiple_of(2))? / 2;
+        Some(Self { kind: Kind::Stream, keys: at + 1..at + 1 + count, timeout_ms: timeout_ms? })
+    }
+}

@@ -1,0 +1,276 @@
+//! The subscription commands, `PUBSUB` and `MONITOR`, and the delivery of messages to the socket.
+
+use std::fmt::Write;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+
+use strandline_node::clock;
+use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
+use strandline_redis::commands::{Command, pattern_matches, table};
+use strandline_redis::error::Result;
+use strandline_redis::resp::{Args, Protocol, Reply};
+use strandline_redis::session::{Subscriber, Topic};
+use tokio::io::AsyncReadExt;
+
+use super::Session;
+use crate::admin::Next;
+use crate::connection::{Connection, Context, OUTPUT_LEN_MAX, State, Step};
+
+/// A line of `MONITOR` is cut off at about this many bytes.
+const MONITOR_LINE_LEN_MAX: usize = 1 << 20;
+
+impl Context<'_> {
+    fn subscriber(&mut self) -> &mut Subscriber {
+        let (broker, id) = (&self.server.store.redis().broker, self.client.id);
+        self.state.session.subscriber.get_or_insert_with(|| Subscriber::new(broker.clone(), id))
+    }
+}
+
+/// Returns the kind of subscription that a command changes, and the command's name in lower case.
+fn topic_of(args: Args<'_>) -> (Topic, Vec<u8>) {
+    let name = args.at(0).to_ascii_lowercase();
+    let topic = match &name[..] {
+        b"psubscribe" | b"punsubscribe" => Topic::Pattern,
+        b"ssubscribe" | b"sunsubscribe" | b"spublish" => Topic::Shard,
+        _ => Topic::Channel,
+    };
+    (topic, name)
+}
+
+fn confirm(reply: &mut Reply<'_>, command: &[u8], name: Option<&[u8]>, count: usize) {
+    reply.push(3);
+    reply.bulk(command);
+    reply.bulk_or_null(name);
+    reply.count(count);
+}
+
+/// `SUBSCRIBE channel [channel ...]`, `PSUBSCRIBE` and `SSUBSCRIBE`
+pub(crate) fn subscribe(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next> {
+    let ((topic, command), subscriber) = (topic_of(args), context.subscriber());
+    subscriber.check_room(args.from(1))?;
+    for name in args.from(1) {
+        subscriber.subscribe(topic, name);
+        confirm(reply, &command, Some(name), subscriber.count(topic));
+    }
+    context.state.session.report(context.client);
+    Ok(Next::Continue)
+}
+
+/// `UNSUBSCRIBE [channel ...]`, `PUNSUBSCRIBE` and `SUNSUBSCRIBE`
+pub(crate) fn unsubscribe(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next> {
+    let ((topic, command), subscriber) = (topic_of(args), context.subscriber());
+    let names: Vec<Vec<u8>> = match args.len() {
+        1 => subscriber.names(topic).iter().cloned().collect(),
+        _ => args.from(1).map(<[u8]>::to_vec).collect(),
+    };
+    let mut counts = Vec::new();
+    for name in &names {
+        subscriber.unsubscribe(topic, name);
+        counts.push(subscriber.count(topic));
+    }
+    // After the confirmation, the client would mistake a message for the reply to a command.
+    subscriber.take(reply, usize::MAX);
+    if names.is_empty() {
+        confirm(reply, &command, None, subscriber.count(topic));
+    }
+    for (name, count) in names.iter().zip(counts) {
+        confirm(reply, &command, Some(name), count);
+    }
+    context.state.session.report(context.client);
+    Ok(Next::Continue)
+}
+
+/// `PUBSUB subcommand ...`, which describes the subscribers of this node.
+pub(crate) fn pubsub(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next> {
+    let broker = &context.server.store.redis().broker;
+    let subcommand = args.at(1).to_ascii_lowercase();
+    let topic = if subcommand.starts_with(b"shard") { Topic::Shard } else { Topic::Channel };
+    match (&subcommand[..], args.len()) {
+        (b"channels" | b"shardchannels", 2 | 3) => {
+            let mut names = broker.names(topic);
+            names.retain(|name| args.get(2).is_none_or(|glob| pattern_matches(glob, name, false)));
+            reply.array(names.len());
+            names.iter().for_each(|name| reply.bulk(name));
+        }
+        (b"numsub" | b"shardnumsub", len) => {
+            reply.array(2 * (len - 2));
+            for name in args.from(2) {
+                reply.bulk(name);
+                reply.count(broker.subscribers(topic, name));
+            }
+        }
+        (b"numpat", 2) => reply.count(broker.name_count(Topic::Pattern)),
+        (b"help", 2) => help(reply, HELP),
+        (b"channels" | b"shardchannels" | b"numpat" | b"help", _) => {
+            return Err(subcommand_arity(args).into());
+        }
+        _ => return Err(unknown_subcommand(args).into()),
+    }
+    Ok(Next::Continue)
+}
+
+const HELP: &[&str] = &[
+    "PUBSUB <subcommand> [<arg> ...]. Only this node's clients are counted. Subcommands are:",
+    "CHANNELS [<pattern>]",
+    "    List the channels that have a subscriber.",
+    "NUMPAT",
+    "    Count the patterns that have a subscriber.",
+    "NUMSUB [<channel> ...]",
+    "    Count the subscribers of each channel, without patterns.",
+    "SHARDCHANNELS [<pattern>]",
+    "    List the shard channels that have a subscriber.",
+    "SHARDNUMSUB [<channel> ...]",
+    "    Count the subscribers of each shard channel.",
+    "HELP",
+    "    Print this help.",
+];
+
+/// `MONITOR`
+pub(crate) fn monitor(
+    context: &mut Context<'_>,
+    _: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next> {
+    context.subscriber().set_monitor(true);
+    context.state.session.is_monitor = true;
+    context.state.session.report(context.client);
+    reply.ok();
+    Ok(Next::Continue)
+}
+
+impl State {
+    /// Returns whether the client expects only messages. RESP2 cannot tell them from replies.
+    pub fn is_listening(&self) -> bool {
+        self.session.is_subscribed() && self.protocol == Protocol::Resp2
+    }
+
+    /// Returns the error reply if the client's subscriptions rule out `command`.
+    pub(in crate::connection) fn refused_while_listening(&self, command: &Command) -> Option<String> {
+        let name = command.name;
+        let is_allowed = || name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset");
+        (self.is_listening() && !is_allowed()).then(|| {
+            format!(
+                "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
+                 RESET are allowed in this context"
+            )
+        })
+    }
+}
+
+impl Session {
+    /// Waits until a message is queued for the client.
+    pub(super) async fn message_ready(&self) {
+        std::future::poll_fn(|context| {
+            self.subscriber.as_ref().map_or(Poll::Pending, |one| one.poll_ready(context))
+        })
+        .await;
+    }
+}
+
+impl Connection {
+    /// Waits for input or for a message. Returns false if the client has closed the connection.
+    pub(in crate::connection) async fn receive_or_message(&mut self) -> std::io::Result<bool> {
+        if self.state.session.subscriber.is_none() {
+            return Ok(self.receive().await? > 0);
+        }
+        self.make_room();
+        let len = tokio::select! {
+            biased;
+            len = self.stream.read_buf(&mut self.input) => len?,
+            () = self.state.session.message_ready() => return Ok(true),
+        };
+        self.count_input(len);
+        Ok(len > 0)
+    }
+
+    /// Moves queued messages to the output. Returns false if the connection must close, because it
+    /// has missed messages or has lost the permission for a channel.
+    pub(in crate::connection) fn take_messages(&mut self) -> bool {
+        let State { session, login, protocol, .. } = &mut self.state;
+        let Some(subscriber) = &session.subscriber else { return true };
+        if subscriber.has_overflowed() {
+            self.evict_subscriber();
+            return false;
+        }
+        login.refresh(&self.server.users, &self.client);
+        if std::mem::replace(&mut session.checked_version, login.version()) != login.version() {
+            let is_allowed = |topic| {
+                let mut names = subscriber.names(topic).iter();
+                login.user().is_some_and(|user| {
+                    names.all(|name| user.may_use_channel(name, topic == Topic::Pattern))
+                })
+            };
+            if subscriber.is_subscribed() && !Topic::ALL.into_iter().all(is_allowed) {
+                return false;
+            }
+        }
+        subscriber.take(&mut Reply::new(&mut self.output, *protocol), OUTPUT_LEN_MAX);
+        true
+    }
+
+    /// Reports that the client is being disconnected because its queue has overflowed.
+    pub(in crate::connection) fn evict_subscriber(&self) {
+        self.server.stats.evicted_clients.fetch_add(1, Ordering::Relaxed);
+        tracing::warn!(client = self.client.id, "disconnected a subscriber that reads too slowly");
+    }
+
+    /// Executes the current `PUBLISH` or `SPUBLISH` on a `REPLICAOF` replica. As in Redis, the
+    /// message reaches only the replica's own subscribers.
+    pub(in crate::connection) fn publish_locally(&mut self) -> Step {
+        let args = self.parser.args(&self.input[self.taken..]);
+        let broker = &self.server.store.redis().broker;
+        let count = broker.publish(topic_of(args).0, args.at(1), args.at(2));
+        self.respond(|reply| reply.count(count))
+    }
+
+    /// Sends a command to the clients that have run `MONITOR`. Administrative commands are left out
+    /// and credentials are hidden, because they can contain passwords.
+    pub(in crate::connection) fn show_to_monitors(&self, args: Args<'_>) {
+        let broker = &self.server.store.redis().broker;
+        if !broker.has_monitors()
+            || table::find(args.at(0)).is_none_or(|command| command.flags.contains(&"admin"))
+        {
+            return;
+        }
+        let (now_us, database) = (clock::now_us(), self.state.database);
+        let (seconds, micros) = (now_us / 1_000_000, now_us % 1_000_000);
+        let mut line = format!("{seconds}.{micros:06} [{database} {}]", self.client.address);
+        for (at, argument) in args.from(0).enumerate() {
+            let follows_auth = || (at.saturating_sub(2)..at).any(|before| args.is(before, "auth"));
+            let is_secret = at > 0 && args.is(0, "auth") || args.is(0, "hello") && follows_auth();
+            let shown = if is_secret { b"(redacted)" } else { argument };
+            push_quoted(&mut line, &shown[..shown.len().min(MONITOR_LINE_LEN_MAX)]);
+            if line.len() > MONITOR_LINE_LEN_MAX {
+                line.push_str(" ...");
+                break;
+            }
+        }
+        broker.send_to_monitors(&line);
+    }
+}
+
+/// Appends a space and a string in the quoting of `redis-cli`.
+fn push_quoted(line: &mut String, bytes: &[u8]) {
+    line.push_str(" \"");
+    for byte in bytes {
+        match byte {
+            b'\'' => line.push('\''),
+            0x07 => line.push_str("\\a"),
+            0x08 => line.push_str("\\b"),
+            _ => write!(line, "{}", byte.escape_ascii()).expect("a string accepts any text"),
+        }
+    }
+    line.push('"');
+}
