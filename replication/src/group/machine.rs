@@ -9,7 +9,7 @@ use strandline_engine::{
 };
 
 use super::proposals::{Matcher, Registry, lock};
-use super::{LogId, PeerAddresses, Waiter, nodes};
+use super::{LogId, PeerAddresses, Waiter, hold, nodes};
 
 /// The kind of the entry that replaces the list of nodes. Its command is the highest node id ever
 /// used (8 bytes, little-endian), followed by the list as text.
@@ -195,7 +195,7 @@ impl StateMachine for GroupMachine {
                 offset: 0,
                 reason: format!("the entry at index {} cannot be decoded", entry.index),
             })?);
-        } else {
+        } else if !hold::is_marker(entry.header.kind) {
             let before = self.matcher.reply().bytes.len();
             if let Err(error) = self.inner.apply(entry, changes, self.matcher.reply()) {
                 // The proposer must not receive half a reply.

@@ -19,6 +19,7 @@
 //! of the diagram.
 
 pub mod addresses;
+mod hold;
 mod ids;
 mod machine;
 mod membership;
@@ -32,6 +33,7 @@ mod sessions;
 mod time;
 
 pub use addresses::PeerAddresses;
+pub use hold::{HOLD_MAX_US, hold_entry, release_entry};
 pub use ids::{ClusterId, GroupId, LogId, NodeId};
 pub use machine::{GroupMachine, Machine, ReplyBuffer, Shared, keyspace_entries};
 pub use membership::{AdminCommand, LAG_ENTRIES_MAX};

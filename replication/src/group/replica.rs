@@ -7,6 +7,7 @@ use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader};
 use strandline_wal::canary;
 use strandline_wal::disk::Disk;
 
+use super::hold::Hold;
 use super::machine::addresses_entry;
 use super::membership::{self, Steps};
 use super::proposals::{Forwarded, lock};
@@ -143,8 +144,10 @@ pub struct GroupReplica {
     prepared_term: u64,
     clock: LeaderClock,
     now: Now,
-    /// Proposals that wait for a membership change to finish, or for the log to preallocate space.
+    /// Proposals that wait for a hold or a membership change to end, or for the log to preallocate
+    /// space.
     held: Vec<Queued>,
+    hold: Hold,
     /// Reads that wait for the end of the round or for the leader's time.
     reads: Vec<u64>,
     /// Receives the completions of proposals that peers forwarded.
@@ -192,6 +195,7 @@ impl GroupReplica {
             clock: LeaderClock::default(),
             now: Now::default(),
             held: Vec::new(),
+            hold: Hold::default(),
             reads: Vec::new(),
             remote: Arc::default(),
             forwards_sent: 0,
@@ -354,6 +358,7 @@ impl GroupReplica {
                 }
                 Outcome::RoleChanged { role, term, leader } => {
                     (self.role, self.term) = (role, term.0);
+                    self.hold = Hold::default();
                     self.leader = leader.map(NodeId::hosting);
                     if let Some(new) = self.leader {
                         self.hurry_forwarded(|leader| leader != new);
@@ -435,8 +440,12 @@ impl GroupReplica {
 
     /// Returns the proposal if it is to be appended now. Otherwise holds, forwards or refuses it.
     fn route(&mut self, queued: Queued, effects: &mut Effects) -> Option<Proposal> {
-        // Later proposals queue behind held ones, to keep their order.
-        if !self.held.is_empty() || self.is_changing_members() {
+        // Later proposals queue behind held ones, to keep their order. Only the owner of a hold
+        // overtakes them.
+        let now_us = self.now.steady_us;
+        let must_queue = (!self.held.is_empty() || self.hold.is_active(now_us))
+            && !self.hold.is_released_by(&queued.proposal.entries, now_us);
+        if must_queue || self.is_changing_members() {
             self.held.push(queued);
             return None;
         }
@@ -462,6 +471,7 @@ impl GroupReplica {
         for entry in &mut proposal.entries {
             EntryHeader::stamp_time(entry, self.now.wall_ms).expect("the header was checked");
         }
+        self.hold.observe(&proposal.entries, now_us);
         Some(proposal)
     }
 
@@ -664,7 +674,7 @@ pub(super) mod tests {
     use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
-    use crate::group::{GroupId, ReplyBuffer};
+    use crate::group::{GroupId, HOLD_MAX_US, ReplyBuffer, hold_entry, release_entry};
     use crate::{Member, MemberRole, ReplicaId};
 
     const TICK_US: u64 = 10_000;
@@ -694,6 +704,10 @@ pub(super) mod tests {
         let config = GroupConfig { nodes, tick_us: TICK_US, is_authenticated: false };
         let disk = SimulatedDisk::new(id);
         GroupReplica::open(disk, Path::new("/node"), options, config, Box::new(Echo)).unwrap()
+    }
+
+    fn command(text: &[u8]) -> Vec<u8> {
+        [&EntryHeader::of_kind(EntryKind::COMMAND).encode()[..], text].concat()
     }
 
     struct Cluster {
@@ -743,10 +757,18 @@ pub(super) mod tests {
         }
 
         fn propose(&mut self, node: NodeId) {
-            let entry = [&EntryHeader::of_kind(EntryKind::COMMAND).encode()[..], b"hi"].concat();
+            self.submit(node, vec![command(b"hi"); 2]);
+        }
+
+        /// Returns the replies of the completed proposals, in order of completion.
+        fn replies(&self) -> Vec<u8> {
+            lock(&self.completions).iter().flat_map(|done| done.replies.clone()).collect()
+        }
+
+        fn submit(&mut self, node: NodeId, entries: Vec<Vec<u8>>) {
             let sink = self.completions.clone();
             let waiter = Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink };
-            self.step(node, Input::Propose(vec![Proposal { entries: vec![entry; 2], waiter }]));
+            self.step(node, Input::Propose(vec![Proposal { entries, waiter }]));
         }
 
         fn outcome(&mut self) -> (Vec<u8>, Option<Failure>) {
@@ -756,6 +778,27 @@ pub(super) mod tests {
             let Completion { replies, failure, .. } = completions.remove(0);
             (replies, failure)
         }
+    }
+
+    #[test]
+    fn the_owner_of_a_hold_overtakes_the_writes_that_it_holds_back() {
+        let (mut cluster, leader, follower) = Cluster::start();
+        cluster.submit(follower, vec![hold_entry(7)]);
+        cluster.submit(leader, vec![command(b"other "), release_entry(8)]);
+        cluster.run(5);
+        assert_eq!(cluster.replies(), b"");
+        cluster.submit(follower, vec![command(b"owner "), release_entry(7)]);
+        cluster.run(5);
+        assert_eq!(cluster.replies(), b"owner other ");
+    }
+
+    #[test]
+    fn a_hold_that_is_not_released_expires() {
+        let (mut cluster, leader, follower) = Cluster::start();
+        cluster.submit(follower, vec![hold_entry(7)]);
+        cluster.propose(leader);
+        cluster.run(HOLD_MAX_US / TICK_US + 5);
+        assert_eq!(cluster.replies(), b"hihi");
     }
 
     #[test]
