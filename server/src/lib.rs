@@ -18,3 +18,4 @@ pub mod config;
 pub mod connection;
 pub mod replicaof;
 pub mod runtime;
+pub mod scripting;

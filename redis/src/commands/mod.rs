@@ -173,6 +173,11 @@ impl Command {
         }
     }
 
+    /// Returns whether this is `EVAL`, one of its variants, or `SCRIPT`.
+    pub fn is_scripting(&self) -> bool {
+        self.group == "scripting" && self.name != "function"
+    }
+
     /// Returns whether the command goes through the log.
     pub fn is_write(&self) -> bool {
         matches!(self.handler, Handler::Write { .. })

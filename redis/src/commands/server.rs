@@ -1,12 +1,17 @@
 //! The table rows of the commands that the server handles itself.
 
-use super::Command;
 use super::table::row::Flags;
+use super::{Command, Keys, counted_keys};
 
 const ADMIN: Flags = &["admin", "noscript", "loading", "stale"];
 const ANY: Flags = &["loading", "stale"];
 const ANY_FAST: Flags = &["loading", "stale", "fast"];
 const HANDSHAKE: Flags = &["noscript", "loading", "stale", "fast", "no_auth", "allow_busy"];
+const EVAL: Flags = &["noscript", "stale", "no_mandatory_keys"];
+const EVAL_RO: Flags = &["readonly", "noscript", "stale", "no_mandatory_keys"];
+const SCRIPT: Flags = &["noscript"];
+
+const SCRIPT_KEYS: Keys = Keys::range(0, 0, 0).and(counted_keys::<2>);
 
 pub(super) const COMMANDS: &[Command] = commands! {
     "ping" -1 ANY_FAST NO_KEYS "connection" Server;
@@ -41,5 +46,10 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "member" -2 ADMIN NO_KEYS "server" Server;
     "wait" 3 ANY NO_KEYS "generic" Server;
     "waitaof" 4 ANY NO_KEYS "generic" Server;
+    "eval" -3 EVAL SCRIPT_KEYS "scripting" Server;
+    "evalsha" -3 EVAL SCRIPT_KEYS "scripting" Server;
+    "eval_ro" -3 EVAL_RO SCRIPT_KEYS "scripting" Server;
+    "evalsha_ro" -3 EVAL_RO SCRIPT_KEYS "scripting" Server;
+    "script" -2 SCRIPT NO_KEYS "scripting" Server;
     "function" -2 ADMIN NO_KEYS "scripting" Server;
 };

@@ -188,7 +188,12 @@ pub struct Directory {
 impl Directory {
     /// Creates a copy of `databases`.
     pub fn new(databases: &Databases) -> Self {
-        let directory = Self { list: Default::default(), moves: 0.into(), is_ahead: false.into(), garbage: 0.into() };
+        let directory = Self {
+            list: Default::default(),
+            moves: 0.into(),
+            is_ahead: false.into(),
+            garbage: 0.into(),
+        };
         directory.publish(databases);
         directory
     }

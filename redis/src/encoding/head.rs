@@ -105,7 +105,8 @@ impl Head {
 
     fn parse(bytes: Bytes) -> Result<Self> {
         let header = bytes.as_slice().get(..HEADER_LEN);
-        let Some(&[kind, reserved, expire_ms @ ..]) = header.and_then(<[u8]>::first_chunk::<WRITTEN_AT>)
+        let Some(&[kind, reserved, expire_ms @ ..]) =
+            header.and_then(<[u8]>::first_chunk::<WRITTEN_AT>)
         else {
             return Err(malformed("head row", "the header is truncated"));
         };

@@ -259,7 +259,7 @@ fn take_line(
 }
 
 /// Parses a decimal integer as strictly as Redis does: no spaces, plus sign or leading zeros.
-pub(crate) fn parse_integer(bytes: &[u8]) -> Option<i64> {
+pub fn parse_integer(bytes: &[u8]) -> Option<i64> {
     let (negative, digits) = match bytes {
         [b'-', digits @ ..] => (true, digits),
         digits => (false, digits),

@@ -136,7 +136,8 @@ impl Registry {
             return;
         }
         let (name, key) = (event.name.as_bytes(), event.key);
-        for (letter, kind, suffix, payload) in [('K', "space", key, name), ('E', "event", name, key)]
+        for (letter, kind, suffix, payload) in
+            [('K', "space", key, name), ('E', "event", name, key)]
         {
             if self.flags.has(letter) {
                 let prefix = format!("__key{kind}@{}__:", event.database);

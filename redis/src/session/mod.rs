@@ -12,6 +12,7 @@ mod notifications;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transaction;
+mod trial;
 mod waiters;
 
 pub use broker::{Broker, CHANNEL_LEN_MAX, Message, Subscriber, Topic};
@@ -19,6 +20,7 @@ pub use commands::{BlockingRequest, check_channel};
 pub use guard::{ChangeHistory, Guard};
 pub use notifications::NotifyFlags;
 pub use transaction::{OwnedArgs, TRANSACTION_LEN_MAX, Transaction, split_array};
+pub use trial::{PublishedState, Trial};
 pub use waiters::{Interrupt, Ticket, Waiter, Waiters};
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -46,7 +46,8 @@ impl NotifyFlags {
 
 impl fmt::Display for NotifyFlags {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (all, rest) = if self.0 & ALL == ALL { ("A", Self(self.0 & !ALL)) } else { ("", *self) };
+        let (all, rest) =
+            if self.0 & ALL == ALL { ("A", Self(self.0 & !ALL)) } else { ("", *self) };
         let letters: String = LETTERS.chars().filter(|letter| rest.has(*letter)).collect();
         write!(out, "{all}{letters}")
     }

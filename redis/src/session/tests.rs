@@ -148,7 +148,8 @@ fn notification_flags_have_a_normal_form() {
 fn waiters_take_turns_in_the_order_of_their_arrival() {
     let mut fixture = Fixture::new();
     let waiters = fixture.shared.waiters.clone();
-    let [first, second, third] = [(); 3].map(|()| waiters.register(0, Kind::List, vec![b"k".into()]));
+    let [first, second, third] =
+        [(); 3].map(|()| waiters.register(0, Kind::List, vec![b"k".into()]));
     let is_woken =
         |ticket: &Ticket| ticket.poll_woken(&Context::from_waker(Waker::noop())).is_ready();
     fixture.run("rpush k a b");

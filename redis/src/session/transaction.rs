@@ -87,7 +87,10 @@ impl Transaction {
 enum Step {
     /// A command for this database. Its arguments are in the spans that the decoder was given.
     Command(usize),
-    Clock { time_ms: u64, seed: u64 },
+    Clock {
+        time_ms: u64,
+        seed: u64,
+    },
 }
 
 fn take_database(bytes: &mut &[u8]) -> Option<usize> {
@@ -165,7 +168,7 @@ pub(crate) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
 }
 
 /// A copy of the arguments of a request.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OwnedArgs {
     bytes: Vec<u8>,
     spans: Vec<Span>,

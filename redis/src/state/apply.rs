@@ -53,7 +53,11 @@ pub struct State {
 
 impl Default for State {
     fn default() -> Self {
-        Self { databases: Databases::default(), replies: ReplyCache::new(REPLIES), history: ChangeHistory::default() }
+        Self {
+            databases: Databases::default(),
+            replies: ReplyCache::new(REPLIES),
+            history: ChangeHistory::default(),
+        }
     }
 }
 
@@ -89,7 +93,7 @@ pub struct Apply<'a, 'c> {
     pub broker: Option<&'a Broker>,
     /// Randomness for read commands. It is separate so that a sequence of writes has the same
     /// effect with and without the reads between them.
-    read_random: Random,
+    pub(crate) read_random: Random,
     cache: Option<&'a Cache>,
     budget: Budget,
     /// The number of bytes written so far.

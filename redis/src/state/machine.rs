@@ -15,7 +15,7 @@ use crate::commands::{Handler, table};
 use crate::encoding::databases::{self, DATABASE_COUNT, Databases, Directory};
 use crate::error::{Failure, malformed};
 use crate::resp::{Args, Protocol, Reply, Span};
-use crate::session::{Broker, ChangeHistory, Waiters, transaction};
+use crate::session::{Broker, ChangeHistory, PublishedState, Waiters, transaction};
 
 /// The state that the machine shares with readers.
 #[derive(Debug)]
@@ -37,6 +37,8 @@ pub struct Shared {
     /// The number of times that the state was replaced. A full resynchronization can install another
     /// history, in which the indexes of the old one mean nothing.
     pub restores: AtomicU64,
+    /// The state from which trial executions start.
+    pub published: PublishedState,
 }
 
 impl Default for Shared {
@@ -50,6 +52,7 @@ impl Default for Shared {
             broker: Arc::default(),
             waiters: Arc::default(),
             restores: AtomicU64::new(0),
+            published: PublishedState::default(),
         }
     }
 }
@@ -126,6 +129,7 @@ impl Machine for RedisMachine {
         if header.kind != EntryKind::COMMAND || usize::from(header.database) >= DATABASE_COUNT {
             return Err(unsupported(entry, 0));
         }
+        self.shared.published.begin(*index);
         let opcode = entry::decode(entry.command, &mut self.spans)?;
         let args = Args::new(entry.command, &self.spans);
         let mut reply = Reply::new(reply.bytes, Protocol::from_format(reply.format));
@@ -168,6 +172,7 @@ impl Machine for RedisMachine {
     }
 
     fn published(&mut self, _: Index) {
+        self.shared.published.publish(&self.state.databases);
         self.shared.consistency.publish(self.checksums);
         self.shared.directory.publish(&self.state.databases);
         self.finish_cache_writes();
@@ -197,6 +202,7 @@ impl Machine for RedisMachine {
         self.state.databases = Databases::decode(databases)?;
         // The log may have nothing more to apply, so readers need the databases now.
         self.shared.directory.publish(&self.state.databases);
+        self.shared.published.publish(&self.state.databases);
         let (checksums, rest) = Checksums::decode(rest)?;
         self.checksums = checksums;
         self.shared.consistency.reset(checksums);

@@ -261,7 +261,14 @@ fn kill(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
     let is_old_form = args.len() == 3;
     let filter = if is_old_form {
         let address = Some(String::from_utf8_lossy(args.at(2)).into_owned());
-        Filter { id: None, address, local_address: None, user: None, has_type: |_| true, skips_me: false }
+        Filter {
+            id: None,
+            address,
+            local_address: None,
+            user: None,
+            has_type: |_| true,
+            skips_me: false,
+        }
     } else {
         Filter::parse(args)?
     };

@@ -11,8 +11,8 @@ use crate::runtime::server::Server;
 use strandline_node::clock;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::error::Failure;
-use strandline_redis::session::Topic;
 use strandline_redis::resp::{Args, Reply};
+use strandline_redis::session::Topic;
 
 type Section = fn(&Server, &mut String) -> std::fmt::Result;
 

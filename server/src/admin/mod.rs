@@ -20,6 +20,7 @@ use strandline_redis::commands::table::{self, COMMANDS};
 use strandline_redis::commands::{Command, numbers, object, pattern};
 use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
+use strandline_redis::session::OwnedArgs;
 
 use crate::connection::Context;
 use crate::connection::session::{pubsub, transaction};
@@ -36,6 +37,8 @@ pub enum Next {
     Refresh,
     /// Executes the open transaction.
     Exec,
+    /// Passes a scripting command to the script thread.
+    Script(OwnedArgs),
     /// Sends the replies and closes the connection.
     Close,
     /// Sleeps for this many milliseconds.
@@ -122,6 +125,9 @@ fn by_name(name: &str) -> Option<Handler> {
         "member" => member::member,
         "wait" => replication::wait,
         "waitaof" => replication::waitaof,
+        "eval" | "evalsha" | "eval_ro" | "evalsha_ro" | "script" => {
+            |_, args, _| Ok(Next::Script(OwnedArgs::new(args.from(0))))
+        }
         "function" => server::function,
         _ => return None,
     })

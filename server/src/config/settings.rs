@@ -5,7 +5,8 @@
 //! it. A setting has Redis's name if Redis has one with the same meaning.
 
 use super::value::Kind::{
-    self, Address, Bytes, BytesOrPercent, Choice, Events, Mode, Number, Path, Primary, Secret, Switch, Text,
+    self, Address, Bytes, BytesOrPercent, Choice, Events, Mode, Number, Path, Primary, Secret,
+    Switch, Text,
 };
 
 /// The definition of a setting.

@@ -49,7 +49,7 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
 pub(super) const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
 
 /// Returns the error reply if the server's replication state forbids this command.
-pub(super) fn refused_now(command: &Command, admission_flags: u8) -> Option<&'static str> {
+pub(crate) fn refused_now(command: &Command, admission_flags: u8) -> Option<&'static str> {
     match command.handler {
         Handler::Write { .. } => write_refused(admission_flags),
         Handler::Read(_) if admission_flags & admission_flags::STALE != 0 => {
@@ -60,7 +60,7 @@ pub(super) fn refused_now(command: &Command, admission_flags: u8) -> Option<&'st
 }
 
 /// Returns the error reply if the node currently accepts no writes.
-pub(super) fn write_refused(flags: u8) -> Option<&'static str> {
+pub(crate) fn write_refused(flags: u8) -> Option<&'static str> {
     let reasons = [
         (admission_flags::READ_ONLY, READ_ONLY),
         (admission_flags::NO_TIMELINE, DISK_FULL),

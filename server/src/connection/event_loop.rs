@@ -272,7 +272,10 @@ impl EventLoop {
         let now_ms = clock::now_ms();
         for task in self.connections.borrow().values() {
             let idle_ms = now_ms.saturating_sub(task.client.active_ms.load(Ordering::Relaxed));
-            if task.slot.idle.get() && idle_ms > timeout_s.saturating_mul(1000) && !task.client.activity().is_waiting() {
+            if task.slot.idle.get()
+                && idle_ms > timeout_s.saturating_mul(1000)
+                && !task.client.activity().is_waiting()
+            {
                 task.client.kill();
             }
         }

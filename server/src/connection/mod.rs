@@ -14,7 +14,7 @@
 //! Every proposed write gets a reply: its result, or `UNKNOWN` after a timeout or a log failure.
 //! The connection is never closed instead.
 
-mod admission;
+pub(crate) mod admission;
 pub mod auth;
 pub mod client;
 pub mod descriptors;
@@ -22,7 +22,7 @@ pub mod event_loop;
 mod io;
 pub mod listener;
 mod mailbox;
-mod proposal;
+pub(crate) mod proposal;
 mod replica_stream;
 pub mod session;
 pub mod socket;
@@ -375,7 +375,9 @@ impl Connection {
         if self.state.session.queues(command) {
             return self.enqueue(place);
         }
-        let writes = command.is_write() || self.state.session.commits_writes(command);
+        let writes = command.is_write()
+            || matches!(command.name, "eval" | "evalsha")
+            || self.state.session.commits_writes(command);
         if self.server.is_paused(writes) && command.name != "client" {
             return Step::Paused;
         }

@@ -33,7 +33,8 @@ const BATCH_VALUES_MAX: usize = 3;
 const _: () = assert!(BATCH_VALUES_MAX * PAYLOAD_LEN_MAX + BATCH_WRITES_MAX * 512 < BODY_LEN_MAX);
 
 /// The reply to a write whose outcome is unknown. Client libraries do not retry on this code.
-const UNKNOWN: &str = "UNKNOWN the outcome of this write is not known: read before writing again";
+pub(crate) const UNKNOWN: &str =
+    "UNKNOWN the outcome of this write is not known: read before writing again";
 
 /// Writes that will be proposed together.
 #[derive(Debug, Default)]
@@ -265,7 +266,7 @@ impl Connection {
 }
 
 /// The error reply for a request that the group refused. Its code tells clients whether to retry.
-pub(super) fn refusal_text(refusal: &Refusal) -> String {
+pub(crate) fn refusal_text(refusal: &Refusal) -> String {
     match refusal {
         Refusal::Overloaded => THROTTLED.into(),
         Refusal::DiskFull => DISK_FULL.into(),

@@ -36,6 +36,11 @@ impl Connection {
         match next {
             Next::Continue | Next::Refresh => true,
             Next::Exec => self.execute_transaction().await,
+            Next::Script(args) => {
+                let reply = self.run_scripts(vec![(self.state.database, args)], None).await;
+                self.output.extend_from_slice(&reply);
+                true
+            }
             Next::Close => false,
             Next::Sleep(ms) => {
                 tokio::time::sleep(Duration::from_millis(ms)).await;

@@ -309,7 +309,9 @@ mod tests {
             // An epoch that belongs to no database.
             let mut data_key = key::epoch_prefix(u32::MAX);
             data_key.extend_from_slice(format!("hash, slot: {number:05}").as_bytes());
-            batch.put(DATA, &data_key, &header(Kind::String, None, strandline_engine::Index(1))).unwrap();
+            batch
+                .put(DATA, &data_key, &header(Kind::String, None, strandline_engine::Index(1)))
+                .unwrap();
         }
         store.db().write(&batch, Durability::Disk).unwrap();
         let server = Server::new(store, Config::default());

@@ -19,6 +19,7 @@ use crate::runtime::read_failures::ReadFailures;
 use crate::runtime::shutdown::Shutdown;
 use crate::runtime::stats::Stats;
 use crate::runtime::store::Store;
+use crate::scripting::Scripts;
 use strandline_node::clock::{self, Randomness};
 
 /// The bytes that one permit of [`Server::in_flight`] represents.
@@ -77,6 +78,8 @@ pub struct Server {
     pub live: Live,
     /// The users and their permissions.
     pub users: Users,
+    /// The script cache and the thread that runs scripts.
+    pub scripts: Scripts,
     /// The connected clients.
     pub clients: Clients,
     /// Counters for `INFO`.
@@ -111,6 +114,7 @@ impl Server {
             store,
             config: RwLock::new(config),
             live: Live::default(),
+            scripts: Scripts::default(),
             clients: Clients::default(),
             stats: Stats::default(),
             read_failures: ReadFailures::default(),

@@ -212,7 +212,11 @@ pub(super) fn lmove(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
 }
 
 /// `RPOPLPUSH source destination`
-pub(super) fn rpoplpush(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn rpoplpush(
+    apply: &mut Apply<'_, '_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
     move_element(apply, args, reply, Right, Left)
 }
 

@@ -60,7 +60,9 @@ fn is_null(reply: &[u8]) -> bool {
 
 /// Returns whether the reply says that the write was not executed, but may be later.
 fn is_temporary_refusal(reply: &[u8]) -> bool {
-    ["-TRYAGAIN", "-CLUSTERDOWN", "-THROTTLED"].iter().any(|code| reply.starts_with(code.as_bytes()))
+    ["-TRYAGAIN", "-CLUSTERDOWN", "-THROTTLED"]
+        .iter()
+        .any(|code| reply.starts_with(code.as_bytes()))
 }
 
 impl Connection {

@@ -10,13 +10,14 @@ use strandline_engine::View;
 use strandline_redis::commands::{Handler, table};
 use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::session::{Subscriber, Topic};
+use strandline_redis::session::{OwnedArgs, Subscriber, Topic, Transaction};
 use strandline_redis::state::reader::{Reader, Source};
 
 use super::Connection;
 use super::client::Client;
 use crate::runtime::server::Server;
 use crate::runtime::store::Store;
+use crate::scripting;
 
 /// The transaction and the subscriptions of one connection.
 #[derive(Debug, Default)]
@@ -77,6 +78,25 @@ fn with_view<T>(store: &Store, mut action: impl FnMut(&View) -> T) -> T {
 }
 
 impl Connection {
+    /// Has the script thread execute one scripting command, or a transaction with the given `guards`,
+    /// and returns the reply.
+    pub(super) async fn run_scripts(
+        &mut self,
+        commands: Vec<(usize, OwnedArgs)>,
+        guards: Option<Transaction>,
+    ) -> Vec<u8> {
+        let request = scripting::Request {
+            commands,
+            is_transaction: guards.is_some(),
+            watches: guards.filter(|guards| guards.size() > 0),
+            protocol: self.state.protocol,
+            user: self.state.login.user().cloned(),
+        };
+        let response = scripting::run(&self.server, request).await;
+        self.last_write = self.last_write.max(response.last_write);
+        response.reply
+    }
+
     /// Executes read commands, each with its database, against one view. Returns their concatenated
     /// replies, after the header of an array if `is_array`.
     fn read_together(&mut self, commands: &[(usize, Args<'_>)], is_array: bool) -> Vec<u8> {
@@ -96,7 +116,8 @@ impl Connection {
                 let (source, seed) = (Source::View(view), self.randomness.draw());
                 let database = server.store.redis().directory.get(*database);
                 let mut reader = Reader::new(source, database, now_ms, seed, &mut self.scratch);
-                let readable = server.store.redis().consistency.check_readable().map_err(Failure::from);
+                let readable =
+                    server.store.redis().consistency.check_readable().map_err(Failure::from);
                 match readable.and_then(|()| reader.execute(handler, *args, &mut reply)) {
                     Ok(()) => server.stats.count_lookups(reader.lookups),
                     Err(failure) => reply.error(&error_text(server, failure)),

@@ -157,9 +157,13 @@ impl State {
     }
 
     /// Returns the error reply if the client's subscriptions rule out `command`.
-    pub(in crate::connection) fn refused_while_listening(&self, command: &Command) -> Option<String> {
+    pub(in crate::connection) fn refused_while_listening(
+        &self,
+        command: &Command,
+    ) -> Option<String> {
         let name = command.name;
-        let is_allowed = || name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset");
+        let is_allowed =
+            || name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset");
         (self.is_listening() && !is_allowed()).then(|| {
             format!(
                 "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \

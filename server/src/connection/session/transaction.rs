@@ -36,6 +36,8 @@ pub(super) struct Queue {
     commands: Vec<(usize, OwnedArgs)>,
     size: usize,
     has_writes: bool,
+    /// Whether the script thread must execute the transaction.
+    has_scripts: bool,
     /// Whether a command was refused, so that `EXEC` must fail.
     is_aborted: bool,
 }
@@ -52,12 +54,17 @@ impl Queue {
             let (command, args) = (&table::COMMANDS[*place], args.args());
             if command.name == "select" {
                 database = numbers::database(args.at(1)).unwrap_or(database);
-            } else if !matches!(command.handler, Handler::Server) {
+            } else if is_data_command(command) {
                 commands.push((database, args));
             }
         }
         commands
     }
+}
+
+/// Returns whether a command is executed atomically with the others, and not afterwards.
+fn is_data_command(command: &Command) -> bool {
+    !matches!(command.handler, Handler::Server) || command.is_scripting()
 }
 
 /// The keys that a connection watches.
@@ -198,7 +205,8 @@ fn is_forbidden(command: &Command, args: Args<'_>) -> bool {
 impl Connection {
     /// Adds the current request to the open transaction.
     pub(in crate::connection) fn enqueue(&mut self, place: usize) -> Step {
-        let (command, args) = (&table::COMMANDS[place], self.parser.args(&self.input[self.taken..]));
+        let (command, args) =
+            (&table::COMMANDS[place], self.parser.args(&self.input[self.taken..]));
         if is_forbidden(command, args) {
             return self.refuse("ERR Command not allowed inside a transaction");
         }
@@ -206,10 +214,12 @@ impl Connection {
             let args = OwnedArgs::new(args.from(0));
             queue.size += args.size();
             if queue.size > QUEUE_LEN_MAX {
-                let text = format!("ERR the transaction is over the limit of {QUEUE_LEN_MAX} bytes");
+                let text =
+                    format!("ERR the transaction is over the limit of {QUEUE_LEN_MAX} bytes");
                 return self.refuse(&text);
             }
-            queue.has_writes |= command.is_write();
+            queue.has_writes |= command.is_write() || matches!(command.name, "eval" | "evalsha");
+            queue.has_scripts |= command.is_scripting();
             queue.commands.push((place, args));
             self.state.session.report(&self.client);
         }
@@ -255,13 +265,13 @@ impl Connection {
             }
         }
         let commands = queue.data_commands(self.state.database);
-        if !queue.has_writes && watches.keys.is_empty() {
+        if !queue.has_writes && !queue.has_scripts && watches.keys.is_empty() {
             if !commands.is_empty() && !self.is_readable() {
                 self.confirm_read().await?;
             }
             return Ok(self.read_together(&commands, true));
         }
-        if let Some(text) = admission::write_refused(flags) {
+        if let Some(text) = admission::write_refused(flags).filter(|_| !queue.has_scripts) {
             return Err(format!("{DISCARDED}: {text}"));
         }
         let restores = self.server.store.redis().restores.load(Ordering::Acquire);
@@ -271,6 +281,11 @@ impl Connection {
         let mut transaction = Transaction::default();
         for ((database, key), &(index, time_ms)) in &watches.keys {
             transaction.guard(Guard { index, time_ms, database: *database, key: Some(key) });
+        }
+        if queue.has_scripts {
+            let owned =
+                commands.iter().map(|(database, args)| (*database, OwnedArgs::new(args.from(0))));
+            return Ok(self.run_scripts(owned.collect(), Some(transaction)).await);
         }
         commands.into_iter().for_each(|(database, args)| transaction.push(database, args));
         Ok(self.propose_alone(0, |entry, header| transaction.encode(entry, header)).await)
@@ -284,7 +299,7 @@ impl Connection {
         for (place, args) in &queue.commands {
             self.server.stats.commands[*place].calls.fetch_add(1, Ordering::Relaxed);
             self.show_to_monitors(args.args());
-            if !matches!(table::COMMANDS[*place].handler, Handler::Server) {
+            if is_data_command(&table::COMMANDS[*place]) {
                 self.output.extend_from_slice(data_replies.next().expect("each has a reply"));
                 continue;
             }

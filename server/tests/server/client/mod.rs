@@ -2,3 +2,5 @@
 
 mod connection;
 mod redis_crate;
+#[cfg(feature = "lua")]
+mod scripts;

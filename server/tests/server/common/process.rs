@@ -80,7 +80,7 @@ impl Client {
         let line = line.trim_end();
         let (kind, rest) = line.split_at(1);
         match kind {
-            "$" if rest == "-1" => Ok("(nil)".into()),
+            "$" | "*" if rest == "-1" => Ok("(nil)".into()),
             "$" => {
                 let mut bytes = vec![0; rest.parse::<usize>().unwrap() + 2];
                 self.0.read_exact(&mut bytes)?;

@@ -3,6 +3,6 @@
 mod commands;
 mod compression;
 mod full_sync;
-mod harness;
+pub(crate) mod harness;
 mod link_faults;
 mod roles;

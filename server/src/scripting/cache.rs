@@ -1,0 +1,44 @@
+//! The scripts that `EVALSHA` can run on this node.
+//!
+//! As in Redis, the cache is neither durable nor replicated. Clients send the source again when they
+//! get `NOSCRIPT`.
+
+use std::collections::{HashMap, VecDeque};
+
+use strandline_scripting::Script;
+
+/// The oldest scripts are evicted when all of them together exceed this many bytes.
+const LEN_MAX: usize = 64 << 20;
+
+/// The approximate memory that a script needs beyond its source.
+const OVERHEAD: usize = 256;
+
+#[derive(Debug, Default)]
+pub(super) struct Cache {
+    by_sha: HashMap<String, Script>,
+    oldest_first: VecDeque<Script>,
+    len: usize,
+}
+
+impl Cache {
+    /// Finds a script by its digest, in upper or lower case.
+    pub(super) fn get(&self, sha: &[u8]) -> Option<Script> {
+        let sha = str::from_utf8(sha).ok().filter(|sha| sha.len() == 40)?;
+        self.by_sha.get(&sha.to_ascii_lowercase()).cloned()
+    }
+
+    pub(super) fn insert(&mut self, script: &Script) {
+        if self.by_sha.contains_key(script.sha()) {
+            return;
+        }
+        self.len += script.source().len() + OVERHEAD;
+        while self.len > LEN_MAX
+            && let Some(oldest) = self.oldest_first.pop_front()
+        {
+            self.len -= oldest.source().len() + OVERHEAD;
+            self.by_sha.remove(oldest.sha());
+        }
+        self.by_sha.insert(script.sha().to_owned(), script.clone());
+        self.oldest_first.push_back(script.clone());
+    }
+}

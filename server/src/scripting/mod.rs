@@ -1,0 +1,74 @@
+//! Lua scripts: `EVAL`, `EVALSHA`, their read-only forms, and `SCRIPT`.
+//!
+//! Scripts run on one thread of the node that the client is connected to, outside the state machine.
+//! Only their write commands are logged and replicated, so a script that loops or exhausts its memory
+//! cannot harm a replica.
+//!
+//! ```text
+//! connections --Request--> runner: confirm that this node's state is current
+//!                                  execute the waiting requests back to back, as one trial
+//!                                  propose their writes as one guarded transaction
+//!             <--Response--        reply once it is applied; start again if a guard failed
+//! ```
+
+#[cfg(feature = "lua")]
+mod cache;
+#[cfg(feature = "lua")]
+mod execute;
+#[cfg(feature = "lua")]
+mod runner;
+
+use std::sync::Arc;
+
+use strandline_node::LogId;
+use strandline_redis::acl::User;
+use strandline_redis::resp::{Protocol, Reply};
+use strandline_redis::session::{OwnedArgs, Transaction};
+
+#[cfg(feature = "lua")]
+pub use runner::{Scripts, run};
+
+/// One scripting command, or a transaction that contains one.
+#[derive(Debug)]
+pub struct Request {
+    /// The commands, each with the number of its database.
+    pub commands: Vec<(usize, OwnedArgs)>,
+    /// Whether this is a transaction, whose reply is an array.
+    pub is_transaction: bool,
+    /// The guards of the transaction's watched keys, if there are any.
+    pub watches: Option<Transaction>,
+    /// The protocol of the reply.
+    pub protocol: Protocol,
+    /// The user whose permissions apply to the commands that scripts call.
+    pub user: Option<Arc<User>>,
+}
+
+/// The outcome of a [`Request`].
+#[derive(Debug)]
+pub struct Response {
+    /// The encoded reply.
+    pub reply: Vec<u8>,
+    /// The entry that holds the request's writes, or the default if it made none.
+    pub last_write: LogId,
+}
+
+impl Response {
+    fn error(text: &str) -> Self {
+        let mut reply = Vec::new();
+        Reply::new(&mut reply, Protocol::Resp2).error(text);
+        Self { reply, last_write: LogId::default() }
+    }
+}
+
+/// A server that is built without Lua has no scripts.
+#[cfg(not(feature = "lua"))]
+#[derive(Debug, Default)]
+pub struct Scripts {}
+
+/// Refuses the request, because this server is built without Lua.
+#[cfg(not(feature = "lua"))]
+pub async fn run(_: &Arc<crate::runtime::server::Server>, _: Request) -> Response {
+    Response::error(
+        "ERR scripts are not available: this server was built without the feature 'lua'",
+    )
+}

@@ -1,0 +1,323 @@
+//! The thread that runs scripts and commits their writes.
+//!
+//! The first attempt at a batch is optimistic. If a key has changed before its transaction is
+//! applied, later attempts hold back all other writes, both on this node and on the leader. A script
+//! can therefore not be starved, whichever keys it uses.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+
+use strandline_engine::{EntryHeader, EntryKind};
+use strandline_node::clock::Randomness;
+use strandline_node::{Completion, CompletionSink, Failure as ProposalFailure, LogId, Tag, Waiter};
+use strandline_redis::error::{CommandError, Failure, THROTTLED};
+use strandline_redis::resp::{Protocol, Reply};
+use strandline_redis::session::{Transaction, Trial};
+use strandline_replication::group::{hold_entry, release_entry};
+use strandline_scripting::{Interpreter, KillSwitch};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::time::timeout;
+
+use super::cache::Cache;
+use super::{Request, Response, execute};
+use crate::connection::admission;
+use crate::connection::proposal::{UNKNOWN, refusal_text};
+use crate::runtime::server::{PERMIT_LEN, Server};
+
+/// The most requests that share one transaction, and the capacity of the queue.
+const BATCH_MAX: usize = 64;
+
+/// A batch ends early when its replies have reached this many bytes.
+const BATCH_REPLY_LEN_MAX: usize = 8 << 20;
+
+/// An attempt that holds back other writes fails only if a key expires or the hold ends first.
+const ATTEMPTS_MAX: usize = 8;
+
+/// Lua's parser and the conversions of nested tables recurse on the thread's stack.
+const STACK_LEN: usize = 16 << 20;
+
+const STARVED: &str =
+    "TRYAGAIN other writes kept changing the keys of this script; nothing was written";
+
+const UNCONFIRMED: &str =
+    "CLUSTERDOWN no majority of the nodes answered in time; the script did not run";
+
+/// The scripting state of a server. The thread starts with the first script, and ends when this
+/// value is dropped.
+#[derive(Debug, Default)]
+pub struct Scripts {
+    queue: OnceLock<mpsc::Sender<Job>>,
+    cache: Mutex<Cache>,
+    kill_switch: OnceLock<KillSwitch>,
+    is_running: AtomicBool,
+}
+
+impl Scripts {
+    pub(super) fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn while_running<T>(&self, script: impl FnOnce() -> T) -> T {
+        self.is_running.store(true, Ordering::Release);
+        let result = script();
+        self.is_running.store(false, Ordering::Release);
+        result
+    }
+
+    /// Stops the running script. Returns false if there is none.
+    pub(super) fn kill(&self) -> bool {
+        let switch = self.kill_switch.get().filter(|_| self.is_running.load(Ordering::Acquire));
+        switch.map(KillSwitch::kill).is_some()
+    }
+}
+
+#[derive(Debug)]
+struct Job {
+    request: Request,
+    response: oneshot::Sender<Response>,
+}
+
+/// Executes a request, and returns its reply once its writes are committed.
+pub async fn run(server: &Arc<Server>, request: Request) -> Response {
+    let args = request.commands[0].1.args();
+    // `SCRIPT KILL` must not queue behind the script that it is meant to stop.
+    if !request.is_transaction && args.is(0, "script") && !args.is(1, "load") {
+        let mut bytes = Vec::new();
+        let mut reply = Reply::new(&mut bytes, request.protocol);
+        return match execute::script(&server.scripts, None, args, &mut reply) {
+            Ok(()) => Response { reply: bytes, last_write: LogId::default() },
+            Err(failure) => Response::error(&describe(server, failure)),
+        };
+    }
+    let queue = server.scripts.queue.get_or_init(|| start(Arc::downgrade(server)));
+    let (response, receiver) = oneshot::channel();
+    if queue.send(Job { request, response }).await.is_err() {
+        return Response::error("ERR the script thread has stopped; see the server's log");
+    }
+    receiver.await.unwrap_or_else(|_| Response::error(UNKNOWN))
+}
+
+fn start(server: Weak<Server>) -> mpsc::Sender<Job> {
+    let (sender, queue) = mpsc::channel(BATCH_MAX);
+    let builder = std::thread::Builder::new().name("scripts".into()).stack_size(STACK_LEN);
+    let started = builder.spawn(move || {
+        if let Err(error) = serve(&server, queue) {
+            tracing::error!(%error, "cannot run scripts");
+        }
+    });
+    if let Err(error) = started {
+        tracing::error!(%error, "cannot start the script thread");
+    }
+    sender
+}
+
+fn serve(
+    server: &Weak<Server>,
+    mut queue: mpsc::Receiver<Job>,
+) -> Result<(), Box<dyn std::error::Error>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+    let (mut interpreter, mut randomness) = (Interpreter::new()?, Randomness::new());
+    let mut jobs = VecDeque::new();
+    while let Some(job) = jobs.pop_front().or_else(|| queue.blocking_recv()) {
+        let Some(server) = server.upgrade() else { break };
+        server.scripts.kill_switch.get_or_init(|| interpreter.kill_switch());
+        jobs.push_front(job);
+        jobs.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(BATCH_MAX - jobs.len()));
+
+        // A transaction with watched keys runs alone, so that their guards affect nothing else.
+        let unwatched = jobs.iter().take_while(|job| job.request.watches.is_none()).count();
+        let requests: Vec<_> = jobs.iter().take(unwatched.max(1)).map(|job| &job.request).collect();
+        let mut batch =
+            Batch { server: &server, interpreter: &mut interpreter, randomness: &mut randomness };
+        let responses = runtime.block_on(batch.commit(&requests));
+        let responses = responses
+            .unwrap_or_else(|text| requests.iter().map(|_| Response::error(&text)).collect());
+        for (job, response) in jobs.drain(..responses.len()).zip(responses) {
+            // The client may have disconnected.
+            let _ = job.response.send(response);
+        }
+    }
+    Ok(())
+}
+
+fn describe(server: &Server, failure: Failure) -> String {
+    match failure {
+        Failure::Refused(error) => error.to_string(),
+        Failure::Store(error) => server.read_failed(&error),
+    }
+}
+
+/// The right to write while all other writes wait.
+struct Hold {
+    token: u64,
+    /// All of this node's room for writes in flight.
+    room: Arc<OwnedSemaphorePermit>,
+}
+
+/// The attempts to commit some requests together. Errors are the text of the reply to all of them.
+struct Batch<'a> {
+    server: &'a Server,
+    interpreter: &'a mut Interpreter,
+    randomness: &'a mut Randomness,
+}
+
+impl Batch<'_> {
+    /// Returns the responses to the first requests, at least one. The others must be passed again.
+    async fn commit(&mut self, requests: &[&Request]) -> Result<Vec<Response>, String> {
+        let watches = requests[0].watches.as_ref();
+        let mut hold = None;
+        for _ in 0..ATTEMPTS_MAX {
+            let confirmed = self.server.store.group().read_async();
+            let Ok(Ok(_)) = timeout(self.server.write_timeout(), confirmed).await else {
+                return Err(UNCONFIRMED.into());
+            };
+            let mut transaction = watches.cloned().unwrap_or_default();
+            let (replies, has_writes) = self.try_out(requests, &mut transaction)?;
+            // Without writes, the batch has read a linearizable view and needs no entry.
+            let committed = match has_writes || watches.is_some() || hold.is_some() {
+                true => self.apply(&transaction, hold.take()).await?,
+                false => Some(LogId::default()),
+            };
+            if let Some(last_write) = committed {
+                return Ok(replies
+                    .into_iter()
+                    .map(|reply| Response { reply, last_write })
+                    .collect());
+            }
+            if let Some(watches) = watches
+                && self.apply(watches, None).await?.is_none()
+            {
+                let mut reply = Vec::new();
+                Reply::new(&mut reply, requests[0].protocol).null_array();
+                return Ok(vec![Response { reply, last_write: LogId::default() }]);
+            }
+            hold = Some(self.hold_back_writes().await?);
+        }
+        Err(STARVED.into())
+    }
+
+    /// Executes requests in a trial. Returns their replies, and whether any of them wrote.
+    fn try_out(
+        &mut self,
+        requests: &[&Request],
+        transaction: &mut Transaction,
+    ) -> Result<(Vec<Vec<u8>>, bool), String> {
+        let (server, store) = (self.server, &self.server.store);
+        let (mut replies, mut len) = (Vec::new(), 0);
+        let result = Trial::run(store.db(), store.redis(), store.now_ms(), transaction, |trial| {
+            for request in requests {
+                let mut bytes = Vec::new();
+                let mut reply = Reply::new(&mut bytes, request.protocol);
+                let result =
+                    trial.atomically(self.randomness.draw(), &mut reply, |trial, reply| {
+                        execute::request(server, self.interpreter, request, trial, reply)
+                    });
+                let is_over_budget =
+                    matches!(result, Err(Failure::Refused(CommandError::OverBudget { .. })));
+                // The budget is shared, so this request may fit at the start of the next batch.
+                if is_over_budget && !replies.is_empty() {
+                    break;
+                }
+                let has_failed = result.is_err();
+                if let Err(failure) = result {
+                    reply.error(&describe(server, failure));
+                }
+                len += bytes.len();
+                replies.push(bytes);
+                if has_failed || len >= BATCH_REPLY_LEN_MAX {
+                    break;
+                }
+            }
+        });
+        Ok((replies, result.map_err(|failure| describe(server, failure))?))
+    }
+
+    /// Proposes a transaction and ends the `hold`. Returns its position, or `None` if a guard failed.
+    async fn apply(
+        &mut self,
+        transaction: &Transaction,
+        hold: Option<Hold>,
+    ) -> Result<Option<LogId>, String> {
+        let (time_ms, seed) = (self.server.store.now_ms(), self.randomness.draw());
+        let header = EntryHeader { time_ms, seed, ..EntryHeader::of_kind(EntryKind::COMMAND) };
+        let mut entry = Vec::new();
+        transaction.encode(&mut entry, &header);
+        let Completion { replies, last, .. } = match hold {
+            Some(Hold { token, room }) => {
+                self.propose(&[&entry, &release_entry(token)], room).await?
+            }
+            None => self.propose(&[&entry], self.reserve(entry.len()).await?).await?,
+        };
+        match replies.strip_prefix(b"-") {
+            Some(error) => Err(String::from_utf8_lossy(error.trim_ascii_end()).into_owned()),
+            None => Ok(Some(last).filter(|_| !replies.starts_with(b"*-1"))),
+        }
+    }
+
+    async fn hold_back_writes(&mut self) -> Result<Hold, String> {
+        let hold = Hold { token: self.randomness.draw(), room: self.reserve(usize::MAX).await? };
+        match self.propose(&[&hold_entry(hold.token)], hold.room.clone()).await {
+            Ok(_) => Ok(hold),
+            // The outcome of the hold does not matter: the scripts have certainly written nothing.
+            Err(text) if text == UNKNOWN => Err(UNCONFIRMED.into()),
+            Err(text) => Err(text),
+        }
+    }
+
+    /// Takes room for `len` bytes among this node's writes in flight, or all of the room.
+    async fn reserve(&self, len: usize) -> Result<Arc<OwnedSemaphorePermit>, String> {
+        let count = len.div_ceil(PERMIT_LEN).min(self.server.permits());
+        let permits = self.server.in_flight.clone();
+        let permits = permits.acquire_many_owned(u32::try_from(count).unwrap_or(u32::MAX));
+        match timeout(self.server.write_timeout() / 2, permits).await {
+            Ok(Ok(permits)) => Ok(Arc::new(permits)),
+            _ => Err(THROTTLED.into()),
+        }
+    }
+
+    /// Proposes entries and waits until the first one is executed.
+    async fn propose(
+        &self,
+        entries: &[&[u8]],
+        room: Arc<OwnedSemaphorePermit>,
+    ) -> Result<Completion, String> {
+        let store = &self.server.store;
+        // `REPLICAOF` takes all the room before it forbids writes, so this check cannot be outdated.
+        if let Some(text) = admission::write_refused(store.replication().admission_flags()) {
+            return Err(text.into());
+        }
+        let (sender, receiver) = oneshot::channel();
+        let sink = Arc::new(Sink(Mutex::new(Some((sender, room)))));
+        let format = Protocol::Resp2.format();
+        if store
+            .group()
+            .submit(entries, Waiter { tag: Tag::default(), format, replies: vec![], sink })
+        {
+            store.group().drive();
+        }
+        match timeout(self.server.write_timeout(), receiver).await {
+            Ok(Ok(completion)) if completion.executed > 0 => Ok(completion),
+            Ok(Ok(Completion { failure: Some(ProposalFailure::Refused(refusal)), .. })) => {
+                Err(refusal_text(&refusal))
+            }
+            _ => {
+                self.server.stats.unknown_outcomes.fetch_add(1, Ordering::Relaxed);
+                Err(UNKNOWN.into())
+            }
+        }
+    }
+}
+
+/// Keeps a proposal's room until its outcome is known, even if the runner has stopped waiting.
+struct Sink(Mutex<Option<(oneshot::Sender<Completion>, Arc<OwnedSemaphorePermit>)>>);
+
+impl CompletionSink for Sink {
+    fn push(&self, completion: Completion) -> bool {
+        if let Some((sender, _room)) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        {
+            let _ = sender.send(completion);
+        }
+        false
+    }
+}

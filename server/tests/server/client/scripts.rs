@@ -1,0 +1,141 @@
+//! Lua scripts on one node, on every node of a cluster, and over `REPLICAOF`.
+
+use crate::cluster::harness::Cluster;
+use crate::common::process::{Client, await_answer};
+use crate::replicaof::harness::Process;
+
+/// Increments an undeclared key by reading and writing it, which is correct only in isolation.
+const INCREMENT: &str =
+    r#"eval "return redis.call('set', 'n', (redis.call('get', 'n') or 0) + 1)" 0"#;
+
+#[track_caller]
+fn check(client: &mut Client, cases: &[(&str, &str)]) {
+    for (line, expected) in cases {
+        let reply = client.ask(line);
+        assert!(reply.starts_with(expected), "{line}: {reply}");
+    }
+}
+
+#[test]
+fn scripts_are_cached_and_their_writes_survive_a_crash() {
+    let mut node = Process::start(&[]);
+    let sha = node.ask(r#"script load "return redis.call('rpush', KEYS[1], unpack(ARGV))""#);
+    check(
+        &mut node.client(),
+        &[
+            (&format!("evalsha {sha} 1 list a b"), "2"),
+            (&format!("evalsha_ro {sha} 1 list c"), "-ERR Write commands are not allowed"),
+            (r#"eval "redis.call('select', 1) return redis.call('incr', 'other')" 0"#, "1"),
+            ("exists other", "0"),
+            (r#"eval "redis.call('set', 'kept', 1) redis.call('incr', 'list')" 0"#, "-WRONGTYPE"),
+            (r#"eval "return redis.call('multi')" 0"#, "-ERR This Redis command is not allowed"),
+            ("eval ( 0", "-ERR Error compiling script"),
+            ("eval return 1", "-ERR Number of keys can't be greater"),
+        ],
+    );
+    node.kill();
+    node.restart();
+    let missing = (&*format!("evalsha {sha} 1 list c"), "-NOSCRIPT");
+    check(&mut node.client(), &[("lrange list 0 -1", "a b"), ("get kept", "1"), missing]);
+}
+
+#[test]
+fn an_aborted_script_writes_nothing() {
+    let node = Process::start(&[]);
+    let mut client = node.client();
+    let hungry = r#"eval "redis.call('set', 'a', 1) local s = 'x' while true do s = s .. s end" 0"#;
+    check(&mut client, &[(hungry, "-ERR the script exceeded the memory limit")]);
+    client.send(r#"eval "redis.call('set', 'a', 1) while true do end" 0"#);
+    // The script ends by itself at its instruction limit if this is too late to kill it.
+    std::thread::scope(|scope| {
+        let reply = scope.spawn(|| client.take().unwrap());
+        while !reply.is_finished() {
+            node.ask("script kill");
+        }
+        assert!(reply.join().unwrap().starts_with("-ERR"));
+    });
+    check(&mut client, &[("exists a", "0"), (INCREMENT, "OK")]);
+}
+
+#[test]
+fn a_script_in_a_transaction_sees_earlier_commands_and_obeys_watches() {
+    let node = Process::start(&[]);
+    let mut client = node.client();
+    let queued =
+        [("multi", "OK"), ("set n 5", "QUEUED"), (INCREMENT, "QUEUED"), ("get n", "QUEUED")];
+    check(&mut client, &[("watch w", "OK")]);
+    check(&mut client, &queued);
+    check(&mut client, &[("exec", "OK OK 6"), ("del n", "1")]);
+
+    let mut client = node.client();
+    check(&mut client, &[("watch w", "OK")]);
+    check(&mut client, &queued);
+    assert_eq!(node.ask("set w changed"), "OK");
+    check(&mut client, &[("exec", "(nil)"), ("exists n", "0")]);
+}
+
+#[test]
+fn a_script_has_the_permissions_of_its_user() {
+    let node = Process::start(&[]);
+    check(
+        &mut node.client(),
+        &[
+            ("acl setuser app on >secret ~app:* +@all", "OK"),
+            ("auth app secret", "OK"),
+            (INCREMENT, "-NOPERM"),
+            (r#"eval "return redis.call('incr', 'app:n')" 0"#, "1"),
+        ],
+    );
+}
+
+#[test]
+fn a_replica_gets_the_effects_of_a_random_script_and_runs_only_reads() {
+    let primary = Process::start(&[]);
+    let replica = Process::start(&[]);
+    assert_eq!(replica.ask(&format!("replicaof {}", primary.address().replace(':', " "))), "OK");
+    replica.await_link();
+    primary.ask("sadd cards 1 2 3 4 5 6 7 8 9");
+    let card = primary.ask(
+        r#"eval "local c = redis.call('spop', 'cards') redis.call('set', 'drawn', c) return c" 0"#,
+    );
+    replica.await_answer(r#"eval "return redis.call('get', 'drawn')" 0"#, &card);
+    check(
+        &mut replica.client(),
+        &[(&format!("sismember cards {card}"), "0"), (INCREMENT, "-READONLY")],
+    );
+}
+
+#[test]
+fn scripts_and_commands_on_all_nodes_lose_no_update() {
+    const ROUNDS: usize = 30;
+    let cluster = Cluster::start(3);
+    cluster.leader();
+    // Returns the number of increments whose outcome is unknown.
+    let increment = |mut client: Client, line: &str| {
+        let (mut done, mut unknown) = (0, 0);
+        while done < ROUNDS {
+            match client.ask(line) {
+                reply if reply.starts_with("-UNKNOWN") => unknown += 1,
+                reply
+                    if ["-CLUSTERDOWN", "-TRYAGAIN", "-THROTTLED"]
+                        .iter()
+                        .any(|code| reply.starts_with(code)) => {}
+                reply if reply.starts_with(['-', '(']) => panic!("{line}: {reply}"),
+                _ => done += 1,
+            }
+        }
+        unknown
+    };
+    let unknown: usize = std::thread::scope(|scope| {
+        let workers = [INCREMENT, "incr n"].map(|line| {
+            [0, 1, 2].map(|index| {
+                let client = cluster.client(index);
+                scope.spawn(move || increment(client, line))
+            })
+        });
+        workers.into_iter().flatten().map(|worker| worker.join().unwrap()).sum()
+    });
+    let ask = || Some(cluster.client(0).ask("get n"));
+    let total = await_answer("get n", ask, |reply| !reply.starts_with('-')).parse().unwrap();
+    assert!((6 * ROUNDS..=6 * ROUNDS + unknown).contains(&total), "{total}, {unknown} unknown");
+}
