@@ -199,6 +199,9 @@ impl Db {
     /// Syncs all writes and unlocks the directory. Writes through other handles then fail with
     /// [`Error::Closed`]. Dropping the last handle does the same, but cannot report an error.
     ///
+    /// Reads through other handles keep returning the data as it was at closing, even if the
+    /// directory is opened again.
+    ///
     /// # Errors
     ///
     /// [`Error::Storage`] if some writes could not be synced.

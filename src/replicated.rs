@@ -29,7 +29,8 @@
 pub use strandline_node::Tls;
 pub use strandline_node::{
     AdminCommand, Batch, Changes, ClusterId, ClusterStatus, CommittedEntry, Copies, DbOptions,
-    Entry, Error, Group, GroupOptions, GroupStatus, Index, KeyspaceId, LogId, Machine, Node,
-    NodeId, NodeInfo, NodeList, NodeOptions, Payload, Range, Read, Refusal, ReplyBuffer, Request,
-    Result, Secret, Session, StorageError, Subscription, View, WRITE_LEN_MAX,
+    Direction, Entry, EntryHeader, Error, Group, GroupOptions, GroupStatus, Index, KeyspaceId,
+    LogId, Machine, MemberRole, Node, NodeId, NodeInfo, NodeList, NodeOptions, Op, Payload,
+    PeerState, PeerStatus, Range, Read, Refusal, ReplyBuffer, Request, Result, Role, Secret,
+    Session, Status, StorageError, Subscription, View, WRITE_LEN_MAX,
 };

@@ -52,13 +52,14 @@ pub use group::{ClusterStatus, Group, GroupStatus, TICK};
 pub use node::Node;
 pub use options::{GroupOptions, NodeOptions};
 pub use strandline_engine::{
-    Batch, Changes, DbOptions, Entry, Error as StorageError, Index, KeyspaceId, Range, Read, View,
+    Batch, Changes, DbOptions, Direction, Entry, EntryHeader, Error as StorageError, Index,
+    KeyspaceId, Op, Range, Read, View,
 };
-pub use strandline_replication::Request;
 pub use strandline_replication::group::{
     AdminCommand, ClusterId, Completion, CompletionSink, Copies, Failure, GroupId, LogId, Machine,
     NodeId, NodeInfo, NodeList, Refusal, ReplyBuffer, Tag, Waiter,
 };
+pub use strandline_replication::{MemberRole, PeerState, PeerStatus, Request, Role, Status};
 pub use transport::Secret;
 #[cfg(feature = "tls")]
 pub use transport::tls::Tls;

@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry};
 use strandline_replication::group::{
     ClusterId, GroupConfig, GroupId, GroupReplica, Machine, NodeId, NodeInfo, NodeList,
     PeerAddresses,
@@ -73,7 +74,8 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// As for [`group`](Node::group).
+    /// As for [`group`](Node::group), and [`Error::InvalidInput`] if the machine's
+    /// [keyspaces](Machine::keyspaces) are invalid.
     pub fn group_with(
         &self,
         options: GroupOptions,
@@ -97,7 +99,7 @@ impl Node {
         machine: Option<Box<dyn Machine>>,
     ) -> Result<Group> {
         let mut slot = lock(&self.group);
-        if slot.is_some() {
+        if slot.as_ref().is_some_and(|group| !group.is_closed()) {
             return Err(Error::InvalidInput("this node's group is already open".into()));
         }
         let replica_options = options.replica_options()?;
@@ -107,11 +109,7 @@ impl Node {
             machine = Box::new(ExactlyOnce::new(machine));
         }
         let keyspaces = machine.keyspaces().to_vec();
-        if !keyspaces.iter().map(|(_, id)| id.0).eq((1..).take(keyspaces.len())) {
-            return Err(Error::InvalidInput(
-                "a machine's keyspace ids must count up from 1".into(),
-            ));
-        }
+        check_keyspaces(&keyspaces)?;
         let disk = RealDisk::open(&self.dir, options.db.sync_method);
         let disk: Arc<dyn Disk> = Arc::new(disk.map_err(strandline_engine::Error::from)?);
         let addresses = PeerAddresses::load(&*disk, &self.dir);
@@ -168,4 +166,23 @@ impl Node {
     fn wrong_directory(&self, reason: String) -> Error {
         Error::WrongDirectory { dir: self.dir.clone(), reason }
     }
+}
+
+/// Checks that creating the keyspaces in order will give each the id that the machine expects.
+fn check_keyspaces(keyspaces: &[(&str, KeyspaceId)]) -> Result<()> {
+    let mut names = std::collections::BTreeSet::from([KEYSPACE_DEFAULT_NAME]);
+    for (expected, (name, id)) in (1..).zip(keyspaces) {
+        let problem = if id.0 != expected {
+            "the ids must count up from 1".into()
+        } else if !names.insert(*name) {
+            "the names must differ from each other and from \"default\" and \"replies\"".into()
+        } else if let Err(error) = keyspace_create_entry(name) {
+            error.to_string()
+        } else {
+            continue;
+        };
+        let reason = format!("the machine's keyspace {name:?} is invalid: {problem}");
+        return Err(Error::InvalidInput(reason));
+    }
+    Ok(())
 }

@@ -123,6 +123,11 @@ impl<'a> Changes<'a> {
         added.inspect_err(|_| self.rollback(start))
     }
 
+    /// Returns the keyspace of each put and delete after `savepoint`.
+    pub fn written_keyspaces(&self, savepoint: Savepoint) -> impl Iterator<Item = KeyspaceId> {
+        self.batch.ops().skip(savepoint.count).map(|op| op.keyspace)
+    }
+
     /// Returns the number of puts and deletes so far. A key that was written twice counts twice.
     pub fn written_rows(&self) -> usize {
         self.batch.len() - self.start.count

@@ -35,7 +35,7 @@ impl Group {
         })
     }
 
-    /// Removes a node for good. Call this on the leader, which cannot remove itself.
+    /// Removes a node permanently, so that its id cannot be used again. Call this on the leader, which cannot remove itself.
     ///
     /// # Errors
     ///

@@ -8,8 +8,11 @@
 //! ```
 //!
 //! The reply to a request is the inner reply followed by one status byte.
+//!
+//! Every attempt of a request is in the log, and a subscriber must see only the one that was
+//! executed. The index of each other attempt is therefore stored next to the cached replies.
 
-use strandline_engine::{Changes, Entry, EntryHeader, EntryKind, Index, KeyspaceId};
+use strandline_engine::{Changes, Db, Entry, EntryHeader, EntryKind, Index, KeyspaceId};
 use strandline_replication::Request;
 use strandline_replication::group::{Machine, ReplyBuffer, ReplyCache, RequestState};
 
@@ -21,6 +24,10 @@ pub(super) const NUMBERED: EntryKind = EntryKind(19);
 /// The keyspace of the cached replies. It follows the inner machine's keyspaces.
 const REPLIES: &str = "replies";
 
+/// The index of a skipped attempt is stored in the slot `index % SKIPPED_SLOTS`. Reusing the slots
+/// bounds their space, and affects only a subscriber that is this many entries behind.
+const SKIPPED_SLOTS: u64 = 1 << 20;
+
 const EXECUTED: u8 = 0;
 const EXPIRED: u8 = 1;
 const REPLY_LOST: u8 = 2;
@@ -28,8 +35,9 @@ const NUMBER_REUSED: u8 = 3;
 
 /// Numbers the requests of one client. It is valid on every node, and after restarts.
 ///
-/// The group remembers the session's 128 highest numbers, so that many requests may be in flight. A
-/// [`Request`] is plain data: save it before sending to make a retry after your own crash safe.
+/// The group remembers the session's 128 highest numbers, so up to 128 requests may be in flight. A
+/// [`Request`] is plain data. If you save it before sending it, you can safely retry it after your
+/// own program has crashed.
 #[derive(Debug)]
 pub struct Session {
     last: Request,
@@ -82,10 +90,31 @@ pub(super) fn decode_reply(mut reply: Vec<u8>) -> Result<Vec<u8>> {
     }
 }
 
+/// The key of the slot for `index`. It is shorter than the keys of cached replies.
+fn skipped_key(index: Index) -> [u8; 4] {
+    u32::try_from(index.0 % SKIPPED_SLOTS).expect("a slot number fits 32 bits").to_le_bytes()
+}
+
+/// Returns whether the numbered entry at `index`, which must be applied, had no effect.
+///
+/// # Errors
+///
+/// [`Error::Trimmed`] if a later entry has taken the slot, or a storage error.
+pub(super) fn was_skipped(db: &Db, index: Index) -> Result<bool> {
+    let Some(keyspace) = db.keyspace(REPLIES) else { return Ok(false) };
+    let slot = db.get(keyspace, &skipped_key(index))?;
+    match slot.and_then(|slot| slot.first_chunk().copied()).map_or(0, u64::from_le_bytes) {
+        later if later > index.0 => Err(Error::Trimmed { first: Index(later - SKIPPED_SLOTS + 1) }),
+        skipped => Ok(skipped == index.0),
+    }
+}
+
 /// Adds sessions and numbered requests to a machine.
 pub(crate) struct ExactlyOnce {
     inner: Box<dyn Machine>,
     keyspaces: Vec<(&'static str, KeyspaceId)>,
+    /// The keyspace of `replies` and of the skipped attempts.
+    own_keyspace: KeyspaceId,
     replies: ReplyCache,
 }
 
@@ -94,7 +123,25 @@ impl ExactlyOnce {
         let mut keyspaces = inner.keyspaces().to_vec();
         let id = KeyspaceId(keyspaces.last().map_or(1, |(_, id)| id.0.saturating_add(1)));
         keyspaces.push((REPLIES, id));
-        Self { inner, keyspaces, replies: ReplyCache::new(id) }
+        Self { inner, keyspaces, own_keyspace: id, replies: ReplyCache::new(id) }
+    }
+
+    /// Runs the inner machine, and fails if it wrote to a keyspace that it has not declared. The
+    /// engine would discard such a write although the command is acknowledged.
+    fn apply_inner(
+        &mut self,
+        entry: &Entry<'_>,
+        changes: &mut Changes<'_>,
+        reply: ReplyBuffer<'_>,
+    ) -> strandline_engine::Result<()> {
+        let start = changes.savepoint();
+        self.inner.apply(entry, changes, reply)?;
+        match changes.written_keyspaces(start).find(|id| *id >= self.own_keyspace) {
+            Some(id) => Err(strandline_engine::Error::UnknownKeyspace {
+                keyspace: format!("{}, which Machine::keyspaces does not declare", id.0),
+            }),
+            None => Ok(()),
+        }
     }
 
     /// Executes a request unless it is a retry, appends its reply and returns the status byte.
@@ -106,7 +153,12 @@ impl ExactlyOnce {
     ) -> strandline_engine::Result<u8> {
         let (request, entry) = decode_request(entry)?;
         let digest = crc32fast::hash(entry.command) ^ u32::from(entry.header.kind.0);
-        Ok(match self.replies.begin(entry.index, request, digest, changes)? {
+        let state = self.replies.begin(entry.index, request, digest, changes)?;
+        if state != RequestState::New {
+            let index = entry.index;
+            changes.put(self.own_keyspace, &skipped_key(index), &index.0.to_le_bytes())?;
+        }
+        Ok(match state {
             RequestState::New => {
                 // The reply is stored, so it must not depend on the proposer's buffer or format.
                 let mut bytes = Vec::new();
@@ -114,7 +166,7 @@ impl ExactlyOnce {
                     EntryKind::BATCH => changes.put_batch(entry.command)?,
                     _ => {
                         let reply = ReplyBuffer { bytes: &mut bytes, format: 0 };
-                        self.inner.apply(&entry, changes, reply)?;
+                        self.apply_inner(&entry, changes, reply)?;
                     }
                 }
                 self.replies.record(request, digest, &bytes, changes)?;
@@ -150,7 +202,7 @@ impl Machine for ExactlyOnce {
                 reply.bytes.push(status);
                 Ok(())
             }
-            _ => self.inner.apply(entry, changes, reply),
+            _ => self.apply_inner(entry, changes, reply),
         }
     }
 

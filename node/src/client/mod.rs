@@ -31,7 +31,8 @@ use crate::clock::Randomness;
 use crate::group::lock;
 use crate::{Error, Group, GroupOptions, Result};
 
-/// Room that a write leaves in its entry and batch for headers and a cached reply.
+/// The bytes of a log entry, and of the engine's batch, that are reserved for headers and a cached
+/// reply.
 const WRITE_OVERHEAD: usize = 64 << 10;
 
 /// The size limit of a batch or command in bytes. Small log segments lower it.
@@ -39,7 +40,7 @@ pub const WRITE_LEN_MAX: usize = BATCH_LEN_MAX - WRITE_OVERHEAD;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// The size limits for the writes of a group.
+/// The timeout for the requests of a group, and the rules that its writes must satisfy.
 #[derive(Debug)]
 pub(crate) struct Limits {
     timeout: Duration,
@@ -88,12 +89,15 @@ impl Group {
     }
 
     /// Like [`write`](Self::write), but the batch is applied at most once however often `request` is
-    /// sent, on this node or any other. The index is that of the attempt that succeeded.
+    /// sent, on this node or any other. It returns the index of the latest attempt. After a retry,
+    /// that is higher than the index at which the batch was applied.
     ///
     /// # Errors
     ///
     /// [`Error::Unknown`] if the timeout passes; call again with the same request.
     /// [`Error::SessionExpired`] if the group has forgotten the request. Otherwise as for `write`.
+    /// An error describes only this call. After `Unknown`, the outcome stays unknown until a retry
+    /// succeeds.
     pub fn write_once(&self, request: Request, batch: &Batch) -> Result<Index> {
         block_on(self.write_once_async(request, batch))
     }
@@ -310,6 +314,10 @@ impl Group {
     async fn pause_or_fail(&self, refusal: Refusal, deadline: &mut Delay) -> Result<()> {
         if !refusal.is_transient() {
             return Err(refusal.into());
+        }
+        // A stopped replica will never learn of a leader, so a retry cannot help.
+        if self.status().cluster.is_some_and(|cluster| cluster.has_stopped) {
+            return Err(Refusal::Stopped.into());
         }
         // The deadline is polled first, so that no attempt starts after it.
         match until(&mut Delay::new(RETRY_PAUSE), &mut *deadline).await {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_timer::Delay;
 use pollster::block_on;
-use strandline_engine::{Batch, Entry, EntryKind, Index};
+use strandline_engine::{Batch, Db, Entry, EntryKind, Index};
 use strandline_replication::Request;
 use strandline_replication::group::Refusal;
 use strandline_wal::Lsn;
@@ -24,8 +24,7 @@ pub struct CommittedEntry {
     pub index: Index,
     /// The leader's clock when it appended the entry, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// Set for a numbered request. Every attempt appears in the log, but only the first has an
-    /// effect, and none has if the session had expired.
+    /// Set for a numbered request. It is yielded once, at the attempt that was executed.
     pub request: Option<Request>,
     /// The write.
     pub payload: Payload,
@@ -52,7 +51,8 @@ pub struct Subscription {
 }
 
 impl Group {
-    /// Subscribes to the committed writes from index `from` on. The first index is 1.
+    /// Subscribes to the committed writes from index `from` on. The first index is 1. If the log has
+    /// not reached `from` yet, the subscription waits for it.
     pub fn subscribe(&self, from: Index) -> Subscription {
         let next = from.max(Index(1));
         Subscription { group: self.clone(), next, buffered: VecDeque::new() }
@@ -64,7 +64,8 @@ impl Subscription {
     ///
     /// # Errors
     ///
-    /// [`Error::Trimmed`], a storage error, or [`Error::Refused`] if the group is closed.
+    /// [`Error::Trimmed`], a storage error, or [`Error::Refused`] if the group is closed or
+    /// has stopped, or if this node is a witness.
     pub fn recv_timeout(&mut self, timeout: Duration) -> Result<Option<CommittedEntry>> {
         block_on(until(&mut Delay::new(timeout), self.recv_async())).transpose()
     }
@@ -77,6 +78,9 @@ impl Subscription {
     /// As for [`recv_timeout`](Self::recv_timeout).
     pub async fn recv_async(&mut self) -> Result<CommittedEntry> {
         let group = self.group.clone();
+        if group.is_witness() {
+            return Err(Refusal::Witness.into());
+        }
         loop {
             let progress = group.progress();
             if let Some(entry) = self.buffered.pop_front() {
@@ -120,7 +124,8 @@ impl Subscription {
                         reason: error.to_string(),
                     })?;
                 if (self.next.0..=last.0).contains(&lsn.0) {
-                    self.buffered.extend(decode(&Entry::decode(Index(lsn.0), record.payload)?)?);
+                    let entry = Entry::decode(Index(lsn.0), record.payload)?;
+                    self.buffered.extend(decode(self.group.db(), &entry)?);
                     self.next = Index(lsn.0 + 1);
                     len += record.payload.len();
                 }
@@ -130,9 +135,10 @@ impl Subscription {
     }
 }
 
-/// Returns `None` for an internal entry.
-fn decode(entry: &Entry<'_>) -> Result<Option<CommittedEntry>> {
+/// Returns `None` for an internal entry, and for an attempt of a numbered request that had no effect.
+fn decode(db: &Db, entry: &Entry<'_>) -> Result<Option<CommittedEntry>> {
     let (request, entry) = match entry.header.kind {
+        exactly_once::NUMBERED if exactly_once::was_skipped(db, entry.index)? => return Ok(None),
         exactly_once::NUMBERED => {
             exactly_once::decode_request(entry).map(|(request, inner)| (Some(request), inner))?
         }

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use crossbeam::channel::{Receiver, Sender};
 use strandline_replication::group::{
     AdminCommand, Copies, Effects, GroupId, GroupReplica, Input, NodeId, Now, PeerAddresses,
-    PeerMessage,
+    PeerMessage, Refusal,
 };
 use strandline_replication::{ApplyTask, Body, Error, Event, Index, Outcome, Term};
 use strandline_wal::disk::Disk;
@@ -145,7 +145,7 @@ impl Driver {
     }
 
     fn tick(&mut self, now: Instant) {
-        // Missed ticks are not made up for: leases rely on ticks being at least this far apart.
+        // Missed ticks are skipped, because leases assume that ticks are at least `TICK` apart.
         self.next_tick = now + TICK;
         let age_us_max = self.mailbox.max_age_us.swap(0, Ordering::Relaxed);
         if age_us_max > 0 {
@@ -231,16 +231,31 @@ impl Driver {
 
     fn step(&mut self, input: Input) {
         let now = Now { steady_us: clock::steady_us(), wall_ms: clock::now_ms() };
+        let mut stopped_by = None;
         match self.replica.step(input, now, &mut self.effects) {
             Ok(()) => {}
             Err(error @ Error::Message { .. }) => tracing::debug!(%error, "rejected a message"),
             Err(error) => {
                 if !self.mailbox.has_stopped.swap(true, Ordering::AcqRel) {
                     tracing::error!(%error, "the replica has stopped and must be reopened");
+                    stopped_by = Some(error);
                 }
             }
         }
         self.perform_effects();
+        if let Some(error) = stopped_by {
+            self.release_callers(&error);
+        }
+    }
+
+    /// Fails the reads and writes that a stopped replica will never finish, so that their callers do
+    /// not have to wait for a timeout.
+    fn release_callers(&mut self, error: &Error) {
+        for responder in std::mem::take(&mut self.responders).into_values().flatten() {
+            let _ = responder.send(Err(Refusal::Stopped));
+        }
+        let reason = error.to_string();
+        self.replica.replica().db().stop(strandline_engine::Error::Stopped { reason });
     }
 
     fn perform_effects(&mut self) {

@@ -154,7 +154,7 @@ impl Group {
         }
     }
 
-    /// Sends the submitted proposals on their way. The caller's event loop must watch
+    /// Passes the submitted proposals to the disk or to the replica's thread. The caller's event loop must watch
     /// [`completion_fd`](Self::completion_fd).
     pub fn flush(&self) {
         match &self.inner.kind {
@@ -163,8 +163,8 @@ impl Group {
         }
     }
 
-    /// Has the group's own threads make all submitted entries durable and apply them. It does not
-    /// wait.
+    /// Like [`flush`](Self::flush), for a caller without an event loop. The group's own threads make
+    /// the submitted entries durable and apply them. The call does not wait.
     pub fn drive(&self) {
         match &self.inner.kind {
             Kind::Local(local) => local.drive(),
@@ -308,7 +308,9 @@ impl Group {
     }
 
     /// Transfers leadership if this node has it, makes everything durable, stops the group's
-    /// threads and releases the directory. Later requests on any handle are refused.
+    /// threads and releases the directory. Writes that are still in progress fail with [`Error::Unknown`], and
+    /// later requests on any handle are refused. The port for peers stays bound until the
+    /// [`Node`](crate::Node) is dropped.
     ///
     /// # Errors
     ///
@@ -321,8 +323,9 @@ impl Group {
         &self.inner.limits
     }
 
-    /// The index up to which this node's log is known to be committed. The applied index will not
-    /// do, because a snapshot advances it just before the old log is discarded.
+    /// The index up to which this node's log is known to be committed. This can be below the applied
+    /// index: installing a snapshot advances that index while the log still holds uncommitted
+    /// entries.
     pub(crate) fn committed_in_log(&self) -> Index {
         self.inner.applied_at_open.max(self.inner.shared.published())
     }
@@ -332,6 +335,10 @@ impl Group {
             Kind::Local(local) => local.is_closed(),
             Kind::Replicated(replicated) => replicated.is_closed(),
         }
+    }
+
+    pub(crate) fn is_witness(&self) -> bool {
+        self.replicated().is_some_and(Replicated::is_witness)
     }
 
     /// A misconfiguration that keeps this node from connecting to a peer, if there is one.

@@ -85,7 +85,8 @@ pub(super) struct Mailbox {
 }
 
 impl Mailbox {
-    /// Sends a request. If the thread has ended, the request is dropped, which tells its sender.
+    /// Sends a request. If the thread has ended, the request is dropped with its reply channel, which
+    /// wakes the caller.
     pub(super) fn send(&self, request: Request) {
         let _ = self.requests.send(request);
     }
@@ -168,7 +169,7 @@ impl Replicated {
             let mut threads = lock(&group.threads);
             for number in 0..COMMIT_THREADS {
                 let db = group.db.clone();
-                // An error also reaches the replica, through the log.
+                // The result is ignored, because the log also reports its errors to the replica.
                 threads.commit.push(spawn(&format!("commit-{number}"), move || drop(db.lead()))?);
             }
             threads.apply = Some(spawn("apply", move || {
@@ -282,6 +283,10 @@ impl Replicated {
         })
     }
 
+    pub(super) fn is_witness(&self) -> bool {
+        self.is_witness
+    }
+
     pub(super) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Acquire)
     }
@@ -300,6 +305,8 @@ impl Replicated {
         results.extend(links.map(|links| join(links)?.map_err(Error::System)));
         results.push(self.db.close().map_err(Error::from));
         results.extend(commit.into_iter().map(join));
+        // Nothing more will be applied, so release the callers whose entries are still uncommitted.
+        self.db.stop(strandline_engine::Error::Closed);
         results.into_iter().collect()
     }
 }

@@ -115,6 +115,42 @@ fn subscribers_on_all_nodes_see_the_same_writes_in_order() {
 }
 
 #[test]
+fn a_subscription_omits_attempts_that_had_no_effect() {
+    let mut cluster = Cluster::start(1);
+    let group = &cluster.groups[0];
+    let request = group.open_session().unwrap().next_request();
+    let first = group.write_once(request, &batch("key", b"first")).unwrap();
+    let second = group.write(&batch("key", b"second")).unwrap();
+    group.write_once(request, &batch("key", b"first")).unwrap();
+    group.write_once(request, &batch("key", b"same number")).unwrap_err();
+    group.write_once(Request { session: 1 << 40, number: 1 }, &batch("key", b"")).unwrap_err();
+    let last = group.write(&batch("other", b"")).unwrap();
+    cluster.start_all(|_, options| options);
+    for (from, expected) in [(first, &[first, second, last][..]), (second, &[second, last])] {
+        let mut subscription = cluster.groups[0].subscribe(from);
+        for index in expected {
+            assert_eq!(subscription.recv_timeout(PATIENCE).unwrap().unwrap().index, *index);
+        }
+    }
+}
+
+#[test]
+fn closing_a_leader_without_a_quorum_releases_its_pending_writes() {
+    let cluster = Cluster::start(2);
+    cluster.groups[0].write(&batch("key", b"value")).unwrap();
+    let position = cluster.leader();
+    let leader = &cluster.groups[position];
+    cluster.groups[1 - position].close().unwrap();
+    let mut entry = strandline_node::Batch::new();
+    entry.delete(KeyspaceId::DEFAULT, b"key").unwrap();
+    let proposed = leader.propose(entry.as_entry());
+    leader.close().unwrap();
+    let (sender, outcome) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(proposed.wait(2 * PATIENCE)));
+    assert!(outcome.recv_timeout(PATIENCE).unwrap().is_err());
+}
+
+#[test]
 fn a_subscription_to_a_trimmed_log_says_where_the_log_starts() {
     let cluster = Cluster::start(1);
     let group = &cluster.groups[0];

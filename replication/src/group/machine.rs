@@ -25,7 +25,8 @@ const STATE_MAGIC: [u8; 4] = *b"SLG2";
 /// entry and on the stored data. Take time and randomness from the entry's header.
 pub trait Machine: Send {
     /// The keyspaces that this machine needs in addition to the default one. Their ids must count
-    /// up from 1. The group creates them before the first command.
+    /// up from 1, and their names must differ from each other and from `default` and `replies`. The
+    /// group creates them before the first command. `apply` must not write to any others.
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &[]
     }
@@ -45,7 +46,8 @@ pub trait Machine: Send {
     ) -> Result<()>;
 
     /// Returns the state that the machine keeps outside the keyspaces, as of the last applied
-    /// entry. It is saved with every flush and snapshot, so keep it below 512 KiB.
+    /// entry. It is saved with every flush and snapshot, so keep it below 512 KiB. A state that is
+    /// too large stops the group.
     fn state(&self) -> Vec<u8> {
         Vec::new()
     }
@@ -217,7 +219,8 @@ impl StateMachine for GroupMachine {
     }
 
     fn failed(&mut self, error: &Error) {
-        let is_first = self.shared.failure.set(error.to_string()).is_ok();
+        let is_failure = !matches!(error, Error::Closed);
+        let is_first = is_failure && self.shared.failure.set(error.to_string()).is_ok();
         if let Some(hook) = self.shared.hook.get().filter(|_| is_first) {
             hook(Some(error));
         }

@@ -601,7 +601,8 @@ impl GroupReplica {
     }
 
     fn wait(&self, token: u64, entry: LogId, effects: &mut Effects) {
-        // The caller may not know the term of an entry applied here, but it is at most this one.
+        // The caller may not know the entry's term. An entry that is applied here has at most this
+        // replica's current term, so that term is a safe substitute.
         let entry = entry.max(LogId { index: Index(0), term: self.term });
         match self.leader.filter(|leader| *leader != self.nodes.own) {
             Some(leader) => {
