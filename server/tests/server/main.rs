@@ -8,4 +8,5 @@ mod cluster;
 mod common;
 mod operations;
 mod replicaof;
+mod session;
 mod storage;
