@@ -202,7 +202,7 @@ impl ChangeFeed {
                 }])
             }
             EntryKind::NOOP => Ok(Vec::new()),
-            EntryKind(kind) => Err(malformed(format!("kind {kind} is written only by a server"))),
+            EntryKind(kind) => Err(malformed(format!("unexpected kind {kind}"))),
         }
     }
 

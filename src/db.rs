@@ -184,8 +184,8 @@ impl Db {
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] if `path` exists and is not empty, or an error of the disk. After
-    /// an error or a crash, remove the directory. An incomplete copy never opens with a part of the
-    /// data.
+    /// an error or a crash, remove the directory. An incomplete copy is refused by
+    /// [`open`](Db::open), or is empty if nothing had been written yet.
     pub fn checkpoint(&self, path: impl AsRef<Path>) -> Result<Position> {
         let path = path.as_ref();
         let disk = match self.store().simulated_disk() {

@@ -85,6 +85,9 @@ impl From<EngineError> for Error {
                 | WalError::Foreign { .. }
                 | WalError::RemovedFeature { .. },
             ) => Error::Incompatible,
+            // An entry with a valid checksum that cannot be applied came from another program.
+            EngineError::Malformed { what: "entry" | "keyspace entry", .. } => Error::Incompatible,
+            EngineError::Malformed { .. } => Error::Corruption,
             _ => Error::Storage,
         };
         variant(StorageError(Box::new(error)))

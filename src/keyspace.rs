@@ -10,8 +10,8 @@ use crate::{Batch, Error, Iter, KeyRange, Result, Value};
 
 /// An ordered map from keys to values within a store. See [`Db::keyspace`](crate::Db::keyspace).
 ///
-/// The handle is cheap to clone and can be shared between threads. Each write is atomic, and returns
-/// when it has reached the store's [durability](crate::Options::durability).
+/// The handle is cheap to clone and can be shared between threads. Each write is atomic, and
+/// returns when it has reached the store's [durability](crate::Options::durability).
 ///
 /// # Errors
 ///
@@ -123,8 +123,8 @@ impl Keyspace {
         Ok(batch)
     }
 
-    /// Atomically sets `key` to `new` if its value is `expected`, and returns whether it did. `None`
-    /// stands for a key that does not exist. This never fails with [`Error::Conflict`].
+    /// Atomically sets `key` to `new` if its value is `expected`, and returns whether it did.
+    /// `None` stands for a key that does not exist. This never fails with [`Error::Conflict`].
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -178,8 +178,8 @@ impl Keyspace {
     /// Rewrites the tables that hold `range`, to free the space of deleted and overwritten values
     /// now. It blocks until that is done, while other threads can read and write.
     ///
-    /// Compaction also runs by itself, so most programs never call this. Data that an open snapshot,
-    /// transaction or iterator can see is kept.
+    /// Compaction also runs by itself, so most programs never call this. Data that an open
+    /// snapshot, transaction or iterator can see is kept.
     pub fn compact_range(&self, range: impl KeyRange) -> Result<()> {
         self.check_exists()?;
         Ok(self.store.engine().compact_range(self.id, &Bounds::of(&range).to_range())?)
@@ -187,8 +187,8 @@ impl Keyspace {
 
     /// Estimates the bytes that `range` occupies, without reading its data.
     ///
-    /// The estimate includes deleted and overwritten values that are not compacted yet, and excludes
-    /// the WAL. Large values and recent writes count with their uncompressed size.
+    /// The estimate includes deleted and overwritten values that are not compacted yet, and
+    /// excludes the WAL. Large values and recent writes count with their uncompressed size.
     pub fn estimate_size(&self, range: impl KeyRange) -> Result<u64> {
         self.check_exists()?;
         Ok(self.store.engine().estimate_size(self.id, &Bounds::of(&range).to_range())?)

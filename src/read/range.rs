@@ -5,8 +5,8 @@ use std::ops::{self, Bound, RangeBounds};
 use strandline_engine::Range;
 
 /// A range of keys in Rust's syntax: `..`, `a..`, `..b`, `..=b`, `a..b`, `a..=b`, or a pair of
-/// [`Bound`]s. The keys can be anything that is `AsRef<[u8]>`. A range that ends before it starts is
-/// empty.
+/// [`Bound`]s. The keys can be anything that is `AsRef<[u8]>`. A range that ends before it starts
+/// is empty.
 ///
 /// This trait takes the place of [`RangeBounds`], with which `..` and byte strings would need type
 /// annotations. You do not have to import it.

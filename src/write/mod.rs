@@ -37,6 +37,14 @@ impl Store {
     pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Self> {
         let has_threads = options.engine.background;
         let engine = engine::Db::open_on_disk(Arc::clone(&disk), path, options.engine.clone())?;
+        if !engine.machine_state().is_empty() {
+            // The next flush would discard that state, and the keys have the server's encoding.
+            let expected = "an embedded store".into();
+            let found = "the directory of a server or a replicated store".into();
+            return Err(
+                strandline_wal::Error::Foreign { path: path.into(), expected, found }.into()
+            );
+        }
         Ok(Self {
             async_queue: OnceLock::new(),
             periodic_sync: OnceLock::new(),

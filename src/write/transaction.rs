@@ -21,8 +21,8 @@ use crate::{Batch, Durability, Iter, KeyRange, Keyspace, Position, Result, Snaps
 ///
 /// - A scan counts as a read of its whole range, even if you stop early. Keep ranges narrow.
 /// - A transaction that only reads or only writes never conflicts.
-/// - A transaction also conflicts if it stays open while others write about 32 MiB of keys, counting
-///   128 bytes more for each commit. Values do not count.
+/// - A transaction also conflicts if it stays open while others write about 32 MiB of keys,
+///   counting 128 bytes more for each commit. Values do not count.
 ///
 /// Reads fail like those of a [`Snapshot`], and writes like those of a [`Batch`].
 ///

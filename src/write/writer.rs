@@ -6,8 +6,8 @@
 //! A transaction is valid if no write between its snapshot and its own place in the log changed
 //! anything that it read. It then behaves as if it had run entirely at that place, so the order of
 //! the log is a serial order. To keep other writes out between validation and the append, the
-//! transaction holds the `order` lock exclusively, while plain writes share it. Waiting for the disk
-//! happens after the lock is released, so concurrent transactions share an fsync.
+//! transaction holds the `order` lock exclusively, while plain writes share it. Waiting for the
+//! disk happens after the lock is released, so concurrent transactions share an fsync.
 //!
 //! Lock order: `order`, the WAL's lock, `history`.
 
@@ -200,5 +200,31 @@ impl Writer {
         let footprint = Footprint::Range(keyspace, Bounds::default());
         let entry = engine::keyspace_drop_entry(keyspace);
         self.finish(self.append_entry(&entry, footprint, Durability::Disk)?).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_wal::disk::SimulatedDisk;
+
+    use super::*;
+
+    #[test]
+    fn pending_transactions_are_validated_against_each_other_and_share_one_fsync() {
+        let options = engine::DbOptions { background: false, ..Default::default() };
+        let engine = engine::Db::open_on_disk(SimulatedDisk::new(1), "/db".as_ref(), options);
+        let writer = Writer::new(engine.unwrap(), true);
+        let appended = [b"a", b"b", b"c", b"a"].map(|key| {
+            let mut reads = ReadSet::new(writer.begin_transaction().index());
+            reads.add_key(KeyspaceId::DEFAULT, key);
+            let mut batch = engine::Batch::new();
+            batch.put(KeyspaceId::DEFAULT, key, b"").unwrap();
+            writer.append(&Write { batch, durability: Durability::Disk, reads }).unwrap()
+        });
+        assert_eq!(writer.engine.durable(), Index(0));
+        let [first, _, _, last] = appended;
+        writer.finish(first).unwrap();
+        assert_eq!(writer.engine.durable(), Index(3));
+        assert!(matches!(writer.finish(last), Err(Error::Conflict)));
     }
 }

@@ -2,10 +2,13 @@
 
 use std::ops::Bound;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
 use strandline::{Db, Durability, Error, KEY_LEN_MAX, MemoryBudget, Position};
+use strandline_engine as engine;
+use strandline_wal::disk::RealDisk;
 
 use crate::{keys, open};
 
@@ -120,6 +123,36 @@ fn writes_at_level_memory_become_durable_by_themselves() {
         db.put("key", "value").unwrap();
         // The feed returns only durable commits.
         assert!(feed.next_timeout(Duration::from_secs(60)).unwrap().is_some());
+    }
+}
+
+/// Stands in for a server, whose commands the library cannot execute.
+struct Server;
+
+impl engine::StateMachine for Server {
+    fn apply(&mut self, _: &engine::Entry<'_>, _: &mut engine::Changes<'_>) -> engine::Result<()> {
+        Ok(())
+    }
+
+    fn state(&self) -> Vec<u8> {
+        b"state".to_vec()
+    }
+}
+
+#[test]
+fn the_directory_of_a_server_is_refused() {
+    for is_flushed in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(RealDisk::open(dir.path(), None).unwrap());
+        let server =
+            engine::Db::open_with(disk, dir.path(), Default::default(), Box::new(Server)).unwrap();
+        let command = engine::EntryHeader::of_kind(engine::EntryKind::COMMAND).encode();
+        server.append(&[&command], Durability::Disk).unwrap();
+        if is_flushed {
+            server.flush().unwrap();
+        }
+        server.close().unwrap();
+        assert!(matches!(Db::open(&dir), Err(Error::Incompatible(_))));
     }
 }
 

@@ -41,8 +41,10 @@ struct Workload {
     /// The state of each checkpoint that was started, and whether it was completed.
     checkpoints: Vec<(Model, bool)>,
     checkpoint_root: PathBuf,
-    /// The length of values that are not small.
+    /// The length of the first value and of every seventh after it.
     large_len: usize,
+    /// The number of values so far.
+    values: u64,
 }
 
 impl Default for Workload {
@@ -60,6 +62,7 @@ impl Workload {
             possible,
             checkpoints: Vec::new(),
             checkpoint_root: "/".into(),
+            values: 0,
             large_len,
         }
     }
@@ -69,7 +72,9 @@ impl Workload {
     }
 
     fn value(&mut self) -> Vec<u8> {
-        let len = if self.random.chance(150) { self.large_len } else { self.random.index(40) };
+        let is_large = self.values.is_multiple_of(7);
+        self.values += 1;
+        let len = if is_large { self.large_len } else { self.random.index(40) };
         let mut value = vec![0; len];
         self.random.fill(&mut value);
         value
@@ -219,11 +224,11 @@ fn a_power_cut_at_any_operation_loses_nothing() {
     }
 }
 
-/// The values soon outgrow the first WAL segments.
+/// The first value is already larger than the first WAL segment.
 #[test]
 fn a_power_cut_while_wal_segments_grow_loses_nothing() {
     for seed in seeds(1) {
-        crash_at_every_operation(seed, 8, 150_000, &Db::options());
+        crash_at_every_operation(seed, 6, 300_000, &Db::options());
     }
 }
 
