@@ -60,8 +60,8 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
     let is_open = args.is(2, "open") && args.len() == 3;
     let is_do = args.is(2, "do") && args.len() > COMMAND_AT;
     if !args.is(1, "session") || !(is_open || is_do) {
-        let text = "ERR unknown subcommand, or wrong number of arguments. Try STRANDLINE SESSION OPEN, or \
-                    STRANDLINE SESSION DO session number command [argument ...].";
+        let text = "ERR unknown subcommand, or wrong number of arguments. Try STRANDLINE SESSION \
+                    OPEN, or STRANDLINE SESSION DO session number command [argument ...].";
         return Err(CommandError::other(text));
     }
     if is_open {
@@ -136,15 +136,16 @@ pub(super) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
         }
         RequestState::Cached(bytes) => reply.replay(&bytes),
         RequestState::TooLong { len } => reply.error(&format!(
-            "REPEATED request {number} of session {session} was executed before; its reply of {len} bytes \
-             was too long to be cached"
+            "REPEATED request {number} of session {session} was executed before; its reply of \
+             {len} bytes was too long to be cached"
         )),
         RequestState::Missing => reply.error(&format!(
-            "REPEATED request {number} of session {session} was executed before, but its reply is not cached"
+            "REPEATED request {number} of session {session} was executed before, but its reply is \
+             not cached"
         )),
         RequestState::Mismatch => reply.error(&format!(
-            "ERR request {number} of session {session} was a different command; this one was not executed, so give \
-             it a new number"
+            "ERR request {number} of session {session} was a different command; this one was not \
+             executed, so give it a new number"
         )),
         RequestState::Expired { is_open } => reply.error(&expired(request, is_open)),
     }
@@ -184,13 +185,13 @@ fn expired(request: Request, is_open: bool) -> String {
     let Request { session, number } = request;
     if is_open {
         return format!(
-            "EXPIRED request {number} of session {session} is older than the last {SESSION_WINDOW}; it was not \
-             executed now, but may have been executed before"
+            "EXPIRED request {number} of session {session} is older than the last \
+             {SESSION_WINDOW}; it was not executed now, but may have been executed before"
         );
     }
     format!(
-        "EXPIRED session {session} is not open; request {number} was not executed now, but may have \
-         been executed before; open a new session for further requests"
+        "EXPIRED session {session} is not open; request {number} was not executed now, but may \
+         have been executed before; open a new session for further requests"
     )
 }
 

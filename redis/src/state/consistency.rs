@@ -1,14 +1,15 @@
 //! Detects a replica that has applied the log differently from the leader.
 //!
 //! The log holds commands and not their results, so a bug, faulty memory or a binary with different
-//! behaviour could make replicas diverge silently. Each replica therefore keeps a running checksum of
-//! the rows that its commands write. A *check entry* does two things:
+//! behaviour could make replicas diverge silently. Each replica therefore keeps a running checksum
+//! of the rows that its commands write. A *check entry* does two things:
 //!
-//! 1. It carries the checksum that the leader saved at the previous check entry. A replica that saved
-//!    a different one there stops.
+//! 1. It carries the checksum that the leader saved at the previous check entry. A replica that
+//!    saved a different one there stops.
 //! 2. It makes every replica save its running checksum for the next check entry.
 //!
-//! The state also records the [behaviour version](BEHAVIOUR_VERSION) under which the log is applied.
+//! The state also records the [behaviour version](BEHAVIOUR_VERSION) under which the log is
+//! applied.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -147,8 +148,8 @@ pub struct CheckSchedule {
 impl CheckSchedule {
     /// Returns a check entry if one is due and rows were written since the previous call.
     ///
-    /// An idle primary proposes nothing. If it has been replaced without knowing it, an entry of its
-    /// own would prevent it from following its successor.
+    /// An idle primary proposes nothing. If it has been replaced without knowing it, an entry of
+    /// its own would prevent it from following its successor.
     pub fn next(&mut self, shared: &Consistency, now_ms: u64) -> Option<Vec<u8>> {
         let Checksums { running, saved_index, saved } = shared.checksums();
         let is_idle = std::mem::replace(&mut self.running, running) == running;

@@ -141,7 +141,8 @@ fn elements_len(reader: &Reader<'_>, head: &Head) -> Result<u64> {
     let collection = Collection::open(Some(head), head.kind())?;
     // The last row of a hash has a value. The first row of a sorted set belongs to one member.
     let range = if head.kind() == Kind::Hash { Range::all().backward() } else { Range::all() };
-    let row = collection.range(reader, range).next().transpose()?;
-    let row_len = row.map_or(0, |(key, value)| key.len() + value.len()) + OVERHEAD_LEN;
+    let row = collection.range_bounded(reader, range).next().transpose()?;
+    let row_len = row.map_or(0, |(key, value)| key.len() + value.map_or(0, |value| value.len()))
+        + OVERHEAD_LEN;
     Ok(collection.len.saturating_mul(row_len as u64))
 }

@@ -1,4 +1,4 @@
-//! Strings as rows of bits, the most significant bit of the first byte first.
+//! Bitmap commands. Bit 0 is the most significant bit of the first byte of a string.
 
 use super::inclusive_range;
 use crate::commands::{Command, numbers};
@@ -15,11 +15,10 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "setbit" 4 WRITE ONE "bitmap" checked(17, check_setbit, setbit);
 };
 
-/// The longest string of Redis, in bytes: the bits that follow the end of a string are 0 up to
-/// there.
+/// The maximum string length of Redis in bytes. `GETBIT` accepts offsets up to this length.
 const REDIS_LEN_MAX: usize = 512 << 20;
 
-/// A bit's byte, and its mask there.
+/// Parses a bit offset into the offset of its byte and its mask in that byte.
 fn parse_offset(argument: &[u8], len_max: usize) -> Result<(usize, u8), CommandError> {
     let out_of_range = CommandError::other("ERR bit offset is not an integer or out of range");
     let offset = numbers::integer(argument).ok().and_then(|offset| usize::try_from(offset).ok());
@@ -50,7 +49,6 @@ fn parse_setbit(args: Args<'_>) -> Result<(usize, u8, bool), CommandError> {
     Ok((byte, mask, bit))
 }
 
-/// Refuses a bit that is none.
 fn check_setbit(args: Args<'_>) -> Result<(), CommandError> {
     parse_setbit(args).map(drop)
 }
@@ -79,7 +77,7 @@ fn setbit(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
 /// `BITCOUNT key [start end [BYTE | BIT]]`
 fn bitcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let Some(head) = reader.string(args.at(1))? else {
-        // Redis does not look at the range of a key that is not there.
+        // Redis does not validate the range if the key is absent.
         reply.integer(0);
         return Ok(());
     };
@@ -90,7 +88,7 @@ fn bitcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
         _ => return Err(CommandError::Syntax.into()),
     };
     if start < 0 && end < 0 && start > end {
-        // Redis says so before it looks at the unit.
+        // Redis replies before it validates the unit.
         reply.integer(0);
         return Ok(());
     }

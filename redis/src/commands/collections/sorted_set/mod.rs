@@ -25,7 +25,8 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "zrevrank" 3 READ_FAST ONE "sorted-set" Read(|r, args, reply| rank(r, args, reply, Backward));
     "zrandmember" -2 READ ONE "sorted-set" Read(zrandmember);
     "zscan" -3 READ ONE "sorted-set" Read(zscan);
-    "zcount" 4 READ_FAST ONE "sorted-set" Read(|r, args, reply| range::count(r, args, reply, Score));
+    "zcount" 4 READ_FAST ONE "sorted-set"
+        Read(|r, args, reply| range::count(r, args, reply, Score));
     "zlexcount" 4 READ_FAST ONE "sorted-set"
         Read(|r, args, reply| range::count(r, args, reply, Lex));
     "zrange" -4 READ ONE "sorted-set" Read(|r, args, reply| range::read(r, args, reply, None));
