@@ -140,6 +140,26 @@ impl SortedSet {
         self.tree.rank(store, &ordered(encode_score(score) + u64::from(counts_equal)))
     }
 
+    /// Returns the number of members whose name is less than `name`. As in Redis, the result is
+    /// meaningful only if the names ascend with the ranks, which they do if all scores are equal.
+    pub fn rank_of_name(&self, store: &dyn Store, name: &[u8]) -> Result<u64> {
+        let Some(last) = self.len().checked_sub(1) else { return Ok(0) };
+        let score = self.at(store, 0)?.score;
+        if score == self.at(store, last)?.score {
+            return self.rank(store, score, name);
+        }
+        let (mut low, mut high) = (0, self.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.at(store, middle)?.name.as_slice() < name {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        Ok(low)
+    }
+
     /// Returns the member at a rank below [`len`](Self::len).
     pub fn at(&self, store: &dyn Store, rank: u64) -> Result<Member> {
         let member = self.range(store, rank..rank + 1, Direction::Forward).next();

@@ -64,12 +64,10 @@ impl Cut {
     /// Returns the number of members before the cut.
     fn rank(&self, store: &dyn Store, set: &SortedSet) -> Result<u64> {
         match self {
-            _ if set.is_empty() => Ok(0),
             Cut::Start => Ok(0),
             Cut::End => Ok(set.len()),
             Cut::Score(score, is_after) => set.rank_of_score(store, *score, *is_after),
-            // Lexicographical ranges are defined only if all members have the same score.
-            Cut::Name(name) => set.rank(store, set.at(store, 0)?.score, name),
+            Cut::Name(name) => set.rank_of_name(store, name),
         }
     }
 }
