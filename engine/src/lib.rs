@@ -54,6 +54,7 @@ pub use tree::view::{Scan, View};
 pub use tree::work::Worked;
 pub use types::batch::{Batch, Op};
 pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind};
+pub use types::group::GroupId;
 pub use types::keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX};
 pub use types::keyspace_entry::{
     Decoded as KeyspaceCommand, create as keyspace_create_entry, decode as decode_keyspace_command,

@@ -6,8 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry};
 use strandline_replication::group::{
-    ClusterId, GroupConfig, GroupId, GroupReplica, Machine, NodeId, NodeInfo, NodeList,
-    PeerAddresses,
+    ClusterId, GroupConfig, GroupReplica, Machine, NodeId, NodeInfo, NodeList, PeerAddresses,
 };
 use strandline_replication::{Member, MemberRole, Options};
 use strandline_wal::disk::{Disk, RealDisk};
@@ -135,7 +134,7 @@ impl Node {
             tracing::info!(%node, "this node is waiting to be added to a cluster");
         }
         let network = Network {
-            group: GroupId::FIRST,
+            group: options.db.group,
             listener: self.listener.try_clone().map_err(Error::System)?,
             security: self.security.clone(),
             addresses,
@@ -154,7 +153,7 @@ impl Node {
         };
         Options {
             id: self.nodes.own.replica(),
-            group: self.nodes.cluster.0,
+            cluster: self.nodes.cluster.0,
             is_witness: self.nodes.own().is_witness,
             // A joining node learns the membership from the leader.
             members: self.nodes.all().filter(|_| !self.joins).map(member).collect(),

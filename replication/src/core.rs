@@ -140,6 +140,11 @@ impl Core {
     }
 
     pub(crate) fn send_message(&self, to: ReplicaId, message: Message, output: &mut Output) {
-        output.messages.push(Envelope { from: self.id(), to, group: self.options.group, message });
+        output.messages.push(Envelope {
+            from: self.id(),
+            to,
+            cluster: self.options.cluster,
+            message,
+        });
     }
 }

@@ -48,15 +48,15 @@ pub enum Error {
     },
     /// [`prepare`](crate::prepare) was called on a directory that already belongs to a replica.
     #[error(
-        "the directory already belongs to node {id} of cluster {group} (see {}) and was not \
+        "the directory already belongs to node {id} of cluster {cluster} (see {}) and was not \
          overwritten; choose another directory",
         path.display()
     )]
     AlreadyInitialized {
         /// The file that records the identity.
         path: PathBuf,
-        /// The group to which the directory belongs.
-        group: u64,
+        /// The cluster to which the directory belongs.
+        cluster: u64,
         /// The replica to which the directory belongs.
         id: ReplicaId,
     },

@@ -9,8 +9,9 @@ use crate::{Error, Member, MemberRole, ReplicaId, Result};
 pub struct Options {
     /// The replica's id. It is saved when the directory is created and must match on every open.
     pub id: ReplicaId,
-    /// The replication group. Messages for other groups are rejected. Default: 1.
-    pub group: u64,
+    /// The cluster's id. It is saved when the directory is created and must match on every open.
+    /// Messages from other clusters are rejected. Default: 1.
+    pub cluster: u64,
     /// The initial members, which must be the same on all of them. They apply only until the log
     /// records a membership. Leave this empty for a replica that will be added to a running group.
     pub members: Vec<Member>,
@@ -29,7 +30,8 @@ pub struct Options {
     /// Seeds the election timeouts and the id that distinguishes this run from earlier ones, even
     /// across a disk replacement. It should differ between replicas and on every open.
     pub seed: u64,
-    /// Options of the store. The replica overrides the commit mode and the recovery options.
+    /// Options of the store, including the id of the replica's group. The replica overrides the
+    /// commit mode and the recovery options.
     pub db: DbOptions,
     /// The number of unacknowledged appends allowed per peer. Default: 256.
     pub in_flight_messages_max: u32,
@@ -73,7 +75,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             id: ReplicaId(0),
-            group: 1,
+            cluster: 1,
             members: Vec::new(),
             election_ticks: 10,
             heartbeat_ticks: 2,

@@ -14,7 +14,9 @@ use crate::db::commit::Committer;
 use crate::tree::engine::Engine;
 use crate::tree::view::View;
 use crate::types::keyspace_entry;
-use crate::{Batch, Entry, Error, Index, KeyspaceId, Options, Result, Value, VerifyReport, Worked};
+use crate::{
+    Batch, Entry, Error, GroupId, Index, KeyspaceId, Options, Result, Value, VerifyReport, Worked,
+};
 
 mod background;
 pub(crate) mod changes;
@@ -59,6 +61,9 @@ pub enum Commit {
 /// The settings of a [`Db`].
 #[derive(Clone, Debug)]
 pub struct DbOptions {
+    /// The group that the store holds, which selects its subdirectory. The default is
+    /// [`GroupId::FIRST`].
+    pub group: GroupId,
     /// The settings of the WAL.
     pub wal: strandline_wal::Options,
     /// The settings of the LSM tree.
@@ -82,6 +87,7 @@ pub struct DbOptions {
 impl Default for DbOptions {
     fn default() -> Self {
         Self {
+            group: GroupId::FIRST,
             wal: strandline_wal::Options::default(),
             engine: Options::default(),
             sync_method: None,

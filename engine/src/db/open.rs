@@ -11,7 +11,9 @@ use strandline_wal::{Lsn, Options as WalOptions, Recovery, Wal};
 use super::{Commit, Db, DbOptions, Inner};
 use crate::db::background::Background;
 use crate::db::commit::{Committer, panicked};
-use crate::{Changes, Engine, Entry, Error, Index, MemoryBudget, Result, StateMachine, Worked};
+use crate::{
+    Changes, Engine, Entry, Error, GroupId, Index, MemoryBudget, Result, StateMachine, Worked,
+};
 
 /// The state machine of a store that holds only batches.
 struct Batches;
@@ -33,19 +35,19 @@ impl StateMachine for Batches {
     }
 }
 
-/// Returns the directory of the replication group inside the store directory `dir`.
+/// Returns the directory of the first group inside the store directory `dir`.
 pub fn group_dir(dir: &Path) -> PathBuf {
-    dir.join("groups").join("1")
+    GroupId::FIRST.dir(dir)
 }
 
-/// Returns the directory of the WAL inside the store directory `dir`.
+/// Returns the directory of the first group's WAL inside the store directory `dir`.
 pub fn log_dir(dir: &Path) -> PathBuf {
-    group_dir(dir).join("log")
+    GroupId::FIRST.log_dir(dir)
 }
 
-/// Returns the directory of the tables and the manifest inside the store directory `dir`.
+/// Returns the directory of the first group's tables and manifest inside the store directory `dir`.
 pub fn state_dir(dir: &Path) -> PathBuf {
-    group_dir(dir).join("state")
+    GroupId::FIRST.state_dir(dir)
 }
 
 impl Db {
@@ -103,12 +105,12 @@ impl Db {
         // If there is a manifest, there must have been a WAL. A replica may lose its WAL, because
         // it can recover from its peers.
         let must_exist = options.commit == Commit::WhenDurable
-            && disk.exists(&state_dir(dir).join(crate::manifest::CURRENT))?;
+            && disk.exists(&options.group.state_dir(dir).join(crate::manifest::CURRENT))?;
         let (background, allow_corrupt_tail) = (options.background, options.allow_corrupt_tail);
         let mut wal = options.wal.clone();
         wal.pending_size_max = wal_buffer_size(options);
         let wal = WalOptions { background, must_exist, allow_corrupt_tail, ..wal };
-        Ok(Wal::open(disk, &log_dir(dir), wal)?)
+        Ok(Wal::open(disk, &options.group.log_dir(dir), wal)?)
     }
 
     /// Opens the store on a WAL that [`open_log`](Db::open_log) opened with the same options.
@@ -123,14 +125,13 @@ impl Db {
         options: DbOptions,
         machine: Box<dyn StateMachine>,
     ) -> Result<Db> {
-        disk.create_dir_all(&state_dir(dir))?;
+        let state = options.group.state_dir(dir);
+        disk.create_dir_all(&state)?;
         let budget = options.engine.memory_budget.as_ref();
         let _wal_memory = budget.map(|budget| budget.reserve(wal_buffer_size(&options)));
         let engine = match options.allow_corrupt_tail {
-            true => {
-                Engine::open_allowing_corruption(disk, &state_dir(dir), options.engine, wal.first())
-            }
-            false => Engine::open(disk, &state_dir(dir), options.engine),
+            true => Engine::open_allowing_corruption(disk, &state, options.engine, wal.first()),
+            false => Engine::open(disk, &state, options.engine),
         };
         let engine = Arc::new(engine?);
         let is_replica = options.commit != Commit::WhenDurable;

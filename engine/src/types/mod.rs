@@ -4,6 +4,7 @@
 pub(crate) mod batch;
 pub(crate) mod cursor;
 pub(crate) mod entry;
+pub(crate) mod group;
 pub(crate) mod key;
 pub(crate) mod keyspace;
 pub(crate) mod keyspace_entry;

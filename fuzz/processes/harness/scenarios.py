@@ -134,6 +134,13 @@ def slow_links(run):
     run.cluster.heal()
 
 
+def large_value(key):
+    """Derives 15 MiB from a key, in pieces. A single call would hold Python's interpreter lock,
+    and thereby stall the proxies, for longer than an election timeout.
+    """
+    return b"".join(value_of(f"{key}:{piece}", 64 << 10) for piece in range(240))
+
+
 def large_values(run):
     """Each value occupies a 10 MB/s link for 1.5 seconds. This must not cause an election."""
     run.cluster.slow(bytes_per_s=10 << 20)
@@ -142,7 +149,7 @@ def large_values(run):
     done = []
     for number in range(6):
         key = f"large:{number}"
-        reply = client.ask("SET", key, value_of(key, 15 << 20))
+        reply = client.ask("SET", key, large_value(key))
         if reply == "OK":
             done.append(key)
         else:
@@ -153,7 +160,7 @@ def large_values(run):
         run.problems.append(f"{len(done)} of 6 large values, {run.stats['elections']} elections")
     run.cluster.slow()
     yield
-    _, lost, wrong, examples = check_all(client, [(key, value_of(key, 15 << 20)) for key in done], chunk=1)
+    _, lost, wrong, examples = check_all(client, [(key, large_value(key)) for key in done], chunk=1)
     if lost or wrong:
         run.problems.append(f"large values: {lost} lost, {wrong} wrong: {examples}")
 
@@ -213,6 +220,25 @@ def disk_wiped(run):
     shutil.rmtree(server.directory)
     server.start()
     yield
+
+
+def directory_removed(run):
+    """The leader's directory disappears while it runs. It must stop serving, and another node
+    must take over. After a restart with an empty directory it recovers from its peers.
+    """
+    server = run.cluster.servers[run.leader]
+    # Rename first, because the server may create files while the tree is being deleted.
+    os.rename(server.directory, server.directory + ".removed")
+    shutil.rmtree(server.directory + ".removed")
+    yield
+    run.cluster.leader(others(run.leader))
+    client = run.cluster.client(run.leader, timeout=10)
+    for command in (("GET", "nothing"), ("SET", "removed", "1")):
+        reply = client.ask(*command)
+        if not isinstance(reply, ServerError):
+            raise AssertionError(f"a node without a directory answered {command[0]} with {reply!r}")
+    server.kill9()
+    server.start()
 
 
 def table_corrupt(run):
@@ -469,7 +495,7 @@ SCENARIOS = {
     for fault in (leader_cut_off, leader_cut_off_wait_1, switchover, leader_killed, sessions,
                   leader_killed_follower_lags,
                   leader_restarted_at_once, all_killed, leader_stopped, majority_killed, follower_cut_off,
-                  one_way_cut, slow_links, large_values, far_apart, disk_wiped, table_corrupt,
-                  follower_away, rolling_restart, members_change,
+                  one_way_cut, slow_links, large_values, far_apart, disk_wiped, directory_removed,
+                  table_corrupt, follower_away, rolling_restart, members_change,
                   members_change_all_killed, disk_stalls, disk_fails, disk_full, memory_runs_out)
 }

@@ -1,13 +1,15 @@
 //! Mistakes produce typed errors and change nothing.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_node::{
-    Batch, Changes, Entry, Error, Index, KeyspaceId, Machine, Node, NodeId, NodeOptions, Refusal,
+    Batch, Changes, Entry, Error, Group, Index, KeyspaceId, Machine, Node, NodeId, NodeOptions, Refusal,
     ReplyBuffer, Secret, StorageError,
 };
+use strandline_wal::disk::RealDisk;
 
-use crate::cluster::{Cluster, batch, get, wait_for};
+use crate::cluster::{Cluster, Counter, batch, get, wait_for};
 
 #[test]
 fn a_malformed_or_unprotected_list_of_nodes_is_rejected() {
@@ -127,7 +129,7 @@ fn a_write_to_an_undeclared_keyspace_is_not_acknowledged_until_the_machine_is_co
     assert!(matches!(group.execute(b"value"), Err(Error::Refused(Refusal::Stopped))));
     group.close().unwrap();
 
-    let group = node.group_with(cluster.options.clone(), crate::cluster::Counter).unwrap();
+    let group = node.group_with(cluster.options.clone(), Counter).unwrap();
     assert_eq!(group.execute(b"count").unwrap(), [2]);
 }
 
@@ -138,4 +140,53 @@ fn a_witness_refuses_subscriptions() {
     let witness = cluster.open(2, NodeOptions::new(2, &peers).unwrap()).unwrap();
     let received = witness.subscribe(Index(1)).recv_timeout(Duration::ZERO);
     assert!(matches!(received, Err(Error::Refused(Refusal::Witness))));
+}
+
+/// Panics on every command.
+struct Broken;
+
+impl Machine for Broken {
+    fn apply(
+        &mut self,
+        _: &Entry<'_>,
+        _: &mut Changes<'_>,
+        _: ReplyBuffer<'_>,
+    ) -> Result<(), StorageError> {
+        panic!("a bug in the machine")
+    }
+}
+
+#[test]
+fn a_local_group_does_not_open_after_a_panic_during_replay() {
+    let Cluster { dir, options, .. } = Cluster::new(1);
+    let (dir, options) = (dir.path(), options.db);
+    let disk = Arc::new(RealDisk::open(dir, None).unwrap());
+    let group = Group::open_local(disk.clone(), dir, options.clone(), Counter).unwrap();
+    assert_eq!(group.execute(b"count").unwrap(), [1]);
+    group.close().unwrap();
+
+    let error = Group::open_local(disk.clone(), dir, options.clone(), Broken).unwrap_err();
+    assert!(matches!(error, StorageError::ApplyPanicked { .. }), "{error}");
+    assert!(error.to_string().contains("a bug in the machine"), "{error}");
+
+    let group = Group::open_local(disk, dir, options, Counter).unwrap();
+    assert_eq!(get(&group, "count"), Some(vec![1]));
+}
+
+#[test]
+fn a_replica_serves_nothing_after_a_panic_during_replay() {
+    let mut cluster = Cluster::start(1);
+    assert_eq!(cluster.groups.remove(0).execute(b"count").unwrap(), [1]);
+
+    // A replica replays its log only after it has opened and learned what is committed.
+    let node = Node::open(cluster.dir.path().join("1"), cluster.node_options(1)).unwrap();
+    let group = node.group_with(cluster.options.clone(), Broken).unwrap();
+    assert!(matches!(group.read(), Err(Error::Refused(Refusal::Stopped))));
+    assert!(matches!(group.write(&batch("key", b"value")), Err(Error::Refused(Refusal::Stopped))));
+    assert!(!group.is_readable(Duration::from_secs(3600)));
+    assert!(group.failure().is_some_and(|reason| reason.contains("a bug in the machine")));
+    drop((group, node));
+
+    cluster.start_all(|_, options| options);
+    assert_eq!(get(&cluster.groups[0], "count"), Some(vec![1]));
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use strandline_node::{
-    Error, Group, Index, KeyspaceId, NodeId, NodeOptions, Payload, Read, Refusal, Request,
+    Error, Group, GroupId, Index, KeyspaceId, NodeId, NodeOptions, Payload, Read, Refusal, Request,
 };
 
 use crate::cluster::{Cluster, PATIENCE, batch, get, term, wait_for};
@@ -27,6 +27,19 @@ fn every_node_writes_and_reads_and_the_data_survives_a_restart() {
     cluster.start_all(|_, options| options);
     assert_eq!(get(&cluster.groups[0], "key"), Some(vec![2]));
     assert_eq!(cluster.groups[1].execute_once(request, b"count").unwrap(), [1]);
+}
+
+#[test]
+fn a_group_keeps_its_files_in_the_directory_of_its_id() {
+    let mut cluster = Cluster::new(2);
+    cluster.options.db.group = GroupId(7);
+    cluster.start_all(|_, options| options);
+    cluster.groups[0].write(&batch("key", b"value")).unwrap();
+    cluster.start_all(|_, options| options);
+    assert_eq!(get(&cluster.groups[1], "key"), Some(b"value".to_vec()));
+    let groups = cluster.dir.path().join("1/groups");
+    assert!(["log", "state", "hard-state"].iter().all(|name| groups.join("7").join(name).exists()));
+    assert!(!groups.join("1").exists());
 }
 
 #[test]

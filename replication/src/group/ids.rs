@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+pub use strandline_engine::GroupId;
+
 use crate::{Index, ReplicaId};
 
 /// Identifies a cluster. Nodes of different clusters refuse to talk to each other.
@@ -11,15 +13,6 @@ pub struct ClusterId(pub u64);
 impl ClusterId {
     /// The id of a cluster that was not given one.
     pub const DEFAULT: ClusterId = ClusterId(1);
-}
-
-/// Identifies a replication group within a cluster: one log and one state machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct GroupId(pub u64);
-
-impl GroupId {
-    /// The group that every cluster has.
-    pub const FIRST: GroupId = GroupId(1);
 }
 
 /// Identifies a node within a cluster. Ids start at 1 and are never reused.
@@ -58,12 +51,6 @@ impl LogId {
 }
 
 impl fmt::Display for ClusterId {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(out)
-    }
-}
-
-impl fmt::Display for GroupId {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(out)
     }

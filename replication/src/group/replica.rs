@@ -306,7 +306,7 @@ impl GroupReplica {
     }
 
     fn end_round(&mut self, event: Event, effects: &mut Effects) {
-        if !self.held.is_empty() && !self.is_changing_members() {
+        if !self.held.is_empty() && (self.replica.has_stopped() || !self.is_changing_members()) {
             let held = std::mem::take(&mut self.held);
             self.propose(held.into_iter(), effects);
         }
@@ -314,7 +314,7 @@ impl GroupReplica {
             // A refusal is retried in the next round.
             let _ = self.prepare(effects);
         }
-        if self.knows_time() {
+        if self.knows_time() || self.replica.has_stopped() {
             for token in std::mem::take(&mut self.reads) {
                 self.step_replica(Event::Read { token }, effects);
             }
@@ -422,6 +422,11 @@ impl GroupReplica {
     fn propose(&mut self, proposals: impl Iterator<Item = Queued>, effects: &mut Effects) {
         let mut offer = Offer::default();
         for queued in proposals {
+            // A stopped replica keeps its role, so it could otherwise hold proposals for ever.
+            if self.replica.has_stopped() {
+                queued.proposal.waiter.fail(Failure::Refused(Refusal::Stopped));
+                continue;
+            }
             if !self.has_log_space(&offer, &queued.proposal) {
                 self.held.push(queued);
                 continue;

@@ -68,7 +68,7 @@ pub fn encode(envelope: &Envelope, out: &mut Vec<u8>) {
     frame[8..12].copy_from_slice(&body_len.to_le_bytes());
     frame[16..24].copy_from_slice(&envelope.from.0.to_le_bytes());
     frame[24..32].copy_from_slice(&envelope.to.0.to_le_bytes());
-    frame[32..40].copy_from_slice(&envelope.group.to_le_bytes());
+    frame[32..40].copy_from_slice(&envelope.cluster.to_le_bytes());
     frame[40..48].copy_from_slice(&envelope.message.term.0.to_le_bytes());
     let checksum = checksum(frame);
     frame[CHECKSUM].copy_from_slice(&checksum.to_le_bytes());
@@ -118,7 +118,7 @@ pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
         ));
     }
     let (from, to) = (ReplicaId(header.u64()?), ReplicaId(header.u64()?));
-    let (group, term) = (header.u64()?, Term(header.u64()?));
+    let (cluster, term) = (header.u64()?, Term(header.u64()?));
     if from.0 == 0 || to.0 == 0 {
         return Err(invalid(16, "replica id 0 is invalid".into()));
     }
@@ -127,7 +127,7 @@ pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
     if fields.at != bytes.len() {
         return Err(invalid(fields.at, "unexpected bytes after the last field".into()));
     }
-    Ok(Envelope { from, to, group, message: Message { term, body } })
+    Ok(Envelope { from, to, cluster, message: Message { term, body } })
 }
 
 /// Returns the total length of the message that starts with `header`.

@@ -11,15 +11,15 @@ use crate::{Index, Membership, ReplicaId, Term};
 /// The length of the context that identifies a round of reads.
 pub(crate) const READ_CONTEXT_LEN: usize = 24;
 
-/// A message with its sender, recipient and group.
+/// A message with its sender, recipient and cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
     /// The sender.
     pub from: ReplicaId,
     /// The recipient.
     pub to: ReplicaId,
-    /// The replication group.
-    pub group: u64,
+    /// The cluster's id.
+    pub cluster: u64,
     /// The message.
     pub message: Message,
 }

@@ -19,7 +19,7 @@ const QUIET_TICKS_MAX: u32 = 1 << 20;
 /// The state of the receiving replica, against which a message is checked.
 pub(crate) struct Recipient {
     pub(crate) id: ReplicaId,
-    pub(crate) group: u64,
+    pub(crate) cluster: u64,
     pub(crate) term: Term,
     pub(crate) leader: Option<ReplicaId>,
     pub(crate) is_leader: bool,
@@ -36,11 +36,11 @@ fn invalid<T>(reason: String) -> Result<T> {
 ///
 /// Returns [`Error::Message`] with the reason if the message is invalid.
 pub(crate) fn validate(envelope: &Envelope, recipient: &Recipient) -> Result<()> {
-    let Envelope { from, to, group, message } = envelope;
-    if *group != recipient.group || *to != recipient.id {
+    let Envelope { from, to, cluster, message } = envelope;
+    if *cluster != recipient.cluster || *to != recipient.id {
         return invalid(format!(
-            "addressed to replica {to} of group {group}, but this is replica {} of group {}",
-            recipient.id, recipient.group
+            "addressed to replica {to} of cluster {cluster}, but this is replica {} of cluster {}",
+            recipient.id, recipient.cluster
         ));
     }
     if *from == recipient.id || from.0 == 0 {

@@ -20,7 +20,7 @@ pub(crate) mod status;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_engine::{Db, Index, StateMachine, group_dir};
+use strandline_engine::{Db, Index, StateMachine};
 use strandline_wal::canary;
 use strandline_wal::disk::Disk;
 
@@ -88,7 +88,7 @@ impl Replica {
             reads: Reads::new(&core.options, run_id),
             monitor: Monitor::default(),
             sender: Sender::default(),
-            receiver: Receiver::new(disk, &group_dir(dir)),
+            receiver: Receiver::new(disk, &core.options.db.group.dir(dir)),
             rejoin: Rejoin::new(run_id, state.term),
             tail_repair: TailRepair::default(),
             log_repair,
@@ -154,13 +154,15 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// Fails if the log cannot be written. The driver must then stop using the replica.
+    /// Fails if the log cannot be written, which stops the replica.
     pub fn offer(&mut self, token: u64, entries: Vec<Vec<u8>>, output: &mut Output) -> Result<()> {
         if self.failure.is_some() {
             output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Stopped });
             return Ok(());
         }
-        self.proposals.propose(&mut self.core, token, entries, output)
+        self.proposals
+            .propose(&mut self.core, token, entries, output)
+            .inspect_err(|error| self.failure = Some(error.to_string()))
     }
 
     /// Sets the current time in microseconds, for leases and [`fresh_us`](Replica::fresh_us).
@@ -198,6 +200,11 @@ impl Replica {
     /// Returns `None` if the state is corrupt, or if no read or [`Event::KeepFresh`] has completed.
     pub fn fresh_us(&self) -> Option<u64> {
         self.reads.fresh_us().filter(|_| !self.core.applier.is_corrupt())
+    }
+
+    /// Whether an error has stopped this replica.
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.failure.is_some()
     }
 
     /// Whether this replica is the leader and holds a lease.
@@ -438,7 +445,7 @@ impl Replica {
         }
         let recipient = Recipient {
             id: core.id(),
-            group: core.options.group,
+            cluster: core.options.cluster,
             term: core.consensus.term(),
             leader: core.consensus.leader(),
             is_leader: core.consensus.is_leader(),

@@ -27,7 +27,7 @@ pub(super) fn open_core(
         true => Commit::WithoutState,
         false => Commit::External,
     };
-    let group_dir = group_dir(dir);
+    let group_dir = options.db.group.dir(dir);
     disk.create_dir_all(&group_dir)?;
     let shared = Shared::default();
     shared.lock().membership = Membership::new(&options.members);
@@ -68,40 +68,41 @@ pub(super) fn run_id(seed: u64, open_count: u64) -> u64 {
     seed.rotate_left(17) ^ open_count.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Assigns an empty or missing directory to replica `id` of `group`. It can then be opened only
-/// with that identity. Like any new replica it starts as [`RecoveryStatus::RecoveringAll`].
+/// Assigns an empty or missing directory to replica `id` of the first group of `cluster`. It can
+/// then be opened only with that identity. Like any new replica it starts as
+/// [`RecoveryStatus::RecoveringAll`].
 ///
 /// # Errors
 ///
 /// Returns [`Error::AlreadyInitialized`] if the directory already belongs to a replica. Also fails
 /// if the disk fails.
-pub fn prepare(disk: &dyn Disk, dir: &Path, group: u64, id: ReplicaId) -> Result<()> {
+pub fn prepare(disk: &dyn Disk, dir: &Path, cluster: u64, id: ReplicaId) -> Result<()> {
     if let Some((path, state)) = HardStateFile::read(disk, &group_dir(dir))? {
-        return Err(Error::AlreadyInitialized { path, group: state.group, id: state.id });
+        return Err(Error::AlreadyInitialized { path, cluster: state.cluster, id: state.id });
     }
     let dir = group_dir(dir);
     disk.create_dir_all(&dir)?;
-    HardStateFile::create(disk, &dir, new_hard_state(group, id)).map(|_| ())
+    HardStateFile::create(disk, &dir, new_hard_state(cluster, id)).map(|_| ())
 }
 
-/// Returns the group and the replica to which a directory belongs, if any.
+/// Returns the cluster and the replica to which a directory's first group belongs, if any.
 ///
 /// # Errors
 ///
 /// Returns [`Error::Corruption`] if the hard state is corrupt. Also fails if the disk fails.
 pub fn identity(disk: &dyn Disk, dir: &Path) -> Result<Option<(u64, ReplicaId)>> {
     let found = HardStateFile::read(disk, &group_dir(dir))?;
-    Ok(found.map(|(_, state)| (state.group, state.id)))
+    Ok(found.map(|(_, state)| (state.cluster, state.id)))
 }
 
 /// The hard state of an empty directory, which may be new or may have lost everything.
-fn new_hard_state(group: u64, id: ReplicaId) -> HardState {
+fn new_hard_state(cluster: u64, id: ReplicaId) -> HardState {
     let recovery_status = match canary::is_on(canary::EMPTY_DISK_VOTES) {
         true => RecoveryStatus::Normal,
         false => RecoveryStatus::RecoveringAll,
     };
     HardState {
-        group,
+        cluster,
         id,
         recovery_status,
         was_rebuilt: recovery_status != RecoveryStatus::Normal,
@@ -118,14 +119,14 @@ fn open_hard_state(
 ) -> Result<Option<HardStateFile>> {
     let Some(mut hard) = HardStateFile::open(disk, dir)? else { return Ok(None) };
     let state = hard.get();
-    if (state.group, state.id) != (options.group, options.id) {
+    if (state.cluster, state.id) != (options.cluster, options.id) {
         let reason = format!(
-            "{} belongs to replica {} of group {}, but the options name replica {} of group {}",
+            "{} belongs to replica {} of cluster {}, but the options name replica {} of cluster {}",
             hard.path().display(),
             state.id,
-            state.group,
+            state.cluster,
             options.id,
-            options.group
+            options.cluster
         );
         return Err(Error::Identity { reason });
     }
@@ -165,7 +166,7 @@ fn create_hard_state(
         };
         return Err(Error::Identity { reason });
     }
-    let state = HardState { open_count: 1, ..new_hard_state(options.group, options.id) };
+    let state = HardState { open_count: 1, ..new_hard_state(options.cluster, options.id) };
     HardStateFile::create(disk, dir, state)
 }
 
@@ -192,11 +193,11 @@ mod tests {
 
     const DIR: &str = "/node";
 
-    fn open(disk: &Arc<SimulatedDisk>, group: u64, id: u64) -> Result<Replica> {
+    fn open(disk: &Arc<SimulatedDisk>, cluster: u64, id: u64) -> Result<Replica> {
         let members =
             (1..=3).map(|id| Member { id: ReplicaId(id), role: MemberRole::Voter }).collect();
         let db = DbOptions { background: false, ..DbOptions::default() };
-        let options = Options { id: ReplicaId(id), group, members, db, ..Options::default() };
+        let options = Options { id: ReplicaId(id), cluster, members, db, ..Options::default() };
         Replica::open(disk.clone(), Path::new(DIR), options, Box::new(Nothing))
     }
 
@@ -210,11 +211,11 @@ mod tests {
         assert_eq!(identity(&*disk, dir).unwrap(), Some((77, ReplicaId(2))));
         let again = prepare(&*disk, dir, 78, ReplicaId(2)).unwrap_err();
         assert!(
-            matches!(again, Error::AlreadyInitialized { group: 77, id: ReplicaId(2), .. }),
+            matches!(again, Error::AlreadyInitialized { cluster: 77, id: ReplicaId(2), .. }),
             "{again}"
         );
-        for (group, id) in [(1, 2), (77, 1)] {
-            let refused = open(&disk, group, id).unwrap_err();
+        for (cluster, id) in [(1, 2), (77, 1)] {
+            let refused = open(&disk, cluster, id).unwrap_err();
             assert!(matches!(refused, Error::Identity { .. }), "{refused}");
         }
         let replica = open(&disk, 77, 2).unwrap();

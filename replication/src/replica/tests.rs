@@ -49,7 +49,7 @@ fn append(from: u64, term: u64, count: usize) -> Event {
     let (previous, previous_term, committed) = (Index(0), Term(0), Index(0));
     let body = Body::Append { previous, previous_term, committed, entries };
     let message = Message { term: Term(term), body };
-    Event::Received(Envelope { from: ReplicaId(from), to: ReplicaId(1), group: 1, message })
+    Event::Received(Envelope { from: ReplicaId(from), to: ReplicaId(1), cluster: 1, message })
 }
 
 /// Entries become durable just as a new leader overwrites them. Their `Ready` must be reported

@@ -57,8 +57,8 @@ pub enum RecoveryStatus {
 /// The durable state of a replica apart from its log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// The replication group.
-    pub group: u64,
+    /// The cluster to which the directory belongs.
+    pub cluster: u64,
     /// The replica to which the directory belongs.
     pub id: ReplicaId,
     /// The latest term that the replica has seen.
@@ -105,8 +105,8 @@ fn encode(state: &HardState, sequence: u64) -> Vec<u8> {
         RecoveryStatus::RecoveringAll => 2,
     };
     bytes[7] = u8::from(state.was_rebuilt);
-    let HardState { group, id, term, vote, open_count, committed, .. } = *state;
-    let words = [sequence, group, id.0, term.0, vote.0, open_count, committed.0];
+    let HardState { cluster, id, term, vote, open_count, committed, .. } = *state;
+    let words = [sequence, cluster, id.0, term.0, vote.0, open_count, committed.0];
     for (place, word) in bytes[8..64].as_chunks_mut::<8>().0.iter_mut().zip(words) {
         *place = word.to_le_bytes();
     }
@@ -142,7 +142,7 @@ fn decode(bytes: &[u8]) -> std::result::Result<(HardState, u64), String> {
     };
     let state = HardState {
         was_rebuilt: bytes[7] == 1,
-        group: word(16),
+        cluster: word(16),
         id: ReplicaId(word(24)),
         term: Term(word(32)),
         vote: ReplicaId(word(40)),
@@ -263,9 +263,9 @@ pub fn inspect_hard_state(disk: &dyn Disk, path: &Path) -> Result<String> {
     for (slot, content) in slots.iter().enumerate() {
         let line = match content {
             Ok((state, sequence)) => format!(
-                "slot {slot}  sequence {sequence}  group {}  replica {}  term {}  vote {}  recovery_status {}  \
+                "slot {slot}  sequence {sequence}  cluster {}  replica {}  term {}  vote {}  recovery_status {}  \
                  open_count {}  committed {}{}\n",
-                state.group,
+                state.cluster,
                 state.id,
                 state.term,
                 state.vote,
@@ -295,11 +295,11 @@ mod tests {
     const DIR: &str = "/group";
 
     fn state(term: u64, vote: u64) -> HardState {
-        let (group, id) = (1, ReplicaId(7));
+        let (cluster, id) = (1, ReplicaId(7));
         let (committed, committed_in) = (Index(term * 10), 7);
         let vote = ReplicaId(vote);
         HardState {
-            group,
+            cluster,
             id,
             term: Term(term),
             vote,

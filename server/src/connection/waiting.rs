@@ -27,6 +27,16 @@ const COMMAND_MAX: Duration = Duration::from_secs(30);
 const COMMAND_TIMED_OUT: &str =
     "UNKNOWN no result after 30 s: see 'strandline cluster status' and check this node's disk";
 
+/// How long a leadership transfer may take, and how often it is requested again. Raft abandons a
+/// transfer after an election timeout, for example if the target is still recovering. Writes pause
+/// during each attempt.
+const TRANSFER_MAX: Duration = Duration::from_secs(3);
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The reply when a transfer has not finished in that time.
+const NOT_TRANSFERRED: &str = "TRYAGAIN leadership has not been transferred within 3 s; the target \
+     may be down, lagging or recovering: see 'strandline cluster status'";
+
 /// The interval between checks of the replicas' progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -137,7 +147,34 @@ impl Connection {
         self.server.store.group().is_readable(Duration::from_micros(max_age_us))
     }
 
+    /// Runs a cluster command. A leadership transfer succeeds only once the new leader is known.
     async fn run_admin_command(&self, command: AdminCommand) -> std::result::Result<(), String> {
+        self.start_admin_command(command.clone()).await?;
+        let target = match command {
+            AdminCommand::Transfer(target) => Some(target),
+            AdminCommand::StepDown => None,
+            _ => return Ok(()),
+        };
+        let started = Instant::now();
+        let mut requested = started;
+        loop {
+            let status = self.server.store.group().status();
+            if status.leader.is_some_and(|id| target.map_or(!status.is_leader, |to| to == id)) {
+                return Ok(());
+            }
+            if started.elapsed() >= TRANSFER_MAX {
+                return Err(NOT_TRANSFERRED.into());
+            }
+            if status.is_leader && requested.elapsed() >= TRANSFER_RETRY_INTERVAL {
+                requested = Instant::now();
+                // The request is refused if the earlier one has just succeeded.
+                let _ = self.start_admin_command(command.clone()).await;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn start_admin_command(&self, command: AdminCommand) -> std::result::Result<(), String> {
         let group = self.server.store.group();
         let result =
             timeout(COMMAND_MAX, group.admin(command)).await.map_err(|_| COMMAND_TIMED_OUT)?;

@@ -16,6 +16,8 @@ const REOPENED_AFTER: Duration = Duration::from_secs(5);
 pub struct Watch {
     /// The time when the replica was first seen stopped.
     stopped: Option<Instant>,
+    /// Whether the loss of the data directory has been logged.
+    logged_missing_directory: bool,
     /// Whether a node lags by more log than a witness retains.
     is_short: bool,
 }
@@ -27,7 +29,7 @@ impl Watch {
         if cluster.has_stopped
             && self.stopped.get_or_insert_with(Instant::now).elapsed() > REOPENED_AFTER
         {
-            server.shutdown.ask_restart();
+            self.reopen(server);
         }
         let kept_max = server.live.retention_bytes_max.load(Ordering::Relaxed);
         let lagging = lagging(&cluster.replica.peers, kept_max);
@@ -39,6 +41,21 @@ impl Watch {
             );
         }
         self.is_short = lagging.is_some();
+    }
+
+    /// Requests a restart, unless the node's files are gone. A restart would then create a new
+    /// replica, and a cluster that has lost all its directories would silently continue empty.
+    fn reopen(&mut self, server: &Server) {
+        let (disk, dir) = server.store.location();
+        if !matches!(strandline_replication::identity(&**disk, dir), Ok(None)) {
+            server.shutdown.ask_restart();
+        } else if !std::mem::replace(&mut self.logged_missing_directory, true) {
+            tracing::error!(
+                dir = %dir.display(),
+                "the data directory is missing or empty, so this node stays stopped; it reopens \
+                 when the directory is back, or else replace the node"
+            );
+        }
     }
 }
 

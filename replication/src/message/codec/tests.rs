@@ -87,7 +87,7 @@ fn bodies() -> Vec<Body> {
 
 fn envelope(body: Body) -> Envelope {
     let message = Message { term: Term(6), body };
-    Envelope { from: ReplicaId(1), to: ReplicaId(2), group: 1, message }
+    Envelope { from: ReplicaId(1), to: ReplicaId(2), cluster: 1, message }
 }
 
 #[test]

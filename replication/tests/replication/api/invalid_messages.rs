@@ -142,7 +142,7 @@ fn a_malformed_membership_entry_is_appended_like_any_other() {
         let entries = vec![Bytes::from(payload)];
         let body = Body::Append { previous, previous_term: term, committed: Index(0), entries };
         let message = Message { term, body };
-        let envelope = Envelope { from: ReplicaId(leader), to, group: 1, message };
+        let envelope = Envelope { from: ReplicaId(leader), to, cluster: 1, message };
         cluster.step(to.0, Event::Received(envelope));
         assert_eq!(cluster.replica(to.0).status().last.0, previous.0 + 1);
     }
@@ -171,7 +171,7 @@ fn no_message_stops_a_replica() {
             let message = Message { term, body: body(&mut random, status.last.0, status.term.0) };
             let context = format!("seed {seed}, step {step}: {message:?}");
             let to = ReplicaId(if random.chance(20) { 9 } else { victim });
-            let envelope = Envelope { from: ReplicaId(from), to, group: 1, message };
+            let envelope = Envelope { from: ReplicaId(from), to, cluster: 1, message };
             let event = if random.chance(200) { Event::Tick } else { Event::Received(envelope) };
             match replica.step_and_apply(event, &mut Output::default()) {
                 Ok(()) => {}

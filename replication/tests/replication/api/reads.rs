@@ -149,11 +149,11 @@ fn unconfirmed_read_requests_are_bounded() {
     cluster.converge();
     cluster.queue.clear();
     let term = cluster.replica(leader).status().term;
-    let (from, to, group) = (ReplicaId(leader % 3 + 1), ReplicaId(leader), 1);
+    let (from, to) = (ReplicaId(leader % 3 + 1), ReplicaId(leader));
     for at in 0..3000_u32 {
         let context = [at.to_le_bytes(); 6].concat().into();
         let message = Message { term, body: Body::ReadRequest { context } };
-        cluster.step(leader, Event::Received(Envelope { from, to, group, message }));
+        cluster.step(leader, Event::Received(Envelope { from, to, cluster: 1, message }));
     }
     assert!((1000..2500).contains(&cluster.queue.len()), "{}", cluster.queue.len());
 }

@@ -278,11 +278,11 @@ fn entries_are_supplied_only_next_to_a_matching_entry() {
     let term = cluster.replica(leader).status().term;
     let mut given = |before_term, end_term| {
         cluster.queue.clear();
-        let (from, to, group) = (ReplicaId(asker), ReplicaId(leader), 1);
+        let (from, to) = (ReplicaId(asker), ReplicaId(leader));
         let (first, end) = (Index(5), Index(7));
         let body = Body::RepairRequest { first, end, before_term, end_term, is_tail: false };
         let message = Message { term, body };
-        cluster.step(leader, Event::Received(Envelope { from, to, group, message }));
+        cluster.step(leader, Event::Received(Envelope { from, to, cluster: 1, message }));
         cluster.queue.drain(..).find_map(|envelope| match envelope.message.body {
             Body::Repair { entries, .. } => Some(entries.len()),
             _ => None,

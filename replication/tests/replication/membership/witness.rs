@@ -176,8 +176,8 @@ fn a_witness_keeps_the_entries_before_the_corruption() {
         is_tail: false,
     };
     let message = Message { term: cluster.replica(leader).status().term, body };
-    let (from, to, group) = (ReplicaId(leader), ReplicaId(3), 1);
-    cluster.step(3, Event::Received(Envelope { from, to, group, message }));
+    let (from, to) = (ReplicaId(leader), ReplicaId(3));
+    cluster.step(3, Event::Received(Envelope { from, to, cluster: 1, message }));
     let witness = cluster.replica(3).status();
     assert!(!witness.is_log_corrupt && witness.first <= last, "{witness:?}");
     cluster.until("recovery has finished", |cluster| {

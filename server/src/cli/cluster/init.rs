@@ -191,9 +191,12 @@ impl Files {
             if let Some(found) = first_name(&dir)? {
                 // If the directory belongs to a cluster, name that cluster in the error.
                 let disk = RealDisk::open(&dir, Some(SyncMethod::PortableFsync))?;
-                if let Some((group, id)) = strandline_replication::identity(&disk, &dir)? {
-                    let prepared =
-                        strandline_replication::Error::AlreadyInitialized { path: dir, group, id };
+                if let Some((cluster, id)) = strandline_replication::identity(&disk, &dir)? {
+                    let prepared = strandline_replication::Error::AlreadyInitialized {
+                        path: dir,
+                        cluster,
+                        id,
+                    };
                     return Err(prepared.into());
                 }
                 return Err(Error::Occupied { path: dir, found });
@@ -435,12 +438,14 @@ mod tests {
         let prepared = prepare(spec(temp.path(), NODES)).unwrap();
         let again = prepare(spec(temp.path(), NODES)).unwrap_err();
         let cluster = prepared.cluster_id;
-        let Error::Replica(strandline_replication::Error::AlreadyInitialized { group, .. }) =
-            &again
+        let Error::Replica(strandline_replication::Error::AlreadyInitialized {
+            cluster: found,
+            ..
+        }) = &again
         else {
             panic!("{again}");
         };
-        assert_eq!(*group, cluster);
+        assert_eq!(*found, cluster);
         let other = tempfile::tempdir().unwrap();
         fs::create_dir(other.path().join("node-2")).unwrap();
         fs::write(other.path().join("node-2/letters"), "dear").unwrap();

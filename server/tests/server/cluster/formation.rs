@@ -4,6 +4,7 @@ use std::process::{Command, Stdio};
 
 use super::harness::{Cluster, node_list, strandline};
 use crate::common::directory::Directory;
+use crate::common::process::await_answer;
 
 #[test]
 fn initialized_directories_run_only_in_their_own_cluster() {
@@ -34,7 +35,7 @@ fn initialized_directories_run_only_in_their_own_cluster() {
     let list = other.as_str();
     let elsewhere =
         refused(&["--dir", &node, "--listen", "127.0.0.1:0", "--node-id", "3", "--cluster", list]);
-    assert!(elsewhere.contains("group 1"), "{elsewhere}");
+    assert!(elsewhere.contains("replica 3 of cluster 1"), "{elsewhere}");
     cluster.restart(2);
     cluster.client(2).await_answer("get a", "1");
 }
@@ -112,6 +113,23 @@ fn a_mistyped_failover_changes_nothing() {
     }
     assert!(client.ask("failover to localhost 1").contains("is not a replica"));
     assert_eq!(client.ask(&format!("failover to localhost {other}")), "OK");
+}
+
+/// Regression: `FAILOVER` replied `OK` although Raft then abandoned the transfer.
+#[test]
+fn failover_replies_ok_only_when_the_target_leads() {
+    let mut cluster = Cluster::start(3);
+    let leader = cluster.leader();
+    let target = (leader + 1) % 3;
+    let failover = format!("failover to localhost {}", cluster.ports[target]);
+    cluster.kill(target);
+    let reply = cluster.client(leader).ask(&failover);
+    assert!(reply.starts_with('-'), "{reply}");
+
+    cluster.restart(target);
+    let ask = || Some(cluster.client(cluster.leader()).ask(&failover));
+    await_answer(&failover, ask, |reply| reply == "OK");
+    assert_eq!(cluster.leader(), target);
 }
 
 /// Only a leader can change the stored peer addresses. If all nodes move, they must use the

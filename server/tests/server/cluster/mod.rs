@@ -3,6 +3,7 @@
 mod compression;
 mod formation;
 pub(crate) mod harness;
+mod missing_directory;
 mod sessions;
 mod stale_reads;
 mod wait;
