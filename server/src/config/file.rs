@@ -4,6 +4,8 @@
 //! without sections, and its names may use `_` in place of `-`. In redis.conf, a quoted value is
 //! unescaped as Redis does it.
 
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
 use toml::Spanned;
@@ -18,6 +20,24 @@ pub(super) struct Assignment {
     pub(super) value: String,
     /// The line number, starting at 1.
     pub(super) line: usize,
+}
+
+/// The size limit of a configuration or ACL file. Without it, a wrong path such as `/dev/zero`
+/// would use all memory.
+const FILE_LEN_MAX: u64 = 16 << 20;
+
+/// Reads a configuration or ACL file. Fails if it is not UTF-8 or exceeds [`FILE_LEN_MAX`] bytes.
+pub(crate) fn read_text(path: &Path) -> Result<String> {
+    let read = || {
+        let mut file = File::open(path)?.take(FILE_LEN_MAX + 1);
+        let text = io::read_to_string(&mut file)?;
+        if file.limit() == 0 {
+            let reason = format!("it is larger than {} MiB", FILE_LEN_MAX >> 20);
+            return Err(io::Error::new(ErrorKind::FileTooLarge, reason));
+        }
+        Ok(text)
+    };
+    read().map_err(|source| ConfigError::Unreadable { path: path.to_path_buf(), source })
 }
 
 /// Returns the settings in `text`, in order.
@@ -87,11 +107,19 @@ fn parse_redis(path: &Path, text: &str) -> Result<Vec<Assignment>> {
         }
         let (name, value) = content.split_once(char::is_whitespace).unwrap_or((content, ""));
         let name = name.to_ascii_lowercase();
-        let value = unquote(value.trim()).ok_or_else(|| ConfigError::Malformed {
+        let malformed = |reason: &str| ConfigError::Malformed {
             path: path.to_path_buf(),
             line,
-            reason: "unbalanced quotes or an invalid escape sequence".into(),
-        })?;
+            reason: reason.into(),
+        };
+        let words = unquote(value)
+            .ok_or_else(|| malformed("unbalanced quotes or an invalid escape sequence"))?;
+        // A comment after a value would otherwise become part of a path or a password. In the rules
+        // of `user`, `#` starts a password hash.
+        if name != "user" && words.iter().skip(1).any(|word| word.starts_with('#')) {
+            return Err(malformed("a comment must be on a line of its own"));
+        }
+        let value = words.join(" ");
         let earlier = assignments.iter_mut().find(|other| other.name == name);
         match earlier {
             Some(earlier) if REPEATED.contains(&name.as_str()) => {
@@ -103,9 +131,8 @@ fn parse_redis(path: &Path, text: &str) -> Result<Vec<Assignment>> {
     Ok(assignments)
 }
 
-/// Removes the quotes from the words of a value and joins them with spaces. Returns `None` if a
-/// quote is not closed.
-fn unquote(value: &str) -> Option<String> {
+/// Splits a value into words and removes their quotes. Returns `None` if a quote is not closed.
+fn unquote(value: &str) -> Option<Vec<String>> {
     let mut words = Vec::new();
     let mut rest = value.chars().peekable();
     while let Some(first) = rest.find(|character| !character.is_whitespace()) {
@@ -128,7 +155,7 @@ fn unquote(value: &str) -> Option<String> {
         }
         words.push(word);
     }
-    Some(words.join(" "))
+    Some(words)
 }
 
 /// Reads the part of an escape sequence after the backslash. `\xHH` is limited to ASCII, because
@@ -179,9 +206,25 @@ mod tests {
     }
 
     #[test]
+    fn comment_after_a_redis_conf_value_is_refused() {
+        for line in ["dir data # the data", "requirepass \"a\" #old"] {
+            let error = parse(Path::new("f"), line).unwrap_err();
+            assert!(error.to_string().contains("a line of its own"), "{error}");
+        }
+        let found = parsed("requirepass #a#\nmasterauth \"a # b\"");
+        assert_eq!(found, owned(&[("requirepass", "#a#", 1), ("masterauth", "a # b", 2)]));
+    }
+
+    #[test]
+    fn endless_file_is_refused() {
+        let error = read_text(Path::new("/dev/zero")).unwrap_err();
+        assert!(error.to_string().contains("larger than 16 MiB"), "{error}");
+    }
+
+    #[test]
     fn words_are_unquoted_as_in_redis() {
-        assert_eq!(unquote(r#""127.0.0.1"  '::1'"#).unwrap(), "127.0.0.1 ::1");
-        assert_eq!(unquote(r#""\x41\t" 'a\b\'c'"#).unwrap(), "A\t a\\b'c");
+        assert_eq!(unquote(r#""127.0.0.1"  '::1'"#).unwrap(), ["127.0.0.1", "::1"]);
+        assert_eq!(unquote(r#""\x41\t" 'a\b\'c'"#).unwrap(), ["A\t", "a\\b'c"]);
         assert_eq!(unquote(r#""a"b"#), None);
     }
 }

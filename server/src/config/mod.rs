@@ -15,6 +15,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+pub(crate) use file::read_text;
 pub use settings::{Effect, SECTIONS, Section, Setting, settings};
 pub use value::{Kind, split_address};
 
@@ -177,9 +178,7 @@ impl Config {
     }
 
     fn read_file(&mut self, path: &Path) -> Result<()> {
-        let text = std::fs::read_to_string(path)
-            .map_err(|source| ConfigError::Unreadable { path: path.to_path_buf(), source })?;
-        self.apply_file(path, &text)
+        self.apply_file(path, &read_text(path)?)
     }
 
     fn apply_file(&mut self, path: &Path, text: &str) -> Result<()> {
@@ -219,7 +218,8 @@ impl Config {
         };
         let invalid = |expected| ConfigError::Invalid {
             name: setting.name,
-            value: if setting.name == "user" { String::new() } else { value.to_owned() },
+            // The rules of `user` can contain passwords.
+            value: if setting.name == "user" { "(redacted)" } else { value }.to_owned(),
             expected,
             origin: origin.clone(),
         };
@@ -353,7 +353,7 @@ impl Config {
         usize::try_from(self.bytes(name)).unwrap_or(usize::MAX)
     }
 
-    /// Returns whether a switch is on.
+    /// Returns whether a setting that takes `yes` or `no` is `yes`.
     pub fn is_on(&self, name: &str) -> bool {
         self.get(name) == "yes"
     }

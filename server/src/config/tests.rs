@@ -44,7 +44,7 @@ fn errors_name_the_line_and_the_alternative() {
         ("leases yes\nelection-ms 1500", "line 2: election-ms cannot be '1500': it must be 150"),
         ("maxmemory-policy allkeys-lru", "time to live"),
         ("rename-command FLUSHALL \"\"", "ACL"),
-        ("user alice on >hunter2", "user cannot be '': not supported"),
+        ("user alice on >hunter2", "user cannot be '(redacted)': not supported"),
         ("maxmemory 1mb", "at least 16mb"),
         ("maxmemory 100mb\ncache-bytes 1gb", "raise maxmemory"),
         ("join yes", "only to a node of a cluster"),

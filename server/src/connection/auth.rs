@@ -228,8 +228,7 @@ pub(crate) fn allows_anonymous(config: &Config) -> Result<bool, ConfigError> {
 fn read_file(config: &Config) -> Result<FileUsers, ConfigError> {
     let mut users = FileUsers::new();
     let Some(path) = config.path("aclfile") else { return Ok(users) };
-    let text = std::fs::read_to_string(path)
-        .map_err(|source| ConfigError::Unreadable { path: path.into(), source })?;
+    let text = crate::config::read_text(path)?;
     for (line, content) in (1..).zip(text.lines()) {
         let words: Vec<&str> = content.split_whitespace().collect();
         let malformed = |reason| ConfigError::Malformed { path: path.into(), line, reason };

@@ -225,7 +225,8 @@ impl Connection {
     }
 }
 
-/// Returns the input buffer size for a pipeline whose `requests` took `len` bytes.
+/// Returns the input buffer size that fits [`REQUESTS_AT_ONCE`] requests of average size, given
+/// that the last `requests` requests took `len` bytes. It is at most [`KEPT_LEN_MAX`].
 fn room_for(len: usize, requests: usize) -> usize {
     len.checked_div(requests).unwrap_or(0).saturating_mul(REQUESTS_AT_ONCE).min(KEPT_LEN_MAX)
 }
@@ -258,7 +259,7 @@ impl Connection {
     }
 }
 
-/// A client that holds at most this much is never evicted.
+/// A client whose buffers hold at most this many bytes is exempt from `maxmemory-clients`.
 const SMALL_LEN: u64 = 1 << 20;
 
 /// One client's share of the memory held by slow clients.

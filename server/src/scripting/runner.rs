@@ -155,7 +155,8 @@ struct Hold {
     room: Arc<OwnedSemaphorePermit>,
 }
 
-/// The attempts to commit some requests together. Errors are the text of the reply to all of them.
+/// Runs several script requests and commits their writes as one log entry, retrying on a conflict.
+/// When a method fails, its error is the text of the reply to every request in the batch.
 struct Batch<'a> {
     server: &'a Server,
     interpreter: &'a mut Interpreter,
@@ -174,7 +175,8 @@ impl Batch<'_> {
             };
             let mut transaction = watches.cloned().unwrap_or_default();
             let (replies, has_writes) = self.try_out(requests, &mut transaction)?;
-            // Without writes, the batch has read a linearizable view and needs no entry.
+            // A batch that only reads needs no log entry, because its view was linearizable. An
+            // entry is still needed to check watched keys or to release the hold on other writes.
             let committed = match has_writes || watches.is_some() || hold.is_some() {
                 true => self.apply(&transaction, hold.take()).await?,
                 false => Some(LogId::default()),

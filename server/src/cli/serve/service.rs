@@ -92,7 +92,8 @@ impl RuntimeFiles {
         if let Some(path) = config.path("pidfile") {
             match write_pid(path) {
                 Ok(()) => paths.push(path.to_owned()),
-                // Redis also keeps running, and stock files name a directory that may not exist.
+                // As in Redis, this is not fatal. A stock redis.conf puts the PID file in a
+                // directory that may not exist.
                 Err(error) => tracing::warn!(%error, "cannot write {}", path.display()),
             }
         }

@@ -315,7 +315,8 @@ impl Connection {
     fn run_server_command(&mut self, place: usize, args: Args<'_>) -> Next {
         let is_over_limit = self.output.len() > READ_REPLY_LEN_MAX;
         let mut reply = Reply::new(&mut self.output, self.state.protocol);
-        // `SELECT` must run, because the data commands after it have used its database.
+        // `SELECT` runs even when the reply is too large. The data commands queued after it have
+        // already run in the new database, so the connection must switch to it too.
         if is_over_limit && table::COMMANDS[place].name != "select" {
             let (limit, unit) = (READ_REPLY_LEN_MAX, "bytes in one reply");
             reply.error(&CommandError::OverBudget { limit, unit }.to_string());
