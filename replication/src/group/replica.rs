@@ -681,7 +681,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::group::{GroupId, HOLD_MAX_US, ReplyBuffer, hold_entry, release_entry};
-    use crate::{Member, MemberRole, ReplicaId};
+    use crate::{Body, Member, MemberRole, ReplicaId};
 
     const TICK_US: u64 = 10_000;
 
@@ -830,6 +830,28 @@ pub(super) mod tests {
         cluster.drops = Box::new(move |from, _| from == leader);
         cluster.propose(follower);
         assert_eq!(cluster.outcome(), (Vec::new(), Some(Failure::Refused(Refusal::Overwritten))));
+    }
+
+    #[test]
+    fn a_deposed_leaders_proposal_is_undecided_until_a_later_term_commits() {
+        fn is_append(message: &PeerMessage) -> bool {
+            let PeerMessage::Raft(envelope) = message else { return false };
+            matches!(envelope.message.body, Body::Append { .. })
+        }
+        let (mut cluster, leader, _) = Cluster::start();
+        cluster.drops = Box::new(move |from, message| from == leader || is_append(message));
+        cluster.propose(leader);
+        cluster.run(100);
+        // The old leader follows the new one, but could still be elected and commit its entries.
+        let deposed = &cluster.nodes[usize::try_from(leader.0 - 1).unwrap()];
+        let status = deposed.replica().status();
+        assert!(deposed.leader.is_some_and(|new| new != leader) && status.last_term < status.term);
+        assert!(deposed.has_pending_proposals());
+
+        cluster.drops = Box::new(|_, _| false);
+        assert_eq!(cluster.outcome(), (Vec::new(), Some(Failure::Refused(Refusal::Overwritten))));
+        let mut statuses = cluster.nodes.iter().map(|node| node.replica().status());
+        assert!(statuses.all(|status| status.last_term == status.term));
     }
 
     #[test]

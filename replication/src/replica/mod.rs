@@ -256,6 +256,7 @@ impl Replica {
             min_match_index: if is_leader { self.monitor.min_match_index() } else { Index(0) },
             applied: applier.applied(),
             last: Index(log.last()),
+            last_term: Term(log.term(log.last()).unwrap_or(0)),
             durable: Index(log.durable()),
             first: Index(log.first()),
             recovery_status: self.core.recovery_status(),

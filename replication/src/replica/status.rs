@@ -36,6 +36,9 @@ pub struct Status {
     pub applied: Index,
     /// The last entry in the log.
     pub last: Index,
+    /// The term of that entry, or 0 if it is unknown. On a new leader it is lower than `term` until
+    /// the log has accepted the empty entry that starts the term.
+    pub last_term: Term,
     /// The last entry that is durable on this replica.
     pub durable: Index,
     /// The first entry that the log still holds.

@@ -216,6 +216,10 @@ impl Simulation {
 
     /// Checks that a replica that has applied the leader's whole log has no unfinished proposals.
     /// Applying its own log is not enough, because truncated entries can return from other nodes.
+    ///
+    /// The leader's log must end with an entry of its own term. A new leader with a full disk may
+    /// be unable to append one. Until such an entry is committed, an earlier leader can be elected
+    /// again and commit its proposals, so their outcome is still open.
     fn check_proposals_finished(&self, id: ReplicaId) -> CheckResult {
         let node = &self.nodes[&id];
         let Some(group) = node.group().filter(|_| !node.needs_flush) else { return Ok(()) };
@@ -224,7 +228,7 @@ impl Simulation {
         };
         let (status, leader) = (group.replica().status(), leader.status());
         let is_caught_up = (status.term, status.applied) == (leader.term, leader.last);
-        if is_caught_up && group.has_pending_proposals() {
+        if is_caught_up && leader.last_term == leader.term && group.has_pending_proposals() {
             let reason = format!(
                 "replica {id} has applied the leader's log up to index {}, and a proposal still \
                  waits for its outcome",
