@@ -17,6 +17,7 @@ mod keys;
 pub(crate) mod numbered;
 mod parse;
 mod server;
+mod stream;
 mod string;
 
 pub use keys::object;
@@ -167,6 +168,7 @@ impl Command {
             "lpop" | "rpop" | "lmpop" | "lmove" | "rpoplpush" => true,
             "spop" | "zpopmin" | "zpopmax" | "zmpop" => true,
             _ if self.flags.contains(&"blocking") => true,
+            "xreadgroup" | "xclaim" | "xautoclaim" => true,
             "set" => args.from(3).any(|option| option.eq_ignore_ascii_case(b"get")),
             "strandline" => numbered::returns_value(args),
             _ => false,

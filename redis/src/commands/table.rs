@@ -87,6 +87,7 @@ const FAMILIES: &[&[Command]] = &[
     collections::sorted_set::COMMANDS,
     collections::blocking::COMMANDS,
     crate::session::commands::COMMANDS,
+    super::stream::COMMANDS,
     numbered::COMMANDS,
     server::COMMANDS,
 ];

@@ -52,6 +52,7 @@ fn the_golden_log_writes_the_same_rows() {
 fn the_golden_log_covers_every_data_command() {
     let golden = std::fs::read_to_string(GOLDEN_PATH).unwrap();
     let groups = ["string", "bitmap", "generic", "hash", "list", "set", "sorted-set"];
+    let groups = [&groups[..], &["stream", "hyperloglog", "geo"]].concat();
     let missing: Vec<_> = (COMMANDS.iter())
         .filter(|command| command.is_write() && !command.flags.contains(&"blocking"))
         .filter(|command| groups.contains(&command.group))

@@ -101,6 +101,32 @@ const TEMPLATES: &str = "
     =zlexcount/zremrangebylex lex $x $x
     =zrangebylex/zrevrangebylex lex $x $x, limit $i $i?
     =zrange lex $x $x bylex, rev?, limit $i $i?, withscores?
+    =xadd $r, nomkstream?, $n, $m $v+
+    =xadd $r $n $m $v
+    =xadd $r $n $m $v
+    =xadd $r maxlen 5/30/100/-1 $n $m $v
+    xadd $r, minid = $d?, $d, $m $v+
+    xlen $r
+    xrange/xrevrange $r $y $y, count $i?
+    xread, count $i?, streams $r $r $d/$ $d/0
+    xdel $r, $d+
+    xtrim $r maxlen/minid, =?, $c
+    xsetid $r $d, entriesadded $c?, maxdeletedid $d?
+    xgroup create $r $g $d/0/$, mkstream?, entriesread $i?
+    =xgroup create $r $g 0 mkstream
+    xgroup setid $r $g $d/0/$, entriesread $i?
+    xgroup destroy $r $g/$m/$m
+    xgroup createconsumer/delconsumer $r $g $u
+    xreadgroup group $g $u, count $i?, noack?, streams $r >
+    xreadgroup group $g $u, count $c?, streams $r $r >/0 >/$d
+    xack $r $g, $d+
+    xpending $r $g
+    xpending $r $g, idle 0/99999999?, $y $y $i, $u?
+    =xclaim $r $g $u 0/0/99999999, $d+, idle 5/x?, retrycount $i?, force?, justid?, lastid $d?
+    =xautoclaim $r $g $u 0/0/99999999 $y, count $i?, justid?
+    xinfo stream/groups $r
+    xinfo stream $r full, count $i?
+    xinfo consumers $r $g
 ";
 
 /// Arguments that replace or follow valid ones.
@@ -137,10 +163,20 @@ impl Generator {
         let number = self.below(scale);
         match template {
             // A key of any type.
-            "$a" => format!("{}{}", self.pick(&["s", "h", "l", "e", "z"]), self.below(4)),
+            "$a" => format!("{}{}", self.pick(&["s", "h", "l", "e", "z", "r"]), self.below(4)),
             // A key that usually holds a string, hash, list, set or sorted set.
             "$s" | "$h" | "$l" | "$e" | "$z" if self.below(50) == 0 => self.word("$a"),
             "$s" | "$h" | "$l" | "$e" | "$z" => format!("{}{}", &template[1..], self.below(4)),
+            // A key that usually holds a stream, and the names of a group and a consumer.
+            "$r" => self.word(if number == 19 { "$a" } else { "r0/r0/r1" }),
+            "$g" => self.word("g0/g0/g1"),
+            "$u" => self.word("u0/u1/$m"),
+            // A stream ID, the ID of a new entry, and a bound of a range of IDs.
+            "$d" if self.below(8) == 0 => self.word("0/1/2/3/1-x"),
+            "$d" => format!("1-{}", number % 60),
+            "$n" => self.word("1-*"),
+            "$y" if self.below(2) == 0 => self.word("-/+"),
+            "$y" => format!("{}{}", self.pick(&["", "("]), self.word("$d")),
             // A member. Long ones with a common prefix make deep trees.
             "$m" if number % 7 == 3 => format!("{}{number}", "long".repeat(80)),
             "$m" => format!("m{number}"),
@@ -221,6 +257,23 @@ impl Frame {
         }
     }
 
+    /// Hides the times and the storage statistics in one level of a description of a stream.
+    fn hide_stream_details(frames: &mut [Frame]) {
+        let hidden = Self::Line(String::new());
+        // A pending entry starts with an ID, and ends with a time and a delivery count.
+        if let [Self::Bulk(id), .., time @ Self::Line(_), Self::Line(_)] = frames
+            && id.starts_with(|first: char| first.is_ascii_digit())
+        {
+            *time = hidden.clone();
+        }
+        let names = ["idle", "seen-time", "radix-tree-keys", "radix-tree-nodes"];
+        for [name, value] in frames.as_chunks_mut().0 {
+            if matches!(name, Self::Bulk(name) if names.contains(&name.as_str())) {
+                *value = hidden.clone();
+            }
+        }
+    }
+
     /// Removes the parts of a reply to the command `name` that Redis leaves unspecified.
     fn normalize(self, name: &str) -> Self {
         let is_random = name.contains("rand") || name == "spop";
@@ -230,7 +283,10 @@ impl Frame {
             // Redis keeps the sign of a zero score only in large sorted sets.
             Self::Bulk(text) if name.starts_with('z') && text == "-0" => Self::Bulk("0".into()),
             Self::Line(line) if line == ",-0" => Self::Line(",0".into()),
-            Self::Aggregate(kind, frames) => {
+            Self::Aggregate(kind, mut frames) => {
+                if matches!(name, "xinfo" | "xpending") {
+                    Self::hide_stream_details(&mut frames);
+                }
                 let mut frames: Vec<_> =
                     frames.into_iter().map(|one| one.normalize(name)).collect();
                 match name {
@@ -361,6 +417,7 @@ impl Comparison {
                 for name in ["type", "pexpiretime", "get", "hgetall", "smembers"] {
                     self.compare(&[name, &key]);
                 }
+                self.compare(&["xinfo", "stream", &key, "full", "count", "0"]);
                 self.compare(&["lrange", &key, "0", "-1"]);
                 self.compare(&["zrange", &key, "0", "-1", "withscores"]);
             }

@@ -8,6 +8,7 @@ mod documentation;
 pub(crate) mod fixture;
 mod keys;
 mod storage;
+mod streams;
 
 /// Returns the seed in `STRANDLINE_SEED`, or a random one.
 fn random_seed() -> u64 {

@@ -11,9 +11,11 @@ mod collection;
 mod dictionary;
 mod list;
 mod sorted_set;
+mod stream;
 mod tree;
 
 pub use collection::Collection;
 pub use dictionary::{Dictionary, Item};
 pub use list::{End, List};
 pub use sorted_set::{Member, SortedSet};
+pub use stream::{Consumer, Group, Pending, Stream, StreamEntry, StreamId};

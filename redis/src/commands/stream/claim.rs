@@ -1,0 +1,191 @@
+//! `XCLAIM` and `XAUTOCLAIM`, which transfer pending entries to another consumer.
+
+use super::{
+    after, open, parse_id, parse_range, quoted, require_group, save, touch_consumer, write_entry,
+    write_id,
+};
+use crate::commands::numbers;
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply, parse_integer};
+use crate::state::apply::{Apply, KeyState};
+use crate::types::{Consumer, Group, Pending, Stream, StreamEntry, StreamId};
+
+/// `XAUTOCLAIM` examines this many pending entries for each one that it may claim.
+const ATTEMPTS_PER_CLAIM: u64 = 10;
+
+/// The conditions and effects of a claim.
+#[derive(Default)]
+struct Options {
+    min_idle_ms: u64,
+    /// Whether to claim entries that are not pending.
+    force: bool,
+    /// Whether to reply with IDs only, which does not count as a delivery.
+    just_id: bool,
+    /// The delivery time to record in place of the current time.
+    delivered_ms: Option<u64>,
+    /// The delivery count to record.
+    deliveries: Option<u64>,
+}
+
+/// A claim in progress.
+struct Claim<'a> {
+    key: KeyState,
+    stream: Stream,
+    group: Group,
+    consumer_name: &'a [u8],
+    /// The consumer, which is only created when it gets an entry.
+    consumer: Option<Consumer>,
+    claimed: Vec<StreamEntry>,
+    /// The pending IDs that were removed because their entries no longer exist.
+    deleted: Vec<StreamId>,
+}
+
+impl<'a> Claim<'a> {
+    /// Starts the claim of a command that starts with `name key group consumer`.
+    fn begin(apply: &Apply<'_, '_>, args: Args<'a>) -> Result<Self> {
+        let (key, stream) = open(apply, args.at(1))?;
+        let group = require_group(apply, &stream, args)?;
+        let (consumer_name, claimed, deleted) = (args.at(3), Vec::new(), Vec::new());
+        Ok(Self { key, stream, group, consumer_name, consumer: None, claimed, deleted })
+    }
+
+    /// Claims one entry if the options allow it.
+    fn attempt(&mut self, apply: &mut Apply<'_, '_>, id: StreamId, options: &Options) -> Result {
+        let Self { key, stream, group, .. } = self;
+        let Some(entry) = stream.get(apply, id)? else {
+            if stream.remove_pending(apply, group, id)? {
+                self.deleted.push(id);
+            }
+            return Ok(());
+        };
+        let idle_ms = |pending: &Pending| apply.time_ms.saturating_sub(pending.delivered_ms);
+        let deliveries = match stream.pending(apply, group, id)? {
+            Some(pending) if idle_ms(&pending) >= options.min_idle_ms => pending.deliveries,
+            None if options.force => 1,
+            _ => return Ok(()),
+        };
+        let consumer = match self.consumer.take() {
+            Some(consumer) => consumer,
+            None => touch_consumer(apply, key, stream, group, self.consumer_name)?,
+        };
+        let deliveries = deliveries.saturating_add((!options.just_id).into());
+        let pending = Pending::new(
+            id,
+            self.consumer.insert(consumer),
+            options.delivered_ms.unwrap_or(apply.time_ms),
+            options.deliveries.unwrap_or(deliveries),
+        );
+        self.claimed.push(entry);
+        stream.put_pending(apply, group, &pending)
+    }
+
+    fn handled(&self) -> u64 {
+        (self.claimed.len() + self.deleted.len()) as u64
+    }
+
+    fn write_claimed(&self, reply: &mut Reply<'_>, options: &Options) {
+        reply.array(self.claimed.len());
+        for entry in &self.claimed {
+            if options.just_id { write_id(reply, entry.id) } else { write_entry(reply, entry) }
+        }
+    }
+}
+
+fn parse_number(bytes: &[u8], name: &str, command: &str) -> Result<i64, CommandError> {
+    let error = || CommandError::Other(format!("ERR Invalid {name} argument for {command}").into());
+    parse_integer(bytes).ok_or_else(error)
+}
+
+fn parse_min_idle(args: Args<'_>, command: &str) -> Result<Options, CommandError> {
+    let min_idle_ms = parse_number(args.at(4), "min-idle-time", command)?.max(0).unsigned_abs();
+    Ok(Options { min_idle_ms, ..Options::default() })
+}
+
+/// `XCLAIM key group consumer min-idle-time id [id ...] [IDLE ms] [TIME ms] [RETRYCOUNT count]
+/// [FORCE] [JUSTID] [LASTID id]`
+pub(super) fn xclaim(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let mut claim = Claim::begin(apply, args)?;
+    let mut options = parse_min_idle(args, "XCLAIM")?;
+    let ids: Vec<_> = args.from(5).map_while(|id| parse_id(id).ok()).collect();
+    let (mut at, mut last_id, now_ms) = (5 + ids.len(), StreamId::MIN, apply.time_ms);
+    while at < args.len() {
+        let value = args.get(at + 1);
+        let number = |value, name| -> Result<Option<u64>, CommandError> {
+            Ok(u64::try_from(parse_number(value, name, "XCLAIM")?).ok())
+        };
+        match value {
+            _ if args.is(at, "force") => options.force = true,
+            _ if args.is(at, "justid") => options.just_id = true,
+            Some(value) if args.is(at, "idle") => {
+                let idle_ms = number(value, "IDLE option")?;
+                options.delivered_ms = idle_ms.and_then(|idle_ms| now_ms.checked_sub(idle_ms));
+            }
+            Some(value) if args.is(at, "time") => {
+                options.delivered_ms = number(value, "TIME option")?.map(|time| time.min(now_ms));
+            }
+            Some(value) if args.is(at, "retrycount") => {
+                options.deliveries = number(value, "RETRYCOUNT option")?;
+            }
+            Some(value) if args.is(at, "lastid") => last_id = parse_id(value)?,
+            _ => {
+                let text = format!("ERR Unrecognized XCLAIM option {}", quoted(args.at(at)));
+                return Err(CommandError::Other(text.into()).into());
+            }
+        }
+        at += if args.is(at, "force") || args.is(at, "justid") { 1 } else { 2 };
+    }
+    let advances = last_id > claim.group.last_delivered;
+    if advances {
+        claim.group.last_delivered = last_id;
+        claim.stream.put_group(apply, &claim.group)?;
+    }
+    ids.into_iter().try_for_each(|id| claim.attempt(apply, id, &options))?;
+    claim.write_claimed(reply, &options);
+    if advances || claim.handled() > 0 {
+        save(apply, &claim.key, claim.stream, None)
+    } else {
+        Ok(())
+    }
+}
+
+/// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`
+pub(super) fn xautoclaim(
+    apply: &mut Apply<'_, '_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let mut options = parse_min_idle(args, "XAUTOCLAIM")?;
+    let (mut ids, mut count, mut at) = (parse_range(args.at(5), b"+")?, 100, 6);
+    while at < args.len() {
+        if args.is(at, "count") && at + 1 < args.len() {
+            at += 1;
+            let message = "ERR COUNT must be > 0";
+            count = numbers::at_least(args.at(at), 1, message)?;
+            if count >= 1 << 59 {
+                return Err(CommandError::other(message).into());
+            }
+        } else if args.is(at, "justid") {
+            options.just_id = true;
+        } else {
+            return Err(CommandError::Syntax.into());
+        }
+        at += 1;
+    }
+    let mut claim = Claim::begin(apply, args)?;
+    let mut attempts = count * ATTEMPTS_PER_CLAIM;
+    let cursor = loop {
+        let next = claim.stream.pending_range(apply, &claim.group, None, ids)?.next();
+        let Some(Pending { id, .. }) = next.transpose()? else { break StreamId::MIN };
+        if attempts == 0 || claim.handled() == count {
+            break id;
+        }
+        claim.attempt(apply, id, &options)?;
+        (attempts, ids) = (attempts - 1, after(id));
+    };
+    reply.array(3);
+    write_id(reply, cursor);
+    claim.write_claimed(reply, &options);
+    reply.array(claim.deleted.len());
+    claim.deleted.iter().for_each(|id| write_id(reply, *id));
+    if claim.handled() > 0 { save(apply, &claim.key, claim.stream, None) } else { Ok(()) }
+}

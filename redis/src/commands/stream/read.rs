@@ -1,0 +1,225 @@
+//! `XREAD` and `XREADGROUP`, without waiting.
+
+use strandline_engine::Direction::Forward;
+
+use super::{
+    after, collect, find, no_key_or_group, open, parse_count, parse_id, save, touch_consumer,
+    write_entries, write_entry, write_id,
+};
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Protocol, Reply, parse_integer};
+use crate::state::apply::Apply;
+use crate::state::reader::Reader;
+use crate::types::{Consumer, Group, Pending, Stream, StreamEntry, StreamId};
+
+/// Returns the positions of the keys, which are the first half of the arguments after `STREAMS`.
+pub(super) fn key_positions(args: Args<'_>) -> Vec<usize> {
+    let mut at = 1;
+    while at < args.len() && !args.is(at, "streams") {
+        let has_value = args.is(at, "count") || args.is(at, "block");
+        at += if args.is(at, "group") { 3 } else { 1 + usize::from(has_value) };
+    }
+    (at + 1..).take(args.len().saturating_sub(at + 1) / 2).collect()
+}
+
+/// The parsed arguments of both commands.
+struct Request<'a> {
+    /// The maximum number of entries from each stream.
+    count: usize,
+    group: &'a [u8],
+    consumer: &'a [u8],
+    no_ack: bool,
+    /// Each key with its ID argument.
+    streams: Vec<(&'a [u8], &'a [u8])>,
+}
+
+impl<'a> Request<'a> {
+    fn parse(args: Args<'a>, is_group_read: bool) -> Result<Self, CommandError> {
+        let require_group_read = |option: &str| {
+            let text = format!(
+                "ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."
+            );
+            if is_group_read { Ok(()) } else { Err(CommandError::Other(text.into())) }
+        };
+        let (mut count, mut names, mut no_ack, mut at) = (0, None, false, 1);
+        while !(args.is(at, "streams") && at + 1 < args.len()) {
+            match args.get(at + 1) {
+                Some(value) if args.is(at, "block") => check_timeout(value)?,
+                Some(value) if args.is(at, "count") => count = parse_count(value)?,
+                Some(group) if args.is(at, "group") && at + 2 < args.len() => {
+                    require_group_read("GROUP")?;
+                    names = Some((group, args.at(at + 2)));
+                    at += 1;
+                }
+                _ if args.is(at, "noack") => {
+                    require_group_read("NOACK")?;
+                    no_ack = true;
+                    at -= 1;
+                }
+                _ => return Err(CommandError::Syntax),
+            }
+            at += 2;
+        }
+        let rest = args.rest(at + 1);
+        if !rest.len().is_multiple_of(2) {
+            return Err(CommandError::other(
+                "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be \
+                 specified.",
+            ));
+        }
+        if is_group_read && names.is_none() {
+            return Err(CommandError::other("ERR Missing GROUP option for XREADGROUP"));
+        }
+        let (group, consumer) = names.unwrap_or_default();
+        let streams = rest.from(0).zip(rest.from(rest.len() / 2)).collect();
+        let count = if count == 0 { usize::MAX } else { count };
+        Ok(Self { count, group, consumer, no_ack, streams })
+    }
+
+    fn open_group(&self, apply: &Apply<'_, '_>, stream: &Stream, key: &[u8]) -> Result<Group> {
+        let suffix = " in XREADGROUP with GROUP option";
+        let group = stream.group(apply, self.group)?;
+        Ok(group.ok_or_else(|| no_key_or_group(key, self.group, suffix))?)
+    }
+}
+
+fn check_timeout(bytes: &[u8]) -> Result<(), CommandError> {
+    match parse_integer(bytes) {
+        None => Err(CommandError::other("ERR timeout is not an integer or out of range")),
+        Some(..0) => Err(CommandError::other("ERR timeout is negative")),
+        Some(_) => Ok(()),
+    }
+}
+
+/// Writes the reply of both commands: a map in RESP3, and an array of pairs in RESP2.
+fn write_streams<T>(
+    reply: &mut Reply<'_>,
+    streams: &[(&[u8], Vec<T>)],
+    write: impl Fn(&mut Reply<'_>, &[T]),
+) {
+    let is_map = reply.protocol() == Protocol::Resp3;
+    match streams.len() {
+        0 => reply.null_array(),
+        len if is_map => reply.map(len),
+        len => reply.array(len),
+    }
+    for (key, entries) in streams {
+        if !is_map {
+            reply.array(2);
+        }
+        reply.bulk(key);
+        write(reply, entries);
+    }
+}
+
+/// `XREAD [COUNT count] [BLOCK ms] STREAMS key [key ...] id [id ...]`
+pub(super) fn xread(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let request = Request::parse(args, false)?;
+    let mut found = Vec::new();
+    for (key, id) in request.streams {
+        let stream = find(reader, key)?;
+        let id = match id {
+            b"$" => continue,
+            b">" => Err(CommandError::other(
+                "ERR The > ID can be specified only when calling XREADGROUP using the GROUP \
+                 <group> <consumer> option.",
+            )),
+            id => parse_id(id),
+        }?;
+        let Some(stream) = stream else { continue };
+        let entries = collect(stream.range(reader, after(id), Forward), request.count)?;
+        if !entries.is_empty() {
+            found.push((key, entries));
+        }
+    }
+    write_streams(reply, &found, write_entries);
+    Ok(())
+}
+
+/// The ID of a delivered entry, and the entry unless it has been deleted.
+type Delivery = (StreamId, Option<StreamEntry>);
+
+/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK ms] [NOACK] STREAMS key ... id ...`
+pub(super) fn xreadgroup(
+    apply: &mut Apply<'_, '_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let request = Request::parse(args, true)?;
+    let mut found = Vec::new();
+    for &(name, id) in &request.streams {
+        let (key, mut stream) = open(apply, name)?;
+        let mut group = request.open_group(apply, &stream, name)?;
+        let id = match id {
+            b">" => Ok(StreamId::MAX),
+            b"$" => Err(CommandError::other(
+                "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the \
+                 history of this consumer by specifying a proper ID, or use the > ID to get new \
+                 messages. The $ ID would just return an empty result set.",
+            )),
+            id => parse_id(id),
+        }?;
+        let mut entries = Vec::new();
+        if id == StreamId::MAX {
+            let unread = stream.range(apply, after(group.last_delivered), Forward);
+            entries = collect(unread, request.count)?;
+            if entries.is_empty() {
+                continue;
+            }
+        }
+        let consumer = touch_consumer(apply, &key, &mut stream, &group, request.consumer)?;
+        let deliveries = if entries.is_empty() {
+            redeliver(apply, &mut stream, &group, &consumer, id, request.count)?
+        } else {
+            for entry in &entries {
+                stream.advance(&mut group, entry.id);
+                if !request.no_ack {
+                    let pending = Pending::new(entry.id, &consumer, apply.time_ms, 1);
+                    stream.put_pending(apply, &group, &pending)?;
+                }
+            }
+            stream.put_group(apply, &group)?;
+            entries.into_iter().map(|entry| (entry.id, Some(entry))).collect()
+        };
+        save(apply, &key, stream, None)?;
+        found.push((name, deliveries));
+    }
+    write_streams(reply, &found, write_deliveries);
+    Ok(())
+}
+
+/// Delivers up to `count` of a consumer's pending entries after `id` again.
+fn redeliver(
+    apply: &mut Apply<'_, '_>,
+    stream: &mut Stream,
+    group: &Group,
+    consumer: &Consumer,
+    id: StreamId,
+    count: usize,
+) -> Result<Vec<Delivery>> {
+    let mut deliveries = Vec::new();
+    let history = collect(stream.pending_range(apply, group, Some(consumer), after(id))?, count)?;
+    for mut pending in history {
+        let entry = stream.get(apply, pending.id)?;
+        if entry.is_some() {
+            pending.delivered_ms = apply.time_ms;
+            pending.deliveries = pending.deliveries.saturating_add(1);
+            stream.put_pending(apply, group, &pending)?;
+        }
+        deliveries.push((pending.id, entry));
+    }
+    Ok(deliveries)
+}
+
+fn write_deliveries(reply: &mut Reply<'_>, deliveries: &[Delivery]) {
+    reply.array(deliveries.len());
+    for (id, entry) in deliveries {
+        if let Some(entry) = entry {
+            write_entry(reply, entry);
+        } else {
+            reply.array(2);
+            write_id(reply, *id);
+            reply.null_array();
+        }
+    }
+}

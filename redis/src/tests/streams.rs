@@ -1,0 +1,98 @@
+//! Tests of the stream behaviour that the comparison with Redis cannot cover: time and cost.
+
+use super::fixture::{Fixture, check};
+use crate::encoding::ELEMENTS;
+
+#[test]
+fn automatic_ids_increase_even_if_the_clock_does_not() {
+    let mut fixture = Fixture::new();
+    check(
+        &mut fixture,
+        &[
+            ("xadd s * a 1", "$15 1700000000000-0"),
+            ("xadd s * a 1", "$15 1700000000000-1"),
+            ("xsetid s 1800000000000-18446744073709551615", "+OK"),
+            ("xadd s * a 1", "$15 1800000000001-0"),
+            ("xsetid s 18446744073709551615-18446744073709551615", "+OK"),
+            (
+                "xadd s * a 1",
+                "-ERR The stream has exhausted the last possible ID, unable to add more items",
+            ),
+            ("xread block 10 streams s 18446744073709551615-18446744073709551615", "*-1"),
+        ],
+    );
+}
+
+#[test]
+fn only_idle_entries_are_claimed() {
+    let mut fixture = Fixture::new();
+    for line in ["xadd s 1 a 1", "xgroup create s g 0", "xreadgroup group g one streams s >"] {
+        fixture.run(line);
+    }
+    fixture.now_ms += 99;
+    check(
+        &mut fixture,
+        &[
+            ("xpending s g - + 9", "*1 *4 $3 1-0 $3 one :99 :1"),
+            ("xpending s g idle 100 - + 9", "*0"),
+            ("xclaim s g two 100 1", "*0"),
+            ("xautoclaim s g two 99 - justid", "*3 $3 0-0 *1 $3 1-0 *0"),
+            ("xpending s g - + 9", "*1 *4 $3 1-0 $3 two :0 :1"),
+            ("xclaim s g one 0 1 idle 7 retrycount 5 justid", "*1 $3 1-0"),
+            ("xpending s g - + 9 one", "*1 *4 $3 1-0 $3 one :7 :5"),
+        ],
+    );
+}
+
+#[test]
+fn approximate_trimming_respects_its_limit() {
+    let mut fixture = Fixture::new();
+    (0..10).for_each(|_| drop(fixture.run("xadd s 1-* a 1")));
+    let cases = [("xtrim s maxlen ~ 2 limit 3", ":3"), ("xtrim s minid ~ 1-8", ":5")];
+    check(&mut fixture, &cases);
+}
+
+#[test]
+fn a_queue_visits_no_more_rows_after_many_rounds() {
+    // In the second case, the oldest entry is never acknowledged or deleted.
+    for has_stuck_entry in [false, true] {
+        let mut fixture = Fixture::new();
+        fixture.run("xgroup create s g 0 mkstream");
+        fixture.run(&format!("xadd s 1 padding {}", "x".repeat(2000)));
+        fixture.run("xreadgroup group g c streams s >");
+        if !has_stuck_entry {
+            fixture.run("xack s g 1");
+            fixture.run("xdel s 1");
+        }
+        let costs: Vec<_> = (2..500)
+            .map(|id| {
+                fixture.map.visited.set(0);
+                fixture.run(&format!("xadd s {id} a 1"));
+                fixture.run("xreadgroup group g c streams s >");
+                fixture.run("xautoclaim s g c 99999 -");
+                fixture.run("xpending s g - + 10");
+                fixture.run("xrange s - + count 1");
+                fixture.run("xrevrange s + - count 1");
+                assert_eq!(fixture.run(&format!("xack s g {id}")), ":1\r\n");
+                assert_eq!(fixture.run(&format!("xdel s {id}")), ":1\r\n");
+                fixture.run("xreadgroup group g c streams s >");
+                fixture.run("xrange s - +");
+                fixture.map.visited.get()
+            })
+            .collect();
+        assert_eq!(costs.last(), costs.get(1), "stuck entry: {has_stuck_entry}");
+    }
+}
+
+#[test]
+fn destroying_a_group_and_trimming_leave_no_rows() {
+    let mut fixture = Fixture::new();
+    fixture.run("xgroup create s g 0 mkstream");
+    for number in 0..600 {
+        fixture.run("xadd s * a 1");
+        fixture.run(&format!("xreadgroup group g c{} streams s >", number % 7));
+    }
+    check(&mut fixture, &[("xgroup destroy s g", ":1"), ("xtrim s maxlen 0", ":600")]);
+    assert_eq!(fixture.rows(ELEMENTS), 0);
+    check(&mut fixture, &[("type s", "+stream")]);
+}
