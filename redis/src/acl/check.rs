@@ -30,8 +30,8 @@ const ORDINARY_SUBCOMMANDS: [(&str, &[&str]); 2] = [
 const WRITE_ONLY: &[&str] = &[
     "append", "del", "expire", "expireat", "geoadd", "hdel", "hmset", "hset", "hsetnx", "linsert",
     "lpush", "lpushx", "lrem", "lset", "ltrim", "mset", "msetnx", "persist", "pexpire", "pexpireat",
-    "pfadd", "psetex", "rpush", "rpushx", "sadd", "setex", "setnx", "setrange", "srem", "unlink",
-    "xack", "xadd", "xdel", "xtrim", "zrem", "zremrangebylex", "zremrangebyrank",
+    "pfadd", "psetex", "restore", "rpush", "rpushx", "sadd", "setex", "setnx", "setrange", "srem",
+    "unlink", "xack", "xadd", "xdel", "xtrim", "zrem", "zremrangebylex", "zremrangebyrank",
     "zremrangebyscore",
 ];
 
@@ -156,6 +156,8 @@ fn required_access(command: &Command, args: Args<'_>, index: usize) -> (bool, bo
         "set" => (has_option(3, "get"), true),
         "zadd" => (has_option(2, "incr"), true),
         "copy" => (index == 0, index != 0),
+        "pfmerge" => (true, index == 0),
+        "sort" | "georadius" | "georadiusbymember" => (index == 0, index != 0),
         name if STORES.contains(&name) => (index != 0, index == 0),
         name => (!WRITE_ONLY.contains(&name), true),
     }

@@ -13,6 +13,8 @@
 pub mod table;
 
 pub(crate) mod collections;
+mod dump;
+mod geo;
 mod keys;
 pub(crate) mod numbered;
 mod parse;
@@ -168,7 +170,7 @@ impl Command {
             "lpop" | "rpop" | "lmpop" | "lmove" | "rpoplpush" => true,
             "spop" | "zpopmin" | "zpopmax" | "zmpop" => true,
             _ if self.flags.contains(&"blocking") => true,
-            "xreadgroup" | "xclaim" | "xautoclaim" => true,
+            "xclaim" | "xautoclaim" | "sort" | "georadius" | "georadiusbymember" => true,
             "set" => args.from(3).any(|option| option.eq_ignore_ascii_case(b"get")),
             "strandline" => numbered::returns_value(args),
             _ => false,
@@ -201,6 +203,9 @@ impl Command {
                 has("admin")
                     || matches!(self.name, "keys" | "flushdb" | "flushall" | "swapdb" | "info")
                     || matches!(self.name, "lastsave" | "sort" | "sort_ro" | "restore")
+            }
+            _ if matches!(self.name, "sort" | "sort_ro") => {
+                matches!(category, "set" | "sortedset" | "list")
             }
             _ => category == self.group_category(),
         }

@@ -19,7 +19,8 @@
 use std::sync::LazyLock;
 
 use super::{
-    ApplyHandler, CheckHandler, Command, Handler, Keys, collections, keys, numbered, server, string,
+    ApplyHandler, CheckHandler, Command, Handler, Keys, collections, dump, geo, keys, numbered,
+    server, stream, string,
 };
 
 /// Defines part of the table. Each row has a name, an arity, flags, keys, a group and a handler.
@@ -80,14 +81,18 @@ pub(crate) mod row {
 const FAMILIES: &[&[Command]] = &[
     string::COMMANDS,
     string::bits::COMMANDS,
+    string::hyperloglog::COMMANDS,
     keys::COMMANDS,
+    keys::sort::COMMANDS,
+    dump::COMMANDS,
+    geo::COMMANDS,
     collections::hash::COMMANDS,
     collections::list::COMMANDS,
     collections::set::COMMANDS,
     collections::sorted_set::COMMANDS,
     collections::blocking::COMMANDS,
     crate::session::commands::COMMANDS,
-    super::stream::COMMANDS,
+    stream::COMMANDS,
     numbered::COMMANDS,
     server::COMMANDS,
 ];
@@ -204,6 +209,11 @@ mod tests {
             ("lmpop 2 a b left", &[2, 3]),
             ("lmpop 9 a b left", &[]),
             ("strandline session do 1 1 rename a b", &[6, 7]),
+            ("xreadgroup group streams streams count 1 streams a b > >", &[7, 8]),
+            ("xread streams streams 0", &[2]),
+            ("sort a by store get store store b", &[1, 7]),
+            ("georadius a 0 0 1 m store b storedist c", &[1, 9]),
+            ("bitop and a b c", &[2, 3, 4]),
             ("ping", &[]),
         ];
         for (line, expected) in cases {

@@ -247,7 +247,11 @@ impl<'a> Reply<'a> {
 
     /// Writes a floating-point number with up to 17 significant digits.
     pub fn double(&mut self, value: f64) {
-        let text = format_double(value);
+        self.double_text(&format_double(value));
+    }
+
+    /// Writes a floating-point number that is already formatted.
+    pub fn double_text(&mut self, text: &str) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text.as_bytes()),
             Protocol::Resp3 => {

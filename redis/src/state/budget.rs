@@ -55,10 +55,19 @@ impl Budget {
     /// [`CommandError::OverBudget`] if a limit is exceeded.
     pub fn count_row(&self, len: usize) -> Result<(), CommandError> {
         self.rows.set(self.rows.get() + 1);
-        self.bytes.set(self.bytes.get() + len);
         if self.rows.get() > self.rows_max {
             return Err(CommandError::OverBudget { limit: self.rows_max, unit: "rows read" });
         }
+        self.count_bytes(len)
+    }
+
+    /// Counts `len` bytes that a command has read or holds in memory.
+    ///
+    /// # Errors
+    ///
+    /// [`CommandError::OverBudget`] if the limit is exceeded.
+    pub fn count_bytes(&self, len: usize) -> Result<(), CommandError> {
+        self.bytes.set(self.bytes.get() + len);
         if self.bytes.get() > READ_LEN_MAX {
             return Err(CommandError::OverBudget { limit: READ_LEN_MAX, unit: "bytes read" });
         }

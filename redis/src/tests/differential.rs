@@ -127,6 +127,27 @@ const TEMPLATES: &str = "
     xinfo stream/groups $r
     xinfo stream $r full, count $i?
     xinfo consumers $r $g
+    bitpos $s 0/1, $i?, $i?, bit/byte?
+    bitop and/or/xor/not $s, $s+
+    bitfield_ro $s, get $w $o+
+    =bitfield $s, overflow wrap/sat/fail set/incrby $w $o $j+, get $w $o?
+    bitfield $s, overflow sat?, get $w $o?
+    sort/sort_ro $l/$e/$z, limit $i $i?, asc/desc?, alpha?, get #/s*/h*->m1?, get #?
+    sort $l/$z by nosort, limit $c $i?, desc?, store $l?
+    =rpush/lrem numbers $c $c
+    sort numbers, by s*/h*->m1?, limit $c $i?, get s*?, desc?, store $l?
+    =pfadd $p, $m*
+    =pfadd $p, $m?
+    =pfcount/pfmerge, $p+
+    geoadd $G, nx/xx?, ch?, $L $B $m+
+    =geoadd $G, $L $B $m*
+    geopos/geohash $G, $m+
+    geodist $G $m $m, m/km/ft/mi?
+    =geosearch $G fromlonlat $L $B bybox $D $D km/mi asc/desc, count $i?, withdist?, withcoord?
+    =geosearch $G frommember $m byradius $D/x/-1 km/km/x asc, withhash?, any?
+    =geosearchstore found $G fromlonlat $L $B byradius $D km/ft, count $i?
+    =georadius/georadius_ro $G $L $B $D km asc/desc, withdist?, store found?
+    =georadiusbymember/georadiusbymember_ro $G $m $D mi asc, count $c?, withcoord?
 ";
 
 /// Arguments that replace or follow valid ones.
@@ -177,6 +198,17 @@ impl Generator {
             "$n" => self.word("1-*"),
             "$y" if self.below(2) == 0 => self.word("-/+"),
             "$y" => format!("{}{}", self.pick(&["", "("]), self.word("$d")),
+            // The type, the offset and a value of a bit field.
+            "$w" => self.word("u1/u8/u13/u63/u64/i1/i5/i16/i63/i64"),
+            "$o" => self.word("$c/$c/#0/#3"),
+            "$j" => self.word("$i/$i/$i/4611686018427387904/-4611686018427387905"),
+            // The keys of HyperLogLogs and of geospatial indexes.
+            "$p" => self.word("p0/p1/p2/p0/p1/p2/float/numbers"),
+            "$G" => self.word("geo0/geo0/geo0/geo1/float"),
+            // A longitude, a latitude and a distance.
+            "$L" => format!("{}.{}", self.below(359) as i64 - 179, self.below(1_000_000)),
+            "$B" => format!("{}.{}", self.below(140) as i64 - 70, self.below(1_000_000)),
+            "$D" => self.word("0/300/900/1500"),
             // A member. Long ones with a common prefix make deep trees.
             "$m" if number % 7 == 3 => format!("{}{number}", "long".repeat(80)),
             "$m" => format!("m{number}"),
@@ -238,6 +270,10 @@ impl Frame {
             ('$', Ok(len)) => {
                 let mut bytes = vec![0; len + 2];
                 input.read_exact(&mut bytes).unwrap();
+                if bytes.starts_with(b"HYLL") && len >= 16 {
+                    // Only Redis caches the count in the header of a HyperLogLog.
+                    bytes[8..16].fill(0);
+                }
                 Self::Bulk(bytes[..len].escape_ascii().to_string())
             }
             ('*' | '~' | '%', Ok(len)) => {
@@ -303,6 +339,16 @@ impl Frame {
     }
 }
 
+/// Reads a bulk string that may be binary.
+fn read_bulk(input: &mut impl BufRead) -> Vec<u8> {
+    let mut line = String::new();
+    input.read_line(&mut line).unwrap();
+    let mut bytes = vec![0; line[1..].trim_end().parse().unwrap()];
+    input.read_exact(&mut bytes).unwrap();
+    input.read_line(&mut line).unwrap();
+    bytes
+}
+
 struct Connection(BufReader<UnixStream>);
 
 impl Connection {
@@ -328,8 +374,12 @@ impl Server {
             "",
             "--notify-keyspace-events",
             "EA",
+            "--sanitize-dump-payload",
+            "yes",
             "--unixsocket",
         ]);
+        // SORT ALPHA follows the locale.
+        command.env("LC_ALL", "C");
         command.arg(dir.path().join("socket")).current_dir(&dir).stdout(Stdio::null());
         Some(Self(command.spawn().unwrap(), dir))
     }
@@ -409,17 +459,34 @@ impl Comparison {
         self.redis.call(&["hello", if protocol == Protocol::Resp2 { "2" } else { "3" }]);
     }
 
+    /// Replaces the value of a key on each side with the `DUMP` payload of the other side.
+    fn exchange(&mut self, key: &str) {
+        let ours = read_bulk(&mut &self.fixture.call(&["dump", key])[..]);
+        self.redis.0.get_mut().write_all(&encode_request(&["dump", key])).unwrap();
+        let theirs = read_bulk(&mut self.redis.0);
+        let restore = |payload| [b"restore", key.as_bytes(), b"0", payload, b"replace"];
+        assert_eq!(self.fixture.call(&restore(&theirs)).escape_ascii().to_string(), "+OK\\r\\n");
+        assert_eq!(self.redis.call(&restore(&ours)), Frame::Line("+OK".into()), "{key}");
+        assert_eq!(self.redis_events(), self.fixture.events);
+    }
+
+    fn compare_value(&mut self, key: &str) {
+        for name in ["type", "pexpiretime", "get", "hgetall", "smembers"] {
+            self.compare(&[name, key]);
+        }
+        self.compare(&["xinfo", "stream", key, "full", "count", "0"]);
+        self.compare(&["lrange", key, "0", "-1"]);
+        self.compare(&["zrange", key, "0", "-1", "withscores"]);
+    }
+
     /// Compares everything that is stored, flushes it, and checks that no rows remain.
     fn compare_and_flush(&mut self) {
         for database in 0..2 {
             self.select(database, Protocol::Resp2);
             for key in self.compare(&["keys", "*"]).strings() {
-                for name in ["type", "pexpiretime", "get", "hgetall", "smembers"] {
-                    self.compare(&[name, &key]);
-                }
-                self.compare(&["xinfo", "stream", &key, "full", "count", "0"]);
-                self.compare(&["lrange", &key, "0", "-1"]);
-                self.compare(&["zrange", &key, "0", "-1", "withscores"]);
+                self.compare_value(&key);
+                self.exchange(&key);
+                self.compare_value(&key);
             }
         }
         self.compare(&["flushall"]);
@@ -454,4 +521,41 @@ fn random_commands_behave_as_in_redis() {
         comparison.compare_and_flush();
         assert!(comparison.differences.is_empty(), "{}", comparison.differences.join("\n"));
     }
+}
+
+#[test]
+fn large_and_compactly_encoded_values_can_be_exchanged_with_redis() {
+    let Some(mut server) = Server::start() else {
+        println!("skipped: redis-server 7.0 is not installed");
+        return;
+    };
+    let (redis, mut subscriber) = (server.connect(), server.connect());
+    subscriber.call(&["psubscribe", "*"]);
+    let mut comparison =
+        Comparison { fixture: Fixture::new(), redis, subscriber, differences: Vec::new() };
+    let integers = [0, 127, 128, -1, -4096, 4096, -40_000, 9_000_000, 3_000_000_000, i64::MIN];
+    let strings = [0, 63, 64, 125, 126, 4095, 4096, 16_377, 16_378, 70_000].map(|n| "ab".repeat(n));
+    let halves = strings.iter().map(|text| text[..text.len() / 2].to_owned());
+    for (at, value) in integers.iter().map(i64::to_string).chain(halves).enumerate() {
+        comparison.compare(&["set", &format!("string{at}"), &value]);
+        comparison.compare(&["rpush", "list", &value]);
+        comparison.compare(&["sadd", &format!("set{}", at / 5), &value]);
+        comparison.compare(&[
+            "xadd",
+            "stream",
+            &format!("{}-{}", at * at * 999, 99 - at),
+            "f",
+            &value,
+        ]);
+    }
+    // The HyperLogLog starts sparse and becomes dense.
+    for round in 0..12 {
+        let elements = (0..1 << round).map(|number| format!("{round}:{number}:element"));
+        let words: Vec<_> = ["pfadd".into(), "hll".into()].into_iter().chain(elements).collect();
+        comparison.compare(&words);
+        comparison.compare(&["pfcount", "hll"]);
+    }
+    comparison.compare(&["pfmerge", "merged", "hll"]);
+    comparison.compare_and_flush();
+    assert!(comparison.differences.is_empty(), "{}", comparison.differences.join("\n"));
 }

@@ -5,8 +5,10 @@ mod collections;
 #[cfg(unix)]
 mod differential;
 mod documentation;
+mod dump;
 pub(crate) mod fixture;
 mod keys;
+mod sort_and_geo;
 mod storage;
 mod streams;
 

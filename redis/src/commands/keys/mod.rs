@@ -3,6 +3,7 @@
 pub(super) mod expire;
 pub mod object;
 pub(super) mod scan;
+pub(super) mod sort;
 
 use super::{Command, numbers};
 use crate::encoding::databases::DATABASE_COUNT;

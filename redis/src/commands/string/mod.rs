@@ -1,7 +1,9 @@
 //! String commands.
 
+mod bitfield;
 pub(super) mod bits;
 mod counter;
+pub(super) mod hyperloglog;
 mod lcs;
 mod set;
 

@@ -1,0 +1,130 @@
+//! The numbers and strings of the RDB format.
+//!
+//! | first byte       | meaning                                                                 |
+//! |------------------|-------------------------------------------------------------------------|
+//! | `00nnnnnn`       | a number of 6 bits                                                      |
+//! | `01nnnnnn`       | a number of 14 bits, with the next byte                                 |
+//! | `0x80`, `0x81`   | a big-endian number of 4 or 8 bytes follows                             |
+//! | `0xc0` to `0xc2` | a string that is a little-endian integer of 1, 2 or 4 bytes             |
+//! | `0xc3`           | an LZF-compressed string: its two lengths and the compressed bytes      |
+//!
+//! Any other string is its length as a number, followed by its bytes.
+
+use std::borrow::Cow;
+
+use super::{MALFORMED, decimal, require};
+use crate::encoding::number::ordered;
+use crate::error::CommandError;
+use crate::state::budget::ENTRY_WRITE_LEN_MAX;
+
+type Result<T> = std::result::Result<T, CommandError>;
+
+pub(super) fn push_len(out: &mut Vec<u8>, number: u64) {
+    let (tag, len) = match number {
+        ..0x40 => return out.push(number as u8),
+        0x40..0x4000 => (0x40 | (number >> 8) as u8, 1),
+        0x4000..0x1_0000_0000 => (0x80, 4),
+        _ => (0x81, 8),
+    };
+    out.push(tag);
+    out.extend_from_slice(&ordered(number)[8 - len..]);
+}
+
+pub(super) fn push_string(out: &mut Vec<u8>, bytes: &[u8]) {
+    push_len(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+/// The unread part of a payload.
+pub(super) struct Input<'a> {
+    rest: &'a [u8],
+    /// The number of bytes that decompression has produced so far.
+    expanded: usize,
+}
+
+impl<'a> Input<'a> {
+    pub(super) fn new(rest: &'a [u8]) -> Self {
+        Self { rest, expanded: 0 }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.rest.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.rest.is_empty()
+    }
+
+    pub(super) fn bytes(&mut self, len: u64) -> Result<&'a [u8]> {
+        usize::try_from(len).ok().and_then(|len| self.rest.split_off(..len)).ok_or(MALFORMED)
+    }
+
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+        self.bytes(N as u64)?.try_into().map_err(|_| MALFORMED)
+    }
+
+    pub(super) fn byte(&mut self) -> Result<u8> {
+        self.array().map(|[byte]| byte)
+    }
+
+    /// Reads a little-endian signed integer of 1 to 8 bytes.
+    pub(super) fn signed(&mut self, len: usize) -> Result<i64> {
+        let mut bytes = [0; 8];
+        bytes[8 - len..].copy_from_slice(self.bytes(len as u64)?);
+        Ok(i64::from_le_bytes(bytes) >> (64 - 8 * len))
+    }
+
+    pub(super) fn number(&mut self) -> Result<u64> {
+        let (high, len) = match self.byte()? {
+            byte @ ..0x80 => (byte & 0x3f, byte >> 6),
+            0x80 => (0, 4),
+            0x81 => (0, 8),
+            _ => return Err(MALFORMED),
+        };
+        let low = self.bytes(len.into())?;
+        Ok(low.iter().fold(high.into(), |number, byte| number << 8 | u64::from(*byte)))
+    }
+
+    pub(super) fn string(&mut self) -> Result<Cow<'a, [u8]>> {
+        if !matches!(self.rest.first(), Some(0xc0..=0xc3)) {
+            let len = self.number()?;
+            return Ok(self.bytes(len)?.into());
+        }
+        let form = self.byte()? & 3;
+        if form < 3 {
+            return Ok(decimal(self.signed(1 << form)?));
+        }
+        let (compressed_len, len) = (self.number()?, self.number()?);
+        let compressed = Input::new(self.bytes(compressed_len)?);
+        let len = usize::try_from(len).unwrap_or(usize::MAX);
+        self.expanded = self.expanded.saturating_add(len);
+        if self.expanded > ENTRY_WRITE_LEN_MAX {
+            let limit = ENTRY_WRITE_LEN_MAX;
+            return Err(CommandError::OverBudget { limit, unit: "bytes after decompression" });
+        }
+        Ok(decompress(compressed, len)?.into())
+    }
+}
+
+/// Decompresses LZF data that must yield `len` bytes. A control byte below 32 starts a literal run.
+/// Any other starts a copy of earlier output, with 3 bits of its length and 5 bits of its distance.
+fn decompress(mut input: Input<'_>, len: usize) -> Result<Vec<u8>> {
+    let mut out = Vec::new();
+    while !input.is_empty() && out.len() < len {
+        let control = input.byte()?;
+        let count = match control >> 5 {
+            0 => {
+                out.extend_from_slice(input.bytes(u64::from(control) + 1)?);
+                continue;
+            }
+            7 => 9 + usize::from(input.byte()?),
+            short => 2 + usize::from(short),
+        };
+        let distance = (usize::from(control & 31) << 8 | usize::from(input.byte()?)) + 1;
+        let start = out.len().checked_sub(distance).ok_or(MALFORMED)?;
+        // The source may overlap the bytes that the copy produces.
+        (start..start + count).for_each(|at| out.push(out[at]));
+    }
+    require(input.is_empty() && out.len() == len)?;
+    Ok(out)
+}

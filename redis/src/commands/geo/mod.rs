@@ -1,0 +1,140 @@
+//! Geospatial commands. An index is a sorted set whose scores encode [positions](point).
+
+mod point;
+mod search;
+
+use super::table::row::ONE;
+use super::{Command, Keys, numbers};
+use crate::encoding::head::Kind;
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply};
+use crate::state::apply::Apply;
+use crate::state::reader::Reader;
+use crate::types::SortedSet;
+use point::Point;
+use search::Form::{ByMember, Radius, Search, SearchStore};
+use search::{read as find, write as find_and_store};
+
+const RADIUS_KEYS: Keys = ONE.and(search::store_position::<6>);
+const BY_MEMBER_KEYS: Keys = ONE.and(search::store_position::<5>);
+
+pub(crate) const COMMANDS: &[Command] = commands! {
+    "geopos" -2 READ ONE "geo" Read(geopos);
+    "geohash" -2 READ ONE "geo" Read(geohash);
+    "geodist" -4 READ ONE "geo" Read(geodist);
+    "geosearch" -7 READ ONE "geo" Read(|r, args, reply| find(r, args, reply, Search));
+    "georadius_ro" -6 READ ONE "geo" Read(|r, args, reply| find(r, args, reply, Radius));
+    "georadiusbymember_ro" -5 READ ONE "geo" Read(|r, args, reply| find(r, args, reply, ByMember));
+    "geoadd" -5 WRITE ONE "geo" write(232, geoadd);
+    "geosearchstore" -8 WRITE TWO "geo"
+        write(233, |a, args, reply| find_and_store(a, args, reply, SearchStore));
+    "georadius" -6 WRITE RADIUS_KEYS "geo"
+        write(234, |a, args, reply| find_and_store(a, args, reply, Radius));
+    "georadiusbymember" -5 WRITE BY_MEMBER_KEYS "geo"
+        write(235, |a, args, reply| find_and_store(a, args, reply, ByMember));
+};
+
+/// Parses the first two arguments as a longitude and a latitude.
+fn parse_point(args: Args<'_>) -> Result<Point, CommandError> {
+    let (longitude, latitude) = (numbers::double(args.at(0))?, numbers::double(args.at(1))?);
+    let point = Point { longitude, latitude };
+    if !point.is_valid() {
+        let text = format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}");
+        return Err(CommandError::Other(text.into()));
+    }
+    Ok(point)
+}
+
+/// Parses the name of a unit and returns its length in metres.
+fn parse_unit(name: &[u8]) -> Result<f64, CommandError> {
+    match &name.to_ascii_lowercase()[..] {
+        b"m" => Ok(1.0),
+        b"km" => Ok(1000.0),
+        b"ft" => Ok(0.3048),
+        b"mi" => Ok(1609.34),
+        _ => Err(CommandError::other("ERR unsupported unit provided. please use M, KM, FT, MI")),
+    }
+}
+
+fn write_point(reply: &mut Reply<'_>, point: Point) {
+    reply.array(2);
+    for degrees in [point.longitude, point.latitude] {
+        reply.double_text(format!("{degrees:.17}").trim_end_matches('0').trim_end_matches('.'));
+    }
+}
+
+fn write_distance(reply: &mut Reply<'_>, distance: f64) {
+    reply.bulk(format!("{distance:.4}").as_bytes());
+}
+
+/// `GEOADD key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]`
+fn geoadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let is_option = |at: &usize| ["nx", "xx", "ch"].iter().any(|word| args.is(*at, word));
+    let start = 2 + (2..).take_while(is_option).count();
+    let [nx, xx, ch] = ["nx", "xx", "ch"].map(|word| (2..start).any(|at| args.is(at, word)));
+    if start == args.len() || !(args.len() - start).is_multiple_of(3) || nx && xx {
+        return Err(CommandError::Syntax.into());
+    }
+    let points = (start..args.len()).step_by(3).map(|at| parse_point(args.rest(at)));
+    let points = points.collect::<Result<Vec<_>, _>>()?;
+    let key = apply.find(args.at(1))?;
+    let mut set = SortedSet::from(key.collection(Kind::SortedSet)?);
+    let (len, mut changed) = (set.len(), 0);
+    for (point, name) in points.into_iter().zip(args.from(start + 2).step_by(3)) {
+        let (before, score) = (set.score(apply, name)?, point.score());
+        if before.map_or(!xx, |before| !nx && before != score) {
+            set.update(apply, name, before, score)?;
+            changed += 1;
+        }
+    }
+    reply.unsigned(if ch { changed } else { set.len() - len });
+    if changed == 0 {
+        return Ok(());
+    }
+    let rows = set.finish(apply)?;
+    apply.save(&key, &rows, "zadd")
+}
+
+/// Returns the positions of members of the index that argument 1 names.
+fn positions<'a>(
+    reader: &mut Reader<'_>,
+    args: Args<'_>,
+    names: impl Iterator<Item = &'a [u8]>,
+) -> Result<Vec<Option<Point>>> {
+    let set = SortedSet::from(reader.collection(args.at(1), Kind::SortedSet)?);
+    names.map(|name| Ok(set.score(reader, name)?.map(Point::from_score))).collect()
+}
+
+/// `GEOPOS key [member ...]`
+fn geopos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reply.array(args.len() - 2);
+    for point in positions(reader, args, args.from(2))? {
+        match point {
+            Some(point) => write_point(reply, point),
+            None => reply.null_array(),
+        }
+    }
+    Ok(())
+}
+
+/// `GEOHASH key [member ...]`
+fn geohash(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    reply.array(args.len() - 2);
+    for point in positions(reader, args, args.from(2))? {
+        reply.bulk_or_null(point.map(Point::geohash_text).as_deref());
+    }
+    Ok(())
+}
+
+/// `GEODIST key member member [M | KM | FT | MI]`
+fn geodist(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    if args.len() > 5 {
+        return Err(CommandError::Syntax.into());
+    }
+    let unit = args.get(4).map_or(Ok(1.0), parse_unit)?;
+    match positions(reader, args, args.from(2).take(2))?[..] {
+        [Some(from), Some(to)] => write_distance(reply, from.distance(to) / unit),
+        _ => reply.null(),
+    }
+    Ok(())
+}

@@ -1,0 +1,315 @@
+//! `GEOSEARCH`, `GEOSEARCHSTORE` and the `GEORADIUS` commands.
+
+use strandline_engine::Direction::{self, Backward, Forward};
+
+use super::point::{Point, Shape};
+use super::{parse_point, parse_unit, write_distance, write_point};
+use crate::commands::numbers;
+use crate::encoding::head::Kind;
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply};
+use crate::state::apply::Apply;
+use crate::state::budget::Store;
+use crate::state::reader::Reader;
+use crate::types::{Member, SortedSet};
+
+/// The syntax of a search command, up to its options.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    /// `GEORADIUS key longitude latitude radius unit`
+    Radius,
+    /// `GEORADIUSBYMEMBER key member radius unit`
+    ByMember,
+    /// `GEOSEARCH key`
+    Search,
+    /// `GEOSEARCHSTORE destination key`
+    SearchStore,
+}
+
+/// Returns the position of the destination of a `GEORADIUS` command whose options start at `START`.
+pub(super) fn store_position<const START: usize>(args: Args<'_>) -> Vec<usize> {
+    let (mut position, mut at) = (None, START);
+    while at + 1 < args.len() {
+        if args.is(at, "store") || args.is(at, "storedist") {
+            at += 1;
+            position = Some(at);
+        }
+        at += 1;
+    }
+    position.into_iter().collect()
+}
+
+#[derive(Default)]
+struct Query<'a> {
+    /// The centre. It is absent if it is a member of an index that does not exist.
+    centre: Option<Point>,
+    /// The shape, and the length of its unit in metres.
+    area: Option<(Shape, f64)>,
+    /// The order by distance.
+    order: Option<Direction>,
+    count: Option<usize>,
+    /// Whether to stop at the first `count` matches, which need not be the nearest.
+    takes_any: bool,
+    with_distance: bool,
+    with_hash: bool,
+    with_position: bool,
+    destination: Option<&'a [u8]>,
+    stores_distance: bool,
+    from_member: bool,
+    from_position: bool,
+}
+
+fn refuse<T>(text: String) -> Result<T> {
+    Err(CommandError::Other(text.into()).into())
+}
+
+fn parse_length(bytes: &[u8], name: &str) -> Result<f64> {
+    numbers::double(bytes).or_else(|_| refuse(format!("ERR need numeric {name}")))
+}
+
+/// Parses `radius unit`.
+fn parse_circle(args: Args<'_>) -> Result<(Shape, f64)> {
+    let radius = parse_length(args.at(0), "radius")?;
+    if radius < 0.0 {
+        return refuse("ERR radius cannot be negative".into());
+    }
+    let unit = parse_unit(args.at(1))?;
+    Ok((Shape::Circle { radius: radius * unit }, unit))
+}
+
+/// Parses `width height unit`.
+fn parse_rectangle(args: Args<'_>) -> Result<(Shape, f64)> {
+    let (width, height) = (parse_length(args.at(0), "width")?, parse_length(args.at(1), "height")?);
+    if width < 0.0 || height < 0.0 {
+        return refuse("ERR height or width cannot be negative".into());
+    }
+    let unit = parse_unit(args.at(2))?;
+    Ok((Shape::Rectangle { width: width * unit, height: height * unit }, unit))
+}
+
+/// Returns the position of a member, or `None` if the whole index is absent.
+fn locate(store: &dyn Store, set: &SortedSet, name: &[u8]) -> Result<Option<Point>> {
+    match set.score(store, name)? {
+        None if !set.is_empty() => refuse("ERR could not decode requested zset member".into()),
+        score => Ok(score.map(Point::from_score)),
+    }
+}
+
+impl<'a> Query<'a> {
+    fn parse(
+        store: &dyn Store,
+        set: &SortedSet,
+        args: Args<'a>,
+        form: Form,
+        may_store: bool,
+    ) -> Result<Self> {
+        let mut query = Self::default();
+        let mut rest = match form {
+            Form::Radius => {
+                query.centre = Some(parse_point(args.rest(2))?);
+                query.area = Some(parse_circle(args.rest(4))?);
+                args.rest(6)
+            }
+            Form::ByMember => {
+                query.centre = locate(store, set, args.at(2))?;
+                query.area = query.centre.map(|_| parse_circle(args.rest(3))).transpose()?;
+                args.rest(5)
+            }
+            Form::Search => args.rest(2),
+            Form::SearchStore => {
+                query.destination = Some(args.at(1));
+                args.rest(3)
+            }
+        };
+        while !rest.is_empty() {
+            let values = match query.parse_common_option(rest)? {
+                Some(values) => values,
+                None if matches!(form, Form::Search | Form::SearchStore) => {
+                    query.parse_search_option(store, set, rest)?
+                }
+                None if may_store && (rest.is(0, "store") || rest.is(0, "storedist")) => {
+                    query.destination = Some(rest.get(1).ok_or(CommandError::Syntax)?);
+                    query.stores_distance = rest.is(0, "storedist");
+                    1
+                }
+                None => return Err(CommandError::Syntax.into()),
+            };
+            rest = rest.rest(1 + values);
+        }
+        query.validate(form)?;
+        Ok(query)
+    }
+
+    /// Parses the first option if all forms have it, and returns its number of values.
+    fn parse_common_option(&mut self, args: Args<'_>) -> Result<Option<usize>> {
+        match &args.at(0).to_ascii_lowercase()[..] {
+            b"withdist" => self.with_distance = true,
+            b"withhash" => self.with_hash = true,
+            b"withcoord" => self.with_position = true,
+            b"any" => self.takes_any = true,
+            b"asc" => self.order = Some(Forward),
+            b"desc" => self.order = Some(Backward),
+            b"count" if args.len() > 1 => {
+                let count = numbers::integer(args.at(1))?;
+                if count <= 0 {
+                    return refuse("ERR COUNT must be > 0".into());
+                }
+                self.count = Some(usize::try_from(count).unwrap_or(usize::MAX));
+                return Ok(Some(1));
+            }
+            _ => return Ok(None),
+        }
+        Ok(Some(0))
+    }
+
+    /// Parses the first option as one of `GEOSEARCH`, and returns its number of values.
+    fn parse_search_option(
+        &mut self,
+        store: &dyn Store,
+        set: &SortedSet,
+        args: Args<'_>,
+    ) -> Result<usize> {
+        let is_circle = self.area.map(|(shape, _)| matches!(shape, Shape::Circle { .. }));
+        match (&args.at(0).to_ascii_lowercase()[..], args.len() - 1) {
+            (b"storedist", _) if self.destination.is_some() => {
+                self.stores_distance = true;
+                Ok(0)
+            }
+            (b"frommember", 1..) if !self.from_position => {
+                (self.centre, self.from_member) = (locate(store, set, args.at(1))?, true);
+                Ok(1)
+            }
+            (b"fromlonlat", 2..) if !self.from_member => {
+                (self.centre, self.from_position) = (Some(parse_point(args.rest(1))?), true);
+                Ok(2)
+            }
+            (b"byradius", 2..) if is_circle != Some(false) => {
+                self.area = Some(parse_circle(args.rest(1))?);
+                Ok(2)
+            }
+            (b"bybox", 3..) if is_circle != Some(true) => {
+                self.area = Some(parse_rectangle(args.rest(1))?);
+                Ok(3)
+            }
+            _ => Err(CommandError::Syntax.into()),
+        }
+    }
+
+    fn validate(&self, form: Form) -> Result {
+        if self.destination.is_some() && self.detail_count() > 0 {
+            let subject = match form {
+                Form::SearchStore => "GEOSEARCHSTORE",
+                _ => "STORE option in GEORADIUS",
+            };
+            return refuse(format!(
+                "ERR {subject} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
+            ));
+        }
+        let missing = match form {
+            Form::Radius | Form::ByMember => None,
+            _ if !self.from_member && !self.from_position => Some("FROMMEMBER or FROMLONLAT"),
+            _ => self.area.is_none().then_some("BYRADIUS and BYBOX"),
+        };
+        if let Some(options) = missing {
+            let name = if form == Form::Search { "geosearch" } else { "geosearchstore" };
+            return refuse(format!("ERR exactly one of {options} can be specified for {name}"));
+        }
+        if self.takes_any && self.count.is_none() {
+            return refuse("ERR the ANY argument requires COUNT argument".into());
+        }
+        Ok(())
+    }
+
+    /// Returns the number of values that the reply has for each member besides its name.
+    fn detail_count(&self) -> usize {
+        [self.with_distance, self.with_hash, self.with_position].into_iter().map(usize::from).sum()
+    }
+
+    /// Returns the matching members, each with its distance in the unit of the query.
+    fn run(&self, store: &dyn Store, set: &SortedSet) -> Result<Vec<(Member, f64)>> {
+        let Some((centre, (shape, unit))) = self.centre.zip(self.area) else {
+            return Ok(Vec::new());
+        };
+        let (count, mut found) = (self.count.unwrap_or(usize::MAX), Vec::new());
+        let rank = |score: u64| set.rank_of_score(store, score as f64, false);
+        'search: for scores in shape.cover(centre) {
+            for member in set.range(store, rank(scores.start)?..rank(scores.end)?, Forward) {
+                let member = member?;
+                let distance = shape.distance_within(centre, Point::from_score(member.score));
+                let Some(distance) = distance else { continue };
+                store.budget().count_bytes(size_of::<(Member, f64)>())?;
+                found.push((member, distance / unit));
+                if self.takes_any && found.len() == count {
+                    break 'search;
+                }
+            }
+        }
+        match self.order.or((self.count.is_some() && !self.takes_any).then_some(Forward)) {
+            Some(Forward) => found.sort_by(|a, b| a.1.total_cmp(&b.1)),
+            Some(Backward) => found.sort_by(|a, b| b.1.total_cmp(&a.1)),
+            None => {}
+        }
+        found.truncate(count);
+        Ok(found)
+    }
+
+    fn write_matches(&self, reply: &mut Reply<'_>, found: &[(Member, f64)]) {
+        reply.array(found.len());
+        for (member, distance) in found {
+            if self.detail_count() > 0 {
+                reply.array(1 + self.detail_count());
+            }
+            reply.bulk(&member.name);
+            if self.with_distance {
+                write_distance(reply, *distance);
+            }
+            if self.with_hash {
+                reply.integer(member.score as i64);
+            }
+            if self.with_position {
+                write_point(reply, Point::from_score(member.score));
+            }
+        }
+    }
+}
+
+/// Executes a search command that cannot store its result.
+pub(super) fn read(
+    reader: &mut Reader<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    form: Form,
+) -> Result {
+    let set = SortedSet::from(reader.collection(args.at(1), Kind::SortedSet)?);
+    let query = Query::parse(reader, &set, args, form, false)?;
+    query.write_matches(reply, &query.run(reader, &set)?);
+    Ok(())
+}
+
+/// Executes a search command that can store its result.
+pub(super) fn write(
+    apply: &mut Apply<'_, '_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    form: Form,
+) -> Result {
+    let (source, event) = match form {
+        Form::SearchStore => (args.at(2), "geosearchstore"),
+        _ => (args.at(1), "georadiusstore"),
+    };
+    let set = SortedSet::from(apply.find(source)?.collection(Kind::SortedSet)?);
+    let query = Query::parse(apply, &set, args, form, true)?;
+    let found = query.run(apply, &set)?;
+    let Some(destination) = query.destination else {
+        query.write_matches(reply, &found);
+        return Ok(());
+    };
+    let mut result = SortedSet::default();
+    for (member, distance) in &found {
+        let score = if query.stores_distance { *distance } else { member.score };
+        result.update(apply, &member.name, None, score)?;
+    }
+    let rows = result.finish(apply)?;
+    reply.count(found.len());
+    apply.store(&apply.find(destination)?, &rows, event)
+}

@@ -1,0 +1,225 @@
+//! `SORT` and `SORT_RO`.
+//!
+//! The patterns of `BY` and `GET` read keys that the command does not declare. The ACL check
+//! therefore allows them only for users who may read every key.
+
+use strandline_engine::Direction::{Backward, Forward};
+
+use crate::commands::table::row::ONE;
+use crate::commands::{Command, Keys, numbers};
+use crate::encoding::head::{Head, Kind};
+use crate::encoding::key::USER_KEY_LEN_MAX;
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply};
+use crate::state::apply::Apply;
+use crate::state::budget::Store;
+use crate::state::reader::Reader;
+use crate::types::{Collection, Dictionary, End, List, SortedSet};
+
+const WITH_STORE: Keys = ONE.and(store_position);
+/// `SORT_RO` has no further keys, but Redis marks it as a command with movable keys.
+const WITH_PATTERNS: Keys = ONE.and(|_| Vec::new());
+
+pub(crate) const COMMANDS: &[Command] = commands! {
+    "sort_ro" -2 READ WITH_PATTERNS "generic" Read(sort_ro);
+    "sort" -2 WRITE WITH_STORE "generic" write(51, sort);
+};
+
+/// The memory that each collected string counts for in addition to its bytes.
+const STRING_OVERHEAD: usize = 32;
+
+fn store_position(args: Args<'_>) -> Vec<usize> {
+    Options::parse(args, true).ok().and_then(|options| options.store_at).into_iter().collect()
+}
+
+#[derive(Default)]
+struct Options<'a> {
+    by: Option<&'a [u8]>,
+    /// Set by a `BY` pattern without `*`.
+    keeps_order: bool,
+    gets: Vec<&'a [u8]>,
+    is_descending: bool,
+    is_alpha: bool,
+    /// The offset and the count. A negative count means all elements.
+    limit: Option<(i64, i64)>,
+    /// The position of the destination key.
+    store_at: Option<usize>,
+}
+
+impl<'a> Options<'a> {
+    fn parse(args: Args<'a>, may_store: bool) -> Result<Self, CommandError> {
+        let (mut options, mut at) = (Self::default(), 2);
+        while at < args.len() {
+            let values = match (&args.at(at).to_ascii_lowercase()[..], args.get(at + 1)) {
+                (order @ (b"asc" | b"desc"), _) => {
+                    options.is_descending = order == b"desc";
+                    0
+                }
+                (b"alpha", _) => {
+                    options.is_alpha = true;
+                    0
+                }
+                (b"limit", Some(offset)) if at + 2 < args.len() => {
+                    let offset = numbers::integer(offset)?;
+                    options.limit = Some((offset, numbers::integer(args.at(at + 2))?));
+                    2
+                }
+                (b"store", Some(_)) if may_store => {
+                    options.store_at = Some(at + 1);
+                    1
+                }
+                (b"by", Some(pattern)) => {
+                    options.by = Some(pattern);
+                    options.keeps_order |= !pattern.contains(&b'*');
+                    1
+                }
+                (b"get", Some(pattern)) => {
+                    options.gets.push(pattern);
+                    1
+                }
+                _ => return Err(CommandError::Syntax),
+            };
+            at += 1 + values;
+        }
+        Ok(options)
+    }
+
+    /// Returns the indexes that `LIMIT` selects from `len` elements.
+    fn window(&self, len: u64) -> std::ops::Range<u64> {
+        let (offset, count) = self.limit.unwrap_or((0, -1));
+        let start = u64::try_from(offset).unwrap_or(0).min(len);
+        start..u64::try_from(count).map_or(len, |count| len.min(start + count))
+    }
+}
+
+/// Returns the values of the reply or of the stored list.
+fn evaluate(
+    reader: &mut Reader<'_>,
+    name: &[u8],
+    options: &Options<'_>,
+) -> Result<Vec<Option<Vec<u8>>>> {
+    // All keys must be read from one view.
+    reader.view();
+    let Some(head) = reader.find(name)? else { return Ok(Vec::new()) };
+    let elements = select(reader, &head, options)?;
+    if options.gets.is_empty() {
+        return Ok(elements.into_iter().map(Some).collect());
+    }
+    let mut values = Vec::new();
+    for element in &elements {
+        for pattern in &options.gets {
+            values.push(look_up(reader, pattern, element)?);
+        }
+    }
+    Ok(values)
+}
+
+/// Returns the elements within `LIMIT`, in their final order.
+fn select(reader: &mut Reader<'_>, head: &Head, options: &Options<'_>) -> Result<Vec<Vec<u8>>> {
+    if !matches!(head.kind(), Kind::List | Kind::Set | Kind::SortedSet) {
+        return Err(CommandError::WrongType.into());
+    }
+    let rows = Collection::open(Some(head), head.kind())?;
+    let (len, window) = (rows.len, options.window(rows.len));
+    // A set has no order to keep. It is sorted by member, so that the result is reproducible.
+    let keeps_order = options.keeps_order && head.kind() != Kind::Set;
+    let (indexes, direction) = match (keeps_order, options.is_descending) {
+        (false, _) => (0..len, Forward),
+        (true, false) => (window.clone(), Forward),
+        (true, true) => (len - window.end..len - window.start, Backward),
+    };
+    let keep = |element: &[u8]| -> Result<Vec<u8>> {
+        reader.budget().count_bytes(STRING_OVERHEAD)?;
+        Ok(element.to_vec())
+    };
+    let elements: Result<Vec<_>> = match head.kind() {
+        Kind::List => {
+            List::from(rows).range(reader, indexes, direction).map(|e| keep(&e?)).collect()
+        }
+        Kind::Set => Dictionary::from(rows).iter(reader).map(|item| keep(item?.name())).collect(),
+        _ => SortedSet::from(rows)
+            .range(reader, indexes, direction)
+            .map(|m| keep(&m?.name))
+            .collect(),
+    };
+    if keeps_order {
+        return elements;
+    }
+    let by = options.by.filter(|_| !options.keeps_order);
+    let mut weighted = Vec::new();
+    for element in elements? {
+        let weight = by.map(|pattern| look_up(reader, pattern, &element)).transpose()?;
+        weighted.push(match weight {
+            _ if options.is_alpha || options.keeps_order => (0.0, weight.flatten(), element),
+            Some(weight) => (parse_score(&weight.unwrap_or_default())?, None, element),
+            None => (parse_score(&element)?, None, element),
+        });
+    }
+    weighted.sort_unstable_by(|a, b| a.partial_cmp(b).expect("scores are not NaN"));
+    if options.is_descending {
+        weighted.reverse();
+    }
+    let selected = weighted.drain(window.start as usize..window.end as usize);
+    Ok(selected.map(|(_, _, element)| element).collect())
+}
+
+fn parse_score(bytes: &[u8]) -> Result<f64, CommandError> {
+    let message = "ERR One or more scores can't be converted into double";
+    // As in Redis, a weight ends at its first zero byte.
+    let bytes = bytes.split(|byte| *byte == 0).next().unwrap_or_default();
+    let score = if bytes.is_empty() { Ok(0.0) } else { numbers::double(bytes.trim_ascii_start()) };
+    score.map_err(|_| CommandError::other(message))
+}
+
+/// Returns the value that a pattern names for an element: the element itself for `#`, a string for
+/// `prefix*suffix`, or a field of a hash for `prefix*suffix->field`.
+fn look_up(reader: &mut Reader<'_>, pattern: &[u8], element: &[u8]) -> Result<Option<Vec<u8>>> {
+    reader.budget().count_bytes(STRING_OVERHEAD + pattern.len() + element.len())?;
+    let Some(star) = pattern.iter().position(|byte| *byte == b'*') else {
+        return Ok((pattern == b"#").then(|| element.to_vec()));
+    };
+    let rest = &pattern[star + 1..];
+    let (suffix, field) = match rest.windows(2).position(|pair| pair == b"->") {
+        Some(arrow) if arrow + 2 < rest.len() => (&rest[..arrow], Some(&rest[arrow + 2..])),
+        _ => (rest, None),
+    };
+    let name = [&pattern[..star], element, suffix].concat();
+    let head = if name.len() > USER_KEY_LEN_MAX { None } else { reader.find(&name)? };
+    let value = match (head, field) {
+        (Some(head), None) if head.kind() == Kind::String => Some(head.payload().to_vec()),
+        (Some(head), Some(field)) if head.kind() == Kind::Hash => {
+            let hash = Dictionary::from(Collection::open(Some(&head), Kind::Hash)?);
+            hash.get(reader, field)?.map(|item| item.value().to_vec())
+        }
+        _ => None,
+    };
+    reader.budget().count_bytes(value.as_ref().map_or(0, Vec::len))?;
+    Ok(value)
+}
+
+fn write_values(reply: &mut Reply<'_>, values: &[Option<Vec<u8>>]) {
+    reply.array(values.len());
+    values.iter().for_each(|value| reply.bulk_or_null(value.as_deref()));
+}
+
+/// `SORT_RO key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC | DESC] [ALPHA]`
+fn sort_ro(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    write_values(reply, &evaluate(reader, args.at(1), &Options::parse(args, false)?)?);
+    Ok(())
+}
+
+/// `SORT`, which has the options of `SORT_RO` and `[STORE destination]`
+fn sort(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let options = Options::parse(args, true)?;
+    let values = apply.read(|reader| evaluate(reader, args.at(1), &options))?;
+    let Some(store_at) = options.store_at else {
+        write_values(reply, &values);
+        return Ok(());
+    };
+    let mut list = List::default();
+    for value in &values {
+        list.push(apply, End::Right, value.as_deref().unwrap_or_default())?;
+    }
+    reply.count(values.len());
+    apply.store(&apply.find(args.at(store_at))?, &list.rows, "sortstore")
+}

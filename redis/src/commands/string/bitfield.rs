@@ -1,0 +1,187 @@
+//! `BITFIELD` and `BITFIELD_RO`: integers of any width at any bit offset of a string.
+
+use super::bits::{BAD_OFFSET, REDIS_LEN_MAX};
+use crate::commands::numbers;
+use crate::encoding::head::{Head, PAYLOAD_LEN_MAX};
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply, parse_integer};
+use crate::state::apply::Apply;
+use crate::state::events::EventClass;
+use crate::state::reader::Reader;
+
+/// The treatment of a value that does not fit into its field.
+#[derive(Clone, Copy)]
+enum Overflow {
+    Wrap,
+    Saturate,
+    Fail,
+}
+
+#[derive(Clone, Copy)]
+enum Action {
+    Get,
+    Set(i64, Overflow),
+    Increment(i64, Overflow),
+}
+
+/// The type and position of an integer.
+#[derive(Clone, Copy)]
+struct Field {
+    is_signed: bool,
+    /// The number of bits.
+    width: usize,
+    /// The position of the most significant bit.
+    offset: usize,
+}
+
+impl Field {
+    /// Parses a type such as `i8`, and an offset in bits or, after `#`, in fields.
+    fn parse(kind: &[u8], offset: &[u8]) -> Result<Self, CommandError> {
+        let (is_signed, width) = match (kind.first(), kind.get(1..).and_then(parse_integer)) {
+            (Some(b'i'), Some(width @ 1..=64)) => (true, width as usize),
+            (Some(b'u'), Some(width @ 1..=63)) => (false, width as usize),
+            _ => {
+                return Err(CommandError::other(
+                    "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not \
+                     supported but i64 is.",
+                ));
+            }
+        };
+        let (digits, unit) = offset.strip_prefix(b"#").map_or((offset, 1), |rest| (rest, width));
+        let offset = parse_integer(digits).and_then(|n| usize::try_from(n).ok()?.checked_mul(unit));
+        let offset = offset.filter(|offset| offset / 8 < REDIS_LEN_MAX).ok_or(BAD_OFFSET)?;
+        Ok(Self { is_signed, width, offset })
+    }
+
+    fn bits(self) -> std::ops::Range<usize> {
+        self.offset..self.offset + self.width
+    }
+
+    /// Returns the smallest value of the type.
+    fn min(self) -> i128 {
+        if self.is_signed { -(1 << (self.width - 1)) } else { 0 }
+    }
+
+    /// Reduces a value to the range of the type, modulo its size.
+    fn wrap(self, value: i128) -> i64 {
+        ((value - self.min()).rem_euclid(1 << self.width) + self.min()) as i64
+    }
+
+    /// Returns the value to store in place of `value`, or `None` if the operation must fail.
+    fn fit(self, value: i128, overflow: Overflow) -> Option<i64> {
+        let clamped = value.clamp(self.min(), self.min() + (1 << self.width) - 1);
+        match overflow {
+            Overflow::Wrap => Some(self.wrap(value)),
+            Overflow::Fail if clamped != value => None,
+            _ => Some(clamped as i64),
+        }
+    }
+
+    /// Reads the field. Bits beyond the end of the string are 0.
+    fn get(self, bytes: &[u8]) -> i64 {
+        let bit = |at: usize| bytes.get(at / 8).map_or(0, |byte| byte >> (7 - at % 8) & 1);
+        self.wrap(self.bits().fold(0, |value, at| value << 1 | i128::from(bit(at))))
+    }
+
+    fn set(self, bytes: &mut [u8], value: i64) {
+        for (shift, at) in self.bits().rev().enumerate() {
+            let mask = 0x80 >> (at % 8);
+            bytes[at / 8] = bytes[at / 8] & !mask | if value >> shift & 1 == 1 { mask } else { 0 };
+        }
+    }
+}
+
+fn parse(args: Args<'_>) -> Result<Vec<(Field, Action)>, CommandError> {
+    let (mut operations, mut overflow, mut rest) = (Vec::new(), Overflow::Wrap, args.rest(2));
+    while !rest.is_empty() {
+        if rest.is(0, "overflow") && rest.len() >= 2 {
+            overflow = match &rest.at(1).to_ascii_lowercase()[..] {
+                b"wrap" => Overflow::Wrap,
+                b"sat" => Overflow::Saturate,
+                b"fail" => Overflow::Fail,
+                _ => return Err(CommandError::other("ERR Invalid OVERFLOW type specified")),
+            };
+            rest = rest.rest(2);
+        } else if rest.is(0, "get") && rest.len() >= 3 {
+            operations.push((Field::parse(rest.at(1), rest.at(2))?, Action::Get));
+            rest = rest.rest(3);
+        } else if (rest.is(0, "set") || rest.is(0, "incrby")) && rest.len() >= 4 {
+            let field = Field::parse(rest.at(1), rest.at(2))?;
+            let action = if rest.is(0, "set") { Action::Set } else { Action::Increment };
+            operations.push((field, action(numbers::integer(rest.at(3))?, overflow)));
+            rest = rest.rest(4);
+        } else {
+            return Err(CommandError::Syntax);
+        }
+    }
+    Ok(operations)
+}
+
+/// Returns the length in bytes that the writes among the operations need, if there are any.
+fn written_len(operations: &[(Field, Action)]) -> Option<usize> {
+    let writes = operations.iter().filter(|(_, action)| !matches!(action, Action::Get));
+    writes.map(|(field, _)| field.bits().end.div_ceil(8)).max()
+}
+
+/// `BITFIELD_RO key [GET type offset ...]`
+pub(super) fn bitfield_ro(
+    reader: &mut Reader<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let operations = parse(args)?;
+    if written_len(&operations).is_some() {
+        return Err(CommandError::other("ERR BITFIELD_RO only supports the GET subcommand").into());
+    }
+    let head = reader.string(args.at(1))?;
+    let bytes = head.as_ref().map_or(&[][..], Head::payload);
+    reply.array(operations.len());
+    operations.iter().for_each(|(field, _)| reply.integer(field.get(bytes)));
+    Ok(())
+}
+
+/// `BITFIELD key [GET type offset | SET type offset value | INCRBY type offset increment |
+/// OVERFLOW WRAP | SAT | FAIL] ...`
+pub(super) fn bitfield(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let operations = parse(args)?;
+    let Some(len) = written_len(&operations) else {
+        return apply.read(|reader| bitfield_ro(reader, args, reply));
+    };
+    if len > PAYLOAD_LEN_MAX {
+        return Err(BAD_OFFSET.into());
+    }
+    let key = apply.find(args.at(1))?;
+    let mut bytes = key.string()?.unwrap_or_default().to_vec();
+    let (has_grown, mut is_changed) = (len > bytes.len(), false);
+    bytes.resize(len.max(bytes.len()), 0);
+    reply.array(operations.len());
+    for (field, action) in operations {
+        let old = field.get(&bytes);
+        let new = match action {
+            Action::Get => {
+                reply.integer(old);
+                continue;
+            }
+            Action::Set(value, overflow) if field.is_signed => field.fit(value.into(), overflow),
+            // As in Redis, a negative value is too large for an unsigned field, not too small.
+            Action::Set(value, overflow) => field.fit(value.cast_unsigned().into(), overflow),
+            Action::Increment(step, overflow) => {
+                field.fit(i128::from(old) + i128::from(step), overflow)
+            }
+        };
+        let Some(new) = new else {
+            reply.null();
+            continue;
+        };
+        field.set(&mut bytes, new);
+        is_changed |= has_grown || new != old;
+        reply.integer(if matches!(action, Action::Set(..)) { old } else { new });
+    }
+    if has_grown || is_changed {
+        apply.put(&key, &bytes, key.expire_ms())?;
+    }
+    if is_changed {
+        apply.notify(EventClass::String, "setbit", &key);
+    }
+    Ok(())
+}

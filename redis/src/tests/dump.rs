@@ -1,0 +1,106 @@
+//! Tests of `RESTORE` with damaged and hostile payloads.
+
+use crc::{CRC_64_REDIS, Crc};
+
+use super::fixture::{Fixture, check};
+use crate::encoding::ELEMENTS;
+use crate::state::random::Random;
+
+/// Returns the payload of a key without the version and the checksum.
+fn dump(fixture: &mut Fixture, key: &str) -> Vec<u8> {
+    let reply = fixture.call(&["dump", key]);
+    let start = reply.iter().position(|byte| *byte == b'\n').unwrap() + 1;
+    reply[start..reply.len() - 12].to_vec()
+}
+
+/// Restores `body` under the key `target`, with a valid checksum.
+fn restore(fixture: &mut Fixture, ttl: &str, body: &[u8]) -> String {
+    let mut payload = [body, &[10, 0]].concat();
+    payload.extend(Crc::<u64>::new(&CRC_64_REDIS).checksum(&payload).to_le_bytes());
+    let reply = fixture.call(&[b"restore", &b"target"[..], ttl.as_bytes(), &payload, b"replace"]);
+    String::from_utf8(reply).unwrap().trim_end().to_owned()
+}
+
+#[test]
+fn restore_checks_its_arguments_and_sets_the_expiry_time() {
+    let mut fixture = Fixture::new();
+    assert_eq!(restore(&mut fixture, "500", b"\x00\x01a"), "+OK");
+    check(
+        &mut fixture,
+        &[
+            ("pttl target", ":500"),
+            ("dump absent", "$-1"),
+            ("restore target 0 x", "-BUSYKEY Target key name already exists."),
+            ("restore other -1 x", "-ERR Invalid TTL value, must be >= 0"),
+            ("restore other 0 x freq 1 idletime 1", "-ERR syntax error"),
+            ("restore other 0 x freq 256", "-ERR Invalid FREQ value, must be >= 0 and <= 255"),
+            ("restore other 0 01234567890", "-ERR DUMP payload version or checksum are wrong"),
+        ],
+    );
+}
+
+#[test]
+fn hostile_payloads_are_refused() {
+    let cases: [(&[u8], &str); 9] = [
+        (b"", "Bad data format"),
+        (b"\x01\x00", "Bad data format"),
+        (b"\x01\x81\xff\xff\xff\xff\xff\xff\xff\xff\x01a", "Bad data format"),
+        (b"\x02\x02\x01a\x01a", "Bad data format"),
+        (b"\x05\x01\x01a\xff\xff\xff\xff\xff\xff\xff\xff", "Bad data format"),
+        (b"\x00\x01ab", "Bad data format"),
+        (b"\x00\xc3\x02\x09\x20\x05", "Bad data format"),
+        (b"\x00\xc3\x02\x80\xff\xff\xff\xff\x00a", "bytes after decompression"),
+        (b"\x0e\x01", "before Redis 7.0"),
+    ];
+    let mut fixture = Fixture::new();
+    for (body, expected) in cases {
+        let reply = restore(&mut fixture, "0", body);
+        assert!(reply.starts_with("-ERR") && reply.contains(expected), "{body:?}: {reply}");
+    }
+    assert_eq!(fixture.stored(), (0, 0));
+}
+
+#[test]
+fn a_mutated_payload_is_restored_whole_or_changes_nothing() {
+    let mut fixture = Fixture::new();
+    for line in [
+        &format!("rpush list {} b c", "a".repeat(1100)),
+        "hset hash a 1 b 2",
+        "zadd zset 1 a 2 b",
+        "xadd stream 1 a 1",
+        "xadd stream 2 b 2 c 3",
+        "xgroup create stream g 0",
+        "xreadgroup group g c streams stream >",
+    ] {
+        fixture.run(line);
+    }
+    let mut bodies = ["list", "hash", "zset", "stream"].map(|key| dump(&mut fixture, key)).to_vec();
+    // An integer set, a quicklist and a compressed string.
+    bodies.push(b"\x0b\x0c\x02\x00\x00\x00\x02\x00\x00\x00\x01\x00\x02\x00".to_vec());
+    bodies.push(b"\x12\x01\x02\x0c\x0c\x00\x00\x00\x02\x00\x81a\x02\x0c\x01\xff".to_vec());
+    bodies.push(b"\x00\xc3\x05\x1f\x00a\xe0\x15\x00".to_vec());
+    let seed = super::random_seed();
+    println!("seed {seed}");
+    let mut random = Random::new(seed);
+    for body in bodies {
+        assert_eq!(restore(&mut fixture, "0", &body), "+OK", "{body:?}");
+        for _ in 0..400 {
+            let mut mutated = body.clone();
+            let at = random.below(body.len() as u64) as usize;
+            match random.below(4) {
+                0 => mutated.truncate(at),
+                1 => mutated[at] ^= 1 << random.below(8),
+                _ => mutated[at] = random.bits() as u8,
+            }
+            let before = (dump(&mut fixture, "target"), fixture.rows(ELEMENTS));
+            if restore(&mut fixture, "0", &mutated) == "+OK" {
+                let accepted = dump(&mut fixture, "target");
+                assert_eq!(restore(&mut fixture, "0", &accepted), "+OK");
+                fixture.run("xinfo stream target full");
+                while fixture.reclaim() {}
+            } else {
+                assert_eq!((dump(&mut fixture, "target"), fixture.rows(ELEMENTS)), before);
+            }
+        }
+    }
+}
