@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_node::{
-    Batch, Changes, Entry, Error, Group, Index, KeyspaceId, Machine, Node, NodeId, NodeOptions, Refusal,
-    ReplyBuffer, Secret, StorageError,
+    Batch, Changes, Entry, Error, Group, Index, KeyspaceId, Machine, Node, NodeId, NodeOptions,
+    Refusal, ReplyBuffer, Secret, StorageError,
 };
 use strandline_wal::disk::RealDisk;
 
