@@ -201,7 +201,7 @@ impl Generator {
             // The type, the offset and a value of a bit field.
             "$w" => self.word("u1/u8/u13/u63/u64/i1/i5/i16/i63/i64"),
             "$o" => self.word("$c/$c/#0/#3"),
-            "$j" => self.word("$i/$i/$i/4611686018427387904/-4611686018427387905"),
+            "$j" => self.word("$i/$i/$i/4611686018427387904/-4611686018427387904"),
             // The keys of HyperLogLogs and of geospatial indexes.
             "$p" => self.word("p0/p1/p2/p0/p1/p2/float/numbers"),
             "$G" => self.word("geo0/geo0/geo0/geo1/float"),

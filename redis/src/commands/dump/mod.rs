@@ -7,8 +7,8 @@
 //! ```
 //!
 //! `DUMP` writes the plain, uncompressed encoding of each type. `RESTORE` also reads the compact
-//! encodings. It never trusts a length in the payload, and it writes elements as it decodes them, so
-//! the budget of the log entry bounds its work and an error rolls everything back.
+//! encodings. It never trusts a length in the payload, and it writes elements as it decodes them,
+//! so the budget of the log entry bounds its work and an error rolls everything back.
 
 mod listpack;
 mod rdb;

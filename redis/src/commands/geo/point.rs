@@ -3,8 +3,8 @@
 //! A score is a geohash of 52 bits: the cell numbers of the longitude and the latitude, with their
 //! bits interleaved. All cells inside a larger cell therefore form one range of scores.
 //!
-//! Distances can be stored, so every replica must compute the same bits. The trigonometric functions
-//! therefore come from the `libm` crate and not from the platform.
+//! Distances can be stored, so every replica must compute the same bits. The trigonometric
+//! functions therefore come from the `libm` crate and not from the platform.
 
 use std::f64::consts::FRAC_PI_2;
 use std::ops::Range;

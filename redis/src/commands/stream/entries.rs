@@ -158,8 +158,8 @@ impl Options {
         }
     }
 
-    /// Trims the stream and returns the number of deleted entries. Entries are not stored in blocks,
-    /// so `~` only limits that number.
+    /// Trims the stream and returns the number of deleted entries. Entries are not stored in
+    /// blocks, so `~` only limits that number.
     fn trim(&self, apply: &mut Apply<'_, '_>, stream: &mut Stream) -> Result<u64> {
         let limit = match self.limit {
             None if self.is_approximate => DEFAULT_TRIM_LIMIT,

@@ -4,11 +4,11 @@
 //! One row holds each record, and the stream's counted tree orders and counts them. Acknowledged
 //! entries therefore leave no tombstones that a scan would have to cross.
 //!
-//! | record        | row key                     | keys in the tree                                |
-//! |---------------|-----------------------------|-------------------------------------------------|
-//! | group         | `g`, name key               | `g`, name                                       |
-//! | consumer      | `c`, group number, name key | `c`, group number, name                         |
-//! | pending entry | `p`, group number, ID       | `p`, group number, ID; `p`, consumer number, ID |
+//! | record   | row key                     | keys in the tree                                |
+//! |----------|-----------------------------|-------------------------------------------------|
+//! | group    | `g`, name key               | `g`, name                                       |
+//! | consumer | `c`, group number, name key | `c`, group number, name                         |
+//! | pending  | `p`, group number, ID       | `p`, group number, ID; `p`, consumer number, ID |
 
 use std::ops::{Bound, Range, RangeInclusive};
 
