@@ -17,7 +17,7 @@ expected=$here/redis_suite.expected
 work=$root/target/redis-suite
 binary=${BINARY:-$root/target/release/strandline}
 units_all="type/string type/incr bitops expire keyspace scan protocol quit info-command other
-    introspection slowlog"
+    introspection slowlog multi pubsub"
 # Skip the tests that do not apply to an external server.
 tags="-needs:repl -needs:debug -needs:save -needs:config-maxmemory -slow -cluster:only"
 # Longer than any unit takes on a busy machine.
@@ -160,8 +160,13 @@ judge() {
 bad=0 count=0
 for unit in $units; do
     log=$work/logs/$(printf '%s' "$unit" | tr / -).txt
+    skipped=()
+    while read -r listed reason name; do
+        [ "$listed $reason" != "$unit skip" ] || skipped+=(--skiptest "$name")
+    done <"$expected"
     (cd "$work/redis" && timeout -k 5 "$unit_seconds_max" ./runtest --host 127.0.0.1 --port "$port" \
-        --ignore-encoding --ignore-digest --durable --tags "$tags" --single "unit/$unit") \
+        --ignore-encoding --ignore-digest --durable --tags "$tags" --single "unit/$unit" \
+        "${skipped[@]}") \
         >"$log" 2>&1
     judge "$unit" "$log" || bad=$((bad + 1))
     count=$((count + 1))

@@ -434,6 +434,8 @@ impl Connection {
             }
             Handler::Write { .. } => unreachable!("writes go to the batch"),
         };
+        // Like messages, the confirmations of subscriptions ignore `CLIENT REPLY`.
+        let is_push = done.is_ok() && command.group == "pubsub" && command.name != "pubsub";
         let next = match done {
             Ok(next) => next,
             Err(failure) => {
@@ -449,15 +451,11 @@ impl Connection {
         };
         let is_muted = self.state.reply_mode != ReplyMode::On;
         // The new mode already applies to the reply of `CLIENT REPLY` itself.
-        match self.state.reply_mode {
-            ReplyMode::On => {}
-            ReplyMode::Off => self.output.truncate(before),
-            ReplyMode::SkipNext => {
-                self.output.truncate(before);
-                if mode == ReplyMode::SkipNext {
-                    self.state.reply_mode = ReplyMode::On;
-                }
-            }
+        if is_muted && !is_push {
+            self.output.truncate(before);
+        }
+        if mode == ReplyMode::SkipNext && self.state.reply_mode == ReplyMode::SkipNext {
+            self.state.reply_mode = ReplyMode::On;
         }
         let elapsed = started.elapsed();
         self.count(place, elapsed);

@@ -20,7 +20,7 @@ use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{error_text, with_view};
-use crate::connection::{Connection, PAUSE_SLICE};
+use crate::connection::{Connection, PAUSE_SLICE, admission};
 use crate::replicaof::state::admission_flags;
 
 /// The interval at which a blocked client checks the role of the node.
@@ -182,7 +182,7 @@ impl Connection {
         let (args, login) = (blocked.args.args(), &mut self.state.login);
         login.refresh(&self.server.users, &self.client);
         if !login.is_authenticated() {
-            return Err(crate::connection::admission::NO_AUTH.into());
+            return Err(admission::NO_AUTH.into());
         }
         if let Err(denied) = login.check(blocked.command, args) {
             return Err(login.deny(denied, &self.server.users, &self.client).to_string());
@@ -197,6 +197,9 @@ impl Connection {
         }
         if !self.may_succeed(blocked)? {
             return Ok(None);
+        }
+        if let Some(text) = admission::write_refused(self.server.store.replication().admission_flags()) {
+            return Err(text.into());
         }
         let slot = blocked.ticket.keys().first().map_or(0, |key| slot_of(key));
         let encode = |into: &mut _, header: &_| entry::encode(into, header, opcode, args.from(1));

@@ -25,6 +25,7 @@ fn blocking_commands_work_on_any_node() {
         waiters_are_served_in_order,
         a_waiter_that_gives_up_takes_nothing,
         every_element_is_popped_once,
+        stream_readers_are_woken,
     ]);
 }
 
@@ -81,6 +82,23 @@ fn a_waiter_that_gives_up_takes_nothing(ports: Ports) {
         ("rpush q 1", "1"),
         ("blpop q 0", "q 1"),
     ]);
+}
+
+fn stream_readers_are_woken(ports: Ports) {
+    let mut other = ports.far();
+    other.check(&[("xadd s 1-1 f old", "1-1"), ("xgroup create s g $", "OK")]);
+    other.check(&[("xread block 1 streams s $", "(nil)"), ("xread block 0 streams s 0", "s 1-1 f old")]);
+    let lines = [
+        "xread block 0 streams s $",
+        "xread count 1 block 0 streams absent s $ 1-1",
+        "xreadgroup group g c block 0 streams s >",
+    ];
+    let mut clients = [0, 1, 2].map(|at| block(ports, lines[at], at + 1));
+    other.check(&[("xadd s 2-1 f new", "2-1")]);
+    clients.iter_mut().for_each(|client| client.receives(&["s 2-1 f new"]));
+    let mut client = block(ports, lines[2], 1);
+    other.check(&[("xgroup destroy s g", "1")]);
+    assert!(client.take().unwrap().starts_with("-NOGROUP"));
 }
 
 fn every_element_is_popped_once(ports: Ports) {

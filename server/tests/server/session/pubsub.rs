@@ -44,6 +44,8 @@ fn resp3_mixes_messages_and_replies(ports: Ports) {
     while client.take().unwrap() != ">3" {}
     client.receives(&["subscribe", "c", "1"]);
     client.check(&[("get a", "_"), ("ping", "PONG")]);
+    client.send("client reply off\r\nping\r\nsubscribe d");
+    client.receives(&[">3", "subscribe", "d", "2"]);
     ports.far().ask("publish c m");
     client.receives(&[">3", "message", "c", "m"]);
 }
