@@ -133,7 +133,7 @@ const TEMPLATES: &str = "
     =bitfield $s, overflow wrap/sat/fail set/incrby $w $o $j+, get $w $o?
     bitfield $s, overflow sat?, get $w $o?
     sort/sort_ro $l/$e/$z, limit $i $i?, asc/desc?, alpha?, get #/s*/h*->m1?, get #?
-    sort $l/$z by nosort, limit $c $i?, desc?, store $l?
+    =sort numbers/lex by nosort, limit $c $i?, desc?, store $l?
     =rpush/lrem numbers $c $c
     sort numbers, by s*/h*->m1?, limit $c $i?, get s*?, desc?, store $l?
     =pfadd $p, $m*
