@@ -53,7 +53,7 @@ struct Shared {
     limit: AtomicUsize,
     /// The number of engines that use the budget.
     members: AtomicUsize,
-    /// The bytes in all their memtables.
+    /// The bytes in the memtables of all stores that share the budget.
     memtables: Arc<AtomicUsize>,
     blocks: Arc<SharedBlocks>,
 }

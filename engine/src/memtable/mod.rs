@@ -40,7 +40,7 @@ pub(crate) struct Memtable {
     directory: RwLock<Directory>,
     /// Estimated memory, in bytes.
     size: AtomicUsize,
-    /// The counter of a memory budget, which includes `size`.
+    /// The memory budget's counter of memtable bytes. This memtable adds its `size` to it.
     budget: Option<Arc<AtomicUsize>>,
     samples: Mutex<WriteSamples>,
     pub deleted_ranges: DeletedRanges,

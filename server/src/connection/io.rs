@@ -127,7 +127,7 @@ impl Connection {
     /// the connection, and the client could lose the error that explains why it was closed.
     pub(super) async fn part(&mut self) {
         self.input = Vec::new();
-        // Shutdown does not wait for this.
+        // Mark the connection idle, so that a server shutdown does not wait for it.
         self.slot.idle.set(true);
         if self.stream.shutdown().await.is_err() {
             return;

@@ -249,9 +249,9 @@ impl Simulation {
         let fresh_us = group.fresh_us();
         let is_fresh =
             fresh_us.is_some_and(|fresh_us| now_us.saturating_sub(fresh_us) <= age_us_max);
+        // The bound has 5 µs of slack because both clocks round to whole microseconds.
         let bound = if is_fresh { node.clock.duration(age_us_max) + 5 } else { 0 };
         let least = self.executed_before(Time(now.0.saturating_sub(bound)));
-        // The bound has 5 µs of slack because both clocks round to whole microseconds.
         self.trace(|| {
             format!("{id} serves a stale read of {key}, fresh {is_fresh}, least {least}")
         });
