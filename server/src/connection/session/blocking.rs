@@ -198,7 +198,9 @@ impl Connection {
         if !self.may_succeed(blocked)? {
             return Ok(None);
         }
-        if let Some(text) = admission::write_refused(self.server.store.replication().admission_flags()) {
+        if let Some(text) =
+            admission::write_refused(self.server.store.replication().admission_flags())
+        {
             return Err(text.into());
         }
         let slot = blocked.ticket.keys().first().map_or(0, |key| slot_of(key));

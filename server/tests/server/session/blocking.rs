@@ -87,7 +87,10 @@ fn a_waiter_that_gives_up_takes_nothing(ports: Ports) {
 fn stream_readers_are_woken(ports: Ports) {
     let mut other = ports.far();
     other.check(&[("xadd s 1-1 f old", "1-1"), ("xgroup create s g $", "OK")]);
-    other.check(&[("xread block 1 streams s $", "(nil)"), ("xread block 0 streams s 0", "s 1-1 f old")]);
+    other.check(&[
+        ("xread block 1 streams s $", "(nil)"),
+        ("xread block 0 streams s 0", "s 1-1 f old"),
+    ]);
     let lines = [
         "xread block 0 streams s $",
         "xread count 1 block 0 streams absent s $ 1-1",
