@@ -766,9 +766,11 @@ pub(super) mod tests {
             self.submit(node, vec![command(b"hi"); 2]);
         }
 
-        /// Returns the replies of the completed proposals, in order of completion.
+        /// Returns the replies of the completed proposals, in log order.
         fn replies(&self) -> Vec<u8> {
-            lock(&self.completions).iter().flat_map(|done| done.replies.clone()).collect()
+            let mut completions = lock(&self.completions);
+            completions.sort_by_key(|done| done.last);
+            completions.iter().flat_map(|done| done.replies.clone()).collect()
         }
 
         fn submit(&mut self, node: NodeId, entries: Vec<Vec<u8>>) {

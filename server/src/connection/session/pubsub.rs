@@ -9,7 +9,7 @@ use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcomm
 use strandline_redis::commands::{Command, pattern_matches, table};
 use strandline_redis::error::Result;
 use strandline_redis::resp::{Args, Protocol, Reply};
-use strandline_redis::session::{Subscriber, Topic};
+use strandline_redis::session::{OwnedArgs, Subscriber, Topic};
 use tokio::io::AsyncReadExt;
 
 use super::Session;
@@ -200,7 +200,7 @@ impl Connection {
     }
 
     /// Moves queued messages to the output. Returns false if the connection must close, because it
-    /// has missed messages or has lost the permission for a channel.
+    /// has missed messages or has lost the permission for a channel or for `MONITOR`.
     pub(in crate::connection) fn take_messages(&mut self) -> bool {
         let State { session, login, protocol, .. } = &mut self.state;
         let Some(subscriber) = &session.subscriber else { return true };
@@ -217,6 +217,11 @@ impl Connection {
                 })
             };
             if subscriber.is_subscribed() && !Topic::ALL.into_iter().all(is_allowed) {
+                return false;
+            }
+            let monitor = table::find(b"monitor").expect("MONITOR is in the table");
+            let args = OwnedArgs::new([&b"monitor"[..]]);
+            if session.is_monitor && login.check(monitor, args.args()).is_err() {
                 return false;
             }
         }

@@ -74,6 +74,9 @@ fn unimplemented_effects_are_refused() {
         "config rewrite",
         "config set maxmemory-policy allkeys-lru",
         "config set maxmemory 1kb",
+        "config set replica-priority 0",
+        "config set lua-time-limit 10",
+        "config set client-output-buffer-limit \"pubsub 1mb 0 0\"",
         "config set proto-max-bulk-len 1mb",
         "config set latency-monitor-threshold 10",
     ] {

@@ -117,3 +117,17 @@ fn the_acl_file_defines_users_and_a_bad_one_changes_nothing() {
     assert_eq!(admin.ask("acl load"), "OK");
     assert_eq!(server.client().ask("auth bob any"), "OK");
 }
+
+#[test]
+fn a_monitor_is_disconnected_when_its_user_loses_the_permission() {
+    let server = Server::start("");
+    let (mut admin, mut monitor) = (server.client(), server.client());
+    assert_eq!(admin.ask("acl setuser bob on >builder +monitor"), "OK");
+    assert_eq!(monitor.ask("auth bob builder"), "OK");
+    assert_eq!(monitor.ask("monitor"), "OK");
+    assert_eq!(admin.ask("acl setuser bob -monitor"), "OK");
+    assert_eq!(admin.ask("get confidential"), "(nil)");
+    while let Ok(line) = monitor.take() {
+        assert!(!line.contains("confidential"), "{line}");
+    }
+}
