@@ -716,11 +716,13 @@ pub(super) mod tests {
         [&EntryHeader::of_kind(EntryKind::COMMAND).encode()[..], text].concat()
     }
 
+    /// Returns true for the messages that are lost, given the sender.
+    type LossRule = Box<dyn Fn(NodeId, &PeerMessage) -> bool>;
+
     struct Cluster {
         nodes: Vec<GroupReplica>,
         now: Now,
-        /// Returns true for the messages that are lost, given the sender.
-        drops: Box<dyn Fn(NodeId, &PeerMessage) -> bool>,
+        drops: LossRule,
         completions: Arc<Mutex<Vec<Completion>>>,
     }
 
@@ -769,7 +771,7 @@ pub(super) mod tests {
         /// Returns the replies of the completed proposals, in log order.
         fn replies(&self) -> Vec<u8> {
             let mut completions = lock(&self.completions);
-            completions.sort_by_key(|done| done.last);
+            completions.sort_by_key(|done| done.last.index);
             completions.iter().flat_map(|done| done.replies.clone()).collect()
         }
 

@@ -10,7 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use strandline_engine::{EntryHeader, EntryKind};
 use strandline_node::clock::Randomness;
-use strandline_node::{Completion, CompletionSink, Failure as ProposalFailure, LogId, Tag, Waiter};
+use strandline_node::{
+    Completion, CompletionSink, Failure as ProposalFailure, LogId, Refusal, Tag, Waiter,
+};
 use strandline_redis::error::{CommandError, Failure, THROTTLED};
 use strandline_redis::resp::{Protocol, Reply};
 use strandline_redis::session::{Transaction, Trial};
@@ -235,7 +237,8 @@ impl Batch<'_> {
         Ok((replies, result.map_err(|failure| describe(server, failure))?))
     }
 
-    /// Proposes a transaction and ends the `hold`. Returns its position, or `None` if a guard failed.
+    /// Proposes a transaction and ends the `hold`. Returns its position, or `None` if it had no
+    /// effect because a guard failed or the leader changed.
     async fn apply(
         &mut self,
         transaction: &Transaction,
@@ -245,12 +248,13 @@ impl Batch<'_> {
         let header = EntryHeader { time_ms, seed, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let mut entry = Vec::new();
         transaction.encode(&mut entry, &header);
-        let Completion { replies, last, .. } = match hold {
+        let completion = match hold {
             Some(Hold { token, room }) => {
                 self.propose(&[&entry, &release_entry(token)], room).await?
             }
             None => self.propose(&[&entry], self.reserve(entry.len()).await?).await?,
         };
+        let Some(Completion { replies, last, .. }) = completion else { return Ok(None) };
         match replies.strip_prefix(b"-") {
             Some(error) => Err(String::from_utf8_lossy(error.trim_ascii_end()).into_owned()),
             None => Ok(Some(last).filter(|_| !replies.starts_with(b"*-1"))),
@@ -278,12 +282,13 @@ impl Batch<'_> {
         }
     }
 
-    /// Proposes entries and waits until the first one is executed.
+    /// Proposes entries and waits until the first one is executed. Returns `None` if a new leader
+    /// discarded them. Job queues treat any error reply as a failed job, so the caller tries again.
     async fn propose(
         &self,
         entries: &[&[u8]],
         room: Arc<OwnedSemaphorePermit>,
-    ) -> Result<Completion, String> {
+    ) -> Result<Option<Completion>, String> {
         let store = &self.server.store;
         // `REPLICAOF` takes all the room before it forbids writes, so this check cannot be outdated.
         if let Some(text) = admission::write_refused(store.replication().admission_flags()) {
@@ -299,9 +304,14 @@ impl Batch<'_> {
             store.group().drive();
         }
         match timeout(self.server.write_timeout(), receiver).await {
-            Ok(Ok(completion)) if completion.executed > 0 => Ok(completion),
+            Ok(Ok(completion)) if completion.executed > 0 => Ok(Some(completion)),
             Ok(Ok(Completion { failure: Some(ProposalFailure::Refused(refusal)), .. })) => {
-                Err(refusal_text(&refusal))
+                match refusal {
+                    Refusal::Overwritten | Refusal::NoLeader | Refusal::LeaderUnreachable(_) => {
+                        Ok(None)
+                    }
+                    refusal => Err(refusal_text(&refusal)),
+                }
             }
             _ => {
                 self.server.stats.unknown_outcomes.fetch_add(1, Ordering::Relaxed);
