@@ -1,0 +1,122 @@
+#!/usr/bin/env python3
+"""Runs unmodified Redis applications against one node and against a follower of three.
+
+Each application has a script in this directory, which connects to REDIS_URL and exits with 0 if
+its checks pass. Applications that are not installed are skipped. `.ci/steps/applications` installs
+them and passes its arguments to this program.
+
+--only takes a comma-separated list of applications.
+"""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+
+HERE = os.path.dirname(os.path.abspath(__file__))
+sys.path.insert(0, os.path.join(HERE, "..", "processes"))
+
+import harness
+from harness.nodes import Cluster
+
+SCRIPT_MAX_S = 300
+
+PYTHON = sys.executable
+# For each application: its script, and a command that succeeds if the application is installed.
+APPLICATIONS = {
+    "lock": ("redis_lock.py", [PYTHON, "-c", "import redis"]),
+    "django": ("django_cache.py", [PYTHON, "-c", "import django, redis"]),
+    "celery": ("celery_tasks.py", [PYTHON, "-c", "import celery, redis"]),
+    "sidekiq": ("sidekiq_jobs.rb", ["ruby", "-e", "gem 'sidekiq', '~> 6.0'"]),
+}
+
+
+def is_installed(name):
+    _, probe = APPLICATIONS[name]
+    with contextlib.suppress(FileNotFoundError):
+        if subprocess.run(probe, cwd=HERE, capture_output=True, check=False).returncode == 0:
+            return True
+    print(f"skipped: the application {name} is not installed", flush=True)
+    return False
+
+
+def url_of(server):
+    return f"redis://127.0.0.1:{server.port}/0"
+
+
+@contextlib.contextmanager
+def process_group(command, limit_s, **options):
+    """Starts a command, and kills it and its children after `limit_s` or when the block ends."""
+    process = subprocess.Popen(command, cwd=HERE, start_new_session=True, **options)
+
+    def kill():
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+
+    timer = threading.Timer(limit_s, kill)
+    timer.start()
+    try:
+        yield process
+    finally:
+        timer.cancel()
+        kill()
+        process.wait()
+
+
+def run_application(name, topology, server):
+    """Runs one script against an emptied server. Prints its output if it fails."""
+    script, (interpreter, *_) = APPLICATIONS[name]
+    with contextlib.closing(server.connect()) as client:
+        replies = client.ask_all([("FLUSHALL",), ("SCRIPT", "FLUSH")])
+    if replies != ["OK", "OK"]:
+        raise harness.CannotRun(f"could not empty the server: {replies}")
+    environment = os.environ | {"REDIS_URL": url_of(server)}
+    with tempfile.TemporaryFile() as output:
+        with process_group([interpreter, script], SCRIPT_MAX_S, env=environment,
+                           stdin=subprocess.DEVNULL, stdout=output, stderr=output) as process:
+            code = process.wait()
+        print(f"{name} on {topology}: {'ok' if code == 0 else f'FAILED with status {code}'}", flush=True)
+        if code != 0:
+            output.seek(0)
+            print(output.read().decode(errors="replace")[-6000:], server.tail(), sep="\n", flush=True)
+    return code == 0
+
+
+@contextlib.contextmanager
+def three_nodes(binary, directory):
+    cluster = Cluster(binary, os.path.join(directory, "cluster"), is_plain=True)
+    try:
+        cluster.start()
+        cluster.wait_until_readable()
+        yield cluster
+    finally:
+        cluster.stop()
+
+
+def run_applications(parsed, directory):
+    names = parsed.only.split(",")
+    if unknown := set(names) - set(APPLICATIONS):
+        raise harness.CannotRun(f"unknown applications {sorted(unknown)}; there are {list(APPLICATIONS)}")
+    names = [name for name in names if is_installed(name)]
+    results = []
+
+    server = harness.Server(parsed.binary, os.path.join(directory, "single"))
+    try:
+        server.start()
+        results += [run_application(name, "one node", server) for name in names]
+    finally:
+        server.kill9()
+
+    with three_nodes(parsed.binary, directory) as cluster:
+        for name in names:
+            leader = cluster.leader()
+            follower = next(node for node in cluster.nodes if node != leader)
+            results.append(run_application(name, "a follower", cluster.servers[follower]))
+    return {"good": all(results), "passed": results.count(True), "failed": results.count(False)}
+
+
+if __name__ == "__main__":
+    harness.main(run_applications, harness.arguments(__doc__, only=",".join(APPLICATIONS)))
