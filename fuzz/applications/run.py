@@ -5,10 +5,12 @@ Each application has a script in this directory, which connects to REDIS_URL and
 its checks pass. Applications that are not installed are skipped. `.ci/steps/applications` installs
 them and passes its arguments to this program.
 
---only takes a comma-separated list of applications.
+--only takes a comma-separated list of applications. --failover-jobs N runs a different test: BullMQ
+processes N jobs on three nodes while the leader is killed three times.
 """
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -23,6 +25,7 @@ import harness
 from harness.nodes import Cluster
 
 SCRIPT_MAX_S = 300
+FAILOVER_MAX_S = 1800
 
 PYTHON = sys.executable
 # For each application: its script, and a command that succeeds if the application is installed.
@@ -30,6 +33,8 @@ APPLICATIONS = {
     "lock": ("redis_lock.py", [PYTHON, "-c", "import redis"]),
     "django": ("django_cache.py", [PYTHON, "-c", "import django, redis"]),
     "celery": ("celery_tasks.py", [PYTHON, "-c", "import celery, redis"]),
+    "rq": ("rq_jobs.py", [PYTHON, "-c", "import rq"]),
+    "bullmq": ("bullmq_jobs.js", ["node", "-e", "require.resolve('bullmq')"]),
     "sidekiq": ("sidekiq_jobs.rb", ["ruby", "-e", "gem 'sidekiq', '~> 6.0'"]),
 }
 
@@ -118,5 +123,31 @@ def run_applications(parsed, directory):
     return {"good": all(results), "passed": results.count(True), "failed": results.count(False)}
 
 
+def run_failover(parsed, directory):
+    if not is_installed("bullmq"):
+        sys.exit(harness.SKIPPED)
+    summary, kills = {}, 0
+    with three_nodes(parsed.binary, directory) as cluster:
+        urls = [url_of(server) for server in cluster.servers.values()]
+        command = ["node", "bullmq_failover.js", str(parsed.failover_jobs), *urls]
+        with process_group(command, FAILOVER_MAX_S, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+                           text=True) as process:
+            for line in process.stdout:
+                if line != "kill\n":
+                    summary = json.loads(line)
+                    continue
+                leader = cluster.leader()
+                cluster.servers[leader].kill9()
+                kills += 1
+                # Restart the node only after another one has taken over.
+                cluster.leader()
+                cluster.start([leader])
+                cluster.wait_for(leader)
+                print("killed", file=process.stdin, flush=True)
+            code = process.wait()
+    return {"good": code == 0 and kills == 3, "kills": kills, **summary}
+
+
 if __name__ == "__main__":
-    harness.main(run_applications, harness.arguments(__doc__, only=",".join(APPLICATIONS)))
+    options = harness.arguments(__doc__, only=",".join(APPLICATIONS), failover_jobs=0)
+    harness.main(run_failover if options.failover_jobs else run_applications, options)
