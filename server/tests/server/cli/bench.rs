@@ -1,11 +1,10 @@
 //! Short runs of the benchmarks that verify data: `large` and `recovery`. No test asserts a time.
 
-use std::process::Command;
-
+use crate::common::process::clean_command;
 use serde_json::Value;
 
 fn bench(arguments: &[&str]) -> Value {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_strandline"));
+    let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
     let output = command.arg("bench").args(arguments).arg("--json").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);

@@ -3,16 +3,16 @@
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use strandline_engine::{Db, DbOptions, KeyspaceId, log_dir, state_dir};
 
 use crate::common::directory::Directory;
+use crate::common::process::clean_command;
 
 /// Runs a subcommand and returns its exit code and its combined output.
 fn run(arguments: &[&str], dir: &Path) -> (Option<i32>, String) {
     let program = env!("CARGO_BIN_EXE_strandline");
-    let ended = Command::new(program).args(arguments).arg(dir).output().unwrap();
+    let ended = clean_command(program).args(arguments).arg(dir).output().unwrap();
     let output = [ended.stdout, ended.stderr].concat();
     (ended.status.code(), String::from_utf8(output).unwrap())
 }
@@ -95,7 +95,7 @@ fn tables_are_rebuilt_from_a_complete_log() {
     let (code, output) = run(&["repair"], &dir.0);
     assert!(code == Some(1) && output.contains("has every entry since the first"), "{output}");
     let pasted = output.split('`').nth(1).unwrap();
-    assert!(Command::new("sh").args(["-c", pasted]).status().unwrap().success());
+    assert!(clean_command("sh").args(["-c", pasted]).status().unwrap().success());
     let db = open(&dir.0);
     for number in 0..20 {
         let found = db.get(KeyspaceId::DEFAULT, &[number]).unwrap().unwrap();
@@ -128,7 +128,7 @@ fn the_log_is_untouched_while_a_table_is_corrupt() {
     }
     let (_, output) = run(&["repair"], &dir.0);
     let pasted = output.split('`').find(|command| command.starts_with("mv ")).unwrap();
-    assert!(Command::new("sh").args(["-c", pasted]).status().unwrap().success());
+    assert!(clean_command("sh").args(["-c", pasted]).status().unwrap().success());
     let (_, output) = run(&["repair"], &dir.0);
     let consent = output.split("--lose-from ").nth(1).unwrap().split('`').next().unwrap();
     let (_, output) = run(&["repair", "--apply", "--lose-from", consent], &dir.0);
@@ -152,7 +152,7 @@ fn a_missing_replication_state_file_gets_a_working_remedy() {
     }
     let (_, output) = run(&["repair"], &dir.0);
     let pasted = output.split('`').find(|command| command.starts_with("echo ")).unwrap();
-    assert!(Command::new("sh").args(["-c", pasted]).status().unwrap().success());
+    assert!(clean_command("sh").args(["-c", pasted]).status().unwrap().success());
     assert_eq!(run(&["repair"], &dir.0).0, Some(0));
 }
 

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
+use crate::common::process::clean_command;
 use serde_json::{Value, json};
 use strandline_engine::{Db, DbOptions, KeyspaceId, group_dir, log_dir, state_dir};
 use tempfile::TempDir;
@@ -83,7 +83,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// Runs a subcommand with `--json` and returns its exit code and output.
 fn run(subcommand: &str, dir: &Path, more: &[&str]) -> (i32, Value) {
-    let program = Command::new(env!("CARGO_BIN_EXE_strandline"))
+    let program = clean_command(env!("CARGO_BIN_EXE_strandline"))
         .arg(subcommand)
         .arg(dir)
         .arg("--json")
@@ -369,7 +369,7 @@ fn random_corruption_always_gets_a_report() {
         let (code, output) = run("repair", dir.path(), &[]);
         assert!((0..=1).contains(&code), "turn {turn}, {}: {output}", path.display());
         for path in segments(dir.path()) {
-            let inspected = Command::new(env!("CARGO_BIN_EXE_strandline"))
+            let inspected = clean_command(env!("CARGO_BIN_EXE_strandline"))
                 .args(["inspect", "wal"])
                 .arg(&path)
                 .output()

@@ -1,10 +1,10 @@
 //! Creating a cluster with `cluster init`, and changing its leader and addresses.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use super::harness::{Cluster, node_list, strandline};
 use crate::common::directory::Directory;
-use crate::common::process::await_answer;
+use crate::common::process::{await_answer, clean_command};
 
 #[test]
 fn initialized_directories_run_only_in_their_own_cluster() {
@@ -65,7 +65,7 @@ fn a_tls_cluster_rejects_a_node_without_a_certificate() {
 
 /// Returns the error message of a `serve` that must fail.
 fn refused(args: &[&str]) -> String {
-    let out = Command::new(env!("CARGO_BIN_EXE_strandline"))
+    let out = clean_command(env!("CARGO_BIN_EXE_strandline"))
         .arg("serve")
         .args(args)
         .stdout(Stdio::null())

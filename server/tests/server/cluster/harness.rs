@@ -4,18 +4,18 @@
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::{Child, Command, Output};
+use std::process::{Child, Output};
 use std::time::{Duration, Instant};
 
 use crate::common::directory::Directory;
-use crate::common::process::{Client, PATIENCE, await_answer, own_port, serve};
+use crate::common::process::{Client, PATIENCE, await_answer, clean_command, own_port, serve};
 
 /// A write timeout long enough for a loaded machine.
 const WRITE_TIMEOUT_MS: &str = "20000";
 
 /// Runs the binary to completion.
 pub(crate) fn strandline(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_strandline")).args(args).output().unwrap()
+    clean_command(env!("CARGO_BIN_EXE_strandline")).args(args).output().unwrap()
 }
 
 /// Reserves ports for `count` nodes. Returns the client ports and the `cluster` setting.
@@ -113,7 +113,7 @@ impl Cluster {
     /// Sends a signal such as `-STOP` or `-CONT` to a node.
     pub(crate) fn signal(&self, index: usize, name: &str) {
         let child = self.children[index].as_ref().unwrap();
-        let sent = Command::new("kill").args([name, &child.id().to_string()]).status().unwrap();
+        let sent = clean_command("kill").args([name, &child.id().to_string()]).status().unwrap();
         assert!(sent.success());
     }
 

@@ -6,6 +6,18 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+/// Returns a command that inherits no `STRANDLINE_*` variable. The server would take variables of the
+/// test suite, such as `STRANDLINE_SEED`, for unknown settings.
+pub(crate) fn clean_command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if name.as_encoded_bytes().starts_with(b"STRANDLINE_") {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
 /// The timeout for any step, long enough for a loaded machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -31,7 +43,7 @@ pub(crate) fn own_port() -> u16 {
 
 /// Starts `strandline serve` and waits until it is ready.
 pub(crate) fn serve(prepare: impl FnOnce(&mut Command)) -> Child {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_strandline"));
+    let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
     command.arg("serve").stdout(Stdio::piped()).stderr(Stdio::piped());
     prepare(&mut command);
     let mut child = command.spawn().unwrap();

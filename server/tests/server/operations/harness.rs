@@ -6,7 +6,7 @@ use std::process::{Child, Command};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::directory::Directory;
-use crate::common::process::{Client, await_answer, own_port, serve};
+use crate::common::process::{Client, await_answer, clean_command, own_port, serve};
 
 /// A server that is killed on drop. It runs in the parent of its data directory, so flags can name
 /// files there by relative paths.
@@ -56,7 +56,7 @@ impl Drop for Server {
 
 /// Runs a program in `dir` and returns its exit code and combined output.
 pub(super) fn run(program: &str, dir: &Path, arguments: &str) -> (i32, String) {
-    let mut command = Command::new(program);
+    let mut command = clean_command(program);
     let output = command.current_dir(dir).args(arguments.split_whitespace()).output().unwrap();
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
     (output.status.code().unwrap(), text)
@@ -69,7 +69,7 @@ pub(super) fn strandline(dir: &Directory, arguments: &str) -> (i32, String) {
 
 /// Returns whether a command line succeeds on this machine, and prints a note if it does not.
 pub(super) fn is_available(command_line: &str) -> bool {
-    let works = Command::new("sh").args(["-c", command_line]).output().unwrap().status.success();
+    let works = clean_command("sh").args(["-c", command_line]).output().unwrap().status.success();
     if !works {
         println!("skipped: `{command_line}` fails here");
     }

@@ -2,13 +2,12 @@
 
 use std::fs;
 use std::os::unix::net::UnixDatagram;
-use std::process::Command;
 
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::harness::{Server, await_file, is_available, strandline};
 use crate::common::directory::Directory;
-use crate::common::process::{Client, PATIENCE, await_answer, own_port};
+use crate::common::process::{Client, PATIENCE, await_answer, clean_command, own_port};
 
 #[test]
 fn sighup_reopens_the_log_and_reloads_its_level() {
@@ -74,7 +73,7 @@ fn as_pid_1_the_server_reaps_orphans_and_stops_on_sigterm() {
     let dir = Directory::new();
     // The server replaces the shell, and so inherits the shell's background child.
     let script = "sleep 0 & exec $0 serve --dir data --port 0 --daemonize yes --logfile log";
-    let mut command = Command::new("unshare");
+    let mut command = clean_command("unshare");
     command.args(UNSHARE.split(' ').skip(1)).args(["sh", "-c", script]);
     let child = command.arg(env!("CARGO_BIN_EXE_strandline")).current_dir(dir.sibling("")).spawn();
     let mut server = Server { dir, port: 0, child: child.unwrap() };

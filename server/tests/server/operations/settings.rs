@@ -4,6 +4,7 @@ use std::fs;
 
 use super::harness::{Server, await_file, is_available, strandline};
 use crate::common::directory::Directory;
+use crate::common::process::clean_command;
 
 #[test]
 fn flags_are_written_as_for_redis_server() {
@@ -94,7 +95,7 @@ fn the_memory_budget_follows_the_cgroup_limit_and_maxmemory() {
     if is_available(&format!("unshare -rm sh -c '{LIMIT}'")) {
         let dir = Directory::new();
         let script = format!("{LIMIT} && exec $0 serve --port 0 --logfile log");
-        let mut command = std::process::Command::new("unshare");
+        let mut command = clean_command("unshare");
         command.args(["-rm", "sh", "-c", &script, env!("CARGO_BIN_EXE_strandline")]);
         let child = command.current_dir(dir.sibling("")).spawn().unwrap();
         let server = Server { dir, port: 0, child };

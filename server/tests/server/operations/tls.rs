@@ -1,12 +1,11 @@
 //! TLS for clients, tested with redis-cli, and the renewal of certificates.
 
 use std::fs;
-use std::process::Command;
 
 use super::harness::{Server, is_available, strandline};
 use crate::cluster::harness::Cluster;
 use crate::common::directory::Directory;
-use crate::common::process::own_port;
+use crate::common::process::{clean_command, own_port};
 
 /// Starts a server with the certificates in `tls/`. Returns it and redis-cli's flags for its port.
 fn start(flags: &str) -> Option<(Server, String)> {
@@ -41,7 +40,7 @@ fn large_replies_and_long_pipelines_pass_through_tls() {
     assert_eq!(server.redis_cli(&format!("{cli} setrange big 7999999 x")), "8000000");
     assert_eq!(server.redis_cli(&format!("{cli} get big")).len(), 8_000_000);
     let script = format!("yes 'getrange big 0 20000' | head -n 300 | redis-cli {cli} --pipe");
-    let mut shell = Command::new("sh");
+    let mut shell = clean_command("sh");
     let output = shell.args(["-c", &script]).current_dir(server.dir.sibling("")).output().unwrap();
     assert!(
         String::from_utf8_lossy(&output.stdout).contains("errors: 0, replies: 300"),
