@@ -200,8 +200,13 @@ impl OwnedArgs {
 /// Splits an array reply into its encoded elements. Returns `None` for any other reply.
 pub fn split_array(mut reply: &[u8]) -> Option<Vec<&[u8]>> {
     let (b'*', count) = take_line(&mut reply)? else { return None };
+    split_replies(reply, count?)
+}
+
+/// Splits `count` concatenated replies. Returns `None` if there are fewer.
+pub fn split_replies(mut reply: &[u8], count: usize) -> Option<Vec<&[u8]>> {
     let mut elements = Vec::new();
-    for _ in 0..count? {
+    for _ in 0..count {
         let start = reply;
         // The number of values that remain in this element.
         let mut remaining = 1_usize;

@@ -1,6 +1,7 @@
 //! Collects a connection's consecutive writes, proposes them as one batch and waits for the
 //! replies.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use strandline_engine::{EntryHeader, EntryKind};
@@ -16,7 +17,8 @@ use strandline_redis::commands::Command;
 use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{DISK_FULL, THROTTLED};
-use strandline_redis::resp::Reply;
+use strandline_redis::resp::{Protocol, Reply};
+use strandline_redis::session::split_replies;
 use strandline_redis::state::entry;
 
 /// The timeout is split into this many waits, and at least [`WAIT_PARTS_MIN`] of them must pass. A
@@ -45,8 +47,18 @@ pub(super) struct ProposalBatch {
     pub(super) ends: Vec<usize>,
     /// The number of writes that return a value.
     values: usize,
+    /// The position of each `PUBLISH` in the batch, and the number of its local receivers.
+    publishes: BTreeMap<usize, usize>,
     /// A reusable buffer for the replies.
     pub(super) replies: Vec<u8>,
+}
+
+/// Appends the reply of a write. For a successful `PUBLISH`, `receivers` replaces its count.
+pub(super) fn append_reply(output: &mut Vec<u8>, reply: &[u8], receivers: Option<usize>) {
+    match receivers.filter(|_| reply.starts_with(b":")) {
+        Some(count) => Reply::new(output, Protocol::Resp2).count(count),
+        None => output.extend_from_slice(reply),
+    }
 }
 
 fn header(database: usize, slot: u16, time_ms: u64, seed: u64) -> EntryHeader {
@@ -62,6 +74,9 @@ impl Connection {
         let slot = command.key_positions(args).next().map_or(0, |place| slot_of(args.at(place)));
         let header = header(self.state.database, slot, self.now_ms, self.randomness.draw());
         entry::encode(&mut self.batch.entries, &header, opcode, args.from(1));
+        if let Some(count) = self.local_receivers(command, args) {
+            self.batch.publishes.insert(self.batch.ends.len(), count);
+        }
         self.batch.ends.push(self.batch.entries.len());
         self.batch.values += usize::from(command.returns_value(args));
         let is_full = self.batch.ends.len() >= BATCH_WRITES_MAX
@@ -80,6 +95,16 @@ impl Connection {
         self.send_what_fits();
         let count = self.batch.ends.len();
         let mut replies = self.propose().await;
+        let publishes = std::mem::take(&mut self.batch.publishes);
+        if !publishes.is_empty()
+            && let Some(parts) = split_replies(&replies, count)
+        {
+            let mut corrected = Vec::with_capacity(replies.len());
+            for (position, part) in parts.into_iter().enumerate() {
+                append_reply(&mut corrected, part, publishes.get(&position).copied());
+            }
+            replies = corrected;
+        }
         if self.state.reply_mode != ReplyMode::On {
             replies.clear();
             if self.state.reply_mode == ReplyMode::SkipNext {

@@ -235,6 +235,18 @@ impl Connection {
         tracing::warn!(client = self.client.id, "disconnected a subscriber that reads too slowly");
     }
 
+    /// For `PUBLISH` and `SPUBLISH`, returns the number of this node's subscribers that the message
+    /// reaches. It replaces the count in the reply, which may come from the leader and count its own.
+    pub(in crate::connection) fn local_receivers(
+        &self,
+        command: &Command,
+        args: Args<'_>,
+    ) -> Option<usize> {
+        let broker = &self.server.store.redis().broker;
+        (command.is_write() && command.group == "pubsub")
+            .then(|| broker.reach(topic_of(args).0, args.at(1)))
+    }
+
     /// Executes the current `PUBLISH` or `SPUBLISH` on a `REPLICAOF` replica. As in Redis, the
     /// message reaches only the replica's own subscribers.
     pub(in crate::connection) fn publish_locally(&mut self) -> Step {

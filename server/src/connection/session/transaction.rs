@@ -17,6 +17,7 @@ use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 use super::{Session, error_text};
 use crate::admin::{self, Next};
 use crate::connection::client::Client;
+use crate::connection::proposal::append_reply;
 use crate::connection::{Connection, Context, Step, admission};
 
 /// The maximum size of the watched keys of one connection in bytes.
@@ -300,7 +301,9 @@ impl Connection {
             self.server.stats.commands[*place].calls.fetch_add(1, Ordering::Relaxed);
             self.show_to_monitors(args.args());
             if is_data_command(&table::COMMANDS[*place]) {
-                self.output.extend_from_slice(data_replies.next().expect("each has a reply"));
+                let reply = data_replies.next().expect("each has a reply");
+                let receivers = self.local_receivers(&table::COMMANDS[*place], args.args());
+                append_reply(&mut self.output, reply, receivers);
                 continue;
             }
             let next = match self.run_server_command(*place, args.args()) {

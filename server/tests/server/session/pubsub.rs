@@ -18,6 +18,8 @@ fn messages_reach_matching_subscriptions(ports: Ports) {
     let (mut client, mut near, mut far) = (ports.near(), ports.near(), ports.far());
     far.check(&[("publish news early", "0")]);
     client.check(&[
+        // The read waits until this node has applied the early message.
+        ("get a", "(nil)"),
         ("subscribe news", "subscribe news 1"),
         ("psubscribe n*", "psubscribe n* 2"),
         ("ssubscribe news", "ssubscribe news 1"),
@@ -27,10 +29,12 @@ fn messages_reach_matching_subscriptions(ports: Ports) {
     near.check(&[("pubsub channels", "news"), ("pubsub numsub news x", "news 1 x 0")]);
     assert!(near.ask("client list type pubsub").contains("flags=P db=0 sub=1 psub=1 ssub=1"));
     near.check(&[("publish news 1", "2")]);
+    assert_eq!(near.transact(&["publish near 0", "publish unheard 0"]), "1 0");
     far.transact(&["spublish news 2", "publish other 3", "publish now 4"]);
     client.receives(&[
         "message news 1",
         "pmessage n* news 1",
+        "pmessage n* near 0",
         "smessage news 2",
         "pmessage n* now 4",
     ]);
