@@ -102,6 +102,9 @@ impl Connection {
             }
             Next::Propose { opcode, arguments } => {
                 self.commit_entry(opcode, &arguments).await;
+                // The leader can reply before this node has applied the change. Wait for that, so a
+                // revoked permission is already gone here. A failure does not undo the change.
+                let _ = self.confirm_read().await;
                 true
             }
             Next::Shutdown => {
