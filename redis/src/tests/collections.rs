@@ -146,7 +146,7 @@ fn members_may_be_longer_than_the_keys_of_the_engine() {
 /// Long members make the tree deep, so that inner nodes split and merge too.
 #[test]
 fn ranks_match_a_model_while_a_deep_tree_grows_and_shrinks() {
-    let seed = super::random_seed();
+    let seed = super::test_seed();
     println!("seed {seed}");
     let (mut random, mut fixture, mut model) = (Random::new(seed), Fixture::new(), BTreeSet::new());
     for step in 0..6_000 {

@@ -505,7 +505,7 @@ fn random_commands_behave_as_in_redis() {
         return;
     };
     let setting = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
-    let seed = super::random_seed();
+    let seed = super::test_seed();
     println!("seed {seed}");
     let mut generator = Generator(Random::new(seed));
     let templates: Vec<_> = TEMPLATES.trim().lines().map(str::trim).collect();

@@ -79,7 +79,7 @@ fn a_mutated_payload_is_restored_whole_or_changes_nothing() {
     bodies.push(b"\x0b\x0c\x02\x00\x00\x00\x02\x00\x00\x00\x01\x00\x02\x00".to_vec());
     bodies.push(b"\x12\x01\x02\x0c\x0c\x00\x00\x00\x02\x00\x81a\x02\x0c\x01\xff".to_vec());
     bodies.push(b"\x00\xc3\x05\x1f\x00a\xe0\x15\x00".to_vec());
-    let seed = super::random_seed();
+    let seed = super::test_seed();
     println!("seed {seed}");
     let mut random = Random::new(seed);
     for body in bodies {

@@ -249,7 +249,7 @@ fn a_scan_returns_every_key_that_stays() {
 /// must stay exact, also after the machine state is saved and restored.
 #[test]
 fn counts_and_expiries_stay_exact() {
-    let seed = super::random_seed();
+    let seed = super::test_seed();
     println!("seed {seed}");
     let mut state = seed;
     let mut draw = |below: u64| {

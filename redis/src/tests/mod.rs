@@ -12,8 +12,7 @@ mod sort_and_geo;
 mod storage;
 mod streams;
 
-/// Returns the seed in `STRANDLINE_SEED`, or a random one.
-fn random_seed() -> u64 {
-    let given = std::env::var("STRANDLINE_SEED").map(|seed| seed.parse().unwrap());
-    given.unwrap_or_else(|_| std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0))
+/// Returns the seed in `STRANDLINE_SEED`, or a fixed one, so that `cargo test` is repeatable.
+fn test_seed() -> u64 {
+    std::env::var("STRANDLINE_SEED").map_or(1, |seed| seed.parse().unwrap())
 }
