@@ -1,0 +1,5 @@
+//! Exhaustive model checks of the distributed protocols, with [stateright](https://docs.rs/stateright).
+//!
+//! Each module checks every reachable state of a small configuration, and then checks that the same
+//! search finds a deliberately seeded bug. Run them with `cargo test -p strandline-models`.
+#![cfg(test)]
