@@ -46,6 +46,7 @@
 //! applied. The [`group`] module tracks that for the proposer, forwards writes from followers and
 //! recognizes retries. Most programs should use it.
 
+pub mod cluster;
 mod consensus;
 mod core;
 mod error;
@@ -58,6 +59,8 @@ mod replica;
 mod snapshot;
 mod state;
 mod storage;
+
+use serde::{Deserialize, Serialize};
 
 pub use error::{Error, Result};
 pub use group::{Request, SESSION_WINDOW, SESSIONS_MAX};
@@ -80,12 +83,31 @@ impl Term {
     pub const MAX: Term = Term(u64::MAX);
 }
 
+impl ReplicaId {
+    /// Returns the id of a replica on `node`, whose id must fit 32 bits.
+    pub fn new(node: group::NodeId, generation: u32) -> ReplicaId {
+        ReplicaId(u64::from(generation) << 32 | node.0)
+    }
+
+    /// The generation, which is 0 for the founders of a group.
+    pub fn generation(self) -> u32 {
+        (self.0 >> 32) as u32
+    }
+}
+
 /// Identifies a replica within its group. It is never 0.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+///
+/// The low 32 bits are the id of its node, and the high 32 bits are a generation that the cluster
+/// map allocates. A group can therefore return to a node under a new id.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct ReplicaId(pub u64);
 
 /// A Raft term. Each term has at most one leader.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Term(pub u64);
 
 impl std::fmt::Display for ReplicaId {

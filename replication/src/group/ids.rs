@@ -2,12 +2,13 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
 pub use strandline_engine::GroupId;
 
 use crate::{Index, ReplicaId};
 
 /// Identifies a cluster. Nodes of different clusters refuse to talk to each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u64);
 
 impl ClusterId {
@@ -16,10 +17,15 @@ impl ClusterId {
 }
 
 /// Identifies a node within a cluster. Ids start at 1 and are never reused.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct NodeId(pub u64);
 
 impl NodeId {
+    /// The highest node id. A replica id has 32 bits for it.
+    pub const MAX: NodeId = NodeId(u32::MAX as u64);
+
     /// The replica that this node hosts.
     ///
     /// A node joins a group only once, so its replica can have the same number. This function and
@@ -30,7 +36,7 @@ impl NodeId {
 
     /// The node that hosts `replica`.
     pub fn hosting(replica: ReplicaId) -> NodeId {
-        NodeId(replica.0)
+        NodeId(replica.0 & Self::MAX.0)
     }
 }
 

@@ -15,9 +15,8 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use super::{ClusterId, NodeId, PeerAddresses};
 
-/// The most nodes in a cluster. Every node connects to every other one, and a larger majority is
-/// slower and hardly safer.
-pub const NODES_MAX: usize = 32;
+/// The most nodes in a cluster. Every node connects and sends heartbeats to every other one.
+pub const NODES_MAX: usize = 128;
 
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -270,6 +269,7 @@ fn parse_node(text: &str, has_clients: bool) -> Result<NodeInfo, &'static str> {
     let (id, place) = text.split_once('=').ok_or("there is no '='")?;
     let id = match id.trim().parse() {
         Ok(0) => return Err("the id is 0, and ids begin at 1"),
+        Ok(id) if id > NodeId::MAX.0 => return Err("the id is higher than 4294967295"),
         Ok(id) => NodeId(id),
         Err(_) => return Err("the id is not a number"),
     };
@@ -368,6 +368,7 @@ mod tests {
             ("", "no '='"),
             ("1=a:1@2,", "no '='"),
             ("0=a:1@2", "ids begin at 1"),
+            ("4294967296=a:1@2", "higher than 4294967295"),
             ("x=a:1@2", "id is not a number"),
             ("-1=a:1@2", "id is not a number"),
             ("1=a:1", "no '@'"),
@@ -390,9 +391,9 @@ mod tests {
             let found = reason(1, text);
             assert!(found.contains(expected), "{text}: {found}");
         }
-        let many: Vec<String> = (1..=33).map(|id| format!("{id}=h{id}:1@2")).collect();
-        assert!(reason(1, &many.join(",")).contains("33 nodes are listed"));
-        NodeList::parse(1, &many[..32].join(",")).unwrap();
+        let many: Vec<String> = (1..=129).map(|id| format!("{id}=h{id}:1@2")).collect();
+        assert!(reason(1, &many.join(",")).contains("129 nodes are listed"));
+        NodeList::parse(1, &many[..128].join(",")).unwrap();
     }
 
     /// A list with a huge name used to be committed, and then no node could decode it.

@@ -1,5 +1,6 @@
 //! [`GroupReplica`]: a replica that accepts requests on any node.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -16,6 +17,7 @@ use super::{
     AdminCommand, Completion, Copies, Failure, GroupMachine, LogId, Machine, NodeId, NodeList, Now,
     PeerAddresses, PeerMessage, Proposal, Refusal, Shared, Tag, Waiter, keyspace_entries,
 };
+use crate::cluster::{ClusterMap, MapChange};
 use crate::{
     Applied, ApplyTask, Error, Event, Index, Options, Outcome, Output, Replica, Result, Role,
 };
@@ -80,6 +82,10 @@ pub enum Input {
     Received(NodeId, PeerMessage),
     /// A peer's list of nodes. It is adopted if it is newer.
     Addresses(PeerAddresses),
+    /// A version of the cluster map. It is ignored unless it is newer than the last one.
+    Map(Arc<ClusterMap>),
+    /// The nodes that this node's failure detector now suspects.
+    Suspected(BTreeSet<NodeId>),
     /// The [`PeerMessage::Forward`] with this id was certainly not sent.
     NotSent(u64),
     /// The connection to a peer has closed, so its process has probably ended.
@@ -99,6 +105,9 @@ pub struct Effects {
     pub addresses: Option<PeerAddresses>,
     /// Messages to send, in order.
     pub messages: Vec<(NodeId, PeerMessage)>,
+    /// Changes to propose for the cluster map. The replica learns their outcome only from a later
+    /// map, and repeats a change that it still wants.
+    pub map_changes: Vec<MapChange>,
     /// Committed entries to apply, on any thread.
     pub apply: Option<ApplyTask>,
     /// The results of reads and operator commands, by token.
@@ -134,6 +143,8 @@ pub struct GroupReplica {
     replica: Replica,
     shared: Arc<Shared>,
     nodes: Arc<NodeList>,
+    map: Option<Arc<ClusterMap>>,
+    suspected: BTreeSet<NodeId>,
     keyspaces: Vec<String>,
     is_authenticated: bool,
     election_us: u64,
@@ -185,6 +196,8 @@ impl GroupReplica {
             replica,
             shared,
             nodes: Arc::new(config.nodes),
+            map: None,
+            suspected: BTreeSet::new(),
             keyspaces,
             is_authenticated: config.is_authenticated,
             election_us,
@@ -232,6 +245,8 @@ impl GroupReplica {
             }
             Input::Received(from, message) => self.receive(from, message, effects),
             Input::Addresses(addresses) => self.adopt(addresses, effects),
+            Input::Map(map) => self.adopt_map(map),
+            Input::Suspected(nodes) => self.suspected = nodes,
             Input::NotSent(id) => {
                 if let Some(sent) = self.take_forwarded(id) {
                     sent.waiter.fail(Failure::Refused(Refusal::LeaderUnreachable(sent.leader)));
@@ -261,6 +276,16 @@ impl GroupReplica {
     /// The newest known list of nodes.
     pub fn nodes(&self) -> &Arc<NodeList> {
         &self.nodes
+    }
+
+    /// The newest known cluster map.
+    pub fn map(&self) -> Option<&Arc<ClusterMap>> {
+        self.map.as_ref()
+    }
+
+    /// The nodes that this node's failure detector suspects.
+    pub fn suspected(&self) -> &BTreeSet<NodeId> {
+        &self.suspected
     }
 
     /// Whether this node is the leader.
@@ -645,6 +670,12 @@ impl GroupReplica {
             None => effects.results.push((token, Ok(()))),
         }
         Ok(())
+    }
+
+    fn adopt_map(&mut self, map: Arc<ClusterMap>) {
+        if self.map.as_ref().is_none_or(|known| known.version < map.version) {
+            self.map = Some(map);
+        }
     }
 
     fn adopt(&mut self, addresses: PeerAddresses, effects: &mut Effects) {

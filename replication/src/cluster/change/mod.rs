@@ -1,0 +1,139 @@
+//! [`MapChange`]: the edits that lead from one version of the map to the next.
+//!
+//! A proposer that loses a round evaluates its change again against the winning version, which may
+//! already contain it. Every change must therefore be idempotent. A change may also take effect
+//! many versions after it was requested, so it must carry the conditions on which it relies.
+
+mod nodes;
+mod replicas;
+
+use std::collections::BTreeSet;
+
+use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, NodeEntry};
+use crate::group::{GroupId, NodeId, NodeInfo};
+
+/// An idempotent edit of the [`ClusterMap`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MapChange {
+    /// Adds a node without replicas, or changes the addresses of a listed node.
+    AddNode {
+        /// The node. A new id must be higher than all that were used before.
+        id: NodeId,
+        /// The node's entry. An empty name is replaced by one that derives from the id.
+        entry: NodeEntry,
+    },
+    /// Removes a node that has no replicas. Its id cannot be used again.
+    RemoveNode(NodeId),
+    /// Records a node's current directory, which makes the node eligible as an acceptor.
+    RegisterDirectory {
+        /// The node.
+        node: NodeId,
+        /// Its directory.
+        directory: DirectoryId,
+    },
+    /// Replaces the acceptors that the proposer suspects, if other nodes are available.
+    ReviewAcceptors,
+
+    /// Places a replica with a new id at the end of a group, unless the node already has one.
+    AddReplica {
+        /// The group.
+        group: GroupId,
+        /// The node. Its replica is a witness if the node is one.
+        node: NodeId,
+    },
+    /// Removes a group's placement on a node.
+    RemoveReplica {
+        /// The group.
+        group: GroupId,
+        /// The node.
+        node: NodeId,
+    },
+}
+
+/// Why a change of the map was refused. The map is unchanged.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum MapError {
+    /// The node is not in the map.
+    #[error("node {0} does not belong to this cluster")]
+    UnknownNode(NodeId),
+    /// The group is not in the map.
+    #[error("group {0} does not exist")]
+    UnknownGroup(GroupId),
+    /// The database is not in the map.
+    #[error("database {0} does not exist")]
+    UnknownDatabase(String),
+    /// The map would exceed [`MAP_LEN_MAX`].
+    #[error("the cluster map would exceed its limit of {MAP_LEN_MAX} bytes")]
+    TooLarge,
+    /// The change contradicts the map. The text says how, and what to do.
+    #[error("{0}")]
+    Invalid(String),
+}
+
+impl MapChange {
+    /// Returns the change that adds `node`, or changes its addresses.
+    pub fn add_node(node: &NodeInfo) -> MapChange {
+        let NodeInfo { id, address, peer_address, is_witness } = node.clone();
+        let entry = NodeEntry { address, peer_address, is_witness, ..NodeEntry::default() };
+        MapChange::AddNode { id, entry }
+    }
+}
+
+impl ClusterMap {
+    /// Returns the next version, or `None` if this one already contains the change.
+    ///
+    /// # Errors
+    ///
+    /// [`MapError`] if the change contradicts this version.
+    pub fn apply(&self, change: &MapChange) -> Result<Option<ClusterMap>, MapError> {
+        self.apply_avoiding(change, &BTreeSet::new())
+    }
+
+    /// Like [`apply`](Self::apply), but avoids the `suspected` nodes as the next acceptors.
+    pub(super) fn apply_avoiding(
+        &self,
+        change: &MapChange,
+        suspected: &BTreeSet<NodeId>,
+    ) -> Result<Option<ClusterMap>, MapError> {
+        // An edit sees the number of the version that it creates.
+        let mut next = ClusterMap { version: self.version + 1, ..self.clone() };
+        next.edit(change, suspected)?;
+        next.version = self.version;
+        if next == *self {
+            return Ok(None);
+        }
+        next.version += 1;
+        next.acceptors = next.choose_acceptors(suspected);
+        match postcard::to_stdvec(&next) {
+            Ok(bytes) if bytes.len() <= MAP_LEN_MAX => Ok(Some(next)),
+            _ => Err(MapError::TooLarge),
+        }
+    }
+
+    /// Edits a copy of the map, which is discarded after an error.
+    fn edit(&mut self, change: &MapChange, suspected: &BTreeSet<NodeId>) -> Result<(), MapError> {
+        match change {
+            MapChange::AddNode { id, entry } => nodes::add(self, *id, entry),
+            MapChange::RemoveNode(id) => nodes::remove(self, *id),
+            MapChange::RegisterDirectory { node, directory } => {
+                self.node_mut(*node).map(|node| node.directory = Some(*directory))
+            }
+            MapChange::ReviewAcceptors => {
+                self.acceptors = self.choose_acceptors(suspected);
+                Ok(())
+            }
+
+            MapChange::AddReplica { group, node } => replicas::add(self, *group, *node),
+            MapChange::RemoveReplica { group, node } => replicas::remove(self, *group, *node),
+        }
+    }
+
+    fn node_mut(&mut self, id: NodeId) -> Result<&mut NodeEntry, MapError> {
+        self.nodes.get_mut(&id).ok_or(MapError::UnknownNode(id))
+    }
+
+    fn plan_mut(&mut self, id: GroupId) -> Result<&mut super::GroupPlan, MapError> {
+        self.groups.get_mut(&id).ok_or(MapError::UnknownGroup(id))
+    }
+}

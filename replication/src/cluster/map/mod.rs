@@ -1,0 +1,291 @@
+//! [`ClusterMap`]: the nodes, databases and groups that a cluster should have.
+//!
+//! The map states intentions. Raft's membership and the ownership of slots remain facts in each
+//! group's log, which follow the map. A stale map can therefore cost a hop, but not an answer.
+
+mod acceptors;
+mod group_ids;
+pub(super) mod slots;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use self::slots::{SlotSet, SlotTable};
+use crate::group::{ClusterId, GroupId, NodeId, NodeInfo, NodeList};
+use crate::{ReplicaId, Term};
+
+/// The name of the database that every cluster starts with.
+pub const DEFAULT_DATABASE: &str = "default";
+
+/// The longest encoding of a map, in bytes. A change that would exceed it is refused.
+pub const MAP_LEN_MAX: usize = 1 << 20;
+
+/// A random number that is drawn when a directory is created. It tells a node or replica that has
+/// lost its disk from the one that made promises under the same name.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct DirectoryId(pub u64);
+
+/// One version of the cluster's configuration. A version never changes once it is chosen.
+///
+/// ```
+/// use strandline_replication::cluster::{ClusterMap, MapChange};
+/// use strandline_replication::group::{NodeInfo, NodeList};
+///
+/// let first = ClusterMap::founding(&NodeList::parse_peers(1, "1=a:7101,2=b:7101,3=c:7101")?);
+/// let add = MapChange::add_node(&NodeInfo::parse_peer("4=d:7101")?);
+/// let second = first.apply(&add)?.expect("node 4 is new");
+/// assert_eq!((second.version, second.nodes.len()), (2, 4));
+/// assert_eq!(second.apply(&add)?, None);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterMap {
+    /// The cluster that the map describes.
+    pub cluster: ClusterId,
+    /// The directory of the node that proposed version 1. It tells apart two clusters that were
+    /// founded with the same id.
+    pub origin: DirectoryId,
+    /// Starts at 1 and grows with every change.
+    pub version: u64,
+    /// The Paxos acceptors that decide the next version: one, three or five nodes.
+    pub acceptors: BTreeMap<NodeId, DirectoryId>,
+    /// All nodes.
+    pub nodes: BTreeMap<NodeId, NodeEntry>,
+    /// All databases, by name.
+    pub databases: BTreeMap<String, Database>,
+    /// All replication groups.
+    #[serde(with = "group_ids::keys")]
+    pub groups: BTreeMap<GroupId, GroupPlan>,
+    /// The highest node id ever used. An unlisted node with a lower id may not join.
+    pub last_node: u64,
+    /// The highest group id ever used.
+    pub last_group: u64,
+    /// The highest generation of any replica id.
+    pub last_generation: u32,
+}
+
+/// A node in the map.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeEntry {
+    /// `HOST:PORT` for clients, or an empty string for an embedded node.
+    pub address: String,
+    /// `HOST:PORT` for the other nodes, over both TCP and UDP.
+    pub peer_address: String,
+    /// Whether the node's replicas only vote and keep the recent log.
+    pub is_witness: bool,
+    /// Whether the node holds no replicas.
+    pub is_proxy: bool,
+    /// The rack or data centre, or an empty string.
+    pub zone: String,
+    /// Whether the node's replicas are being moved away.
+    pub is_draining: bool,
+    /// The 40 hexadecimal digits by which Redis Cluster clients know the node.
+    pub name: String,
+    /// The node that this one follows after `CLUSTER REPLICATE`.
+    pub replicates: Option<NodeId>,
+    /// The node's current directory, once the node has reported it.
+    pub directory: Option<DirectoryId>,
+}
+
+/// A set of keys that is stored in one group, or is divided among several by slot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Database {
+    /// Whether the keys are divided among groups.
+    pub is_sharded: bool,
+    /// The number of replicas that each group should have.
+    pub copies: u8,
+    /// The nodes that may hold its replicas. An empty set allows all nodes.
+    pub nodes: BTreeSet<NodeId>,
+    /// The group of each slot. An unsharded database gives all slots to its only group.
+    pub slots: SlotTable,
+    /// The moves in progress.
+    pub moves: Vec<SlotMove>,
+}
+
+/// A move of slots from one group to another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotMove {
+    /// The version of the map that started the move.
+    pub id: u64,
+    /// The slots that move.
+    pub slots: SlotSet,
+    /// The group that owns the slots until the move ends.
+    #[serde(with = "group_ids")]
+    pub from: GroupId,
+    /// The group that receives the slots.
+    #[serde(with = "group_ids")]
+    pub to: GroupId,
+    /// Whether the move should be abandoned, if that is still possible.
+    pub is_cancelled: bool,
+}
+
+/// The replicas that a group should have, and how it replicates.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupPlan {
+    /// The database to which the group belongs.
+    pub database: String,
+    /// The wanted replicas, in the order of the chain. A node has at most one.
+    pub replicas: Vec<Placement>,
+    /// The group's initial Raft membership.
+    pub founders: Vec<ReplicaId>,
+    /// The slots that the group owns from the start.
+    pub initial_slots: SlotSet,
+    /// The node that should lead while it is healthy.
+    pub preferred_leader: Option<NodeId>,
+    /// The path that entries take from the leader to the other replicas.
+    pub route: Route,
+    /// The replicas that must hold an entry before it is committed.
+    pub commit: CommitRule,
+    /// Under [`CommitRule::All`], writes are refused while fewer replicas are in sync.
+    pub min_in_sync: u8,
+    /// Under [`CommitRule::All`], the replicas that hold every committed entry.
+    pub in_sync: BTreeSet<ReplicaId>,
+    /// The term of the leader that last changed `in_sync`.
+    pub in_sync_term: Term,
+}
+
+/// A replica that a group should have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    /// The replica's id, which also names its node.
+    pub replica: ReplicaId,
+    /// Whether the replica only votes and keeps the recent log.
+    pub is_witness: bool,
+    /// The directory that has claimed this id, if any.
+    pub directory: Option<DirectoryId>,
+}
+
+/// The path that entries take from the leader to the other replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Route {
+    /// The leader sends each entry to every replica.
+    #[default]
+    Star,
+    /// The leader sends each entry once, and each replica passes it on.
+    Chain,
+}
+
+/// The replicas that must hold an entry before it is committed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum CommitRule {
+    /// A majority of the voters.
+    #[default]
+    Majority,
+    /// A majority of the voters, and every member of the in-sync set.
+    All,
+}
+
+impl ClusterMap {
+    /// Returns version 1 of an ordinary cluster: one unsharded database, whose group has a replica
+    /// on every node. It has no acceptors, because the founders' directories are not known until
+    /// they have answered the proposer.
+    pub fn founding(nodes: &NodeList) -> ClusterMap {
+        let placement = |node: &NodeInfo| Placement {
+            replica: ReplicaId::new(node.id, 0),
+            is_witness: node.is_witness,
+            directory: None,
+        };
+        let replicas: Vec<Placement> = nodes.all().map(placement).collect();
+        let database = Database {
+            copies: u8::try_from(replicas.len()).unwrap_or(u8::MAX),
+            slots: SlotTable::single(GroupId::FIRST),
+            ..Database::default()
+        };
+        let plan = GroupPlan { initial_slots: SlotSet::all(), ..GroupPlan::new(replicas) };
+        let entry = |node: &NodeInfo| (node.id, NodeEntry::new(nodes.cluster, node));
+        ClusterMap {
+            cluster: nodes.cluster,
+            origin: DirectoryId::default(),
+            version: 1,
+            acceptors: BTreeMap::new(),
+            nodes: nodes.all().map(entry).collect(),
+            databases: BTreeMap::from([(DEFAULT_DATABASE.to_owned(), database)]),
+            groups: BTreeMap::from([(GroupId::FIRST, plan)]),
+            last_node: nodes.all().map(|node| node.id.0).max().unwrap_or(0),
+            last_group: GroupId::FIRST.0,
+            last_generation: 0,
+        }
+    }
+
+    /// Returns the placements on `node`, with their groups.
+    pub fn placements_on(&self, node: NodeId) -> impl Iterator<Item = (GroupId, &Placement)> {
+        self.groups.iter().filter_map(move |(id, plan)| Some((*id, plan.placement_on(node)?)))
+    }
+
+    /// Returns the groups of the database `name`.
+    pub fn groups_of(&self, name: &str) -> impl Iterator<Item = (GroupId, &GroupPlan)> {
+        let groups = self.groups.iter().map(|(id, plan)| (*id, plan));
+        groups.filter(move |(_, plan)| plan.database == name)
+    }
+
+    /// Allocates a replica id on `node` that no group has ever used.
+    pub fn new_replica_id(&mut self, node: NodeId) -> ReplicaId {
+        self.last_generation += 1;
+        ReplicaId::new(node, self.last_generation)
+    }
+
+    /// Allocates a group id that has never been used.
+    pub fn new_group_id(&mut self) -> GroupId {
+        self.last_group += 1;
+        GroupId(self.last_group)
+    }
+}
+
+impl NodeEntry {
+    /// Creates the entry of a node, with a name that derives from the cluster and the node's id.
+    pub fn new(cluster: ClusterId, node: &NodeInfo) -> NodeEntry {
+        NodeEntry {
+            address: node.address.clone(),
+            peer_address: node.peer_address.clone(),
+            is_witness: node.is_witness,
+            name: Self::default_name(cluster, node.id),
+            ..NodeEntry::default()
+        }
+    }
+
+    /// The id comes first, because tools abbreviate a name to its first digits.
+    pub(super) fn default_name(cluster: ClusterId, id: NodeId) -> String {
+        format!("{:08x}{:032x}", id.0, cluster.0)
+    }
+
+    /// Returns the entry in the form of a list of nodes.
+    pub fn info(&self, id: NodeId) -> NodeInfo {
+        let (address, peer_address) = (self.address.clone(), self.peer_address.clone());
+        NodeInfo { id, address, peer_address, is_witness: self.is_witness }
+    }
+}
+
+impl GroupPlan {
+    /// Creates the plan of a new group of the default database, which `replicas` found.
+    pub fn new(replicas: Vec<Placement>) -> GroupPlan {
+        GroupPlan {
+            database: DEFAULT_DATABASE.to_owned(),
+            founders: replicas.iter().map(|placement| placement.replica).collect(),
+            replicas,
+            min_in_sync: 1,
+            ..GroupPlan::default()
+        }
+    }
+
+    /// Returns the group's placement on `node`.
+    pub fn placement_on(&self, node: NodeId) -> Option<&Placement> {
+        self.replicas.iter().find(|placement| placement.node() == node)
+    }
+}
+
+impl Placement {
+    /// The node that hosts the replica.
+    pub fn node(&self) -> NodeId {
+        NodeId::hosting(self.replica)
+    }
+}
+
+impl fmt::Display for DirectoryId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{:016x}", self.0)
+    }
+}

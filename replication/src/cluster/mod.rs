@@ -1,0 +1,11 @@
+//! The cluster map, and the protocols by which the nodes agree on it and watch each other.
+
+mod change;
+mod map;
+
+pub use change::{MapChange, MapError};
+pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
+pub use map::{
+    ClusterMap, CommitRule, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan, MAP_LEN_MAX,
+    NodeEntry, Placement, Route, SlotMove,
+};
