@@ -17,5 +17,6 @@ pub mod cli;
 pub mod config;
 pub mod connection;
 pub mod replicaof;
+pub mod routing;
 pub mod runtime;
 pub mod scripting;

@@ -62,7 +62,7 @@ fn get(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) {
     let config = connection.server.config();
     let known = config.all().map(|(name, value, _)| (name, value));
     let known = known.filter(|(name, _)| !FOLLOWS.contains(name));
-    let target = connection.server.store.replication().follows();
+    let target = connection.server.primary();
     let target = target.map_or(String::new(), |target| target.as_words());
     let follows = FOLLOWS.iter().map(|name| (*name, target.clone()));
     let is_wanted = |name: &str| {

@@ -157,7 +157,7 @@ fn greet(connection: &Context<'_>, reply: &mut Reply<'_>) {
     reply.integer(if connection.state.protocol == Protocol::Resp3 { 3 } else { 2 });
     reply.bulk(b"id");
     reply.integer(i64::try_from(connection.client.id).unwrap_or(i64::MAX));
-    let is_replica = connection.server.store.replication().follows().is_some();
+    let is_replica = connection.server.primary().is_some();
     let role = if is_replica { "replica" } else { "master" };
     for (name, value) in [("mode", "standalone"), ("role", role)] {
         reply.bulk(name.as_bytes());

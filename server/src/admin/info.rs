@@ -1,6 +1,7 @@
 //! `INFO`: server statistics, under the field names that Redis clients and tools expect.
 
 use std::fmt::Write;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::connection::REDIS_VERSION;
@@ -8,6 +9,7 @@ use super::table::COMMANDS;
 use super::{Next, replication};
 use crate::connection::Context;
 use crate::runtime::server::Server;
+use crate::runtime::store::Store;
 use strandline_node::clock;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::error::Failure;
@@ -99,7 +101,9 @@ fn memory(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "used_memory_rss:{bytes}\r\nused_memory_rss_human:{}M\r\n", bytes >> 20)?;
     write!(out, "used_memory_peak:{bytes}\r\nused_memory_lua:0\r\n")?;
     let budget = server.config().memory_budget();
-    let engine = server.store.db().memory_budget().map_or(0, |engine| engine.usage().total());
+    // All stores share one budget.
+    let usage = |store: &Arc<Store>| Some(store.db().memory_budget()?.usage().total());
+    let engine = server.stores().first().and_then(usage).unwrap_or(0);
     write!(out, "used_memory_engine:{engine}\r\n")?;
     write!(out, "maxmemory:{budget}\r\n")?;
     write!(out, "maxmemory_human:{}M\r\nmaxmemory_policy:noeviction\r\n", budget >> 20)?;
@@ -108,7 +112,7 @@ fn memory(server: &Server, out: &mut String) -> std::fmt::Result {
 }
 
 fn persistence(server: &Server, out: &mut String) -> std::fmt::Result {
-    let is_stopped = server.store.group().failure().is_some();
+    let is_stopped = server.stores().iter().any(|store| store.group().failure().is_some());
     let status = if is_stopped { "err" } else { "ok" };
     write!(out, "loading:0\r\nasync_loading:0\r\nrdb_changes_since_last_save:0\r\n")?;
     write!(out, "rdb_bgsave_in_progress:0\r\nrdb_last_save_time:0\r\n")?;
@@ -117,7 +121,7 @@ fn persistence(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "aof_enabled:1\r\naof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0\r\n")?;
     write!(out, "aof_last_rewrite_time_sec:-1\r\naof_current_rewrite_time_sec:-1\r\n")?;
     write!(out, "aof_last_bgrewrite_status:ok\r\naof_last_write_status:{status}\r\n")?;
-    log(&server.store.db().stats().1, out)
+    server.main_store().map_or(Ok(()), |store| log(&store.db().stats().1, out))
 }
 
 /// Writes the log's counters. Sizes are in bytes and times in microseconds.
@@ -170,8 +174,7 @@ fn stats(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "evicted_keys:0\r\n")?;
     write!(out, "sync_full:0\r\nsync_partial_ok:0\r\nsync_partial_err:0\r\n")?;
     write!(out, "expired_stale_perc:0.00\r\nexpire_cycle_cpu_milliseconds:0\r\n")?;
-    let [channels, patterns, shards] =
-        Topic::ALL.map(|topic| server.store.redis().broker.name_count(topic));
+    let [channels, patterns, shards] = Topic::ALL.map(|topic| server.broker.name_count(topic));
     write!(out, "pubsub_channels:{channels}\r\npubsub_patterns:{patterns}\r\n")?;
     write!(out, "pubsubshard_channels:{shards}\r\nlatest_fork_usec:0\r\n")
 }
@@ -222,7 +225,7 @@ fn errorstats(_: &Server, _: &mut String) -> std::fmt::Result {
 
 /// Writes the fields that have no Redis equivalent.
 fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
-    let store = &server.store;
+    let Some(store) = server.main_store() else { return Ok(()) };
     let (engine, wal) = store.db().stats();
     let stopped = store.group().failure().unwrap_or("").replace(['\r', '\n'], " ");
     write!(out, "durability:{:?}\r\n", store.group().durability())?;
@@ -248,8 +251,9 @@ fn cluster(_: &Server, out: &mut String) -> std::fmt::Result {
 }
 
 fn keyspace(server: &Server, out: &mut String) -> std::fmt::Result {
+    let Some(store) = server.main_store() else { return Ok(()) };
     for number in 0..DATABASE_COUNT {
-        let database = server.store.redis().directory.get(number);
+        let database = store.redis().directory.get(number);
         if database.keys > 0 {
             let (keys, expires) = (database.keys, database.expires);
             write!(out, "db{number}:keys={keys},expires={expires},avg_ttl=0\r\n")?;

@@ -28,7 +28,7 @@ pub(super) fn member(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
-    let Some(cluster) = connection.server.store.group().status().cluster else {
+    let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
         return Err(CommandError::other("ERR this node is standalone: it has no cluster").into());
     };
     if args.is(1, "list") && args.len() == 2 {

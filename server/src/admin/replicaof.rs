@@ -43,7 +43,7 @@ pub(super) fn follow(
     reply: &mut Reply<'_>,
 ) -> Result {
     let server = connection.server;
-    if !server.store.is_standalone() {
+    if server.standalone().is_none() {
         return Err(CommandError::other(
             "ERR a cluster node cannot have REPLICAOF replicas; add a node to the cluster \
              instead",
@@ -58,15 +58,15 @@ pub(super) fn follow(
         return Err(CommandError::Other(text.into()).into());
     }
     if args.is(1, "hello") && args.len() == 4 {
-        let db = server.store.db();
+        let db = server.sole_store().db();
         let mut path = vec![server.run_id.clone()];
-        path.extend(server.store.replication().path());
+        path.extend(server.sole_store().replication().path());
         path.truncate(PATH_LEN_MAX);
         let (first, last) = (db.log().first(), db.durable());
         // Include the timeline of a primary that has written nothing yet, because `DISCARD` refers
         // to it.
         let known = last.max(Index(1));
-        let history = server.store.replication().history().until(known).to_text();
+        let history = server.sole_store().replication().history().until(known).to_text();
         reply.bulk(
             format!(
                 "path:{}\r\nfirst:{first}\r\nlast:{last}\r\nhistory:{history}\r\n",
@@ -138,8 +138,8 @@ pub(super) fn failover(
 
 /// `ROLE`
 pub(super) fn role(server: &Server, reply: &mut Reply<'_>) -> Result {
-    let replication = server.store.replication();
-    let applied = integer(server.store.db().applied().0);
+    let replication = server.sole_store().replication();
+    let applied = integer(server.sole_store().db().applied().0);
     let Some(target) = replication.follows() else {
         let replicas = online(server);
         reply.array(3);
@@ -168,7 +168,7 @@ pub(super) fn role(server: &Server, reply: &mut Reply<'_>) -> Result {
 }
 
 fn online(server: &Server) -> Vec<ReplicaInfo> {
-    let mut replicas = server.store.replicas().all();
+    let mut replicas = server.sole_store().replicas().all();
     replicas.retain(ReplicaInfo::is_online);
     replicas
 }
@@ -183,7 +183,7 @@ fn seconds(time: Duration) -> u64 {
 
 /// Writes the `replication` section of `INFO`.
 pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
-    let (store, replication) = (&server.store, server.store.replication());
+    let (store, replication) = (server.sole_store(), server.sole_store().replication());
     let (applied, last) = (store.db().applied(), store.db().log().last());
     match replication.follows() {
         None => write!(out, "role:master\r\n")?,

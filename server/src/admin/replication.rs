@@ -20,7 +20,7 @@ type Result = std::result::Result<Next, Failure>;
 
 /// `ROLE`
 pub(super) fn role(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let status = connection.server.store.group().status();
+    let status = connection.state.route.require()?.group().status();
     let Some(cluster) = status.cluster else { return replicaof::role(connection.server, reply) };
     let applied = integer_of(status.applied.0);
     if cluster.replica.role != Role::Leader {
@@ -60,7 +60,7 @@ pub(super) fn replicaof(
     reply: &mut Reply<'_>,
 ) -> Result {
     let change = replicaof::parse_role_change(args)?;
-    let Some(cluster) = connection.server.store.group().status().cluster else {
+    let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
         return Ok(Next::Follow(change));
     };
     let (leader, nodes, own) = (leader(&cluster), &cluster.nodes, cluster.nodes.own);
@@ -120,14 +120,21 @@ pub(super) fn failover(
     reply: &mut Reply<'_>,
 ) -> Result {
     if args.len() == 2 && args.is(1, "abort") {
-        if !connection.server.store.replication().catching_up.swap(false, Ordering::AcqRel) {
+        if !connection
+            .state
+            .route
+            .require()?
+            .replication()
+            .catching_up
+            .swap(false, Ordering::AcqRel)
+        {
             return Err(CommandError::other("ERR No failover in progress.").into());
         }
         reply.ok();
         return Ok(Next::Continue);
     }
     let (to, timeout) = replicaof::failover(args)?;
-    let Some(cluster) = connection.server.store.group().status().cluster else {
+    let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
         return Ok(Next::Follow(RoleChange::TransferLeadership { to, timeout }));
     };
     let Some(to) = to else { return Ok(Next::Command(AdminCommand::StepDown)) };
@@ -191,7 +198,7 @@ fn refuse_on_replica(
     connection: &Context<'_>,
     name: &str,
 ) -> std::result::Result<(), CommandError> {
-    if connection.server.store.replication().follows().is_none() {
+    if connection.server.primary().is_none() {
         return Ok(());
     }
     Err(CommandError::Other(
@@ -228,7 +235,10 @@ fn data<'a>(nodes: &'a NodeList, status: &Status) -> Vec<(&'a NodeInfo, PeerStat
 
 /// Writes the replication section of `INFO`.
 pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
-    let group = server.store.group();
+    let Some(store) = server.main_store() else {
+        return write!(out, "role:master\r\nconnected_slaves:0\r\n");
+    };
+    let group = store.group();
     let Some(cluster) = group.status().cluster else { return replicaof::info(server, out) };
     let (applied, status) = (group.db().applied(), &*cluster.replica);
     if status.role == Role::Leader {

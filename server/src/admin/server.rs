@@ -98,7 +98,7 @@ pub(super) fn debug(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Re
             return Ok(Next::Sleep(ms));
         }
         (b"digest", 2) => {
-            let digest = connection.server.store.db().digest()?;
+            let digest = connection.state.route.require()?.db().digest()?;
             reply.simple(&format!("{digest:040x}"));
         }
         (b"set-active-expire", 3) => {

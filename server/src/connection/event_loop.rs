@@ -109,7 +109,7 @@ impl Slot {
 /// Flushes the log if a connection has appended to it.
 fn flush_if_requested(server: &Server, mailbox: &Mailbox) {
     if mailbox.take_flush_request() {
-        server.store.group().flush();
+        server.flush_stores();
     }
 }
 
@@ -209,7 +209,7 @@ impl EventLoop {
     fn poll_completions(&self) {
         // The caller takes the completions next, so they need no wake-up.
         self.inbox.mailbox.stay_awake();
-        if self.server.store.group().poll_completions() {
+        if self.server.standalone().is_some_and(|store| store.group().poll_completions()) {
             self.inbox.mailbox.request_flush();
         }
     }

@@ -40,6 +40,7 @@ use crate::connection::client::Client;
 use crate::connection::event_loop::Slot;
 use crate::connection::mailbox::Mailbox;
 use crate::replicaof::state::admission_flags::READ_ONLY;
+use crate::routing::{NO_REPLICA, Route};
 use crate::runtime::server::Server;
 use io::yield_to_others;
 use proposal::ProposalBatch;
@@ -77,6 +78,8 @@ pub enum ReplyMode {
 pub struct State {
     /// The selected database.
     pub database: usize,
+    /// The store of the current command.
+    pub route: Route,
     /// The RESP version.
     pub protocol: Protocol,
     /// The user that it has authenticated as.
@@ -222,7 +225,8 @@ impl Connection {
 
     /// Executes every complete request received. Returns false if the connection must close.
     async fn execute_requests(&mut self) -> bool {
-        self.now_ms = self.server.store.now_ms();
+        self.state.route.begin(&self.server);
+        self.now_ms = self.state.route.now_ms();
         self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
         let (mut stays_open, mut requests) = (self.take_messages(), 0);
         while stays_open {
@@ -271,7 +275,7 @@ impl Connection {
                     // A view from before the confirmation may be stale.
                     self.view = None;
                     self.readable = Some(self.confirm_read().await);
-                    self.now_ms = self.server.store.now_ms();
+                    self.now_ms = self.state.route.now_ms();
                     continue;
                 }
                 Step::Done => {}
@@ -297,6 +301,7 @@ impl Connection {
         }
         self.commit_batch().await;
         self.forget_state();
+        self.state.route.end();
         self.drop_taken(requests);
         stays_open
     }
@@ -307,7 +312,7 @@ impl Connection {
         self.view = None;
         self.readable = None;
         // Time has passed, so refresh the clock for the next command.
-        self.now_ms = self.server.store.now_ms();
+        self.now_ms = self.state.route.now_ms();
     }
 
     /// Executes the request just parsed, or adds it to the write batch.
@@ -358,7 +363,7 @@ impl Connection {
         {
             return Step::ConfirmFirst;
         }
-        let admission_flags = self.server.store.replication().admission_flags();
+        let admission_flags = self.server.admission_flags();
         if admission_flags != 0
             && let Some(text) = admission::refused_now(command, admission_flags)
         {
@@ -371,6 +376,10 @@ impl Connection {
             }
             self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
             return self.refuse(text);
+        }
+        let needs_store = !matches!(command.handler, Handler::Server) || command.name == "watch";
+        if needs_store && self.state.route.get().is_none() {
+            return self.refuse(NO_REPLICA);
         }
         if self.state.session.queues(command) {
             return self.enqueue(place);
@@ -461,7 +470,7 @@ impl Connection {
         self.count(place, elapsed);
         self.since_clock_read += elapsed;
         if self.since_clock_read >= CLOCK_REFRESH_INTERVAL {
-            (self.now_ms, self.since_clock_read) = (self.server.store.now_ms(), Duration::ZERO);
+            (self.now_ms, self.since_clock_read) = (self.state.route.now_ms(), Duration::ZERO);
         }
         match next {
             Next::Continue => Step::Done,
@@ -472,7 +481,7 @@ impl Connection {
     /// Executes a read. It is repeated if databases moved meanwhile, because it may have read the
     /// wrong one.
     fn read(&mut self, handler: ReadHandler, is_single: bool) -> std::result::Result<(), Failure> {
-        let (store, before) = (&self.server.store, self.output.len());
+        let (store, before) = (self.state.route.store(), self.output.len());
         let args = self.parser.args(&self.input[self.taken..]);
         store.redis().consistency.check_readable()?;
         let directory = &store.redis().directory;

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::admission::READ_ONLY;
 use super::{CLOCK_REFRESH_INTERVAL, Connection, KEPT_LEN_MAX, ReplyMode, Step};
 use crate::replicaof::state::admission_flags;
+use crate::routing::NO_REPLICA;
 use crate::runtime::server::PERMIT_LEN;
 use strandline_node::transport::link::BODY_LEN_MAX;
 use strandline_node::{Completion, Failure, Refusal, Tag, Waiter};
@@ -127,15 +128,18 @@ impl Connection {
         }
         self.batch.ends.clear();
         self.batch.values = 0;
-        self.now_ms = self.server.store.now_ms();
+        self.now_ms = self.state.route.now_ms();
     }
 
     /// Commits one entry that a server command has built, and appends its reply. The batch is empty,
     /// because it is committed before any server command runs.
     pub(super) async fn commit_entry(&mut self, opcode: u16, arguments: &[String]) {
-        let flags = self.server.store.replication().admission_flags();
+        let flags = self.server.admission_flags();
         if let Some(text) = super::admission::write_refused(flags) {
             return self.answer_error(text);
+        }
+        if self.state.route.get().is_none() {
+            return self.answer_error(NO_REPLICA);
         }
         let header =
             EntryHeader { time_ms: self.now_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
@@ -183,7 +187,7 @@ impl Connection {
             self.restamp();
         }
         // A role change sets this flag and then takes all permits, so no write can slip past it.
-        if self.server.store.replication().admission_flags() & admission_flags::READ_ONLY != 0 {
+        if self.server.admission_flags() & admission_flags::READ_ONLY != 0 {
             self.server.in_flight.add_permits(usize::try_from(cost).expect("u32 fits"));
             let replies = std::mem::take(&mut self.batch.replies);
             return self.refusals(replies, READ_ONLY, count);
@@ -198,7 +202,7 @@ impl Connection {
                 (replies, count - usize::try_from(executed).expect("it is at most count"), failure)
             }
             None => {
-                self.server.store.group().report_timeout();
+                self.state.route.store().group().report_timeout();
                 (Vec::new(), count, Some(Failure::Unknown))
             }
         };
@@ -230,7 +234,7 @@ impl Connection {
         let mut start = 0;
         let entries: Vec<&[u8]> =
             ends.iter().map(|end| &entries[std::mem::replace(&mut start, *end)..*end]).collect();
-        if self.server.store.group().submit(&entries, waiter) {
+        if self.state.route.store().group().submit(&entries, waiter) {
             self.mailbox.request_flush();
         }
     }
@@ -247,14 +251,14 @@ impl Connection {
                 break;
             }
             // The thread that polls the log may be busy too.
-            self.server.store.group().drive();
+            self.state.route.store().group().drive();
         }
         None
     }
 
     /// Sets the time in the batch's entries to now, after a wait.
     fn restamp(&mut self) {
-        self.now_ms = self.server.store.now_ms();
+        self.now_ms = self.state.route.now_ms();
         let mut start = 0;
         for end in &self.batch.ends {
             let entry = &mut self.batch.entries[std::mem::replace(&mut start, *end)..*end];

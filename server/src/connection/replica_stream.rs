@@ -74,7 +74,7 @@ impl Connection {
         timeline: u128,
     ) -> Result<(), Ended> {
         let server = self.server.clone();
-        let store = &server.store;
+        let store = server.sole_store();
         let before = Index(from.0.saturating_sub(1));
         let known = store.replication().history().at(before).map_or(0, |one| one.id);
         let is_ours = from.0 > 0 && before <= store.db().durable();
@@ -105,18 +105,18 @@ impl Connection {
     async fn stream_checkpoint(&mut self, node: u128) -> Result<(), Ended> {
         self.accept("FULLSYNC").await?;
         let server = self.server.clone();
-        let db = server.store.db().clone();
+        let db = server.sole_store().db().clone();
         // Flush first, so that the checkpoint is recent and the replica has less log to fetch
         // afterwards. If the disk is full, the older checkpoint will do.
         let mut flushing = tokio::task::spawn_blocking(move || db.flush());
         while tokio::time::timeout(HEARTBEAT, &mut flushing).await.is_err() {
             let mut beat = Vec::new();
-            Frame::Heartbeat { durable: server.store.db().durable() }.encode(&mut beat);
+            Frame::Heartbeat { durable: server.sole_store().db().durable() }.encode(&mut beat);
             write_all(&mut self.stream, &beat, server.stall_timeout()).await?;
         }
-        let checkpoint = checkpoint_for(&server.store, node);
+        let checkpoint = checkpoint_for(server.sole_store(), node);
         let index = checkpoint.index();
-        let history = server.store.replication().history().until(index);
+        let history = server.sole_store().replication().history().until(index);
         // If nothing has been flushed, everything is still in the log.
         let files = if index > Index(0) { checkpoint.files() } else { Vec::new() };
         let lens: Vec<u64> = files.iter().map(|file| file.len).collect();
@@ -176,7 +176,7 @@ async fn send_entries(
     mut output: impl tokio::io::AsyncWrite + Unpin,
     from: Index,
 ) -> Result<(), Ended> {
-    let (store, stalled) = (&server.store, server.stall_timeout());
+    let (store, stalled) = (server.sole_store(), server.stall_timeout());
     let db = store.db();
     let mut reader = db.log().reader(Lsn(from.0));
     let mut bytes = Vec::new();
@@ -221,7 +221,7 @@ fn encode_records(
         let (lsn, record) = record.map_err(|refusal| refusal.to_string())?;
         list.push((Index(lsn.0), record.payload));
     }
-    let history = server.store.replication().history();
+    let history = server.sole_store().replication().history();
     let mut rest = &list[..];
     while let Some((first, _)) = rest.first() {
         if let Some(timeline) = history.at(*first).filter(|one| one.first == *first) {

@@ -10,6 +10,8 @@ use super::Connection;
 use super::proposal::refusal_text;
 use crate::admin::Next;
 use crate::replicaof::role_change;
+use crate::routing::NO_REPLICA;
+use crate::runtime::store::Store;
 use strandline_node::{AdminCommand, Copies, LogId, Refusal};
 use strandline_redis::resp::Reply;
 
@@ -54,7 +56,7 @@ impl Connection {
             Next::Close => false,
             Next::Sleep(ms) => {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
-                self.now_ms = self.server.store.now_ms();
+                self.now_ms = self.state.route.now_ms();
                 true
             }
             Next::Sync => {
@@ -116,7 +118,13 @@ impl Connection {
 
     /// Waits, up to the write timeout, until everything applied so far is on disk.
     async fn wait_for_disk(&self) -> std::result::Result<(), String> {
-        let store = &self.server.store;
+        for store in self.server.stores() {
+            self.wait_for_store(&store).await?;
+        }
+        Ok(())
+    }
+
+    async fn wait_for_store(&self, store: &Store) -> std::result::Result<(), String> {
         let wanted = store.db().applied();
         let deadline = Instant::now() + self.server.write_timeout();
         store.group().drive();
@@ -134,7 +142,8 @@ impl Connection {
 
     /// Waits until this node's state is recent enough for all reads received so far.
     pub(super) async fn confirm_read(&self) -> std::result::Result<(), String> {
-        let confirmed = self.server.store.group().confirm_read();
+        self.state.route.get().ok_or(NO_REPLICA)?;
+        let confirmed = self.state.route.store().group().confirm_read();
         match timeout(self.server.write_timeout(), confirmed).await {
             Ok(result) => result.map_err(|refusal| refusal_text(&refusal)),
             Err(_) => Err(UNCONFIRMED.into()),
@@ -147,7 +156,8 @@ impl Connection {
             true => self.server.live.stale_read_max_us.load(Ordering::Relaxed),
             false => 0,
         };
-        self.server.store.group().is_readable(Duration::from_micros(max_age_us))
+        let max_age = Duration::from_micros(max_age_us);
+        self.state.route.get().is_some_and(|store| store.group().is_readable(max_age))
     }
 
     /// Runs a cluster command. A leadership transfer succeeds only once the new leader is known.
@@ -161,7 +171,7 @@ impl Connection {
         let started = Instant::now();
         let mut requested = started;
         loop {
-            let status = self.server.store.group().status();
+            let status = self.state.route.store().group().status();
             if status.leader.is_some_and(|id| target.map_or(!status.is_leader, |to| to == id)) {
                 return Ok(());
             }
@@ -178,7 +188,7 @@ impl Connection {
     }
 
     async fn start_admin_command(&self, command: AdminCommand) -> std::result::Result<(), String> {
-        let group = self.server.store.group();
+        let group = self.state.route.store().group();
         let result =
             timeout(COMMAND_MAX, group.admin(command)).await.map_err(|_| COMMAND_TIMED_OUT)?;
         result.map_err(|refusal| match (&refusal, group.status().cluster) {
@@ -199,7 +209,7 @@ impl Connection {
         on_leader: bool,
         timeout_ms: u64,
     ) -> Option<Copies> {
-        let store = &self.server.store;
+        let store = self.state.route.get()?;
         // Replicas are sent only durable entries.
         store.group().drive();
         let last_write = self.last_write.max(LogId { index: store.db().applied(), term: 0 });
@@ -236,7 +246,7 @@ impl Connection {
 
     /// Counts the copies of the log up to `last_write`. Returns `None` if that is not known now.
     async fn copies(&self, last_write: LogId) -> Option<Copies> {
-        let store = &self.server.store;
+        let store = self.state.route.store();
         let mut copies = store.group().copies(last_write).await?;
         copies.replicas += store.replicas().having(last_write.index);
         Some(copies)

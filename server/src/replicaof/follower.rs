@@ -81,7 +81,7 @@ pub enum FollowError {
 
 /// Returns whether any database has a key.
 pub fn has_keys(server: &Server) -> bool {
-    let directory = &server.store.redis().directory;
+    let directory = &server.sole_store().redis().directory;
     (0..DATABASE_COUNT).any(|number| directory.get(number).keys > 0)
 }
 
@@ -110,8 +110,8 @@ pub fn plan(
             false => follows_here(target),
         }));
     }
-    let last = Index(server.store.db().log().last().0);
-    let replication = server.store.replication();
+    let last = Index(server.sole_store().db().log().last().0);
+    let replication = server.sole_store().replication();
     match replication.history().relation(last, &hello.history, hello.last) {
         Relation::Prefix if last.0 + 1 >= hello.first.0 => Ok(Plan::Entries(Index(last.0 + 1))),
         Relation::Prefix => Ok(Plan::FullSync { last }),
@@ -165,7 +165,7 @@ fn full_sync_failed(target: &Target, error: Error) -> Ended {
 
 /// Follows the assigned primary, whenever there is one, until the node stops.
 pub fn run(server: &Arc<Server>) {
-    let replication = server.store.replication();
+    let replication = server.sole_store().replication();
     let (mut pause, mut epoch) = (Duration::ZERO, u64::MAX);
     while let Some(assignment) = replication.wait_for_assignment() {
         if epoch != assignment.epoch {
@@ -194,7 +194,7 @@ pub fn run(server: &Arc<Server>) {
 enum Never {}
 
 fn follow(server: &Arc<Server>, assignment: &Assignment) -> Result<Never, Ended> {
-    let (replication, db) = (server.store.replication(), server.store.db());
+    let (replication, db) = (server.sole_store().replication(), server.sole_store().db());
     let mut upstream = Upstream::connect(&assignment.target, &assignment.password)?;
     let hello = upstream.hello(&server.run_id)?;
     let handle = upstream.handle().map_err(upstream::Error::Lost)?;
@@ -203,7 +203,7 @@ fn follow(server: &Arc<Server>, assignment: &Assignment) -> Result<Never, Ended>
     }
     // Only durable entries are compared and acknowledged.
     let last = Index(db.log().last().0);
-    server.store.group().wait_durable(last)?;
+    server.sole_store().group().wait_durable(last)?;
     let has = |discard_for| hello.history.list().iter().any(|timeline| timeline.id == discard_for);
     let plan = plan(server, &assignment.target, &hello, assignment.discard_for.is_some_and(has));
     let plan = plan.map_err(|(FollowError::Circle(text) | FollowError::Diverged(text))| {
@@ -231,7 +231,7 @@ fn take_entries(
     hello: &Hello,
     from: Index,
 ) -> Result<Never, Ended> {
-    let replication = server.store.replication();
+    let replication = server.sole_store().replication();
     let before = Index(from.0 - 1);
     let timeline = replication.history().at(before).map_or(0, |timeline| timeline.id);
     let node = replication.node().unwrap_or(0);
@@ -260,7 +260,7 @@ fn take_entries(
         }
     });
     // Make the appended entries durable even though they can no longer be acknowledged.
-    server.store.group().drive();
+    server.sole_store().group().drive();
     match (ended, result) {
         (Some(ended), _) => Err(ended),
         (None, Err(error)) if replication.is_current(assignment.epoch) => Err(error.into()),
@@ -275,7 +275,7 @@ fn take_frame(
     frame: Frame<'_>,
     more: bool,
 ) -> Result<(), Ended> {
-    let (replication, db) = (server.store.replication(), server.store.db());
+    let (replication, db) = (server.sole_store().replication(), server.sole_store().db());
     let malformed = |reason| Ended::Link(upstream::Error::Malformed(reason));
     match frame {
         Frame::Heartbeat { durable } => replication.heard(assignment.epoch, durable),
@@ -308,14 +308,14 @@ fn take_frame(
             let last = db.append(&payloads, Durability::Disk)?;
             let count = u64::try_from(payloads.len()).unwrap_or(u64::MAX);
             assert_eq!(last.0 + 1, first.0 + count, "only this thread appends on a replica");
-            server.store.group().drive();
+            server.sole_store().group().drive();
             replication.heard(assignment.epoch, last);
         }
         _ => return Err(malformed("an unexpected frame")),
     }
     if !more {
         let last = Index(db.log().last().0);
-        server.store.group().wait_durable(last)?;
+        server.sole_store().group().wait_durable(last)?;
         let mut bytes = Vec::new();
         Frame::Durable(last).encode(&mut bytes);
         std::io::Write::write_all(stream, &bytes).map_err(upstream::Error::Lost)?;
@@ -331,19 +331,21 @@ fn full_sync_with(
 ) -> Result<Never, Ended> {
     // A failed save may have left the state file pointing to an earlier checkpoint. Rewrite the
     // file before that checkpoint is deleted.
-    server.store.replication().settle()?;
-    let (disk, dir) = server.store.location();
+    server.sole_store().replication().settle()?;
+    let (disk, dir) = server.sole_store().location();
     let discard = || full_sync::discard(&**disk, &strandline_engine::group_dir(dir));
     let received = receive_checkpoint(server, assignment, upstream, last);
     let (index, history) = received.inspect_err(|_| discard())?;
     // A failed save may still have reached the disk, so the files are kept unless it certainly has
     // not.
     let staged =
-        server.store.replication().stage(assignment.epoch, index, history).inspect_err(|_| {
-            if server.store.replication().is_saved() {
-                discard();
-            }
-        });
+        server.sole_store().replication().stage(assignment.epoch, index, history).inspect_err(
+            |_| {
+                if server.sole_store().replication().is_saved() {
+                    discard();
+                }
+            },
+        );
     if staged? {
         tracing::info!(%index, "the full sync is complete; reopening the store");
         server.shutdown.ask_restart();
@@ -360,8 +362,8 @@ fn receive_checkpoint(
     upstream: &mut Upstream,
     last: Index,
 ) -> Result<(Index, TimelineHistory), Ended> {
-    let (replication, db) = (server.store.replication(), server.store.db());
-    let (disk, dir) = server.store.location();
+    let (replication, db) = (server.sole_store().replication(), server.sole_store().db());
+    let (disk, dir) = server.sole_store().location();
     let node = format!("{:032x}", replication.node().unwrap_or(0));
     upstream.ask(&["FOLLOW", "COPY", &frame::VERSION.to_string(), &node])?;
     tracing::info!(primary = %assignment.target, "starting a full sync");

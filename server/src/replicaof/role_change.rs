@@ -63,7 +63,7 @@ pub async fn change_role(server: &Arc<Server>, change: RoleChange) -> Result<Str
     // `CLIENT KILL` can cancel the connection's task at any await point, and half a role change
     // would leave writes blocked. So the change runs in its own task.
     tokio::task::spawn_local(async move {
-        let _one = server.store.replication().role_changes.lock().await;
+        let _one = server.sole_store().replication().role_changes.lock().await;
         if requester.is_closed() {
             return;
         }
@@ -83,7 +83,7 @@ pub async fn change_role(server: &Arc<Server>, change: RoleChange) -> Result<Str
 }
 
 async fn lead(server: &Arc<Server>) -> Result<String, String> {
-    let replication = server.store.replication();
+    let replication = server.sole_store().replication();
     if replication.follows().is_none() {
         // Writes are still blocked if a failover was interrupted.
         replication.set(admission_flags::READ_ONLY, false);
@@ -92,7 +92,7 @@ async fn lead(server: &Arc<Server>) -> Result<String, String> {
     }
     let on = server.clone();
     let led = blocking(move || {
-        let store = &on.store;
+        let store = on.sole_store();
         store.replication().lead(|| {
             let last = Index(store.db().log().last().0);
             store.group().wait_durable(last)?;
@@ -106,7 +106,7 @@ async fn lead(server: &Arc<Server>) -> Result<String, String> {
 }
 
 async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Result<String, String> {
-    let replication = server.store.replication();
+    let replication = server.sole_store().replication();
     let follows = replication.follows();
     let is_down = matches!(replication.link(), LinkState::Down { .. });
     if follows.as_ref() == Some(&target) && !(may_discard && is_down) {
@@ -178,7 +178,7 @@ async fn block_writes_and_follow(
                 FollowError::Diverged(text) => format!("DIVERGED {text}"),
             })?;
         }
-        let kept = on.store.replication().follow(target, &password, discard_for);
+        let kept = on.sole_store().replication().follow(target, &password, discard_for);
         kept.map_err(|error| format!("ERR {error}: nothing has changed"))
     })
     .await?
@@ -186,7 +186,7 @@ async fn block_writes_and_follow(
 
 /// Refuses new writes, and waits until no client or housekeeping write is in flight.
 async fn block_writes(server: &Arc<Server>) -> Result<(), String> {
-    let replication = server.store.replication();
+    let replication = server.sole_store().replication();
     if replication.admission_flags() & admission_flags::READ_ONLY != 0 {
         return Ok(());
     }
@@ -200,7 +200,7 @@ async fn block_writes(server: &Arc<Server>) -> Result<(), String> {
     )?);
     // Taking the append lock waits for a running housekeeping append. Later ones see the flag.
     let on = server.clone();
-    blocking(move || drop(on.store.replication().appending())).await
+    blocking(move || drop(on.sole_store().replication().appending())).await
 }
 
 /// Performs a planned failover. Writes are refused until the replica has caught up. The replica is
@@ -211,7 +211,7 @@ async fn transfer_leadership(
     timeout: Duration,
     requester: &Requester,
 ) -> Result<String, String> {
-    let replication = server.store.replication();
+    let replication = server.sole_store().replication();
     if replication.follows().is_some() {
         return Err("ERR FAILOVER is not valid when server is a replica.".into());
     }
@@ -227,7 +227,8 @@ async fn transfer_leadership(
         // This node records its demotion first, so that no failure or crash can leave two
         // primaries.
         Ok(()) => {
-            let kept = blocking(move || on.store.replication().keep(next, &password, None)).await?;
+            let kept =
+                blocking(move || on.sole_store().replication().keep(next, &password, None)).await?;
             kept.map_err(|error| error.to_string())
         }
         Err(text) => Err(text),
@@ -239,7 +240,7 @@ async fn transfer_leadership(
     }
     if let Err(text) = promote(server, target.clone()).await {
         let on = server.clone();
-        let stayed = blocking(move || on.store.replication().stay()).await?;
+        let stayed = blocking(move || on.sole_store().replication().stay()).await?;
         server.refresh_admission();
         return Err(match stayed {
             Ok(()) => {
@@ -269,7 +270,7 @@ fn replica_password(server: &Server) -> String {
 async fn choose(server: &Arc<Server>, to: Option<Target>) -> Result<(u128, Target), String> {
     let target = |replica: &ReplicaInfo| Target { host: replica.host.clone(), port: replica.port };
     let Some(to) = to else {
-        let nearest = server.store.replicas().nearest();
+        let nearest = server.sole_store().replicas().nearest();
         return nearest
             .map(|replica| (replica.node, target(&replica)))
             .ok_or_else(|| "ERR FAILOVER requires connected replicas.".to_owned());
@@ -282,7 +283,7 @@ async fn choose(server: &Arc<Server>, to: Option<Target>) -> Result<(u128, Targe
 
 /// Finds the connected replica whose client address is `target`.
 async fn replica_at(server: &Arc<Server>, target: Target) -> Result<Option<ReplicaInfo>, String> {
-    let mut replicas = server.store.replicas().all();
+    let mut replicas = server.sole_store().replicas().all();
     replicas.retain(ReplicaInfo::is_online);
     blocking(move || {
         let named = (target.host.as_str(), target.port).to_socket_addrs();
@@ -305,7 +306,7 @@ async fn catch_up(
 ) -> Result<(), String> {
     let began = Instant::now();
     block_writes(server).await.map_err(|text| text.trim_start_matches("ERR ").to_owned())?;
-    let store = &server.store;
+    let store = server.sole_store();
     store.group().drive();
     loop {
         let last = Index(store.db().log().last().0);
@@ -336,8 +337,8 @@ async fn promote(server: &Arc<Server>, target: Target) -> Result<(), String> {
             Upstream::connect(&target, &password).map_err(|error| error.to_string())?;
         // The address may lead to a different node than the one that caught up.
         let found = replica.hello(&server.run_id).map_err(|error| error.to_string())?;
-        let last = Index(server.store.db().log().last().0);
-        let history = server.store.replication().history();
+        let last = Index(server.sole_store().db().log().last().0);
+        let history = server.sole_store().replication().history();
         let follows = found.path.get(1) == Some(&server.run_id);
         if !follows || history.relation(last, &found.history, found.last) != Relation::Prefix {
             return Err(format!(

@@ -6,7 +6,7 @@
 //! thread's other duties get a turn between slices.
 //!
 //! Only a leader or primary proposes deletions. A primary starts after the first client write (see
-//! [`Store::propose_housekeeping`](crate::runtime::store::Store::propose_housekeeping)).
+//! [`Store::propose_housekeeping`]).
 //!
 //! Keys are found in expiry order rather than by sampling, so expired keys never linger.
 
@@ -20,6 +20,7 @@ use strandline_redis::state::expiry::ActiveExpiry;
 use strandline_wal::Space;
 
 use crate::runtime::server::Server;
+use crate::runtime::store::Store;
 use crate::runtime::watch::Watch;
 use strandline_node::clock;
 
@@ -88,48 +89,86 @@ fn log_space_change(space: Space, before: &mut Space) {
 
 /// Runs until shutdown is requested.
 pub fn run(server: &Arc<Server>) {
-    let mut cleanup = Cleanup::default();
-    let mut checks = CheckSchedule::default();
-    let (mut is_log_short, mut watch) = (false, Watch::default());
-    let (mut full, mut synced) = (Instant::now(), Instant::now());
-    let mut asked = Index(u64::MAX);
-    let mut space = Space::default();
-    let mut writes =
-        Writes { applied: Index(0), since: Instant::now(), flushed: Index(0), log_bytes: 0 };
+    let mut all: Vec<Duties> = Vec::new();
     let mut rate = Rate { since: Instant::now(), calls: 0 };
     let mut rest = PERIOD;
     while !server.shutdown.is_asked() {
         std::thread::sleep(rest);
         server.refresh_admission();
-        if let Err(error) = server.store.replication().settle() {
+        rate.check(server);
+        let mut known = std::mem::take(&mut all);
+        for store in server.stores() {
+            let position = known.iter().position(|duties| Arc::ptr_eq(&duties.store, &store));
+            all.push(position.map_or_else(|| Duties::new(store), |at| known.swap_remove(at)));
+        }
+        rest = all.iter_mut().map(|duties| duties.perform(server)).min().unwrap_or(PERIOD);
+    }
+}
+
+/// The housekeeping of one store.
+struct Duties {
+    store: Arc<Store>,
+    cleanup: Cleanup,
+    checks: CheckSchedule,
+    watch: Watch,
+    writes: Writes,
+    space: Space,
+    is_log_short: bool,
+    /// The time of the last scan from the start of the expiry index.
+    full: Instant,
+    /// The time of the last periodic sync, and the durable index at that time.
+    synced: Instant,
+    asked: Index,
+}
+
+impl Duties {
+    fn new(store: Arc<Store>) -> Self {
+        let now = Instant::now();
+        Self {
+            store,
+            cleanup: Cleanup::default(),
+            checks: CheckSchedule::default(),
+            watch: Watch::default(),
+            writes: Writes { applied: Index(0), since: now, flushed: Index(0), log_bytes: 0 },
+            space: Space::default(),
+            is_log_short: false,
+            full: now,
+            synced: now,
+            asked: Index(u64::MAX),
+        }
+    }
+
+    /// Performs one round, and returns the time to wait before the next.
+    fn perform(&mut self, server: &Server) -> Duration {
+        let store = &*self.store;
+        if let Err(error) = store.replication().settle() {
             tracing::debug!(%error, "cannot save the replication state");
         }
-        match server.store.group().status().cluster {
-            Some(cluster) => watch.check(server, &cluster),
-            None => retain_log(server, &mut is_log_short),
+        match store.group().status().cluster {
+            Some(cluster) => self.watch.check(server, store, &cluster),
+            None => retain_log(server, &mut self.is_log_short),
         }
-        rate.check(server);
-        let db = server.store.db();
+        let db = store.db();
         let log = db.log().stats();
-        writes.check(db, log.device_bytes);
-        log_space_change(log.space, &mut space);
-        if full.elapsed() > FULL_PERIOD {
-            full = Instant::now();
-            cleanup.expiry.rewind();
+        self.writes.check(db, log.device_bytes);
+        log_space_change(log.space, &mut self.space);
+        if self.full.elapsed() > FULL_PERIOD {
+            self.full = Instant::now();
+            self.cleanup.expiry.rewind();
         }
         // Check regardless of the durability setting, which may have changed since the write.
-        if synced.elapsed() > SYNC_PERIOD && db.durable() < db.applied() {
-            if db.durable() == asked {
-                server.store.group().report_timeout();
+        if self.synced.elapsed() > SYNC_PERIOD && db.durable() < db.applied() {
+            if db.durable() == self.asked {
+                store.group().report_timeout();
             }
-            (synced, asked) = (Instant::now(), db.durable());
-            server.store.group().drive();
+            (self.synced, self.asked) = (Instant::now(), db.durable());
+            store.group().drive();
         }
-        if let Some(entry) = checks.next(&server.store.redis().consistency, clock::now_ms()) {
-            server.store.propose_housekeeping(&entry);
+        if let Some(entry) = self.checks.next(&store.redis().consistency, clock::now_ms()) {
+            store.propose_housekeeping(&entry);
         }
         let begun = Instant::now();
-        rest = match cleanup.work(server) {
+        match self.cleanup.work(server, store) {
             // Leave clients as much time as the slice took.
             Ok(true) => begun.elapsed().min(PERIOD),
             Ok(false) => PERIOD,
@@ -138,7 +177,7 @@ pub fn run(server: &Arc<Server>) {
                 tracing::debug!(%error, "housekeeping was postponed");
                 PERIOD
             }
-        };
+        }
     }
 }
 
@@ -149,7 +188,7 @@ const FULL_SYNC_RETENTION_FACTOR: u64 = 4;
 /// Retains the log that replicas need, up to a limit and only while the disk has space. A replica
 /// that falls further behind gets a full sync. `is_short` remembers that the warning was logged.
 fn retain_log(server: &Server, is_short: &mut bool) {
-    let (replicas, db) = (server.store.replicas(), server.store.db());
+    let (replicas, db) = (server.sole_store().replicas(), server.sole_store().db());
     let Some(needed) = replicas.needed() else { return db.keep_from(None) };
     let stats = db.log().stats();
     let times = if replicas.is_syncing() { FULL_SYNC_RETENTION_FACTOR } else { 1 };
@@ -184,28 +223,27 @@ struct Cleanup {
 
 impl Cleanup {
     /// Deletes one slice of expired keys and one of flushed keys. Returns false if there were none.
-    fn work(&mut self, server: &Server) -> Result<bool> {
+    fn work(&mut self, server: &Server, store: &Store) -> Result<bool> {
         let expires = server.live.active_expire.load(Ordering::Relaxed);
-        let swept = expires && self.sweep(server)?;
-        Ok(self.reclaim(server)? || swept)
+        let swept = expires && self.sweep(server, store)?;
+        Ok(self.reclaim(store)? || swept)
     }
 
     /// Deletes one slice of expired keys. Returns false if there were none or this node does not
     /// lead.
-    fn sweep(&mut self, server: &Server) -> Result<bool> {
-        self.count(server);
-        let store = &server.store;
+    fn sweep(&mut self, server: &Server, store: &Store) -> Result<bool> {
+        self.count(server, store);
         let entry = self.expiry.next_sweep(store.db(), store.redis(), clock::now_ms())?;
         let Some(entry) = entry else { return Ok(false) };
         self.sweeps = store.propose_housekeeping(&entry);
-        self.count(server);
+        self.count(server, store);
         Ok(self.sweeps)
     }
 
     /// Adds newly expired keys to the statistics if this node proposed their deletion. In a cluster
     /// the entry may be applied after the wait for it has ended.
-    fn count(&mut self, server: &Server) {
-        let swept = server.store.redis().swept.load(Ordering::Relaxed);
+    fn count(&mut self, server: &Server, store: &Store) {
+        let swept = store.redis().swept.load(Ordering::Relaxed);
         let new = swept - std::mem::replace(&mut self.swept, swept);
         if self.sweeps {
             server.stats.expired_keys.fetch_add(new, Ordering::Relaxed);
@@ -213,8 +251,7 @@ impl Cleanup {
     }
 
     /// Deletes one slice of the keys of flushed databases. Returns false like [`Self::sweep`].
-    fn reclaim(&mut self, server: &Server) -> Result<bool> {
-        let store = &server.store;
+    fn reclaim(&mut self, store: &Store) -> Result<bool> {
         let entry = self.expiry.next_reclaim(store.db(), store.redis(), clock::now_ms())?;
         Ok(entry.is_some_and(|entry| store.propose_housekeeping(&entry)))
     }
@@ -250,7 +287,6 @@ mod tests {
 
     use super::*;
     use crate::config::Config;
-    use crate::runtime::store::Store;
     use strandline_redis::encoding::DATA;
     use strandline_redis::encoding::head::{Kind, header};
     use strandline_redis::encoding::key;
@@ -266,7 +302,7 @@ mod tests {
         options.wal.group_size_max = 16 << 10;
         let store = Store::open_on(disk.clone(), Path::new("/node"), options).unwrap();
         let server = Server::new(store, Config::default());
-        let (db, replicas) = (server.store.db(), server.store.replicas());
+        let (db, replicas) = (server.sole_store().db(), server.sole_store().replicas());
         let write = || {
             let mut batch = Batch::new();
             let data_key = [&key::epoch_prefix(0)[..], b"hash, slot: key"].concat();
@@ -295,7 +331,7 @@ mod tests {
             std::thread::sleep(Duration::from_millis(1));
         }
         assert!(db.log().first().0 > 2 && db.log().first().0 <= there.0 + 1);
-        server.store.close().unwrap();
+        server.sole_store().close().unwrap();
     }
 
     /// A long deletion must not starve the thread's other duties.
@@ -316,12 +352,12 @@ mod tests {
         store.db().write(&batch, Durability::Disk).unwrap();
         let server = Server::new(store, Config::default());
         let mut cleanup = Cleanup::default();
-        let left = || server.store.view().range(DATA, Range::all()).count();
+        let left = || server.sole_store().view().range(DATA, Range::all()).count();
         for slice in 1..=3 {
-            assert!(cleanup.work(&server).unwrap());
+            assert!(cleanup.work(&server, server.sole_store()).unwrap());
             assert_eq!(left(), count.saturating_sub(slice * SLICE_KEYS_MAX));
         }
-        assert!(!cleanup.work(&server).unwrap());
-        server.store.close().unwrap();
+        assert!(!cleanup.work(&server, server.sole_store()).unwrap());
+        server.sole_store().close().unwrap();
     }
 }

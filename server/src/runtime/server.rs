@@ -1,12 +1,13 @@
-//! The state shared by all connections: the store, settings, clients and counters.
+//! The state shared by all connections: the stores, settings, clients and counters.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use strandline_engine::Durability;
-use strandline_redis::session::NotifyFlags;
+use strandline_node::{GroupId, Node};
+use strandline_redis::session::{Broker, NotifyFlags};
 use tokio::sync::Semaphore;
 
 use crate::config::{Config, ConfigError, Origin};
@@ -15,6 +16,8 @@ use crate::connection::client::Clients;
 use crate::connection::listener;
 use crate::replicaof::link_state::LinkState;
 use crate::replicaof::state::admission_flags;
+use crate::replicaof::state_file::Target;
+use crate::routing::{FIRST_GROUP, Stores};
 use crate::runtime::read_failures::ReadFailures;
 use crate::runtime::shutdown::Shutdown;
 use crate::runtime::stats::Stats;
@@ -71,7 +74,11 @@ pub struct Pause {
 #[derive(Debug)]
 pub struct Server {
     /// The data.
-    pub store: Store,
+    stores: Stores,
+    /// Set once this server is a member of a cluster.
+    node: OnceLock<Node>,
+    /// The subscriptions of this node's clients.
+    pub broker: Arc<Broker>,
     /// The current settings.
     config: RwLock<Config>,
     /// The frequently read settings.
@@ -111,7 +118,9 @@ impl Server {
             (config.size("in-flight-bytes-max") / PERMIT_LEN).clamp(1, Semaphore::MAX_PERMITS);
         let server = Self {
             users: Users::new(store.redis().clone()),
-            store,
+            broker: store.redis().broker.clone(),
+            stores: Stores::of(store),
+            node: OnceLock::new(),
             config: RwLock::new(config),
             live: Live::default(),
             scripts: Scripts::default(),
@@ -128,6 +137,61 @@ impl Server {
         };
         server.take_effect(&server.config());
         server
+    }
+
+    /// Returns one store for each group of which this node has a replica. There may be none.
+    pub fn stores(&self) -> Vec<Arc<Store>> {
+        self.stores.all()
+    }
+
+    /// Returns this node's replica of a group.
+    pub fn store(&self, id: GroupId) -> Option<Arc<Store>> {
+        self.stores.get(id)
+    }
+
+    /// Returns the store of the default database that `INFO` and other commands without keys
+    /// describe, if this node has a replica of that database.
+    pub fn main_store(&self) -> Option<Arc<Store>> {
+        self.stores.get(FIRST_GROUP)
+    }
+
+    /// Returns the store if this is a standalone server.
+    pub fn standalone(&self) -> Option<&Arc<Store>> {
+        self.stores.standalone()
+    }
+
+    /// Returns the store, for code that runs only on a standalone server.
+    ///
+    /// # Panics
+    ///
+    /// On a cluster node.
+    pub fn sole_store(&self) -> &Store {
+        self.standalone().expect("this is a standalone server")
+    }
+
+    /// Passes the submitted proposals of every store on to its log.
+    pub fn flush_stores(&self) {
+        self.stores.flush();
+    }
+
+    /// Returns the cluster node, or `None` if this server is not a member of a cluster.
+    pub fn node(&self) -> Option<&Node> {
+        self.node.get()
+    }
+
+    /// Makes this server a member of a cluster.
+    pub(crate) fn set_node(&self, node: Node) {
+        assert!(self.node.set(node).is_ok(), "a server joins only one cluster");
+    }
+
+    /// Returns the commands that `REPLICAOF` replication currently forbids; see [`admission_flags`].
+    pub fn admission_flags(&self) -> u8 {
+        self.standalone().map_or(0, |store| store.replication().admission_flags())
+    }
+
+    /// Returns the primary that this server follows after `REPLICAOF`.
+    pub fn primary(&self) -> Option<Target> {
+        self.standalone()?.replication().follows()
     }
 
     /// Returns the current settings.
@@ -148,7 +212,8 @@ impl Server {
         }
         // A replica uses the saved password, so the change fails if it cannot be saved.
         if changes.iter().any(|(name, _)| name.eq_ignore_ascii_case("masterauth"))
-            && let Err(error) = self.store.replication().set_password(changed.get("masterauth"))
+            && let Some(store) = self.standalone()
+            && let Err(error) = store.replication().set_password(changed.get("masterauth"))
         {
             return Err(ConfigError::Invalid {
                 name: "masterauth",
@@ -167,16 +232,14 @@ impl Server {
     /// Recomputes which commands are refused because of the replication state. It is called after
     /// each change of that state and several times a second.
     pub fn refresh_admission(&self) {
-        if !self.store.is_standalone() {
-            return;
-        }
-        let replication = self.store.replication();
+        let Some(store) = self.standalone() else { return };
+        let replication = store.replication();
         // The disk may still be full.
         let _ = replication.save_deferred();
         let wanted = self.live.replicas_min.load(Ordering::Relaxed);
         let lag_s = self.live.replica_lag_s.load(Ordering::Relaxed);
         let is_replica = replication.admission_flags() & admission_flags::READ_ONLY != 0;
-        let replicas = self.store.replicas();
+        let replicas = store.replicas();
         let is_alone = !is_replica
             && wanted > 0
             && lag_s > 0
@@ -209,18 +272,21 @@ impl Server {
         live.replica_lag_s.store(number("min-replicas-max-lag"), Ordering::Relaxed);
         live.serves_stale.store(config.is_on("replica-serve-stale-data"), Ordering::Relaxed);
         live.stale_read_max_us.store(number("stale-read-max-ms") * 1000, Ordering::Relaxed);
-        self.store.redis().cache.set_len_max(config.size("cache-bytes"));
-        if let Some(budget) = self.store.db().memory_budget() {
-            budget.set_limit(config.engine_memory());
-        }
         let durability = match config.get("durability") {
             "memory" => Durability::Memory,
             _ => Durability::Disk,
         };
-        self.store.group().set_durability(durability);
+        let stores = self.stores();
+        for store in &stores {
+            store.redis().cache.set_len_max(config.size("cache-bytes") / stores.len());
+            if let Some(budget) = store.db().memory_budget() {
+                budget.set_limit(config.engine_memory());
+            }
+            store.group().set_durability(durability);
+        }
         self.users.configure(config);
         let events = NotifyFlags::parse(config.get("notify-keyspace-events"));
-        self.store.redis().broker.set_flags(events.expect("the setting is normalized"));
+        self.broker.set_flags(events.expect("the setting is normalized"));
     }
 
     /// Rejects a new `requirepass` that would have no effect or would leave the server open.
@@ -242,8 +308,8 @@ impl Server {
 
     /// Logs a read error and returns the error reply for it.
     pub fn read_failed(&self, error: &strandline_engine::Error) -> String {
-        if self.store.is_standalone() {
-            self.read_failures.report(error, self.store.location().1);
+        if let Some(store) = self.standalone() {
+            self.read_failures.report(error, store.location().1);
         }
         format!("ERR the store cannot be read: {error}")
     }
@@ -290,7 +356,6 @@ mod tests {
     use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
-    use crate::replicaof::state_file::Target;
 
     /// The client must not get `OK` while the replica keeps using the old password.
     #[test]
@@ -298,7 +363,7 @@ mod tests {
         let disk = SimulatedDisk::new(1);
         let store = Store::open_on(disk.clone(), Path::new("/node"), DbOptions::default()).unwrap();
         let server = Server::new(store, Config::default());
-        let replication = server.store.replication();
+        let replication = server.sole_store().replication();
         replication.follow(Target { host: "far".into(), port: 7 }, "old", None).unwrap();
         let change = [("masterauth".to_owned(), "new".to_owned())];
         disk.set_full(true);
@@ -307,6 +372,6 @@ mod tests {
         disk.set_full(false);
         server.change_config(&change).unwrap();
         assert_eq!((server.config().get("masterauth"), &*replication.password()), ("new", "new"));
-        server.store.close().unwrap();
+        server.sole_store().close().unwrap();
     }
 }

@@ -118,12 +118,14 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     let mut options = DbOptions { sync_method, wal: log_options(&config), ..DbOptions::default() };
     options.engine.memory_budget = Some(MemoryBudget::new(config.engine_memory()));
     let Some(node) = node_options(&config)? else {
-        return start_listening(config, listeners, |dir| Ok(Store::open(dir, options)?));
+        return start_listening(config, listeners, None, |dir, _| Ok(Store::open(dir, options)?));
     };
     let address = listener::peer_address(&config, node.peer_address())?;
     let node = strandline_node::Node::open(config.get("dir"), node.listen(address.to_string()))?;
     let options = group_options(&config, options);
-    start_listening(config, listeners, |dir| Ok(Store::open_node(node, dir, options)?))
+    start_listening(config, listeners, Some(node), |dir, node| {
+        Ok(Store::open_node(node.expect("it was just opened"), dir, options)?)
+    })
 }
 
 /// Checks the settings as far as is possible without starting a node.
@@ -208,18 +210,19 @@ fn group_options(config: &Config, db: DbOptions) -> GroupOptions {
 ///
 /// As for [`start`].
 pub fn start_with(config: Config, open: impl FnOnce(&Path) -> Result<Store>) -> Result<Node> {
-    start_listening(config, Vec::new(), open)
+    start_listening(config, Vec::new(), None, |dir, _| open(dir))
 }
 
 fn start_listening(
     config: Config,
     mut listeners: Vec<Listener>,
-    open: impl FnOnce(&Path) -> Result<Store>,
+    member: Option<strandline_node::Node>,
+    open: impl FnOnce(&Path, Option<&strandline_node::Node>) -> Result<Store>,
 ) -> Result<Node> {
     if listeners.is_empty() {
         listeners = listener::listen(&config)?;
     }
-    let store = open(Path::new(config.get("dir")))?;
+    let store = open(Path::new(config.get("dir")), member.as_ref())?;
     let last = Index(store.db().log().last().0);
     let state = if last.0 == 0 { "open, and empty" } else { "open" };
     tracing::info!(dir = config.get("dir"), sync_method = %store.sync_method(), "the store is {state}");
@@ -229,6 +232,9 @@ fn start_listening(
     };
     let began = store.replication().begin(last, config.get("replicaof"), config.get("masterauth"));
     let server = Arc::new(Server::new(store, config));
+    if let Some(member) = member {
+        server.set_node(member);
+    }
     server.refresh_admission();
     let bound = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
     server.set_addresses(bound);
@@ -263,8 +269,8 @@ impl Node {
         let inboxes: Vec<Arc<Inbox>> = (0..threads).map(|_| Arc::default()).collect();
         for (number, inbox) in inboxes.iter().enumerate() {
             let (server, inbox) = (self.server.clone(), inbox.clone());
-            let completion_fd =
-                if number == 0 { server.store.group().completion_fd()? } else { None };
+            let polled = server.standalone().filter(|_| number == 0);
+            let completion_fd = polled.map_or(Ok(None), |store| store.group().completion_fd())?;
             let thread = std::thread::Builder::new().name(format!("connections-{number}"));
             self.serving.push(thread.spawn(move || EventLoop::run(server, inbox, completion_fd))?);
         }
@@ -281,7 +287,7 @@ impl Node {
         let thread = std::thread::Builder::new().name("housekeeping".into());
         self.housekeeping = Some(thread.spawn(move || housekeeping::run(&server))?);
         let server = self.server.clone();
-        if server.store.is_standalone() {
+        if server.standalone().is_some() {
             let thread = std::thread::Builder::new().name("follower".into());
             self.follower = Some(thread.spawn(move || follower::run(&server))?);
         }
@@ -307,8 +313,8 @@ impl Node {
     pub fn restart(mut self) -> Result<Node> {
         let listeners = std::mem::take(&mut self.listeners);
         let config = self.server.config().clone();
-        let has_stopped =
-            self.server.store.group().status().cluster.is_some_and(|cluster| cluster.has_stopped);
+        let mut statuses = self.server.stores().into_iter().map(|store| store.group().status());
+        let has_stopped = statuses.any(|status| status.cluster.is_some_and(|it| it.has_stopped));
         // The error that stopped the replica may be temporary, so try to reopen anyway.
         self.finish().or_else(|error| if has_stopped { Ok(()) } else { Err(error) })?;
         start_on(config, listeners)
@@ -321,7 +327,9 @@ impl Node {
     /// If not everything could be made durable, or a thread had panicked.
     pub fn finish(mut self) -> Result<()> {
         self.server.shutdown.ask();
-        self.server.store.replication().stop();
+        if let Some(store) = self.server.standalone() {
+            store.replication().stop();
+        }
         self.listeners.clear();
         let mut first_error = None;
         for thread in self.serving {
@@ -338,7 +346,8 @@ impl Node {
         if self.housekeeping.is_some_and(|thread| thread.join().is_err()) {
             first_error = first_error.or(Some(Error::Panicked("housekeeping".into())));
         }
-        let closed = self.server.store.close();
+        let closed: Vec<_> = self.server.stores().iter().map(|store| store.close()).collect();
+        let closed: strandline_node::Result<()> = closed.into_iter().collect();
         match (first_error, closed) {
             (Some(error), _) => Err(error),
             (None, closed) => Ok(closed?),

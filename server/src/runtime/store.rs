@@ -1,11 +1,11 @@
-//! The server's data: a group that runs the Redis state machine, and the state of `REPLICAOF`.
+//! One replica's data: a group that runs the Redis state machine, and the state of `REPLICAOF`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_engine::{Db, DbOptions, Result, View};
-use strandline_node::{Group, GroupOptions, Node};
+use strandline_node::{Group, GroupId, GroupOptions, Node};
 use strandline_redis::state::machine::{RedisMachine, Shared};
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
@@ -13,17 +13,18 @@ use crate::replicaof::replicas::Replicas;
 use crate::replicaof::state::admission_flags;
 use crate::replicaof::state_file::StateFile;
 use crate::replicaof::{ReplicationState, full_sync, state};
+use crate::routing::FIRST_GROUP;
 use crate::runtime::ownership;
 
 /// How long housekeeping waits for one of its entries before it attends to its other duties.
 const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The store of a standalone server or of a cluster node.
+/// The store of a standalone server, or a cluster node's replica of one group.
 #[derive(Debug)]
 pub struct Store {
     group: Group,
-    /// `None` on a standalone server.
-    node: Option<Node>,
+    id: GroupId,
+    is_standalone: bool,
     redis: Arc<Shared>,
     replication: ReplicationState,
     replicas: Replicas,
@@ -59,7 +60,8 @@ impl Store {
             file.must_exist()?;
         }
         let (replication, replicas) = (ReplicationState::new(Some(file)), Replicas::default());
-        Ok(Store { group, node: None, redis, replication, replicas, disk, dir: dir.to_path_buf() })
+        let (id, dir) = (FIRST_GROUP, dir.to_path_buf());
+        Ok(Store { group, id, is_standalone: true, redis, replication, replicas, disk, dir })
     }
 
     /// Opens the store of a cluster node, whose directory is `dir`.
@@ -68,7 +70,7 @@ impl Store {
     ///
     /// As for [`Node::group_with`], and if the directory holds a standalone store.
     pub fn open_node(
-        node: Node,
+        node: &Node,
         dir: &Path,
         options: GroupOptions,
     ) -> strandline_node::Result<Store> {
@@ -78,8 +80,13 @@ impl Store {
         let redis = Arc::new(Shared::default());
         let group = node.group_with(options, RedisMachine::new(redis.clone()))?;
         let (replication, replicas) = (ReplicationState::new(None), Replicas::default());
-        let (node, dir) = (Some(node), dir.to_path_buf());
-        Ok(Store { group, node, redis, replication, replicas, disk, dir })
+        let (id, dir) = (FIRST_GROUP, dir.to_path_buf());
+        Ok(Store { group, id, is_standalone: false, redis, replication, replicas, disk, dir })
+    }
+
+    /// The id of the group.
+    pub fn id(&self) -> GroupId {
+        self.id
     }
 
     /// The group, through which all writes go.
@@ -89,7 +96,7 @@ impl Store {
 
     /// Whether this is a standalone server. Only those take part in `REPLICAOF` replication.
     pub fn is_standalone(&self) -> bool {
-        self.node.is_none()
+        self.is_standalone
     }
 
     /// The storage engine.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use strandline_replication::{MemberRole, PeerStatus};
 
 use crate::runtime::server::Server;
+use crate::runtime::store::Store;
 use strandline_node::ClusterStatus;
 
 /// The delay before a node reopens after an error has stopped its replica.
@@ -25,11 +26,11 @@ pub struct Watch {
 impl Watch {
     /// Requests a restart if the replica has stopped, and warns once about a node that lags by more
     /// log than a witness retains.
-    pub fn check(&mut self, server: &Server, cluster: &ClusterStatus) {
+    pub fn check(&mut self, server: &Server, store: &Store, cluster: &ClusterStatus) {
         if cluster.has_stopped
             && self.stopped.get_or_insert_with(Instant::now).elapsed() > REOPENED_AFTER
         {
-            self.reopen(server);
+            self.reopen(server, store);
         }
         let kept_max = server.live.retention_bytes_max.load(Ordering::Relaxed);
         let lagging = lagging(&cluster.replica.peers, kept_max);
@@ -45,8 +46,8 @@ impl Watch {
 
     /// Requests a restart, unless the node's files are gone. A restart would then create a new
     /// replica, and a cluster that has lost all its directories would silently continue empty.
-    fn reopen(&mut self, server: &Server) {
-        let (disk, dir) = server.store.location();
+    fn reopen(&mut self, server: &Server, store: &Store) {
+        let (disk, dir) = store.location();
         if !matches!(strandline_replication::identity(&**disk, dir), Ok(None)) {
             server.shutdown.ask_restart();
         } else if !std::mem::replace(&mut self.logged_missing_directory, true) {

@@ -180,7 +180,7 @@ impl Commands<'_, '_, '_, '_> {
         if self.is_read_only && command.is_write() {
             return Err(error("ERR Write commands are not allowed from read-only scripts."));
         }
-        let flags = self.server.store.replication().admission_flags();
+        let flags = self.server.admission_flags();
         if let Some(text) = admission::refused_now(command, flags) {
             return Err(error(text));
         }

@@ -25,12 +25,16 @@ use strandline_redis::acl::User;
 use strandline_redis::resp::{Protocol, Reply};
 use strandline_redis::session::{OwnedArgs, Transaction};
 
+use crate::runtime::store::Store;
+
 #[cfg(feature = "lua")]
 pub use runner::{Scripts, run};
 
 /// One scripting command, or a transaction that contains one.
 #[derive(Debug)]
 pub struct Request {
+    /// The store to execute in. Only `SCRIPT` works without one.
+    pub store: Option<Arc<Store>>,
     /// The commands, each with the number of its database.
     pub commands: Vec<(usize, OwnedArgs)>,
     /// Whether this is a transaction, whose reply is an array.

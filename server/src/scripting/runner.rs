@@ -25,7 +25,9 @@ use super::cache::Cache;
 use super::{Request, Response, execute};
 use crate::connection::admission;
 use crate::connection::proposal::{UNKNOWN, refusal_text};
+use crate::routing::NO_REPLICA;
 use crate::runtime::server::{PERMIT_LEN, Server};
+use crate::runtime::store::Store;
 
 /// The most requests that share one transaction, and the capacity of the queue.
 const BATCH_MAX: usize = 64;
@@ -128,11 +130,20 @@ fn serve(
         jobs.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(BATCH_MAX - jobs.len()));
 
         // A transaction with watched keys runs alone, so that their guards affect nothing else.
-        let unwatched = jobs.iter().take_while(|job| job.request.watches.is_none()).count();
+        let store = jobs[0].request.store.clone();
+        let can_share = |job: &&Job| {
+            job.request.watches.is_none()
+                && job.request.store.as_ref().map(Arc::as_ptr) == store.as_ref().map(Arc::as_ptr)
+        };
+        let unwatched = jobs.iter().take_while(can_share).count();
         let requests: Vec<_> = jobs.iter().take(unwatched.max(1)).map(|job| &job.request).collect();
-        let mut batch =
-            Batch { server: &server, interpreter: &mut interpreter, randomness: &mut randomness };
-        let responses = runtime.block_on(batch.commit(&requests));
+        let (server, interpreter, randomness) = (&*server, &mut interpreter, &mut randomness);
+        let responses = match &store {
+            Some(store) => {
+                runtime.block_on(Batch { server, store, interpreter, randomness }.commit(&requests))
+            }
+            None => Err(NO_REPLICA.into()),
+        };
         let responses = responses
             .unwrap_or_else(|text| requests.iter().map(|_| Response::error(&text)).collect());
         for (job, response) in jobs.drain(..responses.len()).zip(responses) {
@@ -161,6 +172,7 @@ struct Hold {
 /// When a method fails, its error is the text of the reply to every request in the batch.
 struct Batch<'a> {
     server: &'a Server,
+    store: &'a Store,
     interpreter: &'a mut Interpreter,
     randomness: &'a mut Randomness,
 }
@@ -171,7 +183,7 @@ impl Batch<'_> {
         let watches = requests[0].watches.as_ref();
         let mut hold = None;
         for _ in 0..ATTEMPTS_MAX {
-            let confirmed = self.server.store.group().read_async();
+            let confirmed = self.store.group().read_async();
             let Ok(Ok(_)) = timeout(self.server.write_timeout(), confirmed).await else {
                 return Err(UNCONFIRMED.into());
             };
@@ -207,7 +219,7 @@ impl Batch<'_> {
         requests: &[&Request],
         transaction: &mut Transaction,
     ) -> Result<(Vec<Vec<u8>>, bool), String> {
-        let (server, store) = (self.server, &self.server.store);
+        let (server, store) = (self.server, self.store);
         let (mut replies, mut len) = (Vec::new(), 0);
         let result = Trial::run(store.db(), store.redis(), store.now_ms(), transaction, |trial| {
             for request in requests {
@@ -244,7 +256,7 @@ impl Batch<'_> {
         transaction: &Transaction,
         hold: Option<Hold>,
     ) -> Result<Option<LogId>, String> {
-        let (time_ms, seed) = (self.server.store.now_ms(), self.randomness.draw());
+        let (time_ms, seed) = (self.store.now_ms(), self.randomness.draw());
         let header = EntryHeader { time_ms, seed, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let mut entry = Vec::new();
         transaction.encode(&mut entry, &header);
@@ -289,7 +301,7 @@ impl Batch<'_> {
         entries: &[&[u8]],
         room: Arc<OwnedSemaphorePermit>,
     ) -> Result<Option<Completion>, String> {
-        let store = &self.server.store;
+        let store = self.store;
         // `REPLICAOF` takes all the room before it forbids writes, so this check cannot be outdated.
         if let Some(text) = admission::write_refused(store.replication().admission_flags()) {
             return Err(text.into());

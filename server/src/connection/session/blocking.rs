@@ -78,7 +78,7 @@ impl Connection {
         let args = self.parser.args(&self.input[self.taken..]);
         self.show_to_monitors(args);
         let keys = request.keys.clone().map(|at| args.at(at).to_vec()).collect();
-        let waiters = &self.server.store.redis().waiters;
+        let waiters = &self.state.route.store().redis().waiters;
         let timeout = Some(Duration::from_millis(request.timeout_ms)).filter(|it| !it.is_zero());
         let mut blocked = Blocked {
             command,
@@ -198,9 +198,7 @@ impl Connection {
         if !self.may_succeed(blocked)? {
             return Ok(None);
         }
-        if let Some(text) =
-            admission::write_refused(self.server.store.replication().admission_flags())
-        {
+        if let Some(text) = admission::write_refused(self.server.admission_flags()) {
             return Err(text.into());
         }
         let slot = blocked.ticket.keys().first().map_or(0, |key| slot_of(key));
@@ -209,7 +207,7 @@ impl Connection {
     }
 
     fn is_demoted(&self, blocked: &Blocked) -> bool {
-        let flags = self.server.store.replication().admission_flags();
+        let flags = self.server.admission_flags();
         blocked.command.is_write() && flags & admission_flags::READ_ONLY != 0
     }
 
@@ -218,7 +216,7 @@ impl Connection {
         if blocked.kind == Kind::Stream {
             return Ok(true);
         }
-        let (store, is_late) = (&self.server.store, blocked.is_late());
+        let (store, is_late) = (self.state.route.store(), blocked.is_late());
         let found = with_view(store, |view| -> Result<bool> {
             store.redis().consistency.check_readable()?;
             let database = store.redis().directory.get(self.state.database);

@@ -86,6 +86,7 @@ impl Connection {
         guards: Option<Transaction>,
     ) -> Vec<u8> {
         let request = scripting::Request {
+            store: self.state.route.get().cloned(),
             commands,
             is_transaction: guards.is_some(),
             watches: guards.filter(|guards| guards.size() > 0),
@@ -100,9 +101,9 @@ impl Connection {
     /// Executes read commands, each with its database, against one view. Returns their concatenated
     /// replies, after the header of an array if `is_array`.
     fn read_together(&mut self, commands: &[(usize, Args<'_>)], is_array: bool) -> Vec<u8> {
-        let server = &*self.server;
-        let now_ms = server.store.now_ms();
-        with_view(&server.store, |view| {
+        let (server, store) = (&*self.server, self.state.route.store());
+        let now_ms = store.now_ms();
+        with_view(store, |view| {
             let mut bytes = Vec::new();
             let mut reply = Reply::new(&mut bytes, self.state.protocol);
             if is_array {
@@ -114,10 +115,9 @@ impl Connection {
                     unreachable!("the caller passes only read commands")
                 };
                 let (source, seed) = (Source::View(view), self.randomness.draw());
-                let database = server.store.redis().directory.get(*database);
+                let database = store.redis().directory.get(*database);
                 let mut reader = Reader::new(source, database, now_ms, seed, &mut self.scratch);
-                let readable =
-                    server.store.redis().consistency.check_readable().map_err(Failure::from);
+                let readable = store.redis().consistency.check_readable().map_err(Failure::from);
                 match readable.and_then(|()| reader.execute(handler, *args, &mut reply)) {
                     Ok(()) => server.stats.count_lookups(reader.lookups),
                     Err(failure) => reply.error(&error_text(server, failure)),

@@ -19,6 +19,7 @@ use crate::admin::{self, Next};
 use crate::connection::client::Client;
 use crate::connection::proposal::append_reply;
 use crate::connection::{Connection, Context, Step, admission};
+use crate::routing::NO_REPLICA;
 
 /// The maximum size of the watched keys of one connection in bytes.
 const WATCHES_LEN_MAX: usize = 8 << 20;
@@ -159,7 +160,7 @@ pub(crate) fn watch(
     if context.state.session.in_transaction() {
         return Err(CommandError::other("ERR WATCH inside MULTI is not allowed").into());
     }
-    let (watches, store) = (&mut context.state.session.watches, &context.server.store);
+    let (watches, store) = (&mut context.state.session.watches, context.state.route.store());
     let size = |key: &[u8]| key.len() + WATCH_OVERHEAD;
     if watches.size + args.from(1).map(size).sum::<usize>() > WATCHES_LEN_MAX {
         let text = format!("ERR the watched keys are over the limit of {WATCHES_LEN_MAX} bytes");
@@ -254,7 +255,7 @@ impl Connection {
         watches: &Watches,
     ) -> Result<Vec<u8>, String> {
         // Permissions and the role of the node may have changed since the commands were queued.
-        let flags = self.server.store.replication().admission_flags();
+        let flags = self.server.admission_flags();
         for (place, args) in &queue.commands {
             let (command, login) = (&table::COMMANDS[*place], &self.state.login);
             if let Err(denied) = login.check(command, args.args()) {
@@ -266,8 +267,12 @@ impl Connection {
             }
         }
         let commands = queue.data_commands(self.state.database);
+        if commands.is_empty() && watches.keys.is_empty() {
+            return Ok(self.encode_reply(|reply| reply.array(0)));
+        }
+        self.state.route.get().ok_or(NO_REPLICA)?;
         if !queue.has_writes && !queue.has_scripts && watches.keys.is_empty() {
-            if !commands.is_empty() && !self.is_readable() {
+            if !self.is_readable() {
                 self.confirm_read().await?;
             }
             return Ok(self.read_together(&commands, true));
@@ -275,7 +280,7 @@ impl Connection {
         if let Some(text) = admission::write_refused(flags).filter(|_| !queue.has_scripts) {
             return Err(format!("{DISCARDED}: {text}"));
         }
-        let restores = self.server.store.redis().restores.load(Ordering::Acquire);
+        let restores = self.state.route.store().redis().restores.load(Ordering::Acquire);
         if !watches.keys.is_empty() && watches.restores != restores {
             return Ok(self.encode_reply(|reply| reply.null_array()));
         }
