@@ -34,6 +34,8 @@
 //! | `commit-0`, `commit-1` | write and sync the log |
 //! | `links` | sends and receives on all peer connections |
 
+#[doc(hidden)]
+pub mod breaker;
 mod client;
 #[doc(hidden)]
 pub mod clock;

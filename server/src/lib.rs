@@ -16,6 +16,7 @@ pub mod admin;
 pub mod cli;
 pub mod config;
 pub mod connection;
+pub mod monitor;
 pub mod replicaof;
 pub mod routing;
 pub mod runtime;

@@ -14,6 +14,7 @@ use crate::config::{Config, ConfigError, Origin};
 use crate::connection::auth::{self, Users};
 use crate::connection::client::Clients;
 use crate::connection::listener;
+use crate::monitor::events::Events;
 use crate::replicaof::link_state::LinkState;
 use crate::replicaof::state::admission_flags;
 use crate::replicaof::state_file::Target;
@@ -91,6 +92,8 @@ pub struct Server {
     pub clients: Clients,
     /// Counters for `INFO`.
     pub stats: Stats,
+    /// Events for the log, the dashboard and the alert channels.
+    pub events: Events,
     /// The read failures logged so far.
     read_failures: ReadFailures,
     /// The state of `CLIENT PAUSE`.
@@ -126,6 +129,7 @@ impl Server {
             scripts: Scripts::default(),
             clients: Clients::default(),
             stats: Stats::default(),
+            events: Events::default(),
             read_failures: ReadFailures::default(),
             pause: Pause::default(),
             in_flight: Arc::new(Semaphore::new(permits)),

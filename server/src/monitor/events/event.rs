@@ -1,0 +1,265 @@
+//! The kinds of events, their descriptions, and the conditions that they begin and end.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A change that an operator may want to know about. `docs/guides/alerts.md` lists the JSON fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "kebab-case")]
+#[expect(missing_docs, reason = "the fields have the same meaning in every variant")]
+pub enum Event {
+    /// A node does not answer.
+    NodeDown { node: u64, address: String },
+    /// A node answers again, or has been removed from the cluster.
+    NodeUp { node: u64, address: String },
+    /// A node has become the leader of a group.
+    LeaderChanged { group: u64, node: u64, term: u64 },
+    /// A group has no leader and accepts no writes.
+    QuorumLost { group: u64 },
+    /// A group has a leader again.
+    QuorumRestored { group: u64 },
+    /// A running replica is far behind its leader.
+    ReplicaLagging { group: u64, node: u64, lag_bytes: u64 },
+    /// A replica no longer lags.
+    ReplicaCaughtUp { group: u64, node: u64 },
+    /// Syncs of a node's log are slow.
+    DiskSlow { node: u64, sync_ms: u64 },
+    /// They are fast again.
+    DiskRecovered { node: u64 },
+    /// A node's log cannot get more space.
+    DiskFull { node: u64 },
+    /// It has space again.
+    DiskSpaceAvailable { node: u64 },
+    /// An error has stopped a node's replica of a group.
+    StorageFailed { group: u64, node: u64, reason: String },
+    /// The replica runs again.
+    StorageRecovered { group: u64, node: u64 },
+    /// A checksum does not match, or a replica differs from its leader.
+    CorruptionFound { group: u64, node: u64, reason: String },
+    /// The corrupt data has been replaced.
+    CorruptionRepaired { group: u64, node: u64 },
+    /// A node serves its clients in another mode.
+    ModeChanged { node: u64, mode: Mode, previous: Mode, cause: String },
+    /// A backup or the log archive has failed.
+    BackupFailed { reason: String },
+    /// The schedule has produced no backup for too long.
+    BackupOverdue { age_s: u64 },
+    /// A backup is complete.
+    BackupCompleted { name: String },
+    /// A certificate expires soon, or has expired if `days_left` is negative.
+    CertificateExpiring { node: u64, path: String, days_left: i64 },
+    /// The certificate has been replaced.
+    CertificateRenewed { node: u64, path: String },
+    /// `strandline notify test` was run.
+    Test,
+}
+
+/// How urgent an event is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Severity {
+    /// Nothing needs to be done.
+    Info,
+    /// Redundancy or performance is reduced.
+    Warning,
+    /// Requests fail, or data is at risk.
+    Critical,
+}
+
+/// How a node serves its clients. It returns to `Normal` by itself once the cause has gone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Mode {
+    /// All commands are served.
+    #[default]
+    Normal,
+    /// Writes wait for the disk or for room among the pending writes.
+    SlowingWrites,
+    /// The commands of some connections are rejected with `THROTTLED`.
+    Shedding,
+    /// Writes are refused, and reads continue.
+    ReadOnly,
+    /// There is no majority. Only clients that have sent `READONLY` can read.
+    StaleReads,
+    /// The node is shutting down or leaving the cluster.
+    Draining,
+}
+
+impl Mode {
+    /// All modes.
+    pub const ALL: [Mode; 6] = [
+        Mode::Normal,
+        Mode::SlowingWrites,
+        Mode::Shedding,
+        Mode::ReadOnly,
+        Mode::StaleReads,
+        Mode::Draining,
+    ];
+
+    /// Returns the name in `INFO`, in JSON and in metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Mode::Normal => "normal",
+            Mode::SlowingWrites => "slowing-writes",
+            Mode::Shedding => "shedding",
+            Mode::ReadOnly => "read-only",
+            Mode::StaleReads => "stale-reads",
+            Mode::Draining => "draining",
+        }
+    }
+}
+
+impl Event {
+    /// Returns the name of the event's type, such as `node-down`.
+    pub fn name(&self) -> String {
+        let json = serde_json::to_value(self).expect("events have only strings and numbers");
+        json["type"].as_str().expect("the enum is tagged").to_owned()
+    }
+
+    /// Returns how urgent the event is. An event above `Info` begins its
+    /// [condition](Self::condition), and any other event ends it.
+    pub fn severity(&self) -> Severity {
+        match self {
+            Event::QuorumLost { .. }
+            | Event::DiskFull { .. }
+            | Event::StorageFailed { .. }
+            | Event::CorruptionFound { .. } => Severity::Critical,
+            Event::NodeDown { .. }
+            | Event::ReplicaLagging { .. }
+            | Event::DiskSlow { .. }
+            | Event::BackupFailed { .. }
+            | Event::BackupOverdue { .. }
+            | Event::CertificateExpiring { .. } => Severity::Warning,
+            // The causes of the other modes have their own events.
+            Event::ModeChanged { mode: Mode::Shedding, .. } => Severity::Warning,
+            _ => Severity::Info,
+        }
+    }
+
+    /// Returns the name of the lasting condition that the event begins or ends, if there is one.
+    pub fn condition(&self) -> Option<String> {
+        use Event::*;
+        Some(match self {
+            NodeDown { node, .. } | NodeUp { node, .. } => format!("down/node-{node}"),
+            QuorumLost { group } | QuorumRestored { group } => format!("quorum/group-{group}"),
+            ReplicaLagging { group, node, .. } | ReplicaCaughtUp { group, node } => {
+                format!("lag/group-{group}/node-{node}")
+            }
+            DiskSlow { node, .. } | DiskRecovered { node } => format!("disk-slow/node-{node}"),
+            DiskFull { node } | DiskSpaceAvailable { node } => format!("disk-full/node-{node}"),
+            StorageFailed { group, node, .. } | StorageRecovered { group, node } => {
+                format!("storage/group-{group}/node-{node}")
+            }
+            CorruptionFound { group, node, .. } | CorruptionRepaired { group, node } => {
+                format!("corruption/group-{group}/node-{node}")
+            }
+            ModeChanged { node, .. } => format!("overload/node-{node}"),
+            BackupFailed { .. } | BackupOverdue { .. } | BackupCompleted { .. } => "backup".into(),
+            CertificateExpiring { node, path, .. } | CertificateRenewed { node, path } => {
+                format!("certificate/node-{node}/{path}")
+            }
+            LeaderChanged { .. } | Test => return None,
+        })
+    }
+
+    /// Returns the event that ends the condition which this one begins. It is `None` if the ending
+    /// needs more information, as for a backup or a mode.
+    pub fn ending(&self) -> Option<Event> {
+        use Event::*;
+        Some(match self.clone() {
+            NodeDown { node, address } => NodeUp { node, address },
+            QuorumLost { group } => QuorumRestored { group },
+            ReplicaLagging { group, node, .. } => ReplicaCaughtUp { group, node },
+            DiskSlow { node, .. } => DiskRecovered { node },
+            DiskFull { node } => DiskSpaceAvailable { node },
+            StorageFailed { group, node, .. } => StorageRecovered { group, node },
+            CorruptionFound { group, node, .. } => CorruptionRepaired { group, node },
+            CertificateExpiring { node, path, .. } => CertificateRenewed { node, path },
+            _ => return None,
+        })
+    }
+
+    /// Returns the next step for an operator, if the event begins a condition.
+    pub fn advice(&self) -> Option<&'static str> {
+        Some(match self {
+            Event::NodeDown { .. } => "Restart it, or replace it with `strandline cluster add`.",
+            Event::QuorumLost { .. } => "Start a majority of its nodes, or restore their network.",
+            Event::ReplicaLagging { .. } => "Check that node's disk and network.",
+            Event::DiskSlow { .. } => "Check the disk with `strandline doctor`.",
+            Event::DiskFull { .. } => "Free some space. Writes resume without a restart.",
+            Event::StorageFailed { .. } => "Check the node's log and disk, then restart it.",
+            Event::CorruptionFound { .. } => {
+                "Check the disk. A cluster repairs itself; a single node needs `strandline repair`."
+            }
+            Event::ModeChanged { mode: Mode::Shedding, .. } => {
+                "Reduce the load, set rate limits, or add nodes."
+            }
+            Event::BackupFailed { .. } | Event::BackupOverdue { .. } => {
+                "Check that the backup target is reachable and has space."
+            }
+            Event::CertificateExpiring { .. } => "Replace the file. No restart is needed.",
+            _ => return None,
+        })
+    }
+}
+
+impl fmt::Display for Event {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        use Event::*;
+        match self {
+            NodeDown { node, address } => write!(out, "node {node} at {address} is down"),
+            NodeUp { node, address } => write!(out, "node {node} at {address} is no longer down"),
+            LeaderChanged { group, node, term } => {
+                write!(out, "node {node} leads group {group} in term {term}")
+            }
+            QuorumLost { group } => write!(out, "group {group} has no leader and refuses writes"),
+            QuorumRestored { group } => write!(out, "group {group} has a leader again"),
+            ReplicaLagging { group, node, lag_bytes } => {
+                write!(out, "node {node} lags {lag_bytes} bytes behind the leader of group {group}")
+            }
+            ReplicaCaughtUp { group, node } => {
+                write!(out, "node {node} no longer lags in group {group}")
+            }
+            DiskSlow { node, sync_ms } => {
+                write!(out, "the disk of node {node} is slow: a sync takes {sync_ms} ms")
+            }
+            DiskRecovered { node } => write!(out, "the disk of node {node} is no longer slow"),
+            DiskFull { node } => write!(out, "the disk of node {node} is full"),
+            DiskSpaceAvailable { node } => write!(out, "the disk of node {node} has space again"),
+            StorageFailed { group, node, reason } => {
+                write!(out, "group {group} has stopped on node {node}: {reason}")
+            }
+            StorageRecovered { group, node } => {
+                write!(out, "group {group} runs again on node {node}")
+            }
+            CorruptionFound { group, node, reason } => {
+                write!(out, "node {node} has corrupt data in group {group}: {reason}")
+            }
+            CorruptionRepaired { group, node } => {
+                write!(out, "node {node} has repaired its data in group {group}")
+            }
+            ModeChanged { node, mode: Mode::Normal, .. } => {
+                write!(out, "node {node} is back in mode normal")
+            }
+            ModeChanged { node, mode, cause, .. } => {
+                write!(out, "node {node} is in mode {}: {cause}", mode.name())
+            }
+            BackupFailed { reason } => write!(out, "a backup has failed: {reason}"),
+            BackupOverdue { age_s } => {
+                write!(out, "there has been no backup for {} minutes", age_s.div_ceil(60))
+            }
+            BackupCompleted { name } => write!(out, "backup {name} is complete"),
+            CertificateExpiring { node, path, days_left: ..0 } => {
+                write!(out, "certificate {path} of node {node} has expired")
+            }
+            CertificateExpiring { node, path, days_left } => {
+                write!(out, "certificate {path} of node {node} expires in {days_left} days")
+            }
+            CertificateRenewed { node, path } => {
+                write!(out, "certificate {path} of node {node} has been renewed")
+            }
+            Test => out.write_str("this is a test of the alert channels"),
+        }
+    }
+}

@@ -1,0 +1,3 @@
+//! Tells operators how the server and its cluster are doing.
+
+pub mod events;
