@@ -1,7 +1,7 @@
 //! A replicated store that a Rust program can embed.
 //!
-//! A [`Node`] is one process's membership in a cluster. It hosts a [`Group`]: a log replicated by
-//! Raft, a storage engine and a state machine. Any node accepts writes and reads.
+//! A [`Node`] is one process's membership in a cluster. It hosts one or more [`Group`]s, each a
+//! log replicated by Raft, a storage engine and a state machine. Any node accepts writes and reads.
 //!
 //! ```
 //! use strandline_node::{Batch, GroupOptions, KeyspaceId, Node, NodeOptions, Read};
@@ -27,15 +27,14 @@
 //! The protocol logic is in `strandline-replication`. This crate adds the threads, the clocks and
 //! the network:
 //!
-//! | thread | work |
-//! |---|---|
-//! | `replica` | steps Raft, appends to the log, forwards writes |
-//! | `apply` | runs the state machine and delivers replies |
-//! | `commit-0`, `commit-1` | write and sync the log |
-//! | `links` | sends and receives on all peer connections |
+//! | thread | one per | work |
+//! |---|---|---|
+//! | `replica` | group | steps Raft, appends to the log, forwards writes |
+//! | `apply` | group | runs the state machine and delivers replies |
+//! | `commit-0`, `commit-1` | group | write and sync the log |
+//! | `links` | node | sends and receives on all peer connections |
+//! | `services` | node | handles requests from other nodes |
 
-#[doc(hidden)]
-pub mod breaker;
 mod client;
 #[doc(hidden)]
 pub mod clock;
@@ -51,7 +50,7 @@ pub mod transport;
 pub use client::{CommittedEntry, Payload, Proposed, Session, Subscription, WRITE_LEN_MAX};
 pub use error::{Error, Result};
 pub use group::{ClusterStatus, Group, GroupStatus, TICK};
-pub use node::Node;
+pub use node::{Groups, Node, REQUEST_LEN_MAX, RequestError, service};
 pub use options::{GroupOptions, NodeOptions};
 pub use strandline_engine::{
     Batch, Changes, DbOptions, Direction, Entry, EntryHeader, Error as StorageError, Index,

@@ -1,64 +1,108 @@
 //! [`Node`]: one process's membership in a cluster.
 
+mod network;
+mod proposals;
+mod services;
+
+use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry};
 use strandline_replication::group::{
-    ClusterId, GroupConfig, GroupReplica, Machine, NodeId, NodeInfo, NodeList, PeerAddresses,
+    ClusterId, Failure, GroupConfig, GroupId, GroupReplica, Machine, NodeId, NodeInfo, NodeList,
+    PeerAddresses, Refusal,
 };
 use strandline_replication::{Member, MemberRole, Options};
-use strandline_wal::disk::{Disk, RealDisk};
+use strandline_wal::disk::{Disk, RealDisk, SharedDisk};
+use tokio::sync::watch;
+
+pub(crate) use network::Network;
+pub use services::{REQUEST_LEN_MAX, RequestError, service};
 
 use crate::client::{ExactlyOnce, NoCommands};
 use crate::clock::Randomness;
-use crate::group::{Network, lock};
-use crate::transport::Security;
+use crate::group::{Site, lock};
 use crate::{Error, Group, GroupOptions, NodeOptions, Result, TICK};
 
-/// A node of a cluster: its directory, its identity and its port for peers.
+/// The groups that are open on a node.
+pub type Groups = Arc<BTreeMap<GroupId, Group>>;
+
+/// A node of a cluster: its directory, its identity and its connections to the other nodes.
 ///
-/// A node hosts one group. The group runs until [`close`](Node::close) is called, or until the node
-/// and all handles of the group have been dropped.
-#[derive(Debug)]
+/// Clones refer to the same node. A node hosts any number of groups, which share its connections.
+/// A group runs until it or the node is closed, or until all handles of both have been dropped.
+#[derive(Clone, Debug)]
 pub struct Node {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
     dir: PathBuf,
     nodes: NodeList,
-    security: Security,
+    is_authenticated: bool,
     joins: bool,
-    listener: TcpListener,
-    group: Mutex<Option<Group>>,
+    groups: watch::Sender<Groups>,
+    /// Locked while a group is being opened and while the node is being closed.
+    storage: Mutex<Storage>,
+    network: Arc<Network>,
+}
+
+#[derive(Debug, Default)]
+struct Storage {
+    /// Opened with the first group. All logs on it share one background thread.
+    disk: Option<Arc<dyn Disk>>,
+    is_closed: bool,
 }
 
 impl Node {
-    /// Loads the secret and binds the port for peers. The node joins the cluster when its
-    /// [`group`](Node::group) is opened.
+    /// Loads the secret, binds the port for peers and starts connecting to them.
     ///
     /// # Errors
     ///
-    /// [`Error::Secret`], [`Error::Unauthenticated`] or [`Error::Listen`].
+    /// [`Error::Secret`], [`Error::Unauthenticated`], [`Error::Listen`] or [`Error::System`].
     pub fn open(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Node> {
         let security = options.load_security()?;
         let NodeOptions { nodes, listen, joins, .. } = options;
         let address = listen.unwrap_or_else(|| nodes.own().peer_address.clone());
         let listener =
             TcpListener::bind(&address).map_err(|source| Error::Listen { address, source })?;
-        let dir = dir.as_ref().to_path_buf();
-        Ok(Node { dir, nodes, security, joins, listener, group: Mutex::default() })
+        let is_authenticated = security.is_authenticated();
+        let network = Network::start(nodes.clone(), listener, security, Box::new(drop))
+            .map_err(Error::System)?;
+        let inner = Arc::new(Inner {
+            dir: dir.as_ref().to_path_buf(),
+            nodes,
+            is_authenticated,
+            joins,
+            groups: watch::Sender::default(),
+            storage: Mutex::default(),
+            network,
+        });
+        let (weak, node) = (Arc::downgrade(&inner), Node { inner });
+        node.serve(service::PROPOSE, move |_, request| proposals::serve(weak.clone(), request));
+        Ok(node)
     }
 
     /// This node's id.
     pub fn id(&self) -> NodeId {
-        self.nodes.own
+        self.inner.nodes.own
     }
 
     /// The id of this node's cluster.
     pub fn cluster_id(&self) -> ClusterId {
-        self.nodes.cluster
+        self.inner.nodes.cluster
     }
 
-    /// Opens or creates the node's group as a key-value store that is written in batches.
+    /// The node's directory. Each group has its files in `groups/ID` below it.
+    pub fn dir(&self) -> &Path {
+        &self.inner.dir
+    }
+
+    /// Opens or creates the group `options.db.group` as a key-value store that is written in
+    /// batches.
     ///
     /// # Errors
     ///
@@ -83,13 +127,113 @@ impl Node {
         self.open_group(&options, Some(Box::new(machine)))
     }
 
-    /// Transfers leadership if this node has it, stops the group and releases the directory.
+    /// The groups that have been opened on this node.
+    pub fn groups(&self) -> Groups {
+        self.inner.groups.borrow().clone()
+    }
+
+    /// Returns a receiver that is notified whenever [`groups`](Node::groups) changes.
+    pub fn watch_groups(&self) -> watch::Receiver<Groups> {
+        self.inner.groups.subscribe()
+    }
+
+    /// Returns this node's replica of a group, if it is open.
+    pub fn hosted(&self, group: GroupId) -> Option<Group> {
+        self.inner.groups.borrow().get(&group).filter(|group| !group.is_closed()).cloned()
+    }
+
+    /// Proposes one encoded entry to any group of the cluster, and returns the machine's reply. The
+    /// entry is appended at most once.
+    ///
+    /// # Errors
+    ///
+    /// [`Failure::Unknown`] if the entry may have been executed, or the reason for a refusal. A
+    /// [transient](Refusal::is_transient) refusal is not retried.
+    pub async fn propose_to(
+        &self,
+        group: GroupId,
+        entry: &[u8],
+    ) -> std::result::Result<Vec<u8>, Failure> {
+        let candidates = self.inner.nodes.others().map(|node| node.id).collect();
+        proposals::propose(self, group, entry, candidates).await
+    }
+
+    /// Handles the [requests](Node::request) and [notifications](Node::notify) for a [`service`],
+    /// in place of any earlier handler.
+    ///
+    /// `handler` gets the sender and the body. It is called in the order of arrival on the node's
+    /// `services` thread, and its future is spawned on the Tokio runtime there and cancelled after
+    /// 10 s. Neither may block. If the handler owns a clone of the node, the node runs until it is
+    /// [closed](Node::close).
+    ///
+    /// ```
+    /// use strandline_node::{Node, NodeOptions};
+    ///
+    /// # let dir = tempfile::tempdir()?;
+    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    /// let node = Node::open(dir.path(), NodeOptions::new(1, &format!("1={address}"))?)?;
+    /// node.serve(128, |_from, body| async move { Ok(body.to_ascii_uppercase()) });
+    /// let response = pollster::block_on(node.request(node.id(), 128, b"hello".to_vec()))?;
+    /// assert_eq!(response, b"HELLO");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn serve<F>(
+        &self,
+        service: u8,
+        handler: impl Fn(NodeId, Vec<u8>) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = std::result::Result<Vec<u8>, String>> + Send + 'static,
+    {
+        let services = self.inner.network.services();
+        services.serve(service, Arc::new(move |from, body| Box::pin(handler(from, body))));
+    }
+
+    /// Sends a request to a service of `peer`, which may be this node, and waits up to 10 s for the
+    /// response. The request is sent at most once.
+    ///
+    /// # Errors
+    ///
+    /// Only after [`RequestError::Unknown`] and [`RequestError::Failed`] can the handler have run.
+    pub async fn request(
+        &self,
+        peer: NodeId,
+        service: u8,
+        body: Vec<u8>,
+    ) -> std::result::Result<Vec<u8>, RequestError> {
+        self.inner.network.services().request(peer, service, body).await
+    }
+
+    /// Like [`request`](Node::request), without a response and without waiting. Notifications
+    /// arrive in order, but any may be lost. Returns false if this one certainly is.
+    pub fn notify(&self, peer: NodeId, service: u8, body: Vec<u8>) -> bool {
+        self.inner.network.services().notify(peer, service, body)
+    }
+
+    /// Runs a task on the Tokio runtime of the node's `services` thread. The task must not block,
+    /// and is cancelled when the node is closed.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.inner.network.services().spawn(task);
+    }
+
+    /// Transfers leadership where this node has it, stops all groups and threads, and releases the
+    /// directory and the port.
     ///
     /// # Errors
     ///
     /// As for [`Group::close`].
-    pub fn close(self) -> Result<()> {
-        lock(&self.group).take().map_or(Ok(()), |group| group.close())
+    pub fn close(&self) -> Result<()> {
+        let mut storage = lock(&self.inner.storage);
+        *storage = Storage { disk: None, is_closed: true };
+        let groups = self.inner.groups.send_replace(Groups::default());
+        // All transfers start now, so that their waiting times overlap.
+        groups.values().for_each(Group::begin_close);
+        let closed: Vec<Result<()>> = groups.values().map(Group::close).collect();
+        drop(storage);
+        closed.into_iter().chain([self.inner.network.stop()]).collect()
+    }
+
+    fn upgrade(inner: &Weak<Inner>) -> Option<Node> {
+        inner.upgrade().map(|inner| Node { inner })
     }
 
     fn open_group(
@@ -97,9 +241,11 @@ impl Node {
         options: &GroupOptions,
         machine: Option<Box<dyn Machine>>,
     ) -> Result<Group> {
-        let mut slot = lock(&self.group);
-        if slot.as_ref().is_some_and(|group| !group.is_closed()) {
-            return Err(Error::InvalidInput("this node's group is already open".into()));
+        let Inner { dir, network, .. } = &*self.inner;
+        let id = options.db.group;
+        let mut storage = lock(&self.inner.storage);
+        if self.hosted(id).is_some() {
+            return Err(Error::InvalidInput(format!("group {id} is already open on this node")));
         }
         let replica_options = options.replica_options()?;
         let has_commands = machine.is_some();
@@ -109,17 +255,16 @@ impl Node {
         }
         let keyspaces = machine.keyspaces().to_vec();
         check_keyspaces(&keyspaces)?;
-        let disk = RealDisk::open(&self.dir, options.db.sync_method);
-        let disk: Arc<dyn Disk> = Arc::new(disk.map_err(strandline_engine::Error::from)?);
-        let addresses = PeerAddresses::load(&*disk, &self.dir);
-        let nodes = addresses.as_ref().and_then(|saved| self.nodes.after(saved));
+        let disk = storage.disk(dir, options)?;
+        let addresses = PeerAddresses::load(&*disk, dir);
+        let nodes = addresses.as_ref().and_then(|saved| self.inner.nodes.after(saved));
         let config = GroupConfig {
-            nodes: nodes.unwrap_or_else(|| self.nodes.clone()),
+            nodes: nodes.unwrap_or_else(|| self.inner.nodes.clone()),
             tick_us: u64::from(TICK.subsec_micros()),
-            is_authenticated: self.security.is_authenticated(),
+            is_authenticated: self.inner.is_authenticated,
         };
         let replica_options = self.identify(replica_options);
-        let replica = GroupReplica::open(disk.clone(), &self.dir, replica_options, config, machine)
+        let replica = GroupReplica::open(disk.clone(), dir, replica_options, config, machine)
             .map_err(|error| match error {
                 strandline_replication::Error::Identity { reason } => self.wrong_directory(reason),
                 error => error.into(),
@@ -129,21 +274,20 @@ impl Node {
         if let Some((name, _)) = keyspaces.iter().find(is_misplaced) {
             return Err(self.wrong_directory(format!("its keyspace {name} has another id")));
         }
-        if self.joins && replica.replica().status().membership.members.is_empty() {
-            let node = self.nodes.own();
+        if self.inner.joins && replica.replica().status().membership.members.is_empty() {
+            let node = self.inner.nodes.own();
             tracing::info!(%node, "this node is waiting to be added to a cluster");
         }
-        let network = Network {
-            group: options.db.group,
-            listener: self.listener.try_clone().map_err(Error::System)?,
-            security: self.security.clone(),
-            addresses,
-            disk,
-            dir: self.dir.clone(),
-        };
+        if let Some(addresses) = addresses {
+            network.peers().update(replica.nodes().clone(), addresses);
+        }
+        let site = Site { group: id, network: network.clone(), disk, dir: dir.clone() };
         let writable = keyspaces.len() - usize::from(options.exactly_once);
-        let group = Group::start_replicated(replica, network, options, writable, has_commands)?;
-        Ok(slot.insert(group).clone())
+        let group = Group::start_replicated(replica, site, options, writable, has_commands)?;
+        self.inner
+            .groups
+            .send_modify(|groups| drop(Arc::make_mut(groups).insert(id, group.clone())));
+        Ok(group)
     }
 
     fn identify(&self, options: Options) -> Options {
@@ -152,18 +296,32 @@ impl Node {
             role: if node.is_witness { MemberRole::Witness } else { MemberRole::Voter },
         };
         Options {
-            id: self.nodes.own.replica(),
-            cluster: self.nodes.cluster.0,
-            is_witness: self.nodes.own().is_witness,
+            id: self.inner.nodes.own.replica(),
+            cluster: self.inner.nodes.cluster.0,
+            is_witness: self.inner.nodes.own().is_witness,
             // A joining node learns the membership from the leader.
-            members: self.nodes.all().filter(|_| !self.joins).map(member).collect(),
+            members: self.inner.nodes.all().filter(|_| !self.inner.joins).map(member).collect(),
             seed: Randomness::new().draw(),
             ..options
         }
     }
 
     fn wrong_directory(&self, reason: String) -> Error {
-        Error::WrongDirectory { dir: self.dir.clone(), reason }
+        Error::WrongDirectory { dir: self.inner.dir.clone(), reason }
+    }
+}
+
+impl Storage {
+    fn disk(&mut self, dir: &Path, options: &GroupOptions) -> Result<Arc<dyn Disk>> {
+        if self.is_closed {
+            return Err(Refusal::Closed.into());
+        }
+        if let Some(disk) = &self.disk {
+            return Ok(disk.clone());
+        }
+        let disk =
+            RealDisk::open(dir, options.db.sync_method).map_err(strandline_engine::Error::from)?;
+        Ok(self.disk.insert(Arc::new(SharedDisk::new(Arc::new(disk)))).clone())
     }
 }
 

@@ -347,10 +347,17 @@ impl Proposed {
     ///
     /// [`Failure::Unknown`] if `timeout` passes first, or the reason for a refusal.
     pub fn wait(self, timeout: Duration) -> std::result::Result<Vec<u8>, Failure> {
-        match block_on(until(&mut Delay::new(timeout), self.0)) {
-            Some(Ok(Completion { failure, replies, .. })) => failure.map_or(Ok(replies), Err),
-            _ => Err(Failure::Unknown),
-        }
+        block_on(until(&mut Delay::new(timeout), self.outcome())).unwrap_or(Err(Failure::Unknown))
+    }
+
+    /// The async form of [`wait`](Self::wait). It has no timeout of its own.
+    ///
+    /// # Errors
+    ///
+    /// [`Failure::Unknown`] if the entry may have been executed, or the reason for a refusal.
+    pub async fn outcome(self) -> std::result::Result<Vec<u8>, Failure> {
+        let Completion { failure, replies, .. } = self.0.await.map_err(|_| Failure::Unknown)?;
+        failure.map_or(Ok(replies), Err)
     }
 }
 

@@ -11,7 +11,6 @@
 //! large batches. The state machine runs on another thread, so a slow command delays no heartbeat.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,8 +29,9 @@ use super::health::Health;
 use super::lock;
 use super::replicated::{Mailbox, OWN_CLOCK, Query, Request, Responder};
 use crate::clock;
+use crate::node::Network;
+use crate::transport::Frame;
 use crate::transport::link::PIECE_LEN;
-use crate::transport::{Frame, Peers, Security};
 
 /// The unit of a replica's logical time.
 pub const TICK: Duration = Duration::from_millis(10);
@@ -42,24 +42,21 @@ const ROUND_REQUESTS_MAX: usize = 4096;
 /// At shutdown, a leader tries to transfer leadership for this long or two election timeouts.
 const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
-/// At shutdown, the last messages are given this long to leave.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// The parts of a node that its replicated group uses to reach its peers.
-pub(crate) struct Network {
+/// The place of a replicated group within its node.
+pub(crate) struct Site {
     pub(crate) group: GroupId,
-    pub(crate) listener: TcpListener,
-    pub(crate) security: Security,
-    /// The list of nodes that was found in the directory at startup.
-    pub(crate) addresses: Option<PeerAddresses>,
+    pub(crate) network: Arc<Network>,
     pub(crate) disk: Arc<dyn Disk>,
+    /// The node's directory.
     pub(crate) dir: PathBuf,
 }
 
+/// The position and length of an append.
+type AppendId = (Index, Term, usize);
+
 pub(super) struct Driver {
     replica: GroupReplica,
-    network: Network,
-    peers: Peers,
+    site: Site,
     mailbox: Arc<Mailbox>,
     requests: Receiver<Request>,
     tasks: Sender<ApplyTask>,
@@ -71,16 +68,15 @@ pub(super) struct Driver {
     /// The callers that wait for reads and commands, by token.
     responders: BTreeMap<u64, Vec<Responder>>,
     copies: BTreeMap<u64, oneshot::Sender<Option<Copies>>>,
-    /// The position and length of the last large append to each peer.
-    large_appends: BTreeMap<NodeId, (Index, Term, usize)>,
+    /// The last large append to each peer, and where it ends in the peer's queue.
+    large_appends: BTreeMap<NodeId, (AppendId, usize)>,
     effects: Effects,
 }
 
 impl Driver {
     pub(super) fn new(
         replica: GroupReplica,
-        network: Network,
-        peers: Peers,
+        site: Site,
         mailbox: Arc<Mailbox>,
         requests: Receiver<Request>,
         tasks: Sender<ApplyTask>,
@@ -88,8 +84,7 @@ impl Driver {
     ) -> Self {
         Self {
             replica,
-            network,
-            peers,
+            site,
             mailbox,
             requests,
             tasks,
@@ -213,18 +208,8 @@ impl Driver {
     }
 
     fn receive(&mut self, from: NodeId, frame: Frame) {
-        if let Frame::Addresses(bytes) = &frame {
-            match PeerAddresses::decode(bytes) {
-                Some(addresses) => self.step(Input::Addresses(addresses)),
-                None => tracing::warn!(%from, "received a malformed list of nodes"),
-            }
-            return;
-        }
         match PeerMessage::decode(frame.into_body()) {
-            Ok((group, message)) if group == self.network.group => {
-                self.step(Input::Received(from, message));
-            }
-            Ok((group, _)) => tracing::debug!(%from, %group, "dropped a message for another group"),
+            Ok((_, message)) => self.step(Input::Received(from, message)),
             Err(error) => tracing::warn!(%from, %error, "received a malformed message"),
         }
     }
@@ -237,7 +222,7 @@ impl Driver {
             Err(error @ Error::Message { .. }) => tracing::debug!(%error, "rejected a message"),
             Err(error) => {
                 if !self.mailbox.has_stopped.swap(true, Ordering::AcqRel) {
-                    tracing::error!(%error, "the replica has stopped and must be reopened");
+                    tracing::error!(%error, group = self.site.group.0, "the replica has stopped and must be reopened");
                     stopped_by = Some(error);
                 }
             }
@@ -274,7 +259,8 @@ impl Driver {
             .collect();
         for outcome in effects.outcomes.drain(..) {
             if let Outcome::RoleChanged { role, term, leader } = outcome {
-                tracing::info!(?role, term = term.0, leader = leader.map(|id| id.0), "new role");
+                let (group, leader) = (self.site.group.0, leader.map(|id| NodeId::hosting(id).0));
+                tracing::info!(?role, term = term.0, leader, group, "new role");
                 lock(&self.mailbox.status).0 = Arc::new(self.replica.replica().status());
             }
         }
@@ -303,42 +289,37 @@ impl Driver {
     /// Queues a message. Returns the id of a forwarded proposal that could not be queued; all other
     /// messages may be lost without notice.
     fn send(&mut self, to: NodeId, message: &PeerMessage) -> Option<u64> {
-        if self.is_still_sending(to, message) {
+        let (peers, append) = (self.site.network.peers(), large_append(message));
+        // Raft repeats an unanswered append after every heartbeat, which would fill a slow link with
+        // copies.
+        let last = self.large_appends.get(&to);
+        if last.is_some_and(|(last, end)| Some(*last) == append && peers.is_sending(to, *end)) {
             return None;
         }
-        let bytes = message.encode(self.network.group);
+        let bytes = message.encode(self.site.group);
         let frame = match message {
             _ if message.is_urgent() => Frame::Urgent(bytes),
             PeerMessage::ForwardReply { .. } => Frame::Reply(bytes),
             _ => Frame::Data(bytes),
         };
-        match (self.peers.send(to, frame), message) {
-            (false, PeerMessage::Forward { id, .. }) => Some(*id),
-            _ => None,
+        match (peers.send(to, frame), message, append) {
+            (false, PeerMessage::Forward { id, .. }, _) => return Some(*id),
+            (true, _, Some(append)) => {
+                self.large_appends.insert(to, (append, peers.queue_end(to)));
+            }
+            _ => {}
         }
-    }
-
-    /// Whether `message` repeats a large append that is still leaving. Raft repeats an unanswered
-    /// append after every heartbeat, which would fill a slow link with copies.
-    fn is_still_sending(&mut self, to: NodeId, message: &PeerMessage) -> bool {
-        let PeerMessage::Raft(envelope) = message else { return false };
-        let Body::Append { previous, previous_term, entries, .. } = &envelope.message.body else {
-            return false;
-        };
-        let append = (*previous, *previous_term, entries.iter().map(|entry| entry.len()).sum());
-        append.2 > PIECE_LEN
-            && self.large_appends.insert(to, append) == Some(append)
-            && self.peers.is_sending(to)
+        None
     }
 
     fn adopt(&self, addresses: PeerAddresses) {
-        if let Err(error) = addresses.save(&*self.network.disk, &self.network.dir) {
+        if let Err(error) = addresses.save(&*self.site.disk, &self.site.dir) {
             // Peers send the list again on every new connection.
             tracing::warn!(%error, "cannot save the list of nodes");
         }
         tracing::info!(nodes = addresses.list, "the list of nodes has changed");
         lock(&self.mailbox.status).1 = self.replica.nodes().clone();
-        self.peers.update(self.replica.nodes().clone(), addresses);
+        self.site.network.peers().update(self.replica.nodes().clone(), addresses);
     }
 
     /// Transfers leadership, so that the cluster need not wait for an election timeout.
@@ -368,8 +349,17 @@ impl Driver {
         }
         self.replica.abandon_requests(&mut self.effects);
         self.perform_effects();
-        self.peers.drain(DRAIN_TIMEOUT);
     }
+}
+
+/// Identifies `message` if it is an append that is sent in pieces.
+fn large_append(message: &PeerMessage) -> Option<AppendId> {
+    let PeerMessage::Raft(envelope) = message else { return None };
+    let Body::Append { previous, previous_term, entries, .. } = &envelope.message.body else {
+        return None;
+    };
+    let len = entries.iter().map(|entry| entry.len()).sum();
+    (len > PIECE_LEN).then_some((*previous, *previous_term, len))
 }
 
 impl Drop for Driver {

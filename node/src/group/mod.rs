@@ -22,17 +22,18 @@ use std::time::Duration;
 use strandline_engine::{Checkpoint, Db, DbOptions, Durability, Index};
 use strandline_replication::Status;
 use strandline_replication::group::{
-    AdminCommand, Copies, GroupMachine, GroupReplica, LogId, Machine, NodeId, NodeList, Refusal,
-    Shared, Waiter,
+    AdminCommand, Copies, GroupId, GroupMachine, GroupReplica, LogId, Machine, NodeId, NodeList,
+    Refusal, Shared, Waiter,
 };
 use strandline_wal::Tail;
 use strandline_wal::disk::Disk;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-pub(crate) use driver::Network;
+pub(crate) use driver::Site;
 pub use driver::TICK;
 use local::Local;
+pub(crate) use replicated::Mailbox;
 use replicated::Replicated;
 
 use crate::client::Limits;
@@ -45,6 +46,7 @@ pub struct Group {
 }
 
 struct Inner {
+    id: GroupId,
     db: Db,
     shared: Arc<Shared>,
     /// Notified when entries have been applied, and when the group stops.
@@ -101,6 +103,7 @@ impl Group {
         mut options: DbOptions,
         machine: impl Machine + 'static,
     ) -> strandline_engine::Result<Group> {
+        let id = options.group;
         options.wal.events = true;
         // The suspect tail is logged before it is fenced off.
         options.wal.keep_suspect_tail = true;
@@ -117,12 +120,14 @@ impl Group {
         db.log().fence()?;
         let applied_at_open = db.applied();
         let kind = Kind::Local(Local::start(&db, shared.clone(), &keyspaces)?);
-        Ok(Group { inner: Arc::new(Inner { db, shared, progress, applied_at_open, limits, kind }) })
+        Ok(Group {
+            inner: Arc::new(Inner { id, db, shared, progress, applied_at_open, limits, kind }),
+        })
     }
 
     pub(crate) fn start_replicated(
         replica: GroupReplica,
-        network: Network,
+        site: Site,
         options: &GroupOptions,
         keyspaces: usize,
         has_commands: bool,
@@ -132,8 +137,16 @@ impl Group {
         let progress = watch_progress(&shared);
         let limits = Limits::new(options, keyspaces, has_commands);
         let applied_at_open = db.applied();
-        let kind = Kind::Replicated(Replicated::start(replica, network, options)?);
-        Ok(Group { inner: Arc::new(Inner { db, shared, progress, applied_at_open, limits, kind }) })
+        let id = site.group;
+        let kind = Kind::Replicated(Replicated::start(replica, site, options)?);
+        Ok(Group {
+            inner: Arc::new(Inner { id, db, shared, progress, applied_at_open, limits, kind }),
+        })
+    }
+
+    /// The group's id within its cluster.
+    pub fn id(&self) -> GroupId {
+        self.inner.id
     }
 
     /// Proposes encoded entries as one consecutive batch, without waiting. The outcome goes to
@@ -309,14 +322,21 @@ impl Group {
 
     /// Transfers leadership if this node has it, makes everything durable, stops the group's
     /// threads and releases the directory. Writes that are still in progress fail with [`Error::Unknown`], and
-    /// later requests on any handle are refused. The port for peers stays bound until the
-    /// [`Node`](crate::Node) is dropped.
+    /// later requests on any handle are refused. The node's other groups and its peer connections
+    /// are not affected.
     ///
     /// # Errors
     ///
     /// If not everything could be made durable, or a thread had panicked.
     pub fn close(&self) -> Result<()> {
         self.inner.close()
+    }
+
+    /// Makes a replicated group start its shutdown, for which [`close`](Self::close) then waits.
+    pub(crate) fn begin_close(&self) {
+        if let Some(replicated) = self.replicated() {
+            replicated.begin_close();
+        }
     }
 
     pub(crate) fn limits(&self) -> &Limits {
@@ -330,7 +350,8 @@ impl Group {
         self.inner.applied_at_open.max(self.inner.shared.published())
     }
 
-    pub(crate) fn is_closed(&self) -> bool {
+    /// Whether the group has been closed on this node.
+    pub fn is_closed(&self) -> bool {
         match &self.inner.kind {
             Kind::Local(local) => local.is_closed(),
             Kind::Replicated(replicated) => replicated.is_closed(),
@@ -423,7 +444,7 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<Joi
     std::thread::Builder::new().name(name.into()).spawn(run)
 }
 
-fn join<T>(thread: JoinHandle<T>) -> Result<T> {
+pub(crate) fn join<T>(thread: JoinHandle<T>) -> Result<T> {
     let name = thread.thread().name().unwrap_or("?").to_owned();
     thread.join().map_err(|_| Error::Panicked(name))
 }

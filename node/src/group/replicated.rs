@@ -18,11 +18,12 @@ use strandline_replication::group::{
 };
 use tokio::sync::oneshot;
 
-use super::driver::{Driver, Network};
+use super::driver::{Driver, Site};
 use super::health::Health;
 use super::{ClusterStatus, join, lock, spawn};
 use crate::client::until;
-use crate::transport::peers::{Direction, PeerFault};
+use crate::node::Network;
+use crate::transport::peers::PeerFault;
 use crate::transport::{Frame, Peers};
 use crate::{Error, GroupOptions, Result, clock};
 
@@ -69,7 +70,7 @@ pub(super) enum Query {
 
 /// The state shared between the replica's thread and all others.
 #[derive(Debug)]
-pub(super) struct Mailbox {
+pub(crate) struct Mailbox {
     requests: Sender<Request>,
     /// The queued frames in bytes, and the number of queued queries.
     pub(super) frame_bytes: AtomicUsize,
@@ -91,7 +92,13 @@ impl Mailbox {
         let _ = self.requests.send(request);
     }
 
-    fn receive_frame(&self, from: NodeId, frame: Frame) {
+    /// Passes an input to the replica.
+    pub(crate) fn step(&self, input: Input) {
+        self.send(Request::Step(input));
+    }
+
+    /// Queues a message from a peer, unless too many are waiting.
+    pub(crate) fn receive_frame(&self, from: NodeId, frame: Frame) {
         let cost = frame.cost();
         if self.frame_bytes.fetch_add(cost, Ordering::Relaxed) > FRAME_BYTES_MAX {
             self.frame_bytes.fetch_sub(cost, Ordering::Relaxed);
@@ -126,16 +133,13 @@ pub(super) struct Replicated {
 struct Threads {
     replica: Option<JoinHandle<()>>,
     apply: Option<JoinHandle<()>>,
-    links: Option<JoinHandle<std::io::Result<()>>>,
+    /// Keeps the node's connections open for as long as the group is.
+    network: Option<Arc<Network>>,
     commit: Vec<JoinHandle<()>>,
 }
 
 impl Replicated {
-    pub(super) fn start(
-        replica: GroupReplica,
-        network: Network,
-        options: &GroupOptions,
-    ) -> Result<Self> {
+    pub(super) fn start(replica: GroupReplica, site: Site, options: &GroupOptions) -> Result<Self> {
         let (db, nodes) = (replica.replica().db().clone(), replica.nodes().clone());
         let (requests, received) = channel::unbounded();
         let mailbox = Arc::new(Mailbox {
@@ -149,22 +153,23 @@ impl Replicated {
             has_stopped: AtomicBool::new(false),
         });
         replica.replica().set_log_hook(Box::new(move || drop(requests.send(Request::LogMoved))));
-        let (peers, links) = connect(&network, &nodes, &mailbox).map_err(Error::System)?;
+        let network = site.network.clone();
+        network.routes().attach(site.group, mailbox.clone());
         let group = Self {
             db,
             mailbox: mailbox.clone(),
-            peers: peers.clone(),
+            peers: network.peers().clone(),
             proposals: Mutex::default(),
             is_witness: nodes.own().is_witness,
             election_timeout: options.election_timeout,
             stale_reads: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
-            threads: Mutex::new(Threads { links: Some(links), ..Threads::default() }),
+            threads: Mutex::new(Threads { network: Some(network), ..Threads::default() }),
         };
         // The replica has at most one apply task in flight.
         let (tasks, queue) = channel::bounded(1);
         let health = Health::new(options);
-        let driver = Driver::new(replica, network, peers, mailbox.clone(), received, tasks, health);
+        let driver = Driver::new(replica, site, mailbox.clone(), received, tasks, health);
         let spawn_all = || {
             let mut threads = lock(&group.threads);
             for number in 0..COMMIT_THREADS {
@@ -291,44 +296,29 @@ impl Replicated {
         self.is_closed.load(Ordering::Acquire)
     }
 
+    pub(super) fn begin_close(&self) {
+        if !self.is_closed.swap(true, Ordering::AcqRel) {
+            self.flush();
+            // The replica transfers leadership while the links and the log still work.
+            self.mailbox.send(Request::Stop);
+        }
+    }
+
     pub(super) fn close(&self) -> Result<()> {
         let mut threads = lock(&self.threads);
-        if self.is_closed.swap(true, Ordering::AcqRel) {
+        if threads.network.is_none() {
             return Ok(());
         }
-        self.flush();
-        // The replica transfers leadership while the links and the log still work.
-        self.mailbox.send(Request::Stop);
-        let Threads { replica, apply, links, commit } = std::mem::take(&mut *threads);
+        self.begin_close();
+        let Threads { replica, apply, network, commit } = std::mem::take(&mut *threads);
         let mut results: Vec<Result<()>> = replica.into_iter().chain(apply).map(join).collect();
-        self.peers.stop();
-        results.extend(links.map(|links| join(links)?.map_err(Error::System)));
+        if let Some(network) = network {
+            network.routes().detach(&self.mailbox);
+        }
         results.push(self.db.close().map_err(Error::from));
         results.extend(commit.into_iter().map(join));
         // Nothing more will be applied, so release the callers whose entries are still uncommitted.
         self.db.stop(strandline_engine::Error::Closed);
         results.into_iter().collect()
     }
-}
-
-/// Starts the transport and routes its events to the replica's thread.
-fn connect(
-    network: &Network,
-    nodes: &Arc<NodeList>,
-    mailbox: &Arc<Mailbox>,
-) -> std::io::Result<(Peers, JoinHandle<std::io::Result<()>>)> {
-    let (frames, ends) = (mailbox.clone(), mailbox.clone());
-    let inbox = Arc::new(move |from, frame| frames.receive_frame(from, frame));
-    let (listener, security) = (network.listener.try_clone()?, network.security.clone());
-    let (peers, thread) = Peers::start(NodeList::clone(nodes), listener, security, inbox)?;
-    peers.set_end_hook(Box::new(move |peer, direction| {
-        ends.send(Request::Step(match direction {
-            Direction::To => Input::Disconnected(peer),
-            Direction::From => Input::Interrupted(peer),
-        }));
-    }));
-    if let Some(addresses) = &network.addresses {
-        peers.update(nodes.clone(), addresses.clone());
-    }
-    Ok((peers, thread))
 }

@@ -36,7 +36,7 @@ pub use error::{Error, Result};
 #[cfg(test)]
 pub(crate) use frame::FRAME_COST;
 pub(crate) use frame::PIECE_LEN;
-pub use frame::{BODY_LEN_MAX, Frame, URGENT_LEN_MAX};
+pub use frame::{BODY_LEN_MAX, CONTROL_LEN_MAX, Frame, URGENT_LEN_MAX};
 use frame::{Opener, Sealer};
 use handshake::{
     ANSWER_LEN, HELLO_LEN, Hello, HelloStatus, NONCE_LEN, PROOF_LEN, Role, Transcript,

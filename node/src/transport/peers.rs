@@ -220,9 +220,14 @@ impl Peers {
         self.shared.queues().get(&to).is_some_and(|outgoing| outgoing.is_open())
     }
 
-    /// Whether frames for the peer are queued or being sent.
-    pub fn is_sending(&self, to: NodeId) -> bool {
-        self.shared.queues().get(&to).is_some_and(|outgoing| !outgoing.is_drained())
+    /// Returns the current end of the peer's queue, for [`is_sending`](Self::is_sending).
+    pub fn queue_end(&self, to: NodeId) -> usize {
+        self.shared.queues().get(&to).map_or(0, |outgoing| outgoing.end())
+    }
+
+    /// Whether the frames that were queued for the peer before `end` have not all left yet.
+    pub fn is_sending(&self, to: NodeId, end: usize) -> bool {
+        self.shared.queues().get(&to).is_some_and(|outgoing| outgoing.is_sending(end))
     }
 
     /// Sets the function that the transport's thread calls when a connection ends.

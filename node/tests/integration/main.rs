@@ -2,6 +2,7 @@
 
 mod cluster;
 mod errors;
+mod groups;
 mod links;
 mod slow_link;
 mod store;

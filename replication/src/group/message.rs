@@ -145,6 +145,11 @@ impl PeerMessage {
         out
     }
 
+    /// Returns the group that an encoded message is for, without decoding the rest.
+    pub fn group(bytes: &[u8]) -> Option<GroupId> {
+        Input(bytes).word().map(GroupId)
+    }
+
     /// Decodes a message and the group that it is for.
     ///
     /// # Errors

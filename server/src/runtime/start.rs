@@ -346,7 +346,9 @@ impl Node {
         if self.housekeeping.is_some_and(|thread| thread.join().is_err()) {
             first_error = first_error.or(Some(Error::Panicked("housekeeping".into())));
         }
-        let closed: Vec<_> = self.server.stores().iter().map(|store| store.close()).collect();
+        // A node closes its groups together, so that their leadership transfers overlap.
+        let mut closed: Vec<_> = self.server.node().iter().map(|node| node.close()).collect();
+        closed.extend(self.server.stores().iter().map(|store| store.close()));
         let closed: strandline_node::Result<()> = closed.into_iter().collect();
         match (first_error, closed) {
             (Some(error), _) => Err(error),

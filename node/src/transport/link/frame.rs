@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A long body is sent in pieces, so that urgent frames such as heartbeats can be sent in between.
-//! The receiver prepends the pieces to the next data or reply frame.
+//! The receiver prepends the pieces to the next frame that is not urgent.
 //!
 //! The tag covers the frame's number, header and body, under a key that is specific to the
 //! connection and direction. A changed, dropped, repeated or foreign frame therefore ends the
@@ -30,6 +30,8 @@ pub(crate) const TAG_LEN: usize = 16;
 pub const BODY_LEN_MAX: usize = 97 << 20;
 /// The longest urgent frame.
 pub const URGENT_LEN_MAX: usize = 64 << 10;
+/// The longest control message, which can hold a whole cluster map.
+pub const CONTROL_LEN_MAX: usize = 4 << 20;
 /// The longest piece. Bodies longer than this are split.
 pub(crate) const PIECE_LEN: usize = 256 << 10;
 
@@ -45,6 +47,9 @@ const REPLY: u8 = 2;
 const URGENT: u8 = 3;
 const ADDRESSES: u8 = 4;
 const PIECE: u8 = 5;
+const CONTROL: u8 = 6;
+const REQUEST: u8 = 7;
+const RESPONSE: u8 = 8;
 
 /// An opaque message from one node to another. The variant decides how it is queued.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,20 +62,36 @@ pub enum Frame {
     Urgent(Vec<u8>),
     /// The encoded list of nodes.
     Addresses(Vec<u8>),
+    /// A message about the cluster as a whole. It overtakes queued data.
+    Control(Vec<u8>),
+    /// A request or notification for one of the receiving node's services.
+    Request(Vec<u8>),
+    /// The response to a request. It is queued like a [`Reply`](Self::Reply).
+    Response(Vec<u8>),
 }
 
 impl Frame {
     /// The message.
     pub fn body(&self) -> &[u8] {
-        let (Self::Data(body) | Self::Reply(body) | Self::Urgent(body) | Self::Addresses(body)) =
-            self;
+        let (Self::Data(body)
+        | Self::Reply(body)
+        | Self::Urgent(body)
+        | Self::Addresses(body)
+        | Self::Control(body)
+        | Self::Request(body)
+        | Self::Response(body)) = self;
         body
     }
 
     /// Takes the message.
     pub fn into_body(self) -> Vec<u8> {
-        let (Self::Data(body) | Self::Reply(body) | Self::Urgent(body) | Self::Addresses(body)) =
-            self;
+        let (Self::Data(body)
+        | Self::Reply(body)
+        | Self::Urgent(body)
+        | Self::Addresses(body)
+        | Self::Control(body)
+        | Self::Request(body)
+        | Self::Response(body)) = self;
         body
     }
 
@@ -86,7 +107,7 @@ impl Frame {
 
     /// Whether the frame may overtake queued frames.
     pub(crate) fn is_urgent(&self) -> bool {
-        matches!(self, Frame::Urgent(_))
+        matches!(self, Frame::Urgent(_) | Frame::Control(_))
     }
 
     /// Whether a long frame of this kind is split into pieces.
@@ -100,6 +121,9 @@ impl Frame {
             Frame::Reply(_) => REPLY,
             Frame::Urgent(_) => URGENT,
             Frame::Addresses(_) => ADDRESSES,
+            Frame::Control(_) => CONTROL,
+            Frame::Request(_) => REQUEST,
+            Frame::Response(_) => RESPONSE,
         }
     }
 
@@ -109,6 +133,9 @@ impl Frame {
             REPLY => Frame::Reply,
             URGENT => Frame::Urgent,
             ADDRESSES => Frame::Addresses,
+            CONTROL => Frame::Control,
+            REQUEST => Frame::Request,
+            RESPONSE => Frame::Response,
             _ => return None,
         };
         Some(frame(body))
@@ -117,7 +144,7 @@ impl Frame {
 
 /// Whether a frame of this kind can be preceded by pieces.
 fn has_pieces(kind: u8) -> bool {
-    matches!(kind, DATA | REPLY)
+    matches!(kind, DATA | REPLY | REQUEST | RESPONSE)
 }
 
 /// The longest body of a frame of this kind.
@@ -126,6 +153,7 @@ fn len_max(kind: u8) -> usize {
         KEEPALIVE => 0,
         URGENT => URGENT_LEN_MAX,
         ADDRESSES => ADDRESSES_LEN_MAX,
+        CONTROL => CONTROL_LEN_MAX,
         PIECE => PIECE_LEN,
         _ => BODY_LEN_MAX,
     }
@@ -248,7 +276,7 @@ impl Opener {
         let number = self.tags.number;
         let refused = |reason| Err(Error::Frame { number, reason });
         let kind = header[KIND];
-        if kind > PIECE {
+        if kind > RESPONSE {
             return refused("its kind is unknown");
         }
         if header[RESERVED..] != [0; HEADER_LEN - RESERVED] {
@@ -300,6 +328,9 @@ mod tests {
                 Frame::Data(Vec::new()),
                 Frame::Reply(vec![0; 1000]),
                 Frame::Urgent(b"well".to_vec()),
+                Frame::Control(b"map".to_vec()),
+                Frame::Request(b"question".to_vec()),
+                Frame::Response(b"answer".to_vec()),
             ];
             for frame in frames {
                 let mut bytes = bytes_of(&mut sealer, &frame);
@@ -371,7 +402,8 @@ mod tests {
     #[test]
     fn an_invalid_header_is_rejected_before_its_body_arrives() {
         for (header, expected) in [
-            ([0, 0, 0, 0, 6, 0, 0, 0], "kind is unknown"),
+            ([0, 0, 0, 0, 9, 0, 0, 0], "kind is unknown"),
+            ([1, 0, 64, 0, CONTROL, 0, 0, 0], "too long"),
             ([1, 0, 1, 0, URGENT, 0, 0, 0], "too long"),
             ([1, 0, 4, 0, PIECE, 0, 0, 0], "too long"),
             ([0, 0, 0, 0, DATA, 0, 0, 1], "reserved"),

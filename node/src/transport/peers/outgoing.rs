@@ -30,6 +30,8 @@ struct Queue {
     frames: Vec<Frame>,
     /// The cost of the queued frames and of those that are being sent.
     cost: usize,
+    /// The cost of all frames that have been sent or dropped.
+    position: usize,
 }
 
 impl Queue {
@@ -40,7 +42,7 @@ impl Queue {
             // Dropping heartbeats would cause an election.
             frame if frame.is_urgent() => 4 * QUEUE_BYTES_MAX,
             // A reply is never resent, and a client is waiting for it.
-            Frame::Reply(_) => 2 * QUEUE_BYTES_MAX,
+            Frame::Reply(_) | Frame::Response(_) => 2 * QUEUE_BYTES_MAX,
             _ => QUEUE_BYTES_MAX,
         };
         let may = self.is_open && self.cost < cost_max && frame.is_sendable();
@@ -86,6 +88,7 @@ impl Outgoing {
         let mut queue = self.lock();
         assert!(cost <= queue.cost, "only what was queued can leave");
         queue.cost -= cost;
+        queue.position = queue.position.wrapping_add(cost);
     }
 
     /// Opens the queue for a new connection. `first` is called under the queue's lock, so its frame
@@ -102,7 +105,20 @@ impl Outgoing {
     /// Closes the queue and drops its frames. They would be out of date after a reconnection, and
     /// their senders handle the loss.
     pub(crate) fn close(&self) {
-        *self.lock() = Queue::default();
+        let mut queue = self.lock();
+        *queue = Queue { position: queue.position.wrapping_add(queue.cost), ..Queue::default() };
+    }
+
+    /// The position at which the queue's last frame ends.
+    pub(crate) fn end(&self) -> usize {
+        let queue = self.lock();
+        queue.position.wrapping_add(queue.cost)
+    }
+
+    /// Whether any frame before `end` is still queued or being sent.
+    pub(crate) fn is_sending(&self, end: usize) -> bool {
+        let queue = self.lock();
+        (1..=queue.cost).contains(&end.wrapping_sub(queue.position))
     }
 
     /// Whether nothing is queued or being sent.
@@ -154,6 +170,17 @@ mod tests {
         outgoing.open(|| None);
         assert!(outgoing.push(frame()), "closing dropped the queued frames");
         assert_eq!(taken(&outgoing).len(), 1);
+    }
+
+    #[test]
+    fn later_frames_do_not_make_an_earlier_one_look_unsent() {
+        let outgoing = Outgoing::default();
+        outgoing.open(|| None);
+        assert!(outgoing.push(Frame::Data(Vec::new())));
+        let end = outgoing.end();
+        assert!(outgoing.push(Frame::Data(Vec::new())) && outgoing.is_sending(end));
+        outgoing.left(FRAME_COST);
+        assert!(!outgoing.is_sending(end) && outgoing.is_sending(outgoing.end()));
     }
 
     /// A node used to receive a message from a new peer before the list that introduced that peer.

@@ -1,0 +1,79 @@
+//! Proposes an entry to any group of the cluster, whether or not this node has a replica of it.
+//!
+//! A node without a replica asks the nodes that have one, in turn. It moves on only after a refusal,
+//! so an entry is appended at most once. The request is the group id followed by the entry. The
+//! response is a forward reply, as between the members of a group.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use futures_timer::Delay;
+use strandline_replication::group::{Failure, GroupId, LogId, NodeId, PeerMessage, Refusal};
+
+use super::services::{REQUEST_TIMEOUT, RequestError, service};
+use super::{Inner, Node};
+use crate::Group;
+use crate::client::until;
+
+/// How long a replica waits for the outcome. It is short enough for a remote caller to get it.
+const OUTCOME_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_sub(Duration::from_secs(1));
+
+type Outcome = Result<Vec<u8>, Failure>;
+
+/// Offers the entry to the local replica, and then to `candidates`, until one does not refuse it.
+pub(super) async fn propose(
+    node: &Node,
+    group: GroupId,
+    entry: &[u8],
+    candidates: Vec<NodeId>,
+) -> Outcome {
+    let mut outcome = propose_locally(node.hosted(group), entry).await;
+    for peer in candidates.into_iter().filter(|peer| *peer != node.id()) {
+        if !matches!(&outcome, Err(Failure::Refused(refusal)) if is_local(refusal)) {
+            break;
+        }
+        let request = [&group.0.to_le_bytes()[..], entry].concat();
+        outcome = match node.request(peer, service::PROPOSE, request).await {
+            Ok(response) => decode(response),
+            Err(RequestError::Unknown(_)) => Err(Failure::Unknown),
+            Err(RequestError::Overloaded) => Err(Failure::Refused(Refusal::Overloaded)),
+            Err(RequestError::Unreachable(_) | RequestError::NoService(_)) => outcome,
+            Err(error) => Err(Failure::Refused(Refusal::Invalid(error.to_string()))),
+        };
+    }
+    outcome
+}
+
+/// Whether another node may accept what one node refused for this reason.
+fn is_local(refusal: &Refusal) -> bool {
+    use Refusal::{Closed, LeaderUnreachable, NoLeader, Stopped};
+    matches!(refusal, NoLeader | LeaderUnreachable(_) | Stopped | Closed)
+}
+
+async fn propose_locally(group: Option<Group>, entry: &[u8]) -> Outcome {
+    let group = group.ok_or(Failure::Refused(Refusal::NoLeader))?;
+    let outcome = until(&mut Delay::new(OUTCOME_TIMEOUT), group.propose(entry).outcome()).await;
+    outcome.unwrap_or(Err(Failure::Unknown))
+}
+
+/// Handles a request of the [`service::PROPOSE`] service.
+pub(super) async fn serve(node: Weak<Inner>, request: Vec<u8>) -> Result<Vec<u8>, String> {
+    let (group, entry) = request.split_first_chunk().ok_or("the proposal names no group")?;
+    let group = GroupId(u64::from_le_bytes(*group));
+    let hosted = Node::upgrade(&node).and_then(|node| node.hosted(group));
+    let (replies, failure) = match propose_locally(hosted, entry).await {
+        Ok(replies) => (replies, None),
+        Err(failure) => (Vec::new(), Some(failure)),
+    };
+    let (executed, last) = (u64::from(failure.is_none()), LogId::default());
+    Ok(PeerMessage::ForwardReply { id: 0, executed, last, failure, replies }.encode(group))
+}
+
+fn decode(response: Vec<u8>) -> Outcome {
+    match PeerMessage::decode(response) {
+        Ok((_, PeerMessage::ForwardReply { failure, replies, .. })) => {
+            failure.map_or(Ok(replies), Err)
+        }
+        _ => Err(Failure::Unknown),
+    }
+}

@@ -1,0 +1,106 @@
+//! Several groups on one node, and requests between nodes.
+
+#![allow(clippy::unwrap_used)]
+
+use std::sync::mpsc;
+
+use pollster::block_on;
+use strandline_engine::EntryKind;
+use strandline_node::{EntryHeader, Failure, Group, GroupId, Node, NodeId, Refusal, RequestError};
+use strandline_replication::RecoveryStatus;
+
+use crate::cluster::{Cluster, Counter, PATIENCE, batch, get, term, wait_for};
+
+const ECHO: u8 = 128;
+
+fn open_nodes(cluster: &Cluster) -> Vec<Node> {
+    let open =
+        |id: u64| Node::open(cluster.dir.path().join(id.to_string()), cluster.node_options(id));
+    (1..).take(cluster.peers.len() - 1).map(|id| open(id).unwrap()).collect()
+}
+
+fn open_group(cluster: &Cluster, node: &Node, id: u64) -> Group {
+    let mut options = cluster.options.clone();
+    options.db.group = GroupId(id);
+    node.group_with(options, Counter).unwrap()
+}
+
+/// Waits until every replica votes, so that the group survives the loss of any one.
+fn wait_until_formed(groups: &[Group]) {
+    let votes = |group: &Group| {
+        group.status().cluster.unwrap().replica.recovery_status == RecoveryStatus::Normal
+    };
+    wait_for(|| groups.iter().all(votes).then_some(()));
+}
+
+fn command(text: &[u8]) -> Vec<u8> {
+    [&EntryHeader::of_kind(EntryKind::COMMAND).encode()[..], text].concat()
+}
+
+#[test]
+fn groups_on_the_same_nodes_are_independent() {
+    let cluster = Cluster::new(3);
+    let nodes = open_nodes(&cluster);
+    let [first, second] = [1, 2]
+        .map(|id| nodes.iter().map(|node| open_group(&cluster, node, id)).collect::<Vec<_>>());
+    first[0].write(&batch("key", b"first")).unwrap();
+    second[1].write(&batch("key", b"second")).unwrap();
+    assert_eq!(get(&first[2], "key"), Some(b"first".to_vec()));
+    assert_eq!(nodes[0].groups().keys().collect::<Vec<_>>(), [&GroupId(1), &GroupId(2)]);
+
+    // The first group loses its majority.
+    wait_until_formed(&first);
+    let before = term(&second[1]);
+    first[..2].iter().for_each(|group| group.close().unwrap());
+    assert_eq!(get(&second[0], "key"), Some(b"second".to_vec()));
+    assert_eq!(term(&second[1]), before);
+    assert_eq!(get(&open_group(&cluster, &nodes[0], 1), "key"), Some(b"first".to_vec()));
+}
+
+#[test]
+fn a_node_without_a_replica_proposes_through_its_peers() {
+    let cluster = Cluster::new(3);
+    let nodes = open_nodes(&cluster);
+    let groups: Vec<_> = nodes.iter().map(|node| open_group(&cluster, node, 1)).collect();
+    wait_until_formed(&groups);
+    groups[2].close().unwrap();
+    let reply = wait_for(|| match block_on(nodes[2].propose_to(GroupId(1), &command(b"count"))) {
+        Err(Failure::Refused(refusal)) if refusal.is_transient() => None,
+        outcome => Some(outcome),
+    });
+    assert_eq!(reply, Ok(vec![1]));
+    let refused = block_on(nodes[2].propose_to(GroupId(9), &command(b"count")));
+    assert_eq!(refused, Err(Failure::Refused(Refusal::NoLeader)));
+}
+
+#[test]
+fn requests_are_answered_and_notifications_arrive_in_order() {
+    let cluster = Cluster::new(2);
+    let nodes = open_nodes(&cluster);
+    let (peer, (sender, seen)) = (NodeId(2), mpsc::channel());
+    let ask = |body: &[u8]| block_on(nodes[0].request(peer, ECHO, body.to_vec()));
+    wait_for(|| (ask(b"") == Err(RequestError::NoService(peer))).then_some(()));
+    nodes[1].serve(ECHO, move |from, body| {
+        sender.send((from, body.len())).unwrap();
+        async move {
+            match &body[..] {
+                b"fail" => Err("no".to_owned()),
+                b"hang" => std::future::pending().await,
+                _ => Ok(body),
+            }
+        }
+    });
+    assert!((0..100).all(|len| nodes[0].notify(peer, ECHO, vec![0; len])));
+    (0..100).for_each(|len| assert_eq!(seen.recv_timeout(PATIENCE), Ok((NodeId(1), len))));
+    assert_eq!(ask(&vec![7; 1 << 20]), Ok(vec![7; 1 << 20]));
+    assert_eq!(ask(b"fail"), Err(RequestError::Failed("no".into())));
+    assert_eq!(seen.try_iter().count(), 2);
+
+    std::thread::scope(|scope| {
+        let hanging = scope.spawn(|| ask(b"hang"));
+        seen.recv_timeout(PATIENCE).unwrap();
+        nodes[1].close().unwrap();
+        assert_eq!(hanging.join().unwrap(), Err(RequestError::Unknown(peer)));
+    });
+    wait_for(|| (ask(b"") == Err(RequestError::Unreachable(peer))).then_some(()));
+}
