@@ -6,6 +6,6 @@ mod map;
 pub use change::{MapChange, MapError};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{
-    ClusterMap, CommitRule, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan, MAP_LEN_MAX,
-    NodeEntry, Placement, Route, SlotMove,
+    ClusterMap, CommitRule, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan, Leaving,
+    MAP_LEN_MAX, NodeEntry, Placement, Recovery, Route, SlotMove,
 };

@@ -9,8 +9,9 @@ mod replicas;
 
 use std::collections::BTreeSet;
 
-use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, NodeEntry};
-use crate::group::{GroupId, NodeId, NodeInfo};
+use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, NodeEntry, Placement};
+use crate::ReplicaId;
+use crate::group::{GroupId, LogId, NodeId, NodeInfo};
 
 /// An idempotent edit of the [`ClusterMap`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +42,45 @@ pub enum MapChange {
         /// The node. Its replica is a witness if the node is one.
         node: NodeId,
     },
-    /// Removes a group's placement on a node.
+    /// Gives a placement to an empty directory on its node. If another directory had it, that one
+    /// is taken to be lost, and the placement gets a new replica id.
+    ClaimReplica {
+        /// The group.
+        group: GroupId,
+        /// The placement as the claimant saw it. The claim has no effect if it has changed since.
+        placement: Placement,
+        /// The empty directory.
+        directory: DirectoryId,
+    },
+    /// Records that a leaving replica is out of Raft's membership, so that it can be deleted.
+    ReplicaLeft {
+        /// The group.
+        group: GroupId,
+        /// The replica.
+        replica: ReplicaId,
+    },
+    /// Changes a group's preferred leader.
+    PreferLeader {
+        /// The group.
+        group: GroupId,
+        /// The node that should lead.
+        node: NodeId,
+        /// The change has no effect unless this is the current preference.
+        instead_of: Option<NodeId>,
+    },
+    /// Rebuilds a group that has lost its majority from one survivor's log. Entries that this log
+    /// lacks are lost. All replicas get new ids, which fences the ones that are not named here.
+    RecoverGroup {
+        /// The group.
+        group: GroupId,
+        /// The survivor with the most up-to-date log.
+        seed: Placement,
+        /// The last entry of that log.
+        last: LogId,
+        /// The other survivors, which keep their data.
+        others: Vec<Placement>,
+    },
+    /// Removes a group's placement on a node. Its replica leaves when the leader has removed it.
     RemoveReplica {
         /// The group.
         group: GroupId,
@@ -125,6 +164,19 @@ impl ClusterMap {
             }
 
             MapChange::AddReplica { group, node } => replicas::add(self, *group, *node),
+            MapChange::ClaimReplica { group, placement, directory } => {
+                replicas::claim(self, *group, placement, *directory)
+            }
+            MapChange::ReplicaLeft { group, replica } => {
+                self.plan_mut(*group)?.leaving.remove(replica);
+                Ok(())
+            }
+            MapChange::PreferLeader { group, node, instead_of } => {
+                replicas::prefer_leader(self, *group, *node, *instead_of)
+            }
+            MapChange::RecoverGroup { group, seed, last, others } => {
+                replicas::recover(self, *group, seed, *last, others)
+            }
             MapChange::RemoveReplica { group, node } => replicas::remove(self, *group, *node),
         }
     }

@@ -40,7 +40,7 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
     if id.0 > map.last_node {
         return Err(MapError::UnknownNode(id));
     }
-    if let Some((group, _)) = map.placements_on(id).next() {
+    if let Some(group) = map.groups.keys().find(|group| map.hosts(**group, id)) {
         return Err(MapError::Invalid(format!(
             "node {id} still holds a replica of group {group}; move or remove its replicas first"
         )));

@@ -1,8 +1,13 @@
-//! Places replicas on nodes and removes them.
+//! Places replicas on nodes, gives them to directories and removes them.
+
+use std::collections::BTreeMap;
+
+use strandline_wal::canary;
 
 use super::MapError;
-use crate::cluster::{ClusterMap, Placement};
-use crate::group::{GroupId, NodeId};
+use crate::Term;
+use crate::cluster::{ClusterMap, DirectoryId, Leaving, Placement, Recovery};
+use crate::group::{GroupId, LogId, NodeId};
 
 pub(super) fn add(map: &mut ClusterMap, group: GroupId, node: NodeId) -> Result<(), MapError> {
     if map.plan_mut(group)?.placement_on(node).is_some() {
@@ -20,12 +25,124 @@ pub(super) fn add(map: &mut ClusterMap, group: GroupId, node: NodeId) -> Result<
 
 pub(super) fn remove(map: &mut ClusterMap, group: GroupId, node: NodeId) -> Result<(), MapError> {
     let plan = map.plan_mut(group)?;
-    plan.replicas.retain(|placement| placement.node() != node);
-    plan.preferred_leader.take_if(|preferred| *preferred == node);
+    if let Some(placement) = plan.placement_on(node).copied() {
+        plan.retire(placement.replica);
+    }
     if plan.replicas.iter().all(|placement| placement.is_witness) {
         return Err(MapError::Invalid(format!(
             "node {node} holds the last copy of group {group}; add another replica first"
         )));
     }
     Ok(())
+}
+
+pub(super) fn claim(
+    map: &mut ClusterMap,
+    group: GroupId,
+    seen: &Placement,
+    directory: DirectoryId,
+) -> Result<(), MapError> {
+    // A late claim from a disk that has since been replaced must not displace its successor.
+    let plan = map.plan_mut(group)?;
+    let Some(at) = plan.replicas.iter().position(|placement| placement == seen) else {
+        return Ok(());
+    };
+    let is_taken = seen.directory.is_some_and(|owner| owner != directory);
+    if is_taken && !canary::is_on(canary::EMPTY_DISK_VOTES) {
+        replace_lost(map, group, at)?;
+    }
+    map.plan_mut(group)?.replicas[at].directory = Some(directory);
+    Ok(())
+}
+
+/// Gives the placement at position `at` a new, unclaimed id.
+fn replace_lost(map: &mut ClusterMap, group: GroupId, at: usize) -> Result<(), MapError> {
+    let old = map.plan_mut(group)?.replicas[at];
+    let replica = map.new_replica_id(old.node());
+    let plan = map.plan_mut(group)?;
+    plan.replicas[at] = Placement { replica, directory: None, ..old };
+    plan.leaving.insert(old.replica, Leaving::DiskLost);
+    Ok(())
+}
+
+pub(super) fn prefer_leader(
+    map: &mut ClusterMap,
+    group: GroupId,
+    node: NodeId,
+    instead_of: Option<NodeId>,
+) -> Result<(), MapError> {
+    let plan = map.plan_mut(group)?;
+    if plan.placement_on(node).is_none_or(|placement| placement.is_witness) {
+        return Err(MapError::Invalid(format!("node {node} holds no copy of group {group}")));
+    }
+    if plan.preferred_leader == instead_of {
+        plan.preferred_leader = Some(node);
+    }
+    Ok(())
+}
+
+pub(super) fn recover(
+    map: &mut ClusterMap,
+    group: GroupId,
+    seed: &Placement,
+    last: LogId,
+    others: &[Placement],
+) -> Result<(), MapError> {
+    let mut plan = map.plan_mut(group)?.clone();
+    if plan
+        .recovery
+        .as_ref()
+        .is_some_and(|done| done.new_ids.get(&seed.replica) == Some(&done.seed))
+    {
+        return Ok(());
+    }
+    if !plan.lists(seed.replica) || seed.is_witness {
+        return Err(MapError::Invalid(format!(
+            "replica {} holds no current copy of group {group}",
+            seed.replica
+        )));
+    }
+    let mut survivors: Vec<&Placement> =
+        others.iter().filter(|other| plan.wants(other.replica)).collect();
+    survivors.insert(0, seed);
+    if plan.placement_on(seed.node()).is_none() {
+        plan.replicas.insert(0, *seed);
+    }
+    // Every id changes, so that no old member can address a member of the rebuilt group.
+    let mut new_ids = BTreeMap::new();
+    for placement in &mut plan.replicas {
+        let survivor = survivors.iter().find(|survivor| survivor.node() == placement.node());
+        placement.replica = map.new_replica_id(placement.node());
+        placement.directory = survivor.and_then(|survivor| survivor.directory);
+        new_ids.extend(survivor.map(|survivor| (survivor.replica, placement.replica)));
+    }
+    let seed = new_ids[&seed.replica];
+    plan.founders.clear();
+    plan.leaving.clear();
+    plan.in_sync = [seed].into();
+    plan.recovery =
+        Some(Recovery { seed, last_term: Term(last.term), last: last.index.0, new_ids });
+    *map.plan_mut(group)? = plan;
+    Ok(())
+}
+
+/// The generations that are skipped when a map is forced.
+const GENERATION_GAP: u32 = 100_000;
+
+impl ClusterMap {
+    /// Prepares this version to be forced after a majority of the acceptors was lost. Versions that
+    /// no survivor has seen may have allocated replica ids and given placements to directories, so
+    /// none of those ids may be handed out again.
+    pub fn abandon_unclaimed_ids(&mut self) {
+        self.last_generation += GENERATION_GAP;
+        let mut unclaimed = Vec::new();
+        for (group, plan) in &self.groups {
+            let places = plan.replicas.iter().enumerate();
+            let places = places.filter(|(_, placement)| placement.directory.is_none());
+            unclaimed.extend(places.map(|(at, _)| (*group, at)));
+        }
+        for (group, at) in unclaimed {
+            replace_lost(self, group, at).expect("the group exists");
+        }
+    }
 }

@@ -130,6 +130,10 @@ pub struct GroupPlan {
     pub database: String,
     /// The wanted replicas, in the order of the chain. A node has at most one.
     pub replicas: Vec<Placement>,
+    /// Replicas that are no longer wanted, but may still be in Raft's membership.
+    pub leaving: BTreeMap<ReplicaId, Leaving>,
+    /// How the group was last rebuilt after it had lost its majority.
+    pub recovery: Option<Recovery>,
     /// The group's initial Raft membership.
     pub founders: Vec<ReplicaId>,
     /// The slots that the group owns from the start.
@@ -157,6 +161,28 @@ pub struct Placement {
     pub is_witness: bool,
     /// The directory that has claimed this id, if any.
     pub directory: Option<DirectoryId>,
+}
+
+/// Why a replica is leaving its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Leaving {
+    /// Its placement was removed. It keeps working until the leader has removed it too.
+    Removed,
+    /// Its node has come back with another directory.
+    DiskLost,
+}
+
+/// The outcome of [`MapChange::RecoverGroup`](super::MapChange::RecoverGroup).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recovery {
+    /// The new id of the survivor from whose log the group continues.
+    pub seed: ReplicaId,
+    /// The term of the last entry in that log.
+    pub last_term: Term,
+    /// The index of that entry.
+    pub last: u64,
+    /// The new id of each survivor, by its old one.
+    pub new_ids: BTreeMap<ReplicaId, ReplicaId>,
 }
 
 /// The path that entries take from the leader to the other replicas.
@@ -214,6 +240,15 @@ impl ClusterMap {
     /// Returns the placements on `node`, with their groups.
     pub fn placements_on(&self, node: NodeId) -> impl Iterator<Item = (GroupId, &Placement)> {
         self.groups.iter().filter_map(move |(id, plan)| Some((*id, plan.placement_on(node)?)))
+    }
+
+    /// Whether `node` has a replica of `group` that is wanted or is still leaving. Otherwise its
+    /// directory for the group can be deleted.
+    pub fn hosts(&self, group: GroupId, node: NodeId) -> bool {
+        self.groups.get(&group).is_some_and(|plan| {
+            plan.placement_on(node).is_some()
+                || plan.leaving.keys().any(|replica| NodeId::hosting(*replica) == node)
+        })
     }
 
     /// Returns the groups of the database `name`.
@@ -274,6 +309,25 @@ impl GroupPlan {
     /// Returns the group's placement on `node`.
     pub fn placement_on(&self, node: NodeId) -> Option<&Placement> {
         self.replicas.iter().find(|placement| placement.node() == node)
+    }
+
+    /// Whether `replica` has a placement.
+    pub fn wants(&self, replica: ReplicaId) -> bool {
+        self.replicas.iter().any(|placement| placement.replica == replica)
+    }
+
+    /// Whether `replica` has a placement or is leaving. Any other replica is fenced.
+    pub fn lists(&self, replica: ReplicaId) -> bool {
+        self.wants(replica) || self.leaving.contains_key(&replica)
+    }
+
+    /// Removes the placement of `replica`, if it has one, and marks the replica as leaving.
+    pub fn retire(&mut self, replica: ReplicaId) {
+        if self.wants(replica) {
+            self.replicas.retain(|placement| placement.replica != replica);
+            self.leaving.insert(replica, Leaving::Removed);
+            self.preferred_leader.take_if(|node| *node == NodeId::hosting(replica));
+        }
     }
 }
 
