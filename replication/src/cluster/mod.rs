@@ -3,7 +3,7 @@
 mod change;
 mod map;
 
-pub use change::{MapChange, MapError};
+pub use change::{DatabaseChange, MapChange, MapError, RoleChange};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{
     ClusterMap, CommitRule, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan, Leaving,

@@ -4,10 +4,15 @@
 //! already contain it. Every change must therefore be idempotent. A change may also take effect
 //! many versions after it was requested, so it must carry the conditions on which it relies.
 
+mod databases;
 mod nodes;
 mod replicas;
+mod roles;
 
 use std::collections::BTreeSet;
+
+pub use databases::DatabaseChange;
+pub use roles::RoleChange;
 
 use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, NodeEntry, Placement};
 use crate::ReplicaId;
@@ -16,6 +21,18 @@ use crate::group::{GroupId, LogId, NodeId, NodeInfo};
 /// An idempotent edit of the [`ClusterMap`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MapChange {
+    /// Creates, drops or configures a database.
+    Database(DatabaseChange),
+    /// Changes the role of a node in a sharded database.
+    Role(RoleChange),
+    /// Replaces [`ClusterMap::users`], unless they have changed since they were read.
+    SetUsers {
+        /// The users that were read.
+        before: Vec<u8>,
+        /// The new users.
+        after: Vec<u8>,
+    },
+
     /// Adds a node without replicas, or changes the addresses of a listed node.
     AddNode {
         /// The node. A new id must be higher than all that were used before.
@@ -153,6 +170,16 @@ impl ClusterMap {
     /// Edits a copy of the map, which is discarded after an error.
     fn edit(&mut self, change: &MapChange, suspected: &BTreeSet<NodeId>) -> Result<(), MapError> {
         match change {
+            MapChange::Database(change) => databases::edit(self, change),
+            MapChange::Role(change) => roles::edit(self, change),
+            MapChange::SetUsers { before, after } if [before, after].contains(&&self.users) => {
+                self.users.clone_from(after);
+                Ok(())
+            }
+            MapChange::SetUsers { .. } => {
+                Err(MapError::Invalid("the users were changed at the same time; try again".into()))
+            }
+
             MapChange::AddNode { id, entry } => nodes::add(self, *id, entry),
             MapChange::RemoveNode(id) => nodes::remove(self, *id),
             MapChange::RegisterDirectory { node, directory } => {

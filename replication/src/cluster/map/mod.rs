@@ -60,6 +60,9 @@ pub struct ClusterMap {
     /// All replication groups.
     #[serde(with = "group_ids::keys")]
     pub groups: BTreeMap<GroupId, GroupPlan>,
+    /// The server's access control list, for nodes that do not read it from a group's state. The
+    /// bytes contain password hashes, and must not be displayed.
+    pub users: Vec<u8>,
     /// The highest node id ever used. An unlisted node with a lower id may not join.
     pub last_node: u64,
     /// The highest group id ever used.
@@ -96,6 +99,8 @@ pub struct NodeEntry {
 pub struct Database {
     /// Whether the keys are divided among groups.
     pub is_sharded: bool,
+    /// Whether slots are spread over the nodes automatically. If not, the operator moves them.
+    pub is_balanced: bool,
     /// The number of replicas that each group should have.
     pub copies: u8,
     /// The nodes that may hold its replicas. An empty set allows all nodes.
@@ -231,6 +236,7 @@ impl ClusterMap {
             nodes: nodes.all().map(entry).collect(),
             databases: BTreeMap::from([(DEFAULT_DATABASE.to_owned(), database)]),
             groups: BTreeMap::from([(GroupId::FIRST, plan)]),
+            users: Vec::new(),
             last_node: nodes.all().map(|node| node.id.0).max().unwrap_or(0),
             last_group: GroupId::FIRST.0,
             last_generation: 0,
