@@ -6,7 +6,7 @@ its checks pass. Applications that are not installed are skipped. `.ci/steps/app
 them and passes its arguments to this program.
 
 --only takes a comma-separated list of applications. --failover-jobs N runs a different test: BullMQ
-processes N jobs on three nodes while the leader is killed three times.
+and Celery each process N jobs on three nodes while the leader is killed three times.
 """
 
 import contextlib
@@ -91,8 +91,8 @@ def run_application(name, topology, server):
 
 
 @contextlib.contextmanager
-def three_nodes(binary, directory):
-    cluster = Cluster(binary, os.path.join(directory, "cluster"), is_plain=True)
+def three_nodes(binary, directory, flags=()):
+    cluster = Cluster(binary, os.path.join(directory, "cluster"), is_plain=True, flags=flags)
     try:
         cluster.start()
         cluster.wait_until_readable()
@@ -123,29 +123,46 @@ def run_applications(parsed, directory):
     return {"good": all(results), "passed": results.count(True), "failed": results.count(False)}
 
 
-def run_failover(parsed, directory):
-    if not is_installed("bullmq"):
-        sys.exit(harness.SKIPPED)
+def kill_leaders(cluster, command, spared=None):
+    """Runs a command, and kills and restarts the leader whenever it prints "kill".
+
+    The node `spared` is the command's REDIS_URL, and gives up leadership before each kill.
+    """
     summary, kills = {}, 0
-    with three_nodes(parsed.binary, directory) as cluster:
-        urls = [url_of(server) for server in cluster.servers.values()]
-        command = ["node", "bullmq_failover.js", str(parsed.failover_jobs), *urls]
-        with process_group(command, FAILOVER_MAX_S, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-                           text=True) as process:
-            for line in process.stdout:
-                if line != "kill\n":
-                    summary = json.loads(line)
-                    continue
-                leader = cluster.leader()
-                cluster.servers[leader].kill9()
-                kills += 1
-                # Restart the node only after another one has taken over.
-                cluster.leader()
-                cluster.start([leader])
-                cluster.wait_for(leader)
-                print("killed", file=process.stdin, flush=True)
-            code = process.wait()
+    environment = os.environ | ({"REDIS_URL": url_of(cluster.servers[spared])} if spared else {})
+    with process_group(command, FAILOVER_MAX_S, env=environment, stdin=subprocess.PIPE,
+                       stdout=subprocess.PIPE, text=True) as process:
+        for line in process.stdout:
+            if line != "kill\n":
+                summary = json.loads(line)
+                break
+            while (leader := cluster.leader()) == spared:
+                cluster.lead(spared % len(cluster.nodes) + 1)
+            cluster.servers[leader].kill9()
+            kills += 1
+            # Restart the node only after another one has taken over.
+            cluster.leader()
+            cluster.start([leader])
+            cluster.wait_for(leader)
+            print("killed", file=process.stdin, flush=True)
+        code = process.wait()
     return {"good": code == 0 and kills == 3, "kills": kills, **summary}
+
+
+def run_failover(parsed, directory):
+    names = [name for name in ("bullmq", "celery") if name in parsed.only.split(",") and is_installed(name)]
+    if not names:
+        sys.exit(harness.SKIPPED)
+    jobs, results = str(parsed.failover_jobs), {}
+    if "bullmq" in names:
+        with three_nodes(parsed.binary, os.path.join(directory, "bullmq")) as cluster:
+            urls = [url_of(server) for server in cluster.servers.values()]
+            results["bullmq"] = kill_leaders(cluster, ["node", "bullmq_failover.js", jobs, *urls])
+    if "celery" in names:
+        # docs/guides/cluster.md recommends this timeout for Celery.
+        with three_nodes(parsed.binary, os.path.join(directory, "celery"), ["--write-timeout-ms", "10000"]) as cluster:
+            results["celery"] = kill_leaders(cluster, [PYTHON, "celery_failover.py", jobs], spared=1)
+    return {"good": all(result["good"] for result in results.values()), **results}
 
 
 if __name__ == "__main__":

@@ -101,6 +101,12 @@ pub const LATE_WRITES_NOT_AWAITED: u8 = 47;
 pub const REPLY_MATCHED_BY_INDEX: u8 = 48;
 /// A forwarded write whose outcome is unknown is sent again to the next leader.
 pub const FORWARD_RESENT: u8 = 49;
+/// A guard does not notice that its key was overwritten.
+pub const GUARD_MISSES_WRITE: u8 = 67;
+/// A guard does not notice that its key was deleted.
+pub const GUARD_MISSES_DELETION: u8 = 68;
+/// A transaction ends at its first failing command.
+pub const TRANSACTION_HALF_APPLIED: u8 = 69;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

@@ -6,6 +6,7 @@
 //! because of another key, but it never misses a change.
 
 use strandline_engine::Index;
+use strandline_wal::canary;
 
 use crate::encoding::databases::{DATABASE_COUNT, Databases};
 use crate::encoding::number::{push_varint, take_varint};
@@ -38,6 +39,8 @@ impl Guard<'_> {
         }
         let Some(key) = self.key else { return Ok(history.written[self.database] <= since) };
         Ok(match apply.find_in(self.database, key)?.stored() {
+            Some(_) if canary::is_on(canary::GUARD_MISSES_WRITE) => true,
+            None if canary::is_on(canary::GUARD_MISSES_DELETION) => true,
             Some(head) => {
                 let has_expired = head.is_expired(apply.time_ms) && !head.is_expired(self.time_ms);
                 head.written() <= self.index && !has_expired
@@ -75,6 +78,11 @@ impl ChangeHistory {
     pub(crate) fn record_deletion(&mut self, database: usize, key: &[u8], index: Index) {
         self.written[database] = index.0;
         self.deleted[bucket(database, key)] = index.0;
+    }
+
+    /// Makes every guard fail that was taken before `index`.
+    pub(crate) fn invalidate_guards(&mut self, index: Index) {
+        self.replaced.fill(index.0);
     }
 
     /// Records the databases that a command has flushed or swapped.

@@ -12,6 +12,7 @@
 //! rolls back the whole entry, and then the reply is that error.
 
 use strandline_engine::{BATCH_LEN_MAX, EntryHeader, Index};
+use strandline_wal::canary;
 
 use super::Guard;
 use crate::commands::table;
@@ -158,6 +159,9 @@ pub(crate) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
                         if !matches!(error, CommandError::OverBudget { .. }) =>
                     {
                         reply.error(&error.to_string());
+                        if canary::is_on(canary::TRANSACTION_HALF_APPLIED) {
+                            break;
+                        }
                     }
                     result => result?,
                 }

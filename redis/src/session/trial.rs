@@ -108,7 +108,8 @@ impl Trial<'_, '_, '_> {
         let index = view.index();
         let (mut batch, mut effects) = (Batch::new(), Effects::default());
         let mut changes = Changes::new(&view, &mut batch);
-        let mut state = State { databases, ..State::default() };
+        let behaviour = shared.behaviour.current();
+        let mut state = State { databases, behaviour, ..State::default() };
         let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let next = Index(index.0 + 1);
         let mut apply = Apply::new(&mut changes, &mut state, &mut effects, None, next, &header);

@@ -49,6 +49,8 @@ pub struct State {
     pub replies: ReplyCache,
     /// The changes that guards of transactions cannot find in the heads.
     pub history: ChangeHistory,
+    /// The [behaviour version](super::behaviour) in force.
+    pub behaviour: u32,
 }
 
 impl Default for State {
@@ -57,6 +59,7 @@ impl Default for State {
             databases: Databases::default(),
             replies: ReplyCache::new(REPLIES),
             history: ChangeHistory::default(),
+            behaviour: super::behaviour::FIRST_VERSION,
         }
     }
 }

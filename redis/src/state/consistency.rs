@@ -7,9 +7,6 @@
 //! 1. It carries the checksum that the leader saved at the previous check entry. A replica that
 //!    saved a different one there stops.
 //! 2. It makes every replica save its running checksum for the next check entry.
-//!
-//! The state also records the [behaviour version](BEHAVIOUR_VERSION) under which the log is
-//! applied.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -23,10 +20,6 @@ use crate::resp::Args;
 
 /// The opcode of a check entry. Its arguments are the index and the checksum that the leader saved.
 pub const OPCODE_CHECK: u16 = 1028;
-
-/// The version of what logged commands write. After a release, any change to the rows that an
-/// existing command writes, even a bug fix or another budget, needs a new version.
-pub const BEHAVIOUR_VERSION: u32 = 1;
 
 /// The minimum interval between check entries.
 const CHECK_INTERVAL_MS: u64 = 60_000;
@@ -73,9 +66,8 @@ impl Checksums {
         Ok(())
     }
 
-    /// Appends the behaviour version and the checksums to a machine state.
+    /// Appends the checksums to a machine state.
     pub(super) fn encode(&self, bytes: &mut Vec<u8>) {
-        bytes.extend_from_slice(&BEHAVIOUR_VERSION.to_le_bytes());
         for number in [self.running, self.saved_index, self.saved] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
@@ -84,16 +76,7 @@ impl Checksums {
     /// Decodes the result of [`encode`](Self::encode), and returns it with the remaining bytes.
     pub(super) fn decode(bytes: &[u8]) -> Result<(Self, &[u8])> {
         let truncated = || malformed("machine state", "the checksums are truncated");
-        let (version, rest) = bytes.split_first_chunk().ok_or_else(truncated)?;
-        let version = u32::from_le_bytes(*version);
-        if version != BEHAVIOUR_VERSION {
-            let reason = format!(
-                "its commands have behaviour version {version}, but this program implements only \
-                 version {BEHAVIOUR_VERSION}; use a newer program"
-            );
-            return Err(malformed("machine state", reason));
-        }
-        let (numbers, rest) = rest.split_first_chunk::<24>().ok_or_else(truncated)?;
+        let (numbers, rest) = bytes.split_first_chunk::<24>().ok_or_else(truncated)?;
         let [running, saved_index, saved] =
             std::array::from_fn(|at| u64::from_le_bytes(numbers.as_chunks().0[at]));
         Ok((Self { running, saved_index, saved }, rest))

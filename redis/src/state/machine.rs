@@ -7,6 +7,7 @@ use strandline_engine::{Changes, Entry, EntryKind, Error, Index, KeyspaceId, Res
 use strandline_replication::group::{Machine, ReplyBuffer};
 
 use super::apply::{Apply, Effects, KEYSPACES, State};
+use super::behaviour::{Behaviour, OPCODE_UPGRADE};
 use super::cache::Cache;
 use super::consistency::{Checksums, Consistency, OPCODE_CHECK};
 use super::{entry, expiry};
@@ -26,6 +27,8 @@ pub struct Shared {
     pub cache: Cache,
     /// The checksums that detect divergence between replicas.
     pub consistency: Consistency,
+    /// The version of the commands' behaviour.
+    pub behaviour: Behaviour,
     /// The number of keys that active expiry has deleted since the restart.
     pub swept: AtomicU64,
     /// The users created with `ACL SETUSER`.
@@ -47,6 +50,7 @@ impl Default for Shared {
             directory: Directory::new(&Databases::default()),
             cache: Cache::new(),
             consistency: Consistency::default(),
+            behaviour: Behaviour::default(),
             swept: AtomicU64::new(0),
             users: SharedUsers::default(),
             broker: Arc::default(),
@@ -144,6 +148,7 @@ impl Machine for RedisMachine {
                 Ok(())
             }
             OPCODE_CHECK => Ok(self.checksums.check(*index, args, consistency)?),
+            OPCODE_UPGRADE => Ok(self.shared.behaviour.apply(apply, args)?),
             expiry::OPCODE_RECLAIM_KEYS => expiry::reclaim_keys(apply, args),
             expiry::OPCODE_RECLAIM_ELEMENTS => expiry::reclaim_elements(apply),
             acl::OPCODE_SET_USER => Ok(users.change(|table| table.set_user(index.0, args, reply))?),
@@ -172,6 +177,7 @@ impl Machine for RedisMachine {
     }
 
     fn published(&mut self, _: Index) {
+        self.shared.behaviour.publish(self.state.behaviour);
         self.shared.published.publish(&self.state.databases);
         self.shared.consistency.publish(self.checksums);
         self.shared.directory.publish(&self.state.databases);
@@ -190,6 +196,7 @@ impl Machine for RedisMachine {
 
     fn state(&self) -> Vec<u8> {
         let mut bytes = self.state.databases.encode();
+        bytes.extend_from_slice(&self.state.behaviour.to_le_bytes());
         self.checksums.encode(&mut bytes);
         self.state.replies.encode(&mut bytes);
         self.state.history.encode(&mut bytes);
@@ -203,6 +210,9 @@ impl Machine for RedisMachine {
         // The log may have nothing more to apply, so readers need the databases now.
         self.shared.directory.publish(&self.state.databases);
         self.shared.published.publish(&self.state.databases);
+        let (behaviour, rest) = self.shared.behaviour.decode(rest)?;
+        self.state.behaviour = behaviour;
+        self.shared.behaviour.publish(behaviour);
         let (checksums, rest) = Checksums::decode(rest)?;
         self.checksums = checksums;
         self.shared.consistency.reset(checksums);

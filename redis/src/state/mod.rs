@@ -5,6 +5,7 @@
 //! their rows.
 
 pub mod apply;
+pub mod behaviour;
 pub mod budget;
 pub mod cache;
 pub mod consistency;

@@ -7,8 +7,10 @@ use strandline_replication::group::Machine;
 use super::fixture::Fixture;
 use crate::commands::table::COMMANDS;
 use crate::encoding::databases::STATE_LEN;
+use crate::state::behaviour::Behaviour;
 use crate::state::consistency::CheckSchedule;
 use crate::state::expiry::OPCODE_SWEEP;
+use crate::state::machine::Shared;
 
 const GOLDEN_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/behaviour-1.log");
 
@@ -90,5 +92,25 @@ fn a_state_with_a_newer_behaviour_version_is_refused() {
     let mut state = fixture.machine.state();
     state[STATE_LEN] += 1;
     let error = fixture.machine.restore(&state).unwrap_err();
+    assert!(error.to_string().contains("behaviour version 2"), "{error}");
+}
+
+#[test]
+fn the_version_is_raised_only_when_every_member_implements_it() {
+    let release =
+        |newest| Fixture::with(Shared { behaviour: Behaviour::up_to(newest), ..Shared::default() });
+    let [mut leader, mut upgraded, mut downgraded] = [3, 2, 1].map(release);
+    let behaviour = &leader.shared.behaviour;
+    assert!(behaviour.can_upgrade() && !downgraded.shared.behaviour.can_upgrade());
+    assert_eq!(behaviour.upgrade_entry([Some(2), Some(1)]), None);
+    assert_eq!(behaviour.upgrade_entry([Some(2), None]), None);
+    let upgrade = behaviour.upgrade_entry([Some(2), Some(3)]).unwrap();
+    downgraded.machine.restore(&leader.machine.state()).unwrap();
+
+    leader.apply(&upgrade).unwrap();
+    assert_eq!(leader.shared.behaviour.upgrade_entry([Some(2), Some(3)]), None);
+    upgraded.machine.restore(&leader.machine.state()).unwrap();
+    assert_eq!([&leader, &upgraded].map(|node| node.shared.behaviour.current()), [2, 2]);
+    let error = downgraded.apply(&upgrade).unwrap_err();
     assert!(error.to_string().contains("behaviour version 2"), "{error}");
 }

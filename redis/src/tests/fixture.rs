@@ -136,7 +136,11 @@ pub(crate) struct Fixture {
 
 impl Fixture {
     pub(crate) fn new() -> Self {
-        let shared = Arc::new(Shared::default());
+        Self::with(Shared::default())
+    }
+
+    pub(crate) fn with(shared: Shared) -> Self {
+        let shared = Arc::new(shared);
         shared.cache.set_len_max(1 << 20);
         Self {
             map: Map::default(),

@@ -55,6 +55,14 @@ pub enum Refusal {
 }
 
 impl Refusal {
+    /// Whether the cause ends as soon as a new leader is elected.
+    pub fn is_due_to_election(&self) -> bool {
+        matches!(
+            self,
+            Self::NoLeader | Self::LeaderUnreachable(_) | Self::NoQuorum | Self::Overwritten
+        )
+    }
+
     /// Whether the cause usually passes within an election or two, so that a retry makes sense.
     pub fn is_transient(&self) -> bool {
         matches!(

@@ -26,11 +26,11 @@ use crate::{
 /// that no other proposal is refused because of its size.
 const OFFER_LEN_MAX: usize = 64 << 10;
 
-/// A forwarded proposal is reported as unknown after this time at the latest.
+/// A forwarded proposal is reported as unknown after this time, or twice that during an election.
 const FORWARD_TIMEOUT_US: u64 = 60_000_000;
 
 /// After losing the leader, a follower waits this many election timeouts for its own log to reveal
-/// the outcome of forwarded proposals. That allows for several split votes.
+/// the outcome of forwarded proposals. It waits longer if an election has begun.
 const TRACE_ELECTIONS: u64 = 12;
 
 /// The settings of a [`GroupReplica`] beyond those of its replica.
@@ -350,7 +350,14 @@ impl GroupReplica {
 
     fn tick(&mut self, effects: &mut Effects) {
         let Now { steady_us, wall_ms } = self.now;
-        for sent in self.shared.registry.take_forwarded(|sent| sent.deadline_us <= steady_us) {
+        // However long an election takes, the first entry of the new term settles the outcome.
+        let awaits_election = |sent: &Forwarded| {
+            sent.is_traceable && (self.leader.is_none() || sent.term < self.term)
+        };
+        let is_late = |sent: &Forwarded| {
+            sent.deadline_us + u64::from(awaits_election(sent)) * FORWARD_TIMEOUT_US <= steady_us
+        };
+        for sent in self.shared.registry.take_forwarded(is_late) {
             sent.waiter.fail(Failure::Unknown);
         }
         if self.is_leader() && self.clock.lead(steady_us) {
@@ -864,6 +871,17 @@ pub(super) mod tests {
         let (mut cluster, leader, follower) = Cluster::start();
         cluster.drops = Box::new(move |from, _| from == leader);
         cluster.propose(follower);
+        assert_eq!(cluster.outcome(), (Vec::new(), Some(Failure::Refused(Refusal::Overwritten))));
+    }
+
+    #[test]
+    fn a_forwarded_write_keeps_waiting_through_a_long_election() {
+        let (mut cluster, leader, follower) = Cluster::start();
+        cluster.drops = Box::new(|_, _| true);
+        cluster.propose(follower);
+        cluster.step(follower, Input::Disconnected(leader));
+        cluster.run(500);
+        cluster.drops = Box::new(move |from, _| from == leader);
         assert_eq!(cluster.outcome(), (Vec::new(), Some(Failure::Refused(Refusal::Overwritten))));
     }
 

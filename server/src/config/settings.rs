@@ -155,7 +155,7 @@ const STORAGE: &[Setting] = &[
     startup("log-compression", Choice(&["no", "lz4"]), "no",
         "Compresses a WAL group if that saves a block and an eighth of its size."),
     live("write-timeout-ms", Number(1, HOUR_MS), "900",
-        "Time after which a write is answered with `UNKNOWN`."),
+        "Time after which a write is answered with `UNKNOWN`. Scripts and blocking pops wait ten times as long."),
     live("active-expire", Switch, "yes", "Deletes expired keys in the background."),
     startup("retention-bytes-max", Bytes, "1073741824",
         "Log retained for lagging replicas and cluster nodes."),

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use strandline_engine::{EntryHeader, EntryKind};
 use tokio::time::Instant;
@@ -26,6 +27,9 @@ use strandline_redis::state::entry;
 /// busy thread thus gets enough turns to flush and apply the batch before it times out.
 const WAIT_PARTS: u32 = 16;
 const WAIT_PARTS_MIN: u32 = 6;
+
+/// The pause before a request that was refused during an election is made again.
+pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(5);
 
 /// A batch is proposed when it reaches this many writes or [`BATCH_BYTES_MAX`] bytes.
 const BATCH_WRITES_MAX: usize = 1024;
@@ -52,6 +56,15 @@ pub(super) struct ProposalBatch {
     publishes: BTreeMap<usize, usize>,
     /// A reusable buffer for the replies.
     pub(super) replies: Vec<u8>,
+}
+
+impl ProposalBatch {
+    /// Removes the entries of the first `count` writes.
+    fn remove_first(&mut self, count: usize) {
+        let len = self.ends.drain(..count).next_back().unwrap_or(0);
+        self.entries.drain(..len);
+        self.ends.iter_mut().for_each(|end| *end -= len);
+    }
 }
 
 /// Appends the reply of a write. For a successful `PUBLISH`, `receivers` replaces its count.
@@ -171,41 +184,28 @@ impl Connection {
     }
 
     /// Proposes the batch and returns one reply per write.
+    ///
+    /// Writes that a change of leader has refused were certainly not executed, so they are proposed
+    /// again. Most clients then notice a failover only as a pause.
     async fn propose(&mut self) -> Vec<u8> {
-        let count = self.batch.ends.len();
-        let kibibytes = self.batch.entries.len().div_ceil(PERMIT_LEN);
-        // A write larger than the in-flight limit takes all permits.
-        let room = self.server.permits();
-        let cost = u32::try_from(kibibytes.min(room)).unwrap_or(u32::MAX);
-        // Waiting for permits may use half the timeout. A write that gets none is safely refused.
-        let (began, timeout) = (Instant::now(), self.server.write_timeout());
-        if !self.acquire_permits(cost, began + timeout / 2).await {
-            let replies = std::mem::take(&mut self.batch.replies);
-            return self.refusals(replies, THROTTLED, count);
-        }
-        if began.elapsed() >= CLOCK_REFRESH_INTERVAL {
-            self.restamp();
-        }
-        // A role change sets this flag and then takes all permits, so no write can slip past it.
-        if self.server.admission_flags() & admission_flags::READ_ONLY != 0 {
-            self.server.in_flight.add_permits(usize::try_from(cost).expect("u32 fits"));
-            let replies = std::mem::take(&mut self.batch.replies);
-            return self.refusals(replies, READ_ONLY, count);
-        }
-        self.submit(cost);
-        if let Some(ticket) = &self.ticket {
-            ticket.begin_pop();
-        }
-        let (replies, left, failure) = match self.finished(began + timeout).await {
-            Some(Completion { replies, executed, last, failure, .. }) => {
-                self.last_write = self.last_write.max(last);
-                (replies, count - usize::try_from(executed).expect("it is at most count"), failure)
-            }
-            None => {
-                self.state.route.store().group().report_timeout();
-                (Vec::new(), count, Some(Failure::Unknown))
-            }
+        // If a blocking pop is answered with `UNKNOWN`, its element may be lost.
+        let timeout = match self.ticket {
+            Some(_) => self.server.job_timeout(),
+            None => self.server.write_timeout(),
         };
+        let began = Instant::now();
+        let (mut replies, mut failure) = self.propose_once(began, timeout).await;
+        // The last attempt needs enough time, or a certain refusal would turn into `UNKNOWN`.
+        while matches!(&failure, Some(Failure::Refused(refusal)) if refusal.is_due_to_election())
+            && began.elapsed() < timeout * 2 / 3
+            && self.ticket.is_none()
+        {
+            tokio::time::sleep(ELECTION_PAUSE).await;
+            let more;
+            (more, failure) = self.propose_once(began, timeout).await;
+            replies.extend_from_slice(&more);
+        }
+        let left = self.batch.ends.len();
         match failure {
             None => replies,
             Some(Failure::Refused(refusal)) => {
@@ -217,6 +217,48 @@ impl Connection {
                 self.refusals(replies, UNKNOWN, left)
             }
         }
+    }
+
+    /// Makes one attempt at the batch. If that fails, the batch keeps the writes without a reply.
+    async fn propose_once(
+        &mut self,
+        began: Instant,
+        timeout: Duration,
+    ) -> (Vec<u8>, Option<Failure>) {
+        let count = self.batch.ends.len();
+        let kibibytes = self.batch.entries.len().div_ceil(PERMIT_LEN);
+        // A write larger than the in-flight limit takes all permits.
+        let room = self.server.permits();
+        let cost = u32::try_from(kibibytes.min(room)).unwrap_or(u32::MAX);
+        // Waiting for permits may use half the timeout. A write that gets none is safely refused.
+        if !self.acquire_permits(cost, began + timeout / 2).await {
+            let replies = std::mem::take(&mut self.batch.replies);
+            return (self.refusals(replies, THROTTLED, count), None);
+        }
+        if began.elapsed() >= CLOCK_REFRESH_INTERVAL {
+            self.restamp();
+        }
+        // A role change sets this flag and then takes all permits, so no write can slip past it.
+        if self.server.admission_flags() & admission_flags::READ_ONLY != 0 {
+            self.server.in_flight.add_permits(usize::try_from(cost).expect("u32 fits"));
+            let replies = std::mem::take(&mut self.batch.replies);
+            return (self.refusals(replies, READ_ONLY, count), None);
+        }
+        self.submit(cost);
+        if let Some(ticket) = &self.ticket {
+            ticket.begin_pop();
+        }
+        let Some(Completion { replies, executed, last, failure, .. }) =
+            self.finished(began + timeout).await
+        else {
+            self.state.route.store().group().report_timeout();
+            return (Vec::new(), Some(Failure::Unknown));
+        };
+        self.last_write = self.last_write.max(last);
+        if failure.is_some() {
+            self.batch.remove_first(usize::try_from(executed).expect("it is at most count"));
+        }
+        (replies, failure)
     }
 
     /// Hands the collected writes to the group. The event loop returns the `cost` permits when the

@@ -7,7 +7,7 @@ use tokio::io::Interest;
 use tokio::time::timeout;
 
 use super::Connection;
-use super::proposal::refusal_text;
+use super::proposal::{ELECTION_PAUSE, refusal_text};
 use crate::admin::Next;
 use crate::replicaof::role_change;
 use crate::routing::NO_REPLICA;
@@ -142,11 +142,20 @@ impl Connection {
 
     /// Waits until this node's state is recent enough for all reads received so far.
     pub(super) async fn confirm_read(&self) -> std::result::Result<(), String> {
-        self.state.route.get().ok_or(NO_REPLICA)?;
-        let confirmed = self.state.route.store().group().confirm_read();
+        let group = self.state.route.get().ok_or(NO_REPLICA)?.group();
+        let mut error = None;
+        let confirmed = async {
+            loop {
+                match group.confirm_read().await {
+                    Err(refusal) if refusal.is_due_to_election() => error = Some(refusal),
+                    result => return result,
+                }
+                tokio::time::sleep(ELECTION_PAUSE).await;
+            }
+        };
         match timeout(self.server.write_timeout(), confirmed).await {
             Ok(result) => result.map_err(|refusal| refusal_text(&refusal)),
-            Err(_) => Err(UNCONFIRMED.into()),
+            Err(_) => Err(error.map_or(UNCONFIRMED.into(), |refusal| refusal_text(&refusal))),
         }
     }
 

@@ -29,6 +29,9 @@ use strandline_node::clock::{self, Randomness};
 /// The bytes that one permit of [`Server::in_flight`] represents.
 pub const PERMIT_LEN: usize = 1024;
 
+/// [`Server::job_timeout`] as a multiple of `write-timeout-ms`.
+const JOB_TIMEOUT_FACTOR: u32 = 10;
+
 /// Atomic copies of the settings that are read on hot paths.
 #[derive(Debug, Default)]
 pub struct Live {
@@ -326,6 +329,14 @@ impl Server {
     /// Returns the time after which a write's outcome is reported as unknown.
     pub fn write_timeout(&self) -> Duration {
         Duration::from_millis(self.live.write_timeout_ms.load(Ordering::Relaxed))
+    }
+
+    /// Returns how long a script or a blocking pop waits for a leader, and then for its outcome.
+    ///
+    /// Job queues are built from these commands. They wait patiently for a reply, but lose or fail
+    /// a job if the reply is an error, so this timeout outlasts even a slow failover.
+    pub fn job_timeout(&self) -> Duration {
+        self.write_timeout() * JOB_TIMEOUT_FACTOR
     }
 
     /// Returns the time after which a client that does not read is disconnected.

@@ -57,7 +57,8 @@ pub struct Response {
 }
 
 impl Response {
-    fn error(text: &str) -> Self {
+    /// A response with an error reply.
+    pub fn error(text: &str) -> Self {
         let mut reply = Vec::new();
         Reply::new(&mut reply, Protocol::Resp2).error(text);
         Self { reply, last_write: LogId::default() }

@@ -10,9 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use strandline_engine::{EntryHeader, EntryKind};
 use strandline_node::clock::Randomness;
-use strandline_node::{
-    Completion, CompletionSink, Failure as ProposalFailure, LogId, Refusal, Tag, Waiter,
-};
+use strandline_node::{Completion, CompletionSink, Failure as ProposalFailure, LogId, Tag, Waiter};
 use strandline_redis::error::{CommandError, Failure, THROTTLED};
 use strandline_redis::resp::{Protocol, Reply};
 use strandline_redis::session::{Transaction, Trial};
@@ -136,20 +134,21 @@ fn serve(
                 && job.request.store.as_ref().map(Arc::as_ptr) == store.as_ref().map(Arc::as_ptr)
         };
         let unwatched = jobs.iter().take_while(can_share).count();
-        let requests: Vec<_> = jobs.iter().take(unwatched.max(1)).map(|job| &job.request).collect();
+        let taken: Vec<&Job> = jobs.iter().take(unwatched.max(1)).collect();
         let (server, interpreter, randomness) = (&*server, &mut interpreter, &mut randomness);
         let responses = match &store {
             Some(store) => {
-                runtime.block_on(Batch { server, store, interpreter, randomness }.commit(&requests))
+                runtime.block_on(Batch { server, store, interpreter, randomness }.commit(&taken))
             }
             None => Err(NO_REPLICA.into()),
         };
-        let responses = responses
-            .unwrap_or_else(|text| requests.iter().map(|_| Response::error(&text)).collect());
+        let responses =
+            responses.unwrap_or_else(|text| taken.iter().map(|_| Response::error(&text)).collect());
         for (job, response) in jobs.drain(..responses.len()).zip(responses) {
             // The client may have disconnected.
             let _ = job.response.send(response);
         }
+        jobs.retain(|job| !job.response.is_closed());
     }
     Ok(())
 }
@@ -178,15 +177,20 @@ struct Batch<'a> {
 }
 
 impl Batch<'_> {
-    /// Returns the responses to the first requests, at least one. The others must be passed again.
-    async fn commit(&mut self, requests: &[&Request]) -> Result<Vec<Response>, String> {
+    /// Returns the responses to the first jobs. The others must be passed again. There is at least one
+    /// response, unless a client has given up and its job must be removed first.
+    async fn commit(&mut self, jobs: &[&Job]) -> Result<Vec<Response>, String> {
+        let requests = &jobs.iter().map(|job| &job.request).collect::<Vec<_>>();
         let watches = requests[0].watches.as_ref();
         let mut hold = None;
         for _ in 0..ATTEMPTS_MAX {
             let confirmed = self.store.group().read_async();
-            let Ok(Ok(_)) = timeout(self.server.write_timeout(), confirmed).await else {
+            let Ok(Ok(_)) = timeout(self.server.job_timeout(), confirmed).await else {
                 return Err(UNCONFIRMED.into());
             };
+            if hold.is_none() && jobs.iter().any(|job| job.response.is_closed()) {
+                return Ok(Vec::new());
+            }
             let mut transaction = watches.cloned().unwrap_or_default();
             let (replies, has_writes) = self.try_out(requests, &mut transaction)?;
             // A batch that only reads needs no log entry, because its view was linearizable. An
@@ -288,7 +292,7 @@ impl Batch<'_> {
         let count = len.div_ceil(PERMIT_LEN).min(self.server.permits());
         let permits = self.server.in_flight.clone();
         let permits = permits.acquire_many_owned(u32::try_from(count).unwrap_or(u32::MAX));
-        match timeout(self.server.write_timeout() / 2, permits).await {
+        match timeout(self.server.job_timeout() / 2, permits).await {
             Ok(Ok(permits)) => Ok(Arc::new(permits)),
             _ => Err(THROTTLED.into()),
         }
@@ -315,14 +319,13 @@ impl Batch<'_> {
         {
             store.group().drive();
         }
-        match timeout(self.server.write_timeout(), receiver).await {
+        match timeout(self.server.job_timeout(), receiver).await {
             Ok(Ok(completion)) if completion.executed > 0 => Ok(Some(completion)),
             Ok(Ok(Completion { failure: Some(ProposalFailure::Refused(refusal)), .. })) => {
-                match refusal {
-                    Refusal::Overwritten | Refusal::NoLeader | Refusal::LeaderUnreachable(_) => {
-                        Ok(None)
-                    }
-                    refusal => Err(refusal_text(&refusal)),
+                if refusal.is_due_to_election() {
+                    Ok(None)
+                } else {
+                    Err(refusal_text(&refusal))
                 }
             }
             _ => {

@@ -23,6 +23,8 @@ pub enum Checker {
     ExactlyOnce,
     /// A proposal is completed once, with the replies to its own commands.
     Replies,
+    /// Transactions are atomic and isolated.
+    Transactions,
     /// The cluster makes progress within a bounded time after the faults end.
     Liveness,
     /// A replica with a healthy disk opens and keeps running.
@@ -48,6 +50,7 @@ impl Checker {
             Checker::Rejection => "rejection",
             Checker::ExactlyOnce => "exactly-once",
             Checker::Replies => "replies",
+            Checker::Transactions => "transactions",
             Checker::Liveness => "liveness",
             Checker::Opening => "opening",
             Checker::Identity => "identity",

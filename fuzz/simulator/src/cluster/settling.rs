@@ -24,6 +24,7 @@ impl Simulation {
                     let id = running[self.random.index(running.len())];
                     self.compare(id)?;
                     self.check_proposals_finished(id)?;
+                    self.audit(id)?;
                 }
                 Ok(())
             }

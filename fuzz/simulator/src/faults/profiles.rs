@@ -91,6 +91,7 @@ pub const ALL: &[Profile] = &[
             (FaultClass::StaleReads, Bias::Free),
             (FaultClass::SlowApply, Bias::Free),
             (FaultClass::Expiry, Bias::Free),
+            (FaultClass::Transactions, Bias::Free),
         ],
         shape: unchanged,
     },
@@ -147,6 +148,7 @@ pub const ALL: &[Profile] = &[
             (FaultClass::SmallMessages, Bias::Strong),
             (FaultClass::SlowApply, Bias::Free),
             (FaultClass::Expiry, Bias::Free),
+            (FaultClass::Transactions, Bias::Free),
         ],
         shape: |shape| {
             shape.replicas = if shape.replicas < 5 { 3 } else { 5 };

@@ -123,6 +123,8 @@ classes! {
     SlowApply "slow-apply",
     /// Some writes are pipelined with commands on keys that expire, and leaders run active expiry.
     Expiry "expiry",
+    /// Some writes are pipelined with transactions that move money between accounts.
+    Transactions "transactions",
 }
 
 impl FaultClass {

@@ -190,6 +190,27 @@ pub const CANARIES: &[Canary] = &[
         profile: "network",
         by: &[Checker::ExactlyOnce],
     },
+    Canary {
+        number: 67,
+        name: "a guard does not notice that its key was overwritten",
+        seeds: 100,
+        profile: "default",
+        by: &[Checker::Transactions],
+    },
+    Canary {
+        number: 68,
+        name: "a guard does not notice that its key was deleted",
+        seeds: 200,
+        profile: "default",
+        by: &[Checker::Transactions],
+    },
+    Canary {
+        number: 69,
+        name: "a transaction ends at its first failing command",
+        seeds: 50,
+        profile: "default",
+        by: &[Checker::Transactions],
+    },
 ];
 
 /// The result of searching for one canary.

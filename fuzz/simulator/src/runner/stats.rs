@@ -77,6 +77,8 @@ stats! {
     delayed_applies,
     /// Proposals of active expiry.
     sweeps,
+    /// Transactions proposed, each after an audit.
+    transactions,
     /// Sessions opened.
     sessions,
     /// Writes acknowledged.

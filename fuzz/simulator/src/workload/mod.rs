@@ -1,5 +1,6 @@
 //! The workload: clients, their operations and history, and the state machine that they use.
 
+mod bank;
 pub(crate) mod client;
 mod expiry;
 pub mod history;

@@ -28,7 +28,10 @@ const REGISTERS: u16 = 0;
 const EXPIRING: u16 = 1;
 
 /// The keys that expire. There are few, so that commands often meet an expired one.
-const EXPIRING_KEYS: [&str; 7] = ["value/1", "value/2", "value/3", "hash", "list", "set", "zset"];
+const EXPIRING_KEYS: [&str; 11] = [
+    "value/1", "value/2", "value/3", "hash", "list", "set", "zset", "bitmap", "counter", "geo",
+    "events",
+];
 
 const NIL: &[u8] = b"$-1\r\n";
 
@@ -84,6 +87,13 @@ pub(crate) fn expiring_entry(random: &mut Random) -> Vec<u8> {
         (35..50, b'l') => &[b"lpop", key],
         (35..50, b's') => &[b"spop", key],
         (35..50, b'z') => &[b"zpopmin", key],
+        (35..40, b'e') => &[b"xgroup", b"create", key, b"group", b"0", b"mkstream"],
+        (40..55, b'e') => &[b"xreadgroup", b"group", b"group", b"one", b"streams", key, b">"],
+        (55..60, b'e') => &[b"xautoclaim", key, b"group", b"two", milliseconds, b"0"],
+        (_, b'e') => &[b"xadd", key, b"maxlen", b"5", b"*", b"field", &element],
+        (_, b'b') => &[b"bitfield", key, b"incrby", b"u5", milliseconds, b"7"],
+        (_, b'c') => &[b"pfadd", key, milliseconds],
+        (_, b'g') => &[b"geoadd", key, &milliseconds[..1], &milliseconds[..1], &element],
         (_, b'h') => &[b"hincrby", key, &element, b"1"],
         (_, b'l') => &[b"rpush", key, &element],
         (_, b's') => &[b"sadd", key, &element],
@@ -123,7 +133,8 @@ pub(crate) fn is_forgotten(reply: &[u8]) -> bool {
     reply.starts_with(b"-REPEATED")
 }
 
-fn parse_bulk(reply: &[u8]) -> Option<&[u8]> {
+/// Returns the content of a bulk string, or `None` for any other reply.
+pub(crate) fn parse_bulk(reply: &[u8]) -> Option<&[u8]> {
     let rest = reply.strip_prefix(b"$")?.strip_suffix(b"\r\n")?;
     let end = rest.iter().position(|byte| *byte == b'\n')?;
     Some(&rest[end + 1..])

@@ -131,6 +131,7 @@ impl Simulation {
                 let mut entries = vec![redis::operation_entry(&operation, session)];
                 self.catalog.add(command_hash(&entries[0]), operation, session.is_some());
                 self.add_expiring_writes(&mut entries);
+                self.add_transfer(id, &mut entries)?;
                 self.propose(id, token, Purpose::Write(operation), entries)
             }
         }

@@ -157,7 +157,7 @@ impl Connection {
             };
             blocked.ticket.release();
             match reply {
-                Some(reply) if blocked.has_waited && is_temporary_refusal(&reply) => {
+                Some(reply) if is_temporary_refusal(&reply) => {
                     retries += 1;
                     if is_last || retries > RETRIES_MAX {
                         return Some(reply);

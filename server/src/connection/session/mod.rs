@@ -93,7 +93,21 @@ impl Connection {
             protocol: self.state.protocol,
             user: self.state.login.user().cloned(),
         };
-        let response = scripting::run(&self.server, request).await;
+        // A client that has timed out may send the script again, so the first copy must not run
+        // much later. One that has only closed its own end still gets the usual time.
+        let abandoned = async {
+            loop {
+                tokio::time::sleep(self.server.write_timeout()).await;
+                if self.has_closed().await {
+                    return scripting::Response::error(super::proposal::UNKNOWN);
+                }
+            }
+        };
+        let response = tokio::select! {
+            biased;
+            response = scripting::run(&self.server, request) => response,
+            response = abandoned => response,
+        };
         self.last_write = self.last_write.max(response.last_write);
         response.reply
     }
