@@ -33,6 +33,7 @@
 //! | `apply` | group | runs the state machine and delivers replies |
 //! | `commit-0`, `commit-1` | group | write and sync the log |
 //! | `links` | node | sends and receives on all peer connections |
+//! | `host` | node | opens and removes replicas as the cluster map says |
 //! | `services` | node | handles requests from other nodes |
 
 mod client;
@@ -50,7 +51,7 @@ pub mod transport;
 pub use client::{CommittedEntry, Payload, Proposed, Session, Subscription, WRITE_LEN_MAX};
 pub use error::{Error, Result};
 pub use group::{ClusterStatus, Group, GroupStatus, TICK};
-pub use node::{Groups, Node, REQUEST_LEN_MAX, RequestError, service};
+pub use node::{Groups, Hosted, Node, REQUEST_LEN_MAX, RequestError, service};
 pub use options::{GroupOptions, NodeOptions};
 pub use strandline_engine::{
     Batch, Changes, DbOptions, Direction, Entry, EntryHeader, Error as StorageError, Index,

@@ -1,5 +1,6 @@
 //! [`Node`]: one process's membership in a cluster.
 
+mod host;
 mod network;
 mod proposals;
 mod services;
@@ -10,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry};
+use strandline_replication::cluster::{ClusterMap, NODE_REPLICAS_MAX};
 use strandline_replication::group::{
     ClusterId, Failure, GroupConfig, GroupId, GroupReplica, Machine, NodeId, NodeInfo, NodeList,
     PeerAddresses, Refusal,
@@ -18,6 +20,8 @@ use strandline_replication::{Member, MemberRole, Options};
 use strandline_wal::disk::{Disk, RealDisk, SharedDisk};
 use tokio::sync::watch;
 
+use host::HostThread;
+pub use host::Hosted;
 pub(crate) use network::Network;
 pub use services::{REQUEST_LEN_MAX, RequestError, service};
 
@@ -47,6 +51,7 @@ struct Inner {
     groups: watch::Sender<Groups>,
     /// Locked while a group is being opened and while the node is being closed.
     storage: Mutex<Storage>,
+    host: Mutex<Option<HostThread>>,
     network: Arc<Network>,
 }
 
@@ -79,9 +84,11 @@ impl Node {
             joins,
             groups: watch::Sender::default(),
             storage: Mutex::default(),
+            host: Mutex::default(),
             network,
         });
-        let (weak, node) = (Arc::downgrade(&inner), Node { inner });
+        let node = Node { inner };
+        let weak = node.downgrade();
         node.serve(service::PROPOSE, move |_, request| proposals::serve(weak.clone(), request));
         Ok(node)
     }
@@ -127,6 +134,36 @@ impl Node {
         self.open_group(&options, Some(Box::new(machine)))
     }
 
+    /// Keeps a replica open for each group that the cluster map places on this node, until the node
+    /// is closed. The groups of the saved map are open when the call returns.
+    ///
+    /// `factory` makes the state machine each time that a replica opens. A replica that stops after
+    /// an error is reopened alone, unless its machine has panicked. A replica that has left its
+    /// group is closed and its directory deleted. All replicas share the options' memory budget,
+    /// which is 1 GiB if there is none.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidInput`] on a second call. If no group can be opened, the error of the first;
+    /// otherwise such errors are logged and the attempt is repeated.
+    pub fn host_groups(
+        &self,
+        options: GroupOptions,
+        factory: impl Fn(GroupId, &ClusterMap) -> Hosted + Send + 'static,
+    ) -> Result<()> {
+        let mut host = lock(&self.inner.host);
+        if host.is_some() {
+            return Err(Error::InvalidInput("this node already hosts its groups".into()));
+        }
+        *host = Some(HostThread::start(self, options, Box::new(factory))?);
+        Ok(())
+    }
+
+    /// The newest cluster map that this node knows.
+    pub fn map(&self) -> Option<Arc<ClusterMap>> {
+        (!self.inner.joins).then(|| Arc::new(ClusterMap::founding(&self.inner.nodes)))
+    }
+
     /// The groups that have been opened on this node.
     pub fn groups(&self) -> Groups {
         self.inner.groups.borrow().clone()
@@ -154,7 +191,12 @@ impl Node {
         group: GroupId,
         entry: &[u8],
     ) -> std::result::Result<Vec<u8>, Failure> {
-        let candidates = self.inner.nodes.others().map(|node| node.id).collect();
+        let map = self.map();
+        let plan = map.as_ref().and_then(|map| map.groups.get(&group));
+        let placements = plan.iter().flat_map(|plan| &plan.replicas);
+        let mut candidates: Vec<NodeId> = placements.map(|placement| placement.node()).collect();
+        let preferred = plan.and_then(|plan| plan.preferred_leader);
+        candidates.sort_by_key(|node| Some(*node) != preferred);
         proposals::propose(self, group, entry, candidates).await
     }
 
@@ -222,6 +264,7 @@ impl Node {
     ///
     /// As for [`Group::close`].
     pub fn close(&self) -> Result<()> {
+        let host = lock(&self.inner.host).take().map(HostThread::stop);
         let mut storage = lock(&self.inner.storage);
         *storage = Storage { disk: None, is_closed: true };
         let groups = self.inner.groups.send_replace(Groups::default());
@@ -229,7 +272,17 @@ impl Node {
         groups.values().for_each(Group::begin_close);
         let closed: Vec<Result<()>> = groups.values().map(Group::close).collect();
         drop(storage);
-        closed.into_iter().chain([self.inner.network.stop()]).collect()
+        closed.into_iter().chain(host).chain([self.inner.network.stop()]).collect()
+    }
+
+    fn close_group(&self, id: GroupId) -> Result<()> {
+        let mut group = None;
+        self.inner.groups.send_modify(|groups| group = Arc::make_mut(groups).remove(&id));
+        group.map_or(Ok(()), |group| group.close())
+    }
+
+    fn downgrade(&self) -> Weak<Inner> {
+        Arc::downgrade(&self.inner)
     }
 
     fn upgrade(inner: &Weak<Inner>) -> Option<Node> {
@@ -246,6 +299,10 @@ impl Node {
         let mut storage = lock(&self.inner.storage);
         if self.hosted(id).is_some() {
             return Err(Error::InvalidInput(format!("group {id} is already open on this node")));
+        }
+        if network.routes().count() >= NODE_REPLICAS_MAX {
+            let reason = format!("a node is limited to {NODE_REPLICAS_MAX} open groups");
+            return Err(Error::InvalidInput(reason));
         }
         let replica_options = options.replica_options()?;
         let has_commands = machine.is_some();
@@ -281,7 +338,13 @@ impl Node {
         if let Some(addresses) = addresses {
             network.peers().update(replica.nodes().clone(), addresses);
         }
-        let site = Site { group: id, network: network.clone(), disk, dir: dir.clone() };
+        let site = Site {
+            group: id,
+            network: network.clone(),
+            disk,
+            dir: dir.clone(),
+            retention_bytes_max: options.retention_bytes_max,
+        };
         let writable = keyspaces.len() - usize::from(options.exactly_once);
         let group = Group::start_replicated(replica, site, options, writable, has_commands)?;
         self.inner

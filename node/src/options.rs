@@ -137,7 +137,8 @@ pub struct GroupOptions {
     /// the nodes' clocks differ by at most this many parts per thousand. Leases need the default
     /// election timeout. They are off by default.
     pub lease_drift_per_mille: Option<u32>,
-    /// How much log is kept for a lagging node before it gets a snapshot. The default is 1 GiB.
+    /// How much log is kept for a lagging node before it gets a snapshot. The open groups of a node
+    /// share this amount equally. The default is 1 GiB.
     pub retention_bytes_max: u64,
     /// The leader refuses writes while a live voter lags by more than this. The default is no limit.
     pub lag_bytes_max: Option<u64>,

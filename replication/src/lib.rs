@@ -75,7 +75,7 @@ pub use snapshot::staging::{Staging, Wrote};
 pub use state::applier::{Applied, ApplyTask};
 pub use state::membership::{Member, MemberRole, Membership, MembershipChange};
 
-pub use storage::hard_state::{HardState, RecoveryStatus, inspect_hard_state};
+pub use storage::hard_state::{HardState, RecoveryStatus, inspect_hard_state, stored_replica};
 pub use strandline_engine::Index;
 
 impl Term {

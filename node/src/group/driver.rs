@@ -28,10 +28,10 @@ use tokio::sync::oneshot;
 use super::health::Health;
 use super::lock;
 use super::replicated::{Mailbox, OWN_CLOCK, Query, Request, Responder};
-use crate::clock;
 use crate::node::Network;
 use crate::transport::Frame;
 use crate::transport::link::PIECE_LEN;
+use crate::{StorageError, clock};
 
 /// The unit of a replica's logical time.
 pub const TICK: Duration = Duration::from_millis(10);
@@ -49,6 +49,8 @@ pub(crate) struct Site {
     pub(crate) disk: Arc<dyn Disk>,
     /// The node's directory.
     pub(crate) dir: PathBuf,
+    /// The log that all replicas of the node may retain together.
+    pub(crate) retention_bytes_max: u64,
 }
 
 /// The position and length of an append.
@@ -146,6 +148,8 @@ impl Driver {
         if age_us_max > 0 {
             self.step(Input::Replica(Event::KeepFresh { age_us_max }));
         }
+        let replicas = self.site.network.routes().count().max(1) as u64;
+        self.replica.set_retention_bytes_max(self.site.retention_bytes_max / replicas);
         self.step(Input::Tick);
         self.copies.retain(|_, responder| !responder.is_closed());
         let status = self.replica.replica().status();
@@ -221,7 +225,11 @@ impl Driver {
             Ok(()) => {}
             Err(error @ Error::Message { .. }) => tracing::debug!(%error, "rejected a message"),
             Err(error) => {
-                if !self.mailbox.has_stopped.swap(true, Ordering::AcqRel) {
+                if !self.mailbox.has_stopped.load(Ordering::Acquire) {
+                    let cause = self.replica.replica().db().check_running();
+                    let has_panicked = matches!(cause, Err(StorageError::ApplyPanicked { .. }));
+                    self.mailbox.has_panicked.store(has_panicked, Ordering::Release);
+                    self.mailbox.has_stopped.store(true, Ordering::Release);
                     tracing::error!(%error, group = self.site.group.0, "the replica has stopped and must be reopened");
                     stopped_by = Some(error);
                 }
@@ -240,7 +248,7 @@ impl Driver {
             let _ = responder.send(Err(Refusal::Stopped));
         }
         let reason = error.to_string();
-        self.replica.replica().db().stop(strandline_engine::Error::Stopped { reason });
+        self.replica.replica().db().stop(StorageError::Stopped { reason });
     }
 
     fn perform_effects(&mut self) {

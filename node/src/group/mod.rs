@@ -87,8 +87,10 @@ pub struct ClusterStatus {
     pub replica: Arc<Status>,
     /// How many bounded-stale reads this node has served without asking the leader.
     pub stale_reads: u64,
-    /// Whether an error has stopped the replica. Close the node and open it again to recover.
+    /// Whether an error has stopped the replica. Close the group and open it again to recover.
     pub has_stopped: bool,
+    /// Whether that error was a panic in the state machine, which reopening would repeat.
+    pub has_panicked: bool,
 }
 
 impl Group {

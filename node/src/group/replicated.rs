@@ -83,6 +83,8 @@ pub(crate) struct Mailbox {
     /// See [`GroupReplica::clock_offset_ms`].
     pub(super) clock_offset_ms: AtomicI64,
     pub(super) has_stopped: AtomicBool,
+    /// Set before `has_stopped` if the state machine has panicked.
+    pub(super) has_panicked: AtomicBool,
 }
 
 impl Mailbox {
@@ -151,6 +153,7 @@ impl Replicated {
             max_age_us: AtomicU64::new(0),
             clock_offset_ms: AtomicI64::new(OWN_CLOCK),
             has_stopped: AtomicBool::new(false),
+            has_panicked: AtomicBool::new(false),
         });
         replica.replica().set_log_hook(Box::new(move || drop(requests.send(Request::LogMoved))));
         let network = site.network.clone();
@@ -278,6 +281,7 @@ impl Replicated {
             replica,
             stale_reads: self.stale_reads.load(Ordering::Relaxed),
             has_stopped: self.mailbox.has_stopped.load(Ordering::Acquire),
+            has_panicked: self.mailbox.has_panicked.load(Ordering::Acquire),
         }
     }
 

@@ -127,6 +127,11 @@ impl Routes {
         mailboxes.retain(|_, attached| !Arc::ptr_eq(attached, mailbox));
     }
 
+    /// The number of open replicas.
+    pub(crate) fn count(&self) -> usize {
+        self.mailboxes.read().unwrap_or_else(PoisonError::into_inner).len()
+    }
+
     /// Passes an input to every open replica.
     pub(crate) fn broadcast(&self, input: impl Fn() -> Input) {
         let mailboxes = self.mailboxes.read().unwrap_or_else(PoisonError::into_inner);

@@ -7,5 +7,5 @@ pub use change::{DatabaseChange, MapChange, MapError, RoleChange};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{
     ClusterMap, CommitRule, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan, Leaving,
-    MAP_LEN_MAX, NodeEntry, Placement, Recovery, Route, SlotMove,
+    MAP_LEN_MAX, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route, SlotMove,
 };

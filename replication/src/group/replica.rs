@@ -268,6 +268,11 @@ impl GroupReplica {
         &self.replica
     }
 
+    /// See [`Replica::set_retention_bytes_max`].
+    pub fn set_retention_bytes_max(&mut self, bytes: u64) {
+        self.replica.set_retention_bytes_max(bytes);
+    }
+
     /// The state shared with the state machine.
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared

@@ -202,6 +202,11 @@ impl Replica {
         self.reads.fresh_us().filter(|_| !self.core.applier.is_corrupt())
     }
 
+    /// Changes [`Options::retention_bytes_max`], for replicas that share a budget.
+    pub fn set_retention_bytes_max(&mut self, bytes: u64) {
+        self.core.options.retention_bytes_max = bytes;
+    }
+
     /// Whether an error has stopped this replica.
     pub(crate) fn has_stopped(&self) -> bool {
         self.failure.is_some()

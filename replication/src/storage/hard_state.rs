@@ -285,6 +285,19 @@ pub fn inspect_hard_state(disk: &dyn Disk, path: &Path) -> Result<String> {
     Ok(text)
 }
 
+/// Returns the cluster and the replica to which a group's directory inside `dir` belongs, if any.
+///
+/// # Errors
+///
+/// Returns [`Error::Corruption`] if the hard state is corrupt. Also fails if the disk fails.
+pub fn stored_replica(
+    disk: &dyn Disk,
+    dir: &Path,
+    group: strandline_engine::GroupId,
+) -> Result<Option<(u64, ReplicaId)>> {
+    Ok(HardStateFile::read(disk, &group.dir(dir))?.map(|(_, state)| (state.cluster, state.id)))
+}
+
 #[cfg(test)]
 mod tests {
     use strandline_wal::disk::SimulatedDisk;

@@ -5,6 +5,7 @@
 //! many versions after it was requested, so it must carry the conditions on which it relies.
 
 mod databases;
+mod groups;
 mod nodes;
 mod replicas;
 mod roles;
@@ -159,6 +160,7 @@ impl ClusterMap {
         if next == *self {
             return Ok(None);
         }
+        groups::check_replica_counts(&next)?;
         next.version += 1;
         next.acceptors = next.choose_acceptors(suspected);
         match postcard::to_stdvec(&next) {

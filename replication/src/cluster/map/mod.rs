@@ -22,6 +22,9 @@ pub const DEFAULT_DATABASE: &str = "default";
 /// The longest encoding of a map, in bytes. A change that would exceed it is refused.
 pub const MAP_LEN_MAX: usize = 1 << 20;
 
+/// The most replicas on one node. Each has its own log and about six threads.
+pub const NODE_REPLICAS_MAX: usize = 32;
+
 /// A random number that is drawn when a directory is created. It tells a node or replica that has
 /// lost its disk from the one that made promises under the same name.
 #[derive(
@@ -255,6 +258,11 @@ impl ClusterMap {
             plan.placement_on(node).is_some()
                 || plan.leaving.keys().any(|replica| NodeId::hosting(*replica) == node)
         })
+    }
+
+    /// The number of groups that `node` [hosts](Self::hosts).
+    pub fn replica_count(&self, node: NodeId) -> usize {
+        self.groups.keys().filter(|group| self.hosts(**group, node)).count()
     }
 
     /// Returns the groups of the database `name`.

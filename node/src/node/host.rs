@@ -1,0 +1,258 @@
+//! Opens and removes this node's replicas as the cluster map says.
+//!
+//! | the map | the replica | action |
+//! |---|---|---|
+//! | places the group here | is not open | open it, or create it |
+//! | places the group here | has stopped after an error | reopen it, after a growing pause |
+//! | places the group here | has stopped after a panic | none; it would panic again |
+//! | is older than the replica | any | none |
+//! | no longer lists the replica | any | close it and delete its directory |
+//!
+//! The map lists a removed replica until the group's leader has confirmed that it is out of Raft's
+//! membership, so no quorum can still count on a directory that is deleted. A node that is leaving
+//! the cluster keeps its files, which the operator discards with the node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Weak;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use strandline_engine::MemoryBudget;
+use strandline_replication::cluster::ClusterMap;
+use strandline_replication::group::{GroupId, Machine};
+use strandline_replication::{ReplicaId, stored_replica};
+
+use super::{Inner, Node};
+use crate::group::{join, lock};
+use crate::{Error, Group, GroupOptions, Result};
+
+/// How often the replicas are compared with the map.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The pause before a failed replica is reopened. It doubles while the replica keeps failing.
+const REOPEN_PAUSE_MIN: Duration = Duration::from_secs(5);
+const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// The memory that the groups share if the options have no budget.
+const MEMORY_BUDGET_DEFAULT: usize = 1 << 30;
+
+/// A group's directory gets this extension before it is deleted.
+const DELETED: &str = "deleted";
+
+/// The application's part of one replica. See [`Node::host_groups`].
+pub struct Hosted {
+    /// The replica's state machine.
+    pub machine: Box<dyn Machine>,
+    /// Called with the group once it is open, and with `None` before it is closed.
+    pub on_change: OnChange,
+}
+
+type OnChange = Box<dyn FnMut(Option<&Group>) + Send>;
+
+impl Hosted {
+    /// Wraps a machine whose owner need not be told when its group opens and closes.
+    pub fn new(machine: impl Machine + 'static) -> Hosted {
+        Hosted { machine: Box::new(machine), on_change: Box::new(|_| {}) }
+    }
+}
+
+impl std::fmt::Debug for Hosted {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Hosted").finish_non_exhaustive()
+    }
+}
+
+pub(super) type Factory = Box<dyn Fn(GroupId, &ClusterMap) -> Hosted + Send>;
+
+/// The `host` thread, and a channel that stops it when dropped.
+#[derive(Debug)]
+pub(super) struct HostThread(JoinHandle<()>, mpsc::Sender<()>);
+
+impl HostThread {
+    /// Opens the groups of the current map, and starts the thread that follows later maps.
+    pub(super) fn start(node: &Node, mut options: GroupOptions, factory: Factory) -> Result<Self> {
+        options.replica_options()?;
+        let budget = &mut options.db.engine.memory_budget;
+        budget.get_or_insert_with(|| MemoryBudget::new(MEMORY_BUDGET_DEFAULT));
+        lock(&node.inner.storage).disk(node.dir(), &options)?;
+        let mut host = Host { options, factory, replicas: BTreeMap::new(), swept_version: None };
+        let mut errors = host.review(node);
+        // One damaged group must not keep the others down. If all fail, the cause is common to them.
+        if node.groups().is_empty() && !errors.is_empty() {
+            return Err(errors.swap_remove(0).1);
+        }
+        log_errors(errors);
+        let ((stop, stopped), node) = (mpsc::channel(), node.downgrade());
+        let thread = std::thread::Builder::new().name("host".into());
+        let thread = thread.spawn(move || host.run(&node, &stopped)).map_err(Error::System)?;
+        Ok(HostThread(thread, stop))
+    }
+
+    pub(super) fn stop(self) -> Result<()> {
+        drop(self.1);
+        join(self.0)
+    }
+}
+
+struct Host {
+    options: GroupOptions,
+    factory: Factory,
+    /// The replicas that are open, or have failed to open.
+    replicas: BTreeMap<GroupId, Replica>,
+    /// The version of the map for which unneeded directories were last deleted.
+    swept_version: Option<u64>,
+}
+
+#[derive(Default)]
+struct Replica {
+    /// Present while the replica is open.
+    on_change: Option<OnChange>,
+    /// When the replica was last opened, or failed to open.
+    attempted: Option<Instant>,
+    /// When the replica is to be reopened, if it has failed.
+    reopen_at: Option<Instant>,
+    pause: Duration,
+}
+
+impl Replica {
+    /// Notes that the replica has failed, and returns whether its pause is over.
+    fn is_due(&mut self) -> bool {
+        if self.reopen_at.is_none() {
+            let has_run = self.attempted.is_some_and(|at| at.elapsed() > REOPEN_PAUSE_MAX);
+            let pause = if has_run { Duration::ZERO } else { 2 * self.pause };
+            self.pause = pause.clamp(REOPEN_PAUSE_MIN, REOPEN_PAUSE_MAX);
+        }
+        let now = Instant::now();
+        self.reopen_at.get_or_insert(now + self.pause);
+        self.reopen_at.take_if(|at| *at <= now).is_some()
+    }
+
+    fn close(&mut self, node: &Node, id: GroupId) {
+        let Some(mut on_change) = self.on_change.take() else { return };
+        on_change(None);
+        if let Err(error) = node.close_group(id) {
+            tracing::warn!(group = id.0, %error, "the replica was not closed cleanly");
+        }
+    }
+}
+
+impl Host {
+    fn run(mut self, node: &Weak<Inner>, stopped: &mpsc::Receiver<()>) {
+        while stopped.recv_timeout(REVIEW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            let Some(node) = Node::upgrade(node) else { break };
+            log_errors(self.review(&node));
+        }
+        let open = self.replicas.into_values().filter_map(|replica| replica.on_change);
+        open.for_each(|mut on_change| on_change(None));
+    }
+
+    /// Brings the replicas in line with the map. Returns the errors of those that did not open.
+    fn review(&mut self, node: &Node) -> Vec<(GroupId, Error)> {
+        let Some(map) = node.map() else { return Vec::new() };
+        if self.swept_version.replace(map.version) != Some(map.version) {
+            self.sweep(node, &map);
+        }
+        let hosted = map.groups.keys().filter(|id| map.hosts(**id, node.id()));
+        hosted.filter_map(|id| Some((*id, self.keep_open(node, &map, *id).err()?))).collect()
+    }
+
+    fn keep_open(&mut self, node: &Node, map: &ClusterMap, id: GroupId) -> Result<()> {
+        let group = node.hosted(id);
+        if group.is_some() && !self.replicas.contains_key(&id) {
+            // The application has opened this group itself.
+            return Ok(());
+        }
+        let replica = self.replicas.entry(id).or_default();
+        let status = group.as_ref().and_then(|group| group.status().cluster);
+        match status {
+            Some(status) if !status.has_stopped || status.has_panicked => return Ok(()),
+            None if replica.attempted.is_none() => {}
+            _ if !replica.is_due() => return Ok(()),
+            // An unmounted volume must not be mistaken for a new disk.
+            Some(_) if matches!(stored_id(node, id), Ok(None)) => {
+                tracing::error!(
+                    dir = %id.dir(node.dir()).display(),
+                    "the data directory is missing or empty, so this replica stays stopped; it \
+                     reopens when the directory is back, or else replace the node"
+                );
+                return Ok(());
+            }
+            _ => replica.close(node, id),
+        }
+        let Hosted { machine, mut on_change } = (self.factory)(id, map);
+        let mut options = self.options.clone();
+        options.db.group = id;
+        replica.attempted = Some(Instant::now());
+        on_change(Some(&node.open_group(&options, Some(machine))?));
+        replica.on_change = Some(on_change);
+        tracing::info!(group = id.0, "opened a replica");
+        Ok(())
+    }
+
+    /// Closes and deletes the replicas that the map no longer lists.
+    fn sweep(&mut self, node: &Node, map: &ClusterMap) {
+        let mut stored: BTreeSet<GroupId> = self.replicas.keys().copied().collect();
+        stored.extend(GroupId::stored_in(node.dir()).unwrap_or_default());
+        let is_staying = map.nodes.get(&node.id()).is_some_and(|own| !own.is_draining);
+        for id in stored.into_iter().filter(|id| !map.hosts(*id, node.id())) {
+            // A directory without a readable identity is left for the operator to examine.
+            let Ok(Some((cluster, replica))) = stored_id(node, id) else { continue };
+            if cluster != map.cluster.0 || is_newer(id, replica, map) {
+                continue;
+            }
+            if let Some(mut replica) = self.replicas.remove(&id) {
+                replica.close(node, id);
+            }
+            if is_staying && node.hosted(id).is_none() {
+                delete(node.dir(), id);
+            }
+        }
+        if let Err(error) = finish_deletions(node.dir()) {
+            tracing::warn!(%error, "cannot delete the files of a removed replica");
+        }
+    }
+}
+
+/// Whether the replica was created by a later version than `map`. A node that has lost its copy of
+/// the map can be given an old version by a peer.
+fn is_newer(group: GroupId, replica: ReplicaId, map: &ClusterMap) -> bool {
+    group.0 > map.last_group || replica.generation() > map.last_generation
+}
+
+/// The cluster and the replica to which a group's directory belongs.
+fn stored_id(node: &Node, group: GroupId) -> Result<Option<(u64, ReplicaId)>> {
+    let disk = lock(&node.inner.storage).disk.clone();
+    let disk = disk.ok_or(Error::Refused(crate::Refusal::Closed))?;
+    Ok(stored_replica(&*disk, node.dir(), group)?)
+}
+
+/// Renames a group's directory durably before it deletes it, so that a crash cannot leave a part of
+/// a replica behind.
+fn delete(dir: &Path, group: GroupId) {
+    let (path, groups) = (group.dir(dir), GroupId::parent_dir(dir));
+    let deleted = finish_deletions(dir)
+        .and_then(|()| fs::rename(&path, path.with_extension(DELETED)))
+        .and_then(|()| fs::File::open(groups)?.sync_all())
+        .and_then(|()| finish_deletions(dir));
+    match deleted {
+        Ok(()) => tracing::info!(group = group.0, "deleted a replica that has left its group"),
+        Err(error) => tracing::warn!(group = group.0, %error, "cannot delete a removed replica"),
+    }
+}
+
+fn finish_deletions(dir: &Path) -> io::Result<()> {
+    // A node that has never had a replica lacks the directory.
+    let entries = fs::read_dir(GroupId::parent_dir(dir)).into_iter().flatten().flatten();
+    let paths = entries.map(|entry| entry.path());
+    let mut deleted = paths.filter(|path| path.extension().is_some_and(|end| end == DELETED));
+    deleted.try_for_each(fs::remove_dir_all)
+}
+
+fn log_errors(errors: Vec<(GroupId, Error)>) {
+    for (group, error) in errors {
+        tracing::error!(group = group.0, %error, "cannot open the replica; this will be retried");
+    }
+}
