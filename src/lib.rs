@@ -45,7 +45,8 @@
 //! | read and then write safely | [`Db::transact`], [`Keyspace::compare_and_swap`] |
 //! | write from async code, on any runtime | [`Keyspace::put_async`], [`Batch::commit_async`] |
 //! | delete many keys | [`Keyspace::delete_range`], [`Db::drop_keyspace`] |
-//! | take a backup | [`Db::checkpoint`] |
+//! | copy a store | [`Db::checkpoint`] |
+//! | take incremental backups | the module `backup`, behind the feature of that name |
 //! | follow all writes | [`Db::changes`] |
 //! | test your own code against power cuts | [`testing::crash_test`] |
 //! | replicate a store with Raft | the module `replicated`, behind the feature of that name |
@@ -56,6 +57,8 @@
 //! writes. Keys are compared as bytes, so store numbers in big-endian order. One process at a time
 //! can open a directory.
 
+#[cfg(feature = "backup")]
+pub mod backup;
 mod changes;
 mod db;
 mod error;

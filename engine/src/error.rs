@@ -94,6 +94,15 @@ pub enum Error {
         /// The error of the failed write.
         reason: String,
     },
+    /// A restore into the directory is running or was interrupted.
+    #[error(
+        "{} holds an unfinished restore; wait for it to finish, or run the restore again",
+        dir.display()
+    )]
+    IncompleteRestore {
+        /// The store directory.
+        dir: std::path::PathBuf,
+    },
     /// The store was closed.
     #[error("the store is closed")]
     Closed,

@@ -35,8 +35,9 @@ mod value;
 
 pub use compaction::backpressure::PRESSURE_MAX;
 pub use db::changes::{Changes, Savepoint};
+pub use db::log_hold::LogHold;
 pub use db::state_machine::StateMachine;
-pub use db::{Commit, Db, DbOptions, Durability, group_dir, log_dir, state_dir};
+pub use db::{Commit, Db, DbOptions, Durability, RESTORING_FILE, group_dir, log_dir, state_dir};
 pub use error::{Error, Result};
 pub use manifest::inspect_manifest;
 pub use memory::{MemoryBudget, MemoryUsage};

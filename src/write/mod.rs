@@ -28,14 +28,18 @@ pub(crate) struct Store {
     writer: Arc<Writer>,
     durability: Durability,
     sync_interval: Duration,
-    /// The disk of a store under a crash test. Such a store starts no threads, so that its I/O
-    /// happens in the same order in every run.
-    simulated_disk: Option<Arc<dyn Disk>>,
+    disk: Arc<dyn Disk>,
+    #[cfg(feature = "backup")]
+    dir: std::path::PathBuf,
+    /// A store under a crash test starts no threads, so that its I/O happens in the same order in
+    /// every run.
+    has_threads: bool,
 }
 
 impl Store {
     pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Self> {
         let has_threads = options.engine.background;
+        engine::Db::refuse_incomplete_restore(&*disk, path)?;
         let engine = engine::Db::open_on_disk(Arc::clone(&disk), path, options.engine.clone())?;
         if !engine.machine_state().is_empty() {
             // The next flush would discard that state, and the keys have the server's encoding.
@@ -51,7 +55,10 @@ impl Store {
             writer: Arc::new(Writer::new(engine, has_threads)),
             durability: options.durability,
             sync_interval: options.sync_interval,
-            simulated_disk: (!has_threads).then_some(disk),
+            disk,
+            #[cfg(feature = "backup")]
+            dir: path.into(),
+            has_threads,
         })
     }
 
@@ -68,12 +75,17 @@ impl Store {
     }
 
     pub(crate) fn simulated_disk(&self) -> Option<&Arc<dyn Disk>> {
-        self.simulated_disk.as_ref()
+        (!self.has_threads).then_some(&self.disk)
+    }
+
+    #[cfg(feature = "backup")]
+    pub(crate) fn location(&self) -> (&dyn Disk, &Path) {
+        (&*self.disk, &self.dir)
     }
 
     /// Returns the writer, after starting the periodic sync if a write at `durability` needs it.
     pub(crate) fn prepare(&self, durability: Durability) -> Result<&Writer> {
-        if durability == Durability::Memory && self.simulated_disk.is_none() {
+        if durability == Durability::Memory && self.has_threads {
             get_or_start(&self.periodic_sync, || {
                 PeriodicSync::start(self.engine().clone(), self.sync_interval)
             })?;
@@ -87,7 +99,7 @@ impl Store {
     }
 
     async fn commit_async(&self, write: Write) -> Result<Position> {
-        if self.simulated_disk.is_some() {
+        if !self.has_threads {
             return self.commit(&write);
         }
         self.prepare(write.durability)?;

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use strandline_wal::{Lsn, Wal};
 
 use super::commit::Committer;
+use crate::db::log_hold::LogHolds;
 use crate::stats::Counters;
 use crate::tree::engine::Engine;
 use crate::{Error, Index, Result, Worked};
@@ -60,6 +61,7 @@ pub(crate) struct Background {
     trims: bool,
     /// The WAL is retained from this index on.
     kept: AtomicU64,
+    pub(crate) holds: LogHolds,
     /// The number of most recent durable entries that are retained as well.
     retained_entries: u64,
     state: Mutex<State>,
@@ -113,8 +115,18 @@ impl Background {
         retained_entries: u64,
     ) -> Arc<Self> {
         let (state, changed) = (Mutex::new(State::default()), Condvar::new());
-        let kept = AtomicU64::new(u64::MAX);
-        Arc::new(Self { engine, committer, wal, trims, kept, retained_entries, state, changed })
+        let (kept, holds) = (AtomicU64::new(u64::MAX), LogHolds::default());
+        Arc::new(Self {
+            engine,
+            committer,
+            wal,
+            trims,
+            kept,
+            holds,
+            retained_entries,
+            state,
+            changed,
+        })
     }
 
     /// Retains the WAL from `index` on. With `None`, only entries that are not flushed are
@@ -133,7 +145,8 @@ impl Background {
         }
         let kept = self.kept.load(Ordering::Acquire);
         let old = self.wal.durable().0.saturating_sub(self.retained_entries);
-        self.wal.trim(Lsn(self.engine.trimmable().0.min(kept.saturating_sub(1)).min(old)));
+        let last = Index(self.engine.trimmable().0.min(kept.saturating_sub(1)).min(old));
+        self.wal.trim(Lsn(self.holds.limit(last, &self.wal).0));
     }
 
     /// Starts one flush thread and one compaction thread.

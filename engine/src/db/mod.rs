@@ -22,12 +22,13 @@ mod background;
 pub(crate) mod changes;
 mod commit;
 mod driver;
+pub(crate) mod log_hold;
 mod maintenance;
 mod open;
 mod replicated;
 pub(crate) mod state_machine;
 
-pub use self::open::{group_dir, log_dir, state_dir};
+pub use self::open::{RESTORING_FILE, group_dir, log_dir, state_dir};
 
 /// The point at which a write is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

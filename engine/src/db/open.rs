@@ -15,6 +15,9 @@ use crate::{
     Changes, Engine, Entry, Error, GroupId, Index, MemoryBudget, Result, StateMachine, Worked,
 };
 
+/// The file that marks a store directory as incomplete while a backup is restored into it.
+pub const RESTORING_FILE: &str = "RESTORING";
+
 /// The state machine of a store that holds only batches.
 struct Batches;
 
@@ -88,6 +91,19 @@ impl Db {
     ) -> Result<Db> {
         let log = Db::open_log(disk.clone(), dir, &options)?;
         Db::open_on(log, disk, dir, options, machine)
+    }
+
+    /// Checks that `dir` is not the destination of an unfinished restore. Call it before
+    /// opening a directory that the user has named.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::IncompleteRestore`] if it is, or any error of the disk.
+    pub fn refuse_incomplete_restore(disk: &dyn Disk, dir: &Path) -> Result<()> {
+        match disk.exists(&dir.join(RESTORING_FILE))? {
+            true => Err(Error::IncompleteRestore { dir: dir.to_path_buf() }),
+            false => Ok(()),
+        }
     }
 
     /// Opens only the WAL of the store in `dir`, to be passed to [`open_on`](Db::open_on). With

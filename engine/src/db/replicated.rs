@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use strandline_wal::{Lsn, Wal};
 
 use crate::db::Inner;
+use crate::manifest::edit::{Edit, Flushed};
 use crate::{Checkpoint, CheckpointInstall, Db, Index, InstallProgress, Result};
 
 impl Db {
@@ -79,9 +80,10 @@ impl Db {
         self.inner.engine.confirm()
     }
 
-    /// Trims the WAL up to `index`, or up to the flushed index if that is lower.
+    /// Trims the WAL up to `index`, but not beyond the flushed index or a [hold](Db::hold_log).
     pub fn trim(&self, index: Index) {
-        self.inner.wal.trim(Lsn(index.min(self.inner.engine.trimmable()).0));
+        let Inner { wal, engine, background, .. } = &*self.inner;
+        wal.trim(Lsn(background.holds.limit(index.min(engine.trimmable()), wal).0));
     }
 
     /// Starts a flush of all memtables in the background.
@@ -109,6 +111,25 @@ impl Db {
     /// Returns the state machine's state as of [`flushed`](Db::flushed).
     pub fn machine_state(&self) -> Vec<u8> {
         self.inner.engine.machine_state()
+    }
+
+    /// Durably replaces the saved [`machine_state`](Db::machine_state), and closes the store. This
+    /// hands the data over to another state machine, which must open the store next.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails. The store then has either the old state or the new one.
+    ///
+    /// # Panics
+    ///
+    /// If an applied entry is not flushed.
+    pub fn close_with_machine_state(&self, machine_state: Vec<u8>) -> Result<()> {
+        let index = self.flushed();
+        assert_eq!(index, self.applied(), "the state is flushed");
+        let edit = Edit { flushed: Some(Flushed { index, machine_state }), ..Edit::default() };
+        self.confirm()?;
+        self.inner.engine.install(edit, &[], |_| ())?;
+        self.close()
     }
 
     /// Returns a checkpoint of the flushed state. Its files are not removed while it exists.

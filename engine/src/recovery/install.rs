@@ -82,6 +82,11 @@ impl CheckpointInstall {
     pub fn machine_state(&self) -> &[u8] {
         &self.contents.machine_state
     }
+
+    /// Replaces the state machine's state, for a store that runs another machine than the source.
+    pub fn set_machine_state(&mut self, machine_state: Vec<u8>) {
+        self.contents.machine_state = machine_state;
+    }
 }
 
 impl Engine {

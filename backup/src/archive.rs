@@ -1,0 +1,260 @@
+//! Reads the backups of one group.
+//!
+//! A target holds one directory for each store or cluster, and in it one archive for each group:
+//! `URL/store-ID/group-1` or `URL/cluster-ID/group-N`. Stores therefore cannot prune or overwrite
+//! each other's backups, even if they share a URL.
+
+use std::collections::BTreeMap;
+
+use strandline_engine::{GroupId, Index};
+
+use crate::format::{
+    self, BACKUPS, CHUNKS, HEADS, Head, Invalid, LOG, Manifest, Segment, SegmentName,
+};
+use crate::{Error, Result, Target};
+
+/// The backups and the archived log of one group.
+#[derive(Clone, Debug)]
+pub struct Archive {
+    pub(crate) target: Target,
+    group: GroupId,
+}
+
+/// The description of a complete backup.
+#[derive(Clone, Debug)]
+pub struct Backup(pub(crate) Manifest);
+
+impl Backup {
+    /// The name, which is unique within the archive. Names sort by time.
+    pub fn name(&self) -> String {
+        self.0.name()
+    }
+
+    /// The time of the backup, in milliseconds since the Unix epoch.
+    pub fn time_ms(&self) -> u64 {
+        self.0.time_ms
+    }
+
+    /// The last log entry that the backup includes.
+    pub fn index(&self) -> Index {
+        Index(self.0.index)
+    }
+
+    /// The digest of the data at [`index`](Backup::index).
+    pub fn digest(&self) -> u64 {
+        self.0.digest
+    }
+
+    /// The bytes of tables in the backup, including those that it shares with other backups.
+    pub fn table_bytes(&self) -> u64 {
+        self.0.base.len()
+    }
+
+    /// See [`Source::program`](crate::Source::program).
+    pub fn program(&self) -> &str {
+        &self.0.program
+    }
+
+    /// See [`Source::details`](crate::Source::details).
+    pub fn details(&self) -> &serde_json::Value {
+        &self.0.details
+    }
+}
+
+/// The backups that an archive held at one moment.
+#[derive(Debug, Default)]
+pub struct Catalog {
+    /// The readable backups, oldest first.
+    pub backups: Vec<Backup>,
+    /// The names of the backups whose manifests are corrupt, oldest first, with the errors.
+    pub damaged: Vec<(String, Error)>,
+    /// The readable heads of the backups' timelines.
+    pub(crate) heads: BTreeMap<String, Head>,
+}
+
+impl Catalog {
+    /// Returns the last index to which the log after `backup` is archived, and the time, in
+    /// milliseconds since the Unix epoch, before which all acknowledged writes are included.
+    pub fn archived_until(&self, backup: &Backup) -> (Index, u64) {
+        let Manifest { timeline, index, time_ms, .. } = &backup.0;
+        let head = self.heads.get(timeline).map_or((0, 0), |head| (head.index, head.time_ms));
+        (Index(head.0.max(*index)), head.1.max(*time_ms))
+    }
+
+    /// Returns the backup from which the most recent state is restored. It is not the newest one if
+    /// another timeline has been archived for longer.
+    pub fn latest(&self) -> Option<&Backup> {
+        self.backups.iter().max_by_key(|backup| self.archived_until(backup).1)
+    }
+}
+
+impl Target {
+    /// Returns the archive for `group` of the store or cluster with this name. The name must start
+    /// with `store-` or `cluster-`.
+    pub fn archive(&self, store: &str, group: GroupId) -> Archive {
+        Archive { target: self.child(store).child(&format!("group-{group}")), group }
+    }
+
+    /// Finds the stores and clusters that have backups here, and returns the archives of each in
+    /// the order of their groups. The URL may also be the directory of one store.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NoBackup`] if there is none, or [`Error::Target`].
+    pub fn stores(&self) -> Result<Vec<Vec<Archive>>> {
+        let names = self.list("")?;
+        let mut stores = vec![self.groups_among(&names)];
+        for name in names.iter().filter(|it| it.starts_with("store-") || it.starts_with("cluster-"))
+        {
+            let store = self.child(name);
+            stores.push(store.groups_among(&store.list("")?));
+        }
+        stores.retain(|archives| !archives.is_empty());
+        match stores.is_empty() {
+            true => Err(Error::NoBackup(format!("{} holds no backups; check the URL", self.url()))),
+            false => Ok(stores),
+        }
+    }
+
+    /// Returns the archives of the only store or cluster that has backups here.
+    ///
+    /// # Errors
+    ///
+    /// As for [`stores`](Target::stores), and [`Error::InvalidInput`] if there are several. The
+    /// newest may be an empty replacement for the one that was lost, so the caller must choose.
+    pub fn only_store(&self) -> Result<Vec<Archive>> {
+        let mut stores = self.stores()?;
+        if stores.len() == 1 {
+            return Ok(stores.remove(0));
+        }
+        let urls: Vec<&str> = stores.iter().map(|archives| archives[0].store_url()).collect();
+        Err(Error::InvalidInput(format!(
+            "{} holds the backups of several stores; use one of these URLs: {}",
+            self.url(),
+            urls.join(", ")
+        )))
+    }
+
+    fn groups_among(&self, names: &[String]) -> Vec<Archive> {
+        let archive = |name: &String| {
+            let group = GroupId(name.strip_prefix("group-")?.parse().ok()?);
+            Some(Archive { target: self.child(name), group })
+        };
+        let mut archives: Vec<Archive> = names.iter().filter_map(archive).collect();
+        archives.sort_by_key(Archive::group);
+        archives
+    }
+}
+
+impl Archive {
+    /// The group whose backups these are.
+    pub fn group(&self) -> GroupId {
+        self.group
+    }
+
+    /// The URL of the archive.
+    pub fn url(&self) -> &str {
+        self.target.url()
+    }
+
+    /// The URL of the store or cluster to which the archive belongs.
+    pub fn store_url(&self) -> &str {
+        self.url().rsplit_once('/').map_or("", |(store, _)| store)
+    }
+
+    /// Reads the manifests of all backups.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Target`], or [`Error::Incompatible`] for another version of the format.
+    pub fn catalog(&self) -> Result<Catalog> {
+        let mut catalog = Catalog::default();
+        for name in self.target.list(BACKUPS)? {
+            let Some(stem) = name.strip_suffix(".json") else { continue };
+            match self.read_json(&format!("{BACKUPS}/{name}")) {
+                Ok(manifest) => catalog.backups.push(Backup(manifest)),
+                // It was pruned a moment ago.
+                Err(Error::Missing { .. }) => {}
+                Err(error) if error.is_damage() => catalog.damaged.push((stem.into(), error)),
+                Err(error) => return Err(error),
+            }
+        }
+        catalog.backups.sort_by_key(|backup| (backup.time_ms(), backup.index()));
+        for Backup(Manifest { timeline, .. }) in &catalog.backups {
+            if !catalog.heads.contains_key(timeline) {
+                match self.read_head(timeline) {
+                    Ok(head) => drop(catalog.heads.insert(timeline.clone(), head)),
+                    Err(error) if error.is_damage() => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(catalog)
+    }
+
+    pub(crate) fn invalid(&self, key: &str, invalid: Invalid) -> Error {
+        let url = self.target.url_of(key);
+        match invalid {
+            Invalid::Corrupt(reason) => Error::Corrupt { url, reason },
+            Invalid::Version(version) => Error::Incompatible(format!(
+                "{url} has format version {version}; use the version of Strandline that wrote it"
+            )),
+        }
+    }
+
+    fn read_json<T: serde::de::DeserializeOwned>(&self, key: &str) -> Result<T> {
+        format::decode_json(&self.target.get(key)?).map_err(|invalid| self.invalid(key, invalid))
+    }
+
+    pub(crate) fn read_head(&self, timeline: &str) -> Result<Head> {
+        self.read_json(&format!("{HEADS}/{timeline}.json"))
+    }
+
+    pub(crate) fn read_chunk(&self, hash: &str) -> Result<Vec<u8>> {
+        let key = format!("{CHUNKS}/{hash}");
+        let bytes = self.target.get(&key)?;
+        match format::hash(&bytes) == hash {
+            true => Ok(bytes),
+            false => Err(self.invalid(&key, format::checksum_mismatch())),
+        }
+    }
+
+    /// Reads a segment into `buffer`.
+    pub(crate) fn read_segment<'a>(
+        &self,
+        name: &SegmentName,
+        buffer: &'a mut Vec<u8>,
+    ) -> Result<Segment<'a>> {
+        *buffer = self.target.get(&name.key())?;
+        Segment::decode(name, buffer).map_err(|invalid| self.invalid(&name.key(), invalid))
+    }
+
+    /// Lists the segments of all timelines.
+    pub(crate) fn segments(&self) -> Result<Segments> {
+        let names = self.target.list(LOG)?;
+        Ok(Segments(names.iter().filter_map(|name| SegmentName::parse(name)).collect()))
+    }
+
+    pub(crate) fn missing_log(&self, last: u64) -> Error {
+        Error::MissingLog { url: self.url().into(), last: Index(last) }
+    }
+}
+
+/// The segments of an archive, sorted by timeline and first index.
+#[derive(Debug)]
+pub(crate) struct Segments(pub(crate) Vec<SegmentName>);
+
+impl Segments {
+    /// Returns the segments that continue the base of `manifest` without a gap, and the index that
+    /// they reach. Segments overlap if two nodes have archived at once.
+    pub(crate) fn after_base(&self, manifest: &Manifest) -> (Vec<&SegmentName>, u64) {
+        let (mut run, mut last) = (Vec::new(), manifest.base.index);
+        for segment in self.0.iter().filter(|segment| segment.timeline == manifest.timeline) {
+            if segment.first <= last + 1 && segment.last > last {
+                last = segment.last;
+                run.push(segment);
+            }
+        }
+        (run, last)
+    }
+}

@@ -1,0 +1,467 @@
+//! Writes backups and the log archive of one store.
+//!
+//! A backup does not pause writes. It reads a view for the digest, a checkpoint for the tables and
+//! the WAL for the entries in between.
+//!
+//! A small change can make compaction rewrite many tables. A backup therefore keeps the base of the
+//! previous one while the log since that base is short, and then uploads only the new entries.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use strandline_engine::{Checkpoint, CheckpointFile, Db, Index, LogHold};
+use strandline_wal::Lsn;
+use strandline_wal::disk::{Disk, OpenMode, replace_file};
+
+use crate::format::{
+    self, BACKUPS, Base, CHUNK_LEN, CHUNKS, File, HEADS, Head, LOG, Manifest, SEGMENT_LEN, Segment,
+    SegmentName,
+};
+use crate::lease::{Holder, Lease};
+use crate::{Archive, Backup, Catalog, Error, Progress, Result, now_ms, random_id};
+
+/// A base is kept until the log after it has this fraction of its size. This bounds the replay.
+const LOG_PER_BASE_DIVISOR: u64 = 4;
+/// How long applied entries may take to become readable in the log.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The file that holds the name of a standalone store.
+const NAME_FILE: &str = "BACKUP-NAME";
+
+/// The [program](Source::program) of a store that has no state machine.
+pub const EMBEDDED: &str = "embedded";
+
+/// A store that can be backed up.
+pub trait Source: Send {
+    /// The store.
+    fn db(&self) -> &Db;
+
+    /// Names the state machine. Only the same program can restore the backup.
+    fn program(&self) -> &str;
+
+    /// Returns facts that are saved in each manifest, for the program that restores it.
+    fn details(&self) -> serde_json::Value {
+        serde_json::Value::Null
+    }
+
+    /// Waits until the store has applied every write that was acknowledged before the call.
+    ///
+    /// # Errors
+    ///
+    /// The reason why that cannot be confirmed.
+    fn confirm(&self) -> std::result::Result<(), String> {
+        Ok(())
+    }
+
+    /// Returns the last entry of the WAL that is committed and durable, and makes sure that all
+    /// applied entries soon are.
+    fn committed(&self) -> Index;
+
+    /// Flushes the applied entries to tables, so that a new base includes them. It may give up
+    /// early, in which case the backup needs more of the log.
+    ///
+    /// # Errors
+    ///
+    /// If the store fails.
+    fn flush(&self) -> Result<()> {
+        Ok(self.db().flush()?)
+    }
+
+    /// The clock that stamps the entries, in milliseconds since the Unix epoch.
+    fn now_ms(&self) -> u64 {
+        now_ms()
+    }
+
+    /// Returns the length of the prefix of a saved machine state that a restore must remove.
+    fn replication_state_len(&self, _machine_state: &[u8]) -> usize {
+        0
+    }
+}
+
+/// A standalone store without a state machine.
+#[derive(Debug)]
+pub struct Embedded(pub Db);
+
+impl Source for Embedded {
+    fn db(&self) -> &Db {
+        &self.0
+    }
+
+    fn program(&self) -> &str {
+        EMBEDDED
+    }
+
+    fn committed(&self) -> Index {
+        // If the sync fails, the entries never become durable, and the caller reports that.
+        let _ = self.0.log().sync();
+        self.0.applied().min(self.0.durable())
+    }
+}
+
+/// Returns the name under which the standalone store in `dir` is backed up. The first call chooses
+/// it at random and saves it in the directory.
+///
+/// # Errors
+///
+/// If the disk fails.
+pub fn standalone_name(disk: &dyn Disk, dir: &Path) -> Result<String> {
+    static CREATION: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    let _guard = CREATION.lock();
+    let (path, mut id) = (dir.join(NAME_FILE), [0; 16]);
+    if disk.exists(&path)? {
+        disk.open(&path, OpenMode::Read)?.read_at(&mut id, 0)?;
+        if id.iter().all(u8::is_ascii_hexdigit) {
+            return Ok(format!("store-{}", String::from_utf8_lossy(&id)));
+        }
+    }
+    let id = random_id();
+    replace_file(disk, &path, format!("{id}\n").as_bytes())?;
+    Ok(format!("store-{id}"))
+}
+
+/// A backup that has just been completed.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Created {
+    /// The backup.
+    pub backup: Backup,
+    /// The bytes of tables and log that were uploaded for it.
+    pub uploaded_bytes: u64,
+}
+
+/// The timeline that an archiver appends to.
+#[derive(Clone)]
+struct Timeline {
+    id: String,
+    head: Head,
+    /// The time of its newest backup. Without one, the timeline cannot be restored.
+    backup_time_ms: Option<u64>,
+}
+
+/// The tables of a backup that is being taken.
+enum Tables {
+    Archived(Base),
+    Local(Checkpoint),
+}
+
+/// Backs up one store to one archive.
+///
+/// While it exists, the store keeps the log entries that are not archived yet, up to 4 GiB. Call
+/// [`archive_log`](Archiver::archive_log) regularly to allow restores to any point.
+pub struct Archiver {
+    source: Box<dyn Source>,
+    archive: Archive,
+    timeline: Option<Timeline>,
+    hold: LogHold,
+    archived_at: Instant,
+    uploaded_bytes: u64,
+}
+
+impl Archiver {
+    /// The interval at which the log should be archived. It is also kept during a long backup.
+    pub const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+    /// Creates an archiver. It does no I/O yet.
+    pub fn new(source: impl Source + 'static, archive: Archive) -> Archiver {
+        let hold = source.db().hold_log(Index(0));
+        let (source, archived_at) = (Box::new(source), Instant::now());
+        Archiver { source, archive, timeline: None, hold, archived_at, uploaded_bytes: 0 }
+    }
+
+    /// The archive to which this archiver writes.
+    pub fn archive(&self) -> &Archive {
+        &self.archive
+    }
+
+    /// Returns the time of the newest backup that this archiver's log continues, and the time up to
+    /// which the log is archived, in milliseconds since the Unix epoch. `None` means that a backup
+    /// is needed.
+    pub fn times_ms(&self) -> Option<(u64, u64)> {
+        let timeline = self.timeline.as_ref()?;
+        Some((timeline.backup_time_ms?, timeline.head.time_ms))
+    }
+
+    /// Continues the archive's most recent timeline, if this store's log contains its last entry.
+    /// [`times_ms`](Archiver::times_ms) tells whether it does.
+    ///
+    /// # Errors
+    ///
+    /// If the target cannot be read, or the store cannot confirm that it is current.
+    pub fn resume(&mut self) -> Result<()> {
+        self.source.confirm().map_err(Error::Unavailable)?;
+        let catalog = self.archive.catalog()?;
+        self.resume_from(&catalog)
+    }
+
+    fn resume_from(&mut self, catalog: &Catalog) -> Result<()> {
+        let Some(Backup(latest)) = catalog.latest() else { return Ok(()) };
+        let Some(head) = catalog.heads.get(&latest.timeline) else { return Ok(()) };
+        let is_ours = self.timeline.as_ref().is_some_and(|timeline| timeline.id == latest.timeline);
+        if !is_ours && head.fingerprint != 0 && self.fingerprint(head.index)? == head.fingerprint {
+            let (id, backup_time_ms) = (latest.timeline.clone(), Some(latest.time_ms));
+            self.timeline = Some(Timeline { id, head: *head, backup_time_ms });
+        }
+        Ok(())
+    }
+
+    /// Takes a backup that includes every write that was acknowledged before the call.
+    ///
+    /// # Errors
+    ///
+    /// If the target or the store fails. Earlier backups are not affected.
+    pub fn backup(&mut self, progress: &Progress) -> Result<Created> {
+        self.source.confirm().map_err(Error::Unavailable)?;
+        let uploaded_before = self.uploaded_bytes;
+        let catalog = self.archive.catalog()?;
+        self.resume_from(&catalog)?;
+        let tables = self.choose_tables(&catalog)?;
+        let view = self.source.db().view();
+        let (index, time_ms, digest) = (view.index().0, self.source.now_ms(), view.digest()?);
+        drop(view);
+
+        let mut lease = Lease::take(&self.archive, Holder::Backup, progress)?;
+        let base = match tables {
+            Tables::Archived(base) => base,
+            Tables::Local(checkpoint) => {
+                self.upload(&checkpoint, &catalog, &mut lease, progress)?
+            }
+        };
+        self.archive_entries(&mut || lease.keep(progress))?;
+        let timeline = self.timeline.as_ref().ok_or(Error::Gap(Index(index)))?.id.clone();
+        let (program, details) = (self.source.program().to_owned(), self.source.details());
+        let manifest = Manifest { program, details, timeline, time_ms, index, digest, base };
+        lease.keep(progress)?;
+        // The objects may have been pruned before the lease was taken, or while it had expired.
+        self.check_complete(&manifest).inspect_err(|_| self.timeline = None)?;
+        let key = format!("{BACKUPS}/{}.json", manifest.name());
+        self.archive.target.put(&key, format::encode_json(&manifest))?;
+        self.timeline.iter_mut().for_each(|timeline| timeline.backup_time_ms = Some(time_ms));
+        let uploaded_bytes = self.uploaded_bytes - uploaded_before;
+        Ok(Created { backup: Backup(manifest), uploaded_bytes })
+    }
+
+    /// Returns the previous base if it is worth keeping, or else a new checkpoint. Starts a timeline
+    /// if there is none to continue.
+    fn choose_tables(&mut self, catalog: &Catalog) -> Result<Tables> {
+        match self.archive_log() {
+            Ok(()) | Err(Error::Gap(_)) => {}
+            Err(error) => return Err(error),
+        }
+        if let Some(base) = self.reusable_base(catalog)? {
+            return Ok(Tables::Archived(base));
+        }
+        self.source.flush()?;
+        let checkpoint = self.source.db().checkpoint();
+        if self.timeline.is_none() {
+            let index = checkpoint.index().0;
+            let head = Head { index, fingerprint: self.fingerprint(index)?, time_ms: 0 };
+            self.timeline = Some(Timeline { id: random_id(), head, backup_time_ms: None });
+        }
+        Ok(Tables::Local(checkpoint))
+    }
+
+    fn reusable_base(&self, catalog: &Catalog) -> Result<Option<Base>> {
+        let Some(Timeline { id, head, .. }) = &self.timeline else { return Ok(None) };
+        let previous = catalog.backups.iter().rfind(|backup| backup.0.timeline == *id);
+        let Some(Backup(previous)) = previous else { return Ok(None) };
+        let (segments, chunks) = (self.archive.segments()?, self.chunks()?);
+        let (run, last) = segments.after_base(previous);
+        let log_len: u64 = run.iter().map(|segment| segment.len).sum();
+        let is_reusable = last >= head.index
+            && log_len <= previous.base.len() / LOG_PER_BASE_DIVISOR
+            && previous.base.chunks().all(|chunk| chunks.contains(chunk));
+        Ok(is_reusable.then(|| previous.base.clone()))
+    }
+
+    fn chunks(&self) -> Result<BTreeSet<String>> {
+        Ok(self.archive.target.list(CHUNKS)?.into_iter().collect())
+    }
+
+    /// Uploads the chunks of the checkpoint that the archive lacks.
+    fn upload(
+        &mut self,
+        checkpoint: &Checkpoint,
+        catalog: &Catalog,
+        lease: &mut Lease,
+        progress: &Progress,
+    ) -> Result<Base> {
+        let mut present = self.chunks()?;
+        // The first file is the engine's manifest, whose name does not identify its contents.
+        let tables = catalog.backups.iter().flat_map(|backup| backup.0.base.files.iter().skip(1));
+        let complete = tables.filter(|file| file.chunks.iter().all(|it| present.contains(it)));
+        let known: BTreeMap<&str, &File> = complete.map(|file| (&*file.name, file)).collect();
+        let (listed, mut files) = (checkpoint.files(), Vec::new());
+        let new = listed.iter().filter(|file| !known.contains_key(&*file.name));
+        progress.expect(new.map(|file| file.len).sum());
+        for (position, file) in listed.iter().enumerate() {
+            if let Some(known) = known.get(&*file.name) {
+                files.push(File::clone(known));
+                continue;
+            }
+            let mut chunks = Vec::new();
+            for bytes in read_chunks(checkpoint, position, file)? {
+                let hash = format::hash(bytes);
+                lease.keep(progress)?;
+                if present.insert(hash.clone()) {
+                    self.put(&format!("{CHUNKS}/{hash}"), bytes.to_vec())?;
+                }
+                chunks.push(hash);
+                progress.advance(bytes.len() as u64)?;
+                if self.archived_at.elapsed() >= Self::LOG_INTERVAL {
+                    self.archive_entries(&mut || lease.keep(progress))?;
+                }
+            }
+            files.push(File { name: file.name.clone(), len: file.len, chunks });
+        }
+        let replication_state_len = self.source.replication_state_len(checkpoint.machine_state());
+        Ok(Base { index: checkpoint.index().0, replication_state_len, files })
+    }
+
+    /// Checks that every object of a backup exists and is durable.
+    fn check_complete(&self, manifest: &Manifest) -> Result<()> {
+        let chunks = self.chunks()?;
+        if let Some(hash) = manifest.base.chunks().find(|hash| !chunks.contains(*hash)) {
+            let url = self.archive.target.url_of(&format!("{CHUNKS}/{hash}"));
+            return Err(Error::Missing { url });
+        }
+        let last = self.archive.segments()?.after_base(manifest).1;
+        if last < manifest.index {
+            return Err(self.archive.missing_log(last));
+        }
+        [CHUNKS, LOG].into_iter().try_for_each(|dir| self.archive.target.sync(dir))
+    }
+
+    /// Archives the entries that were applied since the last call.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Gap`] if a [backup](Archiver::backup) must be taken first. After any other error the
+    /// call can be repeated.
+    pub fn archive_log(&mut self) -> Result<()> {
+        self.archive_entries(&mut || Ok(()))
+    }
+
+    fn archive_entries(&mut self, before_upload: &mut dyn FnMut() -> Result<()>) -> Result<()> {
+        self.archived_at = Instant::now();
+        let Some(Timeline { id, mut head, .. }) = self.timeline.clone() else {
+            return Err(Error::Gap(self.source.db().applied()));
+        };
+        // A node that is cut off still archives what it has, but it cannot claim to be current.
+        let started_ms = self.source.now_ms();
+        let is_current = self.source.confirm().is_ok();
+        let applied = self.source.db().applied().0;
+        while head.index != applied {
+            let entries = self.read_entries(head, applied);
+            let entries = entries.inspect_err(|error| {
+                self.timeline.take_if(|_| matches!(error, Error::Gap(_)));
+            })?;
+            before_upload()?;
+            head = self.put_segment(&id, head, &entries)?;
+            self.set_head(head);
+        }
+        if is_current {
+            head.time_ms = head.time_ms.max(started_ms);
+        }
+        self.archive.target.put(&format!("{HEADS}/{id}.json"), format::encode_json(&head))?;
+        self.set_head(head);
+        Ok(())
+    }
+
+    fn set_head(&mut self, head: Head) {
+        self.timeline.iter_mut().for_each(|timeline| timeline.head = head);
+        // The last archived entry is kept too, because it proves that the log continues the archive.
+        self.hold.set(Index(head.index));
+    }
+
+    /// Reads one segment's worth of the entries after `head`, at least one and at most up to `last`.
+    fn read_entries(&self, head: Head, last: u64) -> Result<Vec<Vec<u8>>> {
+        let (log, started) = (self.source.db().log(), Instant::now());
+        let gap = || Error::Gap(Index(head.index));
+        while self.source.committed().0 < last && log.first().0 <= head.index + 1 {
+            if started.elapsed() > COMMIT_TIMEOUT {
+                return Err(Error::Unavailable("its log does not become durable".into()));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        // A full sync from another primary replaces the history of a standalone store.
+        let fingerprints = [head.fingerprint, self.fingerprint(head.index)?];
+        if last < head.index || !fingerprints.contains(&0) && fingerprints[0] != fingerprints[1] {
+            return Err(gap());
+        }
+        Some(read_log(self.source.db(), head.index + 1, last)?)
+            .filter(|entries| !entries.is_empty())
+            .ok_or_else(gap)
+    }
+
+    fn put_segment(&mut self, timeline: &str, head: Head, entries: &[Vec<u8>]) -> Result<Head> {
+        let (first, last) = (head.index + 1, head.index + entries.len() as u64);
+        let fingerprint = entries.last().map_or(0, |entry| format::fingerprint(entry));
+        let (previous, time_ms) = (head.fingerprint, self.source.now_ms());
+        let entries = entries.iter().map(Vec::as_slice).collect();
+        let bytes = Segment { first, previous, time_ms, entries }.encode();
+        let name = SegmentName { timeline: timeline.into(), first, last, len: bytes.len() as u64 };
+        self.put(&name.key(), bytes)?;
+        Ok(Head { index: last, fingerprint, ..head })
+    }
+
+    fn put(&mut self, key: &str, bytes: Vec<u8>) -> Result<()> {
+        self.uploaded_bytes += bytes.len() as u64;
+        self.archive.target.put(key, bytes)
+    }
+
+    /// Returns the fingerprint of a committed entry, or 0 if the log does not have it.
+    fn fingerprint(&self, index: u64) -> Result<u64> {
+        if index == 0 || index > self.source.committed().0 {
+            return Ok(0);
+        }
+        let entries = read_log(self.source.db(), index, index)?;
+        Ok(entries.first().map_or(0, |entry| format::fingerprint(entry)))
+    }
+}
+
+impl std::fmt::Debug for Archiver {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Archiver").field("archive", &self.archive.url()).finish_non_exhaustive()
+    }
+}
+
+/// Reads up to one segment of the committed entries `first..=last`. Returns none if `first` has been
+/// trimmed.
+fn read_log(db: &Db, first: u64, last: u64) -> Result<Vec<Vec<u8>>> {
+    let (mut reader, mut entries, mut len) = (db.log().reader(Lsn(first)), Vec::new(), 0);
+    loop {
+        let records = match reader.next_records() {
+            Ok(Some(records)) => records,
+            Ok(None) | Err(strandline_wal::Error::OutOfRange { .. }) => return Ok(entries),
+            Err(error) => return Err(error.into()),
+        };
+        for record in records.iter() {
+            let (lsn, record) = record.map_err(|error| malformed("log record", error))?;
+            if lsn.0 == first + entries.len() as u64 {
+                entries.push(record.payload.to_vec());
+                len += record.payload.len();
+            }
+            if lsn.0 >= last || len >= SEGMENT_LEN {
+                return Ok(entries);
+            }
+        }
+    }
+}
+
+/// Returns the chunks of a file of a checkpoint, after checking that the file is intact.
+fn read_chunks<'a>(
+    checkpoint: &'a Checkpoint,
+    position: usize,
+    file: &CheckpointFile,
+) -> Result<std::slice::Chunks<'a, u8>> {
+    let bytes = checkpoint.read(position, 0, usize::try_from(file.len).unwrap_or(usize::MAX))?;
+    let intact = bytes.filter(|bytes| crc32fast::hash(bytes) == file.checksum);
+    let reason = || format!("{} does not match its checksum; verify the store", file.name);
+    Ok(intact.ok_or_else(|| malformed("table", reason()))?.chunks(CHUNK_LEN as usize))
+}
+
+fn malformed(what: &'static str, reason: impl ToString) -> Error {
+    strandline_engine::Error::Malformed { what, offset: 0, reason: reason.to_string() }.into()
+}

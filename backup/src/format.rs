@@ -1,0 +1,277 @@
+//! The names and encodings of the objects in an archive. See `docs/format/backup.md`.
+//!
+//! ```text
+//! backups/<time>-<index>.json           a manifest
+//! chunks/<sha256>                       up to 8 MiB of a table or value file
+//! log/<timeline>-<first>-<last>-<len>   a segment of consecutive log entries
+//! heads/<timeline>.json                 the end of a timeline; the only object that is replaced
+//! leases/<holder>-<expiry>-<id>         an operation in progress; empty
+//! ```
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+pub(crate) const BACKUPS: &str = "backups";
+pub(crate) const CHUNKS: &str = "chunks";
+pub(crate) const LOG: &str = "log";
+pub(crate) const HEADS: &str = "heads";
+pub(crate) const LEASES: &str = "leases";
+
+/// The version of all objects in an archive.
+const VERSION: u32 = 1;
+
+/// Files are cut into chunks of this many bytes, which bounds memory and the cost of a retry.
+pub(crate) const CHUNK_LEN: u64 = 8 << 20;
+
+/// A segment ends once it has this many bytes.
+pub(crate) const SEGMENT_LEN: usize = 16 << 20;
+
+const SEGMENT_MAGIC: &[u8; 4] = b"SLBL";
+const HASH_LEN: usize = 32;
+
+/// The reason why an object cannot be decoded.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Invalid {
+    Corrupt(String),
+    Version(u32),
+}
+
+fn corrupt(reason: &str) -> Invalid {
+    Invalid::Corrupt(reason.into())
+}
+
+pub(crate) fn checksum_mismatch() -> Invalid {
+    corrupt("its SHA-256 checksum does not match")
+}
+
+/// Returns the SHA-256 hash of `bytes` in hexadecimal.
+pub(crate) fn hash(bytes: &[u8]) -> String {
+    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Identifies a log entry by the first 8 bytes of its hash. It is never 0, which means "unknown".
+pub(crate) fn fingerprint(entry: &[u8]) -> u64 {
+    let hash: [u8; HASH_LEN] = Sha256::digest(entry).into();
+    hash.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)).max(1)
+}
+
+/// A checkpoint of the tables.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Base {
+    /// The last entry that the files include.
+    pub(crate) index: u64,
+    /// The number of bytes at the start of the saved machine state that belong to replication.
+    pub(crate) replication_state_len: usize,
+    pub(crate) files: Vec<File>,
+}
+
+impl Base {
+    pub(crate) fn len(&self) -> u64 {
+        self.files.iter().map(|file| file.len).sum()
+    }
+
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = &String> {
+        self.files.iter().flat_map(|file| &file.chunks)
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct File {
+    /// The name in the checkpoint. The name of a table identifies its contents.
+    pub(crate) name: String,
+    pub(crate) len: u64,
+    pub(crate) chunks: Vec<String>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    /// The state machine that can replay the entries.
+    pub(crate) program: String,
+    /// Facts that the program needs for a restore.
+    pub(crate) details: serde_json::Value,
+    pub(crate) timeline: String,
+    pub(crate) time_ms: u64,
+    pub(crate) index: u64,
+    /// The digest of the data at `index`.
+    pub(crate) digest: u64,
+    pub(crate) base: Base,
+}
+
+impl Manifest {
+    pub(crate) fn name(&self) -> String {
+        format!("{:013}-{}", self.time_ms, self.index)
+    }
+}
+
+/// The end of a timeline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Head {
+    pub(crate) index: u64,
+    /// The [`fingerprint`] of the entry at `index`, or 0.
+    pub(crate) fingerprint: u64,
+    /// Every write that was acknowledged before this time is archived.
+    pub(crate) time_ms: u64,
+}
+
+#[derive(Deserialize)]
+struct Versioned {
+    version: u32,
+}
+
+/// Encodes a manifest or a head as JSON that starts with a checksum of the rest of the text.
+pub(crate) fn encode_json(content: &impl Serialize) -> Vec<u8> {
+    let content = serde_json::to_string(content).expect("the content has only string keys");
+    let rest = format!("\",\"version\":{VERSION},\"content\":{content}}}\n");
+    format!("{{\"sha256\":\"{}{rest}", hash(rest.as_bytes())).into_bytes()
+}
+
+pub(crate) fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Invalid> {
+    #[derive(Deserialize)]
+    struct Envelope<T> {
+        content: T,
+    }
+    let parts = bytes.strip_prefix(b"{\"sha256\":\"").and_then(|it| it.split_at_checked(64));
+    if parts.is_none_or(|(expected, rest)| hash(rest).as_bytes() != expected) {
+        return Err(checksum_mismatch());
+    }
+    let malformed = |error: serde_json::Error| Invalid::Corrupt(error.to_string());
+    match serde_json::from_slice::<Versioned>(bytes).map_err(malformed)?.version {
+        VERSION => Ok(serde_json::from_slice::<Envelope<T>>(bytes).map_err(malformed)?.content),
+        version => Err(Invalid::Version(version)),
+    }
+}
+
+/// The name of a log segment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SegmentName {
+    pub(crate) timeline: String,
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    /// The length of the object in bytes.
+    pub(crate) len: u64,
+}
+
+impl SegmentName {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        let [timeline, first, last, len] = name.split('-').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let (first, last, len) = (first.parse().ok()?, last.parse().ok()?, len.parse().ok()?);
+        Some(Self { timeline: timeline.into(), first, last, len })
+    }
+
+    pub(crate) fn key(&self) -> String {
+        let Self { timeline, first, last, len } = self;
+        format!("{LOG}/{timeline}-{first:020}-{last:020}-{len}")
+    }
+}
+
+/// Consecutive log entries.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Segment<'a> {
+    pub(crate) first: u64,
+    /// The [`fingerprint`] of the entry before `first`, or 0.
+    pub(crate) previous: u64,
+    /// All entries were committed before this time.
+    pub(crate) time_ms: u64,
+    pub(crate) entries: Vec<&'a [u8]>,
+}
+
+impl<'a> Segment<'a> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut bytes = [*SEGMENT_MAGIC, VERSION.to_le_bytes()].concat();
+        for number in [self.first, self.previous, self.time_ms] {
+            bytes.extend(number.to_le_bytes());
+        }
+        for entry in &self.entries {
+            let len = u32::try_from(entry.len()).expect("the log bounds the length of an entry");
+            bytes.extend(len.to_le_bytes());
+            bytes.extend_from_slice(entry);
+        }
+        let checksum = Sha256::digest(&bytes);
+        bytes.extend_from_slice(&checksum);
+        bytes
+    }
+
+    pub(crate) fn decode(name: &SegmentName, bytes: &'a [u8]) -> Result<Self, Invalid> {
+        let intact = bytes.split_last_chunk::<HASH_LEN>();
+        let intact = intact.filter(|(body, checksum)| Sha256::digest(body)[..] == checksum[..]);
+        let body = intact.ok_or_else(checksum_mismatch)?.0.strip_prefix(SEGMENT_MAGIC);
+        let versioned = body.and_then(|body| body.split_first_chunk());
+        let (version, body) = versioned.ok_or_else(|| corrupt("it is not a log segment"))?;
+        if u32::from_le_bytes(*version) != VERSION {
+            return Err(Invalid::Version(u32::from_le_bytes(*version)));
+        }
+        let segment = Self::decode_body(body).ok_or_else(|| corrupt("an entry is truncated"))?;
+        let end = segment.first.checked_add(segment.entries.len() as u64);
+        match segment.first == name.first && end == name.last.checked_add(1) {
+            true => Ok(segment),
+            false => Err(corrupt("it holds other entries than its name says")),
+        }
+    }
+
+    fn decode_body(mut rest: &'a [u8]) -> Option<Self> {
+        let mut number = || Some(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?));
+        let (first, previous, time_ms) = (number()?, number()?, number()?);
+        let mut entries = Vec::new();
+        while !rest.is_empty() {
+            let len = u32::from_le_bytes(rest.split_off(..4)?.try_into().ok()?);
+            entries.push(rest.split_off(..usize::try_from(len).ok()?)?);
+        }
+        Some(Self { first, previous, time_ms, entries })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEAD: Head = Head { index: 7, fingerprint: 9, time_ms: 1000 };
+
+    fn segment() -> (SegmentName, Segment<'static>) {
+        let name = SegmentName { timeline: "ab".into(), first: 6, last: 7, len: 0 };
+        (name, Segment { first: 6, previous: 3, time_ms: 1000, entries: vec![b"six", b"seven"] })
+    }
+
+    /// Compares with a golden file, or writes it if `UPDATE_GOLDEN` is set.
+    fn check_golden(name: &str, bytes: &[u8]) {
+        let path = format!("{}/testdata/v{VERSION}/{name}", env!("CARGO_MANIFEST_DIR"));
+        if std::env::var_os("UPDATE_GOLDEN").is_some() {
+            std::fs::write(&path, bytes).unwrap();
+        }
+        assert_eq!(std::fs::read(path).unwrap(), bytes);
+    }
+
+    #[test]
+    fn objects_match_their_golden_files() {
+        let file = File { name: "manifest".into(), len: 1, chunks: vec![hash(b"x")] };
+        let manifest = Manifest {
+            program: "embedded".into(),
+            details: serde_json::Value::Null,
+            timeline: "ab".into(),
+            time_ms: 1000,
+            index: 7,
+            digest: 5,
+            base: Base { index: 5, replication_state_len: 0, files: vec![file] },
+        };
+        check_golden("manifest.json", &encode_json(&manifest));
+        check_golden("head.json", &encode_json(&HEAD));
+        check_golden("segment", &segment().1.encode());
+    }
+
+    #[test]
+    fn every_flipped_bit_is_detected() {
+        let (name, segment) = segment();
+        let (json, log) = (encode_json(&HEAD), segment.encode());
+        assert_eq!(decode_json(&json), Ok(HEAD));
+        assert_eq!(Segment::decode(&name, &log), Ok(segment));
+        let flipped = |bytes: &[u8], bit: usize| {
+            let mut bytes = bytes.to_vec();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            bytes
+        };
+        assert!((0..json.len() * 8).all(|bit| decode_json::<Head>(&flipped(&json, bit)).is_err()));
+        assert!((0..log.len() * 8).all(|bit| Segment::decode(&name, &flipped(&log, bit)).is_err()));
+    }
+}

@@ -1,0 +1,137 @@
+//! Leases keep pruning away from objects that a backup or a restore is using.
+//!
+//! Each operation first writes its lease and then lists the others, so of two operations that start
+//! at once at least one sees the other. Pruning gives up if it sees any lease, and a backup waits
+//! for pruning to end. A restore never waits: at worst it fails because its backup has just expired.
+//!
+//! A lease expires by itself, so a killed process blocks nobody for long. This assumes that the
+//! clocks of all machines agree to within a minute.
+
+use std::time::Duration;
+
+use crate::format::LEASES;
+use crate::{Archive, Error, Progress, Result, format_time, now_ms, random_id};
+
+/// The lifetime of a lease. It covers the renewal interval, one slow request and the clock skew.
+const LIFETIME_MS: u64 = 180_000;
+const RENEW_AFTER_MS: u64 = 30_000;
+/// The interval at which a backup checks whether pruning has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A backup waits this many intervals, which outlasts the lease of a killed process.
+const POLLS_MAX: u32 = 480;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Holder {
+    Backup,
+    Restore,
+    Prune,
+}
+
+impl Holder {
+    fn name(self) -> &'static str {
+        match self {
+            Holder::Backup => "backup",
+            Holder::Restore => "restore",
+            Holder::Prune => "prune",
+        }
+    }
+}
+
+/// A lease on an archive. Dropping it releases it.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    archive: Archive,
+    holder: Holder,
+    id: String,
+    /// The previous object is kept with the current one, because a listing that overlaps a renewal
+    /// could otherwise miss both.
+    keys: Vec<String>,
+    renewed_ms: Option<u64>,
+}
+
+/// Splits the name of a lease into its holder, expiry time and id.
+fn parse(name: &str) -> Option<(&str, u64, &str)> {
+    let mut parts = name.splitn(3, '-');
+    Some((parts.next()?, parts.next()?.parse().ok()?, parts.next()?))
+}
+
+/// Returns whether the lease object with this name no longer protects anything.
+pub(crate) fn has_expired(name: &str) -> bool {
+    parse(name).is_some_and(|(_, expiry_ms, _)| expiry_ms <= now_ms())
+}
+
+impl Lease {
+    pub(crate) fn take(archive: &Archive, holder: Holder, progress: &Progress) -> Result<Lease> {
+        let (archive, id) = (archive.clone(), random_id());
+        let mut lease = Lease { archive, holder, id, keys: Vec::new(), renewed_ms: None };
+        lease.keep(progress)?;
+        Ok(lease)
+    }
+
+    /// Renews the lease if that is due. Call this before each request.
+    pub(crate) fn keep(&mut self, progress: &Progress) -> Result<()> {
+        let age_ms = self.renewed_ms.map(|renewed_ms| now_ms().saturating_sub(renewed_ms));
+        if age_ms.is_some_and(|age_ms| age_ms < RENEW_AFTER_MS) {
+            return Ok(());
+        }
+        match self.holder {
+            // A restore must work with credentials that allow only reading.
+            Holder::Restore => self.renew().or(Ok(())),
+            // A whole backup may have run unseen, and refer to objects that are about to be deleted.
+            Holder::Prune if age_ms.is_some_and(|age_ms| age_ms > LIFETIME_MS / 2) => {
+                let (url, reason) = (self.archive.url().into(), "the lease has expired".into());
+                Err(Error::Target { operation: "prune", url, reason })
+            }
+            Holder::Prune => self.renew().and_then(|()| self.check_others()),
+            Holder::Backup => self.renew().and_then(|()| self.wait_for_pruning(progress)),
+        }
+    }
+
+    fn renew(&mut self) -> Result<()> {
+        let now_ms = now_ms();
+        self.renewed_ms = Some(now_ms);
+        let key = format!("{LEASES}/{}-{}-{}", self.holder.name(), now_ms + LIFETIME_MS, self.id);
+        self.archive.target.put(&key, Vec::new())?;
+        self.keys.push(key);
+        match self.keys.len() > 2 {
+            true => self.archive.target.delete(&self.keys.remove(0)),
+            false => Ok(()),
+        }
+    }
+
+    fn check_others(&self) -> Result<()> {
+        for name in self.archive.target.list(LEASES)? {
+            let Some((holder, expiry_ms, id)) = parse(&name) else { continue };
+            let conflicts = self.holder == Holder::Prune || holder == Holder::Prune.name();
+            if conflicts && id != self.id && !has_expired(&name) {
+                let (url, until) = (self.archive.url().into(), format_time(expiry_ms));
+                return Err(Error::Busy { url, holder: holder.into(), until });
+            }
+        }
+        Ok(())
+    }
+
+    /// Pruning sees this lease at its next renewal and stops, so the wait is short.
+    fn wait_for_pruning(&mut self, progress: &Progress) -> Result<()> {
+        for _ in 0..POLLS_MAX {
+            match self.check_others() {
+                Err(Error::Busy { .. }) => std::thread::sleep(POLL_INTERVAL),
+                checked => return checked,
+            }
+            progress.advance(0)?;
+            if self.renewed_ms.is_none_or(|renewed_ms| now_ms() > renewed_ms + RENEW_AFTER_MS) {
+                self.renew()?;
+            }
+        }
+        self.check_others()
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        for key in &self.keys {
+            // A lease that cannot be deleted expires.
+            let _ = self.archive.target.delete(key);
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Backups of a store to a directory or to S3, a log archive, and point-in-time restore.
+//!
+//! Programs use this crate through `strandline::backup` and `strandline::replicated`.
+//!
+//! A backup consists of a *base*, which is a checkpoint of the tables, and the log entries from the
+//! base up to the backup's index. Its manifest refers to both and is written last, so an
+//! interrupted backup does not exist. Objects are shared between backups, but no backup depends on
+//! another backup's manifest.
+//!
+//! ```text
+//!             base A                            base B
+//!   tables      #                                 #
+//!   log         |------|------|------|------|-----|------|------|------>  one timeline
+//!   backups       ^ 1                ^ 2            ^ 3                ^ head
+//! ```
+//!
+//! A *timeline* is an unbroken run of archived entries from one history. An [`Archiver`] continues
+//! the newest timeline only if its own log contains that timeline's last entry, and otherwise starts
+//! a new one. A [`Restore`] installs a base and replays the timeline up to the chosen [`Point`].
+//!
+//! All calls block and run on the caller's thread. `docs/format/backup.md` describes the objects.
+
+mod archive;
+mod archiver;
+mod error;
+mod format;
+mod lease;
+mod progress;
+mod prune;
+mod restore;
+mod target;
+mod verify;
+
+pub use archive::{Archive, Backup, Catalog};
+pub use archiver::{Archiver, Created, EMBEDDED, Embedded, Source, standalone_name};
+pub use error::{Error, Result};
+pub use progress::Progress;
+pub use prune::Pruned;
+pub use restore::{Point, RESTORED_FILE, Restore, Restored};
+pub use target::Target;
+pub use verify::Verified;
+
+use std::hash::{BuildHasher, Hasher};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Formats milliseconds since the Unix epoch as an RFC 3339 time in UTC.
+///
+/// ```
+/// assert_eq!(strandline_backup::format_time(1500), "1970-01-01T00:00:01.500Z");
+/// ```
+pub fn format_time(time_ms: u64) -> String {
+    /// The end of the year 9999, which is the last time that RFC 3339 can express.
+    const TIME_MAX_MS: u64 = 253_402_300_799_999;
+    let time = UNIX_EPOCH + Duration::from_millis(time_ms.min(TIME_MAX_MS));
+    humantime::format_rfc3339_millis(time).to_string()
+}
+
+fn to_ms(time: SystemTime) -> u64 {
+    u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis())
+        .unwrap_or(u64::MAX)
+}
+
+fn now_ms() -> u64 {
+    to_ms(SystemTime::now())
+}
+
+/// Returns 16 random hexadecimal digits.
+fn random_id() -> String {
+    format!("{:016x}", std::hash::RandomState::new().build_hasher().finish())
+}

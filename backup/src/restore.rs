@@ -1,0 +1,436 @@
+//! Restores backups into an empty directory.
+//!
+//! The directory is first marked with `RESTORING`, and no store opens it while that file exists. For
+//! each group, the base is downloaded and installed, and the archived entries are applied by the
+//! program's own state machine. The result is a standalone store with an empty log: nothing in it
+//! refers to the terms or the members of the cluster that was backed up.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::sync::Arc;
+
+use strandline_engine::{
+    Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, GroupId, Index, InstallProgress,
+    RESTORING_FILE, StateMachine,
+};
+use strandline_wal::disk::{Disk, Lock, OpenMode, replace_file};
+
+use crate::format::{self, Base, Invalid, Manifest, Segment, SegmentName};
+use crate::lease::{Holder, Lease};
+use crate::{Archive, Backup, Catalog, EMBEDDED, Error, Progress, Result, format_time, to_ms};
+
+/// The file that marks a directory as restored and not yet used by a server or a node.
+pub const RESTORED_FILE: &str = "RESTORED";
+
+/// The directory within a group's into which the base is downloaded.
+const STAGING_DIR: &str = "state.incoming";
+
+/// Entries are replayed in batches of about this many bytes, with one fsync for each.
+const BATCH_LEN: usize = 1 << 20;
+
+/// The state to which a store is restored.
+///
+/// ```
+/// use strandline_backup::Point;
+///
+/// assert_eq!("1200".parse::<Point>()?, Point::Index(1200));
+/// assert_eq!("1970-01-01T00:00:02Z".parse::<Point>()?, Point::Time(2000));
+/// # Ok::<(), strandline_backup::Error>(())
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Point {
+    /// The last archived entry.
+    #[default]
+    Latest,
+    /// The state after the entry with this index.
+    Index(u64),
+    /// The state at this time, in milliseconds since the Unix epoch. The entries of an embedded
+    /// store carry no time, so it is restored to the last call that archived them before this time.
+    Time(u64),
+    /// The backup with this [name](Backup::name), without any later entries.
+    Backup(String),
+}
+
+impl FromStr for Point {
+    type Err = Error;
+
+    /// Accepts an index, an RFC 3339 time in UTC, the name of a backup, or `latest`.
+    fn from_str(text: &str) -> Result<Point> {
+        let is_number = |text: &str| text.parse::<u64>().is_ok();
+        if text == "latest" {
+            Ok(Point::Latest)
+        } else if let Ok(index) = text.parse() {
+            Ok(Point::Index(index))
+        } else if text.split_once('-').is_some_and(|(time, at)| is_number(time) && is_number(at)) {
+            Ok(Point::Backup(text.into()))
+        } else if let Ok(time) = humantime::parse_rfc3339(text) {
+            Ok(Point::Time(to_ms(time)))
+        } else {
+            Err(Error::InvalidInput(format!(
+                "'{text}' is not an index, the name of a backup, or a time in UTC such as \
+                 2026-01-31T23:59:00Z"
+            )))
+        }
+    }
+}
+
+/// The result of restoring one group.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Restored {
+    /// The group.
+    pub group: GroupId,
+    /// The backup from which it was restored.
+    pub backup: Backup,
+    /// The last entry that was applied.
+    pub index: Index,
+    /// The time of the restored state, in milliseconds since the Unix epoch, as far as it is known.
+    pub time_ms: u64,
+    /// The digest of the restored data.
+    pub digest: u64,
+}
+
+/// A restore in progress. Dropping it before [`finish`](Restore::finish) removes the restored data
+/// and leaves the directory marked as incomplete. Another restore can then use the directory.
+#[derive(Debug)]
+pub struct Restore {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    is_finished: bool,
+    _lock: Box<dyn Lock>,
+}
+
+impl Restore {
+    /// Claims `dir`, which must be missing, empty or left by an unfinished restore.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotEmpty`], or an error of the disk.
+    pub fn begin(disk: Arc<dyn Disk>, dir: &Path) -> Result<Restore> {
+        let claim = || {
+            disk.create_dir_all(dir)?;
+            let names = disk.list(dir)?;
+            if !names.iter().any(|name| name == RESTORING_FILE)
+                && let Some(found) = names.into_iter().find(|name| name != "lost+found")
+            {
+                return Err(Error::NotEmpty { dir: dir.into(), found });
+            }
+            let lock = disk.lock(&dir.join(RESTORING_FILE))?;
+            disk.sync_dir(dir)?;
+            remove_files(&*disk, &dir.join("groups"))?;
+            Ok(lock)
+        };
+        let _lock = claim().map_err(|error| explain(dir, error))?;
+        Ok(Restore { disk, dir: dir.into(), is_finished: false, _lock })
+    }
+
+    /// Restores the group of `archive` to `point`. `machine` returns the state machine for the
+    /// chosen backup, or `None` for a store without one.
+    ///
+    /// Every object is checked against its checksum, and the data against the backup's digest.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NoBackup`], [`Error::DiskFull`], [damage](Error::is_damage) to the backup, an error
+    /// of the target or the disk, or the error of `machine`.
+    pub fn group(
+        &self,
+        archive: &Archive,
+        point: &Point,
+        options: DbOptions,
+        machine: impl FnOnce(&Backup) -> Result<Option<Box<dyn StateMachine>>>,
+        progress: &Progress,
+    ) -> Result<Restored> {
+        let group = archive.group();
+        let restore = || {
+            let lease = Lease::take(archive, Holder::Restore, progress)?;
+            let backup = choose(archive, archive.catalog()?, point)?;
+            let (disk, dir) = (self.disk.clone(), &self.dir);
+            remove_files(&*disk, &group.dir(dir))?;
+            let options = DbOptions { group, ..options };
+            let db = match machine(&backup)? {
+                Some(machine) => Db::open_with(disk, dir, options, machine)?,
+                None => Db::open_on_disk(disk, dir, options)?,
+            };
+            let Backup(manifest) = &backup;
+            let mut replay = Replay::new(archive, manifest, &db, lease, progress);
+            replay.install(&*self.disk, &group.dir(dir).join(STAGING_DIR))?;
+            let (digest, time_ms) = replay.run(point)?;
+            db.flush()?;
+            let index = db.applied();
+            db.reset_log(Index(index.0 + 1))?;
+            db.close()?;
+            Ok(Restored { group, backup: backup.clone(), index, time_ms, digest })
+        };
+        restore().map_err(|error| explain(&self.dir, error))
+    }
+
+    /// Makes the directory usable. A `note` is saved as [`RESTORED_FILE`], for the program that opens
+    /// the directory first.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails.
+    pub fn finish(mut self, note: Option<&[u8]>) -> Result<()> {
+        if let Some(note) = note {
+            let saved = replace_file(&*self.disk, &self.dir.join(RESTORED_FILE), note);
+            saved.map_err(|error| explain(&self.dir, error.into()))?;
+        }
+        // From here on the mark may be gone, so the data must stay.
+        self.is_finished = true;
+        self.disk.remove(&self.dir.join(RESTORING_FILE))?;
+        Ok(self.disk.sync_dir(&self.dir)?)
+    }
+}
+
+impl Drop for Restore {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            // This only frees space. The next restore removes whatever is left.
+            let _ = remove_files(&*self.disk, &self.dir.join("groups"));
+        }
+    }
+}
+
+/// The store's own message for a full disk is worded for a store that keeps running.
+fn explain(dir: &Path, error: Error) -> Error {
+    match error {
+        Error::Store(error) if error.is_full() => Error::DiskFull { dir: dir.into() },
+        error => error,
+    }
+}
+
+/// Durably removes the file at `path`, or all files below it.
+fn remove_files(disk: &dyn Disk, path: &Path) -> Result<()> {
+    if !disk.exists(path)? {
+        return Ok(());
+    }
+    let Ok(names) = disk.list(path) else { return Ok(disk.remove(path)?) };
+    names.iter().try_for_each(|name| remove_files(disk, &path.join(name)))?;
+    Ok(disk.sync_dir(path)?)
+}
+
+/// Chooses the backup from which `point` is reached.
+fn choose(archive: &Archive, mut catalog: Catalog, point: &Point) -> Result<Backup> {
+    let backups = || catalog.backups.iter();
+    let reach = |backup: &&Backup| catalog.archived_until(backup);
+    let chosen = match point {
+        Point::Latest => catalog.latest(),
+        Point::Backup(name) => backups().find(|backup| backup.name() == *name),
+        // Of the backups that precede the point, prefer the newest whose log also reaches it.
+        Point::Index(index) => (backups().filter(|backup| backup.index().0 <= *index))
+            .max_by_key(|backup| reach(backup).0.0.min(*index)),
+        Point::Time(time_ms) => (backups().filter(|backup| backup.time_ms() <= *time_ms))
+            .max_by_key(|backup| reach(backup).1.min(*time_ms)),
+    };
+    let (chosen, oldest) = (chosen.cloned(), backups().next().cloned());
+    // A newer backup that is unreadable may belong to a newer timeline. Ignoring it would silently
+    // restore an old state.
+    let is_needed = |name: &String| match point {
+        Point::Backup(wanted) => name == wanted,
+        Point::Latest => chosen.as_ref().is_none_or(|chosen| *name > chosen.name()),
+        Point::Index(_) | Point::Time(_) => chosen.is_none(),
+    };
+    if let Some(at) = catalog.damaged.iter().rposition(|(name, _)| is_needed(name)) {
+        return Err(catalog.damaged.swap_remove(at).1);
+    }
+    if let Some(Backup(newest)) = catalog.backups.last().filter(|_| *point == Point::Latest) {
+        archive.read_head(&newest.timeline)?;
+    }
+    chosen.ok_or_else(|| {
+        let url = archive.url();
+        Error::NoBackup(match (oldest, point) {
+            (None, _) => format!("{url} holds no complete backup"),
+            (_, Point::Backup(name)) => format!("{url} holds no backup named {name}"),
+            (Some(oldest), _) => format!(
+                "the oldest backup in {url} is at index {} and time {}; choose a later point",
+                oldest.index(),
+                format_time(oldest.time_ms())
+            ),
+        })
+    })
+}
+
+/// Brings an empty store to the state of a backup, and then on to a point.
+struct Replay<'a> {
+    archive: &'a Archive,
+    manifest: &'a Manifest,
+    db: &'a Db,
+    lease: Lease,
+    progress: &'a Progress,
+    /// The fingerprint of the last applied entry, or 0.
+    fingerprint: u64,
+    /// The time of the last applied entry that has one.
+    time_ms: u64,
+}
+
+impl<'a> Replay<'a> {
+    fn new(
+        archive: &'a Archive,
+        manifest: &'a Manifest,
+        db: &'a Db,
+        lease: Lease,
+        progress: &'a Progress,
+    ) -> Self {
+        Self { archive, manifest, db, lease, progress, fingerprint: 0, time_ms: manifest.time_ms }
+    }
+
+    fn install(&mut self, disk: &dyn Disk, staging: &Path) -> Result<()> {
+        let base = &self.manifest.base;
+        if base.index == 0 {
+            return Ok(());
+        }
+        self.download(base, disk, staging)?;
+        let mut install = self.db.begin_install(staging)?;
+        let state = install.machine_state().get(base.replication_state_len..).unwrap_or_default();
+        install.set_machine_state(state.to_vec());
+        let mut checked = BTreeSet::new();
+        loop {
+            match self.db.continue_install(&mut install, &mut checked)? {
+                InstallProgress::Part => self.lease.keep(self.progress)?,
+                InstallProgress::All => break,
+                InstallProgress::Corrupt { error, .. } => return Err(error.into()),
+            }
+        }
+        self.db.install(&install)?;
+        remove_files(disk, staging)
+    }
+
+    fn download(&mut self, base: &Base, disk: &dyn Disk, staging: &Path) -> Result<()> {
+        self.progress.expect(base.len());
+        disk.create_dir_all(staging)?;
+        for file in &base.files {
+            if file.name.contains('/') {
+                let reason = format!("a manifest names the file {}", file.name);
+                return Err(self.archive.invalid(format::BACKUPS, Invalid::Corrupt(reason)));
+            }
+            let (local, mut offset) = (disk.open(&staging.join(&file.name), OpenMode::Create)?, 0);
+            for hash in &file.chunks {
+                self.lease.keep(self.progress)?;
+                let bytes = self.archive.read_chunk(hash)?;
+                local.write_at(&bytes, offset)?;
+                offset += bytes.len() as u64;
+                self.progress.advance(bytes.len() as u64)?;
+            }
+            local.sync()?;
+        }
+        Ok(disk.sync_dir(staging)?)
+    }
+
+    /// Replays the log up to `point`. Returns the digest and the time of the state.
+    fn run(&mut self, point: &Point) -> Result<(u64, u64)> {
+        let Manifest { index, digest: expected, timeline, .. } = self.manifest;
+        // The head is read first, so that the segments include everything that it promises.
+        let head = match point {
+            Point::Latest | Point::Time(_) => Some(self.archive.read_head(timeline)?),
+            Point::Index(_) | Point::Backup(_) => None,
+        };
+        let segments = self.archive.segments()?;
+        let (run, reached) = segments.after_base(self.manifest);
+        let (last, until_ms) = match point {
+            Point::Latest => (reached.max(head.map_or(0, |head| head.index)), u64::MAX),
+            Point::Time(time_ms) => (reached, *time_ms),
+            Point::Index(index) => (*index, u64::MAX),
+            Point::Backup(_) => (*index, u64::MAX),
+        };
+        if reached < last.max(*index) {
+            return Err(self.archive.missing_log(reached));
+        }
+        self.progress.expect(run.iter().filter(|it| it.first <= last).map(|it| it.len).sum());
+
+        self.apply(&run, *index, u64::MAX)?;
+        let found = self.db.digest()?;
+        if found != *expected {
+            let (backup, expected) = (self.manifest.name(), *expected);
+            return Err(Error::DigestMismatch { backup, expected, found });
+        }
+        self.apply(&run, last, until_ms)?;
+
+        let applied = self.db.applied().0;
+        if let Some(head) = head.filter(|_| applied == reached) {
+            if reached < head.index {
+                return Err(self.archive.missing_log(reached));
+            }
+            self.time_ms = self.time_ms.max(head.time_ms);
+            if matches!(point, Point::Time(_)) && self.time_ms < until_ms {
+                return Err(Error::NoBackup(format!(
+                    "the log in {} is archived only until {}; choose that time or the latest state",
+                    self.archive.url(),
+                    format_time(self.time_ms)
+                )));
+            }
+        }
+        let digest = if applied == *index { found } else { self.db.digest()? };
+        Ok((digest, if let Point::Time(time_ms) = point { *time_ms } else { self.time_ms }))
+    }
+
+    /// Applies the entries up to index `last`, and stops before the first that is after `until_ms`.
+    fn apply(&mut self, run: &[&SegmentName], last: u64, until_ms: u64) -> Result<()> {
+        let mut buffer = Vec::new();
+        for name in run {
+            let applied = self.db.applied().0;
+            if applied >= last {
+                break;
+            } else if name.last <= applied {
+                continue;
+            }
+            self.lease.keep(self.progress)?;
+            let segment = self.archive.read_segment(name, &mut buffer)?;
+            let skipped =
+                usize::try_from(applied + 1 - name.first).expect("the entries are in memory");
+            self.check_continues(name, &segment, skipped)?;
+            let wanted = usize::try_from(last - applied).unwrap_or(usize::MAX);
+            let entries = &segment.entries[skipped..];
+            self.append(&entries[..wanted.min(entries.len())], segment.time_ms, until_ms)?;
+            if self.db.applied().0 < name.last {
+                break;
+            }
+            self.progress.advance(name.len)?;
+        }
+        Ok(())
+    }
+
+    /// Detects segments from two copies of a store that have diverged.
+    fn check_continues(&self, name: &SegmentName, segment: &Segment, skipped: usize) -> Result<()> {
+        let previous = match skipped.checked_sub(1) {
+            Some(at) => format::fingerprint(segment.entries[at]),
+            None => segment.previous,
+        };
+        if previous == 0 || self.fingerprint == 0 || previous == self.fingerprint {
+            return Ok(());
+        }
+        let reason = "it continues another history; two copies of a store have used this archive";
+        Err(self.archive.invalid(&name.key(), Invalid::Corrupt(reason.into())))
+    }
+
+    fn append(&mut self, entries: &[&[u8]], archived_ms: u64, until_ms: u64) -> Result<()> {
+        let noop = EntryHeader::of_kind(EntryKind::NOOP).encode();
+        let (mut batch, mut len, mut newest) = (Vec::new(), 0, None);
+        for payload in entries {
+            let header = Entry::decode(Index(0), payload)?.header;
+            let has_time = self.manifest.program != EMBEDDED;
+            let time_ms = if has_time { header.time_ms } else { archived_ms };
+            if time_ms > until_ms {
+                break;
+            }
+            (self.time_ms, newest) = (self.time_ms.max(time_ms), Some(payload));
+            if len + payload.len() > BATCH_LEN {
+                self.commit(&std::mem::take(&mut batch))?;
+                len = 0;
+            }
+            // The members of the old cluster do not matter, but the later indexes must not change.
+            batch.push(if header.kind == EntryKind::MEMBERSHIP { &noop[..] } else { payload });
+            len += payload.len();
+        }
+        self.fingerprint = newest.map_or(self.fingerprint, |entry| format::fingerprint(entry));
+        self.commit(&batch)
+    }
+
+    fn commit(&self, batch: &[&[u8]]) -> Result<()> {
+        if !batch.is_empty() {
+            self.db.wait(self.db.append(batch, Durability::Disk)?)?;
+        }
+        Ok(self.db.check_running()?)
+    }
+}

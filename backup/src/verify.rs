@@ -1,0 +1,77 @@
+//! Checks every object of an archive, without restoring anything.
+
+use std::collections::BTreeSet;
+
+use crate::format::{CHUNKS, HEADS};
+use crate::lease::{Holder, Lease};
+use crate::{Archive, Backup, Error, Progress, Result};
+
+/// The result of verifying an archive.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Verified {
+    /// The number of backups.
+    pub backups: usize,
+    /// The number of objects that were checked.
+    pub objects: usize,
+    /// One error for each corrupt or missing object. The archive is intact if this is empty.
+    pub problems: Vec<Error>,
+}
+
+impl Verified {
+    fn record<T>(&mut self, result: Result<T>) -> Result<()> {
+        self.objects += 1;
+        match result {
+            Err(error) if error.is_damage() => self.problems.push(error),
+            result => drop(result?),
+        }
+        Ok(())
+    }
+}
+
+impl Archive {
+    /// Reads every object and checks its checksum, and checks that no backup lacks an object.
+    ///
+    /// # Errors
+    ///
+    /// If the target cannot be read. Damage is listed in the result.
+    pub fn verify(&self, progress: &Progress) -> Result<Verified> {
+        let mut lease = Lease::take(self, Holder::Restore, progress)?;
+        let mut catalog = self.catalog()?;
+        let problems: Vec<Error> = catalog.damaged.drain(..).map(|(_, error)| error).collect();
+        let backups = catalog.backups.len() + problems.len();
+        let mut verified = Verified { backups, objects: backups, problems };
+
+        // Unused objects are checked too, because a later backup may adopt them.
+        let manifests = || catalog.backups.iter().map(|Backup(manifest)| manifest);
+        let mut chunks: BTreeSet<String> = self.target.list(CHUNKS)?.into_iter().collect();
+        chunks.retain(|name| !name.contains('.'));
+        chunks.extend(manifests().flat_map(|manifest| manifest.base.chunks()).cloned());
+        let heads = self.target.list(HEADS)?;
+        let mut timelines: BTreeSet<&str> =
+            heads.iter().filter_map(|name| name.strip_suffix(".json")).collect();
+        timelines.extend(manifests().map(|manifest| &*manifest.timeline));
+        let segments = self.segments()?;
+
+        progress.expect((chunks.len() + segments.0.len()) as u64);
+        let mut step = || lease.keep(progress).and_then(|()| progress.advance(1));
+        for hash in &chunks {
+            step()?;
+            verified.record(self.read_chunk(hash))?;
+        }
+        for name in &segments.0 {
+            step()?;
+            verified.record(self.read_segment(name, &mut Vec::new()))?;
+        }
+        for timeline in timelines {
+            verified.record(self.read_head(timeline))?;
+        }
+        let mut gaps = BTreeSet::new();
+        for backup in &catalog.backups {
+            let reached = segments.after_base(&backup.0).1;
+            gaps.extend((reached < catalog.archived_until(backup).0.0).then_some(reached));
+        }
+        verified.problems.extend(gaps.into_iter().map(|last| self.missing_log(last)));
+        Ok(verified)
+    }
+}

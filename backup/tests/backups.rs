@@ -1,0 +1,281 @@
+//! Backups, restores and pruning on simulated disks, with a fault at every operation.
+
+#![allow(clippy::unwrap_used)]
+
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_backup::{
+    Archive, Archiver, Backup, Embedded, Error, Point, Progress, Restore, Restored, Result, Target,
+};
+use strandline_engine::{Batch, Db, DbOptions, Durability, GroupId, KeyspaceId, Range};
+use strandline_wal::disk::simulated::Fault;
+use strandline_wal::disk::{Disk, SimulatedDisk};
+
+const DIR: &str = "/store";
+
+fn options() -> DbOptions {
+    let mut options = DbOptions { background: false, ..DbOptions::default() };
+    options.wal.segment_size = 256 << 10;
+    options.wal.group_size_max = 16 << 10;
+    options
+}
+
+fn open(disk: &Arc<SimulatedDisk>) -> Db {
+    Db::open_on_disk(disk.clone(), Path::new(DIR), options()).unwrap()
+}
+
+fn archive(disk: &Arc<SimulatedDisk>) -> Archive {
+    Target::on_disk(disk.clone(), Path::new("/backups")).archive("store-1", GroupId::FIRST)
+}
+
+fn archiver(db: &Db, target: &Arc<SimulatedDisk>) -> Archiver {
+    Archiver::new(Embedded(db.clone()), archive(target))
+}
+
+/// Writes incompressible values of 256 bytes to the keys in `keys`, in one entry.
+fn write(db: &Db, keys: impl Iterator<Item = u64>) -> u64 {
+    let mut batch = Batch::new();
+    let mut state = db.applied().0 + 1;
+    for key in keys {
+        let word = |_| {
+            state = (state ^ state >> 29 ^ key).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            state.to_le_bytes()
+        };
+        let value: Vec<u8> = (0..32).flat_map(word).collect();
+        batch.put(KeyspaceId::DEFAULT, format!("{key:06}").as_bytes(), &value).unwrap();
+    }
+    db.write(&batch, Durability::Disk).unwrap().0
+}
+
+fn restore_on(disk: &Arc<SimulatedDisk>, archive: &Archive, point: &Point) -> Result<Restored> {
+    let restore = Restore::begin(disk.clone(), Path::new(DIR))?;
+    let restored = restore.group(archive, point, options(), |_| Ok(None), &Progress::default())?;
+    restore.finish(None).map(|()| restored)
+}
+
+/// Restores to a new disk, cuts the power, and returns the digest of the store.
+fn restore(archive: &Archive, point: &Point) -> Result<u64> {
+    let disk = SimulatedDisk::new(7);
+    let restored = restore_on(&disk, archive, point)?;
+    disk.power_cut();
+    let db = open(&disk);
+    assert_eq!((db.applied(), db.digest().unwrap()), (restored.index, restored.digest));
+    Ok(restored.digest)
+}
+
+fn assert_restorable(archive: &Archive, backups: &[Backup]) {
+    for backup in backups {
+        assert_eq!(restore(archive, &Point::Backup(backup.name())).unwrap(), backup.digest());
+    }
+}
+
+/// A store and a target with three backups on two bases, and more log after them.
+fn history() -> (Db, Arc<SimulatedDisk>, Vec<Backup>) {
+    let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+    let (mut archiver, mut backups) = (archiver(&db, &target), Vec::new());
+    for keys in [0..40, 5..6, 0..40] {
+        write(&db, keys);
+        db.compact_range(KeyspaceId::DEFAULT, &Range::all()).unwrap();
+        backups.push(archiver.backup(&Progress::default()).unwrap().backup);
+    }
+    write(&db, 50..52);
+    archiver.archive_log().unwrap();
+    (db, target, backups)
+}
+
+/// Runs `operation` on a copy of `disk` with a fault at each step in turn, and then `check`.
+fn with_each_fault<T>(
+    disk: &Arc<SimulatedDisk>,
+    operation: impl Fn(&Arc<SimulatedDisk>) -> Result<T>,
+    check: impl Fn(&Arc<SimulatedDisk>, Result<T>),
+) {
+    let trial = disk.fork(0);
+    let first = trial.operations();
+    operation(&trial).unwrap();
+    for step in first..trial.operations() {
+        for fault in [Fault::Kill, Fault::PowerCut, Fault::Enospc] {
+            println!("{fault:?} at operation {step}");
+            let disk = disk.fork(step);
+            disk.fail_at(step, fault);
+            let result = operation(&disk);
+            disk.restart();
+            disk.clear_faults();
+            check(&disk, result);
+        }
+    }
+}
+
+#[test]
+fn every_archived_index_is_restored_exactly() {
+    let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+    let mut archiver = archiver(&db, &target);
+    archiver.backup(&Progress::default()).unwrap();
+    let mut digests = vec![(0, db.digest().unwrap())];
+    for round in 1..=20 {
+        digests.push((write(&db, round..round + 9), db.digest().unwrap()));
+        match round % 8 {
+            0 => drop(archiver.backup(&Progress::default()).unwrap()),
+            2 | 4 => archiver.archive_log().unwrap(),
+            _ => db.flush().unwrap(),
+        }
+    }
+    let archive = archive(&target);
+    for (index, digest) in digests {
+        assert_eq!(restore(&archive, &Point::Index(index)).unwrap(), digest, "index {index}");
+    }
+    assert_eq!(restore(&archive, &Point::Latest).unwrap(), db.digest().unwrap());
+    assert!(matches!(restore(&archive, &Point::Index(21)), Err(Error::MissingLog { .. })));
+    assert!(matches!(restore(&archive, &Point::Time(1)), Err(Error::NoBackup(_))));
+    assert!(matches!(restore(&archive, &Point::Time(u64::MAX / 2)), Err(Error::NoBackup(_))));
+}
+
+#[test]
+fn a_small_change_uploads_little_even_after_every_table_was_rewritten() {
+    let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+    (0..20).for_each(|round| _ = write(&db, round * 100..round * 100 + 100));
+    let mut archiver = archiver(&db, &target);
+    let full = archiver.backup(&Progress::default()).unwrap().uploaded_bytes;
+    write(&db, (0..2000).step_by(100));
+    db.compact_range(KeyspaceId::DEFAULT, &Range::all()).unwrap();
+    let next = archiver.backup(&Progress::default()).unwrap();
+    assert!(next.uploaded_bytes < full / 50, "{} of {full}", next.uploaded_bytes);
+    assert_restorable(&archive(&target), &[next.backup]);
+}
+
+#[test]
+fn the_log_is_kept_until_it_is_archived() {
+    let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+    let mut archiver = archiver(&db, &target);
+    write(&db, 0..1);
+    archiver.backup(&Progress::default()).unwrap();
+    let churn = || (0..30).for_each(|_| db.flush().map(|()| _ = write(&db, 0..100)).unwrap());
+    churn();
+    archiver.archive_log().unwrap();
+    assert_eq!(restore(&archive(&target), &Point::Latest).unwrap(), db.digest().unwrap());
+
+    drop(archiver);
+    churn();
+    let mut archiver = self::archiver(&db, &target);
+    archiver.resume().unwrap();
+    assert!(matches!(archiver.archive_log(), Err(Error::Gap(_))));
+    archiver.backup(&Progress::default()).unwrap();
+    assert_eq!(restore(&archive(&target), &Point::Latest).unwrap(), db.digest().unwrap());
+}
+
+#[test]
+fn only_the_same_history_continues_a_timeline() {
+    let (db, target, _) = history();
+    let mut same = archiver(&db, &target);
+    same.resume().unwrap();
+    assert!(same.times_ms().is_some());
+
+    let other = open(&SimulatedDisk::new(3));
+    (0..9).for_each(|key| _ = write(&other, key..key + 1));
+    let mut other = archiver(&other, &target);
+    other.resume().unwrap();
+    assert!(other.times_ms().is_none());
+}
+
+#[test]
+fn an_interrupted_backup_leaves_the_earlier_ones_restorable() {
+    let (db, target, backups) = history();
+    write(&db, 100..140);
+    let backup = |target: &Arc<SimulatedDisk>| archiver(&db, target).backup(&Progress::default());
+    with_each_fault(&target, backup, |target, result| {
+        // The next backup may adopt objects that were never synced.
+        let next = backup(target).unwrap().backup;
+        target.power_cut();
+        let archive = archive(target);
+        assert!(archive.verify(&Progress::default()).unwrap().problems.is_empty());
+        assert_restorable(&archive, &backups);
+        assert_restorable(&archive, &[result.map_or(next, |created| created.backup)]);
+    });
+}
+
+#[test]
+fn interrupted_pruning_leaves_every_listed_backup_restorable() {
+    let (db, target, backups) = history();
+    let prune = |target: &Arc<SimulatedDisk>| archive(target).prune(1, false, &Progress::default());
+    with_each_fault(&target, prune, |target, _| {
+        target.power_cut();
+        let archive = archive(target);
+        assert_restorable(&archive, &archive.catalog().unwrap().backups);
+        assert_eq!(restore(&archive, &Point::Latest).unwrap(), db.digest().unwrap());
+    });
+    let files = target.files().len();
+    let planned = archive(&target).prune(1, true, &Progress::default()).unwrap();
+    assert_eq!(planned.expired, [backups[0].name(), backups[1].name()]);
+    assert_eq!(target.files().len(), files);
+    prune(&target).unwrap();
+    assert!(planned.objects > planned.expired.len());
+    assert_eq!(prune(&target).unwrap().objects, 0);
+}
+
+#[test]
+fn an_interrupted_restore_is_never_opened_and_can_be_repeated() {
+    let (db, target, _) = history();
+    let (archive, digest) = (archive(&target), db.digest().unwrap());
+    let restore = |disk: &Arc<SimulatedDisk>| restore_on(disk, &archive, &Point::Latest);
+    with_each_fault(&SimulatedDisk::new(4), restore, |disk, result| {
+        let is_marked = Db::refuse_incomplete_restore(&**disk, Path::new(DIR)).is_err();
+        assert!(!is_marked || result.is_err());
+        if is_marked || disk.list(Path::new(DIR)).unwrap_or_default().is_empty() {
+            restore(disk).unwrap();
+        }
+        assert_eq!(open(disk).digest().unwrap(), digest);
+    });
+}
+
+#[test]
+fn a_restore_needs_an_empty_directory_and_enough_space() {
+    let (_db, target, _) = history();
+    let disk = SimulatedDisk::new(5);
+    disk.set_capacity(Some(16 << 10));
+    let restore = || restore_on(&disk, &archive(&target), &Point::Latest);
+    assert!(matches!(restore(), Err(Error::DiskFull { .. })));
+    disk.set_capacity(None);
+    restore().unwrap();
+    assert!(matches!(restore(), Err(Error::NotEmpty { .. })));
+}
+
+#[test]
+fn damage_to_any_object_is_detected_and_never_restored() {
+    let (db, target, backups) = history();
+    let objects = target.files().into_iter().map(|file| file.path);
+    for path in objects.filter(|path| target.exists(path).unwrap()) {
+        let len = target.visible_content(&path).unwrap().len() as u64;
+        for offset in [Some(0), Some(len / 2), Some(len - 1), None] {
+            let damaged = target.fork(1);
+            match offset {
+                Some(offset) => damaged.flip_bit(&path, offset * 8),
+                // Deleting a manifest is how a backup expires.
+                None if path.parent().unwrap().ends_with("backups") => continue,
+                None => damaged.remove(&path).unwrap(),
+            }
+            let archive = archive(&damaged);
+            let problems = archive.verify(&Progress::default()).unwrap().problems;
+            assert!(!problems.is_empty(), "{path:?} at {offset:?}");
+            let points = backups.iter().map(|it| (Point::Backup(it.name()), it.digest()));
+            for (point, digest) in points.chain([(Point::Latest, db.digest().unwrap())]) {
+                match restore(&archive, &point) {
+                    Ok(found) => assert_eq!(found, digest),
+                    Err(error) => assert!(error.is_damage(), "{error}"),
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn pruning_waits_for_the_lease_of_a_restore() {
+    let (_db, target, _) = history();
+    let (archive, progress) = (archive(&target), Progress::default());
+    let restore = Restore::begin(SimulatedDisk::new(6), Path::new(DIR)).unwrap();
+    let prune_meanwhile = |_: &Backup| {
+        assert!(matches!(archive.prune(1, false, &progress), Err(Error::Busy { .. })));
+        Ok(None)
+    };
+    restore.group(&archive, &Point::Latest, options(), prune_meanwhile, &progress).unwrap();
+    assert_eq!(archive.prune(1, false, &progress).unwrap().kept, 1);
+}

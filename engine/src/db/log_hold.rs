@@ -1,0 +1,54 @@
+//! Lets a slow reader of the WAL, such as a log archive, delay its trimming.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use strandline_wal::{Space, Wal};
+
+use crate::{Db, Index};
+
+/// Holds are ignored while the WAL is larger than this, so that a stuck reader cannot fill the disk.
+const HELD_BYTES_MAX: u64 = 4 << 30;
+
+/// Keeps the WAL from an index on until it is dropped. See [`Db::hold_log`].
+#[derive(Debug)]
+pub struct LogHold(Arc<AtomicU64>);
+
+impl LogHold {
+    /// Keeps the entries from `first` on, as far as the WAL still has them.
+    pub fn set(&self, first: Index) {
+        self.0.store(first.0, Ordering::Release);
+    }
+}
+
+/// The holds of one store.
+#[derive(Default)]
+pub(crate) struct LogHolds(Mutex<Vec<Weak<AtomicU64>>>);
+
+impl LogHolds {
+    /// Lowers `last`, the last entry to be trimmed, so that the held entries are kept.
+    pub(crate) fn limit(&self, last: Index, wal: &Wal) -> Index {
+        let mut holds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        holds.retain(|hold| hold.strong_count() > 0);
+        let held = holds.iter().filter_map(Weak::upgrade).map(|hold| hold.load(Ordering::Acquire));
+        let Some(first) = held.min().filter(|first| *first <= last.0) else { return last };
+        drop(holds);
+        let log = wal.stats();
+        let lacks_room = matches!(log.space, Space::Full | Space::Capped);
+        match lacks_room || log.live_bytes > HELD_BYTES_MAX {
+            true => last,
+            false => Index(first.saturating_sub(1)),
+        }
+    }
+}
+
+impl Db {
+    /// Keeps the WAL from `first` on, in a standalone store or a replica. Writes take priority: the
+    /// WAL is trimmed anyway when the disk is full or the WAL exceeds 4 GiB.
+    pub fn hold_log(&self, first: Index) -> LogHold {
+        let hold = Arc::new(AtomicU64::new(first.0));
+        let holds = &self.inner.background.holds.0;
+        holds.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&hold));
+        LogHold(hold)
+    }
+}

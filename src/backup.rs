@@ -1,0 +1,76 @@
+//! Incremental backups to a directory or to S3, and point-in-time restore.
+//!
+//! ```
+//! use strandline::backup::{self, Point, Progress, Target};
+//!
+//! # let dir = tempfile::tempdir()?;
+//! # let (url, copy) = (dir.path().join("backups"), dir.path().join("restored"));
+//! # let url = url.to_str().unwrap();
+//! let db = strandline::Db::open(dir.path().join("store"))?;
+//! let target = Target::open(url)?; // or "s3://bucket/prefix", with the feature `s3`
+//! let mut archiver = db.archiver(&target)?;
+//!
+//! db.put("tide", "high")?;
+//! archiver.backup(&Progress::default())?;
+//! let position = db.position();
+//! db.put("tide", "low")?;
+//! archiver.archive_log()?; // Uploads only the new commit.
+//!
+//! backup::restore(&target, &copy, &Point::Index(position.0))?;
+//! assert_eq!(strandline::Db::open(&copy)?.get("tide")?.unwrap(), "high");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! All calls block, and none starts a thread. To back up on a schedule, keep the [`Archiver`] on a
+//! thread of your own. [`Archiver::archive`] leads to listing, verification and pruning.
+
+use std::path::Path;
+use std::sync::Arc;
+
+pub use strandline_backup::{
+    Archive, Archiver, Backup, Catalog, Created, Error, Point, Progress, Pruned, Restored, Result,
+    Target, Verified,
+};
+use strandline_backup::{EMBEDDED, Embedded, Restore, standalone_name};
+use strandline_engine::{DbOptions, GroupId};
+use strandline_wal::disk::RealDisk;
+
+use crate::Db;
+
+impl Db {
+    /// Returns an archiver that backs this store up to `target`. See the [module](crate::backup).
+    /// The directory stays locked until the archiver is dropped or the store is
+    /// [closed](Db::close).
+    ///
+    /// # Errors
+    ///
+    /// If the store's name, which is chosen for its first backup, cannot be read or saved.
+    pub fn archiver(&self, target: &Target) -> Result<Archiver> {
+        let (disk, dir) = self.store().location();
+        let archive = target.archive(&standalone_name(disk, dir)?, GroupId::FIRST);
+        Ok(Archiver::new(Embedded(self.store().engine().clone()), archive))
+    }
+}
+
+/// Restores the store that is backed up in `target` into the empty directory `dir`, which can then
+/// be opened with [`Db::open`].
+///
+/// # Errors
+///
+/// If `dir` is not empty, no backup covers `point`, an object is corrupt or missing, or the target
+/// or the disk fails. A directory with an unfinished restore cannot be opened, but can be restored
+/// into again.
+pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<Restored> {
+    let archive = target.only_store()?.remove(0);
+    let restore = Restore::begin(Arc::new(RealDisk::open(dir.as_ref(), None)?), dir.as_ref())?;
+    let machine = |backup: &Backup| match backup.program() {
+        EMBEDDED => Ok(None),
+        program => Err(Error::Incompatible(format!(
+            "{} holds backups of a store of the kind '{program}', not of an embedded store",
+            target.url()
+        ))),
+    };
+    let progress = Progress::default();
+    let restored = restore.group(&archive, point, DbOptions::default(), machine, &progress)?;
+    restore.finish(None).map(|()| restored)
+}
