@@ -57,6 +57,8 @@ pub use strandline_engine::{
     Batch, Changes, DbOptions, Direction, Entry, EntryHeader, Error as StorageError, Index,
     KeyspaceId, Op, Range, Read, View,
 };
+pub use strandline_replication::cluster::{CommitRule, Mode, ModeChange, Route};
+pub use strandline_replication::group::{Hop, ModeStatus};
 pub use strandline_replication::group::{
     AdminCommand, ClusterId, Completion, CompletionSink, Copies, Failure, GroupId, LogId, Machine,
     NodeId, NodeInfo, NodeList, Refusal, ReplyBuffer, Tag, Waiter,

@@ -53,8 +53,10 @@ impl Core {
         self.db().forget_committed();
         let log = Log::open(self.db().clone(), self.applier.terms(), &self.options.db)?;
         let hard_state = self.hard_state.get();
+        let gate = self.consensus.commit_gate().cloned();
         self.consensus =
             Consensus::open(&self.options, log, &hard_state, self.applier.membership())?;
+        self.consensus.set_commit_gate(gate);
         self.pipeline = Pipeline::default();
         self.applier.reset_limit(self.consensus.committed());
         Ok(())

@@ -62,6 +62,7 @@ mod storage;
 
 use serde::{Deserialize, Serialize};
 
+pub use consensus::CommitGate;
 pub use error::{Error, Result};
 pub use group::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use message::codec::{ENVELOPE_HEADER_LEN, decode, decode_shared, encode, frame_len};

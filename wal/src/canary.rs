@@ -101,6 +101,20 @@ pub const LATE_WRITES_NOT_AWAITED: u8 = 47;
 pub const REPLY_MATCHED_BY_INDEX: u8 = 48;
 /// A forwarded write whose outcome is unknown is sent again to the next leader.
 pub const FORWARD_RESENT: u8 = 49;
+/// Under the commit rule `all`, a new leader commits before the map records its term.
+pub const COMMIT_BEFORE_TERM_RECORDED: u8 = 81;
+/// A leader stops waiting for a member before the map has removed it from the in-sync set.
+pub const REMOVED_BEFORE_DECISION: u8 = 82;
+/// A member is added to the in-sync set before it has all committed entries.
+pub const ADDED_BEFORE_SYNCED: u8 = 83;
+/// A leader does not wait for a member whose addition to the in-sync set is undecided.
+pub const UNDECIDED_MEMBER_NOT_AWAITED: u8 = 84;
+/// A late change of the in-sync set is applied although the set has changed since.
+pub const LATE_IN_SYNC_CHANGE_APPLIED: u8 = 85;
+/// The first in-sync set is recorded before all replicas know that the commit rule is `all`.
+pub const COMMIT_RULE_NOT_CONFIRMED: u8 = 86;
+/// A member of a chain acknowledges an append on behalf of the members to which it forwards it.
+pub const RELAY_ACKNOWLEDGES_FOR_DOWNSTREAM: u8 = 87;
 /// A guard does not notice that its key was overwritten.
 pub const GUARD_MISSES_WRITE: u8 = 67;
 /// A guard does not notice that its key was deleted.

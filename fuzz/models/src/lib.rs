@@ -3,3 +3,5 @@
 //! Each module checks every reachable state of a small configuration, and then checks that the same
 //! search finds a deliberately seeded bug. Run them with `cargo test -p strandline-models`.
 #![cfg(test)]
+
+mod in_sync;

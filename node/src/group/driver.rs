@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam::channel::{Receiver, Sender};
 use strandline_replication::group::{
-    AdminCommand, Copies, Effects, GroupId, GroupReplica, Input, NodeId, Now, PeerAddresses,
+    AdminCommand, Copies, Effects, GroupId, GroupReplica, Input, ModeStatus, NodeId, Now, PeerAddresses,
     PeerMessage, Refusal,
 };
 use strandline_replication::{ApplyTask, Body, Error, Event, Index, Outcome, Term};
@@ -72,6 +72,7 @@ pub(super) struct Driver {
     copies: BTreeMap<u64, oneshot::Sender<Option<Copies>>>,
     /// The last large append to each peer, and where it ends in the peer's queue.
     large_appends: BTreeMap<NodeId, (AppendId, usize)>,
+    bytes_sent: u64,
     effects: Effects,
 }
 
@@ -97,6 +98,7 @@ impl Driver {
             responders: BTreeMap::new(),
             copies: BTreeMap::new(),
             large_appends: BTreeMap::new(),
+            bytes_sent: 0,
             effects: Effects::default(),
         }
     }
@@ -161,6 +163,8 @@ impl Driver {
                 self.step_down();
             }
         }
+        *lock(&self.mailbox.mode) =
+            ModeStatus { bytes_sent: self.bytes_sent, ..self.replica.mode_status() };
         *lock(&self.mailbox.status) = (Arc::new(status), self.replica.nodes().clone());
     }
 
@@ -305,12 +309,15 @@ impl Driver {
             return None;
         }
         let bytes = message.encode(self.site.group);
+        let len = u64::try_from(bytes.len()).expect("a length fits 64 bits");
         let frame = match message {
             _ if message.is_urgent() => Frame::Urgent(bytes),
             PeerMessage::ForwardReply { .. } => Frame::Reply(bytes),
             _ => Frame::Data(bytes),
         };
-        match (peers.send(to, frame), message, append) {
+        let is_queued = peers.send(to, frame);
+        self.bytes_sent += if is_queued { len } else { 0 };
+        match (is_queued, message, append) {
             (false, PeerMessage::Forward { id, .. }, _) => return Some(*id),
             (true, _, Some(append)) => {
                 self.large_appends.insert(to, (append, peers.queue_end(to)));

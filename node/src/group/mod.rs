@@ -307,6 +307,12 @@ impl Group {
         }
     }
 
+    /// The replication mode, this node's upstream and downstream, and the lag on each hop. Returns
+    /// `None` if the group is not replicated.
+    pub fn mode_status(&self) -> Option<crate::ModeStatus> {
+        self.replicated().map(Replicated::mode_status)
+    }
+
     /// The storage error that has stopped writes on this node, if any.
     pub fn failure(&self) -> Option<&str> {
         self.inner.shared.failure()

@@ -13,7 +13,7 @@ use futures_timer::Delay;
 use strandline_engine::Db;
 use strandline_replication::Status;
 use strandline_replication::group::{
-    AdminCommand, Copies, Failure, GroupReplica, Input, LogId, NodeId, NodeList, Proposal, Refusal,
+    AdminCommand, Copies, Failure, GroupReplica, Input, LogId, ModeStatus, NodeId, NodeList, Proposal, Refusal,
     Waiter,
 };
 use tokio::sync::oneshot;
@@ -76,6 +76,7 @@ pub(crate) struct Mailbox {
     pub(super) frame_bytes: AtomicUsize,
     pub(super) queries: AtomicUsize,
     pub(super) status: Mutex<(Arc<Status>, Arc<NodeList>)>,
+    pub(super) mode: Mutex<ModeStatus>,
     /// See [`GroupReplica::fresh_us`]. It is 0 if unknown.
     pub(super) fresh_us: AtomicU64,
     /// The staleness bound that a reader has asked for since the last tick, or 0.
@@ -149,6 +150,7 @@ impl Replicated {
             frame_bytes: AtomicUsize::new(0),
             queries: AtomicUsize::new(0),
             status: Mutex::new((Arc::new(replica.replica().status()), nodes.clone())),
+            mode: Mutex::new(replica.mode_status()),
             fresh_us: AtomicU64::new(0),
             max_age_us: AtomicU64::new(0),
             clock_offset_ms: AtomicI64::new(OWN_CLOCK),
@@ -283,6 +285,10 @@ impl Replicated {
             has_stopped: self.mailbox.has_stopped.load(Ordering::Acquire),
             has_panicked: self.mailbox.has_panicked.load(Ordering::Acquire),
         }
+    }
+
+    pub(super) fn mode_status(&self) -> ModeStatus {
+        lock(&self.mailbox.mode).clone()
     }
 
     pub(super) fn peer_fault(&self) -> Option<Error> {

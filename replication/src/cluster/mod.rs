@@ -3,6 +3,7 @@
 mod change;
 mod map;
 
+pub use change::in_sync::{InSyncChange, Mode, ModeChange};
 pub use change::{DatabaseChange, MapChange, MapError, RoleChange};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{

@@ -12,6 +12,7 @@
 //! membership change is in raft-rs's own encoding. Both are converted before they are logged or
 //! sent.
 
+mod commit_gate;
 mod members;
 mod peers;
 mod pipeline;
@@ -27,6 +28,8 @@ use raft::{Config, RaftState, RawNode, SnapshotStatus, StateRole};
 use strandline_engine::Index;
 use strandline_wal::canary;
 
+pub use self::commit_gate::CommitGate;
+use self::commit_gate::GateState;
 use self::members::{conf_change, conf_state};
 use self::peers::CATCHING_UP_MAX;
 pub(crate) use self::peers::Progress;
@@ -76,6 +79,7 @@ pub(crate) struct Consensus {
     recently_active: Vec<u64>,
     /// The limit on unacknowledged appends to a peer that keeps up.
     in_flight_max: usize,
+    gate: GateState,
 }
 
 /// The ticks between the campaigns of replicas that suspect their leader. This lets one save its
@@ -160,15 +164,17 @@ impl Consensus {
             last_led_term: hard.term.0,
             recently_active: Vec::new(),
             in_flight_max,
+            gate: GateState::default(),
         };
         consensus.reset_election_timeout();
         Ok(consensus)
     }
 
-    /// Replaces the election timeout that raft-rs has drawn from its own random source. This must
-    /// follow every call into raft-rs.
+    /// Replaces the election timeout that raft-rs has drawn from its own random source, and enforces
+    /// the commit gate. This must follow every call into raft-rs.
     fn reset_election_timeout(&mut self) {
         self.run_canaries();
+        self.enforce_commit_gate();
         let raft = &mut self.node.raft;
         let suspicion = self.suspicion.filter(|(term, _)| {
             *term == raft.term && raft.state == StateRole::Follower && !self.is_witness

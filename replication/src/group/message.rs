@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 
-use super::{Failure, GroupId, LogId, NodeId, Refusal};
+use super::mode::message::KINDS as MODE_KINDS;
+use super::{Failure, GroupId, LogId, ModeMessage, NodeId, Refusal};
 use crate::{Body, Envelope, Error, Index, MemberRole, Result, Role, Status, Term};
 
 const RAFT: u8 = 1;
@@ -25,6 +26,8 @@ const FORWARD_ENTRIES_MAX: u64 = 1 << 16;
 pub enum PeerMessage {
     /// A message between the replicas.
     Raft(Envelope),
+    /// A message of a chain or about the in-sync set.
+    Mode(ModeMessage),
     /// A proposal that a follower passes to the leader.
     Forward {
         /// A random number that the follower chose.
@@ -104,6 +107,7 @@ impl PeerMessage {
                     | Body::ReadRequest { .. }
                     | Body::ReadAnswer { .. }
             ),
+            Self::Mode(message) => message.is_urgent(),
             Self::Time(_) => true,
             _ => false,
         }
@@ -121,6 +125,10 @@ impl PeerMessage {
             Self::Raft(envelope) => {
                 begin(RAFT, &[]);
                 crate::encode(envelope, &mut out);
+            }
+            Self::Mode(message) => {
+                out.extend_from_slice(&group.0.to_le_bytes());
+                message.encode(&mut out);
             }
             Self::Forward { id, term, format, entries } => {
                 begin(FORWARD, &[*id, *term, word(entries.len())]);
@@ -164,6 +172,13 @@ impl PeerMessage {
                 let envelope = crate::decode_shared(&Bytes::from(bytes).slice(start..))?;
                 return Ok((GroupId(group), Self::Raft(envelope)));
             }
+            Some((group, kind)) if MODE_KINDS.contains(&kind) => {
+                let offset = bytes.len() - input.0.len();
+                let message = ModeMessage::decode(kind, &Bytes::from(bytes).slice(offset..));
+                let reason = || format!("malformed group message of kind {kind}");
+                let message = message.ok_or_else(|| Error::Message { offset, reason: reason() })?;
+                return Ok((GroupId(group), Self::Mode(message)));
+            }
             Some((group, kind)) => input.message(kind).map(|message| (GroupId(group), message)),
             None => None,
         };
@@ -174,11 +189,11 @@ impl PeerMessage {
     }
 }
 
-fn word(len: usize) -> u64 {
+pub(super) fn word(len: usize) -> u64 {
     u64::try_from(len).expect("a length fits 64 bits")
 }
 
-fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     // Anything this long exceeds the transport's limit and is never sent.
     out.extend_from_slice(&u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes());
     out.extend_from_slice(bytes);
@@ -201,12 +216,15 @@ fn put_failure(out: &mut Vec<u8>, failure: Option<&Failure>) {
             out.push(7);
             put_bytes(out, reason.as_bytes());
         }
+        Some(Failure::Refused(Refusal::TooFewInSync { in_sync, min })) => {
+            out.extend_from_slice(&[16, *in_sync, *min]);
+        }
         Some(Failure::Refused(_)) => out.push(5),
     }
 }
 
 /// The bytes that remain to be decoded.
-struct Input<'a>(&'a [u8]);
+pub(super) struct Input<'a>(pub(super) &'a [u8]);
 
 impl<'a> Input<'a> {
     fn array<const LEN: usize>(&mut self) -> Option<[u8; LEN]> {
@@ -215,15 +233,15 @@ impl<'a> Input<'a> {
         Some(*array)
     }
 
-    fn byte(&mut self) -> Option<u8> {
+    pub(super) fn byte(&mut self) -> Option<u8> {
         self.array().map(u8::from_le_bytes)
     }
 
-    fn word(&mut self) -> Option<u64> {
+    pub(super) fn word(&mut self) -> Option<u64> {
         self.array().map(u64::from_le_bytes)
     }
 
-    fn bytes(&mut self) -> Option<&'a [u8]> {
+    pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
         let len = usize::try_from(self.array().map(u32::from_le_bytes)?).ok()?;
         let (bytes, rest) = self.0.split_at_checked(len)?;
         self.0 = rest;
@@ -244,6 +262,7 @@ impl<'a> Input<'a> {
             5 => Refusal::NoLeader,
             6 => Refusal::LeaderUnreachable(NodeId(self.word()?)),
             7 => Refusal::Invalid(String::from_utf8(self.bytes()?.to_vec()).ok()?),
+            16 => Refusal::TooFewInSync { in_sync: self.byte()?, min: self.byte()? },
             _ => return None,
         };
         Some(Some(Failure::Refused(refusal)))
@@ -306,6 +325,7 @@ mod tests {
             Refusal::NoLeader,
             Refusal::LeaderUnreachable(NodeId(4)),
             Refusal::Invalid("no".into()),
+            Refusal::TooFewInSync { in_sync: 1, min: 2 },
         ];
         let failures = refusals.into_iter().map(Failure::Refused).chain([Failure::Unknown]);
         for failure in failures.map(Some).chain([None]) {

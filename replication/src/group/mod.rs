@@ -24,6 +24,7 @@ mod ids;
 mod machine;
 mod membership;
 mod message;
+mod mode;
 pub mod nodes;
 mod proposals;
 mod refusal;
@@ -38,6 +39,9 @@ pub use ids::{ClusterId, GroupId, LogId, NodeId};
 pub use machine::{GroupMachine, Machine, ReplyBuffer, Shared, keyspace_entries};
 pub use membership::{AdminCommand, LAG_ENTRIES_MAX};
 pub use message::{Copies, PeerMessage};
+#[doc(hidden)]
+pub use mode::{Candidate, InSyncTracker, LeaderView};
+pub use mode::{Hop, ModeMessage, ModeStatus, RelayedAck};
 pub use nodes::{NodeInfo, NodeList};
 pub use proposals::{Completion, CompletionSink, Failure, Proposal, Tag, Waiter};
 pub use refusal::Refusal;

@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use strandline_engine::{EntryHeader, Index};
@@ -161,12 +161,19 @@ pub(super) struct Registry {
     forwarded_len: AtomicUsize,
     /// Appended proposals that have not been completed.
     unfinished: AtomicUsize,
+    /// Whether fewer replicas are in sync than `min-in-sync` demands. Writes that were accepted
+    /// earlier are still committed, but on too few replicas to be acknowledged.
+    has_too_few_in_sync: AtomicBool,
 }
 
 impl Registry {
     pub(super) fn register(&self, first: LogId, count: u64, waiter: Waiter) {
         self.unfinished.fetch_add(1, Ordering::Relaxed);
         lock(&self.appended).push(Pending { first, count, executed: 0, waiter });
+    }
+
+    pub(super) fn set_too_few_in_sync(&self, is_too_few: bool) {
+        self.has_too_few_in_sync.store(is_too_few, Ordering::Release);
     }
 
     pub(super) fn has_unfinished(&self) -> bool {
@@ -300,7 +307,13 @@ impl Matcher {
     pub(super) fn deliver(&mut self) {
         self.registry.unfinished.fetch_sub(self.finished.len(), Ordering::Relaxed);
         let mut sleeping = Vec::new();
-        for (Pending { first, executed, waiter, .. }, failure) in self.finished.drain(..) {
+        let is_too_few = self.registry.has_too_few_in_sync.load(Ordering::Acquire);
+        for (Pending { first, mut executed, mut waiter, .. }, mut failure) in self.finished.drain(..)
+        {
+            if is_too_few && executed > 0 {
+                (executed, failure) = (0, Some(Failure::Unknown));
+                waiter.replies.clear();
+            }
             let last = match executed {
                 0 => LogId::default(),
                 _ => LogId { index: Index(first.index.0 + executed - 1), term: first.term },

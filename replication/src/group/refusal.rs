@@ -49,6 +49,17 @@ pub enum Refusal {
     /// A membership change or leadership transfer needs more running nodes.
     #[error("{0}")]
     TooFewNodes(String),
+    /// Under the commit rule `all`, fewer replicas are in sync than `min-in-sync` demands.
+    #[error(
+        "too few replicas are in sync ({in_sync}, and min-in-sync is {min}); start the missing \
+         nodes, or lower min-in-sync"
+    )]
+    TooFewInSync {
+        /// The replicas that are in sync, including the leader.
+        in_sync: u8,
+        /// The minimum.
+        min: u8,
+    },
     /// The request can never succeed.
     #[error("{0}")]
     Invalid(String),

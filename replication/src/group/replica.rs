@@ -11,6 +11,7 @@ use strandline_wal::disk::Disk;
 use super::hold::Hold;
 use super::machine::addresses_entry;
 use super::membership::{self, Steps};
+use super::mode::{ModeLayer, ModeStatus, Timing};
 use super::proposals::{Forwarded, lock};
 use super::time::LeaderClock;
 use super::{
@@ -145,6 +146,7 @@ pub struct GroupReplica {
     nodes: Arc<NodeList>,
     map: Option<Arc<ClusterMap>>,
     suspected: BTreeSet<NodeId>,
+    mode: ModeLayer,
     keyspaces: Vec<String>,
     is_authenticated: bool,
     election_us: u64,
@@ -189,6 +191,8 @@ impl GroupReplica {
         let machine = Box::new(GroupMachine::new(machine, shared.clone()));
         let election_us = config.tick_us * u64::from(options.election_ticks);
         let seed = mix(mix(options.seed) ^ options.id.0);
+        let timing = Timing { tick_us: config.tick_us, election_ticks: options.election_ticks.into() };
+        let mode = ModeLayer::new(options.db.group, timing);
         let replica = Replica::open(disk, dir, options, machine)?;
         let status = replica.status();
         Ok(Self {
@@ -198,6 +202,7 @@ impl GroupReplica {
             nodes: Arc::new(config.nodes),
             map: None,
             suspected: BTreeSet::new(),
+            mode,
             keyspaces,
             is_authenticated: config.is_authenticated,
             election_us,
@@ -245,8 +250,11 @@ impl GroupReplica {
             }
             Input::Received(from, message) => self.receive(from, message, effects),
             Input::Addresses(addresses) => self.adopt(addresses, effects),
-            Input::Map(map) => self.adopt_map(map),
-            Input::Suspected(nodes) => self.suspected = nodes,
+            Input::Map(map) => self.adopt_map(map, effects),
+            Input::Suspected(nodes) => {
+                self.mode.set_suspected(&nodes, effects);
+                self.suspected = nodes;
+            }
             Input::NotSent(id) => {
                 if let Some(sent) = self.take_forwarded(id) {
                     sent.waiter.fail(Failure::Refused(Refusal::LeaderUnreachable(sent.leader)));
@@ -291,6 +299,12 @@ impl GroupReplica {
     /// The nodes that this node's failure detector suspects.
     pub fn suspected(&self) -> &BTreeSet<NodeId> {
         &self.suspected
+    }
+
+    /// The replication mode, this node's place on the route, and the lag on each hop.
+    /// [`ModeStatus::bytes_sent`] is left for the driver to fill in.
+    pub fn mode_status(&self) -> ModeStatus {
+        self.mode.status(&self.replica, self.now.steady_us)
     }
 
     /// Whether this node is the leader.
@@ -350,11 +364,13 @@ impl GroupReplica {
             }
         }
         self.step_replica(event, effects);
+        self.mode.flush(effects);
         self.reply_to_peers(effects);
     }
 
     fn tick(&mut self, effects: &mut Effects) {
         let Now { steady_us, wall_ms } = self.now;
+        self.mode.tick(&mut self.replica, steady_us, effects);
         // However long an election takes, the first entry of the new term settles the outcome.
         let awaits_election = |sent: &Forwarded| {
             sent.is_traceable && (self.leader.is_none() || sent.term < self.term)
@@ -383,7 +399,7 @@ impl GroupReplica {
             effects.apply = Some(task);
         }
         for envelope in output.messages.drain(..) {
-            effects.messages.push((NodeId::hosting(envelope.to), PeerMessage::Raft(envelope)));
+            self.mode.send(envelope, effects);
         }
         for outcome in output.outcomes.drain(..) {
             match outcome {
@@ -396,6 +412,7 @@ impl GroupReplica {
                 Outcome::RoleChanged { role, term, leader } => {
                     (self.role, self.term) = (role, term.0);
                     self.hold = Hold::default();
+                    self.mode.role_changed(&self.replica);
                     self.leader = leader.map(NodeId::hosting);
                     if let Some(new) = self.leader {
                         self.hurry_forwarded(|leader| leader != new);
@@ -423,7 +440,13 @@ impl GroupReplica {
     fn receive(&mut self, from: NodeId, message: PeerMessage, effects: &mut Effects) {
         match message {
             PeerMessage::Raft(envelope) if envelope.from == from.replica() => {
+                self.mode.observe(&envelope);
                 self.step_replica(Event::Received(envelope), effects);
+            }
+            PeerMessage::Mode(message) => {
+                for envelope in self.mode.receive(self.nodes.own, from, message, effects) {
+                    self.step_replica(Event::Received(envelope), effects);
+                }
             }
             PeerMessage::Raft(envelope) => {
                 let reason = format!("node {from} sent a message as replica {}", envelope.from);
@@ -497,7 +520,7 @@ impl GroupReplica {
         let checked = match (term, self.leader) {
             _ if !is_well_formed => Err(Refusal::Invalid("malformed log entry".into())),
             _ if self.is_leader() && term.is_none_or(|term| term == self.term) => {
-                self.prepare(effects)
+                self.mode.check_in_sync().and_then(|()| self.prepare(effects))
             }
             (None, Some(leader)) if leader != self.nodes.own => {
                 self.forward(leader, proposal, effects);
@@ -684,8 +707,11 @@ impl GroupReplica {
         Ok(())
     }
 
-    fn adopt_map(&mut self, map: Arc<ClusterMap>) {
+    fn adopt_map(&mut self, map: Arc<ClusterMap>, effects: &mut Effects) {
         if self.map.as_ref().is_none_or(|known| known.version < map.version) {
+            self.mode.set_map(&map);
+            self.shared.registry.set_too_few_in_sync(self.mode.check_in_sync().is_err());
+            self.mode.review(&mut self.replica, self.now.steady_us, effects);
             self.map = Some(map);
         }
     }
@@ -729,7 +755,7 @@ pub(super) mod tests {
     const TICK_US: u64 = 10_000;
 
     /// Replies with the command.
-    struct Echo;
+    pub(in crate::group) struct Echo;
 
     impl Machine for Echo {
         fn apply(

@@ -212,6 +212,17 @@ impl Replica {
         self.failure.is_some()
     }
 
+    /// Makes this replica, whenever it leads, wait for more than a majority. `None` restores the
+    /// ordinary rule. Entries that a weaker gate lets through are committed in the next step.
+    pub(crate) fn set_commit_gate(&mut self, gate: Option<crate::CommitGate>) {
+        self.core.consensus.set_commit_gate(gate);
+    }
+
+    /// Whether an entry of the current term is committed.
+    pub(crate) fn has_committed_in_term(&self) -> bool {
+        self.core.consensus.has_committed_in_term()
+    }
+
     /// Whether this replica is the leader and holds a lease.
     pub fn has_lease(&self) -> bool {
         self.reads.lease().is_held(&self.core)
@@ -619,6 +630,9 @@ impl Replica {
         }
         if self.core.pipeline.is_stalled() {
             return Ok(false);
+        }
+        if self.core.consensus.recompute_commit() {
+            return Ok(true);
         }
         self.reads.start_round(&mut self.core);
         proposal::propose_internal(&mut self.core)

@@ -348,6 +348,7 @@ pub(crate) fn refusal_text(refusal: &Refusal) -> String {
         Refusal::Storage(reason) => format!("MISCONF {reason}"),
         Refusal::NotReady(reason) => format!("TRYAGAIN {reason}"),
         Refusal::TooFewNodes(reason) => format!("NOREPLICAS {reason}"),
+        Refusal::TooFewInSync { .. } => format!("NOREPLICAS {refusal}"),
         Refusal::Invalid(reason) => format!("ERR {reason}"),
         Refusal::Witness | Refusal::Corrupt | Refusal::Stopped => {
             format!("CLUSTERDOWN {refusal}; ask another node")

@@ -187,10 +187,7 @@ pub(super) fn new_group(
     };
     let mut plan = GroupPlan::new(chosen.iter().map(placement).collect());
     (plan.database, plan.preferred_leader) = (name.to_owned(), Some(leader));
-    if let Some((_, sibling)) = map.groups_of(name).next() {
-        (plan.route, plan.commit) = (sibling.route, sibling.commit);
-        plan.min_in_sync = sibling.min_in_sync;
-    }
+    let plan = plan.with_mode(map.mode_of(name));
     let id = map.new_group_id();
     map.groups.insert(id, plan);
     id

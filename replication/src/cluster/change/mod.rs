@@ -6,6 +6,7 @@
 
 mod databases;
 mod groups;
+pub(super) mod in_sync;
 mod nodes;
 mod replicas;
 mod roles;
@@ -15,6 +16,7 @@ use std::collections::BTreeSet;
 pub use databases::DatabaseChange;
 pub use roles::RoleChange;
 
+use self::in_sync::{InSyncChange, ModeChange};
 use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, NodeEntry, Placement};
 use crate::ReplicaId;
 use crate::group::{GroupId, LogId, NodeId, NodeInfo};
@@ -52,6 +54,16 @@ pub enum MapChange {
     },
     /// Replaces the acceptors that the proposer suspects, if other nodes are available.
     ReviewAcceptors,
+
+    /// Changes the route, the commit rule or the minimum of replicas in sync.
+    SetMode(ModeChange),
+    /// Replaces a group's in-sync set. Only the group's leader may request this.
+    SetInSync {
+        /// The group.
+        group: GroupId,
+        /// The new set, and the conditions under which it applies.
+        change: InSyncChange,
+    },
 
     /// Places a replica with a new id at the end of a group, unless the node already has one.
     AddReplica {
@@ -190,6 +202,11 @@ impl ClusterMap {
             MapChange::ReviewAcceptors => {
                 self.acceptors = self.choose_acceptors(suspected);
                 Ok(())
+            }
+
+            MapChange::SetMode(change) => in_sync::set_mode(self, change),
+            MapChange::SetInSync { group, change } => {
+                self.plan_mut(*group).map(|plan| plan.set_in_sync(change))
             }
 
             MapChange::AddReplica { group, node } => replicas::add(self, *group, *node),

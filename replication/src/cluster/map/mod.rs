@@ -13,6 +13,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use self::slots::{SlotSet, SlotTable};
+use super::Mode;
 use crate::group::{ClusterId, GroupId, NodeId, NodeInfo, NodeList};
 use crate::{ReplicaId, Term};
 
@@ -72,6 +73,8 @@ pub struct ClusterMap {
     pub last_group: u64,
     /// The highest generation of any replica id.
     pub last_generation: u32,
+    /// The mode of the first group of a new database.
+    pub default_mode: Mode,
 }
 
 /// A node in the map.
@@ -158,6 +161,10 @@ pub struct GroupPlan {
     pub in_sync: BTreeSet<ReplicaId>,
     /// The term of the leader that last changed `in_sync`.
     pub in_sync_term: Term,
+    /// Grows with every change of `in_sync`, `in_sync_term` or `commit`.
+    pub in_sync_epoch: u64,
+    /// The version that changed `commit` to `All`, until the first in-sync set is recorded.
+    pub commit_changed_in: Option<u64>,
 }
 
 /// A replica that a group should have.
@@ -195,6 +202,7 @@ pub struct Recovery {
 
 /// The path that entries take from the leader to the other replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Route {
     /// The leader sends each entry to every replica.
     #[default]
@@ -205,6 +213,7 @@ pub enum Route {
 
 /// The replicas that must hold an entry before it is committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum CommitRule {
     /// A majority of the voters.
     #[default]
@@ -243,6 +252,7 @@ impl ClusterMap {
             last_node: nodes.all().map(|node| node.id.0).max().unwrap_or(0),
             last_group: GroupId::FIRST.0,
             last_generation: 0,
+            default_mode: Mode::default(),
         }
     }
 

@@ -1,0 +1,127 @@
+//! The leader's side of the commit rule `all`: whom it waits for, and how it changes the set.
+//!
+//! The *in-sync set* is stored in the cluster map. **Every member of the set holds every committed
+//! entry.** The idea is that of PacificA (Lin et al., 2008) and of Kafka's in-sync replicas. These
+//! rules keep the invariant, and `fuzz/models` checks them exhaustively:
+//!
+//! 1. A new leader commits nothing until the map records its term. Changes by earlier leaders are
+//!    refused from then on. The same change adds the leader, unless it is a witness.
+//! 2. To **remove** a member, the leader first has the map changed, and then stops waiting for it.
+//! 3. To **add** a member, the leader first starts waiting for it, then lets it sync all committed
+//!    entries, and has the map changed last. A leader knows which entries are committed only once
+//!    it has committed one of its own term.
+//! 4. A change names the epoch of the set that it replaces. Until that epoch ends the outcome is
+//!    unknown, so the leader repeats the same change and waits for the members of both sets.
+//! 5. After the rule has changed from `majority` to `all`, the set stays empty until every replica
+//!    has confirmed that it knows. One that does not could be elected and commit by majority.
+
+use std::collections::BTreeSet;
+
+use strandline_wal::canary;
+
+use crate::cluster::{CommitRule, GroupPlan, InSyncChange};
+use crate::{CommitGate, Index, ReplicaId, Term};
+
+/// A leader's knowledge when it reviews the in-sync set.
+#[derive(Clone, Debug)]
+pub struct LeaderView {
+    /// The leader.
+    pub id: ReplicaId,
+    /// Its term.
+    pub term: Term,
+    /// Its commit index, once an entry of its term is committed.
+    pub committed: Option<Index>,
+    /// The voters that hold data and have not failed, including the leader unless it is a witness.
+    pub healthy: Vec<Candidate>,
+    /// Whether every replica has confirmed in this term that it knows the commit rule.
+    pub is_rule_confirmed: bool,
+}
+
+/// A replica that may be in the in-sync set.
+#[derive(Clone, Copy, Debug)]
+pub struct Candidate {
+    /// The replica.
+    pub id: ReplicaId,
+    /// The last entry that it has on disk.
+    pub matched: Index,
+    /// Whether it lags so little that waiting for it would not hold up writes for long.
+    pub is_caught_up: bool,
+}
+
+/// Maintains the in-sync set for one leader in one term. Servers use it through
+/// [`GroupReplica`](crate::group::GroupReplica); it is public for the model check.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct InSyncTracker {
+    /// The replicas that are waited for, but are not in the set yet.
+    joining: BTreeSet<ReplicaId>,
+    /// The change whose outcome is unknown.
+    undecided: Option<InSyncChange>,
+}
+
+impl InSyncTracker {
+    /// Returns the change that the map needs, if any. Call [`gate`](Self::gate) afterwards, before
+    /// anything else is committed.
+    pub fn review(&mut self, plan: &GroupPlan, view: &LeaderView) -> Option<&InSyncChange> {
+        if plan.commit == CommitRule::Majority || plan.in_sync_term > view.term {
+            *self = Self::default();
+            return None;
+        }
+        let joins = |it: &&Candidate| it.is_caught_up || self.joining.contains(&it.id);
+        let joining = view.healthy.iter().filter(joins).map(|it| it.id);
+        self.joining = joining.filter(|id| !plan.in_sync.contains(id)).collect();
+
+        self.undecided.take_if(|change| change.epoch != plan.in_sync_epoch);
+        if self.undecided.is_none() {
+            let members = self.next_set(plan, view);
+            if members != plan.in_sync || plan.in_sync_term != view.term {
+                let (epoch, term) = (plan.in_sync_epoch, view.term);
+                self.undecided = Some(InSyncChange { epoch, term, members });
+            }
+        }
+        self.undecided.as_ref()
+    }
+
+    /// The members that must hold an entry before it is committed, or `None` if a majority is
+    /// enough.
+    pub fn gate(&self, plan: &GroupPlan) -> Option<CommitGate> {
+        if plan.commit == CommitRule::Majority {
+            return None;
+        }
+        let mut gate = CommitGate { term: plan.in_sync_term, members: plan.in_sync.clone() };
+        if !canary::is_on(canary::UNDECIDED_MEMBER_NOT_AWAITED) {
+            gate.members.extend(&self.joining);
+            gate.members.extend(self.undecided.iter().flat_map(|change| &change.members));
+        }
+        if let Some(change) = &self.undecided {
+            if canary::is_on(canary::REMOVED_BEFORE_DECISION) {
+                gate.members.retain(|id| change.members.contains(id));
+            }
+            if canary::is_on(canary::COMMIT_BEFORE_TERM_RECORDED) && gate.term != change.term {
+                return None;
+            }
+        }
+        Some(gate)
+    }
+
+    fn next_set(&self, plan: &GroupPlan, view: &LeaderView) -> BTreeSet<ReplicaId> {
+        let is_first_set = plan.commit_changed_in.is_some();
+        if is_first_set && !view.is_rule_confirmed {
+            return BTreeSet::new();
+        }
+        let is_synced = |it: &Candidate| {
+            view.committed.is_some_and(|committed| it.matched >= committed)
+                || canary::is_on(canary::ADDED_BEFORE_SYNCED)
+        };
+        let is_ready = |it: &Candidate| self.joining.contains(&it.id) && is_synced(it);
+        // The first set is recorded whole. Otherwise `min_in_sync` would refuse writes meanwhile.
+        let mut joining = view.healthy.iter().filter(|it| self.joining.contains(&it.id));
+        if is_first_set && !joining.all(is_ready) {
+            return BTreeSet::new();
+        }
+        // Raft elects only a replica that has all committed entries on disk (rule 1).
+        let is_new_leader = |id| id == view.id && plan.in_sync_term != view.term && !is_first_set;
+        let belongs =
+            |it: &&Candidate| plan.in_sync.contains(&it.id) || is_new_leader(it.id) || is_ready(it);
+        view.healthy.iter().filter(belongs).map(|it| it.id).collect()
+    }
+}

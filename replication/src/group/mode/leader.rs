@@ -1,0 +1,177 @@
+//! The state that a leader keeps for its replication mode during one term.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use strandline_wal::canary;
+
+use super::chain::{Chain, Member};
+use super::progress::Progress;
+use super::{Candidate, Hop, InSyncTracker, LeaderView, Timing};
+use crate::cluster::{GroupPlan, InSyncChange, Route};
+use crate::group::{LogId, NodeId};
+use crate::{MemberRole, PeerState, PeerStatus, ReplicaId, Status, Term};
+
+/// A member leaves the in-sync set after this many election timeouts without progress. The chain
+/// is re-linked sooner, so the members behind a failed one are moving again by then.
+const REMOVAL_TIMEOUTS: u64 = 4;
+
+/// A member's latest report.
+#[derive(Debug)]
+struct Report {
+    map_version: u64,
+    suspected: Vec<NodeId>,
+}
+
+/// The facts from which a leader decides.
+#[derive(Clone, Copy)]
+pub(super) struct Facts<'a> {
+    pub(super) status: &'a Status,
+    pub(super) plan: &'a GroupPlan,
+    pub(super) suspected: &'a BTreeSet<NodeId>,
+    pub(super) has_committed_in_term: bool,
+    pub(super) timing: Timing,
+    pub(super) now_us: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Leader {
+    term: Term,
+    ticks: u64,
+    pub(super) chain: Chain,
+    pub(super) in_sync: InSyncTracker,
+    progress: Progress,
+    reports: BTreeMap<NodeId, Report>,
+}
+
+impl Leader {
+    pub(super) fn new(status: &Status) -> Self {
+        Self {
+            term: status.term,
+            ticks: 0,
+            chain: Chain::default(),
+            in_sync: InSyncTracker::default(),
+            progress: Progress::new(status.last),
+            reports: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn term(&self) -> Term {
+        self.term
+    }
+
+    pub(super) fn tick(&mut self, status: &Status, now_us: u64) {
+        self.ticks += 1;
+        self.progress.tick(status, now_us);
+    }
+
+    pub(super) fn receive_report(&mut self, from: NodeId, map_version: u64, suspected: Vec<NodeId>) {
+        self.reports.insert(from, Report { map_version, suspected });
+    }
+
+    /// Re-links the chain. Under the route `star` it has no members.
+    pub(super) fn review_chain(&mut self, facts: Facts<'_>) {
+        let Facts { status, plan, suspected, timing, .. } = facts;
+        let is_healthy = |peer: &&PeerStatus| {
+            plan.route == Route::Chain
+                && peer.state == PeerState::Replicating
+                && peer.is_active
+                && !suspected.contains(&NodeId::hosting(peer.id))
+        };
+        let mut peers: Vec<&PeerStatus> = status.peers.iter().filter(is_healthy).collect();
+        // The map's order is a ring that starts at the leader. Members whose acknowledgements
+        // matter less come last.
+        let position = |id: ReplicaId| plan.replicas.iter().position(|it| it.replica == id);
+        let start = position(status.id);
+        peers.sort_by_key(|peer| {
+            let (role, position) = (peer.role, position(peer.id));
+            (role == MemberRole::Learner, role == MemberRole::Witness, position < start, position)
+        });
+        let end = LogId { index: status.last, term: status.last_term.0 };
+        let member = |peer: &PeerStatus| Member {
+            id: peer.id,
+            stalled_ticks: self.progress.stalled_ticks(peer.id),
+            is_caught_up: self.is_caught_up(peer, facts),
+            complete_at: (peer.matched == status.last).then_some(end),
+        };
+        let healthy: Vec<Member> = peers.into_iter().map(member).collect();
+        let suspects = |one: NodeId, other: NodeId| {
+            self.reports.get(&one).is_some_and(|report| report.suspected.contains(&other))
+        };
+        let is_cut = |one, other| suspects(one, other) || suspects(other, one);
+        let ticks = (self.ticks, timing.election_ticks);
+        self.chain.relink(NodeId::hosting(status.id), &healthy, ticks, is_cut);
+    }
+
+    /// Returns the change of the in-sync set that the map needs, if any.
+    pub(super) fn review_in_sync(&mut self, facts: Facts<'_>) -> Option<&InSyncChange> {
+        let Facts { status, plan, suspected, timing, .. } = facts;
+        let is_data_voter =
+            |id| status.membership.get(id).is_some_and(|it| it.role == MemberRole::Voter);
+        let is_healthy = |peer: &&PeerStatus| {
+            is_data_voter(peer.id)
+                && plan.replicas.iter().any(|placement| placement.replica == peer.id)
+                && !suspected.contains(&NodeId::hosting(peer.id))
+                && self.progress.stalled_ticks(peer.id) <= REMOVAL_TIMEOUTS * timing.election_ticks
+        };
+        let candidate = |peer: &PeerStatus| Candidate {
+            id: peer.id,
+            matched: peer.matched,
+            is_caught_up: self.is_caught_up(peer, facts),
+        };
+        let own = Candidate { id: status.id, matched: status.durable, is_caught_up: true };
+        let peers = status.peers.iter().filter(is_healthy).map(candidate);
+        let view = LeaderView {
+            id: status.id,
+            term: status.term,
+            committed: facts.has_committed_in_term.then_some(status.committed),
+            healthy: peers.chain(is_data_voter(status.id).then_some(own)).collect(),
+            is_rule_confirmed: self.is_rule_confirmed(facts),
+        };
+        self.in_sync.review(plan, &view)
+    }
+
+    /// Whether every replica that could ever be elected knows the commit rule. One that is placed
+    /// later learns of its placement from a newer map.
+    fn is_rule_confirmed(&self, Facts { status, plan, .. }: Facts<'_>) -> bool {
+        let Some(version) = plan.commit_changed_in else { return true };
+        let knows = |node| self.reports.get(&node).is_some_and(|it| it.map_version >= version);
+        // During a change of the membership, a voter that has been removed can still be elected.
+        !status.is_changing && other_nodes(status, plan).into_iter().all(knows)
+            || canary::is_on(canary::COMMIT_RULE_NOT_CONFIRMED)
+    }
+
+    fn is_caught_up(&self, peer: &PeerStatus, facts: Facts<'_>) -> bool {
+        self.progress.is_caught_up(peer, facts.now_us, facts.timing.election_us())
+    }
+
+    /// The hop into each member, with the chain first.
+    pub(super) fn hops(&self, status: &Status, now_us: u64) -> Vec<Hop> {
+        // Members acknowledge to the leader, so a hop's lag is the difference of two such lags.
+        let from_leader = |peer: &PeerStatus| Hop {
+            from: NodeId::hosting(status.id),
+            to: NodeId::hosting(peer.id),
+            lag_entries: peer.lag_entries,
+            lag_bytes: peer.lag_bytes,
+            lag_ms: self.progress.lag_us(peer, now_us) / 1000,
+        };
+        let chain = self.chain.members();
+        let linked = chain.iter().filter_map(|id| status.peers.iter().find(|peer| peer.id == *id));
+        let totals: Vec<Hop> = linked.map(from_leader).collect();
+        let between = totals.iter().zip(totals.iter().skip(1)).map(|(before, hop)| Hop {
+            from: before.to,
+            to: hop.to,
+            lag_entries: hop.lag_entries.saturating_sub(before.lag_entries),
+            lag_bytes: hop.lag_bytes.saturating_sub(before.lag_bytes),
+            lag_ms: hop.lag_ms.saturating_sub(before.lag_ms),
+        });
+        let direct = status.peers.iter().filter(|peer| !chain.contains(&peer.id)).map(from_leader);
+        totals.first().copied().into_iter().chain(between).chain(direct).collect()
+    }
+}
+
+/// The other nodes that have a replica in the membership or in the map.
+pub(super) fn other_nodes(status: &Status, plan: &GroupPlan) -> BTreeSet<NodeId> {
+    let planned = plan.replicas.iter().map(|placement| placement.replica);
+    let nodes = status.peers.iter().map(|peer| peer.id).chain(planned).map(NodeId::hosting);
+    nodes.filter(|node| *node != NodeId::hosting(status.id)).collect()
+}

@@ -1,0 +1,204 @@
+//! The messages of chains and of the in-sync set, and their encoding.
+//!
+//! `docs/format/peer-protocol.md` describes the fields of each kind.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use super::Hop;
+use crate::group::message::{Input, put_bytes, word};
+use crate::group::{NodeId, PeerMessage};
+use crate::{Body, Envelope, ReplicaId, Term};
+
+const RELAY: u8 = 16;
+const ACKS: u8 = 17;
+const LAYOUT: u8 = 18;
+const REPORT: u8 = 19;
+
+/// The kinds of group message that this module decodes.
+pub(in crate::group) const KINDS: RangeInclusive<u8> = RELAY..=REPORT;
+
+/// The most items in any list of a message.
+pub(super) const LIST_LEN_MAX: usize = 256;
+
+/// A message that serves a group's replication mode. Any of them may be lost or duplicated.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ModeMessage {
+    /// An append on its way down the chain.
+    Relay {
+        /// The leader's append, addressed to the member that receives this message.
+        append: Envelope,
+        /// The members that get it afterwards, in order.
+        rest: Vec<ReplicaId>,
+    },
+    /// Acknowledgements on their way up the chain. Each member speaks only for its own log.
+    Acks(Vec<RelayedAck>),
+    /// The leader's description of the paths that entries take. The recipient answers with a
+    /// `Report`.
+    Layout {
+        /// The leader's term.
+        term: Term,
+        /// One hop into each member.
+        hops: Vec<Hop>,
+    },
+    /// A member's report to the leader.
+    Report {
+        /// The member's term.
+        term: Term,
+        /// The newest version of the cluster map that the member has on disk.
+        map_version: u64,
+        /// The nodes that the member suspects.
+        suspected: Vec<NodeId>,
+    },
+}
+
+/// An acknowledgement in [`ModeMessage::Acks`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RelayedAck {
+    /// A [`Body::Appended`] from a member to the leader.
+    pub envelope: Envelope,
+    /// The number of links that it has crossed.
+    pub hops: u8,
+}
+
+impl ModeMessage {
+    /// Addresses `append` to the first of `members`, if there is one.
+    pub(super) fn relay(append: Envelope, members: &[ReplicaId]) -> Option<(NodeId, PeerMessage)> {
+        let (&to, rest) = members.split_first()?;
+        let relay = ModeMessage::Relay { append: Envelope { to, ..append }, rest: rest.to_vec() };
+        Some((NodeId::hosting(to), PeerMessage::Mode(relay)))
+    }
+
+    pub(in crate::group) fn is_urgent(&self) -> bool {
+        matches!(self, Self::Layout { .. } | Self::Report { .. })
+    }
+
+    /// Appends the kind and the fields to `out`.
+    pub(in crate::group) fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Relay { append, rest } => {
+                out.push(RELAY);
+                put_words(out, [word(rest.len())]);
+                put_words(out, rest.iter().map(|id| id.0));
+                crate::encode(append, out);
+            }
+            Self::Acks(acks) => {
+                out.push(ACKS);
+                put_words(out, [word(acks.len())]);
+                let mut encoded = Vec::new();
+                for RelayedAck { envelope, hops } in acks {
+                    encoded.clear();
+                    crate::encode(envelope, &mut encoded);
+                    out.push(*hops);
+                    put_bytes(out, &encoded);
+                }
+            }
+            Self::Layout { term, hops } => {
+                out.push(LAYOUT);
+                put_words(out, [term.0, word(hops.len())]);
+                for Hop { from, to, lag_entries, lag_bytes, lag_ms } in hops {
+                    put_words(out, [from.0, to.0, *lag_entries, *lag_bytes, *lag_ms]);
+                }
+            }
+            Self::Report { term, map_version, suspected } => {
+                out.push(REPORT);
+                put_words(out, [term.0, *map_version, word(suspected.len())]);
+                put_words(out, suspected.iter().map(|id| id.0));
+            }
+        }
+    }
+
+    /// Decodes the fields of a message of `kind`. Relayed entries share the memory of `fields`.
+    pub(in crate::group) fn decode(kind: u8, fields: &Bytes) -> Option<ModeMessage> {
+        let mut input = Input(fields);
+        let message = match kind {
+            RELAY => {
+                let rest = list(&mut input, |input| input.word().map(ReplicaId))?;
+                let append = crate::decode_shared(&fields.slice_ref(input.0)).ok()?;
+                let is_append = matches!(append.message.body, Body::Append { .. });
+                return is_append.then_some(Self::Relay { append, rest });
+            }
+            ACKS => Self::Acks(list(&mut input, |input| {
+                let hops = input.byte()?;
+                let envelope = crate::decode_shared(&fields.slice_ref(input.bytes()?)).ok()?;
+                let is_ack = matches!(envelope.message.body, Body::Appended { .. });
+                is_ack.then_some(RelayedAck { envelope, hops })
+            })?),
+            LAYOUT => Self::Layout { term: Term(input.word()?), hops: list(&mut input, hop)? },
+            _ => Self::Report {
+                term: Term(input.word()?),
+                map_version: input.word()?,
+                suspected: list(&mut input, |input| input.word().map(NodeId))?,
+            },
+        };
+        input.0.is_empty().then_some(message)
+    }
+}
+
+fn put_words(out: &mut Vec<u8>, words: impl IntoIterator<Item = u64>) {
+    words.into_iter().for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
+}
+
+fn list<T>(input: &mut Input<'_>, item: impl Fn(&mut Input<'_>) -> Option<T>) -> Option<Vec<T>> {
+    let count = input.word().filter(|count| *count <= word(LIST_LEN_MAX))?;
+    (0..count).map(|_| item(input)).collect()
+}
+
+fn hop(input: &mut Input<'_>) -> Option<Hop> {
+    Some(Hop {
+        from: NodeId(input.word()?),
+        to: NodeId(input.word()?),
+        lag_entries: input.word()?,
+        lag_bytes: input.word()?,
+        lag_ms: input.word()?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::group::GroupId;
+    use crate::{Index, Message};
+
+    fn envelope(body: Body) -> Envelope {
+        let message = Message { term: Term(3), body };
+        Envelope { from: ReplicaId(1), to: ReplicaId(2), cluster: 1, message }
+    }
+
+    #[test]
+    fn messages_round_trip_and_malformed_ones_are_rejected() {
+        let (previous, committed) = (Index(4), Index(2));
+        let entries = vec![Bytes::from_static(b"entry")];
+        let append = envelope(Body::Append { previous, previous_term: Term(3), committed, entries });
+        let ack = envelope(Body::Appended { last: previous, committed });
+        let hop = Hop { from: NodeId(1), to: NodeId(2), lag_entries: 3, lag_bytes: 4, lag_ms: 5 };
+        let encode = |message: &ModeMessage| PeerMessage::Mode(message.clone()).encode(GroupId(5));
+        for message in [
+            ModeMessage::Relay { append: append.clone(), rest: vec![ReplicaId(7 << 32 | 3)] },
+            ModeMessage::Acks(vec![RelayedAck { envelope: ack.clone(), hops: 2 }; 2]),
+            ModeMessage::Layout { term: Term(3), hops: vec![hop] },
+            ModeMessage::Report { term: Term(3), map_version: 9, suspected: vec![NodeId(4)] },
+        ] {
+            let bytes = encode(&message);
+            assert!((0..bytes.len()).all(|len| PeerMessage::decode(bytes[..len].to_vec()).is_err()));
+            assert!(PeerMessage::decode([&bytes[..], b"x"].concat()).is_err());
+            assert_eq!(PeerMessage::decode(bytes).unwrap().1, PeerMessage::Mode(message));
+        }
+        for malformed in [
+            ModeMessage::Relay { append: ack, rest: Vec::new() },
+            ModeMessage::Acks(vec![RelayedAck { envelope: append, hops: 0 }]),
+            ModeMessage::Layout { term: Term(3), hops: vec![hop; LIST_LEN_MAX + 1] },
+        ] {
+            assert!(PeerMessage::decode(encode(&malformed)).is_err());
+        }
+    }
+
+    #[test]
+    fn a_report_has_the_documented_layout() {
+        let report = ModeMessage::Report { term: Term(3), map_version: 9, suspected: vec![NodeId(4)] };
+        let words = [3_u64, 9, 1, 4].map(u64::to_le_bytes).concat();
+        let expected = [&[5, 0, 0, 0, 0, 0, 0, 0, 19][..], &words].concat();
+        assert_eq!(PeerMessage::Mode(report).encode(GroupId(5)), expected);
+    }
+}

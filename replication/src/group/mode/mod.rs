@@ -1,0 +1,273 @@
+//! A group's replication mode: the route that entries take, and the rule that commits them.
+//!
+//! Both are layers around an unchanged Raft replica, and the cluster map selects them.
+//!
+//! ```text
+//!   star                     chain
+//!          +--> B                    append          append          append
+//!   A -----+--> C            A ------------> B ------------> C ------------> D
+//!          +--> D              <------------   <------------   <------------
+//!                               acks of B,C,D    acks of C,D      ack of D
+//! ```
+//!
+//! A **chain** (van Renesse and Schneider, 2004) is only a path for appends and their
+//! acknowledgements. To Raft it is a slow link that may lose messages, so the leader can re-link it
+//! at any time without anyone's agreement. Votes, heartbeats, reads, snapshots and the repair of a
+//! lagging log use the direct links. See `chain` for the leader and `relay` for the members.
+//!
+//! The commit rule **all** holds Raft's commit index back until every member of the in-sync set has
+//! the entry. That set does need agreement. See `in_sync`.
+
+mod chain;
+mod in_sync;
+mod leader;
+pub(super) mod message;
+mod progress;
+mod relay;
+mod status;
+
+use std::collections::BTreeSet;
+
+pub use self::in_sync::{Candidate, InSyncTracker, LeaderView};
+use self::leader::{Facts, Leader, other_nodes};
+pub use self::message::{ModeMessage, RelayedAck};
+use self::relay::Relay;
+pub use self::status::{Hop, ModeStatus};
+use super::{Effects, GroupId, NodeId, PeerMessage, Refusal};
+use crate::cluster::{ClusterMap, GroupPlan, InSyncChange, MapChange};
+use crate::{Body, Envelope, Replica, Term};
+
+/// The replica's logical time.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timing {
+    pub(super) tick_us: u64,
+    pub(super) election_ticks: u64,
+}
+
+impl Timing {
+    fn election_us(self) -> u64 {
+        self.tick_us * self.election_ticks
+    }
+}
+
+/// Sits between a replica and its links, and carries out the group's mode.
+#[derive(Debug)]
+pub(super) struct ModeLayer {
+    group: GroupId,
+    timing: Timing,
+    ticks: u64,
+    /// The group's entry in the newest map that had one, and the version of that map.
+    plan: GroupPlan,
+    map_version: u64,
+    suspected: BTreeSet<NodeId>,
+    /// The replica's term, and the leader of that term if it is another replica.
+    term: Term,
+    followed: Option<NodeId>,
+    leader: Option<Leader>,
+    relay: Relay,
+    /// The hops in the leader's last layout.
+    hops: Vec<Hop>,
+    /// The change that was last passed to the map.
+    requested: Option<InSyncChange>,
+}
+
+impl ModeLayer {
+    pub(super) fn new(group: GroupId, timing: Timing) -> Self {
+        Self {
+            group,
+            timing,
+            ticks: 0,
+            plan: GroupPlan::new(Vec::new()),
+            map_version: 0,
+            suspected: BTreeSet::new(),
+            term: Term(0),
+            followed: None,
+            leader: None,
+            relay: Relay::default(),
+            hops: Vec::new(),
+            requested: None,
+        }
+    }
+
+    /// Records a newer map. [`review`](Self::review) must follow.
+    pub(super) fn set_map(&mut self, map: &ClusterMap) {
+        if let Some(plan) = map.groups.get(&self.group) {
+            (self.plan, self.map_version) = (plan.clone(), map.version);
+        }
+    }
+
+    /// Records the suspected nodes, and tells the leader so that it can route around a cut link.
+    pub(super) fn set_suspected(&mut self, nodes: &BTreeSet<NodeId>, effects: &mut Effects) {
+        self.suspected.clone_from(nodes);
+        self.report(effects);
+    }
+
+    /// Must be called whenever the replica's role, term or leader changes.
+    pub(super) fn role_changed(&mut self, replica: &Replica) {
+        let status = replica.status();
+        self.term = status.term;
+        self.followed = status.leader.filter(|id| *id != status.id).map(NodeId::hosting);
+        self.hops.clear();
+        let is_leader = status.leader == Some(status.id);
+        self.leader.take_if(|leader| !is_leader || leader.term() != status.term);
+        if is_leader && self.leader.is_none() {
+            self.leader = Some(Leader::new(&status));
+        }
+    }
+
+    /// Measures the members' progress, and reviews the chain and the in-sync set.
+    pub(super) fn tick(&mut self, replica: &mut Replica, now_us: u64, effects: &mut Effects) {
+        self.ticks += 1;
+        if self.leader.is_some() {
+            self.review_as_leader(replica, now_us, true, effects);
+        }
+    }
+
+    /// Reacts to a new map.
+    pub(super) fn review(&mut self, replica: &mut Replica, now_us: u64, effects: &mut Effects) {
+        match self.leader {
+            Some(_) => self.review_as_leader(replica, now_us, false, effects),
+            // The gate names an earlier term, so it will stop this replica if it is elected.
+            None => replica.set_commit_gate(InSyncTracker::default().gate(&self.plan)),
+        }
+    }
+
+    fn review_as_leader(
+        &mut self,
+        replica: &mut Replica,
+        now_us: u64,
+        is_tick: bool,
+        effects: &mut Effects,
+    ) {
+        let Some(leader) = self.leader.as_mut().filter(|_| !replica.has_stopped()) else { return };
+        let status = replica.status();
+        if is_tick {
+            leader.tick(&status, now_us);
+        }
+        let facts = Facts {
+            status: &status,
+            plan: &self.plan,
+            suspected: &self.suspected,
+            has_committed_in_term: replica.has_committed_in_term(),
+            timing: self.timing,
+            now_us,
+        };
+        // Requests and layouts can be lost, so both are repeated.
+        let is_repeat_due = is_tick && self.ticks.is_multiple_of(self.timing.election_ticks);
+
+        let change = leader.review_in_sync(facts).cloned();
+        replica.set_commit_gate(leader.in_sync.gate(&self.plan));
+        if let Some(change) = change.filter(|it| is_repeat_due || self.requested.as_ref() != Some(it))
+        {
+            self.requested = Some(change.clone());
+            effects.map_changes.push(MapChange::SetInSync { group: self.group, change });
+        }
+
+        let before = leader.chain.members().to_vec();
+        leader.review_chain(facts);
+        if is_repeat_due || leader.chain.members() != before {
+            let layout = ModeMessage::Layout { term: status.term, hops: leader.hops(&status, now_us) };
+            let nodes = other_nodes(&status, &self.plan).into_iter();
+            effects.messages.extend(nodes.map(|to| (to, PeerMessage::Mode(layout.clone()))));
+        }
+    }
+
+    /// Sends one of the replica's messages along the route.
+    pub(super) fn send(&mut self, envelope: Envelope, effects: &mut Effects) {
+        match &mut self.leader {
+            Some(leader) if leader.term() == envelope.message.term => {
+                effects.messages.extend(leader.chain.route(envelope));
+            }
+            _ if self.relay.carries(&envelope) => self.relay.pass_up(RelayedAck { envelope, hops: 0 }),
+            _ => effects.messages.push((NodeId::hosting(envelope.to), PeerMessage::Raft(envelope))),
+        }
+    }
+
+    /// Sends the messages that have waited for the end of the round.
+    pub(super) fn flush(&mut self, effects: &mut Effects) {
+        self.relay.flush(&mut effects.messages);
+        effects.messages.extend(self.leader.as_mut().and_then(|leader| leader.chain.flush()));
+    }
+
+    /// Inspects a message that has arrived directly, before the replica receives it.
+    pub(super) fn observe(&mut self, envelope: &Envelope) {
+        match (&envelope.message.body, &mut self.leader) {
+            (Body::Append { .. }, _) => self.relay.leave(),
+            (Body::AppendRefused { .. }, Some(leader)) => leader.chain.remove(envelope.from),
+            _ => {}
+        }
+    }
+
+    /// Handles a message. Returns the Raft messages in it that are for this node, `own`.
+    pub(super) fn receive(
+        &mut self,
+        own: NodeId,
+        from: NodeId,
+        message: ModeMessage,
+        effects: &mut Effects,
+    ) -> Vec<Envelope> {
+        let mut delivered = Vec::new();
+        match message {
+            ModeMessage::Relay { append, rest } => {
+                effects.messages.extend(self.relay.forward(from, &append, &rest));
+                delivered.push(append);
+            }
+            ModeMessage::Acks(acks) => {
+                for ack in acks {
+                    match NodeId::hosting(ack.envelope.to) == own {
+                        true => delivered.push(ack.envelope),
+                        false => self.relay.pass_up(ack),
+                    }
+                }
+            }
+            ModeMessage::Layout { term, hops } => {
+                if term == self.term && self.followed == Some(from) {
+                    self.hops = hops;
+                    self.report(effects);
+                }
+            }
+            ModeMessage::Report { term, map_version, suspected } => {
+                // A member that is in a later term may already have led it without the map.
+                if let Some(leader) = self.leader.as_mut().filter(|it| it.term() == term) {
+                    leader.receive_report(from, map_version, suspected);
+                }
+            }
+        }
+        delivered
+    }
+
+    fn report(&self, effects: &mut Effects) {
+        let suspected = self.suspected.iter().copied().take(message::LIST_LEN_MAX).collect();
+        let report = ModeMessage::Report { term: self.term, map_version: self.map_version, suspected };
+        effects.messages.extend(self.followed.map(|leader| (leader, PeerMessage::Mode(report))));
+    }
+
+    /// Refuses writes while fewer than `min_in_sync` replicas are in sync.
+    pub(super) fn check_in_sync(&self) -> Result<(), Refusal> {
+        if !self.plan.has_too_few_in_sync() {
+            return Ok(());
+        }
+        let in_sync = u8::try_from(self.plan.in_sync.len()).unwrap_or(u8::MAX);
+        Err(Refusal::TooFewInSync { in_sync, min: self.plan.min_in_sync })
+    }
+
+    pub(super) fn status(&self, replica: &Replica, now_us: u64) -> ModeStatus {
+        let own = NodeId::hosting(replica.hard_state().id);
+        let hops = match &self.leader {
+            Some(leader) => leader.hops(&replica.status(), now_us),
+            None => self.hops.clone(),
+        };
+        ModeStatus {
+            mode: self.plan.mode(),
+            is_commit_pending: self.plan.commit_changed_in.is_some(),
+            in_sync: self.plan.in_sync.iter().copied().map(NodeId::hosting).collect(),
+            upstream: hops.iter().find(|hop| hop.to == own).map(|hop| hop.from).or(self.followed),
+            downstream: hops.iter().filter(|hop| hop.from == own).map(|hop| hop.to).collect(),
+            hops,
+            bytes_sent: 0,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
