@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 
 use crate::encoding::key::USER_KEY_LEN_MAX;
+use crate::slots::Closed;
 
 /// The reply to a write when too many writes are in flight. The client may retry after a pause.
 pub const THROTTLED: &str =
@@ -76,6 +77,13 @@ pub enum CommandError {
         /// The unit of the limit, such as "rows read".
         unit: &'static str,
     },
+    /// The slot of a key is not open in this group. This error rolls back the whole log entry.
+    #[error(transparent)]
+    Closed(#[from] Closed),
+    /// A request to a sharded database uses keys of two slots. This error rolls back the whole log
+    /// entry.
+    #[error("CROSSSLOT Keys in request don't hash to the same slot")]
+    CrossSlot,
     /// Any other error. The text starts with the error code.
     #[error("{0}")]
     Other(Cow<'static, str>),
@@ -85,6 +93,11 @@ impl CommandError {
     /// Creates an error that has no variant of its own. The text starts with the error code.
     pub const fn other(text: &'static str) -> Self {
         CommandError::Other(Cow::Borrowed(text))
+    }
+
+    /// Whether the error ends a transaction or script, and not just one of its commands.
+    pub fn aborts_request(&self) -> bool {
+        matches!(self, Self::OverBudget { .. } | Self::Closed(_) | Self::CrossSlot)
     }
 }
 

@@ -6,6 +6,7 @@
 //! - [`types`] builds hashes, lists, sets and sorted sets from rows.
 //! - [`state`] is the state machine, with the interfaces through which handlers read and write.
 //! - [`session`] has transactions, pub/sub and the lines of blocked clients.
+//! - [`slots`] has the ownership of hash slots, and moves them between groups.
 //! - [`acl`] defines users and checks their permissions.
 //! - [`encoding`] defines the stored formats.
 
@@ -15,6 +16,7 @@ pub mod encoding;
 pub mod error;
 pub mod resp;
 pub mod session;
+pub mod slots;
 pub mod state;
 #[cfg(test)]
 mod tests;

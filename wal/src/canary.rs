@@ -115,6 +115,12 @@ pub const LATE_IN_SYNC_CHANGE_APPLIED: u8 = 85;
 pub const COMMIT_RULE_NOT_CONFIRMED: u8 = 86;
 /// A member of a chain acknowledges an append on behalf of the members to which it forwards it.
 pub const RELAY_ACKNOWLEDGES_FOR_DOWNSTREAM: u8 = 87;
+/// The target of a slot move opens the slots without the last changed rows.
+pub const OPENED_BEFORE_TAIL: u8 = 59;
+/// The source of a slot move reopens sealed slots because the target does not answer.
+pub const UNSEALED_ON_TIMEOUT: u8 = 60;
+/// The ownership of a slot is checked when a write is proposed, but not when it is applied.
+pub const OWNERSHIP_NOT_CHECKED_AT_APPLY: u8 = 61;
 /// A guard does not notice that its key was overwritten.
 pub const GUARD_MISSES_WRITE: u8 = 67;
 /// A guard does not notice that its key was deleted.

@@ -8,6 +8,9 @@
 //! The [`ReplyCache`](strandline_replication::group::ReplyCache) in the machine state records which
 //! numbers were executed. It writes each reply in the same batch as the command's changes. If it no
 //! longer knows about a request, the client gets `EXPIRED`.
+//!
+//! In a sharded database a session belongs to one group, whose id is part of the session's. Any
+//! other group answers `EXPIRED`.
 
 use strandline_engine::{BATCH_LEN_MAX, Error};
 use strandline_replication::group::RequestState;
@@ -26,6 +29,8 @@ const ARGUMENT_LEN: usize = 100;
 const REPLY_CACHE_LEN: usize = 64 << 10;
 /// The position of the enclosed command among the arguments.
 const COMMAND_AT: usize = 5;
+/// The number of bits of a session id below the id of its group.
+const SESSION_INDEX_BITS: u32 = 44;
 
 pub(super) const COMMANDS: &[Command] = commands! {
     "strandline" -3 WRITE NUMBERED_KEYS "generic" checked(56, check, apply);
@@ -118,15 +123,19 @@ pub(super) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
         offset: 0,
         reason: format!("{error}; a newer program wrote it"),
     })?;
+    let prefix = apply.ownership().map_or(0, |ownership| ownership.group.0 << SESSION_INDEX_BITS);
     let (request, command, args) = match subcommand {
         Subcommand::Open => {
             apply.state.replies.open_session(apply.index, apply.changes)?;
-            reply.integer(i64::try_from(apply.index.0).unwrap_or(i64::MAX));
+            reply.integer(i64::try_from(prefix ^ apply.index.0).unwrap_or(i64::MAX));
             return Ok(());
         }
         Subcommand::Do { request, command, args } => (request, command, args),
     };
+    // This precedes `begin`, which uses up the number even if the entry is rolled back.
+    command.key_positions(args).try_for_each(|at| apply.admit(args.at(at)))?;
     let Request { session, number } = request;
+    let (named, request) = (request, Request { session: prefix ^ session, number });
     let digest = digest(args);
     match apply.state.replies.begin(apply.index, request, digest, apply.changes)? {
         RequestState::New => {
@@ -147,7 +156,7 @@ pub(super) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
             "ERR request {number} of session {session} was a different command; this one was not \
              executed, so give it a new number"
         )),
-        RequestState::Expired { is_open } => reply.error(&expired(request, is_open)),
+        RequestState::Expired { is_open } => reply.error(&expired(named, is_open)),
     }
     Ok(())
 }
@@ -175,6 +184,10 @@ fn execute(
     let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
     match apply.execute(command, args, &mut reply) {
         Ok(()) => {}
+        // Only a flush gets here. A stored `TRYAGAIN` would be repeated for ever.
+        Err(Failure::Refused(CommandError::Closed(_))) => {
+            reply.error("ERR slots are being moved; repeat the command with a new number");
+        }
         Err(Failure::Refused(error)) => reply.error(&error.to_string()),
         Err(Failure::Store(error)) => return Err(error),
     }

@@ -28,7 +28,7 @@ use crate::error::malformed;
 pub const DATABASE_COUNT: usize = 16;
 
 /// The version of the formats in this module's parent.
-pub const FORMAT_VERSION: u8 = 3;
+pub const FORMAT_VERSION: u8 = 4;
 const HEADER_LEN: usize = 32;
 const DATABASE_LEN: usize = 20;
 /// The length of the encoded state in bytes.
@@ -51,7 +51,7 @@ pub struct Databases {
     list: [Database; DATABASE_COUNT],
     /// The smallest unused epoch. It is greater than every epoch in `list`.
     next_epoch: u32,
-    /// The smallest unused collection id. Id 0 is reserved for the garbage queue.
+    /// The counter for collection ids. Id 0 is reserved for the garbage queue.
     next_id: u64,
     /// The occupied positions of the queue of deleted collections.
     pub(crate) garbage: Range<u64>,
@@ -100,10 +100,27 @@ impl Databases {
         self.list.iter().position(|database| database.epoch == epoch)
     }
 
-    /// Returns a collection id that was never used.
-    pub(crate) fn allocate_id(&mut self) -> u64 {
+    /// Returns the epochs that database 0 has had before, if it is the only one in use.
+    pub(crate) fn flushed_epochs_of_first(&self) -> impl Iterator<Item = u32> + use<> {
+        let current = self.list[0].epoch;
+        [0].into_iter().chain(DATABASE_COUNT as u32..current).filter(move |epoch| *epoch != current)
+    }
+
+    /// Returns a collection id that was never used in `slot`.
+    pub(crate) fn allocate_id(&mut self, slot: u16) -> u64 {
         self.next_id += 1;
-        self.next_id - 1
+        super::key::collection_id(slot, self.next_id - 1)
+    }
+
+    /// Returns the counter for collection ids.
+    pub(crate) fn next_id(&self) -> u64 {
+        self.next_id
+    }
+
+    /// Raises the counter to that of a group whose slots this one receives. The counter of a slot's
+    /// owner thus never falls, and the ids in a slot stay unique wherever it moves.
+    pub(crate) fn skip_ids(&mut self, next_id: u64) {
+        self.next_id = self.next_id.max(next_id);
     }
 
     /// Encodes the state in [`STATE_LEN`] bytes.
@@ -206,16 +223,23 @@ impl Directory {
         {
             return;
         }
+        self.move_with(|| {
+            for (shared, database) in pairs() {
+                shared.epoch.store(database.epoch, Ordering::Release);
+            }
+        });
+    }
+
+    /// Runs `change`, which changes the rows that readers may use, under the sequence lock.
+    pub(crate) fn move_with(&self, change: impl FnOnce()) {
         self.is_ahead.store(true, Ordering::Release);
         self.moves.fetch_add(1, Ordering::AcqRel);
-        for (shared, database) in pairs() {
-            shared.epoch.store(database.epoch, Ordering::Release);
-        }
+        change();
         self.moves.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Returns a number that changes whenever an epoch changes. If two calls return the same
-    /// number, the epochs that were read between them are consistent.
+    /// Returns a number that changes whenever an epoch or the ownership of slots changes. If two
+    /// calls return the same number, the values that were read between them are consistent.
     pub fn moves(&self) -> u64 {
         loop {
             let moves = self.moves.load(Ordering::Acquire);
@@ -271,7 +295,7 @@ mod tests {
         assert!(!databases.flush(3), "an empty database needs no new epoch");
         databases.get_mut(4).keys = 1 << 40;
         databases.swap(3, 5);
-        databases.allocate_id();
+        databases.allocate_id(0);
         databases.garbage = 4..9;
         assert_eq!(databases.get(5).epoch, 16);
         assert_eq!(databases.with_epoch(3), None);

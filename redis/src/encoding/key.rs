@@ -21,14 +21,22 @@
 //! [database](super::databases), and the slot is the hash slot of Redis Cluster. The hash is
 //! SipHash-1-3 with a zero key, which spreads keys evenly for `SCAN` and `RANDOMKEY`.
 //!
+//! In a sharded database, the upper 14 bits of a collection's id are its slot. A run of slots is
+//! therefore one range of heads and one range of elements. In an unsharded database those bits are
+//! zero, so that `RENAME` can take a collection to another slot without touching its elements.
+//!
 //! A `SCAN` cursor is a position in this order: the 14 bits of the slot, followed by the upper 39
 //! bits of the hash. The server keeps no state between calls. A key that exists during a whole scan
 //! is never missed, however many other keys come and go.
 
+use std::ops::RangeInclusive;
+
 use siphasher::sip::SipHasher13;
+use strandline_engine::{KeyspaceId, Range};
 
 use super::number::{ordered, split_ordered};
-use super::slot::slot_of;
+use super::slot::{SLOT_COUNT, slot_of};
+use super::{DATA, ELEMENTS};
 
 /// The number of bytes in a data key before the user key.
 pub const PREFIX_LEN: usize = 14;
@@ -42,6 +50,9 @@ pub const EXPIRY_LEN: usize = 8;
 pub const ID_LEN: usize = 8;
 /// The maximum length of a user key: the engine's limit minus both prefixes.
 pub const USER_KEY_LEN_MAX: usize = strandline_engine::KEY_LEN_MAX - PREFIX_LEN - EXPIRY_LEN;
+
+/// The number of bits of a collection id below its slot.
+const COUNTER_BITS: u32 = 50;
 
 /// The number of low hash bits that a cursor omits.
 const CURSOR_HASH_SHIFT: u32 = 25;
@@ -81,6 +92,53 @@ pub fn element_key(id: u64, row_key: &[u8]) -> Vec<u8> {
 /// Returns the key of a position in the garbage queue, which is stored under the reserved id 0.
 pub fn garbage_key(position: u64) -> Vec<u8> {
     element_key(0, &ordered(position))
+}
+
+/// Returns the id of a collection.
+///
+/// # Panics
+///
+/// If `counter` has more than 50 bits.
+pub fn collection_id(slot: u16, counter: u64) -> u64 {
+    assert!(counter >> COUNTER_BITS == 0, "there are fewer than 2^50 large collections");
+    u64::from(slot) << COUNTER_BITS | counter
+}
+
+/// Returns the slot in a collection id.
+pub fn slot_of_id(id: u64) -> u16 {
+    (id >> COUNTER_BITS) as u16
+}
+
+/// Returns the slot in a data key.
+pub fn slot_in(data_key: &[u8]) -> u16 {
+    read_number(&data_key[EPOCH_LEN..SLOT_END]) as u16
+}
+
+/// Returns the slot of a head or an element row, and `None` for any other row.
+pub fn slot_of_row(keyspace: KeyspaceId, key: &[u8]) -> Option<u16> {
+    match keyspace {
+        DATA => Some(slot_in(key)),
+        ELEMENTS => split_ordered(key).filter(|(id, _)| *id != 0).map(|(id, _)| slot_of_id(id)),
+        _ => None,
+    }
+}
+
+/// Returns the range of the heads of `slots` in an epoch.
+pub fn head_range(epoch: u32, slots: RangeInclusive<u16>) -> Range {
+    let start_of = |slot: u16| {
+        let mut key = epoch_prefix(epoch);
+        push_number(&mut key, slot.into(), 2);
+        key
+    };
+    Range::half_open(&start_of(*slots.start()), Some(&start_of(slots.end() + 1)))
+}
+
+/// Returns the range of the element rows of `slots` in a sharded database.
+pub fn element_range(slots: RangeInclusive<u16>) -> Range {
+    // Counters start at 1, which leaves out the garbage queue.
+    let start_of = |slot| ordered(collection_id(slot, 1));
+    let end = Some(slots.end() + 1).filter(|end| *end < SLOT_COUNT).map(start_of);
+    Range::half_open(&start_of(*slots.start()), end.as_ref().map(|end| &end[..]))
 }
 
 /// Returns the user key in a data key.

@@ -10,8 +10,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
+use strandline_replication::cluster::SlotSet;
+
 use super::{NotifyFlags, lock};
 use crate::commands::pattern_matches;
+use crate::encoding::slot::slot_of;
 use crate::error::CommandError;
 use crate::resp::{Protocol, Reply};
 use crate::state::events::{Event, Events};
@@ -60,6 +63,8 @@ struct Queue {
     frames: VecDeque<Arc<[u8]>>,
     len: usize,
     has_overflowed: bool,
+    /// The shard channels whose slots have left, and whose subscriptions must be cancelled.
+    moved: BTreeSet<Vec<u8>>,
     waker: Option<Waker>,
 }
 
@@ -197,6 +202,22 @@ impl Broker {
         send(&lock(&self.monitors), &format!("+{line}\r\n").into_bytes().into());
     }
 
+    /// Cancels the subscriptions to the shard channels of `slots`, which have moved. As in Redis,
+    /// each client receives `sunsubscribe` and can then subscribe at the new owner.
+    pub fn evict_slots(&self, slots: &SlotSet) {
+        let registry = lock(&self.registry);
+        let channels = registry.topics[Topic::Shard as usize].iter();
+        for (name, recipients) in channels.filter(|(name, _)| slots.contains(slot_of(name))) {
+            for queue in recipients.values() {
+                let mut queue = lock(queue);
+                queue.moved.insert(name.clone());
+                if let Some(waker) = queue.waker.take() {
+                    waker.wake();
+                }
+            }
+        }
+    }
+
     /// Sends the notifications and messages of entries that have become visible, in log order.
     pub(crate) fn deliver(&self, events: &Events, messages: &[Message]) {
         let registry = lock(&self.registry);
@@ -310,7 +331,7 @@ impl Subscriber {
     /// Is ready when a message is queued or the queue has overflowed.
     pub fn poll_ready(&self, context: &Context<'_>) -> Poll<()> {
         let mut queue = lock(&self.queue);
-        if queue.len > 0 {
+        if queue.len > 0 || !queue.moved.is_empty() {
             return Poll::Ready(());
         }
         queue.waker = Some(context.waker().clone());
@@ -318,7 +339,7 @@ impl Subscriber {
     }
 
     /// Moves queued messages to `reply`, until there are none or `len_max` bytes have been moved.
-    pub fn take(&self, reply: &mut Reply<'_>, len_max: usize) {
+    pub fn take(&mut self, reply: &mut Reply<'_>, len_max: usize) {
         let (mut frames, mut len) = (Vec::new(), 0);
         let mut queue = lock(&self.queue);
         while len < len_max
@@ -328,7 +349,20 @@ impl Subscriber {
             len += frame.len();
             frames.push(frame);
         }
+        let moved = if queue.len == 0 { std::mem::take(&mut queue.moved) } else { BTreeSet::new() };
         drop(queue);
+        for name in moved {
+            if self.names(Topic::Shard).contains(&name) {
+                self.unsubscribe(Topic::Shard, &name);
+                let mut frame = Vec::new();
+                let mut notice = Reply::new(&mut frame, Protocol::Resp2);
+                notice.array(3);
+                notice.bulk(b"sunsubscribe");
+                notice.bulk(&name);
+                notice.count(self.count(Topic::Shard));
+                frames.push(frame.into());
+            }
+        }
         for frame in frames {
             match (reply.protocol(), frame.strip_prefix(b"*")) {
                 (Protocol::Resp3, Some(rest)) => {

@@ -59,6 +59,9 @@ fn publish(
     reply: &mut Reply<'_>,
     topic: Topic,
 ) -> Result {
+    if topic == Topic::Shard {
+        apply.admit(args.at(1))?;
+    }
     let (channel, payload) = (args.at(1).to_vec(), args.at(2).to_vec());
     reply.count(apply.broker.map_or(0, |broker| broker.reach(topic, &channel)));
     let position = apply.effects.events.iter().len();
@@ -78,7 +81,9 @@ pub(crate) fn execute_in_entry(
         ("ping" | "echo", 2) => reply.bulk(args.at(1)),
         ("ping", _) => return Err(CommandError::Arity("ping".into()).into()),
         ("select", _) => {
-            apply.database = numbers::database(args.at(1))?;
+            let number = numbers::database(args.at(1))?;
+            apply.check_database(number)?;
+            apply.database = number;
             reply.ok();
         }
         ("time", _) => {

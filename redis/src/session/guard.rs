@@ -38,6 +38,11 @@ impl Guard<'_> {
             return Ok(false);
         }
         let Some(key) = self.key else { return Ok(history.written[self.database] <= since) };
+        // A key whose slot is not open may have been changed by another group.
+        apply.start_request();
+        if apply.check_database(self.database).and_then(|()| apply.admit(key)).is_err() {
+            return Ok(false);
+        }
         Ok(match apply.find_in(self.database, key)?.stored() {
             Some(_) if canary::is_on(canary::GUARD_MISSES_WRITE) => true,
             None if canary::is_on(canary::GUARD_MISSES_DELETION) => true,
@@ -83,6 +88,11 @@ impl ChangeHistory {
     /// Makes every guard fail that was taken before `index`.
     pub(crate) fn invalidate_guards(&mut self, index: Index) {
         self.replaced.fill(index.0);
+    }
+
+    pub(crate) fn record_deletion_of_any_key(&mut self, database: usize, index: Index) {
+        self.written[database] = index.0;
+        self.deleted.fill(index.0);
     }
 
     /// Records the databases that a command has flushed or swapped.

@@ -26,6 +26,6 @@ pub use waiters::{Interrupt, Ticket, Waiter, Waiters};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Ignores poisoning, because no panic can leave the guarded data inconsistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -83,7 +83,7 @@ fn an_exceeded_budget_rolls_back_writes_and_messages() {
     let reply = commit(&mut fixture, Transaction::default(), &lines);
     assert!(reply.starts_with("-ERR the command is over the limit"), "{reply}");
     check(&mut fixture, &[("dbsize", ":0"), ("get k", "$-1")]);
-    assert_eq!(received(&subscriber), "");
+    assert_eq!(received(&mut subscriber), "");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn an_array_reply_is_split_into_its_elements() {
     assert!(split_array(b"*-1\r\n").is_none());
 }
 
-fn received(subscriber: &Subscriber) -> String {
+fn received(subscriber: &mut Subscriber) -> String {
     let mut bytes = Vec::new();
     subscriber.take(&mut Reply::new(&mut bytes, Protocol::Resp2), usize::MAX);
     let text = flatten(&bytes);
@@ -131,7 +131,7 @@ fn messages_and_notifications_arrive_in_the_order_of_their_commands() {
     assert_eq!(commit(&mut fixture, Transaction::default(), &lines), "*6 :1 +OK :0 :1 :1 :1");
     let expected = "message c 1 message __keyspace@0__:k set message c 3 \
                     message __keyspace@0__:k append";
-    assert_eq!(received(&subscriber), expected);
+    assert_eq!(received(&mut subscriber), expected);
     drop(subscriber);
     assert_eq!(broker.name_count(Topic::Channel), 0);
 }

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! The reply is a null array if a guard failed, and otherwise an array with the reply of each
-//! command. As in Redis, a command that fails does not affect the others. Only an exceeded budget
-//! rolls back the whole entry, and then the reply is that error.
+//! command. As in Redis, a command that fails does not affect the others. Only an exceeded budget or
+//! a wrong slot rolls back the whole entry, and then the reply is that error.
 
 use strandline_engine::{BATCH_LEN_MAX, EntryHeader, Index};
 use strandline_wal::canary;
@@ -18,7 +18,7 @@ use super::Guard;
 use crate::commands::table;
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::number::{push_sized, push_varint, take_sized, take_varint};
-use crate::error::{CommandError, Failure, Result, malformed};
+use crate::error::{Failure, Result, malformed};
 use crate::resp::{Args, Reply, Span, parse_integer};
 use crate::state::apply::Apply;
 use crate::state::entry;
@@ -145,19 +145,20 @@ pub(crate) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
         count += usize::from(matches!(step, Step::Command(_)));
     }
     reply.array(count);
+    apply.start_request();
     rest = steps;
     while let Some(step) = take_step(&mut rest, steps.len(), &mut spans) {
         match step {
             Step::Clock { time_ms, seed } => {
                 (apply.time_ms, apply.random) = (time_ms, Random::new(seed));
+                // One entry can hold several scripts, and each begins with its clock.
+                apply.start_request();
             }
             Step::Command(database) => {
                 let args = Args::new(steps, &spans);
                 apply.database = database;
                 match apply.execute(table::find(args.at(0)).ok_or_else(invalid)?, args, reply) {
-                    Err(Failure::Refused(error))
-                        if !matches!(error, CommandError::OverBudget { .. }) =>
-                    {
+                    Err(Failure::Refused(error)) if !error.aborts_request() => {
                         reply.error(&error.to_string());
                         if canary::is_on(canary::TRANSACTION_HALF_APPLIED) {
                             break;

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use strandline_engine::{Batch, Changes, Db, EntryHeader, EntryKind, Index, View};
 
@@ -17,6 +17,7 @@ use crate::commands::{Command, Handler};
 use crate::encoding::databases::{DATABASE_COUNT, Databases};
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
+use crate::slots::{Ledger, Shard};
 use crate::state::apply::{Apply, Effects, State};
 use crate::state::machine::Shared;
 use crate::state::random::Random;
@@ -31,6 +32,7 @@ pub struct PublishedState(Mutex<Published>);
 #[derive(Debug, Default)]
 struct Published {
     databases: Databases,
+    shard: Option<Shard>,
     /// The first command that has been applied but is not reflected in `databases`.
     unpublished: Option<Index>,
     /// The number of times that `databases` was set.
@@ -44,14 +46,27 @@ impl PublishedState {
     }
 
     /// Notes that all applied commands are visible.
-    pub(crate) fn publish(&self, databases: &Databases) {
+    pub(crate) fn publish(&self, state: &State) {
         let mut published = lock(&self.0);
         let count = published.count + 1;
-        *published = Published { databases: databases.clone(), unpublished: None, count };
+        let (databases, shard) = (state.databases.clone(), state.shard.clone());
+        *published = Published { databases, shard, unpublished: None, count };
     }
 
-    /// Returns a view and the databases at the same index.
-    fn snapshot(&self, db: &Db) -> Result<(View, Databases)> {
+    /// Returns the group's slots and moves. They are empty if the database is not sharded.
+    pub fn ledger(&self) -> Arc<Ledger> {
+        self.slots().1
+    }
+
+    /// Returns the databases and the ledger at the same index.
+    pub(crate) fn slots(&self) -> (Databases, Arc<Ledger>) {
+        let published = lock(&self.0);
+        let ledger = published.shard.as_ref().map(|shard| shard.ledger.clone());
+        (published.databases.clone(), ledger.unwrap_or_default())
+    }
+
+    /// Returns a view, the databases and the slots at the same index.
+    fn snapshot(&self, db: &Db) -> Result<(View, Databases, Option<Shard>)> {
         loop {
             let before = lock(&self.0).count;
             let view = db.view();
@@ -59,7 +74,7 @@ impl PublishedState {
             // The machine publishes just after its entries become visible, so this waits briefly.
             let is_behind = published.unpublished.is_some_and(|first| first <= view.index());
             if published.count == before && !is_behind {
-                return Ok((view, published.databases.clone()));
+                return Ok((view, published.databases.clone(), published.shard.clone()));
             }
             drop(published);
             db.check_running()?;
@@ -104,12 +119,12 @@ impl Trial<'_, '_, '_> {
         action: impl FnOnce(&mut Trial<'_, '_, '_>),
     ) -> Result<bool> {
         shared.consistency.check_readable()?;
-        let (view, databases) = shared.published.snapshot(db)?;
+        let (view, databases, shard) = shared.published.snapshot(db)?;
         let index = view.index();
         let (mut batch, mut effects) = (Batch::new(), Effects::default());
         let mut changes = Changes::new(&view, &mut batch);
         let behaviour = shared.behaviour.current();
-        let mut state = State { databases, behaviour, ..State::default() };
+        let mut state = State { databases, behaviour, shard, ..State::default() };
         let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let next = Index(index.0 + 1);
         let mut apply = Apply::new(&mut changes, &mut state, &mut effects, None, next, &header);
@@ -144,6 +159,7 @@ impl Trial<'_, '_, '_> {
         let before = record.steps.len();
         record.steps.push(Step::Seed(seed));
         record.len += OVERHEAD;
+        self.apply.start_request();
         self.apply.random = Random::new(seed);
         self.apply.read_random = Random::new(!seed);
         let result = self
@@ -168,6 +184,8 @@ impl Trial<'_, '_, '_> {
         args: Args<'_>,
         reply: &mut Reply<'_>,
     ) -> Result {
+        // A guard on a slot that is not open would fail the other scripts of the entry too.
+        command.key_positions(args).try_for_each(|at| self.apply.admit(args.at(at)))?;
         self.record.touch(*database, command, args);
         let write = command.is_write().then(|| OwnedArgs::new(args.from(0)));
         self.record.len += write.as_ref().map_or(0, OwnedArgs::size);

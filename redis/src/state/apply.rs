@@ -7,10 +7,14 @@
 //! [`Apply::execute`] runs a command under a savepoint. A handler may therefore fail at any point,
 //! even after it has written rows or part of its reply.
 
+use std::cell::Cell;
+
 use strandline_engine::{
     Changes, Db, EntryHeader, Error, Index, KeyspaceId, Read, VALUE_LEN_MAX, keyspace_create_entry,
 };
+use strandline_replication::cluster::SlotSet;
 use strandline_replication::group::ReplyCache;
+use strandline_wal::canary;
 
 use super::budget::{Budget, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX, Store};
 use super::cache::{Cache, Found, Write};
@@ -21,10 +25,12 @@ use crate::commands::{Command, Handler};
 use crate::encoding::databases::Databases;
 use crate::encoding::head::{self, Head, Kind};
 use crate::encoding::number::ordered;
+use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY, REPLIES, key};
 use crate::error::{CommandError, Failure, Result};
 use crate::resp::{Args, Reply};
 use crate::session::{self, Broker, ChangeHistory, Message};
+use crate::slots::{Closed, Ownership, RowKey, Shard, Usage, UsageChange};
 use crate::types::Collection;
 
 /// The keyspaces that the state machine needs besides the default one, in order of creation.
@@ -49,6 +55,8 @@ pub struct State {
     pub replies: ReplyCache,
     /// The changes that guards of transactions cannot find in the heads.
     pub history: ChangeHistory,
+    /// The slots of the group, if the database is sharded.
+    pub shard: Option<Shard>,
     /// The [behaviour version](super::behaviour) in force.
     pub behaviour: u32,
 }
@@ -59,6 +67,7 @@ impl Default for State {
             databases: Databases::default(),
             replies: ReplyCache::new(REPLIES),
             history: ChangeHistory::default(),
+            shard: None,
             behaviour: super::behaviour::FIRST_VERSION,
         }
     }
@@ -73,6 +82,12 @@ pub struct Effects {
     pub events: Events,
     /// The published messages, in order.
     pub messages: Vec<Message>,
+    /// The changes to the usage of slots by the current entry.
+    pub(crate) usage: Vec<UsageChange>,
+    /// The written rows of slots that are being moved away.
+    pub(super) changed_rows: Vec<RowKey>,
+    /// The slots that have left the group.
+    pub(crate) left_slots: SlotSet,
 }
 
 /// The context of one log entry.
@@ -98,6 +113,8 @@ pub struct Apply<'a, 'c> {
     /// effect with and without the reads between them.
     pub(crate) read_random: Random,
     cache: Option<&'a Cache>,
+    /// In a sharded database, the slot of the keys that the current request has used.
+    slot: Cell<Option<u16>>,
     budget: Budget,
     /// The number of bytes written so far.
     write_len: usize,
@@ -173,6 +190,7 @@ impl<'a, 'c> Apply<'a, 'c> {
             read_random: Random::new(!header.seed),
             broker: None,
             cache,
+            slot: Cell::new(None),
             budget: Budget::for_entry(),
             write_len: 0,
             checksum: 0,
@@ -184,7 +202,8 @@ impl<'a, 'c> Apply<'a, 'c> {
     /// # Errors
     ///
     /// The error of the command, which has then changed nothing and written no reply. A caller that
-    /// executes several commands must pass on [`CommandError::OverBudget`] and [`Failure::Store`].
+    /// executes several commands must pass on [`Failure::Store`] and the errors that
+    /// [abort the request](CommandError::aborts_request).
     pub fn execute(&mut self, command: &Command, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
         command.check_shape(args)?;
         self.atomically(reply, |apply, reply| match command.handler {
@@ -208,7 +227,7 @@ impl<'a, 'c> Apply<'a, 'c> {
         let (before, mark) = ((self.random, self.write_len, self.checksum), reply.mark());
         let (cache_writes, events) =
             (self.effects.cache_writes.len(), self.effects.events.iter().len());
-        let messages = self.effects.messages.len();
+        let (messages, usage) = (self.effects.messages.len(), self.effects.usage.len());
         reply.set_limit(ENTRY_REPLY_LEN_MAX);
         let result = action(self, reply).and_then(|()| Ok(reply.check_limit()?));
         if result.is_err() {
@@ -218,6 +237,7 @@ impl<'a, 'c> Apply<'a, 'c> {
             self.effects.cache_writes[cache_writes..].iter_mut().for_each(Write::cancel);
             self.effects.events.truncate(events);
             self.effects.messages.truncate(messages);
+            self.effects.usage.truncate(usage);
             reply.rewind(mark);
         } else {
             self.state.history.record_moves(&databases, &self.state.databases, self.index);
@@ -231,7 +251,64 @@ impl<'a, 'c> Apply<'a, 'c> {
         let (seed, mut scratch) = (self.read_random.bits(), Vec::new());
         let source = Source::View(&*self.changes);
         let reader = Reader::new(source, database, self.time_ms, seed, &mut scratch);
-        action(&mut reader.in_entry(&self.budget))
+        let ownership = self.state.shard.as_ref().map(|shard| shard.ownership.clone());
+        let mut reader = reader.owning(ownership).in_entry(&self.budget, self.slot.get());
+        let result = action(&mut reader);
+        self.slot.set(reader.slot());
+        result
+    }
+
+    /// Returns the slots of the group, if the database is sharded.
+    pub(crate) fn ownership(&self) -> Option<&Ownership> {
+        self.state.shard.as_ref().map(|shard| &*shard.ownership)
+    }
+
+    /// Starts a request. In a sharded database, all keys of one request must have the same slot.
+    pub(crate) fn start_request(&self) {
+        self.slot.set(None);
+    }
+
+    /// Checks that the current request may use a key or shard channel.
+    pub(crate) fn admit(&self, name: &[u8]) -> Result<(), CommandError> {
+        self.admit_slot(|| slot_of(name))
+    }
+
+    fn admit_slot(&self, slot: impl FnOnce() -> u16) -> Result<(), CommandError> {
+        let Some(ownership) = self.ownership() else { return Ok(()) };
+        let (slot, mut used) = (slot(), self.slot.get());
+        if !(canary::is_on(canary::OWNERSHIP_NOT_CHECKED_AT_APPLY)
+            && ownership.sealed.contains(slot))
+        {
+            ownership.admit(slot, &mut used)?;
+        }
+        self.slot.set(Some(slot));
+        Ok(())
+    }
+
+    /// Checks that the database with this number exists.
+    pub(crate) fn check_database(&self, number: usize) -> Result<(), CommandError> {
+        match number == 0 || self.state.shard.is_none() {
+            true => Ok(()),
+            false => Err(CommandError::other("ERR a sharded database has only the DB index 0")),
+        }
+    }
+
+    /// Empties a database. That cancels all slot moves, and so must wait for a sealed one.
+    pub(crate) fn flush(&mut self, number: usize) -> Result {
+        if let Some(slot) = self.ownership().and_then(|ownership| ownership.sealed.iter().next()) {
+            return Err(CommandError::from(Closed { slot, is_sealed: true }).into());
+        }
+        if self.state.databases.flush(number) && self.state.shard.is_some() {
+            self.effects.usage.push(UsageChange::Flush);
+        }
+        Ok(())
+    }
+
+    /// Returns an id for a collection in the slot of the current request.
+    pub(crate) fn allocate_id(&mut self) -> u64 {
+        let slot = self.slot.get();
+        assert_eq!(slot.is_some(), self.state.shard.is_some(), "a key is looked up first");
+        self.state.databases.allocate_id(slot.unwrap_or(0))
     }
 
     /// Looks up a key in the selected database.
@@ -243,6 +320,8 @@ impl<'a, 'c> Apply<'a, 'c> {
     pub fn find_in(&self, database: usize, user_key: &[u8]) -> Result<KeyState> {
         self.budget.count_row(0)?;
         let data_key = key::data_key(self.state.databases.get(database).epoch, user_key);
+        self.check_database(database)?;
+        self.admit_slot(|| key::slot_in(&data_key))?;
         // A key is absent from the cache from the time it is written until the write is visible.
         let stored = match self.cache.map(|cache| cache.find(&data_key)) {
             Some(Found::Hit(head)) => head,
@@ -336,7 +415,56 @@ impl<'a, 'c> Apply<'a, 'c> {
         if let Some(expire_ms) = head.expire_ms() {
             self.delete_row(EXPIRY, &key::expiry_key(expire_ms, data_key))?;
         }
+        // The collection of a slot that has left is alive in another group and may return.
+        let (epoch, slot) = (key::epoch_of(data_key), key::slot_in(data_key));
+        if self.state.shard.as_ref().is_some_and(|shard| shard.ledger.is_stale(epoch, slot)) {
+            return Ok(());
+        }
         self.discard_elements(head.elements_id())
+    }
+
+    /// Writes or deletes a head of a slot that is being imported.
+    pub(crate) fn import_head(&mut self, data_key: &[u8], head: Option<&Head>) -> Result {
+        let old = self.changes.get(DATA, data_key)?.map(Head::decode).transpose()?;
+        self.count_usage(data_key, old.as_ref(), || Usage::of_head(data_key, head));
+        self.write_hidden_head(data_key, old.as_ref(), head)
+    }
+
+    /// Replaces a head of a slot that the group does not hold, with its expiry row. The key is not
+    /// in the counts of the database, and the caller deals with the elements.
+    pub(crate) fn write_hidden_head(
+        &mut self,
+        data_key: &[u8],
+        old: Option<&Head>,
+        new: Option<&Head>,
+    ) -> Result {
+        // Guards compare the index in a head with those of this group's log.
+        let header = new.map(|head| head::header(head.kind(), head.expire_ms(), self.index));
+        match header.as_ref().zip(new) {
+            Some((header, head)) => self.put_row(DATA, data_key, [header, head.payload()])?,
+            None => self.delete_row(DATA, data_key)?,
+        }
+        if let Some(cache) = self.cache {
+            let mut write = cache.begin_write(data_key, None, true);
+            write.cancel();
+            self.effects.cache_writes.push(write);
+        }
+        if let Some(expire_ms) = old.and_then(Head::expire_ms) {
+            self.delete_row(EXPIRY, &key::expiry_key(expire_ms, data_key))?;
+        }
+        match new.and_then(Head::expire_ms) {
+            Some(expire_ms) => {
+                self.put_row(EXPIRY, &key::expiry_key(expire_ms, data_key), [&[]; 2])
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn count_usage(&mut self, data_key: &[u8], old: Option<&Head>, after: impl FnOnce() -> Usage) {
+        if self.state.shard.is_some() {
+            let (slot, before) = (key::slot_in(data_key), Usage::of_head(data_key, old));
+            self.effects.usage.push(UsageChange::Key { slot, before, after: after() });
+        }
     }
 
     fn put_head(
@@ -363,6 +491,9 @@ impl<'a, 'c> Apply<'a, 'c> {
             self.effects.cache_writes.push(cache.begin_write(&key.data_key, Some(value), is_new));
         }
         self.state.databases.get_mut(key.database).keys += u64::from(is_new);
+        self.count_usage(&key.data_key, key.stored(), || {
+            Usage::of_key(&key.data_key, kind, payload, expire_ms.is_some())
+        });
         if key.is_expired {
             self.notify(EventClass::Expired, "expired", key);
         }
@@ -382,6 +513,7 @@ impl<'a, 'c> Apply<'a, 'c> {
             self.effects.cache_writes.push(cache.begin_write(&key.data_key, None, false));
         }
         self.state.databases.get_mut(key.database).keys -= 1;
+        self.count_usage(&key.data_key, key.stored(), Usage::default);
         self.state.history.record_deletion(key.database, key.name(), self.index);
         if key.is_expired {
             self.notify(EventClass::Expired, "expired", key);
@@ -406,7 +538,7 @@ impl<'a, 'c> Apply<'a, 'c> {
     }
 
     /// Appends the id of a collection that no head refers to any more to the garbage queue.
-    fn discard_elements(&mut self, id: Option<u64>) -> Result {
+    pub(crate) fn discard_elements(&mut self, id: Option<u64>) -> Result {
         let Some(id) = id else { return Ok(()) };
         let position = self.state.databases.garbage.end;
         self.state.databases.garbage.end += 1;
@@ -435,13 +567,19 @@ impl<'a, 'c> Apply<'a, 'c> {
         (self.write_len > 0).then_some(self.checksum)
     }
 
-    /// Adds a write to the checksum and counts it against the budget. `None` is a deletion.
+    /// Adds a write to the checksum and the budget, and notes it for a slot move. `None` is a
+    /// deletion.
     fn count_write(
         &mut self,
         keyspace: KeyspaceId,
         key: &[u8],
         value: Option<[&[u8]; 2]>,
     ) -> Result<(), CommandError> {
+        if let Some(shard) = &self.state.shard
+            && key::slot_of_row(keyspace, key).is_some_and(|slot| shard.is_leaving(slot))
+        {
+            self.effects.changed_rows.push((keyspace, key.to_vec()));
+        }
         let [first, second] = value.unwrap_or_default();
         let value_len = first.len() + second.len();
         let fields = [keyspace.0, key.len() as u32, value.map_or(u32::MAX, |_| value_len as u32)];

@@ -22,6 +22,7 @@ use crate::encoding::head::Head;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY, key};
 use crate::error::{Result, malformed};
 use crate::resp::Args;
+use crate::slots::{Ownership, Step};
 
 /// The opcode that deletes expired keys. Its argument is the expiry key to start at.
 pub const OPCODE_SWEEP: u16 = 1024;
@@ -73,7 +74,11 @@ impl ActiveExpiry {
         if (0..DATABASE_COUNT).all(|number| shared.directory.get(number).expires == 0) {
             return Ok(None);
         }
-        let Some(first) = db.view().range(EXPIRY, expired(&self.expired, now_ms)).next() else {
+        let (view, ownership) = (db.view(), shared.slots.ownership());
+        let mut rows = view.range(EXPIRY, expired(&self.expired, now_ms));
+        let is_open = |key: &[u8]| may_expire(ownership.as_deref(), key);
+        let Some(first) = rows.find(|row| row.as_ref().map_or(true, |(key, _)| is_open(key)))
+        else {
             self.expired = key::expiry_key(now_ms.saturating_sub(EXPIRY_SLACK_MS), &[]);
             return Ok(None);
         };
@@ -81,8 +86,8 @@ impl ActiveExpiry {
         Ok(Some(encode(OPCODE_SWEEP, &[&self.expired], now_ms)))
     }
 
-    /// Returns an entry that deletes a slice of flushed keys or of the elements of deleted
-    /// collections, if there are any.
+    /// Returns an entry that deletes a slice of flushed keys, of slots that have left, or of the
+    /// elements of deleted collections, if there are any.
     ///
     /// # Errors
     ///
@@ -98,9 +103,13 @@ impl ActiveExpiry {
         if let Some(from) = &self.flushed {
             self.flushed = first_flushed_key(&db.view(), &epochs, from)?;
         }
+        let is_sealed = shared.slots.ownership().is_some_and(|slots| !slots.sealed.is_empty());
         Ok(match &self.flushed {
             Some(from) => Some(encode(OPCODE_RECLAIM_KEYS, &[from], now_ms)),
-            None if shared.directory.garbage() > 0 => {
+            None if shared.published.ledger().first_stale().is_some() => {
+                Some(Step::Clear.encode(now_ms))
+            }
+            None if shared.directory.garbage() > 0 && !is_sealed => {
                 Some(encode(OPCODE_RECLAIM_ELEMENTS, &[], now_ms))
             }
             None => None,
@@ -125,6 +134,13 @@ fn encode(opcode: u16, arguments: &[&[u8]], time_ms: u64) -> Vec<u8> {
     let mut payload = Vec::new();
     entry::encode(&mut payload, &header, opcode, arguments.iter().copied());
     payload
+}
+
+/// Whether active expiry may delete the key of an expiry row. In a slot that is not open, another
+/// group may be extending the key's life.
+fn may_expire(ownership: Option<&Ownership>, expiry_key: &[u8]) -> bool {
+    let slot = || key::slot_in(key::split_expiry_key(expiry_key).1);
+    ownership.is_none_or(|ownership| ownership.open.contains(slot()))
 }
 
 /// Returns the range of expiry keys, starting at `from`, whose time has passed at `now_ms`.
@@ -158,7 +174,7 @@ pub(crate) fn first_flushed_key(
 
 /// The work done in one slice.
 #[derive(Default)]
-struct Slice {
+pub(crate) struct Slice {
     rows: usize,
     bytes: usize,
 }
@@ -166,7 +182,7 @@ struct Slice {
 impl Slice {
     /// Counts a row of `len` bytes and returns whether it belongs to the slice. The first row
     /// always does, however large it is.
-    fn takes(&mut self, len: usize) -> bool {
+    pub(crate) fn takes(&mut self, len: usize) -> bool {
         let has_room = self.rows < SLICE_KEYS_MAX && self.bytes < SLICE_BYTES_MAX;
         self.rows += 1;
         self.bytes += len;
@@ -190,6 +206,10 @@ pub(super) fn sweep(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<u64> {
         if !slice.takes(expiry_key.len() + previous_len) {
             break;
         }
+        if !may_expire(apply.ownership(), &expiry_key) {
+            continue;
+        }
+        apply.start_request();
         let (expire_ms, data_key) = key::split_expiry_key(&expiry_key);
         let head = match apply.state.databases.with_epoch(key::epoch_of(data_key)) {
             Some(database) => {
@@ -244,6 +264,11 @@ pub(super) fn reclaim_elements(apply: &mut Apply<'_, '_>) -> Result {
         let Some(from) = from.filter(|from| from.len() >= key::ID_LEN) else {
             return Err(malformed("garbage queue", "a row is missing or truncated").into());
         };
+        // The mover passes the garbage of sealed slots to the target, so it must stay as it is.
+        let slot = key::slot_of_row(ELEMENTS, &from);
+        if apply.ownership().zip(slot).is_some_and(|(slots, slot)| slots.sealed.contains(slot)) {
+            break;
+        }
         let mut range = Range::prefix(&from[..key::ID_LEN]);
         range.start = Bound::Included(from.to_vec());
         let (mut keys, mut next) = (Vec::new(), None);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use strandline_engine::{Changes, Entry, EntryKind, Error, Index, KeyspaceId, Result};
+use strandline_engine::{Changes, Entry, EntryKind, Error, GroupId, Index, KeyspaceId, Result};
 use strandline_replication::group::{Machine, ReplyBuffer};
 
 use super::apply::{Apply, Effects, KEYSPACES, State};
@@ -17,6 +17,7 @@ use crate::encoding::databases::{self, DATABASE_COUNT, Databases, Directory};
 use crate::error::{Failure, malformed};
 use crate::resp::{Args, Protocol, Reply, Span};
 use crate::session::{Broker, ChangeHistory, PublishedState, Waiters, transaction};
+use crate::slots::{self, Shard, SharedSlots};
 
 /// The state that the machine shares with readers.
 #[derive(Debug)]
@@ -42,6 +43,16 @@ pub struct Shared {
     pub restores: AtomicU64,
     /// The state from which trial executions start.
     pub published: PublishedState,
+    /// The slots of the group, if the database is sharded.
+    pub slots: SharedSlots,
+}
+
+impl Shared {
+    /// Creates the state of a group of a sharded database. It has no slots until its log
+    /// [grants](slots::Step::Grant) some or a move brings them.
+    pub fn sharded(group: GroupId) -> Self {
+        Self { slots: SharedSlots::sharded(group), ..Self::default() }
+    }
 }
 
 impl Default for Shared {
@@ -57,6 +68,7 @@ impl Default for Shared {
             waiters: Arc::default(),
             restores: AtomicU64::new(0),
             published: PublishedState::default(),
+            slots: SharedSlots::default(),
         }
     }
 }
@@ -80,8 +92,10 @@ pub struct RedisMachine {
 impl RedisMachine {
     /// Creates a machine with all databases empty.
     pub fn new(shared: Arc<Shared>) -> Self {
+        let state = State { shard: Shard::new(&shared), ..State::default() };
+        shared.published.publish(&state);
         Self {
-            state: State::default(),
+            state,
             checksums: Checksums::default(),
             replacements: (shared.directory.moves(), 0),
             shared,
@@ -138,11 +152,13 @@ impl Machine for RedisMachine {
         let args = Args::new(entry.command, &self.spans);
         let mut reply = Reply::new(reply.bytes, Protocol::from_format(reply.format));
         let Shared { cache, consistency, swept, directory, users, broker, .. } = &*self.shared;
+        let epoch = self.state.databases.get(0).epoch;
         let mut apply =
             Apply::new(changes, &mut self.state, &mut self.effects, Some(cache), *index, header);
         apply.broker = Some(broker);
         let result = apply.atomically(&mut reply, |apply, reply| match opcode {
             transaction::OPCODE => transaction::apply(apply, args, reply),
+            slots::step::OPCODE => slots::apply::step(apply, args, &self.shared, reply),
             expiry::OPCODE_SWEEP => {
                 swept.fetch_add(expiry::sweep(apply, args)?, Ordering::Relaxed);
                 Ok(())
@@ -172,20 +188,29 @@ impl Machine for RedisMachine {
         if let Some(checksum) = apply.checksum() {
             self.checksums.add(checksum);
         }
+        if let Some(shard) = &mut self.state.shard {
+            let flushed = Some(epoch).filter(|epoch| *epoch != self.state.databases.get(0).epoch);
+            shard.finish_entry(&mut self.effects, flushed, &self.shared);
+        }
         directory.publish_moves(&self.state.databases);
         Ok(())
     }
 
     fn published(&mut self, _: Index) {
         self.shared.behaviour.publish(self.state.behaviour);
-        self.shared.published.publish(&self.state.databases);
+        // A mover that sees its slots sealed must already have the last changed rows.
+        self.shared.slots.publish_changed(&mut self.effects.changed_rows);
+        self.shared.published.publish(&self.state);
         self.shared.consistency.publish(self.checksums);
         self.shared.directory.publish(&self.state.databases);
         self.finish_cache_writes();
         let Shared { broker, waiters, directory, restores, .. } = &*self.shared;
         broker.deliver(&self.effects.events, &self.effects.messages);
+        if !self.effects.left_slots.is_empty() {
+            broker.evict_slots(&std::mem::take(&mut self.effects.left_slots));
+        }
         waiters.wake(&self.effects.events);
-        // A snapshot, `SWAPDB` and `FLUSHDB` change keys without reporting events.
+        // A snapshot, a slot move, `SWAPDB` and `FLUSHDB` change keys without reporting events.
         let replacements = (directory.moves(), restores.load(Ordering::Acquire));
         if std::mem::replace(&mut self.replacements, replacements) != replacements {
             waiters.wake_all();
@@ -200,6 +225,7 @@ impl Machine for RedisMachine {
         self.checksums.encode(&mut bytes);
         self.state.replies.encode(&mut bytes);
         self.state.history.encode(&mut bytes);
+        Shard::encode(self.state.shard.as_ref(), &self.shared, &mut bytes);
         self.shared.users.table().encode(&mut bytes);
         bytes
     }
@@ -207,9 +233,6 @@ impl Machine for RedisMachine {
     fn restore(&mut self, state: &[u8]) -> Result<()> {
         let (databases, rest) = state.split_at(state.len().min(databases::STATE_LEN));
         self.state.databases = Databases::decode(databases)?;
-        // The log may have nothing more to apply, so readers need the databases now.
-        self.shared.directory.publish(&self.state.databases);
-        self.shared.published.publish(&self.state.databases);
         let (behaviour, rest) = self.shared.behaviour.decode(rest)?;
         self.state.behaviour = behaviour;
         self.shared.behaviour.publish(behaviour);
@@ -218,6 +241,14 @@ impl Machine for RedisMachine {
         self.shared.consistency.reset(checksums);
         let (history, rest) = ChangeHistory::decode(self.state.replies.restore(rest)?)?;
         self.state.history = history;
+        let (shard, rest) = Shard::restore(rest, &self.shared)?;
+        if let Some((before, after)) = self.state.shard.as_ref().zip(shard.as_ref()) {
+            self.effects.left_slots = before.ownership.held().difference(&after.ownership.held());
+        }
+        self.state.shard = shard;
+        // The log may have nothing more to apply, so readers need the databases now.
+        self.shared.directory.publish(&self.state.databases);
+        self.shared.published.publish(&self.state);
         let (users, rest) = UserTable::decode(rest)?;
         if !rest.is_empty() {
             return Err(malformed("machine state", "unexpected bytes after the user table"));

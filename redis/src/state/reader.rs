@@ -3,8 +3,10 @@
 //! A key that has expired is hidden, even if its deletion has not been logged yet.
 
 use std::cell::OnceCell;
+use std::ops::Bound;
+use std::sync::Arc;
 
-use strandline_engine::{Db, Read, View};
+use strandline_engine::{Db, Range, Read, View};
 
 use super::budget::{Budget, READ_REPLY_LEN_MAX, Store};
 use super::cache::{Cache, Found};
@@ -15,6 +17,7 @@ use crate::encoding::head::{Head, Kind};
 use crate::encoding::{DATA, key};
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
+use crate::slots::Ownership;
 use crate::types::Collection;
 
 /// The state that a command reads.
@@ -52,6 +55,10 @@ pub struct Reader<'a> {
     /// The lookups so far, for statistics.
     pub lookups: Lookups,
     source: Source<'a>,
+    /// The slots of the group, if the database is sharded.
+    ownership: Option<Arc<Ownership>>,
+    /// In a sharded database, the slot of the keys that were looked up.
+    slot: Option<u16>,
     /// The view that a [`Source::Newest`] has taken.
     view: OnceCell<View>,
     /// The budget of the enclosing log entry, if there is one.
@@ -76,6 +83,8 @@ impl<'a> Reader<'a> {
             random: Random::new(seed),
             lookups: Lookups::default(),
             source,
+            ownership: None,
+            slot: None,
             view: OnceCell::new(),
             entry_budget: None,
             own_budget: Budget::for_read(),
@@ -83,9 +92,39 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Counts all reads against the budget of the enclosing log entry.
-    pub(super) fn in_entry(self, budget: &'a Budget) -> Self {
-        Self { entry_budget: Some(budget), ..self }
+    /// Restricts the reader to the slots of its group. `ownership` must be as old as the source; see
+    /// [`SharedSlots::ownership`](crate::slots::SharedSlots::ownership).
+    #[must_use]
+    pub fn owning(mut self, ownership: Option<Arc<Ownership>>) -> Self {
+        self.ownership = ownership;
+        self
+    }
+
+    /// Counts all reads against the budget of the enclosing log entry, whose request uses `slot`.
+    pub(super) fn in_entry(self, budget: &'a Budget, slot: Option<u16>) -> Self {
+        Self { entry_budget: Some(budget), slot, ..self }
+    }
+
+    pub(super) fn slot(&self) -> Option<u16> {
+        self.slot
+    }
+
+    /// Splits a half-open range of heads into the parts whose slots the group holds. The other
+    /// slots can have rows that are being imported or deleted.
+    pub(crate) fn held_ranges(&self, range: Range) -> Vec<Range> {
+        let Some(ownership) = &self.ownership else { return vec![range] };
+        let key_of = |bound: &Bound<Vec<u8>>| match bound {
+            Bound::Included(key) | Bound::Excluded(key) => Some(key.clone()),
+            Bound::Unbounded => None,
+        };
+        let (start, end) = (key_of(&range.start), key_of(&range.end));
+        let intersect = |part: Range| {
+            let start = key_of(&part.start).max(start.clone())?;
+            let end = key_of(&part.end).into_iter().chain(end.clone()).min()?;
+            (start < end).then(|| Range::half_open(&start, Some(&end)))
+        };
+        let parts = |slots| key::head_range(self.database.epoch, slots);
+        ownership.held().ranges().map(parts).filter_map(intersect).collect()
     }
 
     /// Executes a read command outside the log.
@@ -115,6 +154,9 @@ impl<'a> Reader<'a> {
     pub fn find(&mut self, user_key: &[u8]) -> Result<Option<Head>> {
         self.budget().count_row(0)?;
         key::write_data_key(self.scratch, self.database.epoch, user_key);
+        if let Some(ownership) = &self.ownership {
+            ownership.admit(key::slot_in(self.scratch), &mut self.slot)?;
+        }
         let head = match self.source {
             Source::Newest { cache, db } if self.view.get().is_none() => {
                 match newest(cache, db, self.scratch)? {

@@ -182,6 +182,7 @@ impl Fixture {
                 let (source, database) = (Source::View(&self.map), self.database);
                 let database = self.shared.directory.get(database);
                 Reader::new(source, database, self.now_ms, self.random.bits(), &mut Vec::new())
+                    .owning(self.shared.slots.ownership())
                     .execute(handler, args, &mut reply)
             }
             (_, Handler::Write { opcode, check, .. }) => match check(args) {

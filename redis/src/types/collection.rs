@@ -189,7 +189,7 @@ impl Collection {
         push_sized(&mut row, value);
         packed.splice(packed_span(packed, row_key), row);
         if packed.len() > PACKED_LEN_MAX {
-            let id = apply.state.databases.allocate_id();
+            let id = apply.allocate_id();
             for row in packed_rows(packed) {
                 apply.put_row(ELEMENTS, &key::element_key(id, row.key), [row.value, &[]])?;
             }

@@ -478,8 +478,8 @@ impl Connection {
         }
     }
 
-    /// Executes a read. It is repeated if databases moved meanwhile, because it may have read the
-    /// wrong one.
+    /// Executes a read. It is repeated if databases or slots moved meanwhile, because it may have
+    /// read the wrong rows.
     fn read(&mut self, handler: ReadHandler, is_single: bool) -> std::result::Result<(), Failure> {
         let (store, before) = (self.state.route.store(), self.output.len());
         let args = self.parser.args(&self.input[self.taken..]);
@@ -496,6 +496,7 @@ impl Connection {
                 store.wait_for_moves();
             }
             let database = directory.get(self.state.database);
+            let ownership = store.redis().slots.ownership();
             let source = match is_single {
                 true => Source::Newest { cache: &store.redis().cache, db: store.db() },
                 false => Source::View(self.view.get_or_insert_with(|| store.view())),
@@ -504,11 +505,12 @@ impl Connection {
                 continue;
             }
             let seed = self.randomness.draw();
-            let mut reader = Reader::new(source, database, self.now_ms, seed, &mut self.scratch);
+            let mut reader = Reader::new(source, database, self.now_ms, seed, &mut self.scratch)
+                .owning(ownership);
             let mut reply = Reply::new(&mut self.output, self.state.protocol);
             let done = reader.execute(handler, args, &mut reply);
             self.server.stats.count_lookups(reader.lookups);
-            if !is_single || directory.get(self.state.database).epoch == database.epoch {
+            if !is_single || directory.moves() == moves {
                 return done;
             }
             self.output.truncate(before);

@@ -27,7 +27,7 @@ fn error(text: impl Into<String>) -> Failure {
 /// Writes an error as the reply of one command, unless it must roll back the whole request.
 fn reply_with_error(result: Result, reply: &mut Reply<'_>) -> Result {
     match result {
-        Err(Failure::Refused(error)) if !matches!(error, CommandError::OverBudget { .. }) => {
+        Err(Failure::Refused(error)) if !error.aborts_request() => {
             reply.error(&error.to_string());
             Ok(())
         }

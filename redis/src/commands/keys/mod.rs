@@ -188,7 +188,7 @@ fn check_flush(args: Args<'_>) -> Result<(), CommandError> {
 
 /// `FLUSHDB [SYNC | ASYNC]`
 fn flushdb(apply: &mut Apply<'_, '_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    apply.state.databases.flush(apply.database);
+    apply.flush(apply.database)?;
     reply.ok();
     Ok(())
 }
@@ -196,7 +196,7 @@ fn flushdb(apply: &mut Apply<'_, '_>, _: Args<'_>, reply: &mut Reply<'_>) -> Res
 /// `FLUSHALL [SYNC | ASYNC]`
 fn flushall(apply: &mut Apply<'_, '_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     for number in 0..DATABASE_COUNT {
-        apply.state.databases.flush(number);
+        apply.flush(number)?;
     }
     reply.ok();
     Ok(())
@@ -216,6 +216,7 @@ fn check_swapdb(args: Args<'_>) -> Result<(), CommandError> {
 /// `SWAPDB number number`
 fn swapdb(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (one, other) = parse_swapdb(args)?;
+    apply.check_database(one.max(other))?;
     apply.state.databases.swap(one, other);
     reply.ok();
     Ok(())

@@ -84,7 +84,8 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
     let mut found = Vec::new();
     // Expired keys count as examined. Otherwise one call could run through all of them.
     let (mut examined, mut len, mut last, mut next) = (0, 0, 0, 0);
-    for row in range_bounded(reader.view(), DATA, range) {
+    let ranges = reader.held_ranges(range).into_iter();
+    for row in ranges.flat_map(|range| range_bounded(reader.view(), DATA, range)) {
         let (data_key, value) = row?;
         let here = key::cursor_of(&data_key);
         let is_full = examined >= options.count || ScanOptions::is_full(len);
@@ -113,7 +114,8 @@ fn live_keys<'a>(
     range: Range,
 ) -> impl Iterator<Item = Result<Vec<u8>>> + 'a {
     let (now_ms, budget) = (reader.now_ms, reader.budget());
-    let rows = reader.view().range(DATA, range).map(move |row| {
+    let ranges = reader.held_ranges(range).into_iter();
+    let rows = ranges.flat_map(|range| reader.view().range(DATA, range)).map(move |row| {
         let (data_key, value) = row?;
         budget.count_row(0)?;
         Ok((!Head::decode(value)?.is_expired(now_ms)).then_some(data_key))

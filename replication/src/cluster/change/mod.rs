@@ -10,6 +10,7 @@ pub(super) mod in_sync;
 mod nodes;
 mod replicas;
 mod roles;
+mod slots;
 
 use std::collections::BTreeSet;
 
@@ -17,7 +18,7 @@ pub use databases::DatabaseChange;
 pub use roles::RoleChange;
 
 use self::in_sync::{InSyncChange, ModeChange};
-use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, NodeEntry, Placement};
+use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, NodeEntry, Placement, SlotSet};
 use crate::ReplicaId;
 use crate::group::{GroupId, LogId, NodeId, NodeInfo};
 
@@ -117,6 +118,26 @@ pub enum MapChange {
         /// The node.
         node: NodeId,
     },
+
+    /// Starts to move slots between two groups of a sharded database. It has no effect if the same
+    /// move is in progress, or if the slots already belong to `to`.
+    StartMove {
+        /// The slots, which must not be part of another move.
+        slots: SlotSet,
+        /// The group that has them all.
+        from: GroupId,
+        /// The group that should receive them.
+        to: GroupId,
+    },
+    /// Asks for the move with this id to be abandoned. It may still succeed.
+    CancelMove(u64),
+    /// Removes a move whose outcome is in the source's log.
+    EndMove {
+        /// The move.
+        id: u64,
+        /// Whether the slots now belong to the target.
+        has_moved: bool,
+    },
 }
 
 /// Why a change of the map was refused. The map is unchanged.
@@ -207,6 +228,16 @@ impl ClusterMap {
             MapChange::SetMode(change) => in_sync::set_mode(self, change),
             MapChange::SetInSync { group, change } => {
                 self.plan_mut(*group).map(|plan| plan.set_in_sync(change))
+            }
+
+            MapChange::StartMove { slots, from, to } => slots::start(self, slots, *from, *to),
+            MapChange::CancelMove(id) => {
+                slots::cancel(self, *id);
+                Ok(())
+            }
+            MapChange::EndMove { id, has_moved } => {
+                slots::end(self, *id, *has_moved);
+                Ok(())
             }
 
             MapChange::AddReplica { group, node } => replicas::add(self, *group, *node),

@@ -221,7 +221,8 @@ impl Connection {
             store.redis().consistency.check_readable()?;
             let database = store.redis().directory.get(self.state.database);
             let mut reader =
-                Reader::new(Source::View(view), database, store.now_ms(), 0, &mut self.scratch);
+                Reader::new(Source::View(view), database, store.now_ms(), 0, &mut self.scratch)
+                    .owning(store.redis().slots.ownership());
             for key in blocked.ticket.keys() {
                 let Some(head) = reader.find(key)? else { continue };
                 // As in Redis, a value of another type is an error only before the wait begins.

@@ -130,7 +130,8 @@ impl Connection {
                 };
                 let (source, seed) = (Source::View(view), self.randomness.draw());
                 let database = store.redis().directory.get(*database);
-                let mut reader = Reader::new(source, database, now_ms, seed, &mut self.scratch);
+                let mut reader = Reader::new(source, database, now_ms, seed, &mut self.scratch)
+                    .owning(store.redis().slots.ownership());
                 let readable = store.redis().consistency.check_readable().map_err(Failure::from);
                 match readable.and_then(|()| reader.execute(handler, *args, &mut reply)) {
                     Ok(()) => server.stats.count_lookups(reader.lookups),

@@ -203,7 +203,7 @@ impl Connection {
     /// has missed messages or has lost the permission for a channel or for `MONITOR`.
     pub(in crate::connection) fn take_messages(&mut self) -> bool {
         let State { session, login, protocol, .. } = &mut self.state;
-        let Some(subscriber) = &session.subscriber else { return true };
+        let Some(subscriber) = &mut session.subscriber else { return true };
         if subscriber.has_overflowed() {
             self.evict_subscriber();
             return false;

@@ -1,0 +1,289 @@
+//! The rules by which [`Step`]s change the slots of one group. They involve no rows, so the model
+//! checker runs this code unchanged.
+//!
+//! The state stays bounded although steps can arrive arbitrarily late: a source begins a move only
+//! after its previous one has ended, so each side remembers only the newest move of each source.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use strandline_engine::GroupId;
+use strandline_replication::cluster::SlotSet;
+
+use super::{Answer, Ownership, Piece, Step};
+
+/// How far a move has come in one group's log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Stage {
+    /// Rows are being copied, and the source serves the slots.
+    Copying,
+    /// The source waits for the target's decision. The target never has this stage.
+    Sealed,
+    /// The slots belong to the target.
+    Moved,
+    /// The slots stay with the source.
+    Cancelled,
+}
+
+/// The newest move out of a group.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Outgoing {
+    /// The move.
+    pub id: u64,
+    /// Its slots, until it has ended.
+    pub slots: SlotSet,
+    /// The mover that began it.
+    pub mover: u64,
+    /// How far it has come.
+    pub stage: Stage,
+}
+
+/// The newest move into a group from one source.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Incoming {
+    /// The move.
+    pub id: u64,
+    /// Its slots, until it has ended.
+    pub slots: SlotSet,
+    /// The number of pieces that were applied.
+    pub pieces: u64,
+    /// How far it has come.
+    pub stage: Stage,
+}
+
+/// The slots and moves of one group.
+///
+/// ```
+/// use strandline_redis::slots::{Answer, Ledger, Step};
+/// use strandline_replication::cluster::SlotSet;
+///
+/// let mut ledger = Ledger::default();
+/// ledger.apply(&Step::Grant(SlotSet::range(0..=9)), 0);
+/// ledger.apply(&Step::Begin { id: 5, slots: SlotSet::range(0..=3), mover: 1 }, 0);
+/// ledger.apply(&Step::Seal { id: 5 }, 0);
+/// assert_eq!(ledger.apply(&Step::Abort { id: 5 }, 0), Answer::Sealed);
+/// assert_eq!(ledger.open().to_string(), "4-9");
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Ledger {
+    open: SlotSet,
+    /// All slots that were ever granted. A late grant must not reopen a slot that has left.
+    granted: SlotSet,
+    outgoing: Option<Outgoing>,
+    /// By the id of the source's group.
+    incoming: BTreeMap<u64, Incoming>,
+    /// The slots whose rows must be deleted, by the epoch that their heads have.
+    stale: BTreeMap<u32, SlotSet>,
+}
+
+impl Ledger {
+    /// Returns the slots for which the group executes commands.
+    pub fn open(&self) -> &SlotSet {
+        &self.open
+    }
+
+    /// Returns the slots that were ever granted.
+    pub fn granted(&self) -> &SlotSet {
+        &self.granted
+    }
+
+    /// Returns the newest move out of the group.
+    pub fn outgoing(&self) -> Option<&Outgoing> {
+        self.outgoing.as_ref()
+    }
+
+    /// Returns the newest move from each source, by the id of its group.
+    pub fn incoming(&self) -> &BTreeMap<u64, Incoming> {
+        &self.incoming
+    }
+
+    /// Returns an epoch and slots whose rows must be deleted, if there are any.
+    pub fn first_stale(&self) -> Option<(u32, &SlotSet)> {
+        self.stale.first_key_value().map(|(epoch, slots)| (*epoch, slots))
+    }
+
+    /// Whether the heads of `slot` in `epoch` are leftovers of a move.
+    pub(crate) fn is_stale(&self, epoch: u32, slot: u16) -> bool {
+        self.stale.get(&epoch).is_some_and(|slots| slots.contains(slot))
+    }
+
+    /// Records that all rows of stale slots have been deleted.
+    pub fn cleared(&mut self, epoch: u32, slots: &SlotSet) {
+        self.stale.entry(epoch).and_modify(|stale| *stale = stale.difference(slots));
+        self.stale.retain(|_, stale| !stale.is_empty());
+    }
+
+    pub(crate) fn ownership(&self, group: GroupId) -> Ownership {
+        let sealed = self.outgoing.as_ref().filter(|outgoing| outgoing.stage == Stage::Sealed);
+        let sealed = sealed.map(|outgoing| outgoing.slots.clone()).unwrap_or_default();
+        Ownership { group, open: self.open.clone(), sealed }
+    }
+
+    /// Whether `piece` belongs to the newest move of its source and was applied.
+    pub fn has_applied(&self, piece: Piece) -> bool {
+        let incoming = self.incoming.get(&piece.source);
+        incoming.is_some_and(|incoming| incoming.id == piece.id && incoming.pieces > piece.number)
+    }
+
+    /// Applies a step while the database has the epoch `epoch`. The caller writes the rows of a
+    /// piece if this makes [`has_applied`](Self::has_applied) true.
+    pub fn apply(&mut self, step: &Step, epoch: u32) -> Answer {
+        match step {
+            Step::Grant(slots) => {
+                self.open = self.open.union(&slots.difference(&self.granted));
+                self.granted = self.granted.union(slots);
+                Answer::Done
+            }
+            Step::Clear => Answer::Done,
+            Step::Begin { id, slots, mover } => self.begin(*id, slots, *mover),
+            Step::Seal { id } => self.advance(*id, Stage::Copying, Stage::Sealed, epoch),
+            Step::Abort { id } => {
+                // The record makes a late `Begin` harmless.
+                self.begin(*id, &SlotSet::default(), 0);
+                self.advance(*id, Stage::Copying, Stage::Cancelled, epoch)
+            }
+            Step::Finish { id, has_moved } => {
+                let end = if *has_moved { Stage::Moved } else { Stage::Cancelled };
+                self.advance(*id, Stage::Sealed, end, epoch)
+            }
+            Step::Import { piece, slots } => self.import(*piece, slots, epoch),
+            Step::Open { piece, .. } => self.open_imported(*piece),
+            Step::Refuse { source, id } => self.refuse(*source, *id, epoch),
+        }
+    }
+
+    /// Cancels all moves, because the database was flushed and has left the epoch `epoch`.
+    pub(crate) fn flushed(&mut self, epoch: u32) {
+        if let Some(id) = self.outgoing.as_ref().map(|outgoing| outgoing.id) {
+            self.advance(id, Stage::Copying, Stage::Cancelled, epoch);
+        }
+        for source in self.incoming.keys().copied().collect::<Vec<_>>() {
+            self.stop_import(source, epoch);
+        }
+    }
+
+    fn begin(&mut self, id: u64, slots: &SlotSet, mover: u64) -> Answer {
+        match &self.outgoing {
+            Some(outgoing) if outgoing.id == id && outgoing.mover != mover => Answer::Taken,
+            Some(outgoing) if outgoing.id >= id => self.source_answer(id),
+            Some(outgoing) if outgoing.stage == Stage::Sealed => Answer::Busy,
+            _ if !slots.is_subset(&self.open) => Answer::Busy,
+            _ => {
+                let (slots, stage) = (slots.clone(), Stage::Copying);
+                self.outgoing = Some(Outgoing { id, slots, mover, stage });
+                Answer::Done
+            }
+        }
+    }
+
+    /// Takes the outgoing move `id` to the stage `to` if it is in the stage `from`.
+    fn advance(&mut self, id: u64, from: Stage, to: Stage, epoch: u32) -> Answer {
+        let current = self.outgoing.as_mut();
+        if let Some(outgoing) = current.filter(|move_| move_.id == id && move_.stage == from) {
+            outgoing.stage = to;
+            if to == Stage::Sealed {
+                self.open = self.open.difference(&outgoing.slots);
+            } else {
+                let slots = std::mem::take(&mut outgoing.slots);
+                match to {
+                    Stage::Moved => self.add_stale(epoch, &slots),
+                    _ => self.open = self.open.union(&slots),
+                }
+            }
+        }
+        self.source_answer(id)
+    }
+
+    fn source_answer(&self, id: u64) -> Answer {
+        match &self.outgoing {
+            Some(outgoing) if outgoing.id > id => Answer::Obsolete,
+            Some(outgoing) if outgoing.id == id => match outgoing.stage {
+                Stage::Copying => Answer::Done,
+                Stage::Sealed => Answer::Sealed,
+                Stage::Moved => Answer::Moved,
+                Stage::Cancelled => Answer::Cancelled,
+            },
+            _ => Answer::Busy,
+        }
+    }
+
+    fn import(&mut self, piece: Piece, slots: &SlotSet, epoch: u32) -> Answer {
+        let Piece { source, id, number } = piece;
+        if number == 0 && self.incoming.get(&source).is_none_or(|incoming| incoming.id < id) {
+            self.stop_import(source, epoch);
+            // Another import of these slots belongs to an abandoned move and will be refused.
+            let incoming = self.incoming.values().map(|incoming| &incoming.slots);
+            let outgoing = self.outgoing.iter().map(|outgoing| &outgoing.slots);
+            let mut present = self.stale.values().chain(incoming).chain(outgoing);
+            if !slots.is_disjoint(&self.open) || present.any(|other| !other.is_disjoint(slots)) {
+                return Answer::Busy;
+            }
+            let (slots, stage) = (slots.clone(), Stage::Copying);
+            self.incoming.insert(source, Incoming { id, slots, pieces: 0, stage });
+        }
+        self.count_piece(piece);
+        self.target_answer(piece)
+    }
+
+    fn open_imported(&mut self, piece: Piece) -> Answer {
+        if let Some(incoming) = self.count_piece(piece) {
+            incoming.stage = Stage::Moved;
+            let slots = std::mem::take(&mut incoming.slots);
+            self.open = self.open.union(&slots);
+        }
+        self.target_answer(piece)
+    }
+
+    /// Counts a piece and returns its move, if it is the next one.
+    fn count_piece(&mut self, piece: Piece) -> Option<&mut Incoming> {
+        let incoming = self.incoming.get_mut(&piece.source).filter(|incoming| {
+            (incoming.id, incoming.pieces, incoming.stage)
+                == (piece.id, piece.number, Stage::Copying)
+        })?;
+        incoming.pieces += 1;
+        Some(incoming)
+    }
+
+    fn refuse(&mut self, source: u64, id: u64, epoch: u32) -> Answer {
+        let newest = self.incoming.get(&source).map(|incoming| incoming.id);
+        if newest <= Some(id) {
+            self.stop_import(source, epoch);
+        }
+        if newest < Some(id) {
+            // The record makes late pieces harmless.
+            let (slots, stage) = (SlotSet::default(), Stage::Cancelled);
+            self.incoming.insert(source, Incoming { id, slots, pieces: 0, stage });
+        }
+        self.target_answer(Piece { source, id, number: 0 })
+    }
+
+    /// Refuses the import from `source`, if one is in progress.
+    fn stop_import(&mut self, source: u64, epoch: u32) {
+        let incoming = self.incoming.get_mut(&source);
+        if let Some(incoming) = incoming.filter(|incoming| incoming.stage == Stage::Copying) {
+            incoming.stage = Stage::Cancelled;
+            let slots = std::mem::take(&mut incoming.slots);
+            self.add_stale(epoch, &slots);
+        }
+    }
+
+    fn target_answer(&self, piece: Piece) -> Answer {
+        match self.incoming.get(&piece.source) {
+            Some(incoming) if incoming.id > piece.id => Answer::Obsolete,
+            Some(incoming) if incoming.id == piece.id => match incoming.stage {
+                Stage::Moved => Answer::Opened,
+                Stage::Cancelled => Answer::Refused,
+                _ if incoming.pieces > piece.number => Answer::Done,
+                _ => Answer::Busy,
+            },
+            _ => Answer::Busy,
+        }
+    }
+
+    fn add_stale(&mut self, epoch: u32, slots: &SlotSet) {
+        if !slots.is_empty() {
+            let stale = self.stale.entry(epoch).or_default();
+            *stale = stale.union(slots);
+        }
+    }
+}

@@ -1,0 +1,374 @@
+//! The mover, which carries out one move from a replica of the source.
+//!
+//! It copies the rows like the live migration of a virtual machine (Clark et al., NSDI 2005): one
+//! pass over all rows, and then the rows that have changed meanwhile, until few enough remain to
+//! send while the slots are sealed. Each piece is read from a new view, so a slow move pins no old
+//! data, and a large collection is only a long run of rows.
+//!
+//! The mover keeps nothing on disk. A successor that finds a move begun does not know which rows
+//! have changed. It cancels the move, or completes it if the target has already opened the slots.
+
+use std::collections::VecDeque;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use strandline_engine::{Db, GroupId, KeyspaceId, Range, Read, Result};
+use strandline_replication::cluster::{SlotMove, SlotSet};
+use strandline_wal::canary;
+
+use super::capture::Capture;
+use super::rows::{PIECE_ROWS_MAX, Rows};
+use super::{Answer, Piece, Stage, Step};
+use crate::encoding::databases::Databases;
+use crate::encoding::number::split_ordered;
+use crate::encoding::{DATA, ELEMENTS, key};
+use crate::error::malformed;
+use crate::state::machine::Shared;
+
+/// The slots are sealed when no more than this many rows have changed since the last piece.
+const SEAL_ROWS_MAX: usize = 256;
+/// They are also sealed after this many pieces that did not reduce the number of changed rows.
+/// Clients then write faster than the mover copies, and only stopping them ends the move.
+const STALLS_MAX: u32 = 8;
+/// The pause before a step is repeated, and between checks of a condition that takes a while.
+const RETRY_MS: u64 = 20;
+
+/// The next thing that the driver of a [`Mover`] must do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Propose this entry to the group, and pass the outcome to [`Mover::answered`].
+    Propose(GroupId, Arc<[u8]>),
+    /// Ask again after this many milliseconds.
+    Wait(u64),
+    /// End the move in the cluster map.
+    End {
+        /// Whether the slots now belong to the target.
+        has_moved: bool,
+    },
+}
+
+/// How much of a move is done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// The keys that the first pass has read.
+    pub keys: u64,
+    /// The keys that the slots had at the start.
+    pub keys_total: u64,
+    /// The bytes of rows that were sent, including rows that were sent again after a change.
+    pub bytes: u64,
+    /// An estimate of the bytes that the slots had at the start.
+    pub bytes_total: u64,
+    /// Whether the slots are sealed.
+    pub is_sealed: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Begin,
+    /// Waits until the rows can be read.
+    Prepare,
+    Copy,
+    Seal,
+    /// Sends the rest of the rows, the last of them in `Open`.
+    Drain,
+    Abort,
+    Refuse,
+    Finish {
+        has_moved: bool,
+    },
+    End {
+        has_moved: bool,
+    },
+}
+
+/// Decides the steps of one move. It does no I/O other than reading the source's store, and has one
+/// proposal in flight at a time. It may be dropped at any point.
+#[derive(Debug)]
+pub struct Mover {
+    order: SlotMove,
+    token: u64,
+    shared: Arc<Shared>,
+    capture: Arc<Capture>,
+    phase: Phase,
+    /// The proposal that is repeated until it has a conclusive answer.
+    pending: Option<Action>,
+    must_pause: bool,
+    /// The ranges that the first pass has yet to read.
+    unread: VecDeque<(KeyspaceId, Range)>,
+    pieces: u64,
+    /// The time and the size in bytes of the last piece of the first pass.
+    last_read: (u64, u64),
+    was_last_piece_changes: bool,
+    /// The lowest number of changed rows since the first pass, and the pieces sent since then.
+    stalls: (usize, u32),
+    /// The next position of the garbage queue to examine.
+    garbage_position: u64,
+    progress: Progress,
+}
+
+impl Mover {
+    /// Creates the mover for a move out of the group whose machine has `shared`. `token` must be a
+    /// new random number.
+    pub fn new(order: SlotMove, shared: Arc<Shared>, token: u64) -> Mover {
+        let total = shared.slots.total(&order.slots);
+        Mover {
+            capture: shared.slots.start_capture(order.slots.clone()),
+            order,
+            // `Abort` records the mover 0.
+            token: token.max(1),
+            shared,
+            phase: Phase::Begin,
+            pending: None,
+            must_pause: false,
+            unread: VecDeque::new(),
+            pieces: 0,
+            last_read: (0, 0),
+            was_last_piece_changes: false,
+            stalls: (usize::MAX, 0),
+            garbage_position: 0,
+            progress: Progress {
+                keys_total: total.keys,
+                bytes_total: total.bytes,
+                ..Progress::default()
+            },
+        }
+    }
+
+    /// Returns the id of the move.
+    pub fn id(&self) -> u64 {
+        self.order.id
+    }
+
+    /// Returns how much of the move is done.
+    pub fn progress(&self) -> Progress {
+        self.progress
+    }
+
+    /// Abandons the move, unless the target has already opened the slots.
+    pub fn cancel(&mut self) {
+        if matches!(
+            self.phase,
+            Phase::Begin | Phase::Prepare | Phase::Copy | Phase::Seal | Phase::Drain
+        ) {
+            (self.phase, self.pending) = (Phase::Abort, None);
+        }
+    }
+
+    /// Returns the next action. `db` is the source's store, and `now_ms` is Unix time. The first
+    /// pass reads at most `rate` bytes per second, or at full speed if that is 0.
+    ///
+    /// # Errors
+    ///
+    /// If the store cannot be read. The mover then cancels the move.
+    pub fn next(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Action> {
+        if self.capture.count().is_none() {
+            self.cancel();
+        }
+        if std::mem::take(&mut self.must_pause) {
+            return Ok(Action::Wait(RETRY_MS));
+        }
+        if let Some(pending) = &self.pending {
+            return Ok(pending.clone());
+        }
+        let action = self.decide(db, now_ms, rate).inspect_err(|_| self.cancel())?;
+        self.pending = matches!(action, Action::Propose(..)).then(|| action.clone());
+        Ok(action)
+    }
+
+    /// Takes the reply to the last proposal, or `None` if it was refused or its outcome is unknown.
+    pub fn answered(&mut self, reply: Option<&[u8]>) {
+        if self.pending.is_none() {
+            // The move was cancelled while the proposal was in flight.
+            return;
+        }
+        let answer = reply.and_then(Answer::decode).unwrap_or(Answer::Busy);
+        self.phase = match (self.phase, answer) {
+            (Phase::Drain, Answer::Busy) if canary::is_on(canary::UNSEALED_ON_TIMEOUT) => {
+                Phase::Finish { has_moved: false }
+            }
+            // An obsolete move is in a map that is out of date, and the driver will get a newer one.
+            (_, Answer::Busy) | (Phase::Abort, Answer::Obsolete) => {
+                self.must_pause = true;
+                return;
+            }
+            (Phase::Begin, Answer::Done) => Phase::Prepare,
+            (Phase::Copy | Phase::Drain, Answer::Done) => self.phase,
+            (Phase::Seal, Answer::Sealed) => Phase::Drain,
+            (Phase::Abort, Answer::Sealed) => Phase::Refuse,
+            (Phase::Drain | Phase::Refuse, Answer::Opened) => Phase::Finish { has_moved: true },
+            (Phase::Drain | Phase::Refuse, Answer::Refused) => Phase::Finish { has_moved: false },
+            (_, Answer::Moved) => Phase::End { has_moved: true },
+            (_, Answer::Cancelled) => Phase::End { has_moved: false },
+            _ => Phase::Abort,
+        };
+        self.progress.is_sealed |= answer == Answer::Sealed;
+        self.pending = None;
+    }
+
+    fn decide(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Action> {
+        let SlotMove { id, from, to, .. } = self.order;
+        let propose = |group, step: Step| Ok(Action::Propose(group, step.encode(now_ms).into()));
+        match self.phase {
+            Phase::Begin => propose(
+                from,
+                Step::Begin { id, slots: self.order.slots.clone(), mover: self.token },
+            ),
+            Phase::Seal => propose(from, Step::Seal { id }),
+            Phase::Abort => propose(from, Step::Abort { id }),
+            Phase::Refuse => propose(to, Step::Refuse { source: from.0, id }),
+            Phase::Finish { has_moved } => propose(from, Step::Finish { id, has_moved }),
+            Phase::End { has_moved } => Ok(Action::End { has_moved }),
+            Phase::Prepare | Phase::Copy | Phase::Drain => {
+                let (databases, ledger) = self.shared.published.slots();
+                let outgoing = ledger.outgoing().filter(|outgoing| outgoing.id >= id);
+                let stage = outgoing.map(|outgoing| (outgoing.id == id).then_some(outgoing.stage));
+                let action = match (self.phase, stage) {
+                    // The answer came from another replica, and this one has yet to apply the step.
+                    (_, None) | (Phase::Drain, Some(Some(Stage::Copying))) => Some(Action::Wait(1)),
+                    (Phase::Prepare, Some(Some(Stage::Copying))) => self.prepare(db, &databases)?,
+                    (Phase::Copy, Some(Some(Stage::Copying))) => self.copy(db, now_ms, rate)?,
+                    (Phase::Drain, Some(Some(Stage::Sealed))) => {
+                        self.drain(db, &databases, now_ms)?
+                    }
+                    _ => {
+                        self.cancel();
+                        None
+                    }
+                };
+                action.map_or_else(|| self.decide(db, now_ms, rate), Ok)
+            }
+        }
+    }
+
+    /// Plans the first pass. This and the next two functions return `None` if they changed the phase.
+    fn prepare(&mut self, db: &Db, databases: &Databases) -> Result<Option<Action>> {
+        // The rows of a flushed collection would be copied without the head that leads to their
+        // deletion, so wait until active expiry has put them in the garbage queue.
+        let (view, slots) = (db.view(), &self.order.slots);
+        for epoch in databases.flushed_epochs_of_first() {
+            for range in slots.ranges() {
+                if view.range(DATA, key::head_range(epoch, range)).next().transpose()?.is_some() {
+                    return Ok(Some(Action::Wait(RETRY_MS)));
+                }
+            }
+        }
+        let epoch = databases.get(0).epoch;
+        let heads = slots.ranges().map(|range| (DATA, key::head_range(epoch, range)));
+        let elements = slots.ranges().map(|range| (ELEMENTS, key::element_range(range)));
+        self.unread = heads.chain(elements).collect();
+        self.phase = Phase::Copy;
+        Ok(None)
+    }
+
+    fn copy(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Option<Action>> {
+        let changed = self.capture.count().unwrap_or(0);
+        let mut rows = Rows::default();
+        if self.unread.is_empty() {
+            let (lowest, stalls) = self.stalls;
+            self.stalls = if changed < lowest { (changed, 0) } else { (lowest, stalls + 1) };
+            if changed <= SEAL_ROWS_MAX || self.stalls.1 >= STALLS_MAX {
+                self.phase = Phase::Seal;
+                return Ok(None);
+            }
+            self.read_changed(db, &mut rows)?;
+            return Ok(Some(self.send(&rows, None, now_ms)));
+        }
+        let (read_ms, read_len) = self.last_read;
+        let cost_ms = (read_len * 1000).checked_div(rate).unwrap_or(0);
+        // The absolute difference keeps a clock that was set back from stopping the move.
+        let wait_ms = cost_ms.saturating_sub(now_ms.abs_diff(read_ms));
+        let is_due = wait_ms == 0;
+        let sends_changes = changed >= PIECE_ROWS_MAX && !(is_due && self.was_last_piece_changes);
+        if sends_changes {
+            self.read_changed(db, &mut rows)?;
+        } else if is_due {
+            self.read_unread(db, &mut rows)?;
+            self.last_read = (now_ms, rows.bytes.len() as u64);
+        } else {
+            return Ok(Some(Action::Wait(wait_ms.min(RETRY_MS))));
+        }
+        self.was_last_piece_changes = sends_changes;
+        Ok(Some(self.send(&rows, None, now_ms)))
+    }
+
+    fn drain(&mut self, db: &Db, databases: &Databases, now_ms: u64) -> Result<Option<Action>> {
+        let mut rows = Rows::default();
+        if canary::is_on(canary::OPENED_BEFORE_TAIL) {
+            self.capture.take(usize::MAX);
+        }
+        self.read_changed(db, &mut rows)?;
+        let Some(changed) = self.capture.count() else {
+            self.cancel();
+            return Ok(None);
+        };
+        // The garbage comes last, because the target may start to delete its rows at once.
+        let is_last = changed == 0 && self.read_garbage(db, databases, &mut rows)?;
+        Ok(Some(self.send(&rows, is_last.then(|| databases.next_id()), now_ms)))
+    }
+
+    /// Proposes the next piece. With the source's `next_id`, it is the last.
+    fn send(&mut self, rows: &Rows, next_id: Option<u64>, now_ms: u64) -> Action {
+        let piece = Piece { source: self.order.from.0, id: self.order.id, number: self.pieces };
+        let step = match next_id {
+            Some(next_id) => Step::Open { piece, next_id },
+            None if self.pieces == 0 => Step::Import { piece, slots: self.order.slots.clone() },
+            None => Step::Import { piece, slots: SlotSet::default() },
+        };
+        self.pieces += 1;
+        self.progress.bytes += rows.bytes.len() as u64;
+        Action::Propose(self.order.to, step.encode_with(&rows.bytes, now_ms).into())
+    }
+
+    /// Continues the first pass.
+    fn read_unread(&mut self, db: &Db, rows: &mut Rows) -> Result<()> {
+        let view = db.view();
+        while let Some((keyspace, range)) = self.unread.front_mut() {
+            for row in view.range(*keyspace, range.clone()) {
+                let (key, value) = row?;
+                rows.push(*keyspace, &key, Some(&value));
+                self.progress.keys += u64::from(*keyspace == DATA);
+                if rows.is_full() {
+                    range.start = Bound::Excluded(key);
+                    return Ok(());
+                }
+            }
+            self.unread.pop_front();
+        }
+        Ok(())
+    }
+
+    fn read_changed(&self, db: &Db, rows: &mut Rows) -> Result<()> {
+        let mut keys = self.capture.take(PIECE_ROWS_MAX).into_iter();
+        // The view must be newer than the keys.
+        let view = db.view();
+        while !rows.is_full()
+            && let Some((keyspace, key)) = keys.next()
+        {
+            rows.push(keyspace, &key, view.get(keyspace, &key)?.as_deref());
+        }
+        self.capture.add(keys);
+        Ok(())
+    }
+
+    /// Adds the deleted collections of the sealed slots, which stay in the queue while they are
+    /// sealed. Returns whether that is complete.
+    fn read_garbage(&mut self, db: &Db, databases: &Databases, rows: &mut Rows) -> Result<bool> {
+        let start = self.garbage_position.max(databases.garbage.start);
+        let end = key::garbage_key(databases.garbage.end.max(start));
+        let view = db.view();
+        for row in view.range(ELEMENTS, Range::half_open(&key::garbage_key(start), Some(&end))) {
+            if rows.is_full() {
+                return Ok(false);
+            }
+            let (queue_key, value) = row?;
+            let fields = split_ordered(&queue_key[key::ID_LEN..]).zip(split_ordered(&value));
+            let ((position, _), (id, _)) =
+                fields.ok_or_else(|| malformed("garbage queue", "a row is truncated"))?;
+            self.garbage_position = position + 1;
+            if self.order.slots.contains(key::slot_of_id(id)) {
+                rows.push_garbage(id);
+            }
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,79 @@
+//! The encoding of the rows that a piece carries.
+//!
+//! Each row is a kind (1 byte), a sized key and, unless it is a deletion, a sized value. The key of
+//! a head lacks its epoch, because the target has its own.
+
+use strandline_engine::KeyspaceId;
+
+use crate::encoding::number::{ordered, push_sized, split_ordered, take_sized};
+use crate::encoding::{DATA, key};
+
+const HEAD: u8 = 0;
+const ELEMENT: u8 = 2;
+/// Added to [`HEAD`] or [`ELEMENT`].
+const DELETION: u8 = 1;
+const GARBAGE: u8 = 4;
+
+/// A piece ends after this many rows. Clients of the target wait while it is applied, which takes a
+/// few milliseconds.
+pub(super) const PIECE_ROWS_MAX: usize = 1024;
+/// A piece ends after this many bytes. A single row can be larger.
+const PIECE_LEN_MAX: usize = 256 << 10;
+
+/// A decoded row. A missing value is a deletion.
+pub(super) enum Row<'a> {
+    /// A head, by its data key without the epoch.
+    Head(&'a [u8], Option<&'a [u8]>),
+    /// A row of a large collection.
+    Element(&'a [u8], Option<&'a [u8]>),
+    /// The id of a deleted collection whose rows may have been copied.
+    Garbage(u64),
+}
+
+impl<'a> Row<'a> {
+    /// Removes a row from the start of `bytes`. Returns `None` if it is malformed.
+    pub(super) fn take(bytes: &mut &'a [u8]) -> Option<Row<'a>> {
+        let (kind, key) = (*bytes.split_off_first()?, take_sized(bytes)?);
+        let value = if kind & DELETION == 0 { Some(take_sized(bytes)?) } else { None };
+        match kind & !DELETION {
+            HEAD if key.len() >= key::PREFIX_LEN - key::EPOCH_LEN => Some(Row::Head(key, value)),
+            ELEMENT if key.len() >= key::ID_LEN => Some(Row::Element(key, value)),
+            GARBAGE => Some(Row::Garbage(split_ordered(key)?.0)),
+            _ => None,
+        }
+    }
+}
+
+/// The rows of a piece that is being built.
+#[derive(Debug, Default)]
+pub(super) struct Rows {
+    pub(super) bytes: Vec<u8>,
+    count: usize,
+}
+
+impl Rows {
+    pub(super) fn is_full(&self) -> bool {
+        self.count >= PIECE_ROWS_MAX || self.bytes.len() >= PIECE_LEN_MAX
+    }
+
+    /// Adds a head or an element row, by its key in the source's engine.
+    pub(super) fn push(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<&[u8]>) {
+        match keyspace {
+            DATA => self.push_kind(HEAD, &key[key::EPOCH_LEN..], value),
+            _ => self.push_kind(ELEMENT, key, value),
+        }
+    }
+
+    pub(super) fn push_garbage(&mut self, id: u64) {
+        self.push_kind(GARBAGE, &ordered(id), None);
+    }
+
+    fn push_kind(&mut self, kind: u8, key: &[u8], value: Option<&[u8]>) {
+        self.count += 1;
+        self.bytes.push(if value.is_some() { kind } else { kind | DELETION });
+        push_sized(&mut self.bytes, key);
+        if let Some(value) = value {
+            push_sized(&mut self.bytes, value);
+        }
+    }
+}

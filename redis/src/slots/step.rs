@@ -1,0 +1,131 @@
+//! The log entries that change ownership, and their replies.
+//!
+//! An entry has two arguments: a [`Step`] in the postcard format, and the rows that it carries.
+
+use serde::{Deserialize, Serialize};
+use strandline_engine::{EntryHeader, EntryKind};
+use strandline_replication::cluster::SlotSet;
+
+use crate::state::entry;
+
+/// The opcode of all steps.
+pub(crate) const OPCODE: u16 = 1072;
+
+/// One log entry about slots. Every step may be repeated or arrive late.
+///
+/// A move is named by its id in the cluster map. The moves of one source run one at a time, in the
+/// order of their ids.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Step {
+    /// Opens slots that no group had before. A slot is granted to a group only once.
+    Grant(SlotSet),
+    /// Deletes a slice of the rows of slots that have left, or whose import was refused.
+    Clear,
+    /// At the source: starts a move.
+    Begin {
+        /// The move.
+        id: u64,
+        /// Its slots, which must be open.
+        slots: SlotSet,
+        /// A random number. Only the first mover of a move may seal it.
+        mover: u64,
+    },
+    /// At the source: stops executing commands for the slots.
+    Seal {
+        /// The move.
+        id: u64,
+    },
+    /// At the source: cancels a move, unless it is sealed.
+    Abort {
+        /// The move.
+        id: u64,
+    },
+    /// At the source: ends a sealed move as the target has decided.
+    Finish {
+        /// The move.
+        id: u64,
+        /// Whether the target answered [`Answer::Opened`] and not [`Answer::Refused`].
+        has_moved: bool,
+    },
+    /// At the target: writes rows.
+    Import {
+        /// The position of the rows in the move.
+        piece: Piece,
+        /// The slots of the move in its first piece, and an empty set in the others.
+        slots: SlotSet,
+    },
+    /// At the target: writes the last rows and opens the slots.
+    Open {
+        /// The position of the rows in the move.
+        piece: Piece,
+        /// The source's counter for collection ids, which the target must not fall behind.
+        next_id: u64,
+    },
+    /// At the target: rules out opening, unless that has happened.
+    Refuse {
+        /// The id of the source's group.
+        source: u64,
+        /// The move.
+        id: u64,
+    },
+}
+
+/// Names one piece of the rows of a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Piece {
+    /// The id of the source's group.
+    pub source: u64,
+    /// The move.
+    pub id: u64,
+    /// Counts from 0. Pieces are applied only in order.
+    pub number: u64,
+}
+
+impl Step {
+    /// Encodes the log entry of a step without rows.
+    pub fn encode(&self, time_ms: u64) -> Vec<u8> {
+        self.encode_with(&[], time_ms)
+    }
+
+    pub(super) fn encode_with(&self, rows: &[u8], time_ms: u64) -> Vec<u8> {
+        let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
+        let step = postcard::to_stdvec(self).expect("a step can always be encoded");
+        let mut payload = Vec::new();
+        entry::encode(&mut payload, &header, OPCODE, [&step[..], rows].into_iter());
+        payload
+    }
+}
+
+/// The reply to a [`Step`]. It describes the move after the step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Answer {
+    /// The step had its effect, now or before.
+    Done,
+    /// The step cannot be applied yet and should be repeated.
+    Busy,
+    /// The source has started a later move, so this one has ended.
+    Obsolete,
+    /// Another mover has begun this move.
+    Taken,
+    /// The source has sealed the slots.
+    Sealed,
+    /// The source has given up the slots.
+    Moved,
+    /// The source keeps the slots.
+    Cancelled,
+    /// The target has opened the slots.
+    Opened,
+    /// The target will never open the slots in this move.
+    Refused,
+}
+
+impl Answer {
+    /// Decodes the reply to a step. Returns `None` for any other reply.
+    pub fn decode(reply: &[u8]) -> Option<Answer> {
+        postcard::from_bytes(reply).ok()
+    }
+
+    pub(super) fn encode(self) -> Vec<u8> {
+        postcard::to_stdvec(&self).expect("an answer can always be encoded")
+    }
+}

@@ -1,0 +1,414 @@
+//! Tests of ownership, and of moves between two machines with real stores.
+
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
+
+use strandline_engine::{
+    Changes, Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, GroupId, Index, KeyspaceId,
+    Range, Read, Result, StateMachine,
+};
+use strandline_replication::cluster::{SlotMove, SlotSet};
+use strandline_replication::group::{Machine, ReplyBuffer};
+use strandline_wal::disk::SimulatedDisk;
+
+use super::{Action, Answer, Mover, Step, Usage, keys_in_slot};
+use crate::commands::{Handler, table};
+use crate::encoding::head::Kind;
+use crate::encoding::slot::slot_of;
+use crate::encoding::{DATA, ELEMENTS, EXPIRY};
+use crate::resp::{Protocol, Reply};
+use crate::session::{Guard, Subscriber, Topic, Transaction, Trial};
+use crate::state::apply::keyspaces_missing;
+use crate::state::entry;
+use crate::state::expiry::ActiveExpiry;
+use crate::state::machine::{RedisMachine, Shared};
+use crate::state::reader::{Reader, Source};
+use crate::tests::fixture::with_args;
+
+const NOW_MS: u64 = 1_000_000;
+
+/// Runs the Redis machine in an engine and keeps the last reply.
+struct Adapter(RedisMachine, Arc<Mutex<Vec<u8>>>);
+
+impl StateMachine for Adapter {
+    fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
+        let bytes = &mut *self.1.lock().unwrap();
+        self.0.apply(entry, changes, ReplyBuffer { bytes, format: Protocol::Resp2.format() })
+    }
+
+    fn state(&self) -> Vec<u8> {
+        self.0.state()
+    }
+
+    fn restore(&mut self, state: &[u8]) -> Result<()> {
+        self.0.restore(state)
+    }
+
+    fn published(&mut self, index: Index) {
+        self.0.published(index);
+    }
+}
+
+struct Group {
+    id: GroupId,
+    db: Db,
+    shared: Arc<Shared>,
+    reply: Arc<Mutex<Vec<u8>>>,
+}
+
+impl Group {
+    fn new(id: u64, slots: SlotSet) -> Group {
+        let (id, reply) = (GroupId(id), Arc::<Mutex<_>>::default());
+        let shared = Arc::new(Shared::sharded(id));
+        shared.cache.set_len_max(1 << 20);
+        let machine = Box::new(Adapter(RedisMachine::new(shared.clone()), reply.clone()));
+        let options = DbOptions { background: false, ..DbOptions::default() };
+        let db = Db::open_with(SimulatedDisk::new(1), "/node".as_ref(), options, machine).unwrap();
+        let group = Group { id, db, shared, reply };
+        keyspaces_missing(&group.db).iter().for_each(|entry| drop(group.apply(entry)));
+        group.apply(&Step::Grant(slots).encode(NOW_MS));
+        group
+    }
+
+    fn apply(&self, entry: &[u8]) -> Vec<u8> {
+        self.db.wait(self.db.append(&[entry], Durability::Disk).unwrap()).unwrap();
+        std::mem::take(&mut self.reply.lock().unwrap())
+    }
+
+    fn read<T>(&self, action: impl FnOnce(&mut Reader<'_>) -> T) -> T {
+        let source = Source::Newest { cache: &self.shared.cache, db: &self.db };
+        let (database, mut scratch) = (self.shared.directory.get(0), Vec::new());
+        let reader = Reader::new(source, database, NOW_MS, 0, &mut scratch);
+        action(&mut reader.owning(self.shared.slots.ownership()))
+    }
+
+    /// Runs a command and returns its reply, with spaces for line ends.
+    fn run(&self, line: &str) -> String {
+        let mut bytes = Vec::new();
+        with_args(line, |args| match table::find(args.at(0)).unwrap().handler {
+            Handler::Write { opcode, .. } => {
+                entry::encode(&mut bytes, &header(), opcode, args.from(1));
+                bytes = self.apply(&bytes);
+            }
+            Handler::Read(handler) => {
+                let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
+                if let Err(error) = self.read(|reader| reader.execute(handler, args, &mut reply)) {
+                    reply.error(&error.to_string());
+                }
+            }
+            Handler::Server => panic!("{line} needs a server"),
+        });
+        flatten(&bytes)
+    }
+
+    fn exec(&self, watched: Option<(&str, Index)>, lines: &[&str]) -> String {
+        let (mut transaction, mut entry) = (Transaction::default(), Vec::new());
+        if let Some((key, index)) = watched {
+            let key = Some(key.as_bytes());
+            transaction.guard(Guard { index, time_ms: NOW_MS, database: 0, key });
+        }
+        lines.iter().for_each(|line| with_args(line, |args| transaction.push(0, args)));
+        transaction.encode(&mut entry, &header());
+        flatten(&self.apply(&entry))
+    }
+
+    #[track_caller]
+    fn check(&self, cases: &[(&str, &str)]) {
+        for (line, start) in cases {
+            let reply = self.run(line);
+            assert!(reply.starts_with(start), "{line}: {reply}");
+        }
+    }
+
+    /// Creates a hash that is too large for its head.
+    fn fill_hash(&self, key: &str, len: usize) {
+        let fields: Vec<_> = (0..len).map(|number| format!("field{number} {number}")).collect();
+        assert_eq!(self.run(&format!("hset {key} {}", fields.join(" "))), format!(":{len}"));
+    }
+
+    fn clean_up(&self) {
+        let mut expiry = ActiveExpiry::default();
+        while let Some(entry) = expiry.next_reclaim(&self.db, &self.shared, NOW_MS).unwrap() {
+            self.apply(&entry);
+        }
+    }
+
+    fn rows(&self) -> [usize; 3] {
+        let count = |keyspace: KeyspaceId| self.db.view().range(keyspace, Range::all()).count();
+        [DATA, EXPIRY, ELEMENTS].map(count)
+    }
+}
+
+fn header() -> EntryHeader {
+    EntryHeader { time_ms: NOW_MS, ..EntryHeader::of_kind(EntryKind::COMMAND) }
+}
+
+fn flatten(reply: &[u8]) -> String {
+    String::from_utf8_lossy(reply).trim_end().replace("\r\n", " ")
+}
+
+/// The slot of the keys with the tag `{a}`, which is the one that the tests move.
+fn slot() -> SlotSet {
+    SlotSet::from_iter([slot_of(b"a")])
+}
+
+fn pair() -> (Group, Group) {
+    (Group::new(1, SlotSet::all()), Group::new(2, SlotSet::default()))
+}
+
+struct Move<'a> {
+    from: &'a Group,
+    to: &'a Group,
+    mover: Mover,
+}
+
+impl<'a> Move<'a> {
+    fn new(id: u64, from: &'a Group, to: &'a Group, token: u64) -> Move<'a> {
+        let order = SlotMove { id, slots: slot(), from: from.id, to: to.id, is_cancelled: false };
+        Move { from, to, mover: Mover::new(order, from.shared.clone(), token) }
+    }
+
+    /// Carries out one action, and returns the outcome if the move has ended. Each entry is applied
+    /// twice, as after a lost reply.
+    fn step(&mut self) -> Option<bool> {
+        match self.mover.next(&self.from.db, NOW_MS, 0).unwrap() {
+            Action::Propose(id, entry) => {
+                assert!(entry.len() < 300 << 10, "a piece is bounded");
+                let group = if id == self.from.id { self.from } else { self.to };
+                group.apply(&entry);
+                self.mover.answered(Some(&group.apply(&entry)));
+            }
+            Action::Wait(_) => [self.from, self.to].into_iter().for_each(Group::clean_up),
+            Action::End { has_moved } => return Some(has_moved),
+        }
+        None
+    }
+
+    fn steps(mut self, count: usize) -> Self {
+        (0..count).for_each(|_| assert_eq!(self.step(), None));
+        self
+    }
+
+    fn until_sealed(mut self) -> Self {
+        while !self.mover.progress().is_sealed {
+            assert_eq!(self.step(), None);
+        }
+        self
+    }
+
+    fn finish(mut self) -> bool {
+        (0..1000).find_map(|_| self.step()).expect("the move ends")
+    }
+}
+
+#[test]
+fn a_request_for_a_slot_that_is_not_open_changes_nothing() {
+    let group = Group::new(3, slot());
+    let session = group.run("strandline session open")[1..].to_owned();
+    let numbered = |line| format!("strandline session do {session} 1 {line}");
+    group.check(&[
+        ("set b 1", "-NOTOWNED slot 3300 "),
+        ("get b", "-NOTOWNED slot 3300 "),
+        ("spublish b text", "-NOTOWNED"),
+        ("mset a 1 b 2", "-CROSSSLOT"),
+        ("mget a b", "-CROSSSLOT"),
+        ("move a 1", "-ERR a sharded database"),
+        ("swapdb 0 1", "-ERR a sharded database"),
+        (&numbered("incr b"), "-NOTOWNED"),
+        ("dbsize", ":0"),
+        (&numbered("incr a"), ":1"),
+    ]);
+    assert!(group.exec(None, &["set b 1"]).starts_with("-NOTOWNED"));
+    assert!(group.exec(None, &["incr a", "get b"]).starts_with("-CROSSSLOT"));
+    assert_eq!(group.exec(Some(("b", Index(99))), &["incr a"]), "*-1");
+    group.check(&[("get a", "$1 1")]);
+
+    let other = Group::new(4, slot());
+    other.run("strandline session open");
+    other.check(&[(&numbered("incr a"), "-EXPIRED")]);
+}
+
+#[test]
+fn a_script_for_a_foreign_slot_does_not_fail_the_others_of_its_entry() {
+    let group = Group::new(1, SlotSet::from_iter([slot_of(b"a"), slot_of(b"c")]));
+    let (mut transaction, mut entry) = (Transaction::default(), Vec::new());
+    let mut outcomes = Vec::new();
+    Trial::run(&group.db, &group.shared, NOW_MS, &mut transaction, |trial| {
+        for line in ["incr a", "incr b", "incr c"] {
+            let mut bytes = Vec::new();
+            let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
+            let result = trial.atomically(1, &mut reply, |trial, reply| {
+                with_args(line, |args| {
+                    trial.execute(&mut 0, table::find(b"incr").unwrap(), args, reply)
+                })
+            });
+            outcomes.push(result.is_ok());
+        }
+    })
+    .unwrap();
+    assert_eq!(outcomes, [true, false, true]);
+    transaction.encode(&mut entry, &header());
+    assert_eq!(flatten(&group.apply(&entry)), "*2 :1 :1");
+}
+
+#[test]
+fn a_move_carries_the_writes_that_happen_during_it() {
+    let (source, target) = pair();
+    source.check(&[
+        ("set b stays", "+OK"),
+        ("set {a}gone 1 ex 100", "+OK"),
+        ("rpush {a}l x", ":1"),
+    ]);
+    source.fill_hash("{a}large", 3000);
+    source.fill_hash("{a}doomed", 200);
+    let mut moving = Move::new(5, &source, &target, 1).steps(3);
+    target.check(&[("dbsize", ":0"), ("keys *", "*0"), ("get {a}gone", "-NOTOWNED")]);
+    source.check(&[("del {a}gone", ":1"), ("rename {a}large {a}hash", "+OK")]);
+    source.check(&[("hdel {a}hash field0", ":1"), ("expire {a}l 50", ":1")]);
+    moving = moving.steps(4);
+    source.check(&[("del {a}doomed", ":1"), ("incr {a}n", ":1")]);
+    let usage = source.shared.slots.usage(slot_of(b"a"));
+    moving = moving.until_sealed();
+    source.check(&[
+        ("incr {a}n", "-TRYAGAIN"),
+        ("get {a}n", "-TRYAGAIN"),
+        ("flushall", "-TRYAGAIN"),
+    ]);
+    assert!(moving.finish());
+
+    source.check(&[("get {a}n", "-NOTOWNED"), ("dbsize", ":1"), ("scan 0", "*2 $1 0 *1 $1 b")]);
+    assert_eq!(source.shared.slots.usage(slot_of(b"a")), Usage::default());
+    assert_eq!(target.shared.slots.usages(), [(slot_of(b"a"), usage)]);
+    assert_eq!(target.read(|reader| keys_in_slot(reader, slot_of(b"a"), 2)).unwrap().len(), 2);
+    target.fill_hash("{a}new", 200);
+    target.check(&[
+        ("dbsize", ":4"),
+        ("ttl {a}l", ":50"),
+        ("incr {a}n", ":2"),
+        ("hget {a}hash field0", "$-1"),
+        ("hget {a}hash field2999", "$4 2999"),
+        ("del {a}hash {a}new", ":2"),
+    ]);
+    [&source, &target].into_iter().for_each(Group::clean_up);
+    assert_eq!((source.rows(), target.rows()), ([1, 0, 0], [2, 1, 0]));
+}
+
+#[test]
+fn a_successor_cancels_or_completes_a_move_that_was_stopped_at_any_step() {
+    let mut outcomes = Vec::new();
+    for steps in 0..=5 {
+        let (source, target) = pair();
+        source.fill_hash("a", 200);
+        let mut first = Move::new(5, &source, &target, 1).steps(steps);
+        let late = first.mover.next(&source.db, NOW_MS, 0).unwrap();
+        let has_moved = Move::new(5, &source, &target, 2).finish();
+        if let Action::Propose(id, entry) = late {
+            [&source, &target][id.0 as usize - 1].apply(&entry);
+        }
+        // The target's leader does this for a move that is no longer in the map.
+        target.apply(&Step::Refuse { source: 1, id: 5 }.encode(NOW_MS));
+        let (owner, other) = if has_moved { (&target, &source) } else { (&source, &target) };
+        owner.check(&[("hlen a", ":200"), ("dbsize", ":1")]);
+        other.check(&[("hlen a", "-NOTOWNED"), ("dbsize", ":0")]);
+        other.clean_up();
+        assert_eq!(other.rows(), [0; 3], "after {steps} steps");
+        outcomes.push(has_moved);
+    }
+    assert_eq!(outcomes, [true, false, false, false, true, true]);
+}
+
+#[test]
+fn a_slot_returns_intact_although_its_old_rows_were_flushed() {
+    let (first, second) = pair();
+    first.fill_hash("a", 200);
+    first.check(&[("set b 1", "+OK"), ("get {a}s", "$-1")]);
+    let watched = first.db.applied();
+    assert!(Move::new(5, &first, &second, 1).finish());
+    first.check(&[("flushdb", "+OK")]);
+    second.check(&[("set {a}s 1", "+OK")]);
+    first.apply(&Step::Grant(SlotSet::all()).encode(NOW_MS));
+    first.check(&[("hlen a", "-NOTOWNED")]);
+    assert!(Move::new(6, &second, &first, 1).finish());
+    first.clean_up();
+    first.check(&[("hget a field7", "$1 7"), ("get {a}s", "$1 1"), ("dbsize", ":2")]);
+    for key in ["a", "{a}absent"] {
+        assert_eq!(first.exec(Some((key, watched)), &["del a"]), "*-1");
+    }
+}
+
+#[test]
+fn a_flush_of_either_group_cancels_a_move() {
+    for flushes_source in [true, false] {
+        let (source, target) = (Group::new(1, slot()), Group::new(2, slot().complement()));
+        source.fill_hash("a", 2000);
+        target.check(&[("set b 1", "+OK")]);
+        let moving = Move::new(5, &source, &target, 1).steps(2);
+        if flushes_source { &source } else { &target }.check(&[("flushall", "+OK")]);
+        assert!(!moving.finish());
+        assert!(Move::new(6, &source, &target, 1).finish());
+        target.check(&[("hlen a", if flushes_source { ":0" } else { ":2000" }), ("del a", ":")]);
+        [&source, &target].into_iter().for_each(Group::clean_up);
+        assert_eq!((source.rows(), target.rows()[2]), ([0; 3], 0));
+    }
+}
+
+#[test]
+fn a_key_does_not_expire_while_it_is_being_imported() {
+    let (source, target) = (Group::new(1, slot()), Group::new(2, slot().complement()));
+    source.fill_hash("a", 200);
+    source.check(&[("pexpire a 20", ":1")]);
+    target.check(&[("set b 1 px 10", "+OK")]);
+    let moving = Move::new(5, &source, &target, 1).steps(2);
+    let mut expiry = ActiveExpiry::default();
+    target.apply(&expiry.next_sweep(&target.db, &target.shared, NOW_MS + 50).unwrap().unwrap());
+    source.check(&[("persist a", ":1")]);
+    assert!(moving.finish());
+    target.clean_up();
+    target.check(&[("hget a field7", "$1 7"), ("dbsize", ":1")]);
+}
+
+#[test]
+fn the_first_pass_keeps_to_the_rate() {
+    let (source, target) = pair();
+    source.fill_hash("a", 3000);
+    let mut moving = Move::new(5, &source, &target, 1).steps(2);
+    let sent = moving.mover.progress().bytes;
+    let mut next = |after_ms| moving.mover.next(&source.db, NOW_MS + after_ms, sent).unwrap();
+    assert_eq!(next(999), Action::Wait(1));
+    assert!(matches!(next(1000), Action::Propose(..)));
+}
+
+#[test]
+fn blocked_clients_and_shard_subscribers_learn_that_their_slot_has_left() {
+    let (source, target) = pair();
+    let context = Context::from_waker(Waker::noop());
+    let ticket = source.shared.waiters.register(0, Kind::List, vec![b"a".to_vec()]);
+    let mut subscriber = Subscriber::new(source.shared.broker.clone(), 1);
+    [b"a", b"b"].into_iter().for_each(|name| subscriber.subscribe(Topic::Shard, name));
+    let moving = Move::new(5, &source, &target, 1).steps(2);
+    assert!(ticket.poll_woken(&context).is_pending());
+    assert!(moving.finish());
+    assert!(ticket.poll_woken(&context).is_ready() && subscriber.poll_ready(&context).is_ready());
+    let mut bytes = Vec::new();
+    subscriber.take(&mut Reply::new(&mut bytes, Protocol::Resp2), usize::MAX);
+    assert_eq!(flatten(&bytes), "*3 $12 sunsubscribe $1 a :1");
+}
+
+#[test]
+fn slots_and_moves_are_part_of_the_machine_state() {
+    let (source, target) = pair();
+    source.check(&[("set a 1", "+OK")]);
+    let _moving = Move::new(5, &source, &target, 1).until_sealed();
+    assert_eq!(
+        Answer::decode(&source.apply(&Step::Abort { id: 5 }.encode(0))),
+        Some(Answer::Sealed)
+    );
+    source.db.flush().unwrap();
+    let shared = Arc::new(Shared::sharded(source.id));
+    let mut machine = RedisMachine::new(shared.clone());
+    machine.restore(&source.db.machine_state()).unwrap();
+    assert_eq!(shared.published.ledger(), source.shared.published.ledger());
+    assert_eq!(shared.slots.ownership().unwrap().sealed, slot());
+    assert_eq!(shared.slots.usages(), source.shared.slots.usages());
+    assert!(machine.restore(&RedisMachine::new(Arc::default()).state()).is_err());
+}

@@ -1,0 +1,95 @@
+//! The number of keys and the approximate size of each slot.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use strandline_replication::cluster::SlotSet;
+
+use crate::encoding::head::{self, HEADER_LEN, Head, Kind};
+use crate::encoding::key;
+use crate::encoding::number::take_varint;
+
+/// The assumed size of one element of a large collection. The true size would cost a read for each
+/// row that is overwritten or deleted.
+const ELEMENT_LEN: u64 = 96;
+
+/// The contents of one or more slots.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Usage {
+    /// The number of keys, including expired keys that have not been deleted yet.
+    pub keys: u64,
+    /// The number of keys that have an expiry time.
+    pub expires: u64,
+    /// The size in bytes. It is exact for strings and small collections, and estimated from the
+    /// number of elements for large collections.
+    pub bytes: u64,
+}
+
+impl Usage {
+    /// Returns the usage of one key. It depends only on the head, so the sums never drift.
+    pub(crate) fn of_key(data_key: &[u8], kind: Kind, payload: &[u8], expires: bool) -> Usage {
+        let elements = head::elements_id(kind, payload)
+            .and_then(|_| take_varint(&mut &payload[key::ID_LEN..]))
+            .unwrap_or(0);
+        let bytes = (data_key.len() + HEADER_LEN + payload.len()) as u64 + elements * ELEMENT_LEN;
+        Usage { keys: 1, expires: expires.into(), bytes }
+    }
+
+    /// Returns the usage of a stored key, which is zero if there is no head.
+    pub(crate) fn of_head(data_key: &[u8], head: Option<&Head>) -> Usage {
+        head.map_or_else(Usage::default, |head| {
+            Usage::of_key(data_key, head.kind(), head.payload(), head.expire_ms().is_some())
+        })
+    }
+}
+
+impl std::iter::Sum for Usage {
+    fn sum<I: Iterator<Item = Usage>>(usages: I) -> Usage {
+        usages.fold(Usage::default(), |sum, one| Usage {
+            keys: sum.keys + one.keys,
+            expires: sum.expires + one.expires,
+            bytes: sum.bytes + one.bytes,
+        })
+    }
+}
+
+/// A change by an entry that may still be rolled back.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum UsageChange {
+    /// A key was written or deleted.
+    Key { slot: u16, before: Usage, after: Usage },
+    /// The database was flushed.
+    Flush,
+}
+
+/// The usage of the slots that have keys, including slots that are being imported.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct UsageTable(BTreeMap<u16, Usage>);
+
+impl UsageTable {
+    pub(super) fn change(&mut self, change: UsageChange) {
+        let UsageChange::Key { slot, before, after } = change else { return self.0.clear() };
+        let usage = self.0.entry(slot).or_default();
+        usage.keys = usage.keys + after.keys - before.keys;
+        usage.expires = usage.expires + after.expires - before.expires;
+        usage.bytes = usage.bytes + after.bytes - before.bytes;
+        if usage.keys == 0 {
+            self.0.remove(&slot);
+        }
+    }
+
+    /// Returns those of `slots` that have keys.
+    pub(super) fn within(&self, slots: &SlotSet) -> impl Iterator<Item = (u16, Usage)> {
+        slots.ranges().flat_map(|range| self.0.range(range)).map(|(slot, usage)| (*slot, *usage))
+    }
+
+    pub(super) fn sum(&self, slots: &SlotSet) -> Usage {
+        self.within(slots).map(|(_, usage)| usage).sum()
+    }
+
+    pub(super) fn forget(&mut self, slots: &SlotSet) {
+        if !slots.is_empty() {
+            self.0.retain(|slot, _| !slots.contains(*slot));
+        }
+    }
+}
