@@ -11,12 +11,14 @@
 use std::collections::BTreeMap;
 
 use strandline_engine::Index;
-use strandline_replication::group::{Input, PeerMessage};
+use strandline_replication::cluster::ControlInput;
+use strandline_replication::group::{Input, NodeId, PeerMessage};
 use strandline_replication::{Member, MemberRole, ReplicaId};
 use strandline_wal::disk::simulated::Random;
 
 use crate::checkers::agreement::Oracle;
 use crate::checkers::election::Leaders;
+use crate::checkers::map::Maps;
 use crate::checkers::promises::Promises;
 use crate::checkers::staleness::StaleRead;
 use crate::checkers::violation::{CheckResult, Checker, Violation};
@@ -43,6 +45,8 @@ pub(crate) enum Event {
     Work { node: ReplicaId, lifetime: u64 },
     /// A message arrives at a node.
     MessageArrives { from: ReplicaId, to: ReplicaId, bytes: Vec<u8> },
+    /// A message or a datagram for the controller arrives at a node.
+    ControlArrives { from: ReplicaId, to: ReplicaId, bytes: Vec<u8>, is_datagram: bool },
     /// A message leaves a node after the sync that it had to wait for.
     MessageDeparts { from: ReplicaId, lifetime: u64, to: ReplicaId, message: Box<PeerMessage> },
     /// A node's transport reports that it could not send a forwarded proposal.
@@ -127,6 +131,7 @@ pub(crate) struct Simulation {
     /// The bounded-staleness reads, in the order in which they were answered.
     pub(crate) stale: Vec<StaleRead>,
     pub(crate) leaders: Leaders,
+    pub(crate) maps: Maps,
     pub(crate) promises: Promises,
     pub(crate) stats: Stats,
     pub(crate) phase: Phase,
@@ -196,6 +201,7 @@ impl Simulation {
             executed: Vec::new(),
             stale: Vec::new(),
             leaders: Leaders::default(),
+            maps: Maps::default(),
             promises: Promises::default(),
             stats: Stats { seeds: 1, ..Stats::default() },
             phase: Phase::Faults,
@@ -213,6 +219,8 @@ impl Simulation {
 
             swarm,
         };
+        simulation.network.loses_datagrams =
+            simulation.swarm.strength(FaultClass::DatagramLoss).is_some();
         for id in ids {
             let duration = simulation.random.below(50 * MILLISECOND);
             simulation.queue.after(duration, Event::Start { node: id });
@@ -245,7 +253,8 @@ impl Simulation {
     }
 
     fn dispatch(&mut self, event: Event) -> CheckResult {
-        if let Event::MessageArrives { from, to, .. } = &event
+        if let Event::MessageArrives { from, to, .. } | Event::ControlArrives { from, to, .. } =
+            &event
             && self.network.is_cut(*from, *to)
         {
             return Ok(());
@@ -257,7 +266,9 @@ impl Simulation {
         if !is_busy {
             return self.perform(event);
         }
-        if node.inbox.len() < INBOX_MAX || !matches!(event, Event::MessageArrives { .. }) {
+        if node.inbox.len() < INBOX_MAX
+            || !matches!(event, Event::MessageArrives { .. } | Event::ControlArrives { .. })
+        {
             node.inbox.push_back(event);
         }
         self.wake_when_ready(id);
@@ -306,6 +317,11 @@ impl Simulation {
             Event::Tick { node, lifetime } => self.ticks(node, lifetime),
             Event::Work { node, lifetime } => self.do_background_work(node, lifetime),
             Event::MessageArrives { from, to, bytes } => self.on_message(from, to, bytes),
+            Event::ControlArrives { from, to, bytes, is_datagram } => {
+                let input =
+                    if is_datagram { ControlInput::Datagram } else { ControlInput::Received };
+                self.control(to, input(NodeId::hosting(from), bytes))
+            }
             Event::MessageDeparts { from, lifetime, to, message } => {
                 if self.nodes[&from].lifetime == lifetime && self.nodes[&from].is_up() {
                     return self.send(from, to, &message);
@@ -366,6 +382,7 @@ impl Simulation {
             | Event::ForwardNotSent { node, .. }
             | Event::ApplyReports { node, .. }
             | Event::RequestArrives { node, .. }
+            | Event::ControlArrives { to: node, .. }
             | Event::MessageArrives { to: node, .. } => Some(*node),
             _ => None,
         }

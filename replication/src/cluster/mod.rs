@@ -1,10 +1,34 @@
 //! The cluster map, and the protocols by which the nodes agree on it and watch each other.
+//!
+//! The [`ClusterMap`] lists the nodes, the databases and the replicas that each group should have.
+//! It is small and rarely changes, so it needs neither a log nor a leader: each version is decided
+//! by its own instance of single-decree [`paxos`], which any node may start.
+//!
+//! ```text
+//!   changes, messages, heartbeats, ticks ---> Controller ---> messages, heartbeats, results
+//!                                              |   |   |
+//!                      the file `cluster-map` <+   |   +> Liveness: up, suspected or down
+//!                                                  v
+//!                                     each new version of the map
+//! ```
+//!
+//! A [`Controller`] is one node's part in this. It has no clock, thread or socket. The `node` crate
+//! drives it with TCP and UDP, and the simulator drives it with a virtual network.
+//! `docs/internals/cluster-map.md` explains the rules.
 
 mod change;
+mod controller;
+mod detector;
 mod map;
+pub mod paxos;
 
 pub use change::in_sync::{InSyncChange, Mode, ModeChange};
 pub use change::{DatabaseChange, MapChange, MapError, RoleChange};
+pub use controller::{
+    ChangeError, ControlConfig, ControlEffects, ControlInput, Controller, DATAGRAM_PAYLOAD_MAX,
+    MAP_FILE, MESSAGE_LEN_MAX, force_map, stored_map,
+};
+pub use detector::{Health, Leader, Liveness};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{
     ClusterMap, CommitRule, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan, Leaving,

@@ -16,7 +16,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use super::{ClusterId, NodeId, PeerAddresses};
 
 /// The most nodes in a cluster. Every node connects and sends heartbeats to every other one.
-pub const NODES_MAX: usize = 128;
+pub const NODES_MAX: usize = 512;
 
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -391,9 +391,9 @@ mod tests {
             let found = reason(1, text);
             assert!(found.contains(expected), "{text}: {found}");
         }
-        let many: Vec<String> = (1..=129).map(|id| format!("{id}=h{id}:1@2")).collect();
-        assert!(reason(1, &many.join(",")).contains("129 nodes are listed"));
-        NodeList::parse(1, &many[..128].join(",")).unwrap();
+        let many: Vec<String> = (1..=513).map(|id| format!("{id}=h{id}:1@2")).collect();
+        assert!(reason(1, &many.join(",")).contains("513 nodes are listed"));
+        NodeList::parse(1, &many[..512].join(",")).unwrap();
     }
 
     /// A list with a huge name used to be committed, and then no node could decode it.

@@ -9,6 +9,10 @@ pub enum Checker {
     Agreement,
     /// Each term has at most one leader.
     Election,
+    /// Each version of the cluster map has one value.
+    Map,
+    /// Lost datagrams alone cause neither a suspicion nor a failover.
+    Suspicion,
     /// A replica honours its votes and acknowledgements across restarts.
     Promises,
     /// The reads and writes of each register are linearizable.
@@ -43,6 +47,8 @@ impl Checker {
         match self {
             Checker::Agreement => "agreement",
             Checker::Election => "election",
+            Checker::Map => "map",
+            Checker::Suspicion => "suspicion",
             Checker::Promises => "promises",
             Checker::Linearizability => "linearizability",
             Checker::Staleness => "staleness",

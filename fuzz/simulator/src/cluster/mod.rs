@@ -1,6 +1,7 @@
 //! The simulated cluster: nodes, their processes, the network and virtual time.
 
 pub(crate) mod apply;
+mod control;
 pub mod network;
 pub(crate) mod node;
 mod process;

@@ -96,6 +96,8 @@ pub struct Counters {
 pub struct Network {
     /// The current behaviour of the links.
     pub link_faults: LinkFaults,
+    /// True if datagrams are lost, duplicated and reordered even on a healthy link.
+    pub loses_datagrams: bool,
     /// Counts since the start of the run.
     pub counters: Counters,
     /// The `(from, to)` links that each active partition blocks, by partition ID.
@@ -109,7 +111,14 @@ impl Network {
     /// Creates a fully connected network.
     pub fn new(link_faults: LinkFaults, random: Random) -> Self {
         let (cuts, last) = (BTreeMap::new(), BTreeMap::new());
-        Self { link_faults, counters: Counters::default(), cuts, last, random }
+        Self {
+            link_faults,
+            loses_datagrams: false,
+            counters: Counters::default(),
+            cuts,
+            last,
+            random,
+        }
     }
 
     /// Sends a message and returns its deliveries: none, one or two.
@@ -150,6 +159,25 @@ impl Network {
             return Vec::new();
         }
         vec![Delivery { at: self.arrival(now, from, to), bytes }]
+    }
+
+    /// Sends a datagram. It suffers the faults of the link, and possibly more.
+    pub fn send_datagram(
+        &mut self,
+        now: Time,
+        from: ReplicaId,
+        to: ReplicaId,
+        bytes: Vec<u8>,
+    ) -> Vec<Delivery> {
+        let mut faults = LinkFaults { reorders: true, ..self.link_faults.clone() };
+        if self.loses_datagrams {
+            (faults.loss, faults.duplicates) = (300, 200);
+            (faults.spikes, faults.spike_max) = (200, 400_000);
+        }
+        let usual = std::mem::replace(&mut self.link_faults, faults);
+        let deliveries = self.send(now, from, to, bytes);
+        self.link_faults = usual;
+        deliveries
     }
 
     /// Counts a message and decides whether it is lost.

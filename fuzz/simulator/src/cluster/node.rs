@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 use strandline_engine::{DbOptions, Index, Range, Read};
 use strandline_redis::state::expiry::ActiveExpiry;
 use strandline_redis::state::machine::Shared;
+use strandline_replication::cluster::{ClusterMap, ControlConfig, Controller};
 use strandline_replication::group::{
     Completion, Effects, GroupConfig, GroupReplica, Input, NodeId, NodeList, Now, PeerMessage,
 };
@@ -88,6 +89,8 @@ pub(crate) struct Node {
     pub(crate) health: Health,
     /// The replica process.
     pub(crate) state: State,
+    /// The controller of the running process.
+    pub(crate) controller: Option<Controller>,
     /// The number of the current process lifetime, starting at 1.
     pub(crate) lifetime: u64,
     /// Value file rewrites already counted in this lifetime.
@@ -156,6 +159,7 @@ impl Node {
             disk,
             health: Health::default(),
             state: State::Down,
+            controller: None,
             lifetime: 0,
             rewrites: 0,
             has_existed: false,
@@ -210,7 +214,17 @@ impl Node {
         self.redis.cache.set_len_max([0, 1 << 20][self.random.index(2)]);
         let machine = RecordingMachine::new(self.redis.clone(), catalog, self.apply_log.clone());
         let (disk, config) = (self.disk.mount(), group_config(self.id, swarm));
+        let control = ControlConfig {
+            cluster: config.nodes.cluster,
+            own: config.nodes.own,
+            founding: (!self.is_joining)
+                .then(|| ClusterMap::founding(&node_list(self.id, swarm.shape.replicas, swarm))),
+            tick_us: swarm.shape.tick,
+            seed: self.random.next_u64(),
+        };
+        let controller = Controller::open(disk.clone(), Path::new(DIR), control)?;
         let group = GroupReplica::open(disk, Path::new(DIR), options, config, Box::new(machine))?;
+        self.controller = Some(controller);
         self.has_existed = true;
         self.is_replaced = false;
         self.health.refusals = 0;
@@ -318,6 +332,7 @@ impl Node {
         if !matches!(self.state, State::Lost) {
             self.state = State::Down;
         }
+        self.controller = None;
         self.leader = None;
         self.expiry = ActiveExpiry::default();
         self.apply_thread = ApplyThread::Idle;
@@ -487,13 +502,21 @@ fn group_config(id: ReplicaId, swarm: &Swarm) -> GroupConfig {
         Some(_) => u64::try_from(NODES_MAX).expect("the number is small"),
         None => swarm.shape.replicas,
     };
+    GroupConfig {
+        nodes: node_list(id, count, swarm),
+        tick_us: swarm.shape.tick,
+        is_authenticated: false,
+    }
+}
+
+/// Returns the list of the first `count` nodes, as node `id` knows it.
+fn node_list(id: ReplicaId, count: u64, swarm: &Swarm) -> NodeList {
     let describe = |number| {
         let role = if swarm.is_witness(ReplicaId(number)) { "+witness" } else { "" };
         format!("{number}=localhost:{number}{role}")
     };
     let list = (1..=count).map(describe).collect::<Vec<_>>().join(",");
-    let nodes = NodeList::parse_peers(NodeId::hosting(id).0, &list).expect("the list is valid");
-    GroupConfig { nodes, tick_us: swarm.shape.tick, is_authenticated: false }
+    NodeList::parse_peers(NodeId::hosting(id).0, &list).expect("the list is valid")
 }
 
 /// Returns the engine options for this run.

@@ -1,6 +1,7 @@
 //! Drives replica processes: starts them, delivers events, handles their output and crashes them.
 
 use strandline_engine::Worked;
+use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{Effects, GroupId, Input, NodeId, PeerMessage};
 use strandline_replication::{Error, Outcome, ReplicaId, Role};
 use strandline_wal::disk::simulated::Fault;
@@ -60,6 +61,7 @@ impl Simulation {
                 self.queue.after(MILLISECOND, Event::Work { node: id, lifetime });
                 self.read_apply_events(id)?;
                 self.compare(id)?;
+                self.start_control(id)?;
                 self.process(id, Input::Flush)
             }
             Err(error) => self.refused_to_open(id, &error, hit_fault),
@@ -103,6 +105,7 @@ impl Simulation {
         let tick = self.nodes[&id].clock.duration(self.swarm.shape.tick);
         self.queue.after(tick, Event::Tick { node: id, lifetime });
         self.process(id, Input::Tick)?;
+        self.control(id, ControlInput::Tick)?;
         self.run_active_expiry(id)
     }
 
@@ -229,6 +232,15 @@ impl Simulation {
             }
         }
         self.schedule_writes(id);
+        for outcome in effects.outcomes {
+            if let Outcome::RoleChanged { role, term, .. } = outcome {
+                let term = (role == Role::Leader).then_some(term);
+                self.control(id, ControlInput::Leading(GroupId::FIRST, term))?;
+            }
+        }
+        for change in effects.map_changes {
+            self.control(id, ControlInput::Suggest(change))?;
+        }
         Ok(())
     }
 
@@ -302,6 +314,7 @@ impl Simulation {
         if *role != Role::Leader {
             return Ok(());
         }
+        self.check_failover(id)?;
         self.figure8_on_elected(id);
         self.stale_leader_on_elected(id);
         self.leaders.elected(*term, id, self.nodes[&id].lifetime)

@@ -16,6 +16,7 @@ impl Simulation {
     /// The periodic check that compares replicas with the oracle and advances the phase of the run.
     pub(crate) fn check_progress(&mut self, settles_within: u64) -> CheckResult {
         self.queue.after(100 * MILLISECOND, Event::CheckProgress);
+        self.list_new_nodes()?;
         match self.phase {
             Phase::Faults => {
                 self.mark_recovered_disks();

@@ -42,6 +42,7 @@ const DISCRETE_FAULTS: &[FaultClass] = &[
     FaultClass::StateRot,
     FaultClass::StaleLeader,
     FaultClass::Departures,
+    FaultClass::MapChanges,
 ];
 
 /// With more simultaneous partitions than this there is rarely a quorum.
@@ -161,6 +162,7 @@ impl Simulation {
             FaultClass::StaleLeader => self.start_stale_leader(),
             FaultClass::Departures => self.lose_machine(id),
             FaultClass::Membership => return self.change_members(),
+            FaultClass::MapChanges => return self.propose_competing_changes(),
             FaultClass::Transfers => return self.transfer(),
             FaultClass::LostLinks => {
                 let leader = self.nodes[&id].replica().and_then(|replica| replica.status().leader);

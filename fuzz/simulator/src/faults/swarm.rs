@@ -125,6 +125,10 @@ classes! {
     Expiry "expiry",
     /// Some writes are pipelined with transactions that move money between accounts.
     Transactions "transactions",
+    /// Of all datagrams, 30% are lost, and others are duplicated and reordered.
+    DatagramLoss "datagram-loss",
+    /// Several nodes propose changes of the cluster map at once.
+    MapChanges "map-changes",
 }
 
 impl FaultClass {

@@ -45,6 +45,8 @@ stats! {
     messages,
     /// Messages that the receiver rejected.
     messages_refused,
+    /// Versions of the cluster map, counted on each node that adopted them.
+    maps_adopted,
     /// Injected I/O errors.
     failed_operations,
     /// Replicas that stopped with an error.

@@ -281,6 +281,17 @@ impl ClusterMap {
         groups.filter(move |(_, plan)| plan.database == name)
     }
 
+    /// Whether a decoded map keeps the limits on which the code that uses it relies.
+    pub(super) fn is_well_formed(&self) -> bool {
+        let counters = [self.version, self.last_node, self.last_group];
+        counters.iter().all(|counter| *counter < u64::MAX / 2)
+            && self.last_generation < u32::MAX
+            && self.version > 0
+            && !self.acceptors.is_empty()
+            && self.acceptors.keys().all(|id| self.nodes.contains_key(id))
+            && self.nodes.len() <= crate::group::nodes::NODES_MAX
+    }
+
     /// Allocates a replica id on `node` that no group has ever used.
     pub fn new_replica_id(&mut self, node: NodeId) -> ReplicaId {
         self.last_generation += 1;

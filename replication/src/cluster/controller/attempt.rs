@@ -1,0 +1,99 @@
+//! One ballot of this node, from its first request until it succeeds or is rejected.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::codec::Value;
+use crate::cluster::DirectoryId;
+use crate::cluster::paxos::{Ballot, Learner, Proposer, Reply, Request};
+use crate::group::NodeId;
+
+/// The directories of the acceptors that have answered.
+pub(super) type Answers = BTreeMap<NodeId, DirectoryId>;
+
+#[derive(Debug)]
+enum Phase {
+    Prepare(Proposer<Value>),
+    Accept(Learner<Value>),
+}
+
+#[derive(Debug)]
+pub(super) struct Attempt {
+    phase: Phase,
+    acceptors: BTreeSet<NodeId>,
+    quorum: usize,
+    /// The answers in the current phase.
+    answers: Answers,
+}
+
+/// The state of an attempt after a reply.
+pub(super) enum Progress {
+    /// More replies are needed.
+    Waiting(Attempt),
+    /// Phase 2 has begun, so there is a new request to send.
+    Proposed(Attempt),
+    /// Phase 1 has succeeded, but there is nothing to propose.
+    Finished,
+    /// An acceptor has promised this higher ballot.
+    Rejected(Ballot),
+    Chosen(Value),
+}
+
+impl Attempt {
+    pub(super) fn new(ballot: Ballot, acceptors: BTreeSet<NodeId>, quorum: usize) -> Attempt {
+        let phase = Phase::Prepare(Proposer::new(ballot, quorum));
+        Attempt { phase, acceptors, quorum, answers: Answers::new() }
+    }
+
+    /// The request of the current phase, and the acceptors that have not answered it.
+    pub(super) fn outstanding(&self) -> (Request<Value>, Vec<NodeId>) {
+        let request = match &self.phase {
+            Phase::Prepare(proposer) => Request::Prepare(proposer.ballot()),
+            Phase::Accept(learner) => Request::Accept(learner.proposal().clone()),
+        };
+        let silent = self.acceptors.iter().filter(|id| !self.answers.contains_key(id));
+        (request, silent.copied().collect())
+    }
+
+    /// Handles a reply. `own` supplies this node's value if phase 1 leaves the choice open.
+    pub(super) fn on_reply(
+        mut self,
+        (from, directory): (NodeId, DirectoryId),
+        reply: Reply<Value>,
+        own: impl FnOnce(&Answers) -> Option<Value>,
+    ) -> Progress {
+        let current = match &self.phase {
+            Phase::Prepare(proposer) => proposer.ballot(),
+            Phase::Accept(learner) => learner.proposal().ballot,
+        };
+        let (Reply::Promise { ballot, .. }
+        | Reply::Accepted { ballot }
+        | Reply::Rejected { ballot, .. }) = reply;
+        if ballot != current || !self.acceptors.contains(&from) {
+            return Progress::Waiting(self);
+        }
+        match (self.phase, reply) {
+            (_, Reply::Rejected { promised, .. }) => Progress::Rejected(promised),
+            (Phase::Prepare(mut proposer), Reply::Promise { accepted, .. }) => {
+                self.answers.insert(from, directory);
+                proposer.on_promise(from, ballot, accepted);
+                if !proposer.is_prepared() {
+                    return Progress::Waiting(Attempt { phase: Phase::Prepare(proposer), ..self });
+                }
+                let Some(proposal) = proposer.propose(|| own(&self.answers)) else {
+                    return Progress::Finished;
+                };
+                let phase = Phase::Accept(Learner::new(proposal, self.quorum));
+                Progress::Proposed(Attempt { phase, answers: Answers::new(), ..self })
+            }
+            (Phase::Accept(mut learner), Reply::Accepted { .. }) => {
+                self.answers.insert(from, directory);
+                learner.on_accepted(from, ballot);
+                match learner.chosen() {
+                    Some(value) => Progress::Chosen(value.clone()),
+                    None => Progress::Waiting(Attempt { phase: Phase::Accept(learner), ..self }),
+                }
+            }
+            (phase, _) => Progress::Waiting(Attempt { phase, ..self }),
+        }
+    }
+}

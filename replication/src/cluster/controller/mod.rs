@@ -1,0 +1,605 @@
+//! [`Controller`]: runs one instance of Paxos after another, and spreads the chosen maps.
+//!
+//! - Version n names the acceptors of version n + 1, each by node and directory. A node that has
+//!   lost its file has a new directory id, so it cannot break the promises that it has forgotten.
+//! - Version 1 has no predecessor. Its acceptors are the founders, and its quorum is all of them,
+//!   so one founder that remembers the version is enough to prevent a second value.
+//! - A request carries version n, which a lagging acceptor adopts first. An acceptor that knows a
+//!   later version answers with that map, so it needs to remember only one instance.
+//! - A message for a node that cannot be reached is handed to a node that hears both ends.
+
+mod attempt;
+mod codec;
+mod file;
+mod queue;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_wal::canary;
+use strandline_wal::disk::Disk;
+use strandline_wal::disk::simulated::Random;
+
+use self::attempt::{Answers, Attempt, Progress};
+pub use self::codec::{DATAGRAM_PAYLOAD_MAX, MESSAGE_LEN_MAX};
+use self::codec::{Envelope, Message, Value};
+pub use self::file::{MAP_FILE, force_map, stored_map};
+use self::file::{MapFile, Record};
+pub use self::queue::ChangeError;
+use self::queue::Queue;
+use super::detector::{Detector, HEARTBEAT_US};
+use super::paxos::{Acceptor, Ballot, Reply, Request};
+use super::{ClusterMap, DirectoryId, Health, Liveness, MapChange};
+use crate::group::{ClusterId, GroupId, NodeId};
+use crate::{Error, Result, Term};
+
+/// A canary: an acceptor answers without saving its state.
+const ACCEPTOR_NOT_SAVED: u8 = 75;
+/// A canary: a node that has lost its directory answers as the acceptor that it was before.
+const WIPED_ACCEPTOR_ANSWERS: u8 = 76;
+
+/// An unanswered request is sent again after this long.
+const RESEND_US: u64 = 100_000;
+
+/// A proposer that has lost waits for a random time of up to this long, doubled for each loss in a
+/// row. The winner needs that time to finish.
+const BACKOFF_MIN_US: u64 = 20_000;
+const BACKOFF_DOUBLINGS_MAX: u32 = 6;
+
+/// The interval at which the map is sent to the peers that may lack it.
+const SPREAD_US: u64 = 300_000;
+
+/// The interval between the checks of [`Controller::maintain`]. A condition must hold at two checks
+/// in a row, so that a ballot in progress or a quick restart is left alone.
+const MAINTAIN_US: u64 = 2_000_000;
+
+/// The settings of a [`Controller`].
+#[derive(Clone, Debug)]
+pub struct ControlConfig {
+    /// The cluster to which the node belongs.
+    pub cluster: ClusterId,
+    /// This node.
+    pub own: NodeId,
+    /// The map to propose as version 1, usually from [`ClusterMap::founding`]. All its nodes must
+    /// agree. `None` makes a node without a map wait until a peer sends one.
+    pub founding: Option<ClusterMap>,
+    /// The interval between ticks in microseconds, which should be at most 50 ms.
+    pub tick_us: u64,
+    /// A random number that must differ each time that any node starts.
+    pub seed: u64,
+}
+
+/// An event for a [`Controller`].
+#[derive(Debug)]
+pub enum ControlInput {
+    /// Advances time by one tick. Missed ticks must be skipped, so that a node that was paused does
+    /// not suspect its peers.
+    Tick,
+    /// A message from the connection of an authenticated peer.
+    Received(NodeId, Vec<u8>),
+    /// The payload of an authenticated datagram.
+    Datagram(NodeId, Vec<u8>),
+    /// The connection to a peer has opened.
+    Connected(NodeId),
+    /// The connection to a peer has closed. The peer is suspected until it is connected again.
+    Disconnected(NodeId),
+    /// Proposes a change, for at most 10 s. The outcome appears in [`ControlEffects::results`].
+    Change {
+        /// Identifies the request.
+        token: u64,
+        /// The change.
+        change: MapChange,
+    },
+    /// Proposes a change for a caller that watches the map and repeats itself. The change is dropped
+    /// if it is already waiting, or if this node's map contains or contradicts it.
+    Suggest(MapChange),
+    /// This node leads a group in the given term, or no longer leads it.
+    Leading(GroupId, Option<Term>),
+}
+
+/// The work that a step leaves for the driver, which must empty every field.
+#[derive(Debug, Default)]
+pub struct ControlEffects {
+    /// A newer map. It is already on disk.
+    pub map: Option<Arc<ClusterMap>>,
+    /// A changed view of the other nodes.
+    pub liveness: Option<Arc<Liveness>>,
+    /// Messages to send over TCP, of at most [`MESSAGE_LEN_MAX`] bytes. They may be lost.
+    pub messages: Vec<(NodeId, Vec<u8>)>,
+    /// Payloads to send over UDP, of at most [`DATAGRAM_PAYLOAD_MAX`] bytes.
+    pub datagrams: Vec<(NodeId, Vec<u8>)>,
+    /// The outcomes of [`ControlInput::Change`], by token: a map that contains the change, or why
+    /// there is none.
+    pub results: Vec<(u64, std::result::Result<Arc<ClusterMap>, ChangeError>)>,
+}
+
+/// The times at which periodic work is next due, in microseconds.
+#[derive(Debug, Default)]
+struct Timers {
+    heartbeat: u64,
+    /// The next attempt, or the next repetition of the current attempt's request.
+    paxos: u64,
+    spread: u64,
+    maintain: u64,
+}
+
+/// One node's part in deciding the cluster map and in detecting failures.
+///
+/// ```
+/// use strandline_replication::cluster::{
+///     ClusterMap, ControlConfig, ControlEffects, ControlInput, Controller,
+/// };
+/// use strandline_replication::group::NodeList;
+/// use strandline_wal::disk::SimulatedDisk;
+///
+/// let nodes = NodeList::parse_peers(1, "1=localhost:7101")?;
+/// let founding = Some(ClusterMap::founding(&nodes));
+/// let config =
+///     ControlConfig { cluster: nodes.cluster, own: nodes.own, founding, tick_us: 10_000, seed: 1 };
+/// let mut controller = Controller::open(SimulatedDisk::new(1), "/node".as_ref(), config)?;
+/// let mut effects = ControlEffects::default();
+/// controller.step(ControlInput::Tick, &mut effects)?;
+/// assert_eq!(effects.map.map(|map| map.version), Some(1));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug)]
+pub struct Controller {
+    config: ControlConfig,
+    file: MapFile,
+    /// The map in `file`.
+    map: Option<Arc<ClusterMap>>,
+    detector: Detector,
+    liveness: Arc<Liveness>,
+    queue: Queue,
+    attempt: Option<Attempt>,
+    /// The newest change that was waiting when `attempt` began.
+    attempt_serial: u64,
+    /// The highest round that was used or seen in the current instance.
+    round: u64,
+    /// The number of attempts in a row that were lost.
+    losses: u32,
+    /// The ballot that the acceptor had accepted at the last maintenance.
+    accepted_before: Option<Ballot>,
+    /// Whether an accepted value has been left undecided, so that this node should finish it.
+    must_finish: bool,
+    had_failed_acceptor: bool,
+    /// Messages from this node to itself.
+    local: VecDeque<Message>,
+    nonce: u64,
+    random: Random,
+    now_us: u64,
+    due: Timers,
+}
+
+impl Controller {
+    /// Reads the node's map from `dir`, if there is one. The caller must ensure that no other
+    /// process uses the directory.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Identity`] if the directory belongs to another node or cluster. Also fails if the
+    /// disk fails.
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path, config: ControlConfig) -> Result<Controller> {
+        let mut random = Random::new(config.seed);
+        let (directory, nonce) = (DirectoryId(random.next_u64()), random.next_u64());
+        let (cluster, node) = (config.cluster, config.own);
+        let empty = Record { cluster, node, directory, map: None, acceptor: Acceptor::default() };
+        let file = MapFile::open(disk, dir, empty)?;
+        let mut controller = Controller {
+            map: file.get().map.clone().map(Arc::from),
+            file,
+            detector: Detector::new(node, nonce),
+            liveness: Arc::default(),
+            queue: Queue::default(),
+            attempt: None,
+            attempt_serial: 0,
+            round: 0,
+            losses: 0,
+            accepted_before: None,
+            must_finish: false,
+            had_failed_acceptor: false,
+            local: VecDeque::new(),
+            nonce,
+            random,
+            now_us: 0,
+            due: Timers::default(),
+            config,
+        };
+        controller.watch_nodes();
+        Ok(controller)
+    }
+
+    /// The newest map that this node knows.
+    pub fn map(&self) -> Option<&Arc<ClusterMap>> {
+        self.map.as_ref()
+    }
+
+    /// This node's view of the other nodes, as of the last step.
+    pub fn liveness(&self) -> &Arc<Liveness> {
+        &self.liveness
+    }
+
+    /// The identity of the node's directory.
+    pub fn directory(&self) -> DirectoryId {
+        self.file.get().directory
+    }
+
+    /// Handles one input and adds its consequences to `effects`. It may wait for an fsync.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Message`] if a message was rejected, [`Error::Identity`] if a peer has the map of
+    /// another cluster, and the disk's error if the file cannot be saved. The controller keeps
+    /// working after any error, and the effects are valid.
+    pub fn step(&mut self, input: ControlInput, effects: &mut ControlEffects) -> Result<()> {
+        let mut result = self.handle(input, effects);
+        if self.detector.review(self.now_us) {
+            // The other nodes need this node's opinion to declare a peer down.
+            self.due.heartbeat = self.now_us;
+        }
+        self.run_proposer(effects);
+        while let Some(message) = self.local.pop_front() {
+            let own = self.config.own;
+            result = result.and(self.deliver(own, own, message, effects));
+            self.run_proposer(effects);
+        }
+        self.publish_liveness(effects);
+        result
+    }
+
+    fn handle(&mut self, input: ControlInput, effects: &mut ControlEffects) -> Result<()> {
+        match input {
+            ControlInput::Tick => self.tick(effects),
+            ControlInput::Received(peer, bytes) => return self.receive(peer, bytes, effects),
+            ControlInput::Datagram(peer, bytes) => match decode(&bytes)?.message {
+                Message::Heartbeat { heartbeat, .. } => {
+                    self.detector.hear(peer, heartbeat, true, self.now_us);
+                }
+                _ => return Err(Error::invalid_message("a datagram holds no heartbeat")),
+            },
+            ControlInput::Connected(peer) => {
+                self.detector.set_connected(peer, true);
+                self.send_map(peer, peer, effects);
+                self.send_heartbeat(peer, true, effects);
+                if self.attempt.is_some() {
+                    self.due.paxos = self.now_us;
+                }
+            }
+            ControlInput::Disconnected(peer) => self.detector.set_connected(peer, false),
+            ControlInput::Change { token, change } => {
+                self.queue.push(change, Some(token), self.now_us, &mut effects.results);
+            }
+            ControlInput::Suggest(change) => self.suggest(change),
+            ControlInput::Leading(group, term) => {
+                if self.detector.set_leading(group, term) {
+                    // Clients are routed by this, so it should not wait for a datagram.
+                    for peer in self.detector.peers().collect::<Vec<_>>() {
+                        self.send_heartbeat(peer, false, effects);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn tick(&mut self, effects: &mut ControlEffects) {
+        self.now_us += self.config.tick_us;
+        let now_us = self.now_us;
+        self.queue.expire(now_us, &mut effects.results);
+        if is_due(&mut self.due.heartbeat, now_us, HEARTBEAT_US) {
+            self.send_heartbeats(effects);
+            self.register_directory();
+        }
+        if is_due(&mut self.due.spread, now_us, SPREAD_US) {
+            let behind = self.detector.peers().filter(|peer| self.detector.may_lack_map(*peer));
+            for peer in behind.collect::<Vec<_>>() {
+                self.send_map(peer, peer, effects);
+            }
+        }
+        if is_due(&mut self.due.maintain, now_us, MAINTAIN_US) {
+            self.maintain();
+        }
+    }
+
+    /// Takes over from a proposer that has failed, and replaces acceptors that are down.
+    fn maintain(&mut self) {
+        let accepted = self.file.get().acceptor.accepted().map(|proposal| proposal.ballot);
+        self.must_finish |= accepted.is_some() && accepted == self.accepted_before;
+        self.accepted_before = accepted;
+
+        let has_failed =
+            self.acceptors().iter().any(|id| self.liveness.health(*id) == Health::Down);
+        if std::mem::replace(&mut self.had_failed_acceptor, has_failed) && has_failed {
+            // Every node notices, but only the acceptors act, so that few proposers compete.
+            if self.is_acceptor() {
+                self.suggest(MapChange::ReviewAcceptors);
+            }
+        }
+    }
+
+    fn register_directory(&mut self) {
+        let (node, directory) = (self.config.own, self.directory());
+        let entry = self.map.as_ref().and_then(|map| map.nodes.get(&node));
+        if entry.is_some_and(|entry| entry.directory != Some(directory)) {
+            self.suggest(MapChange::RegisterDirectory { node, directory });
+        }
+    }
+
+    fn suggest(&mut self, change: MapChange) {
+        let Some(map) = self.map.as_ref().filter(|_| !self.queue.contains(&change)) else { return };
+        if matches!(map.apply_avoiding(&change, self.detector.suspected()), Ok(Some(_))) {
+            self.queue.push(change, None, self.now_us, &mut Vec::new());
+        }
+    }
+
+    fn receive(&mut self, peer: NodeId, bytes: Vec<u8>, out: &mut ControlEffects) -> Result<()> {
+        let Envelope { from, to, message } = decode(&bytes)?;
+        if to == self.config.own {
+            return self.deliver(from, peer, message, out);
+        }
+        // A message is relayed only once, so it cannot travel in a circle.
+        if from == peer {
+            out.messages.push((to, bytes));
+        }
+        Ok(())
+    }
+
+    /// Handles a message from the node `from` that the peer `via` has handed over.
+    fn deliver(
+        &mut self,
+        from: NodeId,
+        via: NodeId,
+        message: Message,
+        effects: &mut ControlEffects,
+    ) -> Result<()> {
+        match message {
+            Message::Heartbeat { heartbeat, wants_reply } => {
+                self.detector.hear(via, heartbeat, false, self.now_us);
+                if wants_reply {
+                    self.send_heartbeat(via, false, effects);
+                }
+            }
+            Message::Chosen(map) => self.adopt(map, effects)?,
+            Message::Request { base, request } => {
+                let version = base.as_ref().map_or(0, |base| base.version) + 1;
+                base.map_or(Ok(()), |base| self.adopt(base, effects))?;
+                if self.version() >= version {
+                    self.send_map(from, via, effects);
+                } else if self.is_acceptor() {
+                    let (reply, directory) = (self.answer(request)?, self.directory());
+                    self.send(from, via, Message::Reply { version, directory, reply }, effects);
+                }
+            }
+            Message::Reply { version, directory, reply } if version == self.version() + 1 => {
+                self.on_reply((from, directory), reply, effects)?;
+            }
+            Message::Reply { .. } => {}
+        }
+        Ok(())
+    }
+
+    /// Acts as an acceptor. The reply is returned only once the state behind it is durable.
+    fn answer(&mut self, request: Request<Value>) -> Result<Reply<Value>> {
+        let mut record = self.file.get().clone();
+        let reply = record.acceptor.handle(request);
+        match canary::is_on(ACCEPTOR_NOT_SAVED) && self.map.is_some() {
+            true => self.file.set_without_saving(record),
+            false => self.file.save(record)?,
+        }
+        Ok(reply)
+    }
+
+    /// Starts an attempt if one is needed, or repeats the requests that are unanswered.
+    fn run_proposer(&mut self, effects: &mut ControlEffects) {
+        let has_work = match &self.map {
+            Some(_) => !self.queue.is_empty() || self.must_finish,
+            None => self.config.founding.is_some(),
+        };
+        if !has_work {
+            self.attempt = None;
+            return;
+        }
+        if !is_due(&mut self.due.paxos, self.now_us, RESEND_US) {
+            return;
+        }
+        let attempt = self.attempt.take().unwrap_or_else(|| self.new_attempt());
+        let (request, silent) = attempt.outstanding();
+        self.attempt = Some(attempt);
+        for acceptor in silent {
+            let (base, request) = (self.file.get().map.clone(), request.clone());
+            let via = self.detector.next_hop(acceptor);
+            self.send(acceptor, via, Message::Request { base, request }, effects);
+        }
+    }
+
+    fn new_attempt(&mut self) -> Attempt {
+        // Rounds restart in each instance. A node that has lost before starts higher, so that a
+        // node with many changes cannot keep it waiting.
+        let seen = self.round.max(self.file.get().acceptor.promised().round);
+        self.round = seen.max(self.losses.into()).saturating_add(1);
+        self.attempt_serial = self.queue.last_serial();
+        let ballot = Ballot { round: self.round, node: self.config.own, nonce: self.nonce };
+        let acceptors = self.acceptors();
+        let quorum = if self.map.is_some() { acceptors.len() / 2 + 1 } else { acceptors.len() };
+        Attempt::new(ballot, acceptors, quorum)
+    }
+
+    fn on_reply(
+        &mut self,
+        from: (NodeId, DirectoryId),
+        reply: Reply<Value>,
+        effects: &mut ControlEffects,
+    ) -> Result<()> {
+        let Some(attempt) = self.attempt.take() else { return Ok(()) };
+        match attempt.on_reply(from, reply, |answers| self.own_value(answers, effects)) {
+            Progress::Waiting(attempt) => self.attempt = Some(attempt),
+            Progress::Proposed(attempt) => {
+                (self.attempt, self.due.paxos) = (Some(attempt), self.now_us);
+            }
+            Progress::Finished => {
+                (self.must_finish, self.losses, self.due.paxos) = (false, 0, self.now_us);
+            }
+            Progress::Rejected(promised) => {
+                self.round = self.round.max(promised.round);
+                self.back_off();
+            }
+            Progress::Chosen(map) => {
+                // A node that the map removes is told as well.
+                let known = self.detector.peers().chain(map.nodes.keys().copied());
+                for peer in known.filter(|id| *id != self.config.own).collect::<BTreeSet<_>>() {
+                    let via = self.detector.next_hop(peer);
+                    self.send(peer, via, Message::Chosen(map.clone()), effects);
+                }
+                self.adopt(map, effects)?;
+                self.due.paxos = self.now_us;
+            }
+        }
+        Ok(())
+    }
+
+    /// The value to propose when phase 1 has found none.
+    fn own_value(&mut self, answers: &Answers, effects: &mut ControlEffects) -> Option<Value> {
+        let suspected = self.detector.suspected();
+        if let Some(map) = &self.map {
+            let (serial, results) = (self.attempt_serial, &mut effects.results);
+            return self.queue.next_version(map, serial, suspected, results).map(Box::new);
+        }
+        let mut first = Box::new(self.config.founding.clone()?);
+        for (id, node) in &mut first.nodes {
+            node.directory = answers.get(id).copied();
+        }
+        first.origin = self.directory();
+        first.acceptors = first.choose_acceptors(&BTreeSet::new());
+        Some(first)
+    }
+
+    fn back_off(&mut self) {
+        let longest_us = BACKOFF_MIN_US << self.losses.min(BACKOFF_DOUBLINGS_MAX);
+        self.losses = self.losses.saturating_add(1);
+        self.due.paxos = self.now_us + 1 + self.random.below(longest_us);
+    }
+
+    /// Saves and publishes a chosen map, unless this node already knows it or a later one.
+    fn adopt(&mut self, map: Value, effects: &mut ControlEffects) -> Result<()> {
+        let has_other_origin = self.map.as_ref().is_some_and(|own| own.origin != map.origin);
+        if map.cluster != self.config.cluster || has_other_origin {
+            let reason = "a peer has the map of a cluster that was founded separately; if this \
+                          node lost its data, empty its directory and start it as a joining node";
+            return Err(Error::Identity { reason: reason.into() });
+        }
+        if map.version <= self.version() {
+            return Ok(());
+        }
+        let Record { cluster, node, directory, .. } = *self.file.get();
+        let acceptor = Acceptor::default();
+        self.file.save(Record { cluster, node, directory, map: Some(map.clone()), acceptor })?;
+
+        let map = Arc::from(map);
+        let was_competing = self.attempt.take().is_some();
+        if self.queue.on_chosen(&map, &mut effects.results) || self.map.is_none() {
+            (self.losses, self.due.paxos) = (0, self.now_us);
+        } else if was_competing {
+            self.back_off();
+        }
+        (self.round, self.must_finish, self.accepted_before) = (0, false, None);
+        // The proposer has told every node. Repeating it at once would only add traffic.
+        self.due.spread = self.due.spread.max(self.now_us + 2 * HEARTBEAT_US);
+        (self.map, effects.map) = (Some(Arc::clone(&map)), Some(map));
+        self.watch_nodes();
+        self.register_directory();
+        Ok(())
+    }
+
+    fn version(&self) -> u64 {
+        self.map.as_ref().map_or(0, |map| map.version)
+    }
+
+    /// The nodes that decide the next version.
+    fn acceptors(&self) -> BTreeSet<NodeId> {
+        match &self.map {
+            Some(map) => map.acceptors.keys().copied().collect(),
+            None => self.config.founding.iter().flat_map(|map| map.nodes.keys().copied()).collect(),
+        }
+    }
+
+    fn is_acceptor(&self) -> bool {
+        let Some(map) = &self.map else { return self.config.founding.is_some() };
+        map.acceptors.get(&self.config.own).is_some_and(|directory| {
+            *directory == self.directory() || canary::is_on(WIPED_ACCEPTOR_ANSWERS)
+        })
+    }
+
+    fn watch_nodes(&mut self) {
+        let map = self.map.as_deref().or(self.config.founding.as_ref());
+        let nodes = map.iter().flat_map(|map| map.nodes.keys().copied()).collect();
+        self.detector.watch(&nodes, self.version(), self.now_us);
+    }
+
+    fn publish_liveness(&mut self, effects: &mut ControlEffects) {
+        if !self.detector.has_news() {
+            return;
+        }
+        let mut liveness = self.detector.liveness(&self.acceptors());
+        if let Some(map) = &self.map {
+            liveness.leaders.retain(|group, _| map.groups.contains_key(group));
+        }
+        if liveness != *self.liveness {
+            self.liveness = Arc::new(liveness);
+            effects.liveness = Some(self.liveness.clone());
+        }
+    }
+
+    fn send_heartbeats(&mut self, effects: &mut ControlEffects) {
+        let heartbeat = self.detector.next_heartbeat();
+        let from = self.config.own;
+        for to in self.detector.peers() {
+            let encode = |wants_reply| {
+                let message = Message::Heartbeat { heartbeat: heartbeat.clone(), wants_reply };
+                (to, codec::encode(&Envelope { from, to, message }))
+            };
+            let datagram = encode(false);
+            match datagram.1.len() <= DATAGRAM_PAYLOAD_MAX {
+                true => effects.datagrams.push(datagram),
+                false => effects.messages.push(datagram),
+            }
+            if self.detector.misses_datagrams(to, self.now_us) {
+                effects.messages.push(encode(true));
+            }
+        }
+    }
+
+    fn send_heartbeat(&mut self, to: NodeId, wants_reply: bool, effects: &mut ControlEffects) {
+        let heartbeat = self.detector.next_heartbeat();
+        self.send(to, to, Message::Heartbeat { heartbeat, wants_reply }, effects);
+    }
+
+    fn send_map(&mut self, to: NodeId, via: NodeId, effects: &mut ControlEffects) {
+        if let Some(map) = self.file.get().map.clone() {
+            self.send(to, via, Message::Chosen(map), effects);
+        }
+    }
+
+    fn send(&mut self, to: NodeId, via: NodeId, message: Message, effects: &mut ControlEffects) {
+        let from = self.config.own;
+        match to == from {
+            true => self.local.push_back(message),
+            false => effects.messages.push((via, codec::encode(&Envelope { from, to, message }))),
+        }
+    }
+}
+
+fn decode(bytes: &[u8]) -> Result<Envelope> {
+    Envelope::decode(bytes).map_err(|error| Error::invalid_message(error.to_string()))
+}
+
+/// Whether the time `due_us` has come. If so, it is moved `interval_us` ahead.
+fn is_due(due_us: &mut u64, now_us: u64, interval_us: u64) -> bool {
+    let is_due = *due_us <= now_us;
+    if is_due {
+        *due_us = now_us + interval_us;
+    }
+    is_due
+}

@@ -1,0 +1,149 @@
+//! The changes that wait on this node for a version of the map.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use crate::cluster::{ClusterMap, MapChange, MapError};
+use crate::group::NodeId;
+
+/// The most changes that can wait.
+const CHANGES_MAX: usize = 1024;
+
+/// A change is given up after this long.
+const CHANGE_TIMEOUT_US: u64 = 10_000_000;
+
+/// Why a change of the map did not succeed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ChangeError {
+    /// The change contradicts the newest map, and was not made.
+    #[error(transparent)]
+    Refused(#[from] MapError),
+    /// No majority of the acceptors answered in time. The change was not made.
+    #[error(
+        "the cluster map was not changed, because no majority of its acceptors answers; start the \
+         nodes that are down"
+    )]
+    NoQuorum,
+    /// Too many changes are waiting. The change was not made.
+    #[error("too many changes of the cluster map are waiting; try again later")]
+    Overloaded,
+    /// The change was proposed, and may have been made or may still be.
+    #[error("the change of the cluster map may or may not take effect; it is safe to repeat it")]
+    Unknown,
+}
+
+/// The outcomes of changes, by token.
+pub(super) type Results = Vec<(u64, Result<Arc<ClusterMap>, ChangeError>)>;
+
+#[derive(Debug)]
+struct Waiting {
+    change: MapChange,
+    token: Option<u64>,
+    serial: u64,
+    deadline_us: u64,
+    /// The values that were proposed for it in the current instance of Paxos.
+    proposed: Vec<ClusterMap>,
+    /// Whether it was proposed for a version whose value this node never saw.
+    is_in_doubt: bool,
+}
+
+impl Waiting {
+    fn finish(&self, result: Result<&Arc<ClusterMap>, ChangeError>, results: &mut Results) {
+        let may_be_made = self.is_in_doubt || !self.proposed.is_empty();
+        let result = result.map_err(|error| if may_be_made { ChangeError::Unknown } else { error });
+        results.extend(self.token.map(|token| (token, result.cloned())));
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    waiting: VecDeque<Waiting>,
+    last_serial: u64,
+}
+
+impl Queue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// The serial number of the newest change.
+    pub(super) fn last_serial(&self) -> u64 {
+        self.last_serial
+    }
+
+    pub(super) fn contains(&self, change: &MapChange) -> bool {
+        self.waiting.iter().any(|waiting| waiting.change == *change)
+    }
+
+    pub(super) fn push(
+        &mut self,
+        change: MapChange,
+        token: Option<u64>,
+        now_us: u64,
+        results: &mut Results,
+    ) {
+        if self.waiting.len() >= CHANGES_MAX {
+            results.extend(token.map(|token| (token, Err(ChangeError::Overloaded))));
+            return;
+        }
+        self.last_serial += 1;
+        self.waiting.push_back(Waiting {
+            change,
+            token,
+            serial: self.last_serial,
+            deadline_us: now_us + CHANGE_TIMEOUT_US,
+            proposed: Vec::new(),
+            is_in_doubt: false,
+        });
+    }
+
+    pub(super) fn expire(&mut self, now_us: u64, results: &mut Results) {
+        while self.waiting.front().is_some_and(|first| first.deadline_us <= now_us) {
+            self.finish_first(Err(ChangeError::NoQuorum), results);
+        }
+    }
+
+    /// Returns the version to propose after `map`, and answers the changes ahead of it that need
+    /// none. Phase 1 has shown that `map` was the newest version when the changes up to `serial`
+    /// were already waiting, so those answers are not stale.
+    pub(super) fn next_version(
+        &mut self,
+        map: &Arc<ClusterMap>,
+        serial: u64,
+        suspected: &BTreeSet<NodeId>,
+        results: &mut Results,
+    ) -> Option<ClusterMap> {
+        while let Some(first) = self.waiting.front_mut().filter(|first| first.serial <= serial) {
+            match map.apply_avoiding(&first.change, suspected) {
+                Ok(Some(next)) => {
+                    if !first.proposed.contains(&next) {
+                        first.proposed.push(next.clone());
+                    }
+                    return Some(next);
+                }
+                Ok(None) => self.finish_first(Ok(map), results),
+                Err(error) => self.finish_first(Err(error.into()), results),
+            }
+        }
+        None
+    }
+
+    /// Takes note of a new version. Returns whether it is the one proposed for the first change.
+    pub(super) fn on_chosen(&mut self, map: &Arc<ClusterMap>, results: &mut Results) -> bool {
+        let Some(first) = self.waiting.front_mut() else { return false };
+        let proposed = std::mem::take(&mut first.proposed);
+        first.is_in_doubt |= proposed.iter().any(|value| value.version != map.version);
+        let has_won = proposed.contains(map);
+        if has_won {
+            self.finish_first(Ok(map), results);
+        }
+        has_won
+    }
+
+    fn finish_first(&mut self, result: Result<&Arc<ClusterMap>, ChangeError>, out: &mut Results) {
+        if let Some(first) = self.waiting.pop_front() {
+            first.finish(result, out);
+        }
+    }
+}

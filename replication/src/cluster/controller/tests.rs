@@ -1,0 +1,415 @@
+//! Tests of whole controllers on a network without delay.
+
+use std::collections::BTreeMap;
+
+use strandline_wal::disk::SimulatedDisk;
+
+use super::*;
+use crate::cluster::detector::Heartbeat;
+use crate::cluster::paxos::Proposal;
+use crate::cluster::{Leader, MapError, SlotSet};
+use crate::group::{NodeInfo, NodeList};
+
+const DIR: &str = "/node";
+const TICK_US: u64 = 10_000;
+
+type Outcome = std::result::Result<Arc<ClusterMap>, ChangeError>;
+
+struct Cluster {
+    founders: u64,
+    disks: BTreeMap<u64, Arc<SimulatedDisk>>,
+    running: BTreeMap<u64, Controller>,
+    /// Returns true for the messages that are lost, given the sender and the receiver.
+    drops: Box<dyn Fn(u64, u64, &Message) -> bool>,
+    has_udp: bool,
+    chosen: BTreeMap<u64, Arc<ClusterMap>>,
+    results: BTreeMap<u64, Outcome>,
+    errors: Vec<Error>,
+    counter: u64,
+}
+
+fn info(id: u64) -> NodeInfo {
+    NodeInfo::parse_peer(&format!("{id}=localhost:{id}")).unwrap()
+}
+
+fn founding(count: u64) -> ClusterMap {
+    let list: Vec<String> = (1..=count).map(|id| info(id).to_string()).collect();
+    ClusterMap::founding(&NodeList::parse_peers(1, &list.join(",")).unwrap())
+}
+
+impl Cluster {
+    fn stopped(founders: u64) -> Cluster {
+        Cluster {
+            founders,
+            disks: BTreeMap::new(),
+            running: BTreeMap::new(),
+            drops: Box::new(|_, _, _| false),
+            has_udp: true,
+            chosen: BTreeMap::new(),
+            results: BTreeMap::new(),
+            errors: Vec::new(),
+            counter: 0,
+        }
+    }
+
+    fn founded(founders: u64) -> Cluster {
+        let mut cluster = Cluster::stopped(founders);
+        (1..=founders).for_each(|id| cluster.start(id));
+        cluster.run(500);
+        cluster
+    }
+
+    fn start(&mut self, id: u64) {
+        self.counter += 1;
+        let config = ControlConfig {
+            cluster: ClusterId::DEFAULT,
+            own: NodeId(id),
+            founding: (id <= self.founders).then(|| founding(self.founders)),
+            tick_us: TICK_US,
+            seed: self.counter,
+        };
+        let disk = self.disks.entry(id).or_insert_with(|| SimulatedDisk::new(id));
+        self.running.insert(id, Controller::open(disk.mount(), DIR.as_ref(), config).unwrap());
+    }
+
+    fn crash(&mut self, id: u64) {
+        self.disks[&id].power_cut();
+        self.running.remove(&id);
+    }
+
+    fn wipe(&mut self, id: u64) {
+        self.disks.remove(&id);
+        self.start(id);
+    }
+
+    fn step(&mut self, id: u64, input: ControlInput) {
+        let mut queue = VecDeque::from([(id, input)]);
+        while let Some((id, input)) = queue.pop_front() {
+            let Some(controller) = self.running.get_mut(&id) else { continue };
+            let mut effects = ControlEffects::default();
+            self.errors.extend(controller.step(input, &mut effects).err());
+            if let Some(map) = effects.map {
+                assert_eq!(*self.chosen.entry(map.version).or_insert(map.clone()), map);
+            }
+            self.results.extend(effects.results);
+            let arrives = |(to, bytes): &(NodeId, Vec<u8>)| {
+                !(self.drops)(id, to.0, &Envelope::decode(bytes).unwrap().message)
+            };
+            for (to, bytes) in effects.messages.into_iter().filter(arrives) {
+                queue.push_back((to.0, ControlInput::Received(NodeId(id), bytes)));
+            }
+            for (to, bytes) in
+                effects.datagrams.into_iter().filter(|it| self.has_udp && arrives(it))
+            {
+                queue.push_back((to.0, ControlInput::Datagram(NodeId(id), bytes)));
+            }
+        }
+    }
+
+    fn run(&mut self, ms: u64) {
+        for _ in 0..ms * 1000 / TICK_US {
+            for id in self.running.keys().copied().collect::<Vec<_>>() {
+                self.step(id, ControlInput::Tick);
+            }
+        }
+    }
+
+    fn submit(&mut self, id: u64, change: MapChange) -> u64 {
+        self.counter += 1;
+        self.step(id, ControlInput::Change { token: self.counter, change });
+        self.counter
+    }
+
+    fn outcome(&mut self, token: u64) -> Outcome {
+        while !self.results.contains_key(&token) {
+            self.run(10);
+        }
+        self.results[&token].clone()
+    }
+
+    fn change(&mut self, id: u64, change: MapChange) -> Outcome {
+        let token = self.submit(id, change);
+        self.outcome(token)
+    }
+
+    fn add(&mut self, via: u64, id: u64) -> Outcome {
+        self.change(via, MapChange::add_node(&info(id)))
+    }
+
+    fn map(&self, id: u64) -> Arc<ClusterMap> {
+        self.running[&id].map().unwrap().clone()
+    }
+
+    fn acceptors(&self, id: u64) -> Vec<u64> {
+        self.map(id).acceptors.keys().map(|id| id.0).collect()
+    }
+
+    fn health(&self, observer: u64, id: u64) -> Health {
+        self.running[&observer].liveness().health(NodeId(id))
+    }
+}
+
+#[test]
+fn version_1_needs_every_founder() {
+    let mut cluster = Cluster::stopped(3);
+    cluster.start(1);
+    cluster.start(2);
+    assert_eq!(cluster.add(1, 4), Err(ChangeError::NoQuorum));
+    assert!(cluster.chosen.is_empty());
+    cluster.start(3);
+    cluster.run(500);
+    assert_eq!((cluster.map(3).version, cluster.acceptors(3)), (1, vec![1, 2, 3]));
+}
+
+#[test]
+fn a_change_needs_a_majority() {
+    let mut cluster = Cluster::founded(3);
+    cluster.crash(3);
+    assert_eq!(cluster.add(1, 4).unwrap().version, 2);
+    cluster.crash(2);
+    assert_eq!(cluster.add(1, 5), Err(ChangeError::NoQuorum));
+    // Even a change that the map already contains is not confirmed from a map that may be stale.
+    assert_eq!(cluster.add(1, 4), Err(ChangeError::NoQuorum));
+    cluster.start(3);
+    assert!(cluster.add(3, 5).unwrap().nodes.contains_key(&NodeId(4)));
+}
+
+#[test]
+fn a_change_is_judged_by_the_newest_map() {
+    let mut cluster = Cluster::founded(3);
+    cluster.crash(3);
+    cluster.add(1, 4).unwrap();
+    cluster.start(3);
+    assert_eq!(cluster.change(3, MapChange::RemoveNode(NodeId(4))).unwrap().nodes.len(), 3);
+    assert!(cluster.add(2, 4).unwrap_err().to_string().contains("was used before"));
+    let unknown = cluster.change(1, MapChange::RemoveNode(NodeId(9)));
+    assert_eq!(unknown, Err(MapError::UnknownNode(NodeId(9)).into()));
+}
+
+#[test]
+fn an_accepted_value_survives_its_proposer_and_a_power_cut() {
+    let mut cluster = Cluster::founded(3);
+    cluster.drops =
+        Box::new(|_, _, it| matches!(it, Message::Reply { reply: Reply::Accepted { .. }, .. }));
+    let token = cluster.submit(1, MapChange::add_node(&info(4)));
+    assert!(!cluster.results.contains_key(&token));
+    (1..=3).for_each(|id| cluster.crash(id));
+    cluster.drops = Box::new(|_, _, _| false);
+    (2..=3).for_each(|id| cluster.start(id));
+    cluster.run(5000);
+    assert!(cluster.map(2).nodes.contains_key(&NodeId(4)));
+}
+
+#[test]
+fn a_change_that_was_proposed_without_an_answer_is_unknown() {
+    let mut cluster = Cluster::founded(3);
+    cluster.drops =
+        Box::new(|_, _, it| matches!(it, Message::Request { request: Request::Accept(_), .. }));
+    assert_eq!(cluster.add(1, 4), Err(ChangeError::Unknown));
+}
+
+#[test]
+fn a_wiped_acceptor_is_silent_until_the_map_names_its_new_directory() {
+    let mut cluster = Cluster::founded(3);
+    cluster.crash(2);
+    cluster.wipe(3);
+    assert_eq!(cluster.add(1, 4), Err(ChangeError::NoQuorum));
+    assert_eq!(cluster.map(3).version, 1);
+    cluster.start(2);
+    cluster.run(1000);
+    cluster.crash(2);
+    cluster.add(1, 4).unwrap();
+}
+
+#[test]
+fn the_file_survives_damage_to_one_copy() {
+    let mut cluster = Cluster::founded(3);
+    let path = Path::new(DIR).join(MAP_FILE);
+    let directory = cluster.running[&1].directory();
+    for (bit, is_kept) in [(100, true), (4096 * 8 + 100, false)] {
+        cluster.crash(1);
+        cluster.disks[&1].flip_bit(&path, bit);
+        cluster.start(1);
+        assert_eq!(cluster.running[&1].directory() == directory, is_kept);
+        assert_eq!(cluster.running[&1].map().is_some(), is_kept);
+    }
+}
+
+#[test]
+fn an_acceptor_with_a_full_disk_does_not_answer() {
+    let mut cluster = Cluster::founded(3);
+    cluster.crash(3);
+    cluster.disks[&2].set_full(true);
+    assert_eq!(cluster.add(1, 4), Err(ChangeError::NoQuorum));
+    assert!(cluster.errors.iter().any(Error::is_full));
+    cluster.disks[&2].set_full(false);
+    cluster.add(1, 4).unwrap();
+}
+
+#[test]
+fn the_acceptors_follow_the_nodes() {
+    let mut cluster = Cluster::founded(1);
+    for (id, count) in [(2, 1), (3, 3), (4, 3), (5, 5), (6, 5)] {
+        cluster.start(id);
+        cluster.add(1, id).unwrap();
+        cluster.run(1000);
+        assert_eq!(cluster.acceptors(id).len(), count);
+    }
+    cluster.crash(2);
+    cluster.run(6000);
+    assert_eq!(cluster.acceptors(1), [1, 3, 4, 5, 6]);
+    for id in [6, 5] {
+        cluster.change(1, MapChange::RemoveNode(NodeId(id))).unwrap();
+    }
+    assert_eq!(cluster.acceptors(1), [1, 3, 4]);
+}
+
+#[test]
+fn five_acceptors_decide_through_a_hub_while_one_is_dead() {
+    let mut cluster = Cluster::founded(5);
+    cluster.crash(5);
+    cluster.drops = Box::new(|from, to, _| from != 3 && to != 3);
+    for (via, id) in [(1, 6), (2, 7), (3, 8), (4, 9)] {
+        cluster.add(via, id).unwrap();
+    }
+    cluster.run(1000);
+    assert!((1..=4).all(|id| cluster.map(id).nodes.len() == 9));
+}
+
+#[test]
+fn fifty_nodes_that_propose_at_once_all_succeed() {
+    let mut cluster = Cluster::founded(50);
+    let remove = |id| MapChange::RemoveReplica { group: GroupId::FIRST, node: NodeId(id) };
+    cluster.drops = Box::new(|_, _, it| matches!(it, Message::Request { .. }));
+    let tokens: Vec<u64> = (2..=50).map(|id| cluster.submit(id, remove(id))).collect();
+    cluster.drops = Box::new(|_, _, _| false);
+    tokens.into_iter().for_each(|token| drop(cluster.outcome(token).unwrap()));
+    assert_eq!(cluster.map(1).groups[&GroupId::FIRST].replicas.len(), 1);
+}
+
+#[test]
+fn a_forced_map_replaces_a_lost_majority() {
+    let mut cluster = Cluster::founded(5);
+    [1, 3, 4, 5].into_iter().for_each(|id| cluster.crash(id));
+    let disk = cluster.disks[&1].mount();
+    let mut map = stored_map(&*disk, DIR.as_ref()).unwrap().unwrap();
+    map.nodes.retain(|id, _| id.0 <= 2);
+    assert_eq!(force_map(&*disk, DIR.as_ref(), NodeId(1), map).unwrap().version, 1_000_000);
+    cluster.start(1);
+    assert!(cluster.add(2, 6).unwrap().version > 1_000_000);
+}
+
+#[test]
+fn maps_of_clusters_that_were_founded_separately_do_not_mix() {
+    let mut cluster = Cluster::founded(1);
+    cluster.start(2);
+    cluster.add(1, 2).unwrap();
+    cluster.run(1000);
+    cluster.chosen.clear();
+    cluster.wipe(1);
+    cluster.run(2000);
+    assert_eq!((cluster.map(1).version, cluster.map(2).version), (1, 3));
+    assert!(cluster.errors[0].to_string().contains("founded separately"));
+}
+
+#[test]
+fn a_node_is_down_only_if_a_majority_of_the_acceptors_suspect_it() {
+    let mut cluster = Cluster::founded(3);
+    cluster.drops = Box::new(|from, to, _| from + to == 4);
+    cluster.run(1000);
+    assert_eq!((cluster.health(1, 3), cluster.health(2, 3)), (Health::Suspected, Health::Up));
+    cluster.crash(3);
+    cluster.step(2, ControlInput::Disconnected(NodeId(3)));
+    cluster.run(10);
+    assert_eq!((cluster.health(1, 3), cluster.health(2, 3)), (Health::Down, Health::Down));
+}
+
+#[test]
+fn no_node_is_suspected_when_all_datagrams_are_lost() {
+    let mut cluster = Cluster::founded(3);
+    cluster.has_udp = false;
+    for _ in 0..200 {
+        cluster.run(10);
+        assert!(cluster.running.values().all(|node| node.liveness().suspected.is_empty()));
+    }
+}
+
+#[test]
+fn every_node_learns_of_a_new_leader_at_once() {
+    let mut cluster = Cluster::founded(3);
+    let mut claim = |id, term: Option<u64>| {
+        cluster.step(id, ControlInput::Leading(GroupId::FIRST, term.map(Term)));
+        cluster.running[&3].liveness().leaders.get(&GroupId::FIRST).copied()
+    };
+    assert_eq!(claim(2, Some(4)), Some(Leader { node: NodeId(2), term: Term(4) }));
+    assert_eq!(claim(1, Some(5)), Some(Leader { node: NodeId(1), term: Term(5) }));
+    assert_eq!(claim(1, None), None, "the claim of the deposed leader stays hidden");
+}
+
+/// One encoded message of each kind.
+fn samples() -> Vec<Vec<u8>> {
+    let mut first = Box::new(founding(2));
+    first.acceptors.insert(NodeId(1), DirectoryId(7));
+    let second = Box::new(ClusterMap { version: 2, ..*first.clone() });
+    let ballot = Ballot { round: 3, node: NodeId(2), nonce: 9 };
+    let proposal = Proposal { ballot, value: second };
+    let heartbeat = Heartbeat {
+        nonce: 9,
+        sequence: 300,
+        map_version: 1,
+        suspected: BTreeSet::from([NodeId(3)]),
+        leads: BTreeMap::from([(1, Term(5))]),
+    };
+    let promise = Reply::Promise { ballot, accepted: Some(proposal.clone()) };
+    let messages = [
+        Message::Heartbeat { heartbeat, wants_reply: true },
+        Message::Chosen(first.clone()),
+        Message::Request { base: None, request: Request::Prepare(ballot) },
+        Message::Request { base: Some(first), request: Request::Accept(proposal) },
+        Message::Reply { version: 2, directory: DirectoryId(7), reply: promise },
+    ];
+    let encode = |message| codec::encode(&Envelope { from: NodeId(2), to: NodeId(1), message });
+    messages.into_iter().map(encode).collect()
+}
+
+#[test]
+fn any_damage_to_a_message_is_detected() {
+    for bytes in samples() {
+        assert_eq!(codec::encode(&Envelope::decode(&bytes).unwrap()), bytes);
+        for at in 0..bytes.len() {
+            assert!(Envelope::decode(&bytes[..at]).is_err());
+            let mut changed = bytes.clone();
+            changed[at] ^= 1 << (at % 8);
+            assert!(Envelope::decode(&changed).is_err(), "byte {at}");
+        }
+    }
+}
+
+#[test]
+fn mutated_messages_with_valid_checksums_cause_no_panic() {
+    let (samples, mut random) = (samples(), Random::new(1));
+    let mut cluster = Cluster::stopped(2);
+    for _ in 0..3000 {
+        let mut bytes = samples[random.index(samples.len())].clone();
+        for _ in 0..=random.below(3) {
+            let at = 10 + random.index(bytes.len() - 10);
+            bytes[at] = [0, 1, 0x7f, 0xff, random.next_u64().to_le_bytes()[0]][random.index(5)];
+        }
+        let checksum = crc32fast::hash(&bytes[4..]);
+        bytes[..4].copy_from_slice(&checksum.to_le_bytes());
+        cluster.wipe(1);
+        let controller = cluster.running.get_mut(&1).unwrap();
+        let inputs = [
+            ControlInput::Datagram(NodeId(2), bytes.clone()),
+            ControlInput::Received(NodeId(2), bytes),
+            ControlInput::Suggest(MapChange::add_node(&info(3))),
+            ControlInput::Tick,
+        ];
+        for input in inputs {
+            let _ = controller.step(input, &mut ControlEffects::default());
+        }
+        for database in controller.map().iter().flat_map(|map| map.databases.values()) {
+            assert!(database.slots.assigned().is_subset(&SlotSet::all()));
+        }
+    }
+}

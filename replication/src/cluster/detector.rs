@@ -1,0 +1,250 @@
+//! The failure detector: which nodes are alive, and which groups they lead.
+//!
+//! Every node sends every other node a [`Heartbeat`] ten times a second, normally by UDP. A node
+//! that misses a peer's datagrams asks for its heartbeats over TCP, so a network that drops
+//! datagrams costs only traffic.
+//!
+//! | state | condition |
+//! |---|---|
+//! | suspected | the connection to the node has closed, or no heartbeat has come for 600 ms |
+//! | down | a majority of the acceptors suspect the node |
+//!
+//! These are hints for routing, repair and alerts. Raft has its own heartbeats, so the detector
+//! never starts an election.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::Term;
+use crate::group::{GroupId, NodeId};
+
+/// The interval between heartbeats.
+pub(super) const HEARTBEAT_US: u64 = 100_000;
+
+/// After this long without a datagram from a peer, its heartbeats are requested over TCP. It allows
+/// for one lost datagram, and leaves time for three requests before the peer is suspected.
+const DATAGRAM_SILENCE_US: u64 = 200_000;
+
+/// After this long without a heartbeat, a peer is suspected.
+const SUSPECT_US: u64 = 600_000;
+
+/// The failure detector's opinion of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Health {
+    /// This node hears it.
+    Up,
+    /// This node does not hear it, but others may.
+    Suspected,
+    /// A majority of the acceptors do not hear it.
+    Down,
+}
+
+/// The node that last claimed to lead a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leader {
+    /// The node. It may have failed since; see [`Liveness::health`].
+    pub node: NodeId,
+    /// The term in which it leads.
+    pub term: Term,
+}
+
+/// One node's view of the other nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Liveness {
+    /// The health of every node in the map, including this one.
+    pub nodes: BTreeMap<NodeId, Health>,
+    /// The nodes that this node itself does not hear.
+    pub suspected: BTreeSet<NodeId>,
+    /// The leader of each group, unless it has stepped down and no successor is known.
+    pub leaders: BTreeMap<GroupId, Leader>,
+}
+
+impl Liveness {
+    /// The health of `node`. An unknown node is suspected.
+    pub fn health(&self, node: NodeId) -> Health {
+        self.nodes.get(&node).copied().unwrap_or(Health::Suspected)
+    }
+}
+
+impl Health {
+    /// The name that tools show: `up`, `suspected` or `down`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Health::Up => "up",
+            Health::Suspected => "suspected",
+            Health::Down => "down",
+        }
+    }
+}
+
+/// A node's report about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Heartbeat {
+    /// Differs each time that the sender starts.
+    pub(super) nonce: u64,
+    /// Orders the heartbeats that have the same nonce.
+    pub(super) sequence: u64,
+    /// The version of the sender's map, or 0.
+    pub(super) map_version: u64,
+    pub(super) suspected: BTreeSet<NodeId>,
+    /// The term of each group that the sender leads, by group id.
+    pub(super) leads: BTreeMap<u64, Term>,
+}
+
+#[derive(Debug)]
+struct Peer {
+    heard_us: u64,
+    datagram_us: u64,
+    is_disconnected: bool,
+    latest: Heartbeat,
+}
+
+/// The failure detector of one node. Times are in microseconds since the node started.
+#[derive(Debug)]
+pub(super) struct Detector {
+    own: NodeId,
+    /// The content of this node's next heartbeat.
+    report: Heartbeat,
+    peers: BTreeMap<NodeId, Peer>,
+    /// The highest term claimed for each group. It hides the claims of deposed leaders.
+    terms: BTreeMap<u64, Term>,
+    /// Whether [`liveness`](Self::liveness) may have changed since it was last called.
+    has_news: bool,
+}
+
+impl Detector {
+    pub(super) fn new(own: NodeId, nonce: u64) -> Self {
+        let report = Heartbeat { nonce, ..Heartbeat::default() };
+        Self { own, report, peers: BTreeMap::new(), terms: BTreeMap::new(), has_news: true }
+    }
+
+    /// Sets the nodes to watch. A new one is given the usual time to be heard.
+    pub(super) fn watch(&mut self, nodes: &BTreeSet<NodeId>, map_version: u64, now_us: u64) {
+        self.peers.retain(|id, _| nodes.contains(id));
+        for id in nodes.iter().filter(|id| **id != self.own) {
+            self.peers.entry(*id).or_insert_with(|| Peer {
+                heard_us: now_us,
+                datagram_us: now_us,
+                is_disconnected: false,
+                latest: Heartbeat::default(),
+            });
+        }
+        self.report.map_version = map_version;
+        self.has_news = true;
+    }
+
+    pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.peers.keys().copied()
+    }
+
+    pub(super) fn next_heartbeat(&mut self) -> Heartbeat {
+        self.report.sequence += 1;
+        self.report.clone()
+    }
+
+    /// Records whether this node leads `group`. Returns whether that is news.
+    pub(super) fn set_leading(&mut self, group: GroupId, term: Option<Term>) -> bool {
+        let before = match term {
+            Some(term) => self.report.leads.insert(group.0, term),
+            None => self.report.leads.remove(&group.0),
+        };
+        self.has_news |= before != term;
+        before != term
+    }
+
+    pub(super) fn set_connected(&mut self, id: NodeId, is_connected: bool) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.is_disconnected = !is_connected;
+        }
+    }
+
+    pub(super) fn hear(&mut self, from: NodeId, heartbeat: Heartbeat, by_udp: bool, now_us: u64) {
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        if by_udp {
+            peer.datagram_us = now_us;
+        }
+        let latest = &peer.latest;
+        if heartbeat.nonce == latest.nonce && heartbeat.sequence <= latest.sequence {
+            return;
+        }
+        self.has_news |= heartbeat.suspected != latest.suspected || heartbeat.leads != latest.leads;
+        (peer.heard_us, peer.latest) = (now_us, heartbeat);
+    }
+
+    /// Updates the set of suspected peers. Returns whether it has changed.
+    pub(super) fn review(&mut self, now_us: u64) -> bool {
+        let is_silent = |peer: &Peer| peer.is_disconnected || now_us - peer.heard_us >= SUSPECT_US;
+        let silent = self.peers.iter().filter(|(_, peer)| is_silent(peer)).map(|(id, _)| *id);
+        if silent.clone().eq(self.report.suspected.iter().copied()) {
+            return false;
+        }
+        self.report.suspected = silent.collect();
+        self.has_news = true;
+        true
+    }
+
+    pub(super) fn suspected(&self) -> &BTreeSet<NodeId> {
+        &self.report.suspected
+    }
+
+    /// Whether the peer's heartbeats must be requested over TCP.
+    pub(super) fn misses_datagrams(&self, id: NodeId, now_us: u64) -> bool {
+        self.peers.get(&id).is_some_and(|peer| now_us - peer.datagram_us >= DATAGRAM_SILENCE_US)
+    }
+
+    /// Whether the peer may lack this node's map. A silent peer may have lost its directory, and
+    /// then knows no node to which it could send a heartbeat.
+    pub(super) fn may_lack_map(&self, id: NodeId) -> bool {
+        let is_behind = |peer: &Peer| peer.latest.map_version < self.report.map_version;
+        self.suspected().contains(&id) || self.peers.get(&id).is_some_and(is_behind)
+    }
+
+    /// The peer to which a message for `to` should be handed: `to` itself if the two nodes hear
+    /// each other, and otherwise a node that hears both, if there is one.
+    pub(super) fn next_hop(&self, to: NodeId) -> NodeId {
+        let is_linked = |id: &NodeId, peer: &Peer| {
+            !self.suspected().contains(id) && !peer.latest.suspected.contains(&self.own)
+        };
+        if self.peers.get(&to).is_none_or(|peer| is_linked(&to, peer)) {
+            return to;
+        }
+        let mut linked = self.peers.iter().filter(|(id, peer)| is_linked(id, peer));
+        linked.find(|(_, peer)| !peer.latest.suspected.contains(&to)).map_or(to, |(id, _)| *id)
+    }
+
+    pub(super) fn has_news(&self) -> bool {
+        self.has_news
+    }
+
+    /// Returns the current view.
+    pub(super) fn liveness(&mut self, acceptors: &BTreeSet<NodeId>) -> Liveness {
+        self.has_news = false;
+        let peers = self.peers.iter().map(|(id, peer)| (*id, &peer.latest));
+        let reports: Vec<_> = peers.chain([(self.own, &self.report)]).collect();
+        let suspected = &self.report.suspected;
+        // The last report of a silent acceptor is out of date.
+        let is_current = |id: &NodeId| acceptors.contains(id) && !suspected.contains(id);
+        let judges: Vec<_> = reports.iter().filter(|(id, _)| is_current(id)).collect();
+        let health = |id: &NodeId| {
+            let votes = judges.iter().filter(|(_, report)| report.suspected.contains(id));
+            match votes.count() > acceptors.len() / 2 {
+                true => Health::Down,
+                false if suspected.contains(id) => Health::Suspected,
+                false => Health::Up,
+            }
+        };
+        let nodes = reports.iter().map(|(id, _)| (*id, health(id))).collect();
+        let mut leaders = BTreeMap::new();
+        for (node, report) in &reports {
+            for (group, term) in &report.leads {
+                let highest = self.terms.entry(*group).or_default();
+                if term >= highest {
+                    *highest = *term;
+                    leaders.insert(GroupId(*group), Leader { node: *node, term: *term });
+                }
+            }
+        }
+        Liveness { nodes, suspected: suspected.clone(), leaders }
+    }
+}
