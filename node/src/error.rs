@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use strandline_engine::Index;
+use strandline_replication::cluster::ChangeError;
 use strandline_replication::group::{NodeId, Refusal, nodes};
 
 use crate::transport::secret;
@@ -52,6 +53,9 @@ pub enum Error {
         /// The first index in the log.
         first: Index,
     },
+    /// A change of the cluster map did not succeed.
+    #[error(transparent)]
+    Map(#[from] ChangeError),
     /// The list of nodes is malformed.
     #[error("invalid list of nodes: {0}")]
     PeerList(#[from] nodes::Error),

@@ -32,6 +32,7 @@
 //! | `replica` | group | steps Raft, appends to the log, forwards writes |
 //! | `apply` | group | runs the state machine and delivers replies |
 //! | `commit-0`, `commit-1` | group | write and sync the log |
+//! | `control` | decides the cluster map with the other nodes, and sends heartbeats |
 //! | `links` | node | sends and receives on all peer connections |
 //! | `host` | node | opens and removes replicas as the cluster map says |
 //! | `services` | node | handles requests from other nodes |
@@ -57,13 +58,14 @@ pub use strandline_engine::{
     Batch, Changes, DbOptions, Direction, Entry, EntryHeader, Error as StorageError, Index,
     KeyspaceId, Op, Range, Read, View,
 };
+pub use strandline_replication::cluster;
 pub use strandline_replication::cluster::{CommitRule, Mode, ModeChange, Route};
-pub use strandline_replication::group::{Hop, ModeStatus};
 pub use strandline_replication::group::{
     AdminCommand, ClusterId, Completion, CompletionSink, Copies, Failure, GroupId, LogId, Machine,
     NodeId, NodeInfo, NodeList, Refusal, ReplyBuffer, Tag, Waiter,
 };
+pub use strandline_replication::group::{Hop, ModeStatus};
 pub use strandline_replication::{MemberRole, PeerState, PeerStatus, Request, Role, Status};
-pub use transport::Secret;
 #[cfg(feature = "tls")]
 pub use transport::tls::Tls;
+pub use transport::{DatagramStats, Secret};

@@ -1,5 +1,6 @@
 //! [`Node`]: one process's membership in a cluster.
 
+mod control;
 mod host;
 mod network;
 mod proposals;
@@ -11,13 +12,16 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry};
-use strandline_replication::cluster::{ClusterMap, NODE_REPLICAS_MAX};
+use strandline_replication::cluster::NODE_REPLICAS_MAX;
+use strandline_replication::cluster::{
+    ClusterMap, ControlConfig, Controller, Liveness, MapChange, MapError,
+};
 use strandline_replication::group::{
     ClusterId, Failure, GroupConfig, GroupId, GroupReplica, Machine, NodeId, NodeInfo, NodeList,
-    PeerAddresses, Refusal,
+    Refusal,
 };
 use strandline_replication::{Member, MemberRole, Options};
-use strandline_wal::disk::{Disk, RealDisk, SharedDisk};
+use strandline_wal::disk::{Disk, RealDisk, SharedDisk, SyncMethod};
 use tokio::sync::watch;
 
 use host::HostThread;
@@ -28,6 +32,7 @@ pub use services::{REQUEST_LEN_MAX, RequestError, service};
 use crate::client::{ExactlyOnce, NoCommands};
 use crate::clock::Randomness;
 use crate::group::{Site, lock};
+use crate::transport::DatagramStats;
 use crate::{Error, Group, GroupOptions, NodeOptions, Result, TICK};
 
 /// The groups that are open on a node.
@@ -63,20 +68,24 @@ struct Storage {
 }
 
 impl Node {
-    /// Loads the secret, binds the port for peers and starts connecting to them.
+    /// Loads the secret, binds the port for peers and starts connecting to them. The port number is
+    /// used for both TCP and UDP.
     ///
     /// # Errors
     ///
-    /// [`Error::Secret`], [`Error::Unauthenticated`], [`Error::Listen`] or [`Error::System`].
+    /// [`Error::Secret`], [`Error::Unauthenticated`], [`Error::Listen`],
+    /// [`Error::WrongDirectory`], [`Error::System`], or a storage error.
     pub fn open(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Node> {
         let security = options.load_security()?;
-        let NodeOptions { nodes, listen, joins, .. } = options;
+        let NodeOptions { nodes, listen, joins, founding, .. } = options;
         let address = listen.unwrap_or_else(|| nodes.own().peer_address.clone());
         let listener =
             TcpListener::bind(&address).map_err(|source| Error::Listen { address, source })?;
         let is_authenticated = security.is_authenticated();
-        let network = Network::start(nodes.clone(), listener, security, Box::new(drop))
-            .map_err(Error::System)?;
+        let founding = (!joins).then(|| founding.unwrap_or_else(|| ClusterMap::founding(&nodes)));
+        let controller = open_controller(dir.as_ref(), &nodes, founding)?;
+        let network =
+            Network::start(nodes.clone(), listener, security, controller).map_err(Error::System)?;
         let inner = Arc::new(Inner {
             dir: dir.as_ref().to_path_buf(),
             nodes,
@@ -106,6 +115,78 @@ impl Node {
     /// The node's directory. Each group has its files in `groups/ID` below it.
     pub fn dir(&self) -> &Path {
         &self.inner.dir
+    }
+
+    /// The newest cluster map that this node knows. It is `None` until all founders of a new cluster
+    /// have met, or until a joining node has been added.
+    pub fn map(&self) -> Option<Arc<ClusterMap>> {
+        self.inner.network.control().map()
+    }
+
+    /// Returns a receiver that is notified whenever [`map`](Node::map) changes. It can skip
+    /// versions.
+    pub fn watch_map(&self) -> watch::Receiver<Option<Arc<ClusterMap>>> {
+        self.inner.network.control().watch_map()
+    }
+
+    /// Changes the cluster map, and returns a version that contains the change. Any node can do
+    /// this while it reaches a majority of the acceptors, directly or through one other node.
+    ///
+    /// ```
+    /// use strandline_node::cluster::MapChange;
+    /// use strandline_node::{Node, NodeInfo, NodeOptions};
+    ///
+    /// # let dir = tempfile::tempdir()?;
+    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    /// let node = Node::open(dir.path(), NodeOptions::new(1, &format!("1={address}"))?)?;
+    /// let change = MapChange::add_node(&NodeInfo::parse_peer("2=127.0.0.1:1")?);
+    /// let map = pollster::block_on(node.change_map(change))?;
+    /// assert_eq!((map.version, map.nodes.len()), (2, 2));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Map`], after at most 10 s. The change can still take effect only after
+    /// [`ChangeError::Unknown`](crate::cluster::ChangeError::Unknown).
+    pub async fn change_map(&self, change: MapChange) -> Result<Arc<ClusterMap>> {
+        if let MapChange::AddNode { id, entry } = &change
+            && !self.inner.is_authenticated
+            && entry.peer_address.contains(':')
+            && !entry.info(*id).is_loopback()
+        {
+            let reason = format!(
+                "node {id} can be reached from other machines, so peers must authenticate; restart \
+                 all nodes with a cluster secret (--cluster-secret-file) or TLS first"
+            );
+            return Err(Error::Map(MapError::Invalid(reason).into()));
+        }
+        Ok(self.inner.network.control().change(change).await?)
+    }
+
+    /// Replaces the map by an edited copy without asking the acceptors, and returns it as it was
+    /// stored. See [`ControlInput::Force`](crate::cluster::ControlInput::Force) for the conditions.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Map`] if `map` is not based on this node's newest version or cannot be saved.
+    pub async fn force_map(&self, map: ClusterMap) -> Result<Arc<ClusterMap>> {
+        Ok(self.inner.network.control().force(map).await?)
+    }
+
+    /// This node's view of which nodes are alive, and of which node leads each group.
+    pub fn liveness(&self) -> Arc<Liveness> {
+        self.inner.network.control().liveness()
+    }
+
+    /// Returns a receiver that is notified whenever [`liveness`](Node::liveness) changes.
+    pub fn watch_liveness(&self) -> watch::Receiver<Arc<Liveness>> {
+        self.inner.network.control().watch_liveness()
+    }
+
+    /// The counts of the heartbeat datagrams that were sent, accepted and rejected.
+    pub fn datagram_stats(&self) -> DatagramStats {
+        self.inner.network.peers().datagram_stats()
     }
 
     /// Opens or creates the group `options.db.group` as a key-value store that is written in
@@ -157,11 +238,6 @@ impl Node {
         }
         *host = Some(HostThread::start(self, options, Box::new(factory))?);
         Ok(())
-    }
-
-    /// The newest cluster map that this node knows.
-    pub fn map(&self) -> Option<Arc<ClusterMap>> {
-        (!self.inner.joins).then(|| Arc::new(ClusterMap::founding(&self.inner.nodes)))
     }
 
     /// The groups that have been opened on this node.
@@ -313,18 +389,21 @@ impl Node {
         let keyspaces = machine.keyspaces().to_vec();
         check_keyspaces(&keyspaces)?;
         let disk = storage.disk(dir, options)?;
-        let addresses = PeerAddresses::load(&*disk, dir);
-        let nodes = addresses.as_ref().and_then(|saved| self.inner.nodes.after(saved));
+        let nodes = self.map().map(|map| self.inner.nodes.after(&map));
         let config = GroupConfig {
             nodes: nodes.unwrap_or_else(|| self.inner.nodes.clone()),
             tick_us: u64::from(TICK.subsec_micros()),
             is_authenticated: self.inner.is_authenticated,
         };
         let replica_options = self.identify(replica_options);
-        let replica = GroupReplica::open(disk.clone(), dir, replica_options, config, machine)
-            .map_err(|error| match error {
-                strandline_replication::Error::Identity { reason } => self.wrong_directory(reason),
-                error => error.into(),
+        let replica =
+            GroupReplica::open(disk, dir, replica_options, config, machine).map_err(|error| {
+                match error {
+                    strandline_replication::Error::Identity { reason } => {
+                        self.wrong_directory(reason)
+                    }
+                    error => error.into(),
+                }
             })?;
         let db = replica.replica().db();
         let is_misplaced = |(name, id): &&(&str, _)| db.keyspace(name).is_some_and(|at| at != *id);
@@ -335,14 +414,9 @@ impl Node {
             let node = self.inner.nodes.own();
             tracing::info!(%node, "this node is waiting to be added to a cluster");
         }
-        if let Some(addresses) = addresses {
-            network.peers().update(replica.nodes().clone(), addresses);
-        }
         let site = Site {
             group: id,
             network: network.clone(),
-            disk,
-            dir: dir.clone(),
             retention_bytes_max: options.retention_bytes_max,
         };
         let writable = keyspaces.len() - usize::from(options.exactly_once);
@@ -386,6 +460,39 @@ impl Storage {
             RealDisk::open(dir, options.db.sync_method).map_err(strandline_engine::Error::from)?;
         Ok(self.disk.insert(Arc::new(SharedDisk::new(Arc::new(disk)))).clone())
     }
+}
+
+/// Reads the node's map and acceptor from its directory.
+fn open_controller(
+    dir: &Path,
+    nodes: &NodeList,
+    founding: Option<ClusterMap>,
+) -> Result<Controller> {
+    let wrong_directory = |reason| Error::WrongDirectory { dir: dir.to_owned(), reason };
+    let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync));
+    let disk = Arc::new(disk.map_err(strandline_engine::Error::from)?);
+    // A directory can belong to a node before it has a map, and must not be given another's.
+    if let Ok(Some((cluster, replica))) = strandline_replication::identity(&*disk, dir)
+        && (ClusterId(cluster), NodeId::hosting(replica)) != (nodes.cluster, nodes.own)
+    {
+        return Err(wrong_directory(format!(
+            "it belongs to node {} of cluster {cluster}, but the options name node {} of cluster {}",
+            NodeId::hosting(replica),
+            nodes.own,
+            nodes.cluster
+        )));
+    }
+    let config = ControlConfig {
+        cluster: nodes.cluster,
+        own: nodes.own,
+        founding,
+        tick_us: u64::from(control::CONTROL_TICK.subsec_micros()),
+        seed: Randomness::new().draw(),
+    };
+    Controller::open(disk, dir, config).map_err(|error| match error {
+        strandline_replication::Error::Identity { reason } => wrong_directory(reason),
+        error => error.into(),
+    })
 }
 
 /// Checks that creating the keyspaces in order will give each the id that the machine expects.

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use strandline_engine::DbOptions;
+use strandline_replication::cluster::ClusterMap;
 use strandline_replication::group::{ClusterId, NodeList};
 use strandline_replication::{LeaseOptions, Options};
 
@@ -25,6 +26,7 @@ pub struct NodeOptions {
     security: Security,
     pub(crate) listen: Option<String>,
     pub(crate) joins: bool,
+    pub(crate) founding: Option<ClusterMap>,
 }
 
 impl NodeOptions {
@@ -43,7 +45,14 @@ impl NodeOptions {
 
     /// Creates options from a list that is already parsed.
     pub fn with_nodes(nodes: NodeList) -> Self {
-        Self { nodes, secret_file: None, security: Security::default(), listen: None, joins: false }
+        Self {
+            nodes,
+            secret_file: None,
+            security: Security::default(),
+            listen: None,
+            joins: false,
+            founding: None,
+        }
     }
 
     /// Sets the cluster id, which is 1 by default. Give each cluster its own, so that a wrong
@@ -90,6 +99,14 @@ impl NodeOptions {
     #[must_use]
     pub fn join(mut self, joins: bool) -> Self {
         self.joins = joins;
+        self
+    }
+
+    /// Proposes `map` as version 1 if the cluster is new, in place of [`ClusterMap::founding`]. All
+    /// founders should be given the same map, because any of their proposals can win.
+    #[must_use]
+    pub fn founding(mut self, map: ClusterMap) -> Self {
+        self.founding = Some(map);
         self
     }
 

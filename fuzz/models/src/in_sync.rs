@@ -195,7 +195,8 @@ impl InSync {
         let by_majority = Some(sorted[1]).filter(|index| log.term(*index) == *term)?;
         let mut index = by_majority;
         if let Some(mut gate) = leader.tracker.gate(&plan.real()) {
-            if gate.term.0 != u64::from(*term) && self.bug != Some(Bug::CommitsBeforeItsTermIsRecorded)
+            if gate.term.0 != u64::from(*term)
+                && self.bug != Some(Bug::CommitsBeforeItsTermIsRecorded)
             {
                 return None;
             }
@@ -224,7 +225,8 @@ impl InSync {
             let matched = if member == at { log.len() } else { leader.matched[member] };
             Candidate { id: id(member), matched: Index(matched.into()), is_caught_up: true }
         };
-        let healthy = REPLICAS.into_iter().filter(|it| self.holds_data(*it) && Some(*it) != suspected);
+        let healthy =
+            REPLICAS.into_iter().filter(|it| self.holds_data(*it) && Some(*it) != suspected);
         let knows_commit =
             leader.committed > 0 || self.bug == Some(Bug::AddsBeforeTheFirstCommitOfItsTerm);
         let view = LeaderView {
@@ -248,9 +250,17 @@ impl Model for InSync {
     fn init_states(&self) -> Vec<State> {
         let is_all = self.commit == CommitRule::All;
         let in_sync = REPLICAS.map(|at| is_all && self.holds_data(at));
-        let map = Plan { commit: self.commit, in_sync, term: is_all.into(), epoch: 0, changed_in: None };
-        let replicas = REPLICAS.map(|_| Replica { term: 0, log: Log::default(), plan: map, leader: None });
-        let mut state = State { map, requests: BTreeSet::new(), replicas, committed: Log::default(), successor: None };
+        let map =
+            Plan { commit: self.commit, in_sync, term: is_all.into(), epoch: 0, changed_in: None };
+        let replicas =
+            REPLICAS.map(|_| Replica { term: 0, log: Log::default(), plan: map, leader: None });
+        let mut state = State {
+            map,
+            requests: BTreeSet::new(),
+            replicas,
+            committed: Log::default(),
+            successor: None,
+        };
         state.elect(0, 1).unwrap();
         // Without a witness, replicas 1 and 2 are interchangeable.
         let successors = REPLICAS.into_iter().filter(|at| self.has_witness || *at != 2);
@@ -321,7 +331,9 @@ impl Model for InSync {
         vec![
             Property::always(INVARIANT, |_, state: &State| {
                 let holds = |at: usize| state.replicas[at].log.prefix(state.committed.len());
-                REPLICAS.into_iter().all(|at| !state.map.in_sync[at] || holds(at) == state.committed)
+                REPLICAS
+                    .into_iter()
+                    .all(|at| !state.map.in_sync[at] || holds(at) == state.committed)
             }),
             Property::sometimes("a second leader commits with a set", |_, state: &State| {
                 state.committed.rank().0 == 2 && state.map.in_sync.contains(&true)
@@ -333,7 +345,8 @@ impl Model for InSync {
 const THREE_COPIES: InSync =
     InSync { commit: CommitRule::All, has_witness: false, epoch_max: 2, bug: None };
 const PRIMARY_AND_BACKUP: InSync = InSync { has_witness: true, epoch_max: 3, ..THREE_COPIES };
-const CHANGED_RULE: InSync = InSync { commit: CommitRule::Majority, epoch_max: 2, ..PRIMARY_AND_BACKUP };
+const CHANGED_RULE: InSync =
+    InSync { commit: CommitRule::Majority, epoch_max: 2, ..PRIMARY_AND_BACKUP };
 
 fn check(model: InSync) {
     let checker = model.checker().spawn_dfs().join();
@@ -362,7 +375,8 @@ fn breaking_any_rule_is_found() {
         (CHANGED_RULE, Bug::DoesNotWaitForConfirmations),
     ] {
         let checker = InSync { bug: Some(bug), ..model }.checker();
-        let checker = checker.finish_when(stateright::HasDiscoveries::AnyFailures).spawn_bfs().join();
+        let checker =
+            checker.finish_when(stateright::HasDiscoveries::AnyFailures).spawn_bfs().join();
         let path = checker.discovery(INVARIANT).unwrap_or_else(|| panic!("{bug:?} was not found"));
         println!("{bug:?}: {:?}", path.into_actions());
     }

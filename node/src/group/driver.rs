@@ -11,18 +11,17 @@
 //! large batches. The state machine runs on another thread, so a slow command delays no heartbeat.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{Receiver, Sender};
+use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{
-    AdminCommand, Copies, Effects, GroupId, GroupReplica, Input, ModeStatus, NodeId, Now, PeerAddresses,
+    AdminCommand, Copies, Effects, GroupId, GroupReplica, Input, ModeStatus, NodeId, Now,
     PeerMessage, Refusal,
 };
-use strandline_replication::{ApplyTask, Body, Error, Event, Index, Outcome, Term};
-use strandline_wal::disk::Disk;
+use strandline_replication::{ApplyTask, Body, Error, Event, Index, Outcome, Role, Term};
 use tokio::sync::oneshot;
 
 use super::health::Health;
@@ -46,9 +45,6 @@ const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 pub(crate) struct Site {
     pub(crate) group: GroupId,
     pub(crate) network: Arc<Network>,
-    pub(crate) disk: Arc<dyn Disk>,
-    /// The node's directory.
-    pub(crate) dir: PathBuf,
     /// The log that all replicas of the node may retain together.
     pub(crate) retention_bytes_max: u64,
 }
@@ -224,7 +220,7 @@ impl Driver {
 
     fn step(&mut self, input: Input) {
         let now = Now { steady_us: clock::steady_us(), wall_ms: clock::now_ms() };
-        let mut stopped_by = None;
+        let (is_map, mut stopped_by) = (matches!(input, Input::Map(_)), None);
         match self.replica.step(input, now, &mut self.effects) {
             Ok(()) => {}
             Err(error @ Error::Message { .. }) => tracing::debug!(%error, "rejected a message"),
@@ -239,8 +235,12 @@ impl Driver {
                 }
             }
         }
+        if is_map {
+            lock(&self.mailbox.status).1 = self.replica.nodes().clone();
+        }
         self.perform_effects();
         if let Some(error) = stopped_by {
+            self.announce_leadership(None);
             self.release_callers(&error);
         }
     }
@@ -257,8 +257,8 @@ impl Driver {
 
     fn perform_effects(&mut self) {
         let mut effects = std::mem::take(&mut self.effects);
-        if let Some(addresses) = effects.addresses.take() {
-            self.adopt(addresses);
+        for change in effects.map_changes.drain(..) {
+            self.site.network.control().step(ControlInput::Suggest(change));
         }
         if let Some(task) = effects.apply.take() {
             // If the apply thread has panicked, dropping the task stops the replica.
@@ -274,6 +274,7 @@ impl Driver {
                 let (group, leader) = (self.site.group.0, leader.map(|id| NodeId::hosting(id).0));
                 tracing::info!(?role, term = term.0, leader, group, "new role");
                 lock(&self.mailbox.status).0 = Arc::new(self.replica.replica().status());
+                self.announce_leadership((role == Role::Leader).then_some(term));
             }
         }
         // A reader that is released below must already see the leader's clock.
@@ -327,14 +328,9 @@ impl Driver {
         None
     }
 
-    fn adopt(&self, addresses: PeerAddresses) {
-        if let Err(error) = addresses.save(&*self.site.disk, &self.site.dir) {
-            // Peers send the list again on every new connection.
-            tracing::warn!(%error, "cannot save the list of nodes");
-        }
-        tracing::info!(nodes = addresses.list, "the list of nodes has changed");
-        lock(&self.mailbox.status).1 = self.replica.nodes().clone();
-        self.site.network.peers().update(self.replica.nodes().clone(), addresses);
+    /// Tells all nodes, through the heartbeats, in which term this replica leads, if it does.
+    fn announce_leadership(&self, term: Option<Term>) {
+        self.site.network.control().step(ControlInput::Leading(self.site.group, term));
     }
 
     /// Transfers leadership, so that the cluster need not wait for an election timeout.
@@ -379,6 +375,7 @@ fn large_append(message: &PeerMessage) -> Option<AppendId> {
 
 impl Drop for Driver {
     fn drop(&mut self) {
+        self.announce_leadership(None);
         if std::thread::panicking() {
             self.mailbox.has_stopped.store(true, Ordering::Release);
         }

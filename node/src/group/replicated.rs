@@ -13,8 +13,8 @@ use futures_timer::Delay;
 use strandline_engine::Db;
 use strandline_replication::Status;
 use strandline_replication::group::{
-    AdminCommand, Copies, Failure, GroupReplica, Input, LogId, ModeStatus, NodeId, NodeList, Proposal, Refusal,
-    Waiter,
+    AdminCommand, Copies, Failure, GroupReplica, Input, LogId, ModeStatus, NodeId, NodeList,
+    Proposal, Refusal, Waiter,
 };
 use tokio::sync::oneshot;
 

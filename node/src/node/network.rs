@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!                                   +--> group message --> the mailbox of that group's replica
-//! peers --> links thread --> frame -+--> control message --> the control handler
+//! peers --> links thread --> frame -+--> control message --> control thread
 //!                                   +--> request --> services thread
 //!                                   +--> response --> the caller of `Node::request`
 //! ```
@@ -10,36 +10,25 @@
 //! Dispatching never blocks, and each destination has its own bounded queue. A busy group therefore
 //! cannot delay or displace the frames that have arrived for another.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use strandline_replication::group::{GroupId, Input, NodeId, NodeList, PeerAddresses, PeerMessage};
+use strandline_replication::cluster::{ClusterMap, ControlInput, Controller};
+use strandline_replication::group::{GroupId, Input, NodeId, NodeList, PeerMessage};
 
+use super::control::{Control, Unstarted};
 use super::services::{Exchange, Services};
 use crate::group::{Mailbox, join, lock};
-use crate::transport::peers::Direction;
+use crate::transport::peers::{Direction, PeerEvent};
 use crate::transport::{Frame, Peers, Security};
 use crate::{Error, Result};
 
 /// At shutdown, the last messages are given this long to leave.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// Receives the control messages. It runs on the links thread, so it must not block.
-pub(crate) type ControlInbox = Box<dyn Fn(LinkEvent) + Send + Sync>;
-
-/// An event on the peer connections that concerns the node as a whole.
-#[derive(Debug)]
-#[allow(dead_code)]
-pub(crate) enum LinkEvent {
-    /// The body of a [`Frame::Control`] has arrived.
-    Received(NodeId, Vec<u8>),
-    /// A connection has ended.
-    Ended(NodeId, Direction),
-}
 
 /// A node's connections to its peers. The node and each open group hold a reference, and the
 /// threads stop when the last one is dropped.
@@ -48,29 +37,46 @@ pub(crate) struct Network {
     peers: Peers,
     routes: Arc<Routes>,
     services: Services,
+    control: Arc<Control>,
     links: Mutex<Option<JoinHandle<io::Result<()>>>>,
 }
 
 impl Network {
-    /// Starts the links thread and the services thread.
+    /// Starts the links thread, the services thread and the control thread.
     pub(crate) fn start(
         nodes: NodeList,
         listener: TcpListener,
         security: Security,
-        control: ControlInbox,
+        controller: Controller,
     ) -> io::Result<Arc<Network>> {
         let own = nodes.own;
+        let stored = controller.map().map(|map| nodes.after(map));
+        let unstarted = Unstarted::new(controller);
+        let control = unstarted.control().clone();
         let routes = Arc::new(Routes::default());
         let (exchange, requests) = Exchange::new();
-        let dispatcher =
-            Arc::new(Dispatcher { routes: routes.clone(), exchange: exchange.clone(), control });
+        let dispatcher = Arc::new(Dispatcher {
+            routes: routes.clone(),
+            exchange: exchange.clone(),
+            control: control.clone(),
+        });
         let receiver = dispatcher.clone();
         let inbox = Arc::new(move |from, frame| receiver.receive(from, frame));
-        let (peers, links) = Peers::start(nodes, listener, security, inbox)?;
+        let (peers, links) = Peers::start(nodes.clone(), listener, security, inbox)?;
+        let receiver = dispatcher.clone();
+        peers.set_event_hook(Box::new(move |peer, event| receiver.report(peer, event)));
         peers.set_end_hook(Box::new(move |peer, direction| dispatcher.end(peer, direction)));
+        stored.into_iter().for_each(|nodes| peers.update(Arc::new(nodes)));
         let services = Services::start(own, peers.clone(), exchange, requests)
             .inspect_err(|_| peers.stop())?;
-        Ok(Arc::new(Network { peers, routes, services, links: Mutex::new(Some(links)) }))
+        let links = Mutex::new(Some(links));
+        let network = Arc::new(Network { peers, routes, services, control, links });
+        unstarted.start(nodes, network.peers.clone(), network.routes.clone())?;
+        Ok(network)
+    }
+
+    pub(crate) fn control(&self) -> &Control {
+        &self.control
     }
 
     pub(crate) fn peers(&self) -> &Peers {
@@ -88,7 +94,7 @@ impl Network {
     /// Sends the queued frames, closes all connections and releases the port.
     pub(crate) fn stop(&self) -> Result<()> {
         let Some(links) = lock(&self.links).take() else { return Ok(()) };
-        let services = self.services.stop();
+        let services = self.services.stop().and(self.control.stop());
         self.peers.drain(DRAIN_TIMEOUT);
         self.peers.stop();
         join(links)?.map_err(Error::System).and(services)
@@ -107,17 +113,19 @@ impl Drop for Network {
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     mailboxes: RwLock<BTreeMap<GroupId, Arc<Mailbox>>>,
-    /// The newest list of nodes that a peer has sent, for replicas that open later.
-    addresses: Mutex<Option<PeerAddresses>>,
+    /// The newest map and the suspected nodes, for replicas that open later.
+    map: Mutex<Option<Arc<ClusterMap>>>,
+    suspected: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Routes {
     /// Starts delivering the messages of `group`.
     pub(crate) fn attach(&self, group: GroupId, mailbox: Arc<Mailbox>) {
         let mut mailboxes = self.mailboxes.write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(addresses) = lock(&self.addresses).clone() {
-            mailbox.step(Input::Addresses(addresses));
+        if let Some(map) = lock(&self.map).clone() {
+            mailbox.step(Input::Map(map));
         }
+        mailbox.step(Input::Suspected(lock(&self.suspected).clone()));
         mailboxes.insert(group, mailbox);
     }
 
@@ -149,16 +157,14 @@ impl Routes {
         }
     }
 
-    fn announce(&self, from: NodeId, bytes: &[u8]) {
-        let Some(addresses) = PeerAddresses::decode(bytes) else {
-            return tracing::warn!(%from, "received a malformed list of nodes");
-        };
-        let mut newest = lock(&self.addresses);
-        if newest.as_ref().is_none_or(|newest| newest.index < addresses.index) {
-            *newest = Some(addresses.clone());
-        }
-        drop(newest);
-        self.broadcast(|| Input::Addresses(addresses.clone()));
+    pub(super) fn publish_map(&self, map: &Arc<ClusterMap>) {
+        *lock(&self.map) = Some(map.clone());
+        self.broadcast(|| Input::Map(map.clone()));
+    }
+
+    pub(super) fn publish_suspected(&self, suspected: &BTreeSet<NodeId>) {
+        lock(&self.suspected).clone_from(suspected);
+        self.broadcast(|| Input::Suspected(suspected.clone()));
     }
 }
 
@@ -166,15 +172,14 @@ impl Routes {
 struct Dispatcher {
     routes: Arc<Routes>,
     exchange: Arc<Exchange>,
-    control: ControlInbox,
+    control: Arc<Control>,
 }
 
 impl Dispatcher {
     fn receive(&self, from: NodeId, frame: Frame) {
         match frame {
             Frame::Data(_) | Frame::Reply(_) | Frame::Urgent(_) => self.routes.deliver(from, frame),
-            Frame::Addresses(bytes) => self.routes.announce(from, &bytes),
-            Frame::Control(bytes) => (self.control)(LinkEvent::Received(from, bytes)),
+            Frame::Control(bytes) => self.control.step(ControlInput::Received(from, bytes)),
             Frame::Request(bytes) => _ = self.exchange.receive_request(from, bytes),
             Frame::Response(bytes) => self.exchange.receive_response(from, bytes),
         }
@@ -186,6 +191,15 @@ impl Dispatcher {
             Direction::From => Input::Interrupted(peer),
         });
         self.exchange.interrupt(peer);
-        (self.control)(LinkEvent::Ended(peer, direction));
+        if direction == Direction::To {
+            self.control.step(ControlInput::Disconnected(peer));
+        }
+    }
+
+    fn report(&self, peer: NodeId, event: PeerEvent<'_>) {
+        self.control.step(match event {
+            PeerEvent::Connected => ControlInput::Connected(peer),
+            PeerEvent::Datagram(payload) => ControlInput::Datagram(peer, payload.to_vec()),
+        });
     }
 }

@@ -45,6 +45,7 @@ pub(crate) use handshake::{Identity, VERSION};
 use stream::Stream;
 
 use crate::transport::peers::Outgoing;
+use crate::transport::secret::MAC_LEN;
 
 /// How often an idle end sends a keepalive.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,6 +70,8 @@ pub(crate) struct Link {
     stream: Stream,
     /// The node at the other end.
     pub(crate) peer: NodeId,
+    /// The key of the datagrams from the dialer to the acceptor.
+    pub(crate) datagram_key: [u8; MAC_LEN],
     role: Role,
     sealer: Sealer,
     opener: Opener,
@@ -165,7 +168,8 @@ impl Link {
         let secret = identity.secret.as_ref().filter(|_| matches!(stream, Stream::Plain(_)));
         let sealer = Sealer::new(transcript.key(secret, role));
         let opener = Opener::new(transcript.key(secret, other));
-        Link { stream, peer, role, sealer, opener }
+        let datagram_key = transcript.datagram_key(identity.secret.as_ref());
+        Link { stream, peer, datagram_key, role, sealer, opener }
     }
 
     /// Sends the queued frames until the connection ends.
@@ -229,9 +233,8 @@ async fn send(
         let mut frames = VecDeque::from(frames);
         let is_long = frames.iter().map(|frame| frame.body().len()).sum::<usize>() > PIECE_LEN;
         if is_long {
-            // Move urgent frames ahead of bulk data, but not ahead of a list of nodes.
-            let waits = |frame: &Frame| !frame.is_urgent() && !matches!(frame, Frame::Addresses(_));
-            frames.make_contiguous().sort_by_key(waits);
+            // Move urgent frames ahead of bulk data.
+            frames.make_contiguous().sort_by_key(|frame| !frame.is_urgent());
         }
         while let Some(frame) = frames.pop_front() {
             let mut body = frame.body();

@@ -1,11 +1,13 @@
 //! Authenticated connections between the nodes of a cluster.
 
+mod datagrams;
 pub mod link;
 pub mod peers;
 pub mod secret;
 #[cfg(feature = "tls")]
 pub mod tls;
 
+pub use datagrams::DatagramStats;
 pub use link::Frame;
 pub use peers::{Inbox, Peers, Security};
 pub use secret::Secret;

@@ -13,8 +13,8 @@
 //! overtake others. When a connection breaks, its queued frames are dropped and its last sent
 //! frames may be lost.
 //!
-//! [`Peers::update`] changes the set of peers. The current list of nodes is the first frame on
-//! every connection, and a new list is sent on all of them.
+//! [`Peers::update`] changes the set of peers. The same port number also serves
+//! [datagrams](Peers::send_datagram), which are received on the same thread.
 
 mod accept;
 mod failures;
@@ -22,6 +22,7 @@ mod outgoing;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -33,6 +34,7 @@ use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::datagrams::{DatagramStats, Datagrams};
 use super::link::{Error, Frame, Identity, Link};
 use super::secret::Secret;
 use crate::clock::Randomness;
@@ -41,7 +43,6 @@ pub(crate) use failures::PeerFault;
 use failures::{FailureLog, Subject};
 pub(super) use outgoing::Outgoing;
 pub use outgoing::QUEUE_BYTES_MAX;
-use strandline_replication::group::addresses::PeerAddresses;
 use strandline_replication::group::nodes::{NodeInfo, NodeList};
 
 /// The timeout for connecting. It allows for several lost packets.
@@ -105,11 +106,13 @@ struct Shared {
     identity: Identity,
     /// One queue per peer, each with its own lock. The map is replaced as a whole.
     outgoing: RwLock<Arc<Queues>>,
-    /// The first frame of every connection, if the cluster has recorded a list.
-    addresses: RwLock<Option<PeerAddresses>>,
+    /// `None` if the UDP port could not be bound.
+    datagrams: Option<Datagrams>,
     failures: FailureLog,
     /// Called when a connection ends.
     ended: OnceLock<EndHook>,
+    /// Called when a connection opens or a datagram arrives.
+    events: OnceLock<EventHook>,
     /// Notified when the list of nodes has changed.
     changed: Notify,
     /// Notified to stop the thread.
@@ -120,6 +123,18 @@ type Queues = BTreeMap<NodeId, Arc<Outgoing>>;
 
 /// Called when a connection to or from a peer has ended.
 pub type EndHook = Box<dyn Fn(NodeId, Direction) + Send + Sync>;
+
+/// Receives each [`PeerEvent`]. It runs on the transport's thread, so it must not block.
+pub type EventHook = Box<dyn Fn(NodeId, PeerEvent<'_>) + Send + Sync>;
+
+/// A sign of life from a peer, other than a frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerEvent<'a> {
+    /// The connection on which this node sends has opened.
+    Connected,
+    /// An authenticated datagram with this payload has arrived for the first time.
+    Datagram(&'a [u8]),
+}
 
 /// One of the two connections between this node and a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,6 +147,9 @@ pub enum Direction {
 
 impl Shared {
     fn has_ended(&self, peer: NodeId, direction: Direction) {
+        if let (Some(datagrams), Direction::To) = (&self.datagrams, direction) {
+            datagrams.stop_sending(peer);
+        }
         if let Some(ended) = self.ended.get() {
             ended(peer, direction);
         }
@@ -141,9 +159,10 @@ impl Shared {
         self.outgoing.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn addresses(&self) -> Option<Frame> {
-        let addresses = self.addresses.read().unwrap_or_else(PoisonError::into_inner);
-        addresses.as_ref().map(|addresses| Frame::Addresses(addresses.encode()))
+    fn report(&self, peer: NodeId, event: PeerEvent<'_>) {
+        if let Some(events) = self.events.get() {
+            events(peer, event);
+        }
     }
 }
 
@@ -174,11 +193,16 @@ impl Peers {
         }
         let identity = Identity::new(&nodes, security);
         listener.set_nonblocking(true)?;
+        // Datagrams are only an optimization, so the node can run without them.
+        let datagrams = Datagrams::bind(nodes.own, listener.local_addr()?).inspect_err(|error| {
+            tracing::warn!(%error, "cannot bind the peer port for UDP; heartbeats will use TCP");
+        });
         let queue = |node: &NodeInfo| (node.id, Arc::default());
         let shared = Arc::new(Shared {
             identity,
             outgoing: RwLock::new(Arc::new(nodes.others().map(queue).collect())),
-            addresses: RwLock::default(),
+            datagrams: datagrams.ok(),
+            events: OnceLock::new(),
             failures: FailureLog::default(),
             ended: OnceLock::new(),
             changed: Notify::new(),
@@ -204,6 +228,24 @@ impl Peers {
     pub fn send(&self, to: NodeId, frame: Frame) -> bool {
         let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
         queues.get(&to).is_some_and(|outgoing| outgoing.push(frame))
+    }
+
+    /// Sends a datagram without blocking, if there is a connection to the peer. It may be lost or
+    /// reordered, but arrives at most once.
+    pub fn send_datagram(&self, to: NodeId, payload: &[u8]) {
+        if let Some(datagrams) = &self.shared.datagrams {
+            datagrams.send(to, payload);
+        }
+    }
+
+    /// The counts of the datagrams that were sent, accepted and rejected.
+    pub fn datagram_stats(&self) -> DatagramStats {
+        self.shared.datagrams.as_ref().map(Datagrams::stats).unwrap_or_default()
+    }
+
+    /// Sets the function that receives each [`PeerEvent`]. Only the first one takes effect.
+    pub fn set_event_hook(&self, events: EventHook) {
+        let _ = self.shared.events.set(events);
     }
 
     /// Waits until all queued frames have been sent, or until `within` has passed.
@@ -242,9 +284,8 @@ impl Peers {
         queues.keys().find_map(|peer| Some((*peer, self.shared.failures.fault(*peer)?)))
     }
 
-    /// Adopts a new list of nodes. Connects to new and moved nodes, disconnects from removed ones,
-    /// and sends the list to all peers.
-    pub fn update(&self, nodes: Arc<NodeList>, addresses: PeerAddresses) {
+    /// Adopts a new list of nodes. Connects to new and moved nodes, and disconnects from removed ones.
+    pub fn update(&self, nodes: Arc<NodeList>) {
         let before = self.shared.queues();
         let old = self.shared.identity.nodes.get();
         let queue = |node: &NodeInfo| {
@@ -255,11 +296,6 @@ impl Peers {
         let may_connect =
             |node: &&NodeInfo| self.shared.identity.is_protected() || node.is_loopback();
         let queues: Queues = nodes.others().filter(may_connect).map(queue).collect();
-        let logged = Frame::Addresses(addresses.encode());
-        *self.shared.addresses.write().unwrap_or_else(PoisonError::into_inner) = Some(addresses);
-        for outgoing in queues.values() {
-            outgoing.push(logged.clone());
-        }
         self.shared.identity.nodes.set(nodes);
         *self.shared.outgoing.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(queues);
         self.shared.changed.notify_one();
@@ -277,6 +313,7 @@ struct Closing(Arc<Shared>);
 impl Drop for Closing {
     fn drop(&mut self) {
         self.0.queues().values().for_each(|outgoing| outgoing.close());
+        self.0.datagrams.iter().for_each(Datagrams::close);
     }
 }
 
@@ -291,6 +328,7 @@ async fn run(
     let mut calls = BTreeMap::new();
     let incoming = Arc::new(Incoming::default());
     dial_all(shared, &mut tasks, &mut calls);
+    tasks.spawn(receive_datagrams(shared.clone()));
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
@@ -309,10 +347,20 @@ async fn run(
             () = shared.changed.notified() => {
                 dial_all(shared, &mut tasks, &mut calls);
                 let nodes = shared.identity.nodes.get();
-                incoming.dismiss(|peer| !nodes.may_connect(peer));
+                let is_gone = |peer| !nodes.may_connect(peer);
+                incoming.dismiss(is_gone);
+                shared.datagrams.iter().for_each(|datagrams| datagrams.dismiss(is_gone));
             }
             () = shared.stopping.notified() => return Ok(()),
         }
+    }
+}
+
+async fn receive_datagrams(shared: Arc<Shared>) {
+    let Some(datagrams) = &shared.datagrams else { return };
+    let take = |from, payload: &[u8]| shared.report(from, PeerEvent::Datagram(payload));
+    if let Err(error) = datagrams.receive_into(take).await {
+        tracing::warn!(%error, "cannot receive datagrams; heartbeats will use TCP");
     }
 }
 
@@ -354,8 +402,7 @@ fn pass_on_panic(ended: Result<(), JoinError>) {
 }
 
 /// Keeps a connection to one node. If the configured address, `given`, differs from the recorded
-/// one, both are tried in turn: when most nodes have moved, there is no leader that could update
-/// the list.
+/// one, both are tried in turn: when most nodes have moved, no majority could update the map.
 async fn keep_connected(
     shared: Arc<Shared>,
     known: NodeInfo,
@@ -368,12 +415,16 @@ async fn keep_connected(
     let mut pause = PAUSE_MIN;
     loop {
         let error = match connect(&shared.identity, &node.0, node.1).await {
-            Ok(link) => {
+            Ok((link, address)) => {
                 let node = &node.0;
                 tracing::info!(peer = %node.id, address = node.peer_address, "linked");
                 shared.failures.clear(subject);
                 let began = Instant::now();
-                outgoing.open(|| shared.addresses());
+                outgoing.open();
+                if let Some(datagrams) = &shared.datagrams {
+                    datagrams.start_sending(node.id, address, &link.datagram_key);
+                }
+                shared.report(node.id, PeerEvent::Connected);
                 let error = link.send_from(&outgoing).await;
                 outgoing.close();
                 shared.has_ended(node.id, Direction::To);
@@ -396,7 +447,12 @@ async fn keep_connected(
     }
 }
 
-async fn connect(identity: &Identity, node: &NodeInfo, within: Duration) -> Result<Link, Error> {
+/// Returns the connection, and the address to which the node's name was resolved.
+async fn connect(
+    identity: &Identity,
+    node: &NodeInfo,
+    within: Duration,
+) -> Result<(Link, SocketAddr), Error> {
     let operation = "connect";
     let stream = timeout(within, TcpStream::connect(node.peer_address.as_str())).await;
     let stream = stream
@@ -404,7 +460,8 @@ async fn connect(identity: &Identity, node: &NodeInfo, within: Duration) -> Resu
         .map_err(|source| Error::Io { operation, source })?;
     // Without this option, large values on slow links can still delay heartbeats.
     let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_LEN_MAX);
-    Link::dial(stream, identity, node.id).await
+    let address = stream.peer_addr().map_err(|source| Error::Io { operation, source })?;
+    Ok((Link::dial(stream, identity, node.id).await?, address))
 }
 
 /// Returns between half and all of `pause`, so that nodes do not redial in step.

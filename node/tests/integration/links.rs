@@ -15,8 +15,9 @@ use std::time::{Duration, Instant};
 use proxy::{Proxy, Tampering};
 use strandline_node::transport::peers::QUEUE_BYTES_MAX;
 use strandline_node::transport::{Frame, Inbox, Peers, Secret, Security};
+use strandline_replication::cluster::{ClusterMap, MapChange};
 use strandline_replication::group::NodeId;
-use strandline_replication::group::{NodeInfo, NodeList, PeerAddresses};
+use strandline_replication::group::{NodeInfo, NodeList};
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
@@ -357,9 +358,9 @@ fn a_panic_in_the_inbox_ends_the_thread_and_closes_the_queues() {
     one.stop();
 }
 
-/// A new node is admitted and learns the list of nodes, and a removed node is disconnected.
+/// A new node is admitted, and a removed node is disconnected.
 #[test]
-fn a_new_node_learns_the_list_and_a_removed_node_is_disconnected() {
+fn a_new_node_is_admitted_and_a_removed_node_is_disconnected() {
     let listeners = [listener(), listener(), listener()];
     let ports: Vec<u16> = listeners.iter().map(port).collect();
     let [one, two, three] = listeners;
@@ -373,24 +374,20 @@ fn a_new_node_learns_the_list_and_a_removed_node_is_disconnected() {
     one.send(TWO, &message("two are there"));
     assert_eq!(two.next(), (ONE, message("two are there")));
 
-    let addresses = PeerAddresses { index: 5, id_last: 3, list: before.list_with(Ok(&own)) };
-    let with = before.after(&addresses).unwrap();
-    one.peers.update(Arc::new(with.clone()), addresses.clone());
-    let announcement = Frame::Addresses(addresses.encode());
-    assert_eq!(joins.next(), (ONE, announcement.clone()));
-    assert_eq!(two.next(), (ONE, announcement.clone()));
-    joins.peers.update(Arc::new(alone.after(&addresses).unwrap()), addresses.clone());
+    let mut map = ClusterMap::founding(&before).apply(&MapChange::add_node(&own)).unwrap().unwrap();
+    one.peers.update(Arc::new(before.after(&map)));
+    one.send(THREE, &message("welcome"));
+    assert_eq!(joins.next(), (ONE, message("welcome")));
+    joins.peers.update(Arc::new(alone.after(&map)));
     joins.send(TWO, &message("from who joined"));
     // Node 2 does not know node 3 yet, but admits it because its id is higher than all known ids.
-    assert_eq!(two.next(), (THREE, announcement));
     assert_eq!(two.next(), (THREE, message("from who joined")));
 
-    let addresses = PeerAddresses { index: 9, id_last: 3, list: with.list_with(Err(TWO)) };
-    one.peers.update(Arc::new(with.after(&addresses).unwrap()), addresses.clone());
+    map.nodes.remove(&TWO);
+    one.peers.update(Arc::new(before.after(&map)));
     assert!(!one.peers.send(TWO, message("to who is gone")));
     wait_for(|| !two.peers.is_connected(ONE));
     one.send(THREE, &message("we are left"));
-    assert_eq!(joins.next(), (ONE, Frame::Addresses(addresses.encode())));
     assert_eq!(joins.next(), (ONE, message("we are left")));
     one.stop();
     two.stop();

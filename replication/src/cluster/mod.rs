@@ -26,7 +26,7 @@ pub use change::in_sync::{InSyncChange, Mode, ModeChange};
 pub use change::{DatabaseChange, MapChange, MapError, RoleChange};
 pub use controller::{
     ChangeError, ControlConfig, ControlEffects, ControlInput, Controller, DATAGRAM_PAYLOAD_MAX,
-    MAP_FILE, MESSAGE_LEN_MAX, force_map, stored_map,
+    MAP_FILE, MESSAGE_LEN_MAX,
 };
 pub use detector::{Health, Leader, Liveness};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};

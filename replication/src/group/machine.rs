@@ -1,23 +1,18 @@
 //! The interface between a group and the state machine that it replicates.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use strandline_engine::{
-    Changes, Db, Entry, EntryHeader, EntryKind, Error, Index, KeyspaceId, Result, StateMachine,
+    Changes, Db, Entry, EntryKind, Error, Index, KeyspaceId, Result, StateMachine,
     keyspace_create_entry,
 };
 
-use super::proposals::{Matcher, Registry, lock};
-use super::{LogId, PeerAddresses, Waiter, hold, nodes};
+use super::proposals::{Matcher, Registry};
+use super::{LogId, Waiter, hold};
 
-/// The kind of the entry that replaces the list of nodes. Its command is the highest node id ever
-/// used (8 bytes, little-endian), followed by the list as text.
-const ADDRESSES: EntryKind = EntryKind(17);
-
-/// The saved state of a [`GroupMachine`] is this magic, the length of the encoded
-/// [`PeerAddresses`] (4 bytes, little-endian), the addresses, and the inner machine's state.
-const STATE_MAGIC: [u8; 4] = *b"SLG2";
+/// The saved state of a [`GroupMachine`] is this magic, followed by the inner machine's state.
+const STATE_MAGIC: [u8; 4] = *b"SLG3";
 
 /// A deterministic state machine that executes commands and writes their replies.
 ///
@@ -87,19 +82,12 @@ pub fn keyspace_entries(db: &Db, keyspaces: &[String]) -> Result<Vec<Vec<u8>>> {
     missing.map(|name| keyspace_create_entry(name)).collect()
 }
 
-pub(super) fn addresses_entry(list: &str, id_last: u64) -> Vec<u8> {
-    [&EntryHeader::of_kind(ADDRESSES).encode()[..], &id_last.to_le_bytes(), list.as_bytes()]
-        .concat()
-}
-
 type Hook = Box<dyn Fn(Option<&Error>) + Send + Sync>;
 
 /// The state that a [`GroupMachine`] shares with the threads that propose and read.
 #[derive(Default)]
 pub struct Shared {
     pub(super) registry: Arc<Registry>,
-    /// Applied addresses that the replica has not taken yet.
-    pub(super) addresses: Mutex<Option<PeerAddresses>>,
     published: AtomicU64,
     failure: OnceLock<String>,
     hook: OnceLock<Hook>,
@@ -136,13 +124,11 @@ impl std::fmt::Debug for Shared {
     }
 }
 
-/// Runs a [`Machine`] in the engine, routes its replies to the proposers, and keeps the replicated
-/// list of nodes.
+/// Runs a [`Machine`] in the engine, and routes its replies to the proposers.
 pub struct GroupMachine {
     inner: Box<dyn Machine>,
     shared: Arc<Shared>,
     matcher: Matcher,
-    addresses: PeerAddresses,
     last_entry: Index,
 }
 
@@ -150,12 +136,7 @@ impl GroupMachine {
     /// Wraps `inner`. Proposals are registered through `shared`.
     pub fn new(inner: Box<dyn Machine>, shared: Arc<Shared>) -> Self {
         let matcher = Matcher::new(shared.registry.clone());
-        Self { inner, shared, matcher, addresses: PeerAddresses::default(), last_entry: Index(0) }
-    }
-
-    fn set_addresses(&mut self, addresses: PeerAddresses) {
-        *lock(&self.shared.addresses) = Some(addresses.clone());
-        self.addresses = addresses;
+        Self { inner, shared, matcher, last_entry: Index(0) }
     }
 }
 
@@ -163,21 +144,6 @@ impl std::fmt::Debug for GroupMachine {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("GroupMachine").field("matcher", &self.matcher).finish_non_exhaustive()
     }
-}
-
-fn decode_addresses(entry: &Entry<'_>) -> Option<PeerAddresses> {
-    let (id_last, list) = entry.command.split_first_chunk()?;
-    let list = String::from_utf8(list.to_vec()).ok()?;
-    nodes::check_list(&list).ok()?;
-    Some(PeerAddresses { index: entry.index.0, id_last: u64::from_le_bytes(*id_last), list })
-}
-
-/// Splits a saved state into the addresses and the inner machine's state.
-fn decode_state(state: &[u8]) -> Option<(PeerAddresses, &[u8])> {
-    let (len, rest) = state.strip_prefix(&STATE_MAGIC)?.split_first_chunk()?;
-    let (addresses, inner) =
-        rest.split_at_checked(usize::try_from(u32::from_le_bytes(*len)).ok()?)?;
-    Some((PeerAddresses::decode(addresses)?, inner))
 }
 
 impl StateMachine for GroupMachine {
@@ -191,13 +157,7 @@ impl StateMachine for GroupMachine {
     }
 
     fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
-        if entry.header.kind == ADDRESSES {
-            self.set_addresses(decode_addresses(entry).ok_or_else(|| Error::Malformed {
-                what: "list of nodes",
-                offset: 0,
-                reason: format!("the entry at index {} cannot be decoded", entry.index),
-            })?);
-        } else if !hold::is_marker(entry.header.kind) {
+        if !hold::is_marker(entry.header.kind) {
             let before = self.matcher.reply().bytes.len();
             if let Err(error) = self.inner.apply(entry, changes, self.matcher.reply()) {
                 // The proposer must not receive half a reply.
@@ -228,13 +188,11 @@ impl StateMachine for GroupMachine {
     }
 
     fn state(&self) -> Vec<u8> {
-        let addresses = self.addresses.encode();
-        let len = u32::try_from(addresses.len()).expect("the list of nodes is bounded");
-        [&STATE_MAGIC[..], &len.to_le_bytes(), &addresses, &self.inner.state()].concat()
+        [&STATE_MAGIC[..], &self.inner.state()].concat()
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<()> {
-        let (addresses, inner) = decode_state(state).ok_or_else(|| Error::Malformed {
+        let inner = state.strip_prefix(&STATE_MAGIC).ok_or_else(|| Error::Malformed {
             what: "machine state",
             offset: 0,
             reason: "this directory was written by another program or an incompatible version; \
@@ -242,7 +200,6 @@ impl StateMachine for GroupMachine {
                 .into(),
         })?;
         self.inner.restore(inner)?;
-        self.set_addresses(addresses);
         self.matcher.abandon();
         Ok(())
     }
@@ -250,10 +207,13 @@ impl StateMachine for GroupMachine {
 
 #[cfg(test)]
 mod tests {
-    use strandline_engine::{Batch, DbOptions, Durability};
+    use std::sync::Mutex;
+
+    use strandline_engine::{Batch, DbOptions, Durability, EntryHeader};
     use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
+    use crate::group::proposals::lock;
     use crate::group::{Completion, Failure, Tag};
 
     struct Echo;
@@ -298,22 +258,13 @@ mod tests {
     }
 
     #[test]
-    fn addresses_arrive_in_an_entry_or_a_snapshot_and_a_snapshot_abandons_proposals() {
-        let shared = Arc::default();
-        let db = open(&shared);
-        let list = "1=a:1@2,4=b:1@2";
-        db.wait(db.append(&[&addresses_entry(list, 4)], Durability::Disk).unwrap()).unwrap();
-        let expected = Some(PeerAddresses { index: 1, id_last: 4, list: list.into() });
-        assert_eq!(lock(&shared.addresses).take(), expected);
-
+    fn a_snapshot_abandons_proposals() {
         let other = Arc::<Shared>::default();
         let mut machine = GroupMachine::new(Box::new(Echo), other.clone());
         let sink = register(&other, 2);
-        db.flush().unwrap();
-        let state = db.machine_state();
+        let state = machine.state();
         assert!(machine.restore(&state[..state.len() - 1]).is_err());
         machine.restore(&state).unwrap();
-        assert_eq!((lock(&other.addresses).take(), machine.state()), (expected, state));
         assert_eq!(lock(&sink)[0].failure, Some(Failure::Unknown));
     }
 }

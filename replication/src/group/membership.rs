@@ -9,7 +9,8 @@
 //! from the current state. An address is listed before the node becomes a member and is removed
 //! afterwards, so every replica that knows a member also knows how to reach it.
 
-use super::{NodeId, NodeInfo, NodeList, Refusal, nodes};
+use super::{GroupId, NodeId, NodeInfo, NodeList, Refusal};
+use crate::cluster::MapChange;
 use crate::{
     Index, Member, MemberRole, MembershipChange, PeerState, PeerStatus, ReplicaId, Status,
 };
@@ -40,8 +41,7 @@ pub enum AdminCommand {
 /// The actions that carry out a command, in this order. The default means that nothing is left to do.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Steps {
-    /// A new list of nodes, and the highest id ever used.
-    pub(super) addresses: Option<(String, u64)>,
+    pub(super) map_changes: Vec<MapChange>,
     pub(super) change: Option<MembershipChange>,
     pub(super) transfer: Option<ReplicaId>,
 }
@@ -97,10 +97,9 @@ fn add(
              nodes with a cluster secret (--cluster-secret-file) or TLS first"
         )));
     }
-    let list = checked(nodes.list_with(Ok(node)))?;
     let role = if node.is_witness { MemberRole::Witness } else { MemberRole::Learner };
     Ok(Steps {
-        addresses: (nodes.get(id) != Some(node)).then(|| (list, nodes.id_last.max(id.0))),
+        map_changes: vec![MapChange::add_node(node)],
         change: member
             .is_none()
             .then_some(MembershipChange::Set(Member { id: id.replica(), role })),
@@ -133,8 +132,13 @@ fn remove(id: NodeId, force: bool, nodes: &NodeList, status: &Status) -> Result<
         return Ok(Steps { change, ..Steps::default() });
     }
     if nodes.get(id).is_some() {
-        let addresses = Some((checked(nodes.list_with(Err(id)))?, nodes.id_last));
-        return Ok(Steps { addresses, ..Steps::default() });
+        let group = GroupId::FIRST;
+        let map_changes = vec![
+            MapChange::RemoveReplica { group, node: id },
+            MapChange::ReplicaLeft { group, replica: id.replica() },
+            MapChange::RemoveNode(id),
+        ];
+        return Ok(Steps { map_changes, ..Steps::default() });
     }
     match id.0 <= nodes.id_last {
         true => Ok(Steps::default()),
@@ -168,17 +172,10 @@ fn check_removal(id: NodeId, force: bool, status: &Status) -> Result<(), Refusal
     )))
 }
 
-/// A committed list that cannot be parsed would stop every node.
-fn checked(list: String) -> Result<String, Refusal> {
-    nodes::check_list(&list).map_err(|error| Refusal::Invalid(error.to_string()))?;
-    Ok(list)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::Membership;
-    use crate::group::PeerAddresses;
     use crate::group::replica::tests::open;
 
     /// The status of node 1 as the leader of `voters`.
@@ -202,8 +199,9 @@ mod tests {
     }
 
     fn nodes(list: &str) -> NodeList {
-        let addresses = PeerAddresses { index: 9, id_last: 3, list: list.into() };
-        NodeList::parse(1, "1=127.0.0.1:1@2").unwrap().after(&addresses).unwrap()
+        let mut nodes = NodeList::parse(1, list).unwrap();
+        nodes.id_last = 3;
+        nodes
     }
 
     #[test]
@@ -218,7 +216,7 @@ mod tests {
         let nodes = nodes("1=127.0.0.1:1@2,3=127.0.0.1:5@6");
         let node = NodeInfo::parse("2=127.0.0.1:3@4").unwrap();
         let steps = add(&node, &nodes, &status(&[1, 2], &[2]), false).unwrap();
-        assert!(steps.addresses.is_some() && steps.change.is_none());
+        assert!(!steps.map_changes.is_empty() && steps.change.is_none());
         let refusal = add(&node, &nodes, &status(&[1], &[]), false).unwrap_err();
         assert!(refusal.to_string().contains("was used before"));
     }

@@ -18,7 +18,6 @@
 //! code with a virtual clock and network. A group that is not replicated uses only the lower half
 //! of the diagram.
 
-pub mod addresses;
 mod hold;
 mod ids;
 mod machine;
@@ -33,7 +32,6 @@ mod reply_cache;
 mod sessions;
 mod time;
 
-pub use addresses::PeerAddresses;
 pub use hold::{HOLD_MAX_US, hold_entry, release_entry};
 pub use ids::{ClusterId, GroupId, LogId, NodeId};
 pub use machine::{GroupMachine, Machine, ReplyBuffer, Shared, keyspace_entries};

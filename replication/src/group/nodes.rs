@@ -6,14 +6,15 @@
 //! ```
 //!
 //! A host is a name, an IPv4 address, or an IPv6 address in brackets. Names are resolved for each
-//! connection, so a node can move. Every node starts with the same list. Once members have been
-//! added or removed, the [`PeerAddresses`] that the cluster has recorded replace it.
+//! connection, so a node can move. Every founder starts with the same list. From then on, the
+//! [`ClusterMap`] says which nodes belong to the cluster.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
-use super::{ClusterId, NodeId, PeerAddresses};
+use super::{ClusterId, NodeId};
+use crate::cluster::{ClusterMap, NodeEntry};
 
 /// The most nodes in a cluster. Every node connects and sends heartbeats to every other one.
 pub const NODES_MAX: usize = 512;
@@ -21,7 +22,7 @@ pub const NODES_MAX: usize = 512;
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// The node's id. A node that loses its disk needs a new one.
+    /// The node's id.
     pub id: NodeId,
     /// `HOST:PORT` for clients, or an empty string for an embedded node.
     pub address: String,
@@ -48,8 +49,8 @@ pub struct NodeList {
     pub own: NodeId,
     /// The cluster that the nodes form.
     pub cluster: ClusterId,
-    /// The index of the [`PeerAddresses`] that the list comes from, or 0 if it was configured.
-    pub index: u64,
+    /// The version of the map that the list comes from, or 0 if it was configured.
+    pub version: u64,
     /// The highest node id that is known to have been used.
     pub id_last: u64,
     /// Sorted by id, without duplicates. It always contains `own`.
@@ -127,25 +128,33 @@ impl NodeList {
         Ok(NodeList {
             own,
             cluster: ClusterId::DEFAULT,
-            index: 0,
+            version: 0,
             id_last,
             given: list.clone(),
             list,
         })
     }
 
-    /// Returns the list that results from adopting `addresses`, or `None` if they are not newer or
-    /// cannot be parsed. This node keeps its own configured entry.
-    pub fn after(&self, addresses: &PeerAddresses) -> Option<NodeList> {
-        if addresses.index <= self.index {
-            return None;
-        }
-        let mut list = parse_list(&addresses.list, parse_either).ok()?;
+    /// Returns the list of the nodes in `map`. This node keeps its own entry, even if it was removed.
+    ///
+    /// A node that has not [moved](NodeEntry::has_moved) keeps its configured address, because
+    /// nodes may reach each other by different addresses, for example through tunnels.
+    #[must_use]
+    pub fn after(&self, map: &ClusterMap) -> NodeList {
+        let info = |(id, entry): (&NodeId, &NodeEntry)| match self
+            .given
+            .iter()
+            .find(|given| given.id == *id && !entry.has_moved)
+        {
+            Some(given) => NodeInfo { is_witness: entry.is_witness, ..given.clone() },
+            None => entry.info(*id),
+        };
+        let mut list: Vec<NodeInfo> = map.nodes.iter().map(info).collect();
         list.retain(|node| node.id != self.own);
         list.push(self.own().clone());
         list.sort_by_key(|node| node.id);
-        let id_last = addresses.id_last.max(self.own.0);
-        Some(NodeList { index: addresses.index, id_last, list, given: self.given.clone(), ..*self })
+        let (version, id_last) = (map.version, map.last_node.max(self.own.0));
+        NodeList { version, id_last, list, given: self.given.clone(), ..*self }
     }
 
     /// Returns a node's configured entry, if its address differs from the recorded one.
@@ -154,19 +163,10 @@ impl NodeList {
         self.get(id).filter(|known| known.peer_address != given.peer_address).map(|_| given)
     }
 
-    /// Formats the list with one node added or replaced (`Ok`), or removed (`Err`).
-    pub fn list_with(&self, changed: Result<&NodeInfo, NodeId>) -> String {
-        let id = changed.map_or_else(|id| id, |node| node.id);
-        let mut list: Vec<&NodeInfo> = self.list.iter().filter(|node| node.id != id).collect();
-        list.extend(changed);
-        list.sort_by_key(|node| node.id);
-        list.into_iter().map(NodeInfo::to_string).collect::<Vec<_>>().join(",")
-    }
-
     /// Whether the node `id` may connect. It must be listed, or have a higher id than any known
     /// here, which excludes removed nodes. A joining node knows only itself and accepts any peer.
     pub fn may_connect(&self, id: NodeId) -> bool {
-        let joins = self.index == 0 && self.list.len() == 1;
+        let joins = self.version == 0 && self.list.len() == 1;
         id != self.own && (joins || self.get(id).is_some() || id.0 > self.id_last)
     }
 
@@ -255,12 +255,8 @@ fn parse_list(
     Ok(list)
 }
 
-/// Checks the list in a [`PeerAddresses`].
-///
-/// # Errors
-///
-/// As for [`NodeList::parse`].
-pub fn check_list(text: &str) -> Result<(), Error> {
+/// Checks a list that may mix servers and embedded nodes.
+pub(crate) fn check_list(text: &str) -> Result<(), Error> {
     parse_list(text, parse_either).map(|_| ())
 }
 
@@ -405,31 +401,29 @@ mod tests {
     }
 
     #[test]
-    fn newer_addresses_replace_the_list() {
+    fn the_map_replaces_the_list() {
         let nodes = NodeList::parse(3, "1=a:1@2,2=b:1@2,3=c:1@2+witness").unwrap();
-        let four = NodeInfo::parse("4=d:1@2").unwrap();
-        let list = nodes.list_with(Ok(&four));
-        assert_eq!(list, "1=a:1@2,2=b:1@2,3=c:1@2+witness,4=d:1@2");
-        let addresses = PeerAddresses { index: 7, id_last: 4, list };
-        let with = nodes.after(&addresses).unwrap();
-        assert_eq!(with.get(NodeId(4)), Some(&four));
-        assert_eq!(with.after(&addresses), None, "it is not newer");
+        let add = |map: &ClusterMap, node: &str| {
+            let change = crate::cluster::MapChange::add_node(&NodeInfo::parse(node).unwrap());
+            map.apply(&change).unwrap().unwrap()
+        };
+        let mut map = add(&ClusterMap::founding(&nodes), "4=d:1@2");
+        let with = nodes.after(&map);
+        assert_eq!(with.get(NodeId(4)).unwrap().peer_address, "d:2");
         assert!(!nodes.may_connect(NodeId(3)) && nodes.may_connect(NodeId(4)));
-        let list = with.list_with(Err(NodeId(2)));
-        let without = with.after(&PeerAddresses { index: 9, id_last: 4, list }).unwrap();
-        assert!(without.get(NodeId(2)).is_none() && !without.may_connect(NodeId(2)));
-        assert!(without.may_connect(NodeId(5)), "it may be in a newer list");
-        // A node has moved, and there is no leader that could record it.
-        let moved = NodeList::parse(3, "1=a:1@2,2=new:1@2,3=c:1@2+witness")
-            .unwrap()
-            .after(&addresses)
-            .unwrap();
-        assert_eq!(moved.get(NodeId(2)).unwrap().peer_address, "b:2");
-        assert_eq!(moved.given_elsewhere(NodeId(2)).unwrap().peer_address, "new:2");
+
+        let tunnelled = NodeList::parse(3, "1=a:1@2,2=tunnel:1@2,3=c:1@2+witness").unwrap();
+        assert_eq!(tunnelled.after(&map).get(NodeId(2)).unwrap().peer_address, "tunnel:2");
+        let moved = tunnelled.after(&add(&map, "2=new:1@2"));
+        assert_eq!(moved.get(NodeId(2)).unwrap().peer_address, "new:2");
+        assert_eq!(moved.given_elsewhere(NodeId(2)).unwrap().peer_address, "tunnel:2");
         assert!([1, 3, 4].iter().all(|id| moved.given_elsewhere(NodeId(*id)).is_none()));
-        let removed =
-            with.after(&PeerAddresses { index: 9, id_last: 4, list: "1=a:1@2".into() }).unwrap();
-        assert_eq!(removed.own().address, "c:1", "a node that was removed still knows itself");
+
+        map.nodes.retain(|id, _| id.0 == 1);
+        let without = with.after(&map);
+        assert!(without.get(NodeId(2)).is_none() && !without.may_connect(NodeId(2)));
+        assert!(without.may_connect(NodeId(5)), "it may be in a newer map");
+        assert_eq!(without.own().address, "c:1", "a node that was removed still knows itself");
     }
 
     #[test]

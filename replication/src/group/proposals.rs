@@ -308,7 +308,8 @@ impl Matcher {
         self.registry.unfinished.fetch_sub(self.finished.len(), Ordering::Relaxed);
         let mut sleeping = Vec::new();
         let is_too_few = self.registry.has_too_few_in_sync.load(Ordering::Acquire);
-        for (Pending { first, mut executed, mut waiter, .. }, mut failure) in self.finished.drain(..)
+        for (Pending { first, mut executed, mut waiter, .. }, mut failure) in
+            self.finished.drain(..)
         {
             if is_too_few && executed > 0 {
                 (executed, failure) = (0, Some(Failure::Unknown));

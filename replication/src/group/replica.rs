@@ -9,14 +9,13 @@ use strandline_wal::canary;
 use strandline_wal::disk::Disk;
 
 use super::hold::Hold;
-use super::machine::addresses_entry;
 use super::membership::{self, Steps};
 use super::mode::{ModeLayer, ModeStatus, Timing};
 use super::proposals::{Forwarded, lock};
 use super::time::LeaderClock;
 use super::{
     AdminCommand, Completion, Copies, Failure, GroupMachine, LogId, Machine, NodeId, NodeList, Now,
-    PeerAddresses, PeerMessage, Proposal, Refusal, Shared, Tag, Waiter, keyspace_entries,
+    PeerMessage, Proposal, Refusal, Shared, Tag, Waiter, keyspace_entries,
 };
 use crate::cluster::{ClusterMap, MapChange};
 use crate::{
@@ -81,8 +80,6 @@ pub enum Input {
     },
     /// A message from an authenticated peer.
     Received(NodeId, PeerMessage),
-    /// A peer's list of nodes. It is adopted if it is newer.
-    Addresses(PeerAddresses),
     /// A version of the cluster map. It is ignored unless it is newer than the last one.
     Map(Arc<ClusterMap>),
     /// The nodes that this node's failure detector now suspects.
@@ -102,8 +99,6 @@ pub enum Input {
 /// The work that a step leaves for the driver, which must empty every field.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// A newer list of nodes, to be saved and given to the transport before sending the messages.
-    pub addresses: Option<PeerAddresses>,
     /// Messages to send, in order.
     pub messages: Vec<(NodeId, PeerMessage)>,
     /// Changes to propose for the cluster map. The replica learns their outcome only from a later
@@ -191,7 +186,8 @@ impl GroupReplica {
         let machine = Box::new(GroupMachine::new(machine, shared.clone()));
         let election_us = config.tick_us * u64::from(options.election_ticks);
         let seed = mix(mix(options.seed) ^ options.id.0);
-        let timing = Timing { tick_us: config.tick_us, election_ticks: options.election_ticks.into() };
+        let timing =
+            Timing { tick_us: config.tick_us, election_ticks: options.election_ticks.into() };
         let mode = ModeLayer::new(options.db.group, timing);
         let replica = Replica::open(disk, dir, options, machine)?;
         let status = replica.status();
@@ -249,7 +245,6 @@ impl GroupReplica {
                 }
             }
             Input::Received(from, message) => self.receive(from, message, effects),
-            Input::Addresses(addresses) => self.adopt(addresses, effects),
             Input::Map(map) => self.adopt_map(map, effects),
             Input::Suspected(nodes) => {
                 self.mode.set_suspected(&nodes, effects);
@@ -391,10 +386,6 @@ impl GroupReplica {
         let mut output = std::mem::take(&mut self.output);
         let result = self.replica.step(event, &mut output);
         self.note(result);
-        let applied = lock(&self.shared.addresses).take();
-        if let Some(addresses) = applied {
-            self.adopt(addresses, effects);
-        }
         if let Some(task) = output.apply.take() {
             effects.apply = Some(task);
         }
@@ -687,11 +678,14 @@ impl GroupReplica {
         if !self.is_leader() {
             return Err(self.leader.map_or(Refusal::NoLeader, Refusal::NotLeader));
         }
-        let Steps { addresses, change, transfer } =
+        let Steps { map_changes, change, transfer } =
             membership::plan(command, &self.nodes, &self.replica.status(), self.is_authenticated)?;
-        if let Some((list, id_last)) = addresses {
-            self.append(vec![addresses_entry(&list, id_last)], effects)?;
+        let mut map = self.map.as_deref().cloned();
+        for change in &map_changes {
+            let applied = map.as_ref().ok_or(Refusal::NoQuorum)?.apply(change);
+            map = applied.map_err(|error| Refusal::Invalid(error.to_string()))?.or(map);
         }
+        effects.map_changes.extend(map_changes);
         if let Some(to) = transfer {
             self.step_replica(Event::Transfer { to }, effects);
         }
@@ -712,14 +706,8 @@ impl GroupReplica {
             self.mode.set_map(&map);
             self.shared.registry.set_too_few_in_sync(self.mode.check_in_sync().is_err());
             self.mode.review(&mut self.replica, self.now.steady_us, effects);
+            self.nodes = Arc::new(self.nodes.after(&map));
             self.map = Some(map);
-        }
-    }
-
-    fn adopt(&mut self, addresses: PeerAddresses, effects: &mut Effects) {
-        if let Some(nodes) = self.nodes.after(&addresses) {
-            self.nodes = Arc::new(nodes);
-            effects.addresses = Some(addresses);
         }
     }
 }

@@ -19,7 +19,6 @@ use sha2::Sha256;
 
 use super::error::{Error, Result};
 use crate::transport::secret;
-use strandline_replication::group::addresses::ADDRESSES_LEN_MAX;
 
 /// The length of a frame header.
 pub(crate) const HEADER_LEN: usize = RESERVED + 3;
@@ -45,7 +44,6 @@ const KEEPALIVE: u8 = 0;
 const DATA: u8 = 1;
 const REPLY: u8 = 2;
 const URGENT: u8 = 3;
-const ADDRESSES: u8 = 4;
 const PIECE: u8 = 5;
 const CONTROL: u8 = 6;
 const REQUEST: u8 = 7;
@@ -60,8 +58,6 @@ pub enum Frame {
     Reply(Vec<u8>),
     /// A short message, such as a heartbeat, that overtakes queued data.
     Urgent(Vec<u8>),
-    /// The encoded list of nodes.
-    Addresses(Vec<u8>),
     /// A message about the cluster as a whole. It overtakes queued data.
     Control(Vec<u8>),
     /// A request or notification for one of the receiving node's services.
@@ -76,7 +72,6 @@ impl Frame {
         let (Self::Data(body)
         | Self::Reply(body)
         | Self::Urgent(body)
-        | Self::Addresses(body)
         | Self::Control(body)
         | Self::Request(body)
         | Self::Response(body)) = self;
@@ -88,7 +83,6 @@ impl Frame {
         let (Self::Data(body)
         | Self::Reply(body)
         | Self::Urgent(body)
-        | Self::Addresses(body)
         | Self::Control(body)
         | Self::Request(body)
         | Self::Response(body)) = self;
@@ -120,7 +114,6 @@ impl Frame {
             Frame::Data(_) => DATA,
             Frame::Reply(_) => REPLY,
             Frame::Urgent(_) => URGENT,
-            Frame::Addresses(_) => ADDRESSES,
             Frame::Control(_) => CONTROL,
             Frame::Request(_) => REQUEST,
             Frame::Response(_) => RESPONSE,
@@ -132,7 +125,6 @@ impl Frame {
             DATA => Frame::Data,
             REPLY => Frame::Reply,
             URGENT => Frame::Urgent,
-            ADDRESSES => Frame::Addresses,
             CONTROL => Frame::Control,
             REQUEST => Frame::Request,
             RESPONSE => Frame::Response,
@@ -152,7 +144,6 @@ fn len_max(kind: u8) -> usize {
     match kind {
         KEEPALIVE => 0,
         URGENT => URGENT_LEN_MAX,
-        ADDRESSES => ADDRESSES_LEN_MAX,
         CONTROL => CONTROL_LEN_MAX,
         PIECE => PIECE_LEN,
         _ => BODY_LEN_MAX,
@@ -409,7 +400,7 @@ mod tests {
             ([0, 0, 0, 0, DATA, 0, 0, 1], "reserved"),
             ([1, 0, 16, 6, DATA, 0, 0, 0], "too long"),
             ([1, 0, 16, 6, REPLY, 0, 0, 0], "too long"),
-            ([1, 0, 1, 0, ADDRESSES, 0, 0, 0], "too long"),
+            ([1, 0, 64, 0, CONTROL, 0, 0, 0], "too long"),
             ([1, 0, 0, 0, 0, 0, 0, 0], "too long"),
         ] {
             let error = Opener::new(None).open(&header).unwrap_err().to_string();

@@ -20,7 +20,7 @@ use strandline_replication::group::NodeId;
 
 use super::error::{Error, Result};
 use crate::transport::Security;
-use crate::transport::secret::{MAC_LEN, Secret};
+use crate::transport::secret::{self, MAC_LEN, Secret};
 use strandline_replication::group::nodes::NodeList;
 
 /// The version of the handshake, the frames and the group messages.
@@ -340,6 +340,14 @@ impl Transcript {
             None if *proof == [0; PROOF_LEN] => Ok(()),
             None => Err(Error::Protection { is_ours: false }),
         }
+    }
+
+    /// Derives the key for the datagrams that the dialer sends. Without a secret it depends only on
+    /// the nonces, which are confidential if the connection uses TLS.
+    pub(crate) fn datagram_key(&self, secret: Option<&Secret>) -> [u8; MAC_LEN] {
+        let mac = secret.map_or_else(|| secret::mac(&[]), Secret::mac);
+        let mac = mac.chain_update(b"link 1 datagram key     ");
+        mac.chain_update(self.dialer).chain_update(self.acceptor).finalize().into_bytes().into()
     }
 
     /// Derives the key for the frames that the end with this role sends.

@@ -105,6 +105,9 @@ pub(super) async fn answer(
         Ok(link) => {
             let peer = link.peer;
             incoming.prove(number, peer);
+            if let Some(datagrams) = &shared.datagrams {
+                datagrams.accept_from(peer, &link.datagram_key);
+            }
             shared.failures.clear(Subject::From(Some(peer)));
             // The guard also runs if this task is aborted in favour of a newer connection.
             let _ended = Ended(&shared, peer);

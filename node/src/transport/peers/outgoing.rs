@@ -91,15 +91,9 @@ impl Outgoing {
         queue.position = queue.position.wrapping_add(cost);
     }
 
-    /// Opens the queue for a new connection. `first` is called under the queue's lock, so its frame
-    /// precedes all others.
-    pub(crate) fn open(&self, first: impl FnOnce() -> Option<Frame>) {
-        let mut queue = self.lock();
-        queue.is_open = true;
-        if let Some(frame) = first() {
-            queue.push(frame);
-            self.filled.notify_one();
-        }
+    /// Opens the queue for a new connection.
+    pub(crate) fn open(&self) {
+        self.lock().is_open = true;
     }
 
     /// Closes the queue and drops its frames. They would be out of date after a reconnection, and
@@ -151,7 +145,7 @@ mod tests {
         let outgoing = Outgoing::default();
         let frame = || Frame::Data(vec![0; QUEUE_BYTES_MAX / 4 - FRAME_COST]);
         assert!(!outgoing.push(frame()), "there is no connection");
-        outgoing.open(|| None);
+        outgoing.open();
         for _ in 0..4 {
             assert!(outgoing.push(frame()));
         }
@@ -167,7 +161,7 @@ mod tests {
         outgoing.close();
         assert!(outgoing.is_drained());
         assert!(!outgoing.is_open());
-        outgoing.open(|| None);
+        outgoing.open();
         assert!(outgoing.push(frame()), "closing dropped the queued frames");
         assert_eq!(taken(&outgoing).len(), 1);
     }
@@ -175,7 +169,7 @@ mod tests {
     #[test]
     fn later_frames_do_not_make_an_earlier_one_look_unsent() {
         let outgoing = Outgoing::default();
-        outgoing.open(|| None);
+        outgoing.open();
         assert!(outgoing.push(Frame::Data(Vec::new())));
         let end = outgoing.end();
         assert!(outgoing.push(Frame::Data(Vec::new())) && outgoing.is_sending(end));
@@ -183,30 +177,10 @@ mod tests {
         assert!(!outgoing.is_sending(end) && outgoing.is_sending(outgoing.end()));
     }
 
-    /// A node used to receive a message from a new peer before the list that introduced that peer.
-    #[test]
-    fn the_first_frame_of_a_connection_precedes_concurrent_sends() {
-        let outgoing = Outgoing::default();
-        let [addresses, message] = [Frame::Addresses(vec![1]), Frame::Data(vec![2])];
-        std::thread::scope(|scope| {
-            outgoing.open(|| {
-                let (sends, begins) = std::sync::mpsc::channel();
-                let (outgoing, message) = (&outgoing, message.clone());
-                scope.spawn(move || {
-                    sends.send(()).unwrap();
-                    assert!(outgoing.push(message));
-                });
-                begins.recv().unwrap();
-                Some(addresses.clone())
-            });
-        });
-        assert_eq!(taken(&outgoing), [addresses, message]);
-    }
-
     #[test]
     fn a_long_frame_may_cross_the_bound_and_an_oversized_one_is_rejected() {
         let outgoing = Outgoing::default();
-        outgoing.open(|| None);
+        outgoing.open();
         assert!(!outgoing.push(Frame::Data(vec![0; BODY_LEN_MAX + 1])));
         assert!(!outgoing.push(Frame::Urgent(vec![0; URGENT_LEN_MAX + 1])));
         assert!(outgoing.push(Frame::Data(Vec::new())));

@@ -12,6 +12,8 @@ pub(super) fn add(map: &mut ClusterMap, id: NodeId, entry: &NodeEntry) -> Result
             )));
         }
         Some(known) => {
+            known.has_moved |=
+                (&known.address, &known.peer_address) != (&entry.address, &entry.peer_address);
             known.address.clone_from(&entry.address);
             known.peer_address.clone_from(&entry.peer_address);
         }

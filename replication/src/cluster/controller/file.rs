@@ -5,27 +5,25 @@
 //! draws a new [`DirectoryId`], and no version of the map names it as an acceptor until it has
 //! registered that id.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use strandline_wal::disk::{Disk, OpenMode, replace_file, twice};
+use strandline_wal::disk::{Disk, Lock, OpenMode, replace_file, twice};
 
 use super::codec::{self, DecodeError, MESSAGE_LEN_MAX, Value};
+use crate::cluster::DirectoryId;
 use crate::cluster::paxos::Acceptor;
-use crate::cluster::{ClusterMap, DirectoryId};
 use crate::group::{ClusterId, NodeId};
 use crate::{Error, Result};
 
 /// The name of the file in the node's directory.
 pub const MAP_FILE: &str = "cluster-map";
 
-const PAGE_LEN: usize = 4096;
+/// Keeps a second process out. A node without replicas has no log whose lock would do so.
+const LOCK_FILE: &str = "cluster-map.lock";
 
-/// A forced map skips to the next multiple of this version, so that it replaces any version that
-/// the old acceptors chose without the survivor's knowledge.
-const FORCED_VERSION_STEP: u64 = 1_000_000;
+const PAGE_LEN: usize = 4096;
 
 /// The durable state of a controller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,15 +41,17 @@ pub(super) struct MapFile {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     record: Record,
-    /// False until the first save. A record that was read may come from a process that was killed
-    /// before it synced the directory.
+    /// False until the first save, and after a save has failed.
     is_durable: bool,
+    _lock: Box<dyn Lock>,
 }
 
 impl MapFile {
-    /// Reads the file, or starts from `empty` if it is missing or lost. Nothing is written.
+    /// Reads the file, or starts from `empty` if it is missing or lost.
     pub(super) fn open(disk: Arc<dyn Disk>, dir: &Path, empty: Record) -> Result<MapFile> {
         let (cluster, node) = (empty.cluster, empty.node);
+        disk.create_dir_all(dir)?;
+        let _lock = disk.lock(&dir.join(LOCK_FILE))?;
         let record = read(&*disk, dir)?.unwrap_or(empty);
         if (record.cluster, record.node) != (cluster, node) {
             let reason = format!(
@@ -63,7 +63,11 @@ impl MapFile {
             );
             return Err(Error::Identity { reason });
         }
-        Ok(MapFile { disk, dir: dir.to_owned(), record, is_durable: false })
+        // A process that was killed may have renamed the file without syncing the directory.
+        if record.map.is_some() {
+            disk.sync_dir(dir)?;
+        }
+        Ok(MapFile { disk, dir: dir.to_owned(), record, is_durable: false, _lock })
     }
 
     pub(super) fn get(&self) -> &Record {
@@ -90,7 +94,6 @@ impl MapFile {
 fn write(disk: &dyn Disk, dir: &Path, record: &Record) -> Result<()> {
     let mut copy = codec::encode(record);
     copy.resize(copy.len().next_multiple_of(PAGE_LEN), 0);
-    disk.create_dir_all(dir)?;
     Ok(replace_file(disk, &dir.join(MAP_FILE), &copy.repeat(2))?)
 }
 
@@ -122,45 +125,4 @@ fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Record>> {
         }
     }
     Ok(None)
-}
-
-/// Returns the map in a node's directory, or `None` if it has none or the file is lost.
-///
-/// # Errors
-///
-/// If the disk fails, or the file has another format version.
-pub fn stored_map(disk: &dyn Disk, dir: &Path) -> Result<Option<ClusterMap>> {
-    Ok(read(disk, dir)?.and_then(|record| record.map).map(|map| *map))
-}
-
-/// Replaces the map in the directory of the stopped node `own` without asking the acceptors, and
-/// returns it as it was stored. `map` is an edited copy of the [stored map](stored_map).
-///
-/// This is the last resort after a majority of the acceptors is lost for good. The node becomes the
-/// only acceptor, and the version skips to the next multiple of 1,000,000. Other nodes that `map`
-/// still lists adopt it and then become acceptors again. Use it on one node only.
-///
-/// # Errors
-///
-/// [`Error::Identity`] if the directory has no map of node `own`, or `map` does not list that node.
-/// Also fails if the disk fails.
-pub fn force_map(
-    disk: &dyn Disk,
-    dir: &Path,
-    own: NodeId,
-    mut map: ClusterMap,
-) -> Result<ClusterMap> {
-    let record = read(disk, dir)?.filter(|record| record.node == own && record.map.is_some());
-    let Some(record) = record.filter(|_| map.nodes.contains_key(&own)) else {
-        let reason = format!("{} holds no cluster map that lists node {own}", dir.display());
-        return Err(Error::Identity { reason });
-    };
-    for (id, node) in &mut map.nodes {
-        node.directory = (*id == own).then_some(record.directory);
-    }
-    map.acceptors = BTreeMap::from([(own, record.directory)]);
-    map.version = (map.version + 1).next_multiple_of(FORCED_VERSION_STEP);
-    let (cluster, stored) = (map.cluster, Some(Box::new(map.clone())));
-    write(disk, dir, &Record { cluster, map: stored, acceptor: Acceptor::default(), ..record })?;
-    Ok(map)
 }

@@ -26,13 +26,13 @@ use strandline_wal::disk::simulated::Random;
 use self::attempt::{Answers, Attempt, Progress};
 pub use self::codec::{DATAGRAM_PAYLOAD_MAX, MESSAGE_LEN_MAX};
 use self::codec::{Envelope, Message, Value};
-pub use self::file::{MAP_FILE, force_map, stored_map};
+pub use self::file::MAP_FILE;
 use self::file::{MapFile, Record};
 pub use self::queue::ChangeError;
 use self::queue::Queue;
 use super::detector::{Detector, HEARTBEAT_US};
 use super::paxos::{Acceptor, Ballot, Reply, Request};
-use super::{ClusterMap, DirectoryId, Health, Liveness, MapChange};
+use super::{ClusterMap, DirectoryId, Health, Liveness, MapChange, MapError};
 use crate::group::{ClusterId, GroupId, NodeId};
 use crate::{Error, Result, Term};
 
@@ -55,6 +55,10 @@ const SPREAD_US: u64 = 300_000;
 /// The interval between the checks of [`Controller::maintain`]. A condition must hold at two checks
 /// in a row, so that a ballot in progress or a quick restart is left alone.
 const MAINTAIN_US: u64 = 2_000_000;
+
+/// A forced map skips to the next multiple of this version, so that it replaces any version that
+/// the old acceptors chose without this node's knowledge.
+const FORCED_VERSION_STEP: u64 = 1_000_000;
 
 /// The settings of a [`Controller`].
 #[derive(Clone, Debug)]
@@ -96,6 +100,17 @@ pub enum ControlInput {
     /// Proposes a change for a caller that watches the map and repeats itself. The change is dropped
     /// if it is already waiting, or if this node's map contains or contradicts it.
     Suggest(MapChange),
+    /// Replaces the map without asking the acceptors. This is the last resort after a majority of
+    /// them is lost for good, and must be used on one node only.
+    ///
+    /// This node becomes the only acceptor, and the version skips to the next multiple of 1,000,000.
+    /// The other nodes in the map adopt it, and then become acceptors again.
+    Force {
+        /// Identifies the request in [`ControlEffects::results`].
+        token: u64,
+        /// An edited copy of this node's newest map, or a version that was derived from that map.
+        map: Box<ClusterMap>,
+    },
     /// This node leads a group in the given term, or no longer leads it.
     Leading(GroupId, Option<Term>),
 }
@@ -175,13 +190,12 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// Reads the node's map from `dir`, if there is one. The caller must ensure that no other
-    /// process uses the directory.
+    /// Locks `dir` against other controllers, and reads the node's map from it if there is one.
     ///
     /// # Errors
     ///
     /// [`Error::Identity`] if the directory belongs to another node or cluster. Also fails if the
-    /// disk fails.
+    /// directory is in use or the disk fails.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, config: ControlConfig) -> Result<Controller> {
         let mut random = Random::new(config.seed);
         let (directory, nonce) = (DirectoryId(random.next_u64()), random.next_u64());
@@ -273,6 +287,10 @@ impl Controller {
                 self.queue.push(change, Some(token), self.now_us, &mut effects.results);
             }
             ControlInput::Suggest(change) => self.suggest(change),
+            ControlInput::Force { token, map } => {
+                let result = self.force(map, effects);
+                effects.results.push((token, result));
+            }
             ControlInput::Leading(group, term) => {
                 if self.detector.set_leading(group, term) {
                     // Clients are routed by this, so it should not wait for a datagram.
@@ -333,6 +351,31 @@ impl Controller {
         if matches!(map.apply_avoiding(&change, self.detector.suspected()), Ok(Some(_))) {
             self.queue.push(change, None, self.now_us, &mut Vec::new());
         }
+    }
+
+    fn force(
+        &mut self,
+        mut map: Value,
+        effects: &mut ControlEffects,
+    ) -> std::result::Result<Arc<ClusterMap>, ChangeError> {
+        let (own, directory) = (self.config.own, self.directory());
+        if !map.nodes.contains_key(&own) {
+            return Err(MapError::UnknownNode(own).into());
+        }
+        if map.version < self.version() {
+            return Err(
+                MapError::Invalid("the cluster map has just changed; try again".into()).into()
+            );
+        }
+        for (id, node) in &mut map.nodes {
+            node.directory = (*id == own).then_some(directory);
+        }
+        map.acceptors = [(own, directory)].into();
+        map.version = (map.version + 1).next_multiple_of(FORCED_VERSION_STEP);
+        // A save that has failed may still have reached the disk.
+        self.adopt(map.clone(), effects).map_err(|_| ChangeError::Unknown)?;
+        self.due.spread = self.now_us;
+        Ok(Arc::from(map))
     }
 
     fn receive(&mut self, peer: NodeId, bytes: Vec<u8>, out: &mut ControlEffects) -> Result<()> {

@@ -290,12 +290,9 @@ fn fifty_nodes_that_propose_at_once_all_succeed() {
 #[test]
 fn a_forced_map_replaces_a_lost_majority() {
     let mut cluster = Cluster::founded(5);
-    [1, 3, 4, 5].into_iter().for_each(|id| cluster.crash(id));
-    let disk = cluster.disks[&1].mount();
-    let mut map = stored_map(&*disk, DIR.as_ref()).unwrap().unwrap();
-    map.nodes.retain(|id, _| id.0 <= 2);
-    assert_eq!(force_map(&*disk, DIR.as_ref(), NodeId(1), map).unwrap().version, 1_000_000);
-    cluster.start(1);
+    [3, 4, 5].into_iter().for_each(|id| cluster.crash(id));
+    cluster.step(1, ControlInput::Force { token: 0, map: Box::new((*cluster.map(1)).clone()) });
+    assert_eq!(cluster.outcome(0).unwrap().version, 1_000_000);
     assert!(cluster.add(2, 6).unwrap().version > 1_000_000);
 }
 

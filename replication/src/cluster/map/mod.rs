@@ -84,6 +84,9 @@ pub struct NodeEntry {
     pub address: String,
     /// `HOST:PORT` for the other nodes, over both TCP and UDP.
     pub peer_address: String,
+    /// Whether the addresses were changed after the node was listed. They then take precedence over
+    /// each node's configured list.
+    pub has_moved: bool,
     /// Whether the node's replicas only vote and keep the recent log.
     pub is_witness: bool,
     /// Whether the node holds no replicas.
@@ -290,6 +293,7 @@ impl ClusterMap {
             && !self.acceptors.is_empty()
             && self.acceptors.keys().all(|id| self.nodes.contains_key(id))
             && self.nodes.len() <= crate::group::nodes::NODES_MAX
+            && self.nodes.values().all(|node| node.peer_address.contains(':'))
     }
 
     /// Allocates a replica id on `node` that no group has ever used.

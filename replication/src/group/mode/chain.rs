@@ -143,7 +143,8 @@ impl Chain {
         };
         let Some(first) = self.members.iter().position(is_stalled) else { return };
         let upstream = self.members[..first].last().map_or(leader, |id| NodeId::hosting(*id));
-        let link = self.avoided.entry((upstream, NodeId::hosting(self.members[first]))).or_default();
+        let link =
+            self.avoided.entry((upstream, NodeId::hosting(self.members[first]))).or_default();
         link.until_tick = tick + ((AVOID_TIMEOUTS * election) << link.stalls);
         link.stalls = (link.stalls + 1).min(AVOID_DOUBLINGS_MAX);
         for id in self.members.split_off(first) {
@@ -158,7 +159,10 @@ fn end_of(previous: Index, previous_term: Term, entries: &[bytes::Bytes]) -> Log
     let term_of = |entry: &bytes::Bytes| {
         Entry::decode(Index(0), entry).expect("the leader's log has valid entries").header.term
     };
-    LogId { index: Index(previous.0 + count), term: entries.last().map_or(previous_term.0, term_of) }
+    LogId {
+        index: Index(previous.0 + count),
+        term: entries.last().map_or(previous_term.0, term_of),
+    }
 }
 
 /// Puts each member as late in the chain as its links allow. A member that fits nowhere is tried
@@ -190,10 +194,15 @@ mod tests {
 
     #[test]
     fn one_cut_link_leaves_no_member_out() {
-        let table =
-            [((0, 0), [2, 3, 4, 5]), ((2, 3), [2, 4, 5, 3]), ((3, 4), [4, 2, 3, 5]), ((4, 5), [2, 5, 3, 4])];
+        let table = [
+            ((0, 0), [2, 3, 4, 5]),
+            ((2, 3), [2, 4, 5, 3]),
+            ((3, 4), [4, 2, 3, 5]),
+            ((4, 5), [2, 5, 3, 4]),
+        ];
         for ((one, other), expected) in table {
-            let is_usable = |a: NodeId, b: NodeId| ![(one, other), (other, one)].contains(&(a.0, b.0));
+            let is_usable =
+                |a: NodeId, b: NodeId| ![(one, other), (other, one)].contains(&(a.0, b.0));
             let chain = arrange(NodeId(1), (2..=5).map(ReplicaId).collect(), is_usable);
             assert_eq!(chain, expected.map(ReplicaId), "link {one}-{other} is cut");
         }

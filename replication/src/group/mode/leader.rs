@@ -64,7 +64,12 @@ impl Leader {
         self.progress.tick(status, now_us);
     }
 
-    pub(super) fn receive_report(&mut self, from: NodeId, map_version: u64, suspected: Vec<NodeId>) {
+    pub(super) fn receive_report(
+        &mut self,
+        from: NodeId,
+        map_version: u64,
+        suspected: Vec<NodeId>,
+    ) {
         self.reports.insert(from, Report { map_version, suspected });
     }
 

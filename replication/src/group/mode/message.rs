@@ -170,7 +170,8 @@ mod tests {
     fn messages_round_trip_and_malformed_ones_are_rejected() {
         let (previous, committed) = (Index(4), Index(2));
         let entries = vec![Bytes::from_static(b"entry")];
-        let append = envelope(Body::Append { previous, previous_term: Term(3), committed, entries });
+        let append =
+            envelope(Body::Append { previous, previous_term: Term(3), committed, entries });
         let ack = envelope(Body::Appended { last: previous, committed });
         let hop = Hop { from: NodeId(1), to: NodeId(2), lag_entries: 3, lag_bytes: 4, lag_ms: 5 };
         let encode = |message: &ModeMessage| PeerMessage::Mode(message.clone()).encode(GroupId(5));
@@ -181,7 +182,9 @@ mod tests {
             ModeMessage::Report { term: Term(3), map_version: 9, suspected: vec![NodeId(4)] },
         ] {
             let bytes = encode(&message);
-            assert!((0..bytes.len()).all(|len| PeerMessage::decode(bytes[..len].to_vec()).is_err()));
+            assert!(
+                (0..bytes.len()).all(|len| PeerMessage::decode(bytes[..len].to_vec()).is_err())
+            );
             assert!(PeerMessage::decode([&bytes[..], b"x"].concat()).is_err());
             assert_eq!(PeerMessage::decode(bytes).unwrap().1, PeerMessage::Mode(message));
         }
@@ -196,7 +199,8 @@ mod tests {
 
     #[test]
     fn a_report_has_the_documented_layout() {
-        let report = ModeMessage::Report { term: Term(3), map_version: 9, suspected: vec![NodeId(4)] };
+        let report =
+            ModeMessage::Report { term: Term(3), map_version: 9, suspected: vec![NodeId(4)] };
         let words = [3_u64, 9, 1, 4].map(u64::to_le_bytes).concat();
         let expected = [&[5, 0, 0, 0, 0, 0, 0, 0, 19][..], &words].concat();
         assert_eq!(PeerMessage::Mode(report).encode(GroupId(5)), expected);

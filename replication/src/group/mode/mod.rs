@@ -157,7 +157,8 @@ impl ModeLayer {
 
         let change = leader.review_in_sync(facts).cloned();
         replica.set_commit_gate(leader.in_sync.gate(&self.plan));
-        if let Some(change) = change.filter(|it| is_repeat_due || self.requested.as_ref() != Some(it))
+        if let Some(change) =
+            change.filter(|it| is_repeat_due || self.requested.as_ref() != Some(it))
         {
             self.requested = Some(change.clone());
             effects.map_changes.push(MapChange::SetInSync { group: self.group, change });
@@ -166,7 +167,8 @@ impl ModeLayer {
         let before = leader.chain.members().to_vec();
         leader.review_chain(facts);
         if is_repeat_due || leader.chain.members() != before {
-            let layout = ModeMessage::Layout { term: status.term, hops: leader.hops(&status, now_us) };
+            let layout =
+                ModeMessage::Layout { term: status.term, hops: leader.hops(&status, now_us) };
             let nodes = other_nodes(&status, &self.plan).into_iter();
             effects.messages.extend(nodes.map(|to| (to, PeerMessage::Mode(layout.clone()))));
         }
@@ -178,7 +180,9 @@ impl ModeLayer {
             Some(leader) if leader.term() == envelope.message.term => {
                 effects.messages.extend(leader.chain.route(envelope));
             }
-            _ if self.relay.carries(&envelope) => self.relay.pass_up(RelayedAck { envelope, hops: 0 }),
+            _ if self.relay.carries(&envelope) => {
+                self.relay.pass_up(RelayedAck { envelope, hops: 0 })
+            }
             _ => effects.messages.push((NodeId::hosting(envelope.to), PeerMessage::Raft(envelope))),
         }
     }
@@ -238,7 +242,8 @@ impl ModeLayer {
 
     fn report(&self, effects: &mut Effects) {
         let suspected = self.suspected.iter().copied().take(message::LIST_LEN_MAX).collect();
-        let report = ModeMessage::Report { term: self.term, map_version: self.map_version, suspected };
+        let report =
+            ModeMessage::Report { term: self.term, map_version: self.map_version, suspected };
         effects.messages.extend(self.followed.map(|leader| (leader, PeerMessage::Mode(report))));
     }
 

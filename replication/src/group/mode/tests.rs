@@ -42,8 +42,10 @@ impl Cluster {
         let nodes = |id| NodeList::parse_peers(id, list).unwrap();
         let first = nodes(1);
         let role = |is_witness| if is_witness { MemberRole::Witness } else { MemberRole::Voter };
-        let members: Vec<Member> =
-            first.all().map(|it| Member { id: ReplicaId(it.id.0), role: role(it.is_witness) }).collect();
+        let members: Vec<Member> = first
+            .all()
+            .map(|it| Member { id: ReplicaId(it.id.0), role: role(it.is_witness) })
+            .collect();
         let open = |&Member { id, role }: &Member| {
             let mut db = DbOptions { background: false, ..DbOptions::default() };
             db.wal.segment_size = 2 << 20;
@@ -51,7 +53,8 @@ impl Cluster {
             let (members, is_witness) = (members.clone(), role == MemberRole::Witness);
             let options = Options { id, members, is_witness, seed: id.0, db, ..Options::default() };
             let options = Options { in_flight_messages_max, ..options };
-            let config = GroupConfig { nodes: nodes(id.0), tick_us: TICK_US, is_authenticated: false };
+            let config =
+                GroupConfig { nodes: nodes(id.0), tick_us: TICK_US, is_authenticated: false };
             let disk = SimulatedDisk::new(id.0);
             GroupReplica::open(disk, Path::new("/node"), options, config, Box::new(Echo)).unwrap()
         };
@@ -121,7 +124,8 @@ impl Cluster {
     }
 
     fn propose(&mut self, id: u64) {
-        let entry = [&EntryHeader::of_kind(EntryKind::COMMAND).encode()[..], &[7; VALUE_LEN]].concat();
+        let entry =
+            [&EntryHeader::of_kind(EntryKind::COMMAND).encode()[..], &[7; VALUE_LEN]].concat();
         let sink = self.completions.clone();
         let waiter = Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink };
         self.queue.push_back((id, Input::Propose(vec![Proposal { entries: vec![entry], waiter }])));
@@ -158,11 +162,14 @@ fn the_leader_of_a_chain_sends_each_entry_once_even_if_the_members_windows_diffe
             // New writes arrive while earlier ones are at different places in the chain.
             cluster.propose(1);
             for _ in 0..5 {
- cluster.deliver();
- }
+                cluster.deliver();
+            }
         }
         cluster.run(1);
-        assert_eq!(lock(&cluster.completions).iter().filter(|it| it.failure.is_none()).count(), 200);
+        assert_eq!(
+            lock(&cluster.completions).iter().filter(|it| it.failure.is_none()).count(),
+            200
+        );
         assert!(cluster.sent_by_first < 200 * VALUE_LEN * 11 / 10, "{}", cluster.sent_by_first);
         let last = cluster.node(1).replica().status().last;
         assert_eq!(cluster.node(5).replica().status().durable, last);
@@ -252,7 +259,8 @@ fn no_write_is_acknowledged_while_too_few_replicas_are_in_sync() {
 fn the_first_set_is_recorded_once_every_replica_knows_the_new_rule() {
     let mut cluster = Cluster::start(FIVE, Mode::default(), 256);
     cluster.down.insert(4);
-    let change = ModeChange { commit: Some(CommitRule::All), min_in_sync: Some(3), ..ModeChange::default() };
+    let change =
+        ModeChange { commit: Some(CommitRule::All), min_in_sync: Some(3), ..ModeChange::default() };
     cluster.change_map(&MapChange::SetMode(change));
     assert_eq!(cluster.write(1, 6), ACKNOWLEDGED);
     assert!(cluster.node(1).mode_status().is_commit_pending && cluster.in_sync().is_empty());

@@ -1,0 +1,244 @@
+//! Authenticated UDP datagrams between nodes. See `docs/format/peer-protocol.md`.
+//!
+//! ```text
+//! 0       4        12        20
+//! +-------+--------+---------+---------+-----+
+//! | magic | sender | counter | payload | tag |
+//! +-------+--------+---------+---------+-----+
+//! ```
+//!
+//! A node sends datagrams to a peer only while its TCP connection to that peer is open, under a key
+//! from that connection's handshake. The key is therefore specific to the two nodes, the direction
+//! and the lifetime of both processes, and a counter is enough to detect a replay. A datagram that
+//! fails any check is counted and has no other effect.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::Mutex;
+
+use hmac::{Hmac, Mac};
+use sha2::Sha256;
+use strandline_replication::cluster::DATAGRAM_PAYLOAD_MAX;
+use strandline_replication::group::NodeId;
+
+use super::secret::{self, MAC_LEN};
+use crate::group::lock;
+
+const MAGIC: [u8; 4] = *b"SLD1";
+const SENDER: usize = 4;
+const COUNTER: usize = SENDER + 8;
+const HEADER_LEN: usize = COUNTER + 8;
+const TAG_LEN: usize = 16;
+
+/// The longest datagram. It fits the smallest packet that IPv6 must carry without fragments.
+const DATAGRAM_LEN_MAX: usize = HEADER_LEN + DATAGRAM_PAYLOAD_MAX + TAG_LEN;
+
+/// A datagram is rejected if one with a counter this much higher has arrived before it.
+const WINDOW: usize = 1024;
+
+/// The datagrams that a node has handled since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DatagramStats {
+    /// Handed to the network.
+    pub sent: u64,
+    /// Received and accepted.
+    pub received: u64,
+    /// Rejected because of their length or their first bytes.
+    pub malformed: u64,
+    /// Rejected because their tag does not match the sender's current key. A few are normal when a
+    /// node has just restarted or reconnected.
+    pub forged: u64,
+    /// Rejected because they had arrived before, or were too old to tell.
+    pub replayed: u64,
+}
+
+/// Remembers which of the last [`WINDOW`] counters have arrived (RFC 4303, section 3.4.3).
+struct ReplayWindow {
+    highest: u64,
+    /// Each counter is stored at its value modulo the window. Counters start at 1.
+    seen: Box<[u64; WINDOW]>,
+}
+
+impl ReplayWindow {
+    fn new() -> Self {
+        Self { highest: 0, seen: Box::new([0; WINDOW]) }
+    }
+
+    /// Records `counter`. Returns false if it may have arrived before.
+    fn admit(&mut self, counter: u64) -> bool {
+        let place = &mut self.seen[(counter % WINDOW as u64) as usize];
+        if *place >= counter || self.highest.saturating_sub(counter) >= WINDOW as u64 {
+            return false;
+        }
+        (*place, self.highest) = (counter, self.highest.max(counter));
+        true
+    }
+}
+
+struct Recipient {
+    address: SocketAddr,
+    mac: Hmac<Sha256>,
+    counter: u64,
+}
+
+#[derive(Default)]
+struct State {
+    /// `None` once the transport has stopped.
+    socket: Option<UdpSocket>,
+    recipients: BTreeMap<NodeId, Recipient>,
+    senders: BTreeMap<NodeId, (Hmac<Sha256>, ReplayWindow)>,
+    stats: DatagramStats,
+}
+
+/// A node's UDP socket and the keys of its peers.
+pub(super) struct Datagrams {
+    own: NodeId,
+    state: Mutex<State>,
+}
+
+impl Datagrams {
+    pub(super) fn bind(own: NodeId, address: SocketAddr) -> io::Result<Datagrams> {
+        let socket = UdpSocket::bind(address)?;
+        socket.set_nonblocking(true)?;
+        Ok(Datagrams { own, state: Mutex::new(State { socket: Some(socket), ..State::default() }) })
+    }
+
+    /// Releases the port.
+    pub(super) fn close(&self) {
+        lock(&self.state).socket = None;
+    }
+
+    /// Starts sending to `peer`, to which a connection has opened at `address`.
+    pub(super) fn start_sending(&self, peer: NodeId, address: SocketAddr, key: &[u8; MAC_LEN]) {
+        let recipient = Recipient { address, mac: secret::mac(key), counter: 0 };
+        lock(&self.state).recipients.insert(peer, recipient);
+    }
+
+    pub(super) fn stop_sending(&self, peer: NodeId) {
+        lock(&self.state).recipients.remove(&peer);
+    }
+
+    /// Accepts datagrams from `peer` under this key, in place of any earlier one.
+    pub(super) fn accept_from(&self, peer: NodeId, key: &[u8; MAC_LEN]) {
+        lock(&self.state).senders.insert(peer, (secret::mac(key), ReplayWindow::new()));
+    }
+
+    /// Forgets the keys of nodes that have been removed.
+    pub(super) fn dismiss(&self, is_gone: impl Fn(NodeId) -> bool) {
+        lock(&self.state).senders.retain(|peer, _| !is_gone(*peer));
+    }
+
+    pub(super) fn stats(&self) -> DatagramStats {
+        lock(&self.state).stats
+    }
+
+    /// Sends a datagram without blocking. It may be lost without notice.
+    pub(super) fn send(&self, to: NodeId, payload: &[u8]) {
+        let Some((address, bytes)) = self.seal(to, payload) else { return };
+        let mut state = lock(&self.state);
+        if state.socket.as_ref().is_some_and(|socket| socket.send_to(&bytes, address).is_ok()) {
+            state.stats.sent += 1;
+        }
+    }
+
+    /// Passes the sender and the payload of each valid datagram to `take`. Returns only if the
+    /// socket cannot be registered.
+    pub(super) async fn receive_into(&self, take: impl Fn(NodeId, &[u8])) -> io::Result<()> {
+        let Some(socket) = lock(&self.state).socket.as_ref().map(UdpSocket::try_clone) else {
+            return Ok(());
+        };
+        let socket = tokio::net::UdpSocket::from_std(socket?)?;
+        // One more byte shows that a datagram was too long.
+        let mut buffer = [0; DATAGRAM_LEN_MAX + 1];
+        loop {
+            // An error reports the fate of a datagram that was sent, and does not concern this one.
+            let Ok((len, _)) = socket.recv_from(&mut buffer).await else { continue };
+            if let Some((from, payload)) = self.open(&buffer[..len]) {
+                take(from, payload);
+            }
+        }
+    }
+
+    fn seal(&self, to: NodeId, payload: &[u8]) -> Option<(SocketAddr, Vec<u8>)> {
+        let mut state = lock(&self.state);
+        let recipient = state.recipients.get_mut(&to)?;
+        recipient.counter += 1;
+        let (sender, counter) = (self.own.0.to_le_bytes(), recipient.counter.to_le_bytes());
+        let mut bytes = [&MAGIC[..], &sender, &counter, payload].concat();
+        let tag = recipient.mac.clone().chain_update(&bytes).finalize().into_bytes();
+        bytes.extend_from_slice(&tag[..TAG_LEN]);
+        Some((recipient.address, bytes))
+    }
+
+    fn open<'a>(&self, bytes: &'a [u8]) -> Option<(NodeId, &'a [u8])> {
+        let State { senders, stats, .. } = &mut *lock(&self.state);
+        let has_valid_len = (HEADER_LEN + TAG_LEN..=DATAGRAM_LEN_MAX).contains(&bytes.len());
+        if !has_valid_len || !bytes.starts_with(&MAGIC) {
+            stats.malformed += 1;
+            return None;
+        }
+        let number_at =
+            |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
+        let (from, (signed, tag)) =
+            (NodeId(number_at(SENDER)), bytes.split_at(bytes.len() - TAG_LEN));
+        // The tag is checked first, so that a forged counter cannot move the window.
+        let is_signed = |mac: &Hmac<Sha256>| {
+            mac.clone().chain_update(signed).verify_truncated_left(tag).is_ok()
+        };
+        let Some((_, window)) = senders.get_mut(&from).filter(|(mac, _)| is_signed(mac)) else {
+            stats.forged += 1;
+            return None;
+        };
+        if !window.admit(number_at(COUNTER)) {
+            stats.replayed += 1;
+            return None;
+        }
+        stats.received += 1;
+        Some((from, &signed[HEADER_LEN..]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pair() -> (Datagrams, Datagrams) {
+        let address: SocketAddr = "127.0.0.1:0".parse().unwrap();
+        let [one, two] = [1, 2].map(|id| Datagrams::bind(NodeId(id), address).unwrap());
+        one.start_sending(NodeId(2), address, &[7; MAC_LEN]);
+        two.accept_from(NodeId(1), &[7; MAC_LEN]);
+        (one, two)
+    }
+
+    #[test]
+    fn the_window_admits_each_recent_counter_once_in_any_order() {
+        let mut window = ReplayWindow::new();
+        let expected = [(0, false), (3, true), (1, true), (3, false), (1026, true), (2, false)];
+        let more = [(4, true), (4, false), (1027, true), (3, false), (u64::MAX, true), (9, false)];
+        for (counter, is_new) in expected.into_iter().chain(more) {
+            assert_eq!(window.admit(counter), is_new, "{counter}");
+        }
+    }
+
+    #[test]
+    fn any_change_to_a_datagram_is_detected_and_does_not_block_the_original() {
+        let (one, two) = pair();
+        let (_, bytes) = one.seal(NodeId(2), b"payload").unwrap();
+        for at in 0..bytes.len() {
+            let mut changed = bytes.clone();
+            changed[at] ^= 0x10;
+            assert_eq!((two.open(&changed), two.open(&bytes[..at])), (None, None), "byte {at}");
+        }
+        assert_eq!(two.open(&bytes), Some((NodeId(1), &b"payload"[..])));
+    }
+
+    #[test]
+    fn a_datagram_of_an_earlier_connection_is_rejected() {
+        let (one, two) = pair();
+        let (_, bytes) = one.seal(NodeId(2), b"payload").unwrap();
+        two.accept_from(NodeId(1), &[8; MAC_LEN]);
+        assert_eq!((two.open(&bytes), two.stats().forged), (None, 1));
+    }
+}
