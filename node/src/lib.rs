@@ -52,7 +52,7 @@ pub mod transport;
 pub use client::{CommittedEntry, Payload, Proposed, Session, Subscription, WRITE_LEN_MAX};
 pub use error::{Error, Result};
 pub use group::{ClusterStatus, Group, GroupStatus, TICK};
-pub use node::{Groups, Hosted, Node, REQUEST_LEN_MAX, RequestError, service};
+pub use node::{Groups, Hosted, Node, PlannerOptions, REQUEST_LEN_MAX, RequestError, service};
 pub use options::{GroupOptions, NodeOptions};
 pub use strandline_engine::{
     Batch, Changes, DbOptions, Direction, Entry, EntryHeader, Error as StorageError, Index,

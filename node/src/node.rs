@@ -3,6 +3,7 @@
 mod control;
 mod host;
 mod network;
+mod planner;
 mod proposals;
 mod services;
 
@@ -27,6 +28,7 @@ use tokio::sync::watch;
 use host::HostThread;
 pub use host::Hosted;
 pub(crate) use network::Network;
+pub use planner::PlannerOptions;
 pub use services::{REQUEST_LEN_MAX, RequestError, service};
 
 use crate::client::{ExactlyOnce, NoCommands};
@@ -237,6 +239,25 @@ impl Node {
             return Err(Error::InvalidInput("this node already hosts its groups".into()));
         }
         *host = Some(HostThread::start(self, options, Box::new(factory))?);
+        Ok(())
+    }
+
+    /// Takes part in automatic repair and balancing, until the node is closed. Call this once on
+    /// every node, after [`host_groups`](Node::host_groups).
+    ///
+    /// `slot_bytes` returns the approximate size of each slot that is not empty, for a group that
+    /// this node leads. It must not block. The result matters only for sharded databases.
+    ///
+    /// # Errors
+    ///
+    /// As for [`PlannerOptions::validate`].
+    pub fn start_planner(
+        &self,
+        options: PlannerOptions,
+        slot_bytes: impl Fn(GroupId) -> Vec<(u16, u64)> + Send + Sync + 'static,
+    ) -> Result<()> {
+        options.validate()?;
+        planner::start(self, options, slot_bytes);
         Ok(())
     }
 

@@ -21,6 +21,7 @@ mod controller;
 mod detector;
 mod map;
 pub mod paxos;
+pub mod planner;
 
 pub use change::in_sync::{InSyncChange, Mode, ModeChange};
 pub use change::{DatabaseChange, MapChange, MapError, RoleChange};

@@ -194,6 +194,13 @@ const CLUSTER: &[Setting] = &[
     startup("node-id", COUNT, "0", "ID of this node."),
     startup("cluster-id", Number(1, i64::MAX), "1", "ID of the cluster, from `cluster init`."),
     startup("join", Switch, "no", "Waits to be added to a running cluster by `cluster add`."),
+    startup("zone", Text, "",
+        "Rack or data centre of this node. Copies are placed in different zones if possible."),
+    startup("groups-per-node", Number(1, 10), "1",
+        "Groups that each node leads in a sharded database. Use the same value on all nodes."),
+    startup("rebuild-after-ms", COUNT, "600000",
+        "Time for which a node must be down before its replicas are rebuilt elsewhere. 0 disables \
+         it. It does not apply to the default database of a cluster that is not sharded."),
     startup("peer-listen", Address, "",
         "Address to listen on for peers. The default is the host in `bind` with the advertised \
          peer port."),

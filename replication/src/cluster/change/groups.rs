@@ -1,10 +1,101 @@
-//! Creates and removes the groups of a database, and drains nodes.
+//! Drains nodes, and carries out the steps of the planner.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::MapError;
-use crate::cluster::{ClusterMap, NODE_REPLICAS_MAX};
-use crate::group::NodeId;
+use super::{MapError, RoleChange, databases, nodes, replicas, roles, slots};
+use crate::cluster::planner::Step;
+use crate::cluster::{
+    ClusterMap, CommitRule, DEFAULT_DATABASE, GroupPlan, NODE_REPLICAS_MAX,
+};
+use crate::group::{GroupId, NodeId};
+
+pub(super) fn drain(
+    map: &mut ClusterMap,
+    node: NodeId,
+    is_draining: bool,
+    suspected: &BTreeSet<NodeId>,
+) -> Result<(), MapError> {
+    // An earlier request may have led to the node's removal already.
+    if is_draining && node.0 <= map.last_node && !map.nodes.contains_key(&node) {
+        return Ok(());
+    }
+    let was_draining = std::mem::replace(&mut map.node_mut(node)?.is_draining, is_draining);
+    if was_draining || !is_draining {
+        return Ok(());
+    }
+    for (name, database) in &map.databases {
+        let is_ordinary = name == DEFAULT_DATABASE && !database.is_sharded;
+        // The group of an ordinary cluster gets no replica in place of one that leaves.
+        let is_home = |id: &NodeId| !is_ordinary || map.hosts(GroupId::FIRST, *id);
+        let homes = map.nodes_for(database).filter(is_home).filter(|id| !map.nodes[id].is_witness);
+        let homes = homes.count();
+        if homes == 0 {
+            return Err(MapError::Invalid(format!(
+                "node {node} holds the last copy of database {name}, and no other node may take it; \
+                 add a node first"
+            )));
+        }
+        let groups = map.groups_of(name).filter(|(_, plan)| plan.placement_on(node).is_some());
+        for (group, plan) in groups.filter(|(group, _)| database.slots.groups().contains(group)) {
+            check_can_leave(node, group, plan, homes, suspected)?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a group can give up its replica on `node`, with `homes` nodes left for its data.
+fn check_can_leave(
+    node: NodeId,
+    group: GroupId,
+    plan: &GroupPlan,
+    homes: usize,
+    suspected: &BTreeSet<NodeId>,
+) -> Result<(), MapError> {
+    let running = plan.replicas.iter().filter(|one| !suspected.contains(&one.node())).count();
+    let reason = if running == 0 && plan.replicas.len() == 1 {
+        format!("node {node} holds the last copy of the slots of group {group} and is down; start it")
+    } else if 2 * running <= plan.replicas.len() {
+        format!(
+            "group {group} has no running majority, so its data cannot leave node {node}; start \
+             its nodes, or see `strandline cluster recover`"
+        )
+    } else if plan.commit == CommitRule::All && homes < usize::from(plan.min_in_sync) {
+        format!(
+            "without node {node}, group {group} would have fewer copies than min-in-sync and would \
+             refuse writes; add a node or lower that setting first"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(MapError::Invalid(reason))
+}
+
+/// Carries out a step that was planned for the previous version, which justifies it.
+pub(super) fn perform(map: &mut ClusterMap, step: &Step) -> Result<(), MapError> {
+    match step {
+        Step::SetZone(node, zone) => map.node_mut(*node)?.zone.clone_from(zone),
+        Step::RemoveNode(node) => nodes::remove(map, *node)?,
+        Step::CreateGroup { database, nodes } => {
+            let avoid = map.nodes.keys().copied().filter(|id| !nodes.contains(id)).collect();
+            databases::new_group(map, database, nodes[0], &avoid, &BTreeMap::new());
+        }
+        Step::RemoveGroup(group) => {
+            let plan = map.groups.remove(group).ok_or(MapError::UnknownGroup(*group))?;
+            let slots = map.databases[&plan.database].slots.slots_of(*group);
+            assert!(slots.is_empty(), "only an empty group is deleted");
+        }
+        Step::PreferLeader(group, node) => replicas::prefer_leader(map, *group, *node, None)?,
+        Step::Promote { node, primary } => {
+            roles::edit(map, &RoleChange::Failover { node: *node, primary: *primary })?;
+        }
+        Step::ChangeReplicas { group, add, remove } => {
+            add.map_or(Ok(()), |node| replicas::add(map, *group, node))?;
+            remove.map_or(Ok(()), |node| replicas::remove(map, *group, node))?;
+        }
+        Step::MoveSlots { slots, from, to } => slots::start(map, slots, *from, *to)?,
+    }
+    Ok(())
+}
 
 /// Checks that no node has more placements than it can open.
 pub(super) fn check_replica_counts(map: &ClusterMap) -> Result<(), MapError> {

@@ -19,6 +19,7 @@ pub use roles::RoleChange;
 
 use self::in_sync::{InSyncChange, ModeChange};
 use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, NodeEntry, Placement, SlotSet};
+use super::planner::Step;
 use crate::ReplicaId;
 use crate::group::{GroupId, LogId, NodeId, NodeInfo};
 
@@ -64,6 +65,22 @@ pub enum MapChange {
         group: GroupId,
         /// The new set, and the conditions under which it applies.
         change: InSyncChange,
+    },
+
+    /// Starts or stops moving all replicas and slots off a node. The planner removes the node from
+    /// the cluster when it has none left.
+    Drain {
+        /// The node.
+        node: NodeId,
+        /// Whether it should be drained.
+        is_draining: bool,
+    },
+    /// Carries out a step of the planner.
+    Planned {
+        /// The change has no effect unless this is still the map's version.
+        version: u64,
+        /// The step.
+        step: Step,
     },
 
     /// Places a replica with a new id at the end of a group, unless the node already has one.
@@ -239,6 +256,13 @@ impl ClusterMap {
                 slots::end(self, *id, *has_moved);
                 Ok(())
             }
+            MapChange::Drain { node, is_draining } => {
+                groups::drain(self, *node, *is_draining, suspected)
+            }
+            MapChange::Planned { version, step } if version + 1 == self.version => {
+                groups::perform(self, step)
+            }
+            MapChange::Planned { .. } => Ok(()),
 
             MapChange::AddReplica { group, node } => replicas::add(self, *group, *node),
             MapChange::ClaimReplica { group, placement, directory } => {

@@ -410,3 +410,23 @@ fn mutated_messages_with_valid_checksums_cause_no_panic() {
         }
     }
 }
+
+#[test]
+fn each_of_fifty_nodes_sends_a_few_kilobytes_of_heartbeats_per_second() {
+    let mut cluster = Cluster::founded(50);
+    cluster.step(50, ControlInput::Leading(GroupId(50), Some(Term(3))));
+    let (mut count, mut bytes) = (0, 0);
+    for _ in 0..1_000_000 / TICK_US {
+        let mut effects = ControlEffects::default();
+        let controller = cluster.running.get_mut(&50).unwrap();
+        controller.step(ControlInput::Tick, &mut effects).unwrap();
+        assert_eq!(effects.messages, [], "a quiet cluster needs no TCP");
+        for (to, payload) in effects.datagrams {
+            (count, bytes) = (count + 1, bytes + payload.len());
+            cluster.step(to.0, ControlInput::Datagram(NodeId(50), payload));
+        }
+        (1..50).for_each(|id| cluster.step(id, ControlInput::Tick));
+    }
+    println!("{count} datagrams with {bytes} bytes of payload per second");
+    assert!(count == 490 && bytes < 64 * count);
+}

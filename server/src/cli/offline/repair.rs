@@ -15,18 +15,16 @@ use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::{Value, json};
-use strandline_engine::{group_dir, state_dir};
-use strandline_wal::disk::Disk;
 use strandline_wal::{Lsn, Positions, Salvage, Tail};
 
 use super::store::{OfflineStore, StoreArgs};
 use super::verify::{self, Corruption, HARD_STATE_FILE, describe_flushed, verify_store};
-use crate::cli::error::{self, Result};
+use crate::cli::error::{self, Error, Result};
 use crate::cli::shell::quoted;
 use crate::replicaof::state_file;
 
 /// Report corruption in the log of a stopped store, and repair it.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(crate) struct RepairArgs {
     #[command(flatten)]
     pub(crate) store: StoreArgs,
@@ -42,7 +40,7 @@ pub(crate) struct RepairArgs {
     /// Repair locally even though this is a replica, because no other node has the data.
     #[arg(long)]
     pub(crate) without_peers: bool,
-    /// Print one JSON object.
+    /// Print one JSON object for each group.
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -50,12 +48,17 @@ pub(crate) struct RepairArgs {
 /// Runs the repair. Exits with 0 if the store is intact or was repaired without loss, 1 if
 /// corruption remains or entries were lost, and 3 if it could not run.
 pub(crate) fn run(args: RepairArgs) -> ExitCode {
-    let outcome = repair(&args).map(|report| {
-        match args.json {
-            true => outln!("{}", report.json(&args.store.dir)),
-            false => out!("{}", report.text()),
+    let outcome = args.store.each_group().and_then(|groups| {
+        if args.apply && groups.len() > 1 {
+            let reason = "the directory holds several groups: select one with --group".into();
+            return Err(Error::Usage { reason });
         }
-        report.is_good()
+        groups.into_iter().try_fold(true, |is_good, store| {
+            let args = RepairArgs { store, ..args.clone() };
+            let report = repair(&args)?;
+            args.store.print(args.json, &report.text(), report.json(&args.store.dir));
+            Ok(is_good && report.is_good())
+        })
     });
     error::exit("repair", outcome)
 }
@@ -109,7 +112,7 @@ struct Report {
 fn repair(args: &RepairArgs) -> Result<Report> {
     let mut store = OfflineStore::open(&args.store)?;
     let found = verify_store(&store)?;
-    let state = state_dir(&store.dir);
+    let state = store.state();
     let is_state_corrupt = found.other_corruptions.iter().any(|one| one.is_in(&state));
     // If tables are corrupt, the log may hold the only good copy of their data.
     let held = found.flushed.filter(|_| !is_state_corrupt).unwrap_or(0);
@@ -130,9 +133,9 @@ fn repair(args: &RepairArgs) -> Result<Report> {
     };
     let salvage = judged(Salvage::plan(&*store.disk, &store.log, needed)?);
 
-    let peer = peer(&*store.disk, &store.dir).filter(|_| !args.without_peers);
+    let peer = peer(&store).filter(|_| !args.without_peers);
     let mut report = Report {
-        remedy: remedy(&found, &store.dir),
+        remedy: remedy(&found, &store),
         log_corruptions: Vec::new(),
         other_corruptions: Vec::new(),
         peer: peer.clone(),
@@ -158,7 +161,7 @@ fn repair(args: &RepairArgs) -> Result<Report> {
         if report.salvage.is_applied && !report.is_started {
             let left = verify_store(&store)?;
             report.left = left.other_corruptions.len();
-            report.remedy = peer.or_else(|| remedy(&left, &store.dir));
+            report.remedy = peer.or_else(|| remedy(&left, &store));
             // Corrupt log entries do not count if the tables already hold them.
             if !left.log_corruptions.is_empty()
                 && Salvage::plan(&*store.disk, &store.log, needed)?.is_needed()
@@ -178,8 +181,8 @@ fn move_aside(state: &Path) -> String {
 
 /// Returns advice if all corruption outside the log can be fixed without a backup. Tables can be
 /// rebuilt from a valid log that was never trimmed.
-fn remedy(found: &verify::Report, dir: &Path) -> Option<String> {
-    let (state, state_path) = (state_dir(dir), group_dir(dir).join(state_file::STATE_FILE));
+fn remedy(found: &verify::Report, store: &OfflineStore) -> Option<String> {
+    let (state, state_path) = (store.state(), store.file(state_file::STATE_FILE));
     let is_whole =
         found.first == 1 && found.log_corruptions.is_empty() && found.tail == Tail::Clean;
     let mut steps = Vec::new();
@@ -225,15 +228,14 @@ fn both_corrupt(found: &verify::Report, state: &Path, command: &str) -> String {
 }
 
 /// Returns advice on recovering from another node, if this node is a replica.
-fn peer(disk: &dyn Disk, dir: &Path) -> Option<String> {
-    let group = group_dir(dir);
-    if group.join(HARD_STATE_FILE).exists() {
+fn peer(store: &OfflineStore) -> Option<String> {
+    if store.file(HARD_STATE_FILE).exists() {
         return Some(format!(
             "this is a node of a cluster: start it, and its peers will repair it; if it does not \
              start, {REPLACE_NODE}"
         ));
     }
-    let follows = state_file::read(disk, &group.join(state_file::STATE_FILE)).ok()?.follows?;
+    let follows = state_file::read(&*store.disk, &store.file(state_file::STATE_FILE)).ok()?.follows?;
     Some(format!(
         "this is a replica of {follows}: move the directory away, start with an empty one, and \
          run REPLICAOF {} (unless replicaof is configured; set masterauth first if the primary \

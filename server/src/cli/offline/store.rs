@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use rustix::fs::FlockOperation;
-use strandline_engine::{log_dir, state_dir};
+use strandline_engine::GroupId;
 use strandline_wal::disk::Disk;
 
 use super::inspect::reading_disk;
@@ -19,24 +19,56 @@ use crate::cli::shell::quoted;
 const LOCK_FILE: &str = "LOCK";
 
 /// The argument that selects a store.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(crate) struct StoreArgs {
     /// The data directory.
     pub(crate) dir: PathBuf,
+    /// Only this group of a cluster node. The default is every group in the directory.
+    #[arg(long, value_name = "ID")]
+    pub(crate) group: Option<u64>,
 }
 
 impl StoreArgs {
+    /// Returns one selection for each group that this one covers. The group stays unnamed if the
+    /// directory holds only the first.
+    pub(crate) fn each_group(&self) -> Result<Vec<StoreArgs>> {
+        let (operation, path) = ("look for a store in", self.dir.clone());
+        let stored = GroupId::stored_in(&self.dir);
+        let stored = stored.map_err(|source| Error::Path { operation, path, source })?;
+        if self.group.is_some() || stored.iter().all(|group| *group == GroupId::FIRST) {
+            return Ok(vec![self.clone()]);
+        }
+        Ok(stored.iter().map(|group| StoreArgs { group: Some(group.0), ..self.clone() }).collect())
+    }
+
+    /// The selected group.
+    pub(crate) fn group(&self) -> GroupId {
+        self.group.map_or(GroupId::FIRST, GroupId)
+    }
+
+    /// Prints the findings for the selected group, as text under a heading or as one line of JSON.
+    pub(crate) fn print(&self, as_json: bool, text: &str, mut json: serde_json::Value) {
+        json["group"] = self.group().0.into();
+        match (as_json, self.group) {
+            (true, _) => outln!("{json}"),
+            (false, Some(group)) => out!("group {group}:\n{text}"),
+            (false, None) => out!("{text}"),
+        }
+    }
+
     /// Returns a shell command that runs `subcommand` on the same store.
     pub(crate) fn command(&self, subcommand: &str) -> String {
-        format!("strandline {subcommand} {}", quoted(&self.dir))
+        let group = self.group.map_or(String::new(), |group| format!(" --group {group}"));
+format!("strandline {subcommand} {}{group}", quoted(&self.dir))
     }
 }
 
-/// A store that no server has open.
+/// One group of a store that no server has open.
 #[derive(Debug)]
 pub(crate) struct OfflineStore {
     /// The data directory.
     pub(crate) dir: PathBuf,
+    pub(crate) group: GroupId,
     /// The directory of the log.
     pub(crate) log: PathBuf,
     pub(crate) disk: Arc<dyn Disk>,
@@ -46,9 +78,19 @@ pub(crate) struct OfflineStore {
 impl OfflineStore {
     /// Finds and locks the store. Fails if there is none or a server has it open.
     pub(crate) fn open(args: &StoreArgs) -> Result<OfflineStore> {
-        let dir = args.dir.clone();
-        let log = find_log(&dir)?;
-        Ok(OfflineStore { disk: reading_disk(&dir)?, lock: lock(&log)?, dir, log })
+        let (dir, group) = (args.dir.clone(), args.group());
+        let log = find_log(&dir, group)?;
+        Ok(OfflineStore { disk: reading_disk(&dir)?, lock: lock(&log)?, dir, group, log })
+    }
+
+    /// The path of a file in the group's directory.
+    pub(crate) fn file(&self, name: &str) -> PathBuf {
+        self.group.dir(&self.dir).join(name)
+    }
+
+    /// The directory of the tables and the manifest.
+    pub(crate) fn state(&self) -> PathBuf {
+        self.group.state_dir(&self.dir)
     }
 
     /// Releases the shared lock, because repairing the log takes an exclusive one.
@@ -69,16 +111,20 @@ impl OfflineStore {
     }
 }
 
-/// Returns the log directory of the store in `dir`.
-fn find_log(dir: &Path) -> Result<PathBuf> {
-    let log = log_dir(dir);
-    if log.is_dir() || state_dir(dir).is_dir() {
+/// Returns the log directory of a group of the store in `dir`.
+fn find_log(dir: &Path, group: GroupId) -> Result<PathBuf> {
+    let log = group.log_dir(dir);
+    if log.is_dir() || group.state_dir(dir).is_dir() {
         return Ok(log);
     }
     // Report a missing or unreadable directory as such, not as one without a store.
     let found = fs::read_dir(dir).and_then(|_| log.try_exists());
     let path = dir.to_path_buf();
     found.map_err(|source| Error::Path { operation: "look for a store in", path, source })?;
+    if GroupId::stored_in(dir).is_ok_and(|stored| !stored.is_empty() && !stored.contains(&group)) {
+        let reason = format!("{} holds no replica of group {group}", dir.display());
+        return Err(Error::Refused { reason });
+    }
     let reason = format!(
         "{} holds no store: name the directory that was given to `strandline serve --dir`",
         dir.display()
@@ -114,7 +160,7 @@ mod tests {
 
     #[test]
     fn commands_are_quoted_for_the_shell() {
-        let command = |dir: &str| StoreArgs { dir: dir.into() }.command("repair");
+        let command = |dir: &str| StoreArgs { dir: dir.into(), group: None }.command("repair");
         assert_eq!(command("/srv/tide"), "strandline repair /srv/tide");
         assert_eq!(command("it's mine"), r"strandline repair 'it'\''s mine'");
     }

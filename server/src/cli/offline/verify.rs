@@ -11,9 +11,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::{Value, json};
-use strandline_engine::{
-    ENTRY_HEADER_LEN, group_dir, inspect_manifest, keyspace_create_entry, log_dir, state_dir,
-};
+use strandline_engine::{ENTRY_HEADER_LEN, inspect_manifest, keyspace_create_entry};
 use strandline_wal::Tail;
 use strandline_wal::disk::Disk;
 
@@ -30,7 +28,7 @@ pub(crate) const HARD_STATE_FILE: &str = "hard-state";
 pub(crate) struct VerifyArgs {
     #[command(flatten)]
     pub(crate) store: StoreArgs,
-    /// Print one JSON object.
+    /// Print one JSON object for each group.
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -38,12 +36,12 @@ pub(crate) struct VerifyArgs {
 /// Runs the check. Exits with 0 if nothing is corrupt, 1 if something is, and 3 if it could not
 /// run.
 pub(crate) fn run(args: VerifyArgs) -> ExitCode {
-    let outcome = verify(&args.store).map(|report| {
-        match args.json {
-            true => outln!("{}", report.json(&args.store.dir)),
-            false => out!("{}", report.text(&args.store)),
-        }
-        report.log_corruptions.is_empty() && report.other_corruptions.is_empty()
+    let outcome = args.store.each_group().and_then(|groups| {
+        groups.iter().try_fold(true, |is_valid, store| {
+            let report = verify(store)?;
+            store.print(args.json, &report.text(store), report.json(&store.dir));
+            Ok(is_valid && report.log_corruptions.is_empty() && report.other_corruptions.is_empty())
+        })
     });
     error::exit("verify", outcome)
 }
@@ -127,7 +125,7 @@ fn verify(args: &StoreArgs) -> Result<Report> {
 ///
 /// Fails if the check cannot be completed. Corruption is a finding, not an error.
 pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
-    let OfflineStore { dir, log, disk, .. } = store;
+    let OfflineStore { dir, group, log, disk, .. } = store;
     let mut report = Report {
         segments: 0,
         footers: 0,
@@ -144,7 +142,7 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
         copy: None,
         missing_state_file: None,
     };
-    let state = state_dir(dir);
+    let state = store.state();
     let mut has_manifest = false;
     // A node that was killed just after its creation has only a log.
     if state.is_dir() {
@@ -157,7 +155,7 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
             report.other_corruptions.push(of_store(error, &state)?);
         }
     }
-    let state_path = group_dir(dir).join(state_file::STATE_FILE);
+    let state_path = store.file(state_file::STATE_FILE);
     let mut is_being_copied = false;
     if state_path.is_file() {
         match state_file::read(&**disk, &state_path) {
@@ -168,10 +166,10 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
             Err(error) => report.other_corruptions.push(of_store(error, &state_path)?),
         }
     }
-    let identity = strandline_replication::identity(&**disk, dir);
+    let identity = strandline_replication::stored_replica(&**disk, dir, *group);
     let is_replica = !matches!(identity, Ok(None));
     if let Err(error) = identity {
-        let file = group_dir(dir).join(HARD_STATE_FILE).display().to_string();
+        let file = store.file(HARD_STATE_FILE).display().to_string();
         report.other_corruptions.push(Corruption {
             file,
             found: error.to_string(),
@@ -200,7 +198,7 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
     }
     // A replica that stopped during a full sync resumes it at start-up, so a mismatch is expected.
     if !is_being_copied {
-        report.compare(dir, has_manifest, is_replica);
+        report.compare(store, has_manifest, is_replica);
     }
     Ok(report)
 }
@@ -272,14 +270,14 @@ impl Report {
     /// Checks that the log reaches the end of the tables, which fails if files are missing or come
     /// from different backups. A cluster node's log may briefly end earlier after it installs a
     /// snapshot.
-    fn compare(&mut self, dir: &Path, has_manifest: bool, is_replica: bool) {
+    fn compare(&mut self, store: &OfflineStore, has_manifest: bool, is_replica: bool) {
         let Some(flushed) = self.flushed else { return };
         let (first, last) = (self.first, self.last);
         // Without tables, the log must start at the first position.
         if !has_manifest && first > 1 {
             self.flushed = None;
             self.other_corruptions.push(Corruption {
-                file: state_dir(dir).display().to_string(),
+                file: store.state().display().to_string(),
                 offset: 0,
                 expected: format!(
                     "tables up to position {}, after which the log begins",
@@ -297,7 +295,7 @@ impl Report {
             return;
         }
         self.other_corruptions.push(Corruption {
-            file: log_dir(dir).display().to_string(),
+            file: store.log.display().to_string(),
             offset: 0,
             expected: format!(
                 "a log that continues after position {flushed}, where the tables end"
@@ -408,7 +406,7 @@ mod tests {
     use super::*;
     use crate::cli::error::Error;
     use std::os::unix::fs::FileExt;
-    use strandline_engine::{Db, DbOptions, KeyspaceId};
+    use strandline_engine::{Db, DbOptions, GroupId, KeyspaceId, state_dir};
     use strandline_wal::Lsn;
     use tempfile::TempDir;
 
@@ -429,11 +427,26 @@ mod tests {
     }
 
     fn args(temp: &TempDir) -> StoreArgs {
-        StoreArgs { dir: temp.path().to_path_buf() }
+        StoreArgs { dir: temp.path().to_path_buf(), group: None }
     }
 
     fn verify(temp: &TempDir) -> Result<Report> {
         super::verify(&args(temp))
+    }
+
+    #[test]
+    fn each_group_of_a_directory_is_checked_separately() {
+        let temp = store();
+        let db = Db::open(temp.path(), DbOptions { group: GroupId(12), ..DbOptions::default() }).unwrap();
+        db.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
+        db.flush().unwrap();
+        db.close().unwrap();
+        flip_bit(&GroupId(12).state_dir(temp.path()), "table", 3);
+        let [first, other] = &args(&temp).each_group().unwrap()[..] else { panic!("two groups") };
+        assert_eq!(super::verify(first).unwrap().other_corruptions, []);
+        let text = super::verify(other).unwrap().text(other);
+        assert!(text.contains("groups/12/state") && text.contains("--group 12"), "{text}");
+        assert!(super::verify(&StoreArgs { group: Some(5), ..args(&temp) }).is_err());
     }
 
     /// Flips a bit in the first file in `dir` whose name has the given ending.

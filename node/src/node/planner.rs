@@ -1,0 +1,187 @@
+//! Runs the [planner](strandline_replication::cluster::planner) on one node of the cluster.
+//!
+//! Every node answers requests for statistics and notes how long its peers have been down. The
+//! running node with the lowest id also collects the statistics and applies the planner's steps.
+//! That choice needs no agreement, because a step applies only to the map that it was planned for.
+
+use std::collections::BTreeMap;
+use std::sync::Weak;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use strandline_replication::cluster::planner::{GroupReport, Observations, next_step};
+use strandline_replication::cluster::{ClusterMap, Health, Liveness, MapChange, NODE_REPLICAS_MAX};
+use strandline_replication::group::{GroupId, NodeId};
+use strandline_replication::{Role, Term};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Inner, Node, service};
+use crate::{Error, Group, Result};
+
+/// The pause between rounds while the map is changing.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The pause between rounds once the map has not changed for [`IDLE_AFTER`].
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+const IDLE_AFTER: Duration = Duration::from_secs(5);
+
+/// A node that does not send its statistics within this time gets no new replicas in that round.
+const STATISTICS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The most steps that are planned from one set of statistics.
+const ROUND_STEPS_MAX: usize = 64;
+
+/// The longest name of a zone, in bytes.
+const ZONE_LEN_MAX: usize = 64;
+
+/// The settings of automatic repair and balancing. See [`Node::start_planner`].
+#[derive(Clone, Debug)]
+pub struct PlannerOptions {
+    /// This node's rack or data centre, in at most 64 bytes. The copies of a group are placed in
+    /// different zones if possible. The default is the empty string.
+    pub zone: String,
+    /// The number of groups that each node leads in a sharded database, from 1 to 32. The default is
+    /// 1. Use the same value on all nodes.
+    pub groups_per_node: usize,
+    /// How long a node must be down before its replicas are rebuilt on other nodes, or `None` for
+    /// never. The default is 10 minutes. Use the same value on all nodes.
+    pub rebuild_after: Option<Duration>,
+}
+
+impl Default for PlannerOptions {
+    fn default() -> Self {
+        let rebuild_after = Some(Duration::from_secs(600));
+        Self { zone: String::new(), groups_per_node: 1, rebuild_after }
+    }
+}
+
+impl PlannerOptions {
+    /// Checks the limits of the fields.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidInput`] names the field.
+    pub fn validate(&self) -> Result<()> {
+        let reason = if self.zone.len() > ZONE_LEN_MAX {
+            format!("the name of a zone has at most {ZONE_LEN_MAX} bytes")
+        } else if !(1..=NODE_REPLICAS_MAX).contains(&self.groups_per_node) {
+            format!("groups_per_node must be from 1 to {NODE_REPLICAS_MAX}")
+        } else {
+            return Ok(());
+        };
+        Err(Error::InvalidInput(reason))
+    }
+}
+
+/// The response of [`service::STATISTICS`].
+#[derive(Debug, Serialize, Deserialize)]
+struct Statistics {
+    zone: String,
+    /// The id, term and report of each group that the node leads.
+    groups: Vec<(u64, Term, GroupReport)>,
+}
+
+pub(super) fn start(
+    node: &Node,
+    options: PlannerOptions,
+    slot_bytes: impl Fn(GroupId) -> Vec<(u16, u64)> + Send + Sync + 'static,
+) {
+    let (weak, zone) = (node.downgrade(), options.zone.clone());
+    node.serve(service::STATISTICS, move |_, _| {
+        let groups = Node::upgrade(&weak).map(|node| node.groups()).unwrap_or_default();
+        let groups = groups.values().filter_map(|group| report(group, &slot_bytes)).collect();
+        let encoded = postcard::to_stdvec(&Statistics { zone: zone.clone(), groups });
+        std::future::ready(encoded.map_err(|error| error.to_string()))
+    });
+    node.spawn(Driver { options, down_since: BTreeMap::new() }.run(node.downgrade()));
+}
+
+fn report(
+    group: &Group,
+    slot_bytes: impl Fn(GroupId) -> Vec<(u16, u64)>,
+) -> Option<(u64, Term, GroupReport)> {
+    let status = group.status().cluster.filter(|status| !status.has_stopped)?.replica;
+    (status.role == Role::Leader && !group.is_closed()).then(|| {
+        let voters = status.membership.voters().into_iter().collect();
+        (group.id().0, status.term, GroupReport { voters, slot_bytes: slot_bytes(group.id()) })
+    })
+}
+
+struct Driver {
+    options: PlannerOptions,
+    /// When this node first saw each node that is down.
+    down_since: BTreeMap<NodeId, Instant>,
+}
+
+impl Driver {
+    async fn run(mut self, node: Weak<Inner>) {
+        let (mut version, mut changed, mut planned) = (0, Instant::now(), Instant::now());
+        loop {
+            sleep(BUSY_INTERVAL).await;
+            let Some(node) = Node::upgrade(&node) else { return };
+            let (Some(map), liveness) = (node.map(), node.liveness()) else { continue };
+            self.note_health(&liveness);
+            if std::mem::replace(&mut version, map.version) != map.version {
+                changed = Instant::now();
+            }
+            let is_due = changed.elapsed() < IDLE_AFTER || planned.elapsed() >= IDLE_INTERVAL;
+            if is_due && planning_node(&map, &liveness) == Some(node.id()) {
+                planned = Instant::now();
+                self.round(&node, &liveness).await;
+            }
+        }
+    }
+
+    fn note_health(&mut self, liveness: &Liveness) {
+        self.down_since.retain(|node, _| liveness.health(*node) == Health::Down);
+        for (node, _) in liveness.nodes.iter().filter(|(_, health)| **health == Health::Down) {
+            self.down_since.entry(*node).or_insert_with(Instant::now);
+        }
+    }
+
+    async fn round(&self, node: &Node, liveness: &Liveness) {
+        let mut seen = observe(node, liveness).await;
+        let is_lost = |since: &Instant| self.options.rebuild_after.is_some_and(|wait| since.elapsed() >= wait);
+        seen.lost.extend(self.down_since.iter().filter(|(_, since)| is_lost(since)).map(|(id, _)| *id));
+        for _ in 0..ROUND_STEPS_MAX {
+            let Some(map) = node.map() else { return };
+            let Some(step) = next_step(&map, &seen, self.options.groups_per_node) else { return };
+            tracing::info!(version = map.version, "the planner proposes to {step}");
+            if let Err(error) = node.change_map(MapChange::Planned { version: map.version, step }).await {
+                tracing::warn!(%error, "the planner cannot change the cluster map");
+                return sleep(IDLE_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// The node that should run the planner. A draining node would stop in the middle of its removal.
+fn planning_node(map: &ClusterMap, liveness: &Liveness) -> Option<NodeId> {
+    let alive = map.nodes.iter().filter(|(id, _)| liveness.health(**id) != Health::Down);
+    alive.min_by_key(|(id, node)| (node.is_draining, **id)).map(|(id, _)| *id)
+}
+
+/// Asks all nodes that seem to be running for their statistics.
+async fn observe(node: &Node, liveness: &Liveness) -> Observations {
+    let mut requests = JoinSet::new();
+    for (peer, _) in liveness.nodes.iter().filter(|(_, health)| **health != Health::Down) {
+        let (node, peer) = (node.clone(), *peer);
+        requests.spawn(async move {
+            let request = node.request(peer, service::STATISTICS, Vec::new());
+            let response = timeout(STATISTICS_TIMEOUT, request).await.ok()?.ok()?;
+            Some((peer, postcard::from_bytes::<Statistics>(&response).ok()?))
+        });
+    }
+    let (mut seen, mut reports) = (Observations::default(), Vec::new());
+    for (peer, statistics) in requests.join_all().await.into_iter().flatten() {
+        if statistics.zone.len() <= ZONE_LEN_MAX {
+            seen.running.insert(peer, statistics.zone);
+            reports.extend(statistics.groups);
+        }
+    }
+    // The report of a deposed leader is overwritten by its successor's.
+    reports.sort_by_key(|(_, term, _)| *term);
+    seen.groups.extend(reports.into_iter().map(|(id, _, report)| (GroupId(id), report)));
+    seen
+}

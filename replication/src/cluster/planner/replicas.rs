@@ -1,0 +1,233 @@
+//! Decides on which nodes the replicas of each group are.
+//!
+//! A placement is judged by three criteria, in this order: few replicas in the same zone, few
+//! witnesses, and few replicas per node. Every move improves one of them without making an earlier
+//! one worse, so the moves come to an end.
+
+use std::collections::BTreeMap;
+
+use super::{Scope, Step, holders};
+use crate::cluster::{DEFAULT_DATABASE, GroupPlan, NODE_REPLICAS_MAX};
+use crate::group::{GroupId, NodeId};
+
+/// A node receives at most this many new replicas at once, which leaves it capacity for clients.
+const INCOMING_MAX: usize = 2;
+
+/// Replaces the replicas on nodes that are lost or leaving, and adds or removes replicas until each
+/// group has its number of copies. Groups that lack a copy come first.
+pub(super) fn repair(scope: &Scope<'_>) -> Option<Step> {
+    let placer = Placer::new(scope);
+    // A group without a leader cannot change its members.
+    let led = scope.groups.iter().filter(|(id, _)| scope.cluster.seen.groups.contains_key(id));
+    if scope.is_ordinary() {
+        return led.into_iter().find_map(|(id, plan)| placer.release_draining(*id, plan));
+    }
+    let mut idle = led.clone().filter(|(id, _)| scope.is_idle(**id) && !scope.surplus.contains(id));
+    let restored = led.into_iter().find_map(|(id, plan)| placer.restore_copies(*id, plan));
+    restored.or_else(|| idle.find_map(|(id, plan)| placer.conform(*id, plan)))
+}
+
+/// Moves the replica whose move improves the placement most. It waits for slot moves to end, because
+/// a new node should copy groups after they have shrunk.
+pub(super) fn balance(scope: &Scope<'_>) -> Option<Step> {
+    let is_resharding = !scope.database.moves.is_empty()
+        || !scope.surplus.is_empty()
+        || scope.is_balanced() && scope.occupied.len() < scope.groups.len();
+    if scope.is_ordinary() || is_resharding {
+        return None;
+    }
+    let placer = Placer::new(scope);
+    let targets = scope.nodes.iter().copied().filter(|node| placer.may_receive(*node));
+    let targets: Vec<NodeId> = targets.filter(|node| placer.takes_share(*node)).collect();
+    let is_whole = |plan: &GroupPlan| holders(plan).all(|node| scope.cluster.is_running(node));
+    let groups = scope.groups.iter().filter(|(id, plan)| scope.is_idle(**id) && is_whole(plan));
+    let moves = groups.filter_map(|(id, plan)| Some((placer.best_move(plan, &targets)?, *id)));
+    let ((_, from, to), group) = moves.min()?;
+    Some(Step::ChangeReplicas { group, add: Some(to), remove: Some(from) })
+}
+
+/// The pairs of replicas that share a zone, and the number of witnesses. Lower is better.
+type Risk = (isize, isize);
+
+/// Compares the nodes of one database as places for replicas.
+pub(super) struct Placer<'a> {
+    scope: &'a Scope<'a>,
+    /// The replicas on each node that are comparable in size: those of the same sharded database,
+    /// or those of all named databases that are not sharded.
+    loads: BTreeMap<NodeId, isize>,
+    /// The replicas on each node that do not vote yet.
+    incoming: BTreeMap<NodeId, usize>,
+}
+
+impl<'a> Placer<'a> {
+    pub(super) fn new(scope: &'a Scope<'a>) -> Self {
+        let (map, seen) = (scope.cluster.map, scope.cluster.seen);
+        let mut placer = Placer { scope, loads: BTreeMap::new(), incoming: BTreeMap::new() };
+        for (id, plan) in &map.groups {
+            let is_comparable = match scope.database.is_sharded {
+                true => plan.database == scope.name && !scope.surplus.contains(id),
+                false => {
+                    plan.database != DEFAULT_DATABASE && !map.databases[&plan.database].is_sharded
+                }
+            };
+            for placement in &plan.replicas {
+                let report = seen.groups.get(id);
+                let is_incoming = report.is_some_and(|it| !it.voters.contains(&placement.replica));
+                *placer.loads.entry(placement.node()).or_default() += isize::from(is_comparable);
+                *placer.incoming.entry(placement.node()).or_default() += usize::from(is_incoming);
+            }
+        }
+        placer
+    }
+
+    /// Whether the node is running and can open another replica.
+    pub(super) fn has_room(&self, node: NodeId) -> bool {
+        let cluster = self.scope.cluster;
+        cluster.is_running(node) && cluster.replica_counts[&node] < NODE_REPLICAS_MAX
+    }
+
+    /// The best node for another replica of a group that has replicas on `nodes`.
+    pub(super) fn best_addition(&self, nodes: &[NodeId], owner: Option<NodeId>) -> Option<NodeId> {
+        self.additions(nodes).filter(|node| self.has_room(*node)).min_by_key(|node| {
+            let is_kept_empty = !self.takes_share(*node);
+            (!self.follows(*node, owner), self.risk(nodes, *node), is_kept_empty, self.load(*node))
+        })
+    }
+
+    /// Whether some node could take another replica of the group, now or when it is back.
+    pub(super) fn could_add(&self, nodes: &[NodeId]) -> bool {
+        self.additions(nodes).next().is_some()
+    }
+
+    fn additions(&self, nodes: &[NodeId]) -> impl Iterator<Item = NodeId> {
+        let allowed = self.scope.nodes.iter().copied();
+        allowed.filter(move |node| !nodes.contains(node) && self.leaves_data_majority(nodes, *node))
+    }
+
+    /// Whether witnesses stay a minority of the group if `node` joins it.
+    fn leaves_data_majority(&self, nodes: &[NodeId], node: NodeId) -> bool {
+        let is_witness = |node: &NodeId| self.scope.cluster.map.nodes[node].is_witness;
+        let witnesses = nodes.iter().filter(|node| is_witness(node)).count();
+        !is_witness(&node) || 2 * (witnesses + 1) <= nodes.len()
+    }
+
+    /// The risk that `node` adds to a group with replicas on `others`.
+    fn risk(&self, others: &[NodeId], node: NodeId) -> Risk {
+        let nodes = &self.scope.cluster.map.nodes;
+        let shares_zone = |other: &NodeId| isize::from(nodes[other].zone == nodes[&node].zone);
+        (others.iter().map(shares_zone).sum(), isize::from(nodes[&node].is_witness))
+    }
+
+    fn load(&self, node: NodeId) -> isize {
+        self.loads.get(&node).copied().unwrap_or(0)
+    }
+
+    fn may_receive(&self, node: NodeId) -> bool {
+        self.has_room(node) && self.incoming.get(&node).is_none_or(|count| *count < INCOMING_MAX)
+    }
+
+    /// Whether the node should hold as many replicas as the others. Where the operator assigns the
+    /// slots, a node stays empty until it has a role.
+    fn takes_share(&self, node: NodeId) -> bool {
+        let scope = self.scope;
+        let owns_slots = |id: &GroupId| scope.groups[id].preferred_leader == Some(node);
+        !scope.database.is_sharded
+            || scope.is_balanced()
+            || !scope.owners.contains_key(&node)
+            || scope.occupied.iter().any(owns_slots)
+    }
+
+    fn follows(&self, node: NodeId, owner: Option<NodeId>) -> bool {
+        let replicates = self.scope.cluster.map.nodes[&node].replicates;
+        self.scope.has_followers() && owner.is_some() && replicates == owner
+    }
+
+    /// The replicas that may be moved or removed at will: all but the owner's and its followers'.
+    fn movable(&self, plan: &GroupPlan) -> impl Iterator<Item = NodeId> {
+        let owner = plan.preferred_leader;
+        holders(plan).filter(move |node| Some(*node) != owner && !self.follows(*node, owner))
+    }
+
+    /// Replaces a lost replica, or adds a missing one.
+    fn restore_copies(&self, group: GroupId, plan: &GroupPlan) -> Option<Step> {
+        let scope = self.scope;
+        let mut lost = holders(plan).filter(|node| scope.cluster.is_lost(*node));
+        let is_short = plan.replicas.len() < usize::from(scope.database.copies)
+            && scope.cluster.is_settled(group)
+            && !scope.surplus.contains(&group);
+        lost.find_map(|node| self.replace(group, plan, Some(node)))
+            .or_else(|| is_short.then(|| self.replace(group, plan, None))?)
+    }
+
+    /// Moves replicas off the nodes that are leaving, gives each follower its replica, and removes
+    /// those beyond the number of copies.
+    fn conform(&self, group: GroupId, plan: &GroupPlan) -> Option<Step> {
+        let scope = self.scope;
+        let is_misplaced = |node: &NodeId| !scope.nodes.contains(node) && !scope.cluster.is_lost(*node);
+        if let Some(node) = holders(plan).find(is_misplaced) {
+            return self.replace(group, plan, Some(node));
+        }
+        let followers = scope.nodes.iter().filter(|node| self.follows(**node, plan.preferred_leader));
+        let mut missing = followers.filter(|node| plan.placement_on(**node).is_none());
+        if let Some(node) = missing.find(|node| self.may_receive(**node)) {
+            return Some(Step::ChangeReplicas { group, add: Some(*node), remove: None });
+        }
+        let is_over = plan.replicas.len() > usize::from(scope.database.copies);
+        let worst = self.movable(plan).filter(|_| is_over).max_by_key(|node| {
+            let is_down = !scope.cluster.is_running(*node);
+            (is_down, self.risk(&others(plan, Some(*node)), *node), self.load(*node))
+        })?;
+        removal(group, plan, worst)
+    }
+
+    /// Adds a replica in place of the one on `old`. If no node could ever take it, a draining node
+    /// gives it up all the same, whereas a lost node keeps it in case that node returns.
+    fn replace(&self, group: GroupId, plan: &GroupPlan, old: Option<NodeId>) -> Option<Step> {
+        let (map, others) = (self.scope.cluster.map, others(plan, old));
+        if others.len() >= usize::from(self.scope.database.copies) {
+            return removal(group, plan, old?);
+        }
+        if !self.could_add(&others) {
+            return removal(group, plan, old.filter(|node| map.nodes[node].is_draining)?);
+        }
+        // A node gets a new replica only after its earlier one has left.
+        let new = self.best_addition(&others, plan.preferred_leader)?;
+        (self.may_receive(new) && !map.hosts(group, new))
+            .then_some(Step::ChangeReplicas { group, add: Some(new), remove: old })
+    }
+
+    /// Removes a draining node from the group of an ordinary cluster, without a replacement.
+    fn release_draining(&self, group: GroupId, plan: &GroupPlan) -> Option<Step> {
+        let nodes = &self.scope.cluster.map.nodes;
+        removal(group, plan, holders(plan).find(|node| nodes[node].is_draining)?)
+    }
+
+    /// The best move of one of the group's replicas: its effect on the three criteria, the old node
+    /// and the new one.
+    fn best_move(&self, plan: &GroupPlan, targets: &[NodeId]) -> Option<([isize; 3], NodeId, NodeId)> {
+        let best_from = |from: NodeId| {
+            let others = others(plan, Some(from));
+            let before = self.risk(&others, from);
+            let is_possible = |to: &&NodeId| {
+                plan.placement_on(**to).is_none() && self.leaves_data_majority(&others, **to)
+            };
+            let effects = targets.iter().filter(is_possible).map(|to| {
+                let after = self.risk(&others, *to);
+                let load = self.load(*to) + 1 - self.load(from);
+                ([after.0 - before.0, after.1 - before.1, load], from, *to)
+            });
+            effects.min()
+        };
+        self.movable(plan).filter_map(best_from).min().filter(|(effect, ..)| *effect < [0; 3])
+    }
+}
+
+fn others(plan: &GroupPlan, except: Option<NodeId>) -> Vec<NodeId> {
+    holders(plan).filter(|node| Some(*node) != except).collect()
+}
+
+/// Removes the replica on `node`, unless it is the last that holds data.
+fn removal(group: GroupId, plan: &GroupPlan, node: NodeId) -> Option<Step> {
+    let has_other_copy = plan.replicas.iter().any(|other| other.node() != node && !other.is_witness);
+    has_other_copy.then_some(Step::ChangeReplicas { group, add: None, remove: Some(node) })
+}

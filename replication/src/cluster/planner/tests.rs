@@ -1,0 +1,386 @@
+//! Runs the planner against a model in which replicas and slots move in random order.
+
+use super::*;
+use crate::cluster::{DatabaseChange, MapChange, MapError, NodeEntry, RoleChange, SLOT_COUNT};
+use crate::group::NodeList;
+
+const MIB: u64 = 1 << 20;
+
+struct Model {
+    map: ClusterMap,
+    zones: BTreeMap<NodeId, String>,
+    down: BTreeSet<NodeId>,
+    lost: BTreeSet<NodeId>,
+    /// Raft's voters in each group.
+    voters: BTreeMap<GroupId, BTreeSet<ReplicaId>>,
+    slot_bytes: Vec<u64>,
+    groups_per_node: usize,
+    steps: Vec<Step>,
+    /// The data that has moved between groups.
+    moved_bytes: u64,
+    random: u64,
+}
+
+fn list(text: &str) -> NodeList {
+    NodeList::parse_peers(1, text).unwrap()
+}
+
+fn nodes(count: u64) -> NodeList {
+    list(&(1..=count).map(|id| format!("{id}=host{id}:1")).collect::<Vec<_>>().join(","))
+}
+
+impl Model {
+    fn new(map: ClusterMap) -> Model {
+        Model {
+            map,
+            zones: BTreeMap::new(),
+            down: BTreeSet::new(),
+            lost: BTreeSet::new(),
+            voters: BTreeMap::new(),
+            slot_bytes: Vec::new(),
+            groups_per_node: 1,
+            steps: Vec::new(),
+            moved_bytes: 0,
+            random: 1,
+        }
+    }
+
+    fn sharded(count: u64) -> Model {
+        Model::new(ClusterMap::founding_sharded(&nodes(count), 3))
+    }
+
+    /// Gives each slot a random size with this mean.
+    fn fill(mut self, mean: u64) -> Model {
+        self.slot_bytes = (0..SLOT_COUNT).map(|_| self.draw(2 * mean)).collect();
+        self
+    }
+
+    fn draw(&mut self, bound: u64) -> u64 {
+        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (self.random >> 33) % bound
+    }
+
+    fn try_change(&mut self, change: &MapChange) -> Result<(), MapError> {
+        self.map.apply(change).map(|next| next.into_iter().for_each(|next| self.map = next))
+    }
+
+    fn change(&mut self, change: MapChange) {
+        self.try_change(&change).unwrap_or_else(|error| panic!("{change:?}: {error}"));
+    }
+
+    fn add(&mut self, entry: NodeEntry) -> NodeId {
+        let id = NodeId(self.map.last_node + 1);
+        self.change(MapChange::AddNode { id, entry: NodeEntry { peer_address: format!("host{id}:1"), ..entry } });
+        id
+    }
+
+    fn drain(&mut self, node: u64) -> Result<(), MapError> {
+        self.try_change(&MapChange::Drain { node: NodeId(node), is_draining: true })
+    }
+
+    fn lose(&mut self, node: u64) {
+        self.down.insert(NodeId(node));
+        self.lost.insert(NodeId(node));
+    }
+
+    fn slots(&self, group: GroupId) -> SlotSet {
+        self.map.databases[&self.map.groups[&group].database].slots.slots_of(group)
+    }
+
+    fn bytes(&self, slots: &SlotSet) -> u64 {
+        slots.iter().filter_map(|slot| self.slot_bytes.get(usize::from(slot))).sum()
+    }
+
+    fn observe(&mut self) -> Observations {
+        let running = self.map.nodes.keys().filter(|node| !self.down.contains(node));
+        let zone = |node: &NodeId| (*node, self.zones.get(node).cloned().unwrap_or_default());
+        let (running, lost) = (running.map(zone).collect(), self.lost.clone());
+        let mut seen = Observations { running, lost, groups: BTreeMap::new() };
+        for (id, plan) in &self.map.groups {
+            let founders = || plan.founders.iter().copied().collect();
+            let voters = self.voters.entry(*id).or_insert_with(founders).clone();
+            let up = voters.iter().filter(|voter| !self.down.contains(&NodeId::hosting(**voter)));
+            if 2 * up.count() > voters.len() {
+                let size = |slot| Some((slot, *self.slot_bytes.get(usize::from(slot))?));
+                let slot_bytes = self.slots(*id).iter().filter_map(size).collect();
+                seen.groups.insert(*id, GroupReport { voters, slot_bytes });
+            }
+        }
+        seen
+    }
+
+    /// Starts all steps that are possible now.
+    fn plan(&mut self) -> Observations {
+        let seen = self.observe();
+        while let Some(step) = next_step(&self.map, &seen, self.groups_per_node) {
+            let version = self.map.version;
+            self.change(MapChange::Planned { version, step: step.clone() });
+            assert!(self.map.version > version, "{step} has no effect");
+            assert!(self.steps.len() < 10_000, "the planner does not stop: {step}");
+            self.steps.push(step);
+        }
+        seen
+    }
+
+    /// Plans, and finishes a random part of the work. Returns false if there is nothing to do.
+    fn round(&mut self) -> bool {
+        let before = self.map.version;
+        let seen = self.plan();
+        let mut is_busy = self.map.version > before;
+        for id in seen.groups.into_keys() {
+            let is_finished = self.draw(3) > 0;
+            let Some(plan) = self.map.groups.get_mut(&id) else { continue };
+            let wanted = plan.replicas.iter().map(|placement| placement.replica).collect();
+            let database = self.map.databases.get_mut(&plan.database).unwrap();
+            let moving = database.moves.iter().position(|moving| moving.from == id);
+            is_busy |= self.voters[&id] != wanted || !plan.leaving.is_empty() || moving.is_some();
+            if !is_finished {
+                continue;
+            }
+            self.voters.insert(id, wanted);
+            plan.leaving.clear();
+            if let Some(moving) = moving.map(|at| database.moves.remove(at)) {
+                database.slots.assign(&moving.slots, moving.to);
+                let bytes = self.bytes(&moving.slots);
+                assert!(bytes <= 1 << 30 || moving.slots.len() == 1);
+                self.moved_bytes += bytes;
+            }
+        }
+        is_busy
+    }
+
+    /// Runs until nothing is left to do, and returns the steps.
+    fn settle(&mut self) -> Vec<Step> {
+        self.moved_bytes = 0;
+        while self.round() {}
+        std::mem::take(&mut self.steps)
+    }
+
+    fn holders(&self, group: u64) -> Vec<u64> {
+        let mut nodes: Vec<u64> = holders(&self.map.groups[&GroupId(group)]).map(|node| node.0).collect();
+        nodes.sort_unstable();
+        nodes
+    }
+
+    fn moved_share(&self) -> f64 {
+        self.moved_bytes as f64 / self.bytes(&SlotSet::all()) as f64
+    }
+
+    /// Checks the copies and the leaders, and returns the data on the fullest running node relative
+    /// to the emptiest.
+    fn imbalance(&self) -> f64 {
+        let running = || self.map.nodes.keys().filter(|node| !self.down.contains(node));
+        for plan in self.map.groups.values() {
+            assert_eq!(plan.replicas.len(), running().count().min(3));
+            assert!(holders(plan).all(|node| !self.down.contains(&node)));
+        }
+        for node in running() {
+            assert_eq!(self.map.own_groups(DEFAULT_DATABASE, *node).count(), self.groups_per_node);
+        }
+        let held = |node: &NodeId| -> u64 {
+            self.map.placements_on(*node).map(|(group, _)| self.bytes(&self.slots(group))).sum()
+        };
+        running().map(held).max().unwrap() as f64 / running().map(held).min().unwrap() as f64
+    }
+}
+
+#[test]
+fn a_fourth_node_takes_a_quarter_of_the_data_and_gives_it_back() {
+    let mut model = Model::sharded(3).fill(MIB / 2);
+    assert_eq!(model.settle(), []);
+    model.add(NodeEntry::default());
+    let steps = model.settle();
+    assert!((0.23..0.26).contains(&model.moved_share()), "{}", model.moved_share());
+    assert!(model.imbalance() < 1.05);
+    let copies = steps.iter().filter(|step| matches!(step, Step::ChangeReplicas { .. }));
+    assert_eq!(copies.count(), 2, "the new node needs two replicas besides its own");
+
+    model.drain(4).unwrap();
+    assert_eq!(model.settle().last(), Some(&Step::RemoveNode(NodeId(4))));
+    assert!((0.23..0.26).contains(&model.moved_share()), "{}", model.moved_share());
+    assert!(model.imbalance() < 1.05 && model.map.groups.len() == 3);
+}
+
+#[test]
+fn a_cluster_stays_balanced_while_it_grows_to_fifty_nodes() {
+    let mut model = Model::sharded(3).fill(MIB / 4);
+    for size in 4..=50 {
+        model.add(NodeEntry::default());
+        let steps = model.settle().len();
+        let (moved, least) = (model.moved_share(), 1.0 / f64::from(size));
+        let (imbalance, map_len) = (model.imbalance(), postcard::to_stdvec(&model.map).unwrap().len());
+        println!(
+            "{size} nodes: {steps} steps, moved {moved:.4} (share {least:.4}), fullest/emptiest \
+             {imbalance:.3}, map {map_len} bytes"
+        );
+        assert!(moved < 1.1 * least && imbalance < 1.1);
+    }
+}
+
+#[test]
+fn the_replicas_of_a_node_are_rebuilt_only_once_it_is_lost() {
+    let mut model = Model::sharded(5).fill(MIB / 16);
+    model.down.insert(NodeId(2));
+    assert_eq!(model.settle(), []);
+    model.lose(2);
+    let steps = model.settle();
+    let is_rebuild = |step: &Step| matches!(step, Step::ChangeReplicas { remove: Some(NodeId(2)), .. });
+    assert!(steps[..3].iter().all(is_rebuild), "copies come before balance: {steps:?}");
+    assert!(model.imbalance() < 1.1 && model.map.nodes.len() == 5);
+
+    (model.down, model.lost) = Default::default();
+    model.settle();
+    assert!(model.imbalance() < 1.1);
+}
+
+#[test]
+fn a_replacement_takes_over_the_groups_of_a_lost_node_without_moving_slots() {
+    let mut model = Model::sharded(3).fill(MIB / 16);
+    model.lose(3);
+    assert_eq!(model.settle(), [], "no other node could hold the replicas");
+    model.add(NodeEntry::default());
+    model.settle();
+    assert!(model.imbalance() < 1.05 && model.moved_bytes == 0);
+}
+
+#[test]
+fn a_group_without_a_majority_is_left_alone() {
+    let mut model = Model::sharded(5);
+    let before = model.holders(1);
+    before[..2].iter().for_each(|node| model.lose(*node));
+    model.settle();
+    assert_eq!(model.holders(1), before);
+}
+
+#[test]
+fn copies_are_spread_over_zones() {
+    let mut model = Model::sharded(6).fill(MIB / 16);
+    model.zones = (1..=6_u64).map(|id| (NodeId(id), format!("rack{}", id.div_ceil(2)))).collect();
+    for _ in 0..2 {
+        model.settle();
+        for plan in model.map.groups.values() {
+            assert_eq!(holders(plan).map(|node| &model.zones[&node]).collect::<BTreeSet<_>>().len(), 3);
+        }
+        assert!(!model.lost.is_empty() || model.imbalance() < 1.1);
+        model.lose(1);
+    }
+}
+
+#[test]
+fn an_ordinary_cluster_changes_only_when_a_node_is_drained() {
+    let mut model = Model::new(ClusterMap::founding(&nodes(5)));
+    model.add(NodeEntry::default());
+    model.lose(2);
+    assert_eq!(model.settle(), []);
+    model.drain(2).unwrap();
+    model.settle();
+    assert_eq!((model.holders(1), model.map.nodes.len()), (vec![1, 3, 4, 5], 5));
+}
+
+#[test]
+fn proxies_get_nothing_and_witnesses_only_fill_a_gap() {
+    let mut model = Model::new(ClusterMap::founding_sharded(&list("1=a:1,2=b:1,3=c:1+witness"), 3));
+    let proxy = model.add(NodeEntry { is_proxy: true, ..NodeEntry::default() });
+    assert_eq!(model.settle(), []);
+    model.add(NodeEntry::default());
+    model.settle();
+    assert!((1..=3).all(|group| model.holders(group) == [1, 2, 5]));
+    assert_eq!(model.map.replica_count(proxy), 0);
+}
+
+#[test]
+fn a_database_stays_on_its_nodes_and_keeps_its_last_copy() {
+    let mut model = Model::sharded(5);
+    let (name, nodes) = ("orders".to_owned(), [3, 4, 5].map(NodeId).into());
+    let create =
+        DatabaseChange::Create { name, is_sharded: false, copies: 1, nodes, avoid: BTreeSet::new() };
+    model.change(MapChange::Database(create));
+    for _ in 0..2 {
+        model.drain(model.holders(6)[0]).unwrap();
+        model.settle();
+    }
+    let [last] = model.holders(6)[..] else { panic!("there is one copy") };
+    assert!(last >= 3 && model.map.nodes.len() == 3);
+    let refused = model.drain(last).unwrap_err().to_string();
+    assert!(refused.contains("last copy of database orders"), "{refused}");
+}
+
+#[test]
+fn slots_that_an_operator_assigns_move_only_to_drain_a_node() {
+    let mut model = Model::sharded(3).fill(MIB / 16);
+    let name = DEFAULT_DATABASE.to_owned();
+    model.change(MapChange::Database(DatabaseChange::SetBalanced { name, is_balanced: false }));
+    let slots = &mut model.map.databases.get_mut(DEFAULT_DATABASE).unwrap().slots;
+    slots.assign(&SlotSet::range(0..=9999), GroupId(1));
+    let node = model.add(NodeEntry::default());
+    assert_eq!(model.settle(), []);
+
+    model.drain(2).unwrap();
+    model.settle();
+    assert_eq!((model.slots(GroupId(1)).len(), model.slots(GroupId(3)).len()), (10_000, 6384));
+    assert_eq!((model.holders(1), model.map.own_group(DEFAULT_DATABASE, node)), (vec![1, 3, 4], None));
+}
+
+#[test]
+fn a_follower_keeps_its_replica_and_takes_over_from_a_lost_primary() {
+    let mut model = Model::sharded(3);
+    let (node, primary) = (model.add(NodeEntry::default()), NodeId(1));
+    model.change(MapChange::Role(RoleChange::Replicate { node, primary }));
+    model.settle();
+    assert!(matches!(model.holders(1)[..], [1, _, 4]) && model.map.groups.len() == 3);
+    model.lose(1);
+    assert_eq!(model.settle()[0], Step::Promote { node, primary });
+    assert_eq!(model.map.own_group(DEFAULT_DATABASE, node), Some(GroupId(1)));
+}
+
+#[test]
+fn a_manual_transfer_of_leadership_moves_no_data() {
+    let mut model = Model::sharded(3);
+    let (group, node, instead_of) = (GroupId(1), NodeId(2), Some(NodeId(1)));
+    model.change(MapChange::PreferLeader { group, node, instead_of });
+    assert_eq!(model.settle(), []);
+}
+
+#[test]
+fn a_huge_slot_ends_up_alone_and_can_still_be_drained() {
+    let mut model = Model::sharded(4).fill(MIB / 64);
+    model.slot_bytes[0] = 8 << 30;
+    model.settle();
+    assert_eq!(model.slots(GroupId(1)), SlotSet::range(0..=0));
+    model.drain(1).unwrap();
+    model.settle();
+    assert_eq!(model.map.nodes.len(), 3);
+}
+
+#[test]
+fn a_step_from_an_older_version_has_no_effect() {
+    let mut model = Model::sharded(3);
+    let version = model.map.version;
+    model.add(NodeEntry::default());
+    let step = Step::SetZone(NodeId(1), "rack".into());
+    assert_eq!(model.map.apply(&MapChange::Planned { version, step }), Ok(None));
+}
+
+#[test]
+fn random_changes_that_overlap_end_in_balance() {
+    for seed in 0..8 {
+        println!("seed {seed}");
+        let groups_per_node = 1 + usize::from(seed % 4 == 3);
+        let mut model = Model { random: seed, groups_per_node, ..Model::sharded(5) };
+        for _ in 0..8 {
+            let node = 1 + model.draw(model.map.last_node);
+            match model.draw(4) {
+                0 => _ = model.add(NodeEntry::default()),
+                1 => _ = model.drain(node),
+                2 if model.down.is_empty() => model.lose(node),
+                _ => (model.down, model.lost) = Default::default(),
+            }
+            (0..model.draw(4)).for_each(|_| _ = model.round());
+        }
+        (model.down, model.lost) = Default::default();
+        model.settle();
+        assert!(model.map.nodes.values().all(|node| !node.is_draining));
+        model.slot_bytes = vec![1; usize::from(SLOT_COUNT)];
+        assert!(model.imbalance() < 1.2, "{}", model.imbalance());
+    }
+}
