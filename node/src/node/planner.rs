@@ -142,13 +142,18 @@ impl Driver {
 
     async fn round(&self, node: &Node, liveness: &Liveness) {
         let mut seen = observe(node, liveness).await;
-        let is_lost = |since: &Instant| self.options.rebuild_after.is_some_and(|wait| since.elapsed() >= wait);
-        seen.lost.extend(self.down_since.iter().filter(|(_, since)| is_lost(since)).map(|(id, _)| *id));
+        let is_lost = |since: &Instant| {
+            self.options.rebuild_after.is_some_and(|wait| since.elapsed() >= wait)
+        };
+        seen.lost
+            .extend(self.down_since.iter().filter(|(_, since)| is_lost(since)).map(|(id, _)| *id));
         for _ in 0..ROUND_STEPS_MAX {
             let Some(map) = node.map() else { return };
             let Some(step) = next_step(&map, &seen, self.options.groups_per_node) else { return };
             tracing::info!(version = map.version, "the planner proposes to {step}");
-            if let Err(error) = node.change_map(MapChange::Planned { version: map.version, step }).await {
+            if let Err(error) =
+                node.change_map(MapChange::Planned { version: map.version, step }).await
+            {
                 tracing::warn!(%error, "the planner cannot change the cluster map");
                 return sleep(IDLE_INTERVAL).await;
             }

@@ -158,7 +158,7 @@ const STORAGE: &[Setting] = &[
         "Time after which a write is answered with `UNKNOWN`. Scripts and blocking pops wait ten times as long."),
     live("active-expire", Switch, "yes", "Deletes expired keys in the background."),
     startup("retention-bytes-max", Bytes, "1073741824",
-        "Log retained for lagging replicas and cluster nodes."),
+        "Log retained for lagging replicas and cluster nodes. The groups of a node share it."),
 ];
 
 #[rustfmt::skip]

@@ -3,6 +3,7 @@
 pub mod housekeeping;
 pub mod logging;
 pub mod ownership;
+mod planner;
 pub mod read_failures;
 pub mod server;
 pub mod shutdown;

@@ -135,6 +135,7 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
 /// The first problem found.
 pub fn check(config: &Config) -> Result<()> {
     listener::check(config)?;
+    super::planner::options(config).validate()?;
     node_options(config)?.map_or(Ok(()), |node| Ok(node.validate()?))
 }
 
@@ -248,6 +249,7 @@ fn start_listening(
     let spawned = began
         .map_err(Error::Store)
         .and_then(|()| Ok(node.server.users.load_file(&node.server.config())?))
+        .and_then(|()| Ok(super::planner::start(&node.server)?))
         .and_then(|()| node.spawn(listeners, threads).map_err(Error::System));
     if let Err(error) = spawned {
         node.server.shutdown.ask();

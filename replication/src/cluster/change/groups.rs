@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{MapError, RoleChange, databases, nodes, replicas, roles, slots};
 use crate::cluster::planner::Step;
-use crate::cluster::{
-    ClusterMap, CommitRule, DEFAULT_DATABASE, GroupPlan, NODE_REPLICAS_MAX,
-};
+use crate::cluster::{ClusterMap, CommitRule, DEFAULT_DATABASE, GroupPlan, NODE_REPLICAS_MAX};
 use crate::group::{GroupId, NodeId};
 
 pub(super) fn drain(
@@ -53,7 +51,9 @@ fn check_can_leave(
 ) -> Result<(), MapError> {
     let running = plan.replicas.iter().filter(|one| !suspected.contains(&one.node())).count();
     let reason = if running == 0 && plan.replicas.len() == 1 {
-        format!("node {node} holds the last copy of the slots of group {group} and is down; start it")
+        format!(
+            "node {node} holds the last copy of the slots of group {group} and is down; start it"
+        )
     } else if 2 * running <= plan.replicas.len() {
         format!(
             "group {group} has no running majority, so its data cannot leave node {node}; start \

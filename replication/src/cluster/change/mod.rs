@@ -18,8 +18,8 @@ pub use databases::DatabaseChange;
 pub use roles::RoleChange;
 
 use self::in_sync::{InSyncChange, ModeChange};
-use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, NodeEntry, Placement, SlotSet};
 use super::planner::Step;
+use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, NodeEntry, Placement, SlotSet};
 use crate::ReplicaId;
 use crate::group::{GroupId, LogId, NodeId, NodeInfo};
 

@@ -163,11 +163,13 @@ impl<'a> Placer<'a> {
     /// those beyond the number of copies.
     fn conform(&self, group: GroupId, plan: &GroupPlan) -> Option<Step> {
         let scope = self.scope;
-        let is_misplaced = |node: &NodeId| !scope.nodes.contains(node) && !scope.cluster.is_lost(*node);
+        let is_misplaced =
+            |node: &NodeId| !scope.nodes.contains(node) && !scope.cluster.is_lost(*node);
         if let Some(node) = holders(plan).find(is_misplaced) {
             return self.replace(group, plan, Some(node));
         }
-        let followers = scope.nodes.iter().filter(|node| self.follows(**node, plan.preferred_leader));
+        let followers =
+            scope.nodes.iter().filter(|node| self.follows(**node, plan.preferred_leader));
         let mut missing = followers.filter(|node| plan.placement_on(**node).is_none());
         if let Some(node) = missing.find(|node| self.may_receive(**node)) {
             return Some(Step::ChangeReplicas { group, add: Some(*node), remove: None });
@@ -192,8 +194,11 @@ impl<'a> Placer<'a> {
         }
         // A node gets a new replica only after its earlier one has left.
         let new = self.best_addition(&others, plan.preferred_leader)?;
-        (self.may_receive(new) && !map.hosts(group, new))
-            .then_some(Step::ChangeReplicas { group, add: Some(new), remove: old })
+        (self.may_receive(new) && !map.hosts(group, new)).then_some(Step::ChangeReplicas {
+            group,
+            add: Some(new),
+            remove: old,
+        })
     }
 
     /// Removes a draining node from the group of an ordinary cluster, without a replacement.
@@ -204,7 +209,11 @@ impl<'a> Placer<'a> {
 
     /// The best move of one of the group's replicas: its effect on the three criteria, the old node
     /// and the new one.
-    fn best_move(&self, plan: &GroupPlan, targets: &[NodeId]) -> Option<([isize; 3], NodeId, NodeId)> {
+    fn best_move(
+        &self,
+        plan: &GroupPlan,
+        targets: &[NodeId],
+    ) -> Option<([isize; 3], NodeId, NodeId)> {
         let best_from = |from: NodeId| {
             let others = others(plan, Some(from));
             let before = self.risk(&others, from);
@@ -228,6 +237,7 @@ fn others(plan: &GroupPlan, except: Option<NodeId>) -> Vec<NodeId> {
 
 /// Removes the replica on `node`, unless it is the last that holds data.
 fn removal(group: GroupId, plan: &GroupPlan, node: NodeId) -> Option<Step> {
-    let has_other_copy = plan.replicas.iter().any(|other| other.node() != node && !other.is_witness);
+    let has_other_copy =
+        plan.replicas.iter().any(|other| other.node() != node && !other.is_witness);
     has_other_copy.then_some(Step::ChangeReplicas { group, add: None, remove: Some(node) })
 }

@@ -30,7 +30,8 @@ pub(super) fn balance(scope: &Scope<'_>) -> Option<Step> {
         return None;
     }
     let weights = Weights::new(scope);
-    let mut staying: Vec<(u64, GroupId)> = receivers(scope).map(|id| (weights.of_group(id), id)).collect();
+    let mut staying: Vec<(u64, GroupId)> =
+        receivers(scope).map(|id| (weights.of_group(id), id)).collect();
     staying.sort_unstable();
     let total = weights.of(&scope.database.slots.assigned());
     let mean = total.checked_div(staying.len() as u64)?;
@@ -44,7 +45,11 @@ pub(super) fn balance(scope: &Scope<'_>) -> Option<Step> {
     if surplus.clone().next().is_some() {
         let from = *surplus.find(|id| !scope.is_moving(**id))?;
         let slots = weights.choose(from, deficit.max(least), u64::MAX)?;
-        return (is_lightest || deficit > tolerance / 2).then_some(Step::MoveSlots { slots, from, to });
+        return (is_lightest || deficit > tolerance / 2).then_some(Step::MoveSlots {
+            slots,
+            from,
+            to,
+        });
     }
 
     // While some groups are busy, a move between two others may have to be undone later, unless one

@@ -70,7 +70,10 @@ impl Model {
 
     fn add(&mut self, entry: NodeEntry) -> NodeId {
         let id = NodeId(self.map.last_node + 1);
-        self.change(MapChange::AddNode { id, entry: NodeEntry { peer_address: format!("host{id}:1"), ..entry } });
+        self.change(MapChange::AddNode {
+            id,
+            entry: NodeEntry { peer_address: format!("host{id}:1"), ..entry },
+        });
         id
     }
 
@@ -157,7 +160,8 @@ impl Model {
     }
 
     fn holders(&self, group: u64) -> Vec<u64> {
-        let mut nodes: Vec<u64> = holders(&self.map.groups[&GroupId(group)]).map(|node| node.0).collect();
+        let mut nodes: Vec<u64> =
+            holders(&self.map.groups[&GroupId(group)]).map(|node| node.0).collect();
         nodes.sort_unstable();
         nodes
     }
@@ -208,7 +212,8 @@ fn a_cluster_stays_balanced_while_it_grows_to_fifty_nodes() {
         model.add(NodeEntry::default());
         let steps = model.settle().len();
         let (moved, least) = (model.moved_share(), 1.0 / f64::from(size));
-        let (imbalance, map_len) = (model.imbalance(), postcard::to_stdvec(&model.map).unwrap().len());
+        let (imbalance, map_len) =
+            (model.imbalance(), postcard::to_stdvec(&model.map).unwrap().len());
         println!(
             "{size} nodes: {steps} steps, moved {moved:.4} (share {least:.4}), fullest/emptiest \
              {imbalance:.3}, map {map_len} bytes"
@@ -224,7 +229,8 @@ fn the_replicas_of_a_node_are_rebuilt_only_once_it_is_lost() {
     assert_eq!(model.settle(), []);
     model.lose(2);
     let steps = model.settle();
-    let is_rebuild = |step: &Step| matches!(step, Step::ChangeReplicas { remove: Some(NodeId(2)), .. });
+    let is_rebuild =
+        |step: &Step| matches!(step, Step::ChangeReplicas { remove: Some(NodeId(2)), .. });
     assert!(steps[..3].iter().all(is_rebuild), "copies come before balance: {steps:?}");
     assert!(model.imbalance() < 1.1 && model.map.nodes.len() == 5);
 
@@ -259,7 +265,10 @@ fn copies_are_spread_over_zones() {
     for _ in 0..2 {
         model.settle();
         for plan in model.map.groups.values() {
-            assert_eq!(holders(plan).map(|node| &model.zones[&node]).collect::<BTreeSet<_>>().len(), 3);
+            assert_eq!(
+                holders(plan).map(|node| &model.zones[&node]).collect::<BTreeSet<_>>().len(),
+                3
+            );
         }
         assert!(!model.lost.is_empty() || model.imbalance() < 1.1);
         model.lose(1);
@@ -292,8 +301,13 @@ fn proxies_get_nothing_and_witnesses_only_fill_a_gap() {
 fn a_database_stays_on_its_nodes_and_keeps_its_last_copy() {
     let mut model = Model::sharded(5);
     let (name, nodes) = ("orders".to_owned(), [3, 4, 5].map(NodeId).into());
-    let create =
-        DatabaseChange::Create { name, is_sharded: false, copies: 1, nodes, avoid: BTreeSet::new() };
+    let create = DatabaseChange::Create {
+        name,
+        is_sharded: false,
+        copies: 1,
+        nodes,
+        avoid: BTreeSet::new(),
+    };
     model.change(MapChange::Database(create));
     for _ in 0..2 {
         model.drain(model.holders(6)[0]).unwrap();
@@ -318,7 +332,10 @@ fn slots_that_an_operator_assigns_move_only_to_drain_a_node() {
     model.drain(2).unwrap();
     model.settle();
     assert_eq!((model.slots(GroupId(1)).len(), model.slots(GroupId(3)).len()), (10_000, 6384));
-    assert_eq!((model.holders(1), model.map.own_group(DEFAULT_DATABASE, node)), (vec![1, 3, 4], None));
+    assert_eq!(
+        (model.holders(1), model.map.own_group(DEFAULT_DATABASE, node)),
+        (vec![1, 3, 4], None)
+    );
 }
 
 #[test]

@@ -235,7 +235,8 @@ fn peer(store: &OfflineStore) -> Option<String> {
              start, {REPLACE_NODE}"
         ));
     }
-    let follows = state_file::read(&*store.disk, &store.file(state_file::STATE_FILE)).ok()?.follows?;
+    let follows =
+        state_file::read(&*store.disk, &store.file(state_file::STATE_FILE)).ok()?.follows?;
     Some(format!(
         "this is a replica of {follows}: move the directory away, start with an empty one, and \
          run REPLICAOF {} (unless replicaof is configured; set masterauth first if the primary \

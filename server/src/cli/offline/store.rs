@@ -59,7 +59,7 @@ impl StoreArgs {
     /// Returns a shell command that runs `subcommand` on the same store.
     pub(crate) fn command(&self, subcommand: &str) -> String {
         let group = self.group.map_or(String::new(), |group| format!(" --group {group}"));
-format!("strandline {subcommand} {}{group}", quoted(&self.dir))
+        format!("strandline {subcommand} {}{group}", quoted(&self.dir))
     }
 }
 

@@ -437,7 +437,8 @@ mod tests {
     #[test]
     fn each_group_of_a_directory_is_checked_separately() {
         let temp = store();
-        let db = Db::open(temp.path(), DbOptions { group: GroupId(12), ..DbOptions::default() }).unwrap();
+        let db = Db::open(temp.path(), DbOptions { group: GroupId(12), ..DbOptions::default() })
+            .unwrap();
         db.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
         db.flush().unwrap();
         db.close().unwrap();

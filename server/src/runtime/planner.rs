@@ -1,0 +1,30 @@
+//! Gives the node's planner the server's settings and the sizes of its slots.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use strandline_node::{PlannerOptions, Result};
+
+use super::server::Server;
+use crate::config::Config;
+
+/// Returns the planner's settings.
+pub(super) fn options(config: &Config) -> PlannerOptions {
+    let wait_ms = u64::try_from(config.number("rebuild-after-ms")).unwrap_or(0);
+    PlannerOptions {
+        zone: config.get("zone").to_owned(),
+        groups_per_node: config.size("groups-per-node"),
+        rebuild_after: (wait_ms > 0).then(|| Duration::from_millis(wait_ms)),
+    }
+}
+
+/// Makes a cluster node take part in automatic repair and balancing.
+pub(super) fn start(server: &Arc<Server>) -> Result<()> {
+    let Some(node) = server.node() else { return Ok(()) };
+    let (options, server) = (options(&server.config()), Arc::downgrade(server));
+    node.start_planner(options, move |group| {
+        let store = server.upgrade().and_then(|server| server.store(group));
+        let usages = store.map(|store| store.redis().slots.usages()).unwrap_or_default();
+        usages.into_iter().map(|(slot, usage)| (slot, usage.bytes)).collect()
+    })
+}
