@@ -1,0 +1,142 @@
+//! The places where backups are kept: a directory, or a prefix in an S3 bucket.
+
+mod directory;
+#[cfg(feature = "s3")]
+mod s3;
+
+use std::fmt::Debug;
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
+
+use crate::{Error, Result};
+
+/// No object is larger: a log segment ends after 16 MiB, and its last entry has at most 64 MiB.
+const OBJECT_LEN_MAX: u64 = 128 << 20;
+
+/// The error of a backend, as text for [`Error::Target`].
+type Outcome<T> = std::result::Result<T, String>;
+
+/// Stores objects under keys that consist of names separated by `/`.
+trait Objects: Debug + Send + Sync {
+    /// Creates or replaces an object, atomically and durably.
+    fn put(&self, key: &str, bytes: Vec<u8>) -> Outcome<()>;
+    /// Returns an object, or `None` if it does not exist.
+    fn get(&self, key: &str) -> Outcome<Option<Vec<u8>>>;
+    /// Returns the names of the objects and directories in `dir`, which need not exist.
+    fn list(&self, dir: &str) -> Outcome<Vec<String>>;
+    /// Removes an object if it exists.
+    fn delete(&self, key: &str) -> Outcome<()>;
+    /// Makes the current contents of `dir` durable, including deletions and the objects of a writer
+    /// that was killed.
+    fn sync(&self, dir: &str) -> Outcome<()>;
+}
+
+/// A directory or an S3 prefix that holds backups. Clones share their connections.
+#[derive(Clone, Debug)]
+pub struct Target {
+    objects: Arc<dyn Objects>,
+    /// The key of this target within `objects`.
+    prefix: String,
+    url: String,
+}
+
+impl Target {
+    /// Opens a directory, or `s3://BUCKET/PREFIX`. Nothing is read or created yet.
+    ///
+    /// S3 needs the feature `s3`. It is configured by the usual environment variables, such as
+    /// `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_REGION` and `AWS_ENDPOINT_URL`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidInput`] if the URL or the S3 configuration is invalid.
+    pub fn open(url: &str) -> Result<Target> {
+        Target::check_url(url)?;
+        #[cfg(feature = "s3")]
+        if let Some(location) = url.strip_prefix("s3://") {
+            let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+            let objects = s3::Bucket::open(bucket)
+                .map_err(|reason| Error::InvalidInput(format!("cannot use {url}: {reason}")))?;
+            let (prefix, url) = (prefix.trim_matches('/').into(), url.trim_end_matches('/').into());
+            return Ok(Target { objects: Arc::new(objects), prefix, url });
+        }
+        let dir = Path::new(url);
+        // Plain fsync works on every file system, including those on a network.
+        Ok(Target::on_disk(Arc::new(RealDisk::open(dir, Some(SyncMethod::PortableFsync))?), dir))
+    }
+
+    /// Checks the form of a URL.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidInput`] if [`open`](Target::open) cannot accept it.
+    pub fn check_url(url: &str) -> Result<()> {
+        let problem = match url.split_once("://") {
+            None if !url.is_empty() => return Ok(()),
+            Some(("s3", _)) if cfg!(not(feature = "s3")) => "this program was built without S3",
+            Some(("s3", rest)) if !rest.is_empty() && !rest.starts_with('/') => return Ok(()),
+            _ => "name a directory or s3://BUCKET/PREFIX",
+        };
+        Err(Error::InvalidInput(format!("'{url}' is not a backup target: {problem}")))
+    }
+
+    /// Uses the directory `dir` on `disk`.
+    pub fn on_disk(disk: Arc<dyn Disk>, dir: &Path) -> Target {
+        let objects = Arc::new(directory::Directory::new(disk, dir));
+        let url = dir.display().to_string().trim_end_matches('/').to_owned();
+        Target { objects, prefix: String::new(), url }
+    }
+
+    /// Returns the URL of the target.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    pub(crate) fn child(&self, name: &str) -> Target {
+        Target { objects: self.objects.clone(), prefix: self.key(name), url: self.url_of(name) }
+    }
+
+    pub(crate) fn url_of(&self, name: &str) -> String {
+        format!("{}/{name}", self.url)
+    }
+
+    fn key(&self, name: &str) -> String {
+        format!("{}/{name}", self.prefix).trim_matches('/').to_owned()
+    }
+
+    fn failed(&self, operation: &'static str, name: &str) -> impl FnOnce(String) -> Error {
+        let url = self.url_of(name);
+        move |reason| Error::Target { operation, url, reason }
+    }
+
+    pub(crate) fn put(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
+        self.objects.put(&self.key(name), bytes).map_err(self.failed("write", name))
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Result<Vec<u8>> {
+        let found = self.objects.get(&self.key(name)).map_err(self.failed("read", name))?;
+        found.ok_or_else(|| Error::Missing { url: self.url_of(name) })
+    }
+
+    /// Returns the names in `dir`, sorted.
+    pub(crate) fn list(&self, dir: &str) -> Result<Vec<String>> {
+        let mut names = self.objects.list(&self.key(dir)).map_err(self.failed("list", dir))?;
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    pub(crate) fn delete(&self, name: &str) -> Result<()> {
+        self.objects.delete(&self.key(name)).map_err(self.failed("delete", name))
+    }
+
+    pub(crate) fn sync(&self, dir: &str) -> Result<()> {
+        self.objects.sync(&self.key(dir)).map_err(self.failed("sync", dir))
+    }
+}
+
+/// Converts the length of an object, and rejects one that no backup can have written.
+fn checked_len(len: u64) -> Outcome<usize> {
+    let checked = usize::try_from(len).ok().filter(|_| len <= OBJECT_LEN_MAX);
+    checked.ok_or_else(|| format!("it has {len} bytes, which is more than any backup object"))
+}
