@@ -111,7 +111,7 @@ impl UserTable {
 #[derive(Debug, Default)]
 pub struct SharedUsers {
     table: RwLock<UserTable>,
-    version: AtomicU64,
+    version: Arc<AtomicU64>,
 }
 
 impl SharedUsers {
@@ -120,9 +120,14 @@ impl SharedUsers {
         self.table.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns a number that increases after each change, so that a connection can cache its user.
-    pub fn version(&self) -> u64 {
-        self.version.load(Ordering::Acquire)
+    /// Creates an empty table whose changes increase `version`.
+    pub fn counting(version: Arc<AtomicU64>) -> Self {
+        Self { table: RwLock::default(), version }
+    }
+
+    /// Returns a counter that increases after each change, so that a connection can cache its user.
+    pub fn version(&self) -> &Arc<AtomicU64> {
+        &self.version
     }
 
     /// Changes the table. Only the state machine does this, for committed entries, so the change

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use strandline_node::clock;
-use strandline_redis::acl::{self, DEFAULT_USER, Denied, RuleError, User};
+use strandline_redis::acl::{self, DEFAULT_USER, Denied, RuleError, SharedUsers, User, UserTable};
 use strandline_redis::commands::Command;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::Args;
@@ -32,18 +32,19 @@ type FileUsers = BTreeMap<String, Arc<User>>;
 /// All users that a server knows.
 #[derive(Debug)]
 pub struct Users {
-    machine: Arc<Shared>,
     local: Mutex<Local>,
-    /// Increases after each change of `local`.
-    local_version: AtomicU64,
+    /// Increases after each change of `local` or of the replicated table.
+    version: Arc<AtomicU64>,
     /// The version at which the connections of deleted users were last closed.
     swept_version: AtomicU64,
     log: Mutex<VecDeque<Denial>>,
 }
 
-/// The parts that come from this node's settings.
+/// This node's settings, and its source of the replicated table.
 #[derive(Debug, Default)]
 struct Local {
+    /// The state machine that holds the replicated table.
+    machine: Option<Arc<Shared>>,
     file: FileUsers,
     /// The rule that adds the hash of `requirepass`, if that is set.
     password_rule: Option<String>,
@@ -65,16 +66,27 @@ pub(crate) struct Denial {
 
 impl Users {
     /// Creates the users of a server without local settings.
-    pub fn new(machine: Arc<Shared>) -> Self {
+    pub fn new(machine: Option<Arc<Shared>>) -> Self {
+        let version = machine.as_ref().map(|it| it.users.version().clone()).unwrap_or_default();
         // Version 0 is reserved for a connection that has not looked up its user yet.
-        let (local_version, swept_version) = (AtomicU64::new(1), AtomicU64::new(0));
-        Self {
-            machine,
-            local: Mutex::default(),
-            local_version,
-            swept_version,
-            log: Mutex::default(),
-        }
+        version.fetch_add(1, Ordering::Release);
+        let local = Mutex::new(Local { machine, ..Local::default() });
+        Self { local, version, swept_version: AtomicU64::new(0), log: Mutex::default() }
+    }
+
+    /// Returns the table for a state machine that will be passed to [`read_from`](Self::read_from).
+    pub(crate) fn new_table(&self) -> SharedUsers {
+        SharedUsers::counting(self.version.clone())
+    }
+
+    /// Takes the replicated users from this state machine from now on.
+    pub(crate) fn read_from(&self, machine: Arc<Shared>) {
+        self.change_local(|local| local.machine = Some(machine));
+    }
+
+    /// Returns the users that `ACL SETUSER` has created.
+    fn table(&self) -> UserTable {
+        self.local().machine.as_ref().map(|machine| machine.users.table()).unwrap_or_default()
     }
 
     fn local(&self) -> MutexGuard<'_, Local> {
@@ -83,12 +95,12 @@ impl Users {
 
     fn change_local(&self, change: impl FnOnce(&mut Local)) {
         change(&mut self.local());
-        self.local_version.fetch_add(1, Ordering::Release);
+        self.version.fetch_add(1, Ordering::Release);
     }
 
     /// Returns a number that increases whenever any user may have changed.
     fn version(&self) -> u64 {
-        self.local_version.load(Ordering::Acquire) + self.machine.users.version()
+        self.version.load(Ordering::Acquire)
     }
 
     /// Applies `requirepass` and `acllog-max-len`.
@@ -116,7 +128,7 @@ impl Users {
     /// Returns the user with this name.
     pub(crate) fn get(&self, name: &str) -> Option<Arc<User>> {
         let from_file = self.local().file.get(name).cloned();
-        let stored = from_file.or_else(|| self.machine.users.table().get(name).cloned());
+        let stored = from_file.or_else(|| self.table().get(name).cloned());
         if name != DEFAULT_USER || self.overrides_requirepass() {
             return stored;
         }
@@ -130,7 +142,7 @@ impl Users {
     /// Returns all users, sorted by name.
     pub(crate) fn all(&self) -> Vec<Arc<User>> {
         let mut names: BTreeSet<String> = self.local().file.keys().cloned().collect();
-        names.extend(self.machine.users.table().names().chain([DEFAULT_USER]).map(str::to_owned));
+        names.extend(self.table().names().chain([DEFAULT_USER]).map(str::to_owned));
         names.iter().filter_map(|name| self.get(name)).collect()
     }
 
@@ -163,7 +175,7 @@ impl Users {
     /// Returns whether `ACL SETUSER` has set the passwords of `default`, which disables
     /// `requirepass`.
     pub(crate) fn overrides_requirepass(&self) -> bool {
-        let table = self.machine.users.table();
+        let table = self.table();
         table.get(DEFAULT_USER).is_some_and(|user| user.passwords().is_some())
             && !self.is_from_file(DEFAULT_USER)
     }

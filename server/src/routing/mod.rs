@@ -8,4 +8,4 @@ mod route;
 mod stores;
 
 pub use route::{NO_REPLICA, Route};
-pub use stores::{FIRST_GROUP, Stores};
+pub use stores::Stores;

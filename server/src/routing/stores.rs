@@ -7,9 +7,6 @@ use strandline_node::GroupId;
 
 use crate::runtime::store::Store;
 
-/// The only group of a standalone server, and of the default database of an unsharded cluster.
-pub const FIRST_GROUP: GroupId = GroupId(1);
-
 /// One store for each group of which this node has a replica. A cluster node may have none.
 #[derive(Debug, Default)]
 pub struct Stores {
@@ -39,6 +36,16 @@ impl Stores {
     /// Returns all stores, in the order of their group ids.
     pub fn all(&self) -> Vec<Arc<Store>> {
         self.read().values().cloned().collect()
+    }
+
+    /// Adds the store of a replica that has been opened.
+    pub fn insert(&self, store: Arc<Store>) {
+        self.all.write().unwrap_or_else(PoisonError::into_inner).insert(store.id(), store);
+    }
+
+    /// Removes the store of a replica that is about to be closed.
+    pub fn remove(&self, id: GroupId) -> Option<Arc<Store>> {
+        self.all.write().unwrap_or_else(PoisonError::into_inner).remove(&id)
     }
 
     /// Passes the submitted proposals of every store on to its log.

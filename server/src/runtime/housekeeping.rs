@@ -145,7 +145,7 @@ impl Duties {
             tracing::debug!(%error, "cannot save the replication state");
         }
         match store.group().status().cluster {
-            Some(cluster) => self.watch.check(server, store, &cluster),
+            Some(cluster) => self.watch.check(server, &cluster),
             None => retain_log(server, &mut self.is_log_short),
         }
         let db = store.db();

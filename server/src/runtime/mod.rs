@@ -2,6 +2,7 @@
 
 pub mod housekeeping;
 pub mod logging;
+pub(crate) mod member;
 pub mod ownership;
 mod planner;
 pub mod read_failures;

@@ -1,13 +1,15 @@
 //! The state shared by all connections: the stores, settings, clients and counters.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_engine::Durability;
 use strandline_node::{GroupId, Node};
 use strandline_redis::session::{Broker, NotifyFlags};
+use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::sync::Semaphore;
 
 use crate::config::{Config, ConfigError, Origin};
@@ -18,7 +20,7 @@ use crate::monitor::events::Events;
 use crate::replicaof::link_state::LinkState;
 use crate::replicaof::state::admission_flags;
 use crate::replicaof::state_file::Target;
-use crate::routing::{FIRST_GROUP, Stores};
+use crate::routing::Stores;
 use crate::runtime::read_failures::ReadFailures;
 use crate::runtime::shutdown::Shutdown;
 use crate::runtime::stats::Stats;
@@ -81,8 +83,10 @@ pub struct Server {
     stores: Stores,
     /// Set once this server is a member of a cluster.
     node: OnceLock<Node>,
-    /// The subscriptions of this node's clients.
+    /// The subscriptions of this node's clients in the default database.
     pub broker: Arc<Broker>,
+    /// The subscriptions in each of the other databases.
+    brokers: Mutex<BTreeMap<String, Weak<Broker>>>,
     /// The current settings.
     config: RwLock<Config>,
     /// The frequently read settings.
@@ -118,14 +122,21 @@ pub struct Server {
 impl Server {
     /// Creates the shared state around an open store.
     pub fn new(store: Store, config: Config) -> Self {
+        Self::with_stores(Stores::of(store), config)
+    }
+
+    /// Creates the shared state. A cluster node starts without stores.
+    pub(crate) fn with_stores(stores: Stores, config: Config) -> Self {
+        let redis = stores.standalone().map(|store| store.redis().clone());
         let mut randomness = Randomness::new();
         let digits: String = (0..3).map(|_| format!("{:016x}", randomness.draw())).collect();
         let permits =
             (config.size("in-flight-bytes-max") / PERMIT_LEN).clamp(1, Semaphore::MAX_PERMITS);
         let server = Self {
-            users: Users::new(store.redis().clone()),
-            broker: store.redis().broker.clone(),
-            stores: Stores::of(store),
+            broker: redis.as_ref().map(|redis| redis.broker.clone()).unwrap_or_default(),
+            brokers: Mutex::default(),
+            users: Users::new(redis),
+            stores,
             node: OnceLock::new(),
             config: RwLock::new(config),
             live: Live::default(),
@@ -159,7 +170,7 @@ impl Server {
     /// Returns the store of the default database that `INFO` and other commands without keys
     /// describe, if this node has a replica of that database.
     pub fn main_store(&self) -> Option<Arc<Store>> {
-        self.stores.get(FIRST_GROUP)
+        self.stores.get(GroupId::FIRST)
     }
 
     /// Returns the store if this is a standalone server.
@@ -174,6 +185,34 @@ impl Server {
     /// On a cluster node.
     pub fn sole_store(&self) -> &Store {
         self.standalone().expect("this is a standalone server")
+    }
+
+    /// Starts to serve from a replica that has been opened.
+    pub(crate) fn add_store(&self, store: Arc<Store>) {
+        self.stores.insert(store);
+        self.configure_stores(&self.config());
+    }
+
+    /// Stops serving from a replica that is about to be closed.
+    pub(crate) fn remove_store(&self, id: GroupId) -> Option<Arc<Store>> {
+        let store = self.stores.remove(id);
+        self.scripts.release(id);
+        self.configure_stores(&self.config());
+        store
+    }
+
+    /// Returns the subscriptions of this node's clients in a database.
+    pub fn broker_of(&self, database: &str) -> Arc<Broker> {
+        if database == DEFAULT_DATABASE {
+            return self.broker.clone();
+        }
+        let mut brokers = self.brokers.lock().unwrap_or_else(PoisonError::into_inner);
+        brokers.retain(|_, broker| broker.strong_count() > 0);
+        brokers.get(database).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let broker = Arc::default();
+            brokers.insert(database.to_owned(), Arc::downgrade(&broker));
+            broker
+        })
     }
 
     /// Passes the submitted proposals of every store on to its log.
@@ -279,6 +318,14 @@ impl Server {
         live.replica_lag_s.store(number("min-replicas-max-lag"), Ordering::Relaxed);
         live.serves_stale.store(config.is_on("replica-serve-stale-data"), Ordering::Relaxed);
         live.stale_read_max_us.store(number("stale-read-max-ms") * 1000, Ordering::Relaxed);
+        self.users.configure(config);
+        self.configure_stores(config);
+    }
+
+    /// Applies the settings of the stores, which share the budgets.
+    fn configure_stores(&self, config: &Config) {
+        let events = NotifyFlags::parse(config.get("notify-keyspace-events"));
+        let events = events.expect("the setting is normalized");
         let durability = match config.get("durability") {
             "memory" => Durability::Memory,
             _ => Durability::Disk,
@@ -290,10 +337,8 @@ impl Server {
                 budget.set_limit(config.engine_memory());
             }
             store.group().set_durability(durability);
+            store.redis().broker.set_flags(events);
         }
-        self.users.configure(config);
-        let events = NotifyFlags::parse(config.get("notify-keyspace-events"));
-        self.broker.set_flags(events.expect("the setting is normalized"));
     }
 
     /// Rejects a new `requirepass` that would have no effect or would leave the server open.

@@ -17,7 +17,8 @@ use crate::config::{Config, ConfigError};
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
 use crate::replicaof::follower;
-use crate::runtime::housekeeping;
+use crate::routing::Stores;
+use crate::runtime::{housekeeping, member};
 use crate::runtime::server::Server;
 use crate::runtime::store::Store;
 
@@ -114,18 +115,22 @@ pub fn start(config: Config) -> Result<Node> {
 /// Starts a node on existing listeners, or binds new ones if the list is empty.
 fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     config.validate()?;
-    let sync_method = parse_sync_method(config.get("wal-sync-method"));
-    let mut options = DbOptions { sync_method, wal: log_options(&config), ..DbOptions::default() };
-    options.engine.memory_budget = Some(MemoryBudget::new(config.engine_memory()));
-    let Some(node) = node_options(&config)? else {
-        return start_listening(config, listeners, None, |dir, _| Ok(Store::open(dir, options)?));
+    let options = db_options(&config);
+    let Some(member) = node_options(&config)? else {
+        return start_standalone(config, listeners, |dir| Ok(Store::open(dir, options)?));
     };
-    let address = listener::peer_address(&config, node.peer_address())?;
-    let node = strandline_node::Node::open(config.get("dir"), node.listen(address.to_string()))?;
-    let options = group_options(&config, options);
-    start_listening(config, listeners, Some(node), |dir, node| {
-        Ok(Store::open_node(node.expect("it was just opened"), dir, options)?)
-    })
+    let address = listener::peer_address(&config, member.peer_address())?;
+    let member = strandline_node::Node::open(config.get("dir"), member.listen(address.to_string()))?;
+    let (listeners, options) = (bind(&config, listeners)?, group_options(&config, options));
+    let server = Server::with_stores(Stores::default(), config);
+    serve(server, listeners, |server| member::attach(server, member, options))
+}
+
+fn db_options(config: &Config) -> DbOptions {
+    let sync_method = parse_sync_method(config.get("wal-sync-method"));
+    let mut options = DbOptions { sync_method, wal: log_options(config), ..DbOptions::default() };
+    options.engine.memory_budget = Some(MemoryBudget::new(config.engine_memory()));
+    options
 }
 
 /// Checks the settings as far as is possible without starting a node.
@@ -211,31 +216,39 @@ fn group_options(config: &Config, db: DbOptions) -> GroupOptions {
 ///
 /// As for [`start`].
 pub fn start_with(config: Config, open: impl FnOnce(&Path) -> Result<Store>) -> Result<Node> {
-    start_listening(config, Vec::new(), None, |dir, _| open(dir))
+    start_standalone(config, Vec::new(), open)
 }
 
-fn start_listening(
+/// Binds the addresses for clients, unless a restart has kept the sockets.
+fn bind(config: &Config, kept: Vec<Listener>) -> Result<Vec<Listener>> {
+    if kept.is_empty() { listener::listen(config) } else { Ok(kept) }
+}
+
+fn start_standalone(
     config: Config,
-    mut listeners: Vec<Listener>,
-    member: Option<strandline_node::Node>,
-    open: impl FnOnce(&Path, Option<&strandline_node::Node>) -> Result<Store>,
+    listeners: Vec<Listener>,
+    open: impl FnOnce(&Path) -> Result<Store>,
 ) -> Result<Node> {
-    if listeners.is_empty() {
-        listeners = listener::listen(&config)?;
-    }
-    let store = open(Path::new(config.get("dir")), member.as_ref())?;
+    let listeners = bind(&config, listeners)?;
+    let store = open(Path::new(config.get("dir")))?;
     let last = Index(store.db().log().last().0);
     let state = if last.0 == 0 { "open, and empty" } else { "open" };
     tracing::info!(dir = config.get("dir"), sync_method = %store.sync_method(), "the store is {state}");
-    let threads = match config.size("io-threads") {
+    let began = store.replication().begin(last, config.get("replicaof"), config.get("masterauth"));
+    serve(Server::new(store, config), listeners, |_| Ok(began?))
+}
+
+/// Calls `prepare`, and then accepts connections. After an error, everything is closed again.
+fn serve(
+    server: Server,
+    listeners: Vec<Listener>,
+    prepare: impl FnOnce(&Arc<Server>) -> Result<()>,
+) -> Result<Node> {
+    let threads = match server.config().size("io-threads") {
         0 => (std::thread::available_parallelism().map_or(1, usize::from) / 2).max(1),
         threads => threads,
     };
-    let began = store.replication().begin(last, config.get("replicaof"), config.get("masterauth"));
-    let server = Arc::new(Server::new(store, config));
-    if let Some(member) = member {
-        server.set_node(member);
-    }
+    let server = Arc::new(server);
     server.refresh_admission();
     let bound = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
     server.set_addresses(bound);
@@ -246,8 +259,7 @@ fn start_listening(
         follower: None,
         listeners: Vec::new(),
     };
-    let spawned = began
-        .map_err(Error::Store)
+    let spawned = prepare(&node.server)
         .and_then(|()| Ok(node.server.users.load_file(&node.server.config())?))
         .and_then(|()| Ok(super::planner::start(&node.server)?))
         .and_then(|()| node.spawn(listeners, threads).map_err(Error::System));
@@ -315,10 +327,7 @@ impl Node {
     pub fn restart(mut self) -> Result<Node> {
         let listeners = std::mem::take(&mut self.listeners);
         let config = self.server.config().clone();
-        let mut statuses = self.server.stores().into_iter().map(|store| store.group().status());
-        let has_stopped = statuses.any(|status| status.cluster.is_some_and(|it| it.has_stopped));
-        // The error that stopped the replica may be temporary, so try to reopen anyway.
-        self.finish().or_else(|error| if has_stopped { Ok(()) } else { Err(error) })?;
+        self.finish()?;
         start_on(config, listeners)
     }
 

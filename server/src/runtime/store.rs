@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_engine::{Db, DbOptions, Result, View};
-use strandline_node::{Group, GroupId, GroupOptions, Node};
+use strandline_node::{Group, GroupId};
 use strandline_redis::state::machine::{RedisMachine, Shared};
+use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::replicaof::replicas::Replicas;
 use crate::replicaof::state::admission_flags;
 use crate::replicaof::state_file::StateFile;
 use crate::replicaof::{ReplicationState, full_sync, state};
-use crate::routing::FIRST_GROUP;
 use crate::runtime::ownership;
 
 /// How long housekeeping waits for one of its entries before it attends to its other duties.
@@ -23,7 +23,7 @@ const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Store {
     group: Group,
-    id: GroupId,
+    database: String,
     is_standalone: bool,
     redis: Arc<Shared>,
     replication: ReplicationState,
@@ -60,33 +60,30 @@ impl Store {
             file.must_exist()?;
         }
         let (replication, replicas) = (ReplicationState::new(Some(file)), Replicas::default());
-        let (id, dir) = (FIRST_GROUP, dir.to_path_buf());
-        Ok(Store { group, id, is_standalone: true, redis, replication, replicas, disk, dir })
+        let (database, dir) = (DEFAULT_DATABASE.to_owned(), dir.to_path_buf());
+        Ok(Store { group, database, is_standalone: true, redis, replication, replicas, disk, dir })
     }
 
-    /// Opens the store of a cluster node, whose directory is `dir`.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Node::group_with`], and if the directory holds a standalone store.
-    pub fn open_node(
-        node: &Node,
-        dir: &Path,
-        options: GroupOptions,
-    ) -> strandline_node::Result<Store> {
-        let disk = RealDisk::open(dir, options.db.sync_method);
-        let disk = Arc::new(disk.map_err(strandline_engine::Error::from)?);
-        ownership::refuse_standalone_directory(&*disk, dir)?;
-        let redis = Arc::new(Shared::default());
-        let group = node.group_with(options, RedisMachine::new(redis.clone()))?;
+    /// Wraps a cluster node's replica of a group of `database`. `dir` is the node's directory.
+    pub fn of_replica(
+        group: Group,
+        redis: Arc<Shared>,
+        database: String,
+        disk: Arc<dyn Disk>,
+        dir: PathBuf,
+    ) -> Store {
         let (replication, replicas) = (ReplicationState::new(None), Replicas::default());
-        let (id, dir) = (FIRST_GROUP, dir.to_path_buf());
-        Ok(Store { group, id, is_standalone: false, redis, replication, replicas, disk, dir })
+        Store { group, database, is_standalone: false, redis, replication, replicas, disk, dir }
+    }
+
+    /// The name of the database to which the group belongs.
+    pub fn database(&self) -> &str {
+        &self.database
     }
 
     /// The id of the group.
     pub fn id(&self) -> GroupId {
-        self.id
+        self.group.id()
     }
 
     /// The group, through which all writes go.

@@ -87,7 +87,8 @@ fn eval(
     host.is_read_only |= script.is_read_only();
     let values: Vec<&[u8]> = args.from(3).collect();
     let (keys, arguments) = values.split_at(count);
-    match scripts.while_running(|| interpreter.run(&script, keys, arguments, &mut host, reply)) {
+    let switch = interpreter.kill_switch();
+    match scripts.while_running(switch, || interpreter.run(&script, keys, arguments, &mut host, reply)) {
         Ok(()) => Ok(()),
         Err(Error::Aborted(text)) => Err(host.failure.unwrap_or_else(|| error(text))),
         Err(other) => reply_with_error(Err(error(other.to_string())), reply),

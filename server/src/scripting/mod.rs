@@ -1,6 +1,6 @@
 //! Lua scripts: `EVAL`, `EVALSHA`, their read-only forms, and `SCRIPT`.
 //!
-//! Scripts run on one thread of the node that the client is connected to, outside the state machine.
+//! Scripts run on one thread per group, on the node that the client is connected to, outside the state machine.
 //! Only their write commands are logged and replicated, so a script that loops or exhausts its memory
 //! cannot harm a replica.
 //!
@@ -69,6 +69,12 @@ impl Response {
 #[cfg(not(feature = "lua"))]
 #[derive(Debug, Default)]
 pub struct Scripts {}
+
+#[cfg(not(feature = "lua"))]
+impl Scripts {
+    /// Does nothing, because there are no script threads.
+    pub fn release(&self, _: strandline_node::GroupId) {}
+}
 
 /// Refuses the request, because this server is built without Lua.
 #[cfg(not(feature = "lua"))]

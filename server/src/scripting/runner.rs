@@ -4,13 +4,14 @@
 //! applied, later attempts hold back all other writes, both on this node and on the leader. A script
 //! can therefore not be starved, whichever keys it uses.
 
-use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread::ThreadId;
 
 use strandline_engine::{EntryHeader, EntryKind};
 use strandline_node::clock::Randomness;
-use strandline_node::{Completion, CompletionSink, Failure as ProposalFailure, LogId, Tag, Waiter};
+use strandline_node::{Completion, CompletionSink, Failure as ProposalFailure, GroupId, LogId, Tag, Waiter};
 use strandline_redis::error::{CommandError, Failure, THROTTLED};
 use strandline_redis::resp::{Protocol, Reply};
 use strandline_redis::session::{Transaction, Trial};
@@ -45,33 +46,43 @@ const STARVED: &str =
 const UNCONFIRMED: &str =
     "CLUSTERDOWN no majority of the nodes answered in time; the script did not run";
 
-/// The scripting state of a server. The thread starts with the first script, and ends when this
-/// value is dropped.
+/// The scripting state of a server. Each group has its own thread, so that one without a leader
+/// delays no other. A thread starts with its first script, and ends when its queue is dropped.
 #[derive(Debug, Default)]
 pub struct Scripts {
-    queue: OnceLock<mpsc::Sender<Job>>,
+    /// By group. The thread of `None` only compiles scripts for `SCRIPT LOAD`.
+    queues: Mutex<BTreeMap<Option<GroupId>, mpsc::Sender<Job>>>,
     cache: Mutex<Cache>,
-    kill_switch: OnceLock<KillSwitch>,
-    is_running: AtomicBool,
+    /// The scripts that are running, by thread.
+    running: Mutex<HashMap<ThreadId, KillSwitch>>,
 }
 
 impl Scripts {
     pub(super) fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.cache)
     }
 
-    pub(super) fn while_running<T>(&self, script: impl FnOnce() -> T) -> T {
-        self.is_running.store(true, Ordering::Release);
+    /// Ends the thread of a group whose replica has left this node.
+    pub fn release(&self, group: GroupId) {
+        lock(&self.queues).remove(&Some(group));
+    }
+
+    pub(super) fn while_running<T>(&self, switch: KillSwitch, script: impl FnOnce() -> T) -> T {
+        let thread = std::thread::current().id();
+        lock(&self.running).insert(thread, switch);
         let result = script();
-        self.is_running.store(false, Ordering::Release);
+        lock(&self.running).remove(&thread);
         result
     }
 
-    /// Stops the running script. Returns false if there is none.
+    /// Stops the running scripts. Returns false if there are none.
     pub(super) fn kill(&self) -> bool {
-        let switch = self.kill_switch.get().filter(|_| self.is_running.load(Ordering::Acquire));
-        switch.map(KillSwitch::kill).is_some()
+        lock(&self.running).values().map(KillSwitch::kill).count() > 0
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[derive(Debug)]
@@ -85,14 +96,11 @@ pub async fn run(server: &Arc<Server>, request: Request) -> Response {
     let args = request.commands[0].1.args();
     // `SCRIPT KILL` must not queue behind the script that it is meant to stop.
     if !request.is_transaction && args.is(0, "script") && !args.is(1, "load") {
-        let mut bytes = Vec::new();
-        let mut reply = Reply::new(&mut bytes, request.protocol);
-        return match execute::script(&server.scripts, None, args, &mut reply) {
-            Ok(()) => Response { reply: bytes, last_write: LogId::default() },
-            Err(failure) => Response::error(&describe(server, failure)),
-        };
+        return manage_cache(server, None, &request);
     }
-    let queue = server.scripts.queue.get_or_init(|| start(Arc::downgrade(server)));
+    let group = request.store.as_ref().map(|store| store.id());
+    let start = || start(Arc::downgrade(server));
+    let queue = lock(&server.scripts.queues).entry(group).or_insert_with(start).clone();
     let (response, receiver) = oneshot::channel();
     if queue.send(Job { request, response }).await.is_err() {
         return Response::error("ERR the script thread has stopped; see the server's log");
@@ -123,7 +131,6 @@ fn serve(
     let mut jobs = VecDeque::new();
     while let Some(job) = jobs.pop_front().or_else(|| queue.blocking_recv()) {
         let Some(server) = server.upgrade() else { break };
-        server.scripts.kill_switch.get_or_init(|| interpreter.kill_switch());
         jobs.push_front(job);
         jobs.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(BATCH_MAX - jobs.len()));
 
@@ -140,7 +147,7 @@ fn serve(
             Some(store) => {
                 runtime.block_on(Batch { server, store, interpreter, randomness }.commit(&taken))
             }
-            None => Err(NO_REPLICA.into()),
+            None => Ok(vec![without_store(server, interpreter, &taken[0].request)]),
         };
         let responses =
             responses.unwrap_or_else(|text| taken.iter().map(|_| Response::error(&text)).collect());
@@ -151,6 +158,28 @@ fn serve(
         jobs.retain(|job| !job.response.is_closed());
     }
     Ok(())
+}
+
+/// Executes `SCRIPT LOAD` on a node that has no replica, and refuses anything else.
+fn without_store(server: &Server, interpreter: &mut Interpreter, request: &Request) -> Response {
+    if request.is_transaction || !request.commands[0].1.args().is(0, "script") {
+        return Response::error(NO_REPLICA);
+    }
+    manage_cache(server, Some(interpreter), request)
+}
+
+/// Executes a request that consists of one `SCRIPT` command.
+fn manage_cache(
+    server: &Server,
+    interpreter: Option<&mut Interpreter>,
+    request: &Request,
+) -> Response {
+    let mut bytes = Vec::new();
+    let mut reply = Reply::new(&mut bytes, request.protocol);
+    match execute::script(&server.scripts, interpreter, request.commands[0].1.args(), &mut reply) {
+        Ok(()) => Response { reply: bytes, last_write: LogId::default() },
+        Err(failure) => Response::error(&describe(server, failure)),
+    }
 }
 
 fn describe(server: &Server, failure: Failure) -> String {
@@ -278,7 +307,10 @@ impl Batch<'_> {
     }
 
     async fn hold_back_writes(&mut self) -> Result<Hold, String> {
-        let hold = Hold { token: self.randomness.draw(), room: self.reserve(usize::MAX).await? };
+        // The room is shared with the other groups, whose writes must continue. The leader's hold
+        // is enough in a cluster.
+        let len = if self.server.stores().len() > 1 { PERMIT_LEN } else { usize::MAX };
+        let hold = Hold { token: self.randomness.draw(), room: self.reserve(len).await? };
         match self.propose(&[&hold_entry(hold.token)], hold.room.clone()).await {
             Ok(_) => Ok(hold),
             // The outcome of the hold does not matter: the scripts have certainly written nothing.
