@@ -5,6 +5,7 @@ mod host;
 mod network;
 mod planner;
 mod proposals;
+mod recover;
 mod services;
 
 use std::collections::BTreeMap;
@@ -18,10 +19,9 @@ use strandline_replication::cluster::{
     ClusterMap, ControlConfig, Controller, Liveness, MapChange, MapError,
 };
 use strandline_replication::group::{
-    ClusterId, Failure, GroupConfig, GroupId, GroupReplica, Machine, NodeId, NodeInfo, NodeList,
-    Refusal,
+    ClusterId, Failure, GroupConfig, GroupId, GroupReplica, Machine, NodeId, NodeList, Refusal,
 };
-use strandline_replication::{Member, MemberRole, Options};
+use strandline_replication::{Options, ReplicaId, SetAside};
 use strandline_wal::disk::{Disk, RealDisk, SharedDisk, SyncMethod};
 use tokio::sync::watch;
 
@@ -101,6 +101,8 @@ impl Node {
         let node = Node { inner };
         let weak = node.downgrade();
         node.serve(service::PROPOSE, move |_, request| proposals::serve(weak.clone(), request));
+        let weak = node.downgrade();
+        node.serve(service::RECOVERY, move |_, _| recover::serve(weak.clone()));
         Ok(node)
     }
 
@@ -192,7 +194,7 @@ impl Node {
     }
 
     /// Opens or creates the group `options.db.group` as a key-value store that is written in
-    /// batches.
+    /// batches. A new replica takes part once the cluster map has given it an id.
     ///
     /// # Errors
     ///
@@ -426,6 +428,14 @@ impl Node {
                     error => error.into(),
                 }
             })?;
+        if let Some(SetAside { path, reason }) = replica.replica().set_aside() {
+            tracing::error!(
+                group = id.0,
+                kept_in = %path.display(),
+                reason,
+                "the replica's files are unusable, so it starts empty; check the disk"
+            );
+        }
         let db = replica.replica().db();
         let is_misplaced = |(name, id): &&(&str, _)| db.keyspace(name).is_some_and(|at| at != *id);
         if let Some((name, _)) = keyspaces.iter().find(is_misplaced) {
@@ -448,17 +458,20 @@ impl Node {
         Ok(group)
     }
 
+    /// Completes the options of a replica, whose id and members come from the cluster map.
     fn identify(&self, options: Options) -> Options {
-        let member = |node: &NodeInfo| Member {
-            id: node.id.replica(),
-            role: if node.is_witness { MemberRole::Witness } else { MemberRole::Voter },
+        let nodes = &self.inner.nodes;
+        let has_other_copy = |map: Arc<ClusterMap>| {
+            let mut placements =
+                map.groups.get(&options.db.group).into_iter().flat_map(|plan| &plan.replicas);
+            placements.any(|placement| placement.node() != nodes.own && !placement.is_witness)
         };
         Options {
-            id: self.inner.nodes.own.replica(),
-            cluster: self.inner.nodes.cluster.0,
-            is_witness: self.inner.nodes.own().is_witness,
-            // A joining node learns the membership from the leader.
-            members: self.inner.nodes.all().filter(|_| !self.inner.joins).map(member).collect(),
+            id: ReplicaId::new(nodes.own, 0),
+            cluster: nodes.cluster.0,
+            is_witness: nodes.own().is_witness,
+            starts_dormant: true,
+            replaces_unusable: self.map().is_some_and(has_other_copy),
             seed: Randomness::new().draw(),
             ..options
         }
@@ -493,14 +506,12 @@ fn open_controller(
     let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync));
     let disk = Arc::new(disk.map_err(strandline_engine::Error::from)?);
     // A directory can belong to a node before it has a map, and must not be given another's.
-    if let Ok(Some((cluster, replica))) = strandline_replication::identity(&*disk, dir)
-        && (ClusterId(cluster), NodeId::hosting(replica)) != (nodes.cluster, nodes.own)
+    if let Ok(Some((cluster, node))) = strandline_replication::identity(&*disk, dir)
+        && (ClusterId(cluster), node) != (nodes.cluster, nodes.own)
     {
         return Err(wrong_directory(format!(
             "it belongs to node {} of cluster {cluster}, but the options name node {} of cluster {}",
-            NodeId::hosting(replica),
-            nodes.own,
-            nodes.cluster
+            node, nodes.own, nodes.cluster
         )));
     }
     let config = ControlConfig {

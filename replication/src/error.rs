@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::ReplicaId;
+use crate::group::NodeId;
 
 /// The result of an operation on a replica.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -39,8 +39,8 @@ pub enum Error {
         /// A description of the corruption.
         reason: String,
     },
-    /// The directory belongs to another replica or group, has lost its identity, or is empty
-    /// although [`may_create`](crate::Options::may_create) is off.
+    /// The directory belongs to another replica or group, has lost its identity, or has an
+    /// unsupported format.
     #[error("not this replica's directory: {reason}")]
     Identity {
         /// The expected identity and what was found instead.
@@ -57,8 +57,8 @@ pub enum Error {
         path: PathBuf,
         /// The cluster to which the directory belongs.
         cluster: u64,
-        /// The replica to which the directory belongs.
-        id: ReplicaId,
+        /// The node to which the directory belongs.
+        id: NodeId,
     },
     /// An earlier error has stopped the replica. Its applied state can still be read.
     #[error("the replica has stopped and must be reopened: {reason}")]

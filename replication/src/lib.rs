@@ -36,8 +36,8 @@
 //! - run [`Output::apply`], preferably on another thread, and step [`Event::Applied`] with the
 //!   result.
 //!
-//! `examples/tally.rs` is a complete driver. A new group elects its first leader only when all
-//! initial voters are running, because an empty disk may also be one that has lost its data.
+//! `examples/tally.rs` is a complete driver. A replica that has lost its disk must come back under a
+//! new id. The [`group`] module arranges that through the cluster map.
 //!
 //! # Outcomes of a proposal
 //!
@@ -70,7 +70,8 @@ pub use message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
 pub use options::{LeaseOptions, Options};
 pub use replica::Replica;
 pub use replica::event::{Event, Outcome, Output, RejectReason};
-pub use replica::open::{identity, prepare};
+pub use replica::identity::Participation;
+pub use replica::open::{SetAside, identity, prepare, set_aside};
 pub use replica::status::{PeerState, PeerStatus, Role, Status, Transfer};
 pub use snapshot::staging::{Staging, Wrote};
 pub use state::applier::{Applied, ApplyTask};
@@ -78,11 +79,6 @@ pub use state::membership::{Member, MemberRole, Membership, MembershipChange};
 
 pub use storage::hard_state::{HardState, RecoveryStatus, inspect_hard_state, stored_replica};
 pub use strandline_engine::Index;
-
-impl Term {
-    /// The highest possible term.
-    pub const MAX: Term = Term(u64::MAX);
-}
 
 impl ReplicaId {
     /// Returns the id of a replica on `node`, whose id must fit 32 bits.

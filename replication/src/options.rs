@@ -7,7 +7,9 @@ use crate::{Error, Member, MemberRole, ReplicaId, Result};
 /// Options of a [`Replica`](crate::Replica).
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The replica's id. It is saved when the directory is created and must match on every open.
+    /// The replica's id. It is saved when the directory is created and must match on every open. An
+    /// id must never be used with a second directory, even if the first is lost, because the
+    /// replica would break its earlier promises. See [`starts_dormant`](Self::starts_dormant).
     pub id: ReplicaId,
     /// The cluster's id. It is saved when the directory is created and must match on every open.
     /// Messages from other clusters are rejected. Default: 1.
@@ -56,9 +58,14 @@ pub struct Options {
     /// Whether this replica is a witness, which keeps a log and votes but has no state. This must
     /// match its role in the membership and cannot change for a directory.
     pub is_witness: bool,
-    /// Whether an empty directory may be initialized. Turn this off to refuse a directory that has
-    /// lost its contents. Default: on.
-    pub may_create: bool,
+    /// Whether the cluster map assigns the replica's id, through a
+    /// [`GroupReplica`](crate::group::GroupReplica). `id` then only names the node, `members` must
+    /// be empty, and a new directory is [dormant](crate::Participation::Dormant). Default: off.
+    pub starts_dormant: bool,
+    /// Whether a directory whose hard state or log is too corrupt to open is renamed to
+    /// `ID.aside-N` and replaced by a dormant one. Set this only with `starts_dormant`, and only if
+    /// other nodes have the data. Default: off.
+    pub replaces_unusable: bool,
 }
 
 /// The timing assumptions on which leases depend.
@@ -91,7 +98,8 @@ impl Default for Options {
             snapshot_bytes_per_tick: 4 << 20,
             scrub_bytes_per_tick: 0,
             is_witness: false,
-            may_create: true,
+            starts_dormant: false,
+            replaces_unusable: false,
         }
     }
 }
@@ -120,6 +128,11 @@ impl Options {
         let is_witness = own.is_none_or(|own| (own.role == MemberRole::Witness) == self.is_witness);
         let checks = [
             (is_witness, "is_witness must match this replica's role in members"),
+            (!self.starts_dormant || ids.is_empty(), "with starts_dormant, members must be empty"),
+            (
+                self.starts_dormant || !self.replaces_unusable,
+                "replaces_unusable needs starts_dormant",
+            ),
             (self.id.0 > 0, "id must not be 0"),
             (ids.iter().all(|id| *id > 0), "a member's id must not be 0"),
             (distinct, "each member must be listed only once"),

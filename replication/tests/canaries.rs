@@ -24,8 +24,8 @@ fn random(seed: u64) {
     workload::run(seed);
 }
 
-/// A follower's disk is replaced while the leader is partitioned.
-fn empty_disk(seed: u64) {
+/// A follower loses its log while the leader is partitioned.
+fn lost_log(seed: u64) {
     let mut cluster = Cluster::new(3, seed);
     let leader = cluster.elect();
     cluster.rounds(20);
@@ -35,7 +35,7 @@ fn empty_disk(seed: u64) {
     cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
     cluster.heal();
     cluster.isolate(leader);
-    cluster.replace_disk(others[0]);
+    cluster.lose_log(others[0]);
     cluster.rounds(100);
     for id in others {
         cluster.propose(id, &[b"other"]);
@@ -398,9 +398,33 @@ fn corrupt_uncommitted_entries(seed: u64) {
     cluster.converge();
 }
 
-/// A deposed leader that was elected unanimously reaches a replica whose disk was replaced.
-fn stale_leader(seed: u64) {
-    common::stale_leader::resume_with_replaced_disk(seed).converge();
+/// A voter's newer slot of the hard state is corrupt after it has voted.
+fn corrupt_slot(seed: u64) {
+    let mut cluster = Cluster::new(3, seed);
+    let leader = cluster.elect();
+    let voter = leader % 3 + 1;
+    cluster.rounds(5);
+    cluster.crash(leader, true);
+    cluster.elect();
+    let before = cluster.replica(voter).hard_state();
+    cluster.crash(voter, true);
+    let path = Path::new(DIR).join("groups/1/hard-state");
+    cluster.nodes[&voter].disk.flip_bit(&path, 8 * (4096 * (seed % 2) + 33));
+    cluster.open(voter).unwrap();
+    let after = cluster.replica(voter).hard_state();
+    assert_eq!((after.term, after.vote), (before.term, before.vote), "a vote was forgotten");
+}
+
+fn empty_disk(_: u64) {
+    common::groups::replace_the_disk_of_the_second_copy();
+}
+
+fn old_members(_: u64) {
+    common::groups::return_after_a_recovery();
+}
+
+fn newer_survivor(_: u64) {
+    common::groups::recover_from_the_older_survivor();
 }
 
 /// The initial member loses its log tail, including the change that added a second voter.
@@ -413,7 +437,7 @@ fn lost_membership_change(seed: u64) {
 }
 
 /// Each canary's number, its budget of seeds, and the scenario that must catch it.
-const CANARIES: [(u8, u64, Checker); 22] = [
+const CANARIES: [(u8, u64, Checker); 26] = [
     (canary::LEADER_COUNTS_UNSYNCED, 1_000, unsynced_leader),
     (canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED, 500, unsynced_follower),
     (canary::VOTE_NOT_PERSISTED, 2_000, double_vote),
@@ -430,11 +454,15 @@ const CANARIES: [(u8, u64, Checker); 22] = [
     (canary::READ_BEFORE_FIRST_COMMIT, 50, early_reader),
     (canary::READ_BEFORE_APPLY, 2_000, random),
     (canary::JOINT_QUORUM_AS_ONE_MAJORITY, 1_000, joint),
-    (canary::EMPTY_DISK_VOTES, 500, empty_disk),
+    (canary::EMPTY_DISK_VOTES, 1, empty_disk),
     (canary::ELECTION_BY_HALF, 50, random),
     (canary::REPAIRED_BEHIND_ANOTHER_TERM, 100, corrupt_uncommitted_entries),
-    (canary::LEADER_BELIEVED_ALONE, 10, stale_leader),
     (canary::MEMBERS_FORGOTTEN, 10, lost_membership_change),
+    (canary::CONDITIONAL_VOTE_COUNTED, 50, lost_log),
+    (canary::HARD_STATE_WRITTEN_ONCE, 10, corrupt_slot),
+    (canary::REMOVED_CANDIDATE_GETS_VOTE, 10, common::grown::campaign_after_removal),
+    (canary::OLD_MEMBER_NOT_FENCED, 1, old_members),
+    (canary::NEWER_SURVIVOR_KEEPS_DATA, 1, newer_survivor),
     // Skipped here. The test also runs every scenario without a canary.
     (0, 0, random),
 ];
@@ -468,7 +496,7 @@ fn every_canary_is_caught_within_its_budget() {
     }
     let checkers: [Checker; 14] = [
         random,
-        empty_disk,
+        lost_log,
         joint,
         snapshot,
         divergence,
@@ -479,7 +507,7 @@ fn every_canary_is_caught_within_its_budget() {
         unsynced_follower,
         deposed_reader,
         corrupt_uncommitted_entries,
-        stale_leader,
+        corrupt_slot,
         lost_membership_change,
     ];
     for checker in checkers {

@@ -89,8 +89,6 @@ pub const GAP_ACKNOWLEDGED: u8 = 39;
 /// Committed entries are supplied to repair a log whose entry before the corruption was never
 /// committed.
 pub const REPAIRED_BEHIND_ANOTHER_TERM: u8 = 43;
-/// A replica that has lost its disk trusts a stale leader without hearing from any other replica.
-pub const LEADER_BELIEVED_ALONE: u8 = 44;
 /// A tail hint declares records durable that have only been accepted.
 pub const TAIL_HINT_AHEAD_OF_DISK: u8 = 45;
 /// A restart forgets the newest membership change.
@@ -127,6 +125,16 @@ pub const GUARD_MISSES_WRITE: u8 = 67;
 pub const GUARD_MISSES_DELETION: u8 = 68;
 /// A transaction ends at its first failing command.
 pub const TRANSACTION_HALF_APPLIED: u8 = 69;
+/// The vote of a replica that may have lost acknowledged entries counts like any other.
+pub const CONDITIONAL_VOTE_COUNTED: u8 = 53;
+/// A save of the hard state writes only one slot, so a corrupt slot can lose a vote.
+pub const HARD_STATE_WRITTEN_ONCE: u8 = 54;
+/// A replica that has lost its log votes for a candidate that lacks the newest membership change.
+pub const REMOVED_CANDIDATE_GETS_VOTE: u8 = 55;
+/// A replica that the map no longer lists keeps taking part in Raft.
+pub const OLD_MEMBER_NOT_FENCED: u8 = 56;
+/// A survivor keeps its data although the group is rebuilt from an older log.
+pub const NEWER_SURVIVOR_KEEPS_DATA: u8 = 57;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

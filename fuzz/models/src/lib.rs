@@ -4,4 +4,5 @@
 //! search finds a deliberately seeded bug. Run them with `cargo test -p strandline-models`.
 #![cfg(test)]
 
+mod election;
 mod in_sync;

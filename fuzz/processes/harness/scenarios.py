@@ -212,8 +212,8 @@ def switchover(run):
 
 
 def disk_wiped(run):
-    """The leader restarts with an empty disk under its old ID. It must not overwrite the other
-    nodes' data.
+    """The leader restarts with an empty disk and its old settings. It must rejoin by itself under
+    a new replica ID, and must not overwrite the other nodes' data.
     """
     server = run.cluster.servers[run.leader]
     server.kill9()

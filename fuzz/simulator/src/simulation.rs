@@ -8,12 +8,12 @@
 //!
 //! The event handlers are in [`crate::cluster`], [`crate::workload`] and [`crate::faults`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use strandline_engine::Index;
+use strandline_replication::ReplicaId;
 use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{Input, NodeId, PeerMessage};
-use strandline_replication::{Member, MemberRole, ReplicaId};
 use strandline_wal::disk::simulated::Random;
 
 use crate::checkers::agreement::Oracle;
@@ -119,10 +119,8 @@ pub(crate) struct Simulation {
     pub(crate) queue: EventQueue<Event>,
     pub(crate) network: Network,
     pub(crate) nodes: BTreeMap<ReplicaId, Node>,
-    /// The initial members.
-    pub(crate) members: Vec<Member>,
-    /// The nodes whose removal was requested, oldest first.
-    pub(crate) removals: Vec<ReplicaId>,
+    /// The nodes on which the operator wants replicas.
+    pub(crate) wanted: BTreeSet<ReplicaId>,
     pub(crate) clients: Vec<Client>,
     pub(crate) history: History,
     pub(crate) oracle: Oracle,
@@ -181,10 +179,6 @@ pub fn run(swarm: Swarm, is_traced: bool) -> RunResult {
 impl Simulation {
     fn new(swarm: Swarm, is_traced: bool) -> Self {
         let ids: Vec<ReplicaId> = (1..=swarm.shape.replicas).map(ReplicaId).collect();
-        let member = |id: &ReplicaId| Member {
-            id: *id,
-            role: if swarm.is_witness(*id) { MemberRole::Witness } else { MemberRole::Voter },
-        };
         let clients: Vec<Client> =
             (1..).take(swarm.shape.clients).map(|id| Client::new(id, &swarm)).collect();
         let streams = swarm.classes().map(|class| (class, swarm.class_stream(class)));
@@ -192,9 +186,8 @@ impl Simulation {
             queue: EventQueue::default(),
             network: Network::new(link_faults(&swarm), swarm.stream("network")),
             nodes: ids.iter().map(|id| (*id, Node::new(*id, &swarm))).collect(),
-            members: ids.iter().map(member).collect(),
+            wanted: ids.iter().copied().collect(),
             names: u64::try_from(clients.len()).unwrap_or(u64::MAX),
-            removals: Vec::new(),
             clients,
             history: History::default(),
             oracle: Oracle::default(),

@@ -57,7 +57,7 @@ impl Group {
     /// finish within the request timeout.
     pub fn transfer_leadership(&self, to: NodeId) -> Result<()> {
         self.repeat(&AdminCommand::Transfer(to), |status| {
-            status.replica.leader == Some(to.replica())
+            status.replica.leader.map(NodeId::hosting) == Some(to)
         })
     }
 

@@ -18,8 +18,7 @@ use std::time::{Duration, Instant};
 use crossbeam::channel::{Receiver, Sender};
 use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{
-    AdminCommand, Copies, Effects, GroupId, GroupReplica, Input, ModeStatus, NodeId, Now,
-    PeerMessage, Refusal,
+    Copies, Effects, GroupId, GroupReplica, Input, ModeStatus, NodeId, Now, PeerMessage, Refusal,
 };
 use strandline_replication::{ApplyTask, Body, Error, Event, Index, Outcome, Role, Term};
 use tokio::sync::oneshot;
@@ -164,9 +163,11 @@ impl Driver {
         *lock(&self.mailbox.status) = (Arc::new(status), self.replica.nodes().clone());
     }
 
+    /// Transfers leadership. Unlike an operator's transfer, this keeps the preferred leader.
     fn step_down(&mut self) {
-        let token = self.register(Vec::new());
-        self.step(Input::Admin { token, command: AdminCommand::StepDown });
+        if let Some(to) = self.replica.replica().status().successor().map(|peer| peer.id) {
+            self.step(Input::Replica(Event::Transfer { to }));
+        }
     }
 
     fn register(&mut self, responders: Vec<Responder>) -> u64 {

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use strandline_replication::Status;
+use strandline_replication::{Participation, Status};
 use strandline_wal::{Space, Stats};
 
 use crate::{GroupOptions, memory};
@@ -52,6 +52,7 @@ pub(super) struct Health {
     logged_corruption: bool,
     logged_no_room: bool,
     logged_unusable: bool,
+    logged_fence: bool,
 }
 
 impl Health {
@@ -67,6 +68,7 @@ impl Health {
             logged_corruption: false,
             logged_no_room: false,
             logged_unusable: false,
+            logged_fence: false,
         }
     }
 
@@ -105,6 +107,15 @@ impl Health {
             );
         }
         self.logged_unusable = status.unusable_snapshot.is_some();
+        let is_fenced = status.participation == Participation::Fenced;
+        if is_fenced && !self.logged_fence {
+            tracing::warn!(
+                replica = status.id.0,
+                "this replica is fenced: the cluster map no longer lists it, so it neither votes nor \
+                 serves; the node can rejoin the group only with an empty directory"
+            );
+        }
+        self.logged_fence = is_fenced;
     }
 
     /// Returns a reason if this leader should transfer leadership now.

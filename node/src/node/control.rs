@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 
 use crossbeam::channel::{self, Receiver, Sender};
 use strandline_replication::cluster::{
-    ChangeError, ClusterMap, ControlEffects, ControlInput, Controller, Health, Liveness, MapChange,
+    ChangeError, ClusterMap, ControlEffects, ControlInput, Controller, DirectoryId, Health,
+    Liveness, MapChange,
 };
 use strandline_replication::group::NodeList;
 use tokio::sync::{oneshot, watch};
@@ -66,6 +67,7 @@ impl Request {
 pub(crate) struct Control {
     requests: Sender<Request>,
     inbox_bytes: AtomicUsize,
+    directory: DirectoryId,
     map: watch::Sender<Option<Arc<ClusterMap>>>,
     liveness: watch::Sender<Arc<Liveness>>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -84,6 +86,7 @@ impl Unstarted {
         let control = Arc::new(Control {
             requests,
             inbox_bytes: AtomicUsize::new(0),
+            directory: controller.directory(),
             map: watch::Sender::new(controller.map().cloned()),
             liveness: watch::Sender::default(),
             thread: Mutex::default(),
@@ -141,6 +144,10 @@ impl Control {
         let (responder, result) = oneshot::channel();
         self.send(Request::Force(Box::new(map), responder))?;
         result.await.unwrap_or(Err(ChangeError::Unknown))
+    }
+
+    pub(super) fn directory(&self) -> DirectoryId {
+        self.directory
     }
 
     pub(crate) fn map(&self) -> Option<Arc<ClusterMap>> {

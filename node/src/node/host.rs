@@ -5,6 +5,7 @@
 //! | places the group here | is not open | open it, or create it |
 //! | places the group here | has stopped after an error | reopen it, after a growing pause |
 //! | places the group here | has stopped after a panic | none; it would panic again |
+//! | places the group here | is fenced | set its directory aside, and create a new one |
 //! | is older than the replica | any | none |
 //! | no longer lists the replica | any | close it and delete its directory |
 //!
@@ -14,8 +15,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Weak;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -23,7 +24,8 @@ use std::{fs, io};
 use strandline_engine::MemoryBudget;
 use strandline_replication::cluster::ClusterMap;
 use strandline_replication::group::{GroupId, Machine};
-use strandline_replication::{ReplicaId, stored_replica};
+use strandline_replication::{Participation, ReplicaId, set_aside, stored_replica};
+use strandline_wal::disk::Disk;
 
 use super::{Inner, Node};
 use crate::group::{join, lock};
@@ -167,7 +169,18 @@ impl Host {
         }
         let replica = self.replicas.entry(id).or_default();
         let status = group.as_ref().and_then(|group| group.status().cluster);
+        let is_wanted = map.groups[&id].placement_on(node.id()).is_some();
         match status {
+            Some(status) if is_wanted && status.replica.participation == Participation::Fenced => {
+                replica.close(node, id);
+                // After an error the replica is reopened after a pause, and is fenced again.
+                let path = set_aside(&*disk(node)?, node.dir(), id)?;
+                tracing::warn!(
+                    group = id.0,
+                    kept_in = %path.display(),
+                    "the fenced replica is replaced by an empty one"
+                );
+            }
             Some(status) if !status.has_stopped || status.has_panicked => return Ok(()),
             None if replica.attempted.is_none() => {}
             _ if !replica.is_due() => return Ok(()),
@@ -224,9 +237,11 @@ fn is_newer(group: GroupId, replica: ReplicaId, map: &ClusterMap) -> bool {
 
 /// The cluster and the replica to which a group's directory belongs.
 fn stored_id(node: &Node, group: GroupId) -> Result<Option<(u64, ReplicaId)>> {
-    let disk = lock(&node.inner.storage).disk.clone();
-    let disk = disk.ok_or(Error::Refused(crate::Refusal::Closed))?;
-    Ok(stored_replica(&*disk, node.dir(), group)?)
+    Ok(stored_replica(&*disk(node)?, node.dir(), group)?)
+}
+
+fn disk(node: &Node) -> Result<Arc<dyn Disk>> {
+    lock(&node.inner.storage).disk.clone().ok_or(Error::Refused(crate::Refusal::Closed))
 }
 
 /// Renames a group's directory durably before it deletes it, so that a crash cannot leave a part of

@@ -38,6 +38,8 @@ pub mod service {
     pub const BACKUP: u8 = 5;
     /// Takes part in a slot move.
     pub const MOVES: u8 = 6;
+    /// Reports the logs of the receiving node's replicas, for a recovery.
+    pub const RECOVERY: u8 = 7;
 }
 
 /// The size limit of a request, notification or response in bytes.

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use strandline_node::cluster::ClusterMap;
 use strandline_node::{
-    Error, Group, GroupId, Index, KeyspaceId, NodeId, NodeOptions, Payload, Read, Refusal, Request,
+    Error, Group, GroupId, Index, KeyspaceId, NodeId, NodeList, NodeOptions, Payload, Read,
+    Refusal, Request,
 };
 
 use crate::cluster::{Cluster, PATIENCE, batch, get, term, wait_for};
@@ -33,7 +35,11 @@ fn every_node_writes_and_reads_and_the_data_survives_a_restart() {
 fn a_group_keeps_its_files_in_the_directory_of_its_id() {
     let mut cluster = Cluster::new(2);
     cluster.options.db.group = GroupId(7);
-    cluster.start_all(|_, options| options);
+    let mut map =
+        ClusterMap::founding(&NodeList::parse_peers(1, &cluster.peers[..2].join(",")).unwrap());
+    map.groups = map.groups.into_values().map(|plan| (GroupId(7), plan)).collect();
+    map.last_group = 7;
+    cluster.start_all(|_, options| options.founding(map.clone()));
     cluster.groups[0].write(&batch("key", b"value")).unwrap();
     cluster.start_all(|_, options| options);
     assert_eq!(get(&cluster.groups[1], "key"), Some(b"value".to_vec()));

@@ -22,6 +22,7 @@ mod detector;
 mod map;
 pub mod paxos;
 pub mod planner;
+mod recover;
 
 pub use change::in_sync::{InSyncChange, Mode, ModeChange};
 pub use change::{DatabaseChange, MapChange, MapError, RoleChange};
@@ -35,3 +36,4 @@ pub use map::{
     ClusterMap, CommitRule, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan, Leaving,
     MAP_LEN_MAX, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route, SlotMove,
 };
+pub use recover::{GroupRecovery, NodeReport, RecoveryPlan, Survivor};

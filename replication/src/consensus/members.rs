@@ -54,6 +54,10 @@ impl Consensus {
         self.node.raft.promotable()
     }
 
+    pub(crate) fn is_joint(&self) -> bool {
+        !self.node.raft.prs().conf().to_conf_state().voters_outgoing.is_empty()
+    }
+
     /// Whether these replicas form a quorum, in both halves of a joint membership.
     pub(crate) fn is_quorum(&self, ids: impl Iterator<Item = ReplicaId>) -> bool {
         self.node.raft.prs().has_quorum(&ids.map(|id| id.0).collect())

@@ -10,7 +10,7 @@ use strandline_engine::Index;
 use strandline_wal::canary;
 
 use super::Ready;
-use crate::message::{Body, Message};
+use crate::message::Message;
 use crate::storage::log::Log;
 use crate::{ReplicaId, Result};
 
@@ -97,13 +97,6 @@ impl Pipeline {
         for ready in &mut self.unpersisted {
             ready.last = index.0;
             ready.messages.clear();
-        }
-    }
-
-    /// Drops the acknowledgements that have not been sent yet.
-    pub(crate) fn drop_acknowledgements(&mut self) {
-        for ready in &mut self.unpersisted {
-            ready.messages.retain(|(_, message)| !matches!(message.body, Body::Appended { .. }));
         }
     }
 }

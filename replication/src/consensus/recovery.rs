@@ -5,17 +5,6 @@ use super::Consensus;
 use crate::{ReplicaId, Term};
 
 impl Consensus {
-    /// Moves to a term in which this replica may already have voted, and uses up its vote in that
-    /// term. Returns the resulting term and vote.
-    pub(crate) fn adopt_term(&mut self, term: Term) -> (Term, ReplicaId) {
-        self.raise_term(term);
-        let raft = &mut self.node.raft;
-        if raft.term == term.0 && raft.vote == 0 {
-            raft.vote = self.id;
-        }
-        (Term(raft.term), ReplicaId(raft.vote))
-    }
-
     /// Becomes a follower in `term`, if that is higher than the current term.
     pub(crate) fn raise_term(&mut self, term: Term) {
         if self.node.raft.term < term.0 {

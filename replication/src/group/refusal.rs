@@ -101,10 +101,6 @@ impl From<RejectReason> for Refusal {
             RejectReason::Full => Self::DiskFull,
             RejectReason::Corrupt => Self::Corrupt,
             RejectReason::Stopped => Self::Stopped,
-            RejectReason::Unheard { voter } => Self::TooFewNodes(format!(
-                "node {voter} is not responding, and a new voter must hear from every voter before \
-                 it acknowledges writes; start node {voter}, or remove it first if it is lost"
-            )),
             RejectReason::Invalid { reason } => Self::Invalid(reason),
         }
     }

@@ -9,7 +9,7 @@ use strandline_wal::canary;
 use strandline_wal::disk::Disk;
 
 use super::hold::Hold;
-use super::membership::{self, Steps};
+use super::membership::{self, PlanFollower, Steps};
 use super::mode::{ModeLayer, ModeStatus, Timing};
 use super::proposals::{Forwarded, lock};
 use super::time::LeaderClock;
@@ -142,6 +142,7 @@ pub struct GroupReplica {
     map: Option<Arc<ClusterMap>>,
     suspected: BTreeSet<NodeId>,
     mode: ModeLayer,
+    follower: PlanFollower,
     keyspaces: Vec<String>,
     is_authenticated: bool,
     election_us: u64,
@@ -189,6 +190,7 @@ impl GroupReplica {
         let timing =
             Timing { tick_us: config.tick_us, election_ticks: options.election_ticks.into() };
         let mode = ModeLayer::new(options.db.group, timing);
+        let follower = PlanFollower::new(options.db.group, options.election_ticks);
         let replica = Replica::open(disk, dir, options, machine)?;
         let status = replica.status();
         Ok(Self {
@@ -199,6 +201,7 @@ impl GroupReplica {
             map: None,
             suspected: BTreeSet::new(),
             mode,
+            follower,
             keyspaces,
             is_authenticated: config.is_authenticated,
             election_us,
@@ -245,10 +248,13 @@ impl GroupReplica {
                 }
             }
             Input::Received(from, message) => self.receive(from, message, effects),
-            Input::Map(map) => self.adopt_map(map, effects),
             Input::Suspected(nodes) => {
                 self.mode.set_suspected(&nodes, effects);
                 self.suspected = nodes;
+            }
+            Input::Map(map) => {
+                self.adopt_map(map, effects);
+                self.follow_map(effects);
             }
             Input::NotSent(id) => {
                 if let Some(sent) = self.take_forwarded(id) {
@@ -257,7 +263,9 @@ impl GroupReplica {
             }
             Input::Disconnected(peer) => {
                 self.hurry_forwarded(|leader| leader == peer);
-                self.step_replica(Event::Lost(peer.replica()), effects);
+                if let Some(leader) = self.replica.leader().filter(|_| self.leader == Some(peer)) {
+                    self.step_replica(Event::Lost(leader), effects);
+                }
             }
             Input::Interrupted(peer) => self.hurry_forwarded(|leader| leader == peer),
             Input::Applied(applied) => self.step_replica(Event::Applied(applied), effects),
@@ -380,6 +388,19 @@ impl GroupReplica {
             let times = self.nodes.others().map(|node| (node.id, PeerMessage::Time(wall_ms)));
             effects.messages.extend(times);
         }
+        if self.follower.tick() {
+            self.follow_map(effects);
+        }
+    }
+
+    /// Moves this replica's identity, and on the leader the membership, toward the map.
+    fn follow_map(&mut self, effects: &mut Effects) {
+        let Some(map) = self.map.as_ref().filter(|_| !self.replica.has_stopped()) else { return };
+        let changes = &mut effects.map_changes;
+        match self.follower.review(&mut self.replica, map, &self.suspected, changes) {
+            Ok(events) => events.into_iter().for_each(|event| self.step_replica(event, effects)),
+            Err(error) => self.note(Err(error)),
+        }
     }
 
     fn step_replica(&mut self, event: Event, effects: &mut Effects) {
@@ -394,6 +415,13 @@ impl GroupReplica {
         }
         for outcome in output.outcomes.drain(..) {
             match outcome {
+                Outcome::Readable { token, .. }
+                | Outcome::Accepted { token, .. }
+                | Outcome::Refused { token, .. }
+                    if PlanFollower::owns(token) =>
+                {
+                    self.follower.finish(token, !matches!(outcome, Outcome::Refused { .. }));
+                }
                 Outcome::Readable { token, .. } | Outcome::Accepted { token, .. } => {
                     effects.results.push((token, Ok(())));
                 }
@@ -430,7 +458,9 @@ impl GroupReplica {
 
     fn receive(&mut self, from: NodeId, message: PeerMessage, effects: &mut Effects) {
         match message {
-            PeerMessage::Raft(envelope) if envelope.from == from.replica() => {
+            // The message is meant for an earlier or later replica on this node.
+            PeerMessage::Raft(envelope) if envelope.to != self.replica.id() => {}
+            PeerMessage::Raft(envelope) if NodeId::hosting(envelope.from) == from => {
                 self.mode.observe(&envelope);
                 self.step_replica(Event::Received(envelope), effects);
             }
@@ -687,6 +717,9 @@ impl GroupReplica {
         }
         effects.map_changes.extend(map_changes);
         if let Some(to) = transfer {
+            if let Some(map) = &self.map {
+                self.follower.note_manual_transfer(map, NodeId::hosting(to));
+            }
             self.step_replica(Event::Transfer { to }, effects);
         }
         match change {

@@ -19,7 +19,7 @@ use crate::{Error, Index, Membership, ReplicaId, Result, Term};
 pub const ENVELOPE_HEADER_LEN: usize = 48;
 
 const MAGIC: [u8; 4] = *b"SLMG";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 const CHECKSUM: std::ops::Range<usize> = 12..16;
 
 /// The limit on a body. It fits the largest log record and its surrounding fields.
@@ -220,18 +220,9 @@ fn encode_body(body: &Body, out: &mut Vec<u8>) -> u8 {
             put_words(out, &[*nonce, last.0]);
             PROBE
         }
-        Body::ProbeAnswer {
-            nonce,
-            last,
-            groups,
-            is_leader,
-            has_led,
-            is_unanimous,
-            knows_votes,
-        } => {
+        Body::ProbeAnswer { nonce, last, has_led } => {
             put_words(out, &[*nonce, last.0]);
-            groups.iter().for_each(|members| members.encode(out));
-            out.extend([is_leader, has_led, is_unanimous, knows_votes].map(|flag| u8::from(*flag)));
+            out.push(u8::from(*has_led));
             PROBE_ANSWER
         }
         Body::Snapshot(body) => encode_snapshot(body, out),
@@ -341,11 +332,7 @@ fn decode_body(kind: u8, fields: &mut Fields<'_>) -> Result<Body> {
         PROBE_ANSWER => Body::ProbeAnswer {
             nonce: fields.u64()?,
             last: fields.index()?,
-            groups: [fields.membership()?, fields.membership()?, fields.membership()?],
-            is_leader: fields.bool()?,
             has_led: fields.bool()?,
-            is_unanimous: fields.bool()?,
-            knows_votes: fields.bool()?,
         },
         SNAPSHOT_OFFER..=SNAPSHOT_GONE => Body::Snapshot(decode_snapshot(kind, fields)?),
         REPAIR_REQUEST => Body::RepairRequest {

@@ -108,9 +108,9 @@ pub enum Body {
         committed: Index,
         /// The term of the entry at `committed`.
         committed_term: Term,
-        /// The latest term in which the voter may have acknowledged entries that it has lost: 0 if
-        /// it has lost none, and [`Term::MAX`] if it cannot tell. The vote counts only if the
-        /// candidate has led in that term or later, or if all voters grant theirs.
+        /// The latest term in which the voter may have acknowledged entries that it has lost, or 0.
+        /// The vote counts only if the candidate has led in that term or later, or if all voters
+        /// grant theirs.
         lost_in: Term,
         /// The run id in the request. A vote for an earlier run was granted for another log.
         run_id: u64,
@@ -129,7 +129,7 @@ pub enum Body {
         /// The context of the request.
         context: Bytes,
     },
-    /// Sent by a replica that may have lost data, to learn the term and membership of a peer.
+    /// Sent by a replica that may have lost data, to learn where the log of a peer ends.
     Probe {
         /// The sender's run id. The answer repeats it.
         nonce: u64,
@@ -142,19 +142,8 @@ pub enum Body {
         nonce: u64,
         /// The sender's last index.
         last: Index,
-        /// The applied membership, the membership after the whole log, and the former membership
-        /// while a removed voter could still be elected. Replicas may be acting on any of them. All
-        /// are empty while the sender has committed changes to apply.
-        groups: [Membership; 3],
-        /// Whether the sender is the leader.
-        is_leader: bool,
         /// Whether the sender is the leader, or led this term until it was removed.
         has_led: bool,
-        /// Whether the sender is the leader and all voters elected it.
-        is_unanimous: bool,
-        /// Whether the sender knows all its past terms and votes, that is, it is not
-        /// `RecoveringAll`.
-        knows_votes: bool,
     },
     /// Part of a snapshot transfer.
     Snapshot(SnapshotBody),

@@ -5,7 +5,8 @@
 //!
 //! | fault | module | remedy |
 //! |---|---|---|
-//! | lost log tail, corrupt hard state, replaced disk | [`rejoin`] | restrict votes and acknowledgements until caught up |
+//! | replaced disk, lost hard state | [`identity`](crate::replica::identity) | join under a new replica id |
+//! | lost log tail | [`rejoin`] | restrict votes until caught up |
 //! | only a replica that cannot lead has the log tail | [`tail`] | fetch the tail without a leader |
 //! | corrupt entries inside the log | [`log`] | fetch the same entries from any peer |
 //! | corrupt tables or manifest | [`state`] | install a snapshot from the leader |

@@ -10,7 +10,7 @@
 
 use crate::core::Core;
 use crate::read::lease::Lease;
-use crate::recovery::rejoin::Rejoin;
+use crate::recovery::rejoin;
 use crate::recovery::state::StateRepair;
 use crate::{MemberRole, ReplicaId};
 
@@ -20,26 +20,25 @@ const WITNESS_WAIT_TIMEOUTS: u64 = 2;
 /// Whether the replica may campaign when its election timer expires.
 pub(super) fn may_campaign_on_timeout(
     core: &Core,
-    rejoin: &Rejoin,
     lease: &Lease,
     state_repair: &StateRepair,
 ) -> bool {
-    is_eligible(core, rejoin, lease)
+    is_eligible(core, lease)
         && state_repair.may_campaign(core)
         && (!core.options.is_witness || core.is_leaderless_for(WITNESS_WAIT_TIMEOUTS))
 }
 
 /// Whether the replica may campaign because its driver asks it to.
-pub(super) fn may_campaign_on_request(core: &Core, rejoin: &Rejoin, lease: &Lease) -> bool {
+pub(super) fn may_campaign_on_request(core: &Core, lease: &Lease) -> bool {
     let can_lead = !core.lacks_state() && !core.pipeline.is_stalled();
-    can_lead && !is_unsynced_sole_voter(core) && is_eligible(core, rejoin, lease)
+    can_lead && !is_unsynced_sole_voter(core) && is_eligible(core, lease)
 }
 
 /// The conditions for any campaign. raft-rs does not check that the candidate is a voter.
-fn is_eligible(core: &Core, rejoin: &Rejoin, lease: &Lease) -> bool {
+fn is_eligible(core: &Core, lease: &Lease) -> bool {
     core.consensus.is_voter()
         && core.knows_membership()
-        && rejoin.may_campaign(core)
+        && rejoin::may_campaign(core)
         && !lease.is_quiet()
 }
 

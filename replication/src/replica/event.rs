@@ -1,5 +1,7 @@
 //! The inputs and outputs of [`Replica::step`](crate::Replica::step).
 
+use std::collections::BTreeSet;
+
 use crate::{Applied, ApplyTask, Envelope, Index, MembershipChange, ReplicaId, Role, Term};
 
 /// An input to a replica.
@@ -36,6 +38,9 @@ pub enum Event {
     /// This peer has closed its connection, so its process has probably exited. If it is the
     /// leader, an election starts without waiting for the full timeout.
     Lost(ReplicaId),
+    /// These members have lost their disks and will never answer again. An election that needs the
+    /// agreement of all voters then no longer waits for them. This replaces the previous set.
+    DisksLost(BTreeSet<ReplicaId>),
     /// Transfers leadership. Ignored unless this replica leads and the target is a voter.
     Transfer {
         /// The next leader.
@@ -135,14 +140,6 @@ pub enum RejectReason {
     Corrupt,
     /// No leader could confirm the read.
     NoQuorum,
-    /// The change would make every quorum depend on a new voter while an existing voter is
-    /// unreachable. A new voter acknowledges nothing until all voters have answered it, so the
-    /// group would be stuck. Remove the unreachable voter first, or add the new member as a
-    /// learner.
-    Unheard {
-        /// The unreachable voter.
-        voter: ReplicaId,
-    },
     /// The request is invalid, so retrying it will not help.
     Invalid {
         /// A description of the fault.

@@ -10,6 +10,7 @@
 
 mod election;
 pub(crate) mod event;
+pub(crate) mod identity;
 mod lag;
 mod monitor;
 pub(crate) mod open;
@@ -24,8 +25,10 @@ use strandline_engine::{Db, Index, StateMachine};
 use strandline_wal::canary;
 use strandline_wal::disk::Disk;
 
+use self::identity::{Assignment, Identity};
 use self::monitor::Monitor;
 use self::proposal::Proposals;
+use crate::cluster::DirectoryId;
 use crate::consensus::{Progress, Ready};
 use crate::core::Core;
 use crate::message::validate::{Recipient, validate};
@@ -33,7 +36,6 @@ use crate::message::{Body, Message, READ_CONTEXT_LEN, SnapshotBody, batching};
 use crate::read::Reads;
 use crate::recovery::log::LogRepair;
 use crate::recovery::rejoin::Rejoin;
-use crate::recovery::rejoin::probes::ProbeAnswer;
 use crate::recovery::state::{Resign, StateRepair};
 use crate::recovery::tail::TailRepair;
 use crate::recovery::{self, Next};
@@ -41,13 +43,15 @@ use crate::snapshot::receive::{Installed, Receiver};
 use crate::snapshot::retention;
 use crate::snapshot::send::{ChunkRequest, Sender};
 use crate::{
-    Envelope, Error, Event, HardState, MemberRole, Options, Outcome, Output, PeerStatus,
-    RecoveryStatus, RejectReason, ReplicaId, Result, Status, Term,
+    Envelope, Error, Event, HardState, Member, MemberRole, Options, Outcome, Output, Participation,
+    PeerStatus, RecoveryStatus, RejectReason, ReplicaId, Result, SetAside, Status, Term,
 };
 
 /// One replica of a store. See the [crate documentation](crate) for how to drive it.
 pub struct Replica {
     core: Core,
+    identity: Identity,
+    set_aside: Option<SetAside>,
     proposals: Proposals,
     reads: Reads,
     monitor: Monitor,
@@ -78,18 +82,20 @@ impl Replica {
         options: Options,
         machine: Box<dyn StateMachine>,
     ) -> Result<Replica> {
-        let core = open::open_core(&disk, dir, options, machine)?;
+        let (core, set_aside) = open::open_core(&disk, dir, options, machine)?;
         let state = core.hard_state.get();
         let run_id = open::run_id(core.options.seed, state.open_count);
         let mut log_repair = LogRepair::default();
         log_repair.raft_started(&core);
         Ok(Self {
+            identity: Identity::default(),
+            set_aside,
             proposals: Proposals::default(),
             reads: Reads::new(&core.options, run_id),
             monitor: Monitor::default(),
             sender: Sender::default(),
             receiver: Receiver::new(disk, &core.options.db.group.dir(dir)),
-            rejoin: Rejoin::new(run_id, state.term),
+            rejoin: Rejoin::new(run_id),
             tail_repair: TailRepair::default(),
             log_repair,
             state_repair: StateRepair::default(),
@@ -197,9 +203,68 @@ impl Replica {
     /// The latest time at which the state is known to have been current: it contains every entry
     /// that was committed by then. The time is on the clock of [`set_time`](Replica::set_time).
     ///
-    /// Returns `None` if the state is corrupt, or if no read or [`Event::KeepFresh`] has completed.
+    /// Returns `None` if the state is corrupt, the replica is not active, or no read or
+    /// [`Event::KeepFresh`] has completed.
     pub fn fresh_us(&self) -> Option<u64> {
-        self.reads.fresh_us().filter(|_| !self.core.applier.is_corrupt())
+        self.reads.fresh_us().filter(|_| !self.core.applier.is_corrupt() && self.is_active())
+    }
+
+    /// The unusable directory that was replaced when the replica was opened, if any.
+    pub fn set_aside(&self) -> Option<&SetAside> {
+        self.set_aside.as_ref()
+    }
+
+    pub(crate) fn id(&self) -> ReplicaId {
+        self.core.id()
+    }
+
+    pub(crate) fn leader(&self) -> Option<ReplicaId> {
+        self.core.consensus.leader()
+    }
+
+    fn is_active(&self) -> bool {
+        self.identity.participation(&self.core) == Participation::Active
+    }
+
+    /// Leaves Raft, and returns under another id. This may take several ticks.
+    pub(crate) fn take_id(&mut self, assignment: Assignment) -> Result<()> {
+        self.leave_raft();
+        (self.identity.assignment, self.identity.is_fenced) = (Some(assignment), false);
+        self.advance_identity().inspect_err(|error| self.failure = Some(error.to_string()))
+    }
+
+    /// Sets whether the replica must stay out of Raft because it no longer belongs to its group.
+    pub(crate) fn set_fenced(&mut self, is_fenced: bool) {
+        if is_fenced && self.is_active() {
+            self.leave_raft();
+        }
+        self.identity.is_fenced = is_fenced;
+    }
+
+    /// Sets the origin of the cluster map. Replicas with different origins reject each other.
+    pub(crate) fn set_origin(&mut self, origin: DirectoryId) {
+        self.core.origin = origin.0;
+    }
+
+    /// Offers the initial members to a replica that knows no membership.
+    pub(crate) fn assume_members(&mut self, members: &[Member]) -> Result<()> {
+        identity::assume_members(&mut self.core, members)
+            .inspect_err(|error| self.failure = Some(error.to_string()))
+    }
+
+    fn leave_raft(&mut self) {
+        election::step_down(&mut self.core, self.reads.lease_mut());
+        self.sender.clear();
+    }
+
+    fn advance_identity(&mut self) -> Result<()> {
+        if self.identity.advance(&mut self.core)? == Next::Continue {
+            return Ok(());
+        }
+        // Transfers and repairs that were started with the old members must not finish.
+        self.receiver.abandon();
+        (self.tail_repair, self.log_repair) = Default::default();
+        self.restart_raft()
     }
 
     /// Changes [`Options::retention_bytes_max`], for replicas that share a budget.
@@ -258,6 +323,7 @@ impl Replica {
             lag_bytes: log.bytes_after(peer.matched),
             lag_ticks: self.monitor.lag_ticks(peer.id),
             is_active: peer.is_active,
+            is_recovering: self.rejoin.is_peer_recovering(&self.core, peer.id),
             is_corrupt: self.sender.is_corrupt(peer.id),
             sending: self.sender.progress(peer.id),
         };
@@ -265,6 +331,8 @@ impl Replica {
             consensus.progress().into_iter().filter(|peer| is_leader && peer.id != self.core.id());
         Status {
             id: self.core.id(),
+            directory: self.core.hard_state.get().directory,
+            participation: self.identity.participation(&self.core),
             role: consensus.role(),
             term: consensus.term(),
             leader: consensus.leader(),
@@ -305,8 +373,15 @@ impl Replica {
     }
 
     fn handle_event(&mut self, event: Event, output: &mut Output) -> Result<()> {
+        let is_active = self.is_active();
         let core = &mut self.core;
         match event {
+            Event::Tick if !is_active => {
+                core.applier.tick();
+                self.reads.reject_all(&RejectReason::NoQuorum, output);
+                self.advance_identity()?;
+            }
+            Event::Received(_) | Event::Campaign if !is_active => {}
             Event::Tick => self.tick(output)?,
             Event::Received(envelope) => {
                 let received = self.receive(envelope, output);
@@ -322,10 +397,11 @@ impl Replica {
             Event::Read { token } => self.reads.submit(core, token, output),
             Event::KeepFresh { age_us_max } => self.reads.keep_fresh(age_us_max),
             Event::Applied(result) => core.applier.finish(result),
+            Event::DisksLost(members) => self.rejoin.set_lost_disks(members),
             Event::Transfer { to } => election::transfer(core, self.reads.lease_mut(), to),
             Event::Campaign => {
                 if !self.log_repair.is_log_corrupt()
-                    && election::may_campaign_on_request(core, &self.rejoin, self.reads.lease())
+                    && election::may_campaign_on_request(core, self.reads.lease())
                 {
                     core.consensus.campaign();
                 }
@@ -377,9 +453,9 @@ impl Replica {
         {
             return;
         }
-        let (rejoin, lease) = (&self.rejoin, self.reads.lease());
+        let lease = self.reads.lease();
         let may_campaign =
-            is_leader || election::may_campaign_on_timeout(core, rejoin, lease, &self.state_repair);
+            is_leader || election::may_campaign_on_timeout(core, lease, &self.state_repair);
         core.consensus.tick(may_campaign);
         if let Some(context) = read_retry.filter(|_| core.consensus.leader().is_some()) {
             core.consensus.request_read_index(context);
@@ -387,10 +463,7 @@ impl Replica {
     }
 
     fn tick_rejoin(&mut self, output: &mut Output) -> Result<()> {
-        if self.rejoin.tick_leader(&self.core) {
-            election::step_down(&mut self.core, self.reads.lease_mut());
-        }
-        self.rejoin.tick_probes(&mut self.core, output);
+        self.rejoin.tick(&self.core, output);
         self.core.count_leaderless_tick();
         let next = self.tail_repair.tick(&mut self.core)?;
         self.continue_with(next)
@@ -462,14 +535,15 @@ impl Replica {
         }
         let recipient = Recipient {
             id: core.id(),
-            cluster: core.options.cluster,
+            cluster: core.wire_cluster(),
             term: core.consensus.term(),
             leader: core.consensus.leader(),
             is_leader: core.consensus.is_leader(),
             last: Index(core.log().last()),
         };
         if let Err(error) = validate(&envelope, &recipient) {
-            if matches!(envelope.message.body, Body::Heartbeat { .. }) {
+            let is_own = (envelope.cluster, envelope.to) == (recipient.cluster, recipient.id);
+            if is_own && matches!(envelope.message.body, Body::Heartbeat { .. }) {
                 // The leader overestimates this log. A probe tells it where the log ends.
                 self.rejoin.probe(core, envelope.from, output);
             }
@@ -510,10 +584,11 @@ impl Replica {
         output: &mut Output,
     ) -> Result<()> {
         let core = &mut self.core;
-        if !self.reads.lease_mut().admit(&message, core.consensus.term()) {
+        if !self.reads.lease_mut().admit(&message, core.consensus.term())
+            || !self.rejoin.admit(core, from, &mut message)
+        {
             return Ok(());
         }
-        self.rejoin.inspect(core, from, &mut message);
         let term = message.term;
         match message.body {
             Body::Snapshot(body) if term == core.consensus.term() => {
@@ -526,27 +601,12 @@ impl Replica {
             Body::Probe { nonce, last } => {
                 self.rejoin.answer_probe(core, from, nonce, last, output)
             }
-            Body::ProbeAnswer {
-                nonce,
-                last,
-                groups,
-                is_leader,
-                has_led,
-                is_unanimous,
-                knows_votes,
-            } => {
+            Body::ProbeAnswer { nonce, last, has_led } => {
                 if self.rejoin.expects_answer(core, nonce) {
                     self.tail_repair.note_peer_log(last);
-                    let answer = ProbeAnswer {
-                        term,
-                        last,
-                        groups,
-                        is_leader,
-                        has_led,
-                        is_unanimous,
-                        knows_votes,
-                    };
-                    self.rejoin.receive_answer(core, from, answer)?;
+                    if has_led {
+                        self.rejoin.receive_leader_answer(core, term, last)?;
+                    }
                 }
             }
             Body::VoteAnswer { granted: true, .. } => {
@@ -734,26 +794,21 @@ impl Replica {
         let core = &mut self.core;
         let len_max = usize::try_from(core.options.message_len_max).unwrap_or(usize::MAX);
         batching::merge(&mut messages, len_max);
-        Rejoin::extend_vote_requests(core, &mut messages);
         for (to, mut message) in messages {
-            let may_acknowledge = core.recovery_status() != RecoveryStatus::RecoveringAll;
             match &mut message.body {
                 Body::Snapshot(SnapshotBody::Offer { .. }) => {
                     self.sender.offer(core, &self.rejoin, to, output);
                     continue;
                 }
-                Body::Appended { .. } if !may_acknowledge => continue,
                 Body::Appended { last, .. } => {
                     self.rejoin.acknowledge(core, message.term, *last)?
                 }
-                // A replica that may have forgotten a later term must not confirm a read.
-                Body::HeartbeatAnswer { context, .. } if !may_acknowledge => context.clear(),
                 Body::Heartbeat { lease_ticks, .. } => {
                     *lease_ticks = self.reads.lease().requested_ticks()
                 }
                 // Remove the suffix that made the follower's request unique.
                 Body::ReadAnswer { context, .. } => context.truncate(READ_CONTEXT_LEN),
-                Body::VoteAnswer { lost_in, .. } => *lost_in = self.rejoin.lost_in(core),
+                Body::VoteAnswer { lost_in, .. } => *lost_in = core.hard_state.get().lost_in,
                 _ => {}
             }
             core.send_message(to, message, output);

@@ -1,34 +1,49 @@
 //! Opens a replica's directory: checks its identity, detects lost data and starts Raft.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_engine::{Commit, Db, Index, StateMachine, group_dir};
+use strandline_engine::{Commit, Db, GroupId, Index, StateMachine, group_dir};
 use strandline_wal::disk::Disk;
-use strandline_wal::{Recovery, Tail, Wal, canary};
+use strandline_wal::{Recovery, Tail, Wal};
 
+use crate::cluster::DirectoryId;
 use crate::core::Core;
+use crate::group::NodeId;
 use crate::recovery::state::check_opened;
 use crate::state::applier::Applier;
 use crate::state::machine::{ReplicatedMachine, Shared};
 use crate::storage::hard_state::{HARD_STATE_FILE, HardState, HardStateFile};
 use crate::storage::log::Log;
-use crate::{Error, Membership, Options, RecoveryStatus, ReplicaId, Result};
+use crate::{Error, Membership, Options, ReplicaId, Result};
 
-/// Opens or creates the store and the hard state in `dir`, and starts Raft from them.
+/// The most obsolete directories of one group that are kept. A disk that produces more needs an
+/// operator.
+const ASIDE_MAX: u32 = 3;
+
+/// An unusable directory that was replaced by an empty one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SetAside {
+    /// Where its files are now. Nothing reads or deletes them.
+    pub path: PathBuf,
+    /// The corruption that made it unusable.
+    pub reason: String,
+}
+
+/// Opens or creates the store and the hard state in `dir`, and starts Raft from them. Also returns
+/// the place to which an unusable directory was moved, and why.
 pub(super) fn open_core(
     disk: &Arc<dyn Disk>,
     dir: &Path,
     mut options: Options,
     machine: Box<dyn StateMachine>,
-) -> Result<Core> {
+) -> Result<(Core, Option<SetAside>)> {
     options.validate()?;
     options.db.commit = match options.is_witness {
         true => Commit::WithoutState,
         false => Commit::External,
     };
     let group_dir = options.db.group.dir(dir);
-    disk.create_dir_all(&group_dir)?;
     let shared = Shared::default();
     shared.lock().membership = Membership::new(&options.members);
     let machine = ReplicatedMachine::new(machine, shared.clone(), options.is_witness);
@@ -39,13 +54,27 @@ pub(super) fn open_core(
     options.db.wal.tail_hint_interval = 0;
     options.db.wal.keep_suspect_tail = true;
     // Opening the log locks the directory, so it comes before the hard state.
-    let log = Db::open_log(disk.clone(), dir, &options.db)?;
-    let hard = open_hard_state(&**disk, &group_dir, &log, &options)?;
+    let open_files = || -> Result<_> {
+        disk.create_dir_all(&group_dir)?;
+        let log = Db::open_log(disk.clone(), dir, &options.db)?;
+        let hard = open_hard_state(&**disk, &group_dir, &log, &options)?;
+        Ok((log, hard))
+    };
+    let mut replaced = None;
+    let (log, hard) = match open_files() {
+        Err(error) if options.replaces_unusable && is_unusable(&error) => {
+            let path = set_aside(&**disk, dir, options.db.group)?;
+            replaced = Some(SetAside { path, reason: error.to_string() });
+            open_files()?
+        }
+        opened => opened?,
+    };
     let db = Db::open_on(log, disk.clone(), dir, options.db.clone(), Box::new(machine))?;
     let hard = match hard {
         Some(hard) => hard,
         None => create_hard_state(&**disk, &group_dir, &db, &options)?,
     };
+    options.id = hard.get().id;
     let corruption = check_opened(&db, &shared, options.id, hard.get().term)?;
     let terms = shared.lock().terms.clone();
     let log = Log::open(db, terms, &options.db)?;
@@ -59,7 +88,42 @@ pub(super) fn open_core(
     if let Some((description, lacks_membership)) = corruption {
         applier.mark_corrupt(description, lacks_membership);
     }
-    Core::open(options, hard, applier, log)
+    Ok((Core::open(options, hard, applier, log)?, replaced))
+}
+
+/// Whether opening failed because of corruption, which another attempt would find too.
+fn is_unusable(error: &Error) -> bool {
+    use strandline_wal::Error::Corruption;
+    matches!(
+        error,
+        Error::Corruption { .. }
+            | Error::Wal(Corruption { .. })
+            | Error::Engine(strandline_engine::Error::Wal(Corruption { .. }))
+    )
+}
+
+/// Renames the directory of a closed replica to `ID.aside-N`, and returns that path. The group can
+/// then be opened with a new directory.
+///
+/// # Errors
+///
+/// [`Error::Identity`] if three directories of the group are set aside already. Also fails if the
+/// disk fails.
+pub fn set_aside(disk: &dyn Disk, dir: &Path, group: GroupId) -> Result<PathBuf> {
+    let own = group.dir(dir);
+    for number in 1..=ASIDE_MAX {
+        let path = own.with_extension(format!("aside-{number}"));
+        if !disk.exists(&path)? {
+            disk.rename(&own, &path)?;
+            disk.sync_dir(&GroupId::parent_dir(dir))?;
+            return Ok(path);
+        }
+    }
+    let reason = format!(
+        "{0} is unusable or obsolete, and cannot be set aside; check the disk and delete {0}.aside-*",
+        own.display()
+    );
+    Err(Error::Identity { reason })
 }
 
 /// An id for this run of the replica. The open count alone is not unique, because it restarts from
@@ -68,46 +132,41 @@ pub(super) fn run_id(seed: u64, open_count: u64) -> u64 {
     seed.rotate_left(17) ^ open_count.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Assigns an empty or missing directory to replica `id` of the first group of `cluster`. It can
-/// then be opened only with that identity. Like any new replica it starts as
-/// [`RecoveryStatus::RecoveringAll`].
+/// Assigns an empty or missing directory to the first group of `cluster` on `node`. It can then be
+/// opened only there, and starts [dormant](crate::Participation::Dormant).
 ///
 /// # Errors
 ///
 /// Returns [`Error::AlreadyInitialized`] if the directory already belongs to a replica. Also fails
 /// if the disk fails.
-pub fn prepare(disk: &dyn Disk, dir: &Path, cluster: u64, id: ReplicaId) -> Result<()> {
+pub fn prepare(disk: &dyn Disk, dir: &Path, cluster: u64, node: NodeId) -> Result<()> {
     if let Some((path, state)) = HardStateFile::read(disk, &group_dir(dir))? {
-        return Err(Error::AlreadyInitialized { path, cluster: state.cluster, id: state.id });
+        return Err(Error::AlreadyInitialized {
+            path,
+            cluster: state.cluster,
+            id: NodeId::hosting(state.id),
+        });
     }
     let dir = group_dir(dir);
     disk.create_dir_all(&dir)?;
-    HardStateFile::create(disk, &dir, new_hard_state(cluster, id)).map(|_| ())
+    // The directory's id is drawn when it is opened, so that copies of it get different ones.
+    let id = ReplicaId::new(node, 0);
+    let state = HardState { cluster, id, is_dormant: true, ..HardState::default() };
+    HardStateFile::create(disk, &dir, state).map(|_| ())
 }
 
-/// Returns the cluster and the replica to which a directory's first group belongs, if any.
+/// Returns the cluster and the node to which a directory's first group belongs, if any.
 ///
 /// # Errors
 ///
 /// Returns [`Error::Corruption`] if the hard state is corrupt. Also fails if the disk fails.
-pub fn identity(disk: &dyn Disk, dir: &Path) -> Result<Option<(u64, ReplicaId)>> {
+pub fn identity(disk: &dyn Disk, dir: &Path) -> Result<Option<(u64, NodeId)>> {
     let found = HardStateFile::read(disk, &group_dir(dir))?;
-    Ok(found.map(|(_, state)| (state.cluster, state.id)))
+    Ok(found.map(|(_, state)| (state.cluster, NodeId::hosting(state.id))))
 }
 
-/// The hard state of an empty directory, which may be new or may have lost everything.
-fn new_hard_state(cluster: u64, id: ReplicaId) -> HardState {
-    let recovery_status = match canary::is_on(canary::EMPTY_DISK_VOTES) {
-        true => RecoveryStatus::Normal,
-        false => RecoveryStatus::RecoveringAll,
-    };
-    HardState {
-        cluster,
-        id,
-        recovery_status,
-        was_rebuilt: recovery_status != RecoveryStatus::Normal,
-        ..HardState::default()
-    }
+fn new_directory_id(options: &Options) -> DirectoryId {
+    DirectoryId(run_id(options.seed, options.db.group.0).max(1))
 }
 
 /// Opens the hard state if there is one, and updates its recovery status from what the log shows.
@@ -119,7 +178,11 @@ fn open_hard_state(
 ) -> Result<Option<HardStateFile>> {
     let Some(mut hard) = HardStateFile::open(disk, dir)? else { return Ok(None) };
     let state = hard.get();
-    if (state.cluster, state.id) != (options.cluster, options.id) {
+    let is_own = match options.starts_dormant {
+        true => NodeId::hosting(state.id) == NodeId::hosting(options.id),
+        false => state.id == options.id,
+    };
+    if state.cluster != options.cluster || !is_own {
         let reason = format!(
             "{} belongs to replica {} of cluster {}, but the options name replica {} of cluster {}",
             hard.path().display(),
@@ -130,16 +193,20 @@ fn open_hard_state(
         );
         return Err(Error::Identity { reason });
     }
-    if recovery.last.0 == 0 && !state.was_rebuilt {
-        // The log is new or was lost, so any entries that it gets will come from peers.
-        let recovery_status = state.recovery_status.max(RecoveryStatus::RecoveringTail);
-        hard.save(HardState { recovery_status, was_rebuilt: true, ..state })?;
+    let is_suspect = matches!(recovery.tail, Tail::Suspect { .. });
+    let mut found = match recovery.last.0 {
+        0 => state.without_log(),
+        _ if is_suspect => state.without_tail(),
+        _ => state,
+    };
+    found.is_dormant &= options.starts_dormant;
+    if found.directory == DirectoryId(0) {
+        found.directory = new_directory_id(options);
     }
-    let state = hard.get();
-    if matches!(recovery.tail, Tail::Suspect { .. }) {
-        if state.recovery_status == RecoveryStatus::Normal {
-            hard.save(HardState { recovery_status: RecoveryStatus::RecoveringTail, ..state })?;
-        }
+    if found != state {
+        hard.save(found)?;
+    }
+    if is_suspect {
         // The tail is cut only after the status is saved. In the other order, a crash would leave a
         // log that looks complete and a normal status.
         wal.fence().map_err(strandline_engine::Error::from)?;
@@ -147,26 +214,29 @@ fn open_hard_state(
     Ok(Some(hard))
 }
 
-/// Creates the hard state, provided that the store is empty and the options allow it.
+/// Creates the hard state, provided that the store is empty.
 fn create_hard_state(
     disk: &dyn Disk,
     dir: &Path,
     db: &Db,
     options: &Options,
 ) -> Result<HardStateFile> {
-    let is_empty = db.applied() == Index(0) && db.log().last().0 == 0;
-    if !is_empty || !options.may_create {
-        let reason = match is_empty {
-            false => format!(
-                "it holds a log, but {} is missing; move the directory away, then add the node \
-                 again with an empty directory and a new id",
-                dir.join(HARD_STATE_FILE).display()
-            ),
-            true => format!("it is empty, but replica {} has run before", options.id),
-        };
+    if db.applied() > Index(0) || db.log().last().0 > 0 {
+        let reason = format!(
+            "it holds a log, but {} is missing; move the directory away and start the node again \
+             with an empty one",
+            dir.join(HARD_STATE_FILE).display()
+        );
         return Err(Error::Identity { reason });
     }
-    let state = HardState { open_count: 1, ..new_hard_state(options.cluster, options.id) };
+    let state = HardState {
+        cluster: options.cluster,
+        id: options.id,
+        directory: new_directory_id(options),
+        is_dormant: options.starts_dormant,
+        open_count: 1,
+        ..HardState::default()
+    };
     HardStateFile::create(disk, dir, state)
 }
 
@@ -177,7 +247,7 @@ mod tests {
     use strandline_wal::disk::simulated::{Fault, Survival};
 
     use super::*;
-    use crate::{Member, MemberRole, Replica};
+    use crate::{Participation, Replica};
 
     struct Nothing;
 
@@ -194,24 +264,23 @@ mod tests {
     const DIR: &str = "/node";
 
     fn open(disk: &Arc<SimulatedDisk>, cluster: u64, id: u64) -> Result<Replica> {
-        let members =
-            (1..=3).map(|id| Member { id: ReplicaId(id), role: MemberRole::Voter }).collect();
         let db = DbOptions { background: false, ..DbOptions::default() };
-        let options = Options { id: ReplicaId(id), cluster, members, db, ..Options::default() };
+        let options =
+            Options { id: ReplicaId(id), cluster, starts_dormant: true, db, ..Options::default() };
         Replica::open(disk.clone(), Path::new(DIR), options, Box::new(Nothing))
     }
 
     #[test]
-    fn a_prepared_directory_has_one_owner_and_starts_recovering() {
+    fn a_prepared_directory_has_one_owner_and_starts_dormant() {
         let disk = SimulatedDisk::new(1);
         let dir = Path::new(DIR);
         assert_eq!(identity(&*disk, dir).unwrap(), None);
-        prepare(&*disk, dir, 77, ReplicaId(2)).unwrap();
+        prepare(&*disk, dir, 77, NodeId(2)).unwrap();
         disk.power_cut();
-        assert_eq!(identity(&*disk, dir).unwrap(), Some((77, ReplicaId(2))));
-        let again = prepare(&*disk, dir, 78, ReplicaId(2)).unwrap_err();
+        assert_eq!(identity(&*disk, dir).unwrap(), Some((77, NodeId(2))));
+        let again = prepare(&*disk, dir, 78, NodeId(2)).unwrap_err();
         assert!(
-            matches!(again, Error::AlreadyInitialized { cluster: 77, id: ReplicaId(2), .. }),
+            matches!(again, Error::AlreadyInitialized { cluster: 77, id: NodeId(2), .. }),
             "{again}"
         );
         for (cluster, id) in [(1, 2), (77, 1)] {
@@ -219,16 +288,16 @@ mod tests {
             assert!(matches!(refused, Error::Identity { .. }), "{refused}");
         }
         let replica = open(&disk, 77, 2).unwrap();
-        assert_eq!(replica.hard_state().recovery_status, RecoveryStatus::RecoveringAll);
+        assert_eq!(replica.status().participation, Participation::Dormant);
         drop(replica);
-        prepare(&*disk, dir, 77, ReplicaId(2)).unwrap_err();
+        prepare(&*disk, dir, 77, NodeId(2)).unwrap_err();
     }
 
     #[test]
     fn prepare_is_atomic_under_every_fault() {
         let operations = {
             let disk = SimulatedDisk::new(1);
-            prepare(&*disk, Path::new(DIR), 77, ReplicaId(2)).unwrap();
+            prepare(&*disk, Path::new(DIR), 77, NodeId(2)).unwrap();
             disk.operations()
         };
         for fault in Fault::ALL {
@@ -237,13 +306,13 @@ mod tests {
                     let disk = SimulatedDisk::new(at);
                     disk.set_survival(survival);
                     disk.fail_at(at, fault);
-                    let prepared = prepare(&*disk, Path::new(DIR), 77, ReplicaId(2));
+                    let prepared = prepare(&*disk, Path::new(DIR), 77, NodeId(2));
                     disk.clear_faults();
                     if disk.restart().is_none() {
                         disk.power_cut();
                     }
                     let found = identity(&*disk, Path::new(DIR)).unwrap();
-                    assert!(found.is_none_or(|found| found == (77, ReplicaId(2))));
+                    assert!(found.is_none_or(|found| found == (77, NodeId(2))));
                     assert!(prepared.is_err() || found.is_some(), "{fault:?} at {at}");
                 }
             }

@@ -134,7 +134,7 @@ pub(super) fn propose_internal(core: &mut Core) -> Result<bool> {
     Ok(true)
 }
 
-fn new_entry(core: &Core, kind: EntryKind, command: &[u8]) -> Bytes {
+pub(super) fn new_entry(core: &Core, kind: EntryKind, command: &[u8]) -> Bytes {
     let header = EntryHeader { term: core.consensus.term().0, ..EntryHeader::of_kind(kind) };
     Bytes::from([&header.encode()[..], command].concat())
 }

@@ -8,7 +8,7 @@ use strandline_wal::canary;
 use crate::core::Core;
 use crate::state::applier::TaskResult;
 use crate::state::membership::MembershipEntry;
-use crate::{HardState, Member, MembershipChange, RejectReason, ReplicaId, Result};
+use crate::{HardState, Member, MembershipChange, RejectReason, ReplicaId, Result, Term};
 
 /// Why this leader cannot propose `changes` now, if it cannot.
 pub(super) fn check(core: &Core, changes: &[MembershipChange]) -> Option<RejectReason> {
@@ -20,35 +20,7 @@ pub(super) fn check(core: &Core, changes: &[MembershipChange]) -> Option<RejectR
     {
         return Some(RejectReason::Overloaded);
     }
-    if let Some(reason) = membership.check_changes(changes) {
-        return Some(RejectReason::Invalid { reason });
-    }
-    blocking_voter(core, changes).map(|voter| RejectReason::Unheard { voter })
-}
-
-/// Finds an unreachable voter that would leave the group stuck after `changes`.
-///
-/// A new voter starts with an empty disk and acknowledges nothing until every voter has answered
-/// its probes (see [`rejoin`](crate::recovery::rejoin)). If every quorum needs the new voter while
-/// another voter is down, nothing can be committed again, not even a change that would help.
-fn blocking_voter(core: &Core, changes: &[MembershipChange]) -> Option<ReplicaId> {
-    let before = core.applier.membership();
-    let mut after = before.clone();
-    after.apply(changes);
-    let peers = core.consensus.progress();
-    let is_active_with = |id: ReplicaId, matched_min: u64| {
-        id == core.id()
-            || peers.iter().any(|it| it.id == id && it.is_active && it.matched >= matched_min)
-    };
-    let is_reachable = |id| is_active_with(id, 0);
-    let acknowledges = |id| is_active_with(id, 1);
-    let voters = after.voters();
-    let lacks_quorum = voters.iter().filter(|id| acknowledges(**id)).count() <= voters.len() / 2;
-    let is_empty = |id: &ReplicaId| !acknowledges(*id) && (is_reachable(*id) || !before.votes(*id));
-    if !lacks_quorum || !voters.iter().any(is_empty) {
-        return None;
-    }
-    before.voters().into_iter().find(|id| after.votes(*id) && !is_reachable(*id))
+    membership.check_changes(changes).map(|reason| RejectReason::Invalid { reason })
 }
 
 /// Saves the index of the newest committed change, before any message reveals that it is committed
@@ -72,15 +44,19 @@ pub(super) fn apply(core: &mut Core, result: &TaskResult) -> Result<()> {
     for entry in &result.changes {
         match entry {
             MembershipEntry::Change(changes) => core.consensus.change_membership(changes)?,
-            MembershipEntry::Initial(members) => reset_members(core, members)?,
+            MembershipEntry::Initial(members) | MembershipEntry::Forced(members) => {
+                reset_members(core, members)?
+            }
         }
     }
     Ok(())
 }
 
-/// Makes Raft use exactly the initial members, on which the later changes in the log build. This
-/// matters for a replica that joined later, or was opened with the current members in its options.
-fn reset_members(core: &mut Core, members: &[Member]) -> Result<()> {
+/// Makes Raft use exactly these members, on which the later changes in the log build.
+pub(super) fn reset_members(core: &mut Core, members: &[Member]) -> Result<()> {
+    if core.consensus.is_joint() {
+        core.consensus.change_membership(&[])?;
+    }
     let known = core.consensus.progress();
     let is_known = |member: &&Member| {
         known.iter().any(|peer| (peer.id, peer.votes) == (member.id, member.role.votes()))
@@ -101,9 +77,6 @@ fn save_committed(core: &mut Core, committed: Index) -> Result<()> {
         return Ok(());
     }
     // The term lets a restarted replica recognize the entry without asking a leader.
-    let committed_in = HardState::truncate_term(core.log().term(committed.0).unwrap_or(0));
-    let state = HardState { committed, committed_in, ..core.hard_state.get() };
-    // Write both slots, so that the index survives the corruption of either.
-    core.hard_state.save(state)?;
-    core.hard_state.save(state)
+    let committed_in = Term(core.log().term(committed.0).unwrap_or(0));
+    core.hard_state.save(HardState { committed, committed_in, ..core.hard_state.get() })
 }

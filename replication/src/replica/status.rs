@@ -1,6 +1,7 @@
 //! The status that a replica reports about itself and its peers.
 
-use crate::{Index, MemberRole, Membership, RecoveryStatus, ReplicaId, Term};
+use crate::cluster::DirectoryId;
+use crate::{Index, MemberRole, Membership, Participation, RecoveryStatus, ReplicaId, Term};
 
 /// A replica's current role in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -20,8 +21,12 @@ pub enum Role {
 /// The state of a replica at one instant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// The replica's id.
+    /// The replica's id. While the replica is dormant, it only names the node.
     pub id: ReplicaId,
+    /// The random id of the replica's directory.
+    pub directory: DirectoryId,
+    /// Whether the replica takes part in Raft.
+    pub participation: Participation,
     /// The current role.
     pub role: Role,
     /// The current term.
@@ -122,6 +127,8 @@ pub struct PeerStatus {
     pub lag_ticks: u64,
     /// Whether it has responded within the last election timeout.
     pub is_active: bool,
+    /// Whether it may have lost acknowledged entries and has not caught up since.
+    pub is_recovering: bool,
     /// Whether it is waiting for a snapshot to replace a corrupt state.
     pub is_corrupt: bool,
     /// The snapshot that is being sent to it.

@@ -477,7 +477,7 @@ impl Receiver {
     }
 
     /// Ends the transfer and leaves its files for the next one.
-    fn abandon(&mut self) {
+    pub(crate) fn abandon(&mut self) {
         self.current = None;
         self.leftovers_until = Some(u64::MAX);
     }

@@ -105,17 +105,19 @@ impl Outgoing {
     }
 }
 
-/// Whether a witness that has lost its disk must not get a snapshot at `index` yet.
+/// Whether a witness that has lost its log must not get a snapshot at `index` yet.
 ///
 /// The witness may have acknowledged entries that another voter still lacks. After a snapshot it
 /// would vote as if it had them, but could not supply them. So it waits until a quorum without it
 /// has those entries. A peer that is known to be behind the start of the log needs a snapshot
-/// anyway and is not waited for.
+/// anyway and is not waited for, and neither is one that has lost its disk.
 fn must_delay_witness(core: &Core, rejoin: &Rejoin, witness: ReplicaId, index: Index) -> bool {
     let first = core.log().first();
     let lacks_entries = |matched| matched < index.0 && (matched == 0 || matched + 1 >= first);
     let peers = core.consensus.progress().into_iter().filter(|peer| peer.id != witness);
-    let complete = peers.filter(|peer| peer.id == core.id() || !lacks_entries(peer.matched));
+    let complete = peers.filter(|peer| {
+        peer.id == core.id() || !lacks_entries(peer.matched) || rejoin.has_lost_disk(peer.id)
+    });
     rejoin.is_peer_recovering(core, witness)
         && !core.consensus.is_quorum(complete.map(|peer| peer.id))
 }

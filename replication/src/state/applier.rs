@@ -30,7 +30,7 @@ use super::machine::Shared;
 use super::membership::MembershipEntry;
 use crate::storage::log::Log;
 use crate::storage::terms::Terms;
-use crate::{Error, Membership, Result};
+use crate::{Error, Member, Membership, Result};
 
 /// Limits on one task. They keep results frequent while a long log is replayed, because reads and
 /// truncations wait for a result.
@@ -161,6 +161,12 @@ impl Applier {
     /// elected. Empty at other times.
     pub(crate) fn former(&self) -> &Membership {
         &self.former
+    }
+
+    /// Sets the membership that applies until the log records one. The applier must be idle.
+    pub(crate) fn assume_members(&mut self, members: &[Member]) {
+        self.shared.lock().membership = Membership::new(members);
+        self.reload();
     }
 
     /// Whether the entry that records the initial members has been applied.

@@ -114,6 +114,10 @@ impl Replicated {
                 self.has_initial_members = true;
             }
             MembershipEntry::Initial(_) => return,
+            MembershipEntry::Forced(members) => {
+                (self.membership, self.former) = (Membership::new(members), Membership::default());
+                self.has_initial_members = true;
+            }
             MembershipEntry::Change(changes) => {
                 let before = self.membership.clone();
                 self.membership.apply(changes);

@@ -27,12 +27,12 @@
 //!
 //! # Removed voters
 //!
-//! A removed voter may not know of its removal and may be elected by the old voters. That becomes
-//! impossible once an entry proposed after the change is committed, because every old quorum then
-//! has a member with that entry. The leader proposes such an entry at once. Until it is applied, a
-//! recovering replica must also probe the former voters, because it may have voted for one (see
-//! [`rejoin`](crate::recovery::rejoin)).
+//! A removed voter may not know of its removal, and the other voters may not know that the joint
+//! phase has ended. They could then need the removed voter to elect a leader. That ends once an
+//! entry proposed after the change is committed, because a quorum has then learned of the change.
+//! The leader proposes such an entry at once, and the change counts as in progress until then.
 
+use crate::group::NodeId;
 use crate::{Error, ReplicaId, Result};
 
 /// A member of a replication group.
@@ -113,31 +113,47 @@ pub(crate) enum MembershipEntry {
     Initial(Vec<Member>),
     /// Starts a joint change. An empty list ends it.
     Change(Vec<MembershipChange>),
+    /// Replaces the members without the consent of the old ones, when a group is rebuilt.
+    Forced(Vec<Member>),
 }
 
 const INITIAL: u8 = 0xf0;
+const FORCED: u8 = 0xf1;
 
 /// Encodes the command of a [`MembershipEntry::Initial`].
 pub(crate) fn encode_initial_members(members: &[Member]) -> Vec<u8> {
+    encode_members(INITIAL, members)
+}
+
+/// Encodes the command of a [`MembershipEntry::Forced`].
+pub(crate) fn encode_forced_members(members: &[Member]) -> Vec<u8> {
+    encode_members(FORCED, members)
+}
+
+fn encode_members(tag: u8, members: &[Member]) -> Vec<u8> {
     let changes: Vec<_> = members.iter().copied().map(MembershipChange::Set).collect();
-    let mut bytes = vec![INITIAL];
+    let mut bytes = vec![tag];
     bytes.extend_from_slice(&encode_changes(&changes));
     bytes
 }
 
 /// Decodes the command of a membership entry.
 pub(crate) fn decode_entry(command: &[u8]) -> Result<MembershipEntry> {
-    let Some((&INITIAL, rest)) = command.split_first() else {
+    let Some((&tag @ (INITIAL | FORCED), rest)) = command.split_first() else {
         return Ok(MembershipEntry::Change(decode_changes(command)?));
     };
     let initial_member = |change| match change {
         MembershipChange::Set(member) => Ok(member),
         MembershipChange::Remove(_) => {
-            Err(malformed(1, "the initial members contain a removal".into()))
+            Err(malformed(1, "a list of members contains a removal".into()))
         }
     };
     let members = decode_changes(rest)?.into_iter().map(initial_member).collect::<Result<_>>()?;
-    Ok(MembershipEntry::Initial(members))
+    Ok(if tag == INITIAL {
+        MembershipEntry::Initial(members)
+    } else {
+        MembershipEntry::Forced(members)
+    })
 }
 
 fn malformed(offset: usize, reason: String) -> Error {
@@ -195,6 +211,11 @@ impl Membership {
     /// Returns the member with this id.
     pub fn get(&self, id: ReplicaId) -> Option<Member> {
         self.members.iter().find(|member| member.id == id).copied()
+    }
+
+    /// Returns the newest member on `node`. The one that it replaces may not have left yet.
+    pub fn on_node(&self, node: NodeId) -> Option<Member> {
+        self.members.iter().rfind(|member| NodeId::hosting(member.id) == node).copied()
     }
 
     /// Whether this replica is a member or an outgoing voter.

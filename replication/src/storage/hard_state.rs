@@ -1,7 +1,8 @@
 //! The file that holds a replica's identity, term, vote and recovery status.
 //!
-//! The file has two slots. Each save overwrites the older slot with the next sequence number and
-//! syncs it, so a crash leaves the other slot intact. The slots share no sector. The format is
+//! The file has two slots, which share no sector. A save writes the state to one slot, syncs it, and
+//! then does the same with the other. A crash can therefore tear only one slot. Once the save has
+//! returned, either slot alone holds the state, so a corrupt slot loses no vote. The format is
 //! described in `docs/format/hard-state.md`.
 //!
 //! ```text
@@ -11,31 +12,37 @@
 //! +-----------------------+-----------------------+
 //! ```
 //!
-//! An invalid slot was either torn by a crash before anything depended on it, or held the newest
-//! state and became corrupt. The two cases look the same, so the replica becomes
-//! [`RecoveryStatus::RecoveringAll`].
-//!
 //! After a failed write or sync the content of the file is unknown, and the replica stops.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_engine::Index;
+use strandline_wal::canary;
 use strandline_wal::disk::{Disk, File, OpenMode, replace_file, twice};
 
+use crate::cluster::DirectoryId;
 use crate::{Error, ReplicaId, Result, Term};
 
 /// The name of the file in the group's directory.
 pub(crate) const HARD_STATE_FILE: &str = "hard-state";
 
 const MAGIC: [u8; 4] = *b"SLHS";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 /// A slot is one page and is always written whole, because a partial write to an unreadable page
 /// would fail.
 const SLOT_LEN: u64 = 4096;
 /// The used bytes of a slot.
-const LEN: usize = 72;
+const LEN: usize = 92;
 const CHECKSUM_AT: usize = LEN - 4;
+
+/// The start of the reason why a slot of another version is invalid.
+const UNSUPPORTED: &str = "unsupported format version";
+
+/// The flags in byte 7.
+const HAS_LOST_LOG: u8 = 1;
+const IS_DORMANT: u8 = 2;
+const MUST_SEED: u8 = 4;
 
 /// Whether a replica may have lost data that it had synced.
 ///
@@ -49,9 +56,6 @@ pub enum RecoveryStatus {
     /// Acknowledged entries may be lost. The replica acknowledges new entries and votes
     /// conditionally.
     RecoveringTail,
-    /// The term and vote may be lost too. The replica votes conditionally, and acknowledges
-    /// nothing.
-    RecoveringAll,
 }
 
 /// The durable state of a replica apart from its log.
@@ -61,27 +65,50 @@ pub struct HardState {
     pub cluster: u64,
     /// The replica to which the directory belongs.
     pub id: ReplicaId,
+    /// The directory's random id, or 0 until the directory is first opened.
+    pub directory: DirectoryId,
+    /// Whether the directory waits for a replica id. Until then `id` only names its node.
+    pub is_dormant: bool,
+    /// Whether the replica must still make itself the only member of a group that is being rebuilt.
+    pub must_seed: bool,
     /// The latest term that the replica has seen.
     pub term: Term,
     /// The candidate that it voted for in that term, or 0.
     pub vote: ReplicaId,
     /// Whether it may have lost data.
     pub recovery_status: RecoveryStatus,
-    /// Whether the log started empty or was discarded, and recovery has not finished since. All its
-    /// entries then come from peers.
-    pub was_rebuilt: bool,
+    /// While it is recovering, the latest term in which it may have acknowledged a lost entry.
+    /// Otherwise 0.
+    pub lost_in: Term,
+    /// Whether the whole log was lost or discarded, and recovery has not finished since.
+    pub has_lost_log: bool,
     /// The number of times that the replica has been opened.
     pub open_count: u64,
     /// A committed index at or after every membership change that the replica has acted on, or 0.
     pub committed: Index,
-    /// The low 32 bits of that entry's term, to recognize the entry after a restart.
-    pub committed_in: u32,
+    /// The term of that entry, to recognize it after a restart.
+    pub committed_in: Term,
 }
 
 impl HardState {
-    /// The part of a term that `committed_in` stores.
-    pub(crate) fn truncate_term(term: u64) -> u32 {
-        u32::try_from(term & u64::from(u32::MAX)).expect("it is the low half")
+    /// The state after the end of the log may have been lost. A replica that has seen no term has
+    /// acknowledged nothing.
+    pub(crate) fn without_tail(self) -> Self {
+        match self.term {
+            Term(0) => self,
+            lost_in => Self { recovery_status: RecoveryStatus::RecoveringTail, lost_in, ..self },
+        }
+    }
+
+    /// The state after the whole log was lost.
+    pub(crate) fn without_log(self) -> Self {
+        Self { has_lost_log: self.term > Term(0), ..self.without_tail() }
+    }
+
+    /// The state after the log has been restored.
+    pub(crate) fn recovered(self) -> Self {
+        let recovery_status = RecoveryStatus::Normal;
+        Self { recovery_status, lost_in: Term(0), has_lost_log: false, ..self }
     }
 }
 
@@ -102,15 +129,26 @@ fn encode(state: &HardState, sequence: u64) -> Vec<u8> {
     bytes[6] = match state.recovery_status {
         RecoveryStatus::Normal => 0,
         RecoveryStatus::RecoveringTail => 1,
-        RecoveryStatus::RecoveringAll => 2,
     };
-    bytes[7] = u8::from(state.was_rebuilt);
-    let HardState { cluster, id, term, vote, open_count, committed, .. } = *state;
-    let words = [sequence, cluster, id.0, term.0, vote.0, open_count, committed.0];
-    for (place, word) in bytes[8..64].as_chunks_mut::<8>().0.iter_mut().zip(words) {
+    let flag = |is_set, flag| if is_set { flag } else { 0 };
+    bytes[7] = flag(state.has_lost_log, HAS_LOST_LOG)
+        | flag(state.is_dormant, IS_DORMANT)
+        | flag(state.must_seed, MUST_SEED);
+    let words = [
+        sequence,
+        state.cluster,
+        state.id.0,
+        state.term.0,
+        state.vote.0,
+        state.open_count,
+        state.committed.0,
+        state.committed_in.0,
+        state.lost_in.0,
+        state.directory.0,
+    ];
+    for (place, word) in bytes[8..CHECKSUM_AT].as_chunks_mut::<8>().0.iter_mut().zip(words) {
         *place = word.to_le_bytes();
     }
-    bytes[64..CHECKSUM_AT].copy_from_slice(&state.committed_in.to_le_bytes());
     let checksum = crc32fast::hash(&bytes[..CHECKSUM_AT]);
     bytes[CHECKSUM_AT..LEN].copy_from_slice(&checksum.to_le_bytes());
     bytes
@@ -126,22 +164,23 @@ fn decode(bytes: &[u8]) -> std::result::Result<(HardState, u64), String> {
         word.copy_from_slice(&bytes[at..at + 8]);
         u64::from_le_bytes(word)
     };
+    let version = u16::from_le_bytes([bytes[4], bytes[5]]);
+    if bytes[0..4] == MAGIC && version != VERSION {
+        return Err(format!("{UNSUPPORTED} {version}, expected {VERSION}"));
+    }
     let checksum = crc32fast::hash(&bytes[..CHECKSUM_AT]);
     if bytes[0..4] != MAGIC || bytes[CHECKSUM_AT..] != checksum.to_le_bytes() {
         return Err("wrong magic bytes or checksum".into());
     }
-    let version = u16::from_le_bytes([bytes[4], bytes[5]]);
-    if version != VERSION {
-        return Err(format!("unsupported format version {version}, expected {VERSION}"));
-    }
     let recovery_status = match bytes[6] {
         0 => RecoveryStatus::Normal,
         1 => RecoveryStatus::RecoveringTail,
-        2 => RecoveryStatus::RecoveringAll,
         other => return Err(format!("unknown recovery status {other}")),
     };
     let state = HardState {
-        was_rebuilt: bytes[7] == 1,
+        has_lost_log: bytes[7] & HAS_LOST_LOG != 0,
+        is_dormant: bytes[7] & IS_DORMANT != 0,
+        must_seed: bytes[7] & MUST_SEED != 0,
         cluster: word(16),
         id: ReplicaId(word(24)),
         term: Term(word(32)),
@@ -149,7 +188,9 @@ fn decode(bytes: &[u8]) -> std::result::Result<(HardState, u64), String> {
         recovery_status,
         open_count: word(48),
         committed: Index(word(56)),
-        committed_in: u32::from_le_bytes([bytes[64], bytes[65], bytes[66], bytes[67]]),
+        committed_in: Term(word(64)),
+        lost_in: Term(word(72)),
+        directory: DirectoryId(word(80)),
     };
     Ok((state, word(8)))
 }
@@ -171,8 +212,11 @@ fn read_slots(file: &dyn File) -> Result<Slots> {
 }
 
 fn both_invalid(path: PathBuf, slots: Slots) -> Error {
-    let reason = slots.map(|slot| slot.err().unwrap_or_default()).join("; ");
-    Error::Corruption { path, reason }
+    let [first, second] = slots.map(|slot| slot.err().unwrap_or_default());
+    if first == second && first.starts_with(UNSUPPORTED) {
+        return Error::Identity { reason: format!("{} has {first}", path.display()) };
+    }
+    Error::Corruption { path, reason: format!("{first}; {second}") }
 }
 
 fn newest(slots: &Slots) -> Option<(HardState, u64)> {
@@ -195,9 +239,6 @@ impl HardStateFile {
         let Some((mut state, sequence)) = newest(&slots) else {
             return Err(both_invalid(path, slots));
         };
-        if slots.iter().any(std::result::Result::is_err) {
-            state.recovery_status = RecoveryStatus::RecoveringAll;
-        }
         let mut opened = Self { file, path, state, sequence };
         // After a process crash the file's name and content may exist only in the page cache. The
         // directory sync and the save make both durable.
@@ -239,10 +280,14 @@ impl HardStateFile {
     /// Writes and syncs a new state. After an error the replica must stop.
     pub(crate) fn save(&mut self, state: HardState) -> Result<()> {
         assert!(state.term >= self.state.term, "the term never decreases");
-        let sequence = self.sequence + 1;
-        self.file.write_at(&encode(&state, sequence), SLOT_LEN * (sequence % 2))?;
-        self.file.sync()?;
-        (self.state, self.sequence) = (state, sequence);
+        let slots = if canary::is_on(canary::HARD_STATE_WRITTEN_ONCE) { 1 } else { 2 };
+        for _ in 0..slots {
+            // The older or invalid slot comes first.
+            let sequence = self.sequence + 1;
+            self.file.write_at(&encode(&state, sequence), SLOT_LEN * (sequence % 2))?;
+            self.file.sync()?;
+            (self.state, self.sequence) = (state, sequence);
+        }
         Ok(())
     }
 
@@ -263,16 +308,16 @@ pub fn inspect_hard_state(disk: &dyn Disk, path: &Path) -> Result<String> {
     for (slot, content) in slots.iter().enumerate() {
         let line = match content {
             Ok((state, sequence)) => format!(
-                "slot {slot}  sequence {sequence}  cluster {}  replica {}  term {}  vote {}  recovery_status {}  \
-                 open_count {}  committed {}{}\n",
+                "slot {slot}  sequence {sequence}  cluster {}  replica {}  directory {}  term {}  vote {}  \
+                 recovery_status {}  open_count {}  committed {}{}\n",
                 state.cluster,
-                state.id,
+                if state.is_dormant { "none".into() } else { state.id.to_string() },
+                state.directory,
                 state.term,
                 state.vote,
                 match state.recovery_status {
                     RecoveryStatus::Normal => "normal",
                     RecoveryStatus::RecoveringTail => "recovering_tail",
-                    RecoveryStatus::RecoveringAll => "recovering_all",
                 },
                 state.open_count,
                 state.committed,
@@ -309,7 +354,7 @@ mod tests {
 
     fn state(term: u64, vote: u64) -> HardState {
         let (cluster, id) = (1, ReplicaId(7));
-        let (committed, committed_in) = (Index(term * 10), 7);
+        let (committed, committed_in) = (Index(term * 10), Term(7));
         let vote = ReplicaId(vote);
         HardState {
             cluster,
@@ -380,16 +425,18 @@ mod tests {
     }
 
     #[test]
-    fn one_corrupt_slot_starts_recovery_and_two_are_an_error() {
+    fn one_corrupt_slot_loses_nothing_and_two_are_an_error() {
         let disk = SimulatedDisk::new(1);
         work(&disk, &mut 0).unwrap();
         let path = Path::new(DIR).join(HARD_STATE_FILE);
         let text = inspect_hard_state(&*disk, &path).unwrap();
         assert!(text.contains("term 6") && text.contains("(current)"), "{text}");
-        let fork = disk.fork(2);
-        fork.flip_bit(&path, 8 * 33);
-        let file = HardStateFile::open(&*fork, Path::new(DIR)).unwrap().unwrap();
-        assert_eq!(file.get().recovery_status, RecoveryStatus::RecoveringAll);
+        for slot in [0, 1] {
+            let fork = disk.fork(2);
+            fork.flip_bit(&path, 8 * (4096 * slot + 33));
+            let file = HardStateFile::open(&*fork, Path::new(DIR)).unwrap().unwrap();
+            assert_eq!(file.get(), HardState { open_count: 1, ..state(6, 0) });
+        }
         disk.flip_bit(&path, 8 * 33);
         disk.flip_bit(&path, 8 * (4096 + 33));
         let refused = HardStateFile::open(&*disk, Path::new(DIR)).unwrap_err();

@@ -73,7 +73,8 @@ fn lines(nodes: &NodeList, status: &Status) -> Vec<String> {
     ids.sort_unstable();
     ids.dedup();
     let line = |id: &NodeId| {
-        let peer = status.peers.iter().find(|peer| peer.id == id.replica());
+        let member = status.membership.on_node(*id);
+        let peer = status.peers.iter().find(|peer| member.is_some_and(|it| it.id == peer.id));
         line(*id, nodes.get(*id), status, peer)
     };
     ids.iter().map(line).collect()
@@ -82,18 +83,18 @@ fn lines(nodes: &NodeList, status: &Status) -> Vec<String> {
 fn line(id: NodeId, node: Option<&NodeInfo>, status: &Status, peer: Option<&PeerStatus>) -> String {
     let (address, peer_address) =
         node.map_or(("", ""), |node| (node.address.as_str(), node.peer_address.as_str()));
-    let role = match status.membership.get(id.replica()).map(|member| member.role) {
+    let role = match status.membership.on_node(id).map(|member| member.role) {
         Some(MemberRole::Voter) => "voter",
         Some(MemberRole::Learner) => "learner",
         Some(MemberRole::Witness) => "witness",
-        None if status.membership.contains(id.replica()) => "leaving",
+        None if status.membership.outgoing.iter().any(|it| NodeId::hosting(*it) == id) => "leaving",
         None => "none",
     };
-    let leads = u8::from(status.leader == Some(id.replica()));
+    let leads = u8::from(status.leader.map(NodeId::hosting) == Some(id));
     let mut line =
         format!("id={id},address={address},peer_address={peer_address},role={role},leads={leads}");
     // Writing to a string cannot fail.
-    if id.replica() == status.id && status.role == Role::Leader {
+    if id == NodeId::hosting(status.id) && status.role == Role::Leader {
         let _ = write!(line, ",state=online,matched={},lag_entries=0,lag_bytes=0", status.durable);
         let _ = write!(line, ",lag_ms=0");
     }
@@ -107,7 +108,7 @@ fn line(id: NodeId, node: Option<&NodeInfo>, status: &Status, peer: Option<&Peer
             let _ = write!(line, ",snapshot_sent={sent},snapshot_bytes={all}");
         }
     }
-    if id.replica() == status.id {
+    if id == NodeId::hosting(status.id) {
         let _ = write!(
             line,
             ",recovery_status={}",

@@ -313,7 +313,6 @@ pub(super) fn recovery_status(recovery_status: RecoveryStatus) -> &'static str {
     match recovery_status {
         RecoveryStatus::Normal => "normal",
         RecoveryStatus::RecoveringTail => "recovering_tail",
-        RecoveryStatus::RecoveringAll => "recovering_all",
     }
 }
 

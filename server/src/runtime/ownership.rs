@@ -36,11 +36,10 @@ pub fn refuse_standalone_directory(
     dir: &Path,
 ) -> std::result::Result<(), strandline_replication::Error> {
     let path = group_dir(dir).join(STATE_FILE);
-    let is_node = strandline_replication::identity(disk, dir)?.is_some();
     if !disk.exists(&path).map_err(Error::from)? {
         return Ok(());
     }
-    if is_node {
+    if strandline_replication::identity(disk, dir)?.is_some() {
         return Ok(disk.remove(&path).map_err(Error::from)?);
     }
     // An empty log holds nothing to lose.

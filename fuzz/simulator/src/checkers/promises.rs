@@ -1,18 +1,19 @@
-//! Checks that a replica honours its earlier messages after a restart or a disk replacement.
+//! Checks that a replica honours its earlier messages after a restart.
 //!
 //! | after a replica has | it must never |
 //! |---|---|
 //! | acknowledged entries in a term | acknowledge, confirm a read or vote in a lower term |
 //! | voted for a candidate in a term | vote for another candidate in that term |
+//! | taken part under an ID | do so with another directory |
 //! | used a read ID | reuse that ID in another lifetime |
 //!
-//! The conditional vote of a recovering replica is exempt. It counts only if all voters agree, so
-//! it may be cast twice. The first rule applies only across restarts, because within one lifetime a
-//! message that waits for a sync can leave after a later message.
+//! The first rule applies only across restarts, because within one lifetime a message that waits
+//! for a sync can leave after a later message.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use strandline_replication::{Body, Envelope, Index, ReplicaId, Term, VoteKind};
+use strandline_replication::cluster::DirectoryId;
+use strandline_replication::{Body, Envelope, HardState, Index, ReplicaId, Term, VoteKind};
 
 use crate::checkers::violation::{CheckResult, Checker, Violation};
 use crate::hash::Hash;
@@ -40,7 +41,7 @@ impl Promise {
             Body::HeartbeatAnswer { context, .. } if !context.is_empty() => {
                 Some(Promise::ConfirmsLeader(term))
             }
-            Body::VoteAnswer { kind: VoteKind::Real, granted: true, lost_in: Term(0), .. } => {
+            Body::VoteAnswer { kind: VoteKind::Real, granted: true, .. } => {
                 Some(Promise::Votes(term, envelope.to))
             }
             Body::ReadRequest { context } | Body::Heartbeat { context, .. }
@@ -70,6 +71,7 @@ struct Promised {
 #[derive(Debug, Default)]
 pub struct Promises {
     promised: BTreeMap<ReplicaId, Promised>,
+    directories: BTreeMap<ReplicaId, DirectoryId>,
     /// The replica and lifetime that created each read ID.
     reads: BTreeMap<u64, (ReplicaId, u64)>,
     /// The read IDs that each replica received in each lifetime, and may therefore forward.
@@ -77,6 +79,20 @@ pub struct Promises {
 }
 
 impl Promises {
+    /// Records the directory that holds a replica's promises.
+    ///
+    /// # Errors
+    ///
+    /// Fails if another directory has had the same replica ID.
+    pub fn check_identity(&mut self, state: &HardState) -> CheckResult {
+        let HardState { id, directory, is_dormant, .. } = *state;
+        if is_dormant || *self.directories.entry(id).or_insert(directory) == directory {
+            return Ok(());
+        }
+        let reason = format!("replica {id} takes part with a second directory");
+        Err(Violation::new(Checker::Identity, reason))
+    }
+
     /// Records a message that a replica receives.
     pub fn on_receive(&mut self, envelope: &Envelope, lifetime: u64) {
         if let (Body::ReadRequest { .. }, Some(Promise::RequestsRead(read_id))) =

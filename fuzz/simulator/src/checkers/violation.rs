@@ -33,7 +33,7 @@ pub enum Checker {
     Liveness,
     /// A replica with a healthy disk opens and keeps running.
     Opening,
-    /// A replica refuses to start on a wiped disk unless the operator allows it.
+    /// A replica ID is never used with two directories.
     Identity,
     /// No assertion in the code under test fails.
     Panic,

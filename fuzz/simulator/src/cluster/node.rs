@@ -18,7 +18,7 @@ use strandline_replication::cluster::{ClusterMap, ControlConfig, Controller};
 use strandline_replication::group::{
     Completion, Effects, GroupConfig, GroupReplica, Input, NodeId, NodeList, Now, PeerMessage,
 };
-use strandline_replication::{Error, LeaseOptions, Member, Options, Replica, ReplicaId, Result};
+use strandline_replication::{Error, LeaseOptions, Options, Replica, ReplicaId, Result};
 use strandline_wal::canary;
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk};
 
@@ -35,6 +35,11 @@ use crate::workload::requests::Purpose;
 
 /// The replica's directory on its disk.
 pub(crate) const DIR: &str = "/replica";
+
+/// Returns the id under which the simulation knows the node of `replica`: that of generation 0.
+pub(crate) fn host(replica: ReplicaId) -> ReplicaId {
+    ReplicaId::new(NodeId::hosting(replica), 0)
+}
 
 /// Key-value pairs sorted by key.
 pub(crate) type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
@@ -55,8 +60,6 @@ pub(crate) enum State {
 pub(crate) struct Health {
     /// The disk had bit rot, a misdirected write or a wipe, so the replica may refuse its contents.
     pub(crate) is_corrupt: bool,
-    /// The disk was wiped and no replica has opened it since.
-    pub(crate) is_wiped: bool,
     /// A wipe is the only corruption of this disk.
     pub(crate) is_blank: bool,
     /// The disk's fault count when the process started.
@@ -81,7 +84,7 @@ impl Health {
 /// A machine with a disk and possibly a running replica.
 #[derive(Debug)]
 pub(crate) struct Node {
-    /// The replica's ID.
+    /// The node's ID. Its replica gets IDs of later generations when the disk is replaced.
     pub(crate) id: ReplicaId,
     /// The machine's disk.
     pub(crate) disk: Arc<SimulatedDisk>,
@@ -101,8 +104,6 @@ pub(crate) struct Node {
     pub(crate) is_joining: bool,
     /// True if the machine is permanently lost.
     pub(crate) is_gone: bool,
-    /// True if the operator replaced the disk and allows the replica to start empty.
-    pub(crate) is_replaced: bool,
     /// The node's clock.
     pub(crate) clock: Clock,
     /// The time at which the process can handle its next event.
@@ -163,7 +164,6 @@ impl Node {
             lifetime: 0,
             rewrites: 0,
             has_existed: false,
-            is_replaced: false,
             is_joining: false,
             is_gone: false,
             clock: Clock::new(u32::try_from(rate).unwrap_or(1000)),
@@ -195,21 +195,16 @@ impl Node {
     /// # Errors
     ///
     /// Returns the replica's error, in which case the node stays down.
-    pub(crate) fn open(
-        &mut self,
-        swarm: &Swarm,
-        members: &[Member],
-        catalog: Catalog,
-    ) -> Result<()> {
+    pub(crate) fn open(&mut self, swarm: &Swarm, catalog: Catalog) -> Result<()> {
         assert!(matches!(self.state, State::Down), "the node is already running");
         self.lifetime += 1;
         self.rewrites = 0;
         self.apply_log = ApplyLog::default();
         self.health.faults_before = self.disk.counters().faults;
         self.health.was_full = self.health.is_full;
-        let mut options = options(self.id, swarm, members);
+        let mut options = options(self.id, swarm);
         options.seed = self.random.next_u64();
-        options.may_create = self.may_create();
+        options.replaces_unusable = self.health.is_corrupt && self.random.chance(500);
         self.redis = Arc::default();
         self.redis.cache.set_len_max([0, 1 << 20][self.random.index(2)]);
         let machine = RecordingMachine::new(self.redis.clone(), catalog, self.apply_log.clone());
@@ -217,7 +212,8 @@ impl Node {
         let control = ControlConfig {
             cluster: config.nodes.cluster,
             own: config.nodes.own,
-            founding: (!self.is_joining)
+            // If all founders were empty, they would found a second cluster.
+            founding: (!self.is_joining && (!self.health.is_corrupt || swarm.shape.replicas > 2))
                 .then(|| ClusterMap::founding(&node_list(self.id, swarm.shape.replicas, swarm))),
             tick_us: swarm.shape.tick,
             seed: self.random.next_u64(),
@@ -226,9 +222,7 @@ impl Node {
         let group = GroupReplica::open(disk, Path::new(DIR), options, config, Box::new(machine))?;
         self.controller = Some(controller);
         self.has_existed = true;
-        self.is_replaced = false;
         self.health.refusals = 0;
-        self.health.is_wiped = false;
         self.state = State::Up(Box::new(group));
         Ok(())
     }
@@ -352,22 +346,15 @@ impl Node {
         self.crash(Fault::PowerCut);
         self.disk = new_disk(self.random.next_u64());
         self.health.is_corrupt = true;
-        self.health.is_wiped = true;
         self.health.is_blank = true;
     }
 
-    /// Returns true if the replica is allowed to start on an empty disk.
-    pub(crate) fn may_create(&self) -> bool {
-        !self.has_existed || self.is_replaced
-    }
-
-    /// Swaps in an empty disk and allows the replica to start on it.
+    /// Swaps in an empty disk for a node that was lost.
     pub(crate) fn replace(&mut self) {
         self.state = State::Down;
         self.wipe();
         self.health.stops = 0;
         self.is_gone = false;
-        self.is_replaced = true;
     }
 
     /// Stops the node until its disk is replaced.
@@ -539,7 +526,7 @@ fn engine_options(swarm: &Swarm) -> strandline_engine::Options {
 
 /// Returns the replica options for this run. Sizes are small so that a short run fills segments and
 /// tables.
-fn options(id: ReplicaId, swarm: &Swarm, members: &[Member]) -> Options {
+fn options(id: ReplicaId, swarm: &Swarm) -> Options {
     let shape = &swarm.shape;
     // Large segments would keep a short log from being trimmed.
     let grows_segments =
@@ -575,7 +562,7 @@ fn options(id: ReplicaId, swarm: &Swarm, members: &[Member]) -> Options {
     let scrub_bytes_per_tick = pick([0, 0, 1 << 10, 64 << 10]);
     Options {
         id,
-        members: members.to_vec(),
+        starts_dormant: true,
         is_witness: swarm.is_witness(id),
         election_ticks: shape.election_ticks,
         heartbeat_ticks: shape.heartbeat_ticks,

@@ -9,7 +9,7 @@ use strandline_wal::disk::simulated::Fault;
 use crate::checkers::promises::Promise;
 use crate::checkers::violation::{CheckResult, Checker, Violation};
 use crate::cluster::network::Delivery;
-use crate::cluster::node::{State, is_detection, is_state_file};
+use crate::cluster::node::{State, host, is_detection, is_state_file};
 use crate::cluster::time::{MILLISECOND, SECOND};
 use crate::faults::swarm::FaultClass;
 use crate::simulation::{Event, Phase, Simulation};
@@ -30,21 +30,14 @@ impl Simulation {
         if !matches!(self.nodes[&id].state, State::Down) {
             return Ok(());
         }
-        let is_joining = self.nodes[&id].is_joining;
-        let members = if is_joining { Vec::new() } else { self.members.clone() };
         let (swarm, catalog) = (self.swarm.clone(), self.catalog.clone());
         let node = self.node(id);
         let faults = node.disk.counters().faults;
-        let must_refuse = node.health.is_wiped && !node.may_create();
-        let opened = node.open(&swarm, &members, catalog);
+        let opened = node.open(&swarm, catalog);
         let faults = node.disk.counters().faults - faults;
         let hit_fault = faults > 0;
         self.trace(|| format!("{id} starts: {:?}", opened.as_ref().map(|_| "up")));
         match opened {
-            Ok(()) if must_refuse => {
-                let reason = format!("replica {id} starts on an empty disk under its old identity");
-                Err(Violation::new(Checker::Identity, reason))
-            }
             Ok(()) if faults < READS && self.has_lost_its_state(id) => {
                 let reason =
                     format!("the state of replica {id} is corrupt although its disk is healthy");
@@ -223,7 +216,7 @@ impl Simulation {
         }
         let (ready_at, lifetime) = (self.nodes[&id].ready_at, self.nodes[&id].lifetime);
         for (to, message) in effects.messages {
-            let to = to.replica();
+            let to = ReplicaId::new(to, 0);
             if syncs > 0 && ready_at > now {
                 let message = Box::new(message);
                 self.queue.at(ready_at, Event::MessageDeparts { from: id, lifetime, to, message });
@@ -267,7 +260,7 @@ impl Simulation {
         if let PeerMessage::Raft(envelope) = message
             && let Some(promise) = Promise::of(envelope)
         {
-            self.promises.on_send(from, lifetime, promise)?;
+            self.promises.on_send(envelope.from, lifetime, promise)?;
         }
         let Some(receiver) = self.nodes.get(&to) else { return Ok(()) };
         if let PeerMessage::Forward { id, .. } = message {
@@ -310,7 +303,10 @@ impl Simulation {
             _ => self.hash.bytes(format!("{outcome:?}").as_bytes()),
         };
         let Outcome::RoleChanged { role, term, leader } = outcome else { return Ok(()) };
-        self.node(id).leader = *leader;
+        self.node(id).leader = leader.map(host);
+        if let Some(state) = self.nodes[&id].replica().map(|replica| replica.hard_state()) {
+            self.promises.check_identity(&state)?;
+        }
         if *role != Role::Leader {
             return Ok(());
         }
@@ -358,7 +354,7 @@ impl Simulation {
         self.queue.after(duration, Event::ReplaceDisk { node: id });
     }
 
-    /// Restarts a lost replica on an empty disk under its old ID.
+    /// Restarts a lost replica on an empty disk.
     pub(crate) fn restart_on_empty_disk(&mut self, id: ReplicaId) {
         self.node(id).replace();
         self.queue.after(MILLISECOND, Event::Start { node: id });

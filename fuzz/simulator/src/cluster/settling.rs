@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use strandline_engine::Index;
-use strandline_replication::{MembershipChange, RecoveryStatus, ReplicaId};
+use strandline_replication::{Participation, RecoveryStatus, ReplicaId};
 
 use crate::checkers::violation::{CheckResult, Checker, Violation};
 use crate::checkers::{durability, linearizability, staleness};
-use crate::cluster::node::Node;
+use crate::cluster::node::{Node, host};
 use crate::cluster::time::{MILLISECOND, SECOND, Time};
 use crate::simulation::{Event, Phase, Simulation};
 
@@ -17,6 +17,7 @@ impl Simulation {
     pub(crate) fn check_progress(&mut self, settles_within: u64) -> CheckResult {
         self.queue.after(100 * MILLISECOND, Event::CheckProgress);
         self.list_new_nodes()?;
+        self.update_plan()?;
         match self.phase {
             Phase::Faults => {
                 self.mark_recovered_disks();
@@ -64,32 +65,47 @@ impl Simulation {
     /// recovering its tail, no leader can be elected. The operator then gives the corrupt replica
     /// an empty disk, as the manual advises. This does not increase the number of corrupt disks.
     ///
-    /// A recovering replica may also need an answer from every voter. If one voter is permanently
-    /// lost, the operator removes it, or restarts it on an empty disk when there is no leader.
+    /// The operator also removes lost machines, empties the disk of a wanted node whose replica is
+    /// fenced, and recovers a cluster that has lost a majority.
     fn intervene_as_operator(&mut self, until: Time) -> CheckResult {
-        if until.since(self.queue.now()) > 40 * SECOND {
+        let gone = self.wanted.iter().copied().find(|id| self.nodes[id].is_gone);
+        if let Some(gone) = gone.filter(|_| self.leader().is_some()) {
+            self.wanted.remove(&gone);
+        }
+        // Each intervention is given time to take effect.
+        let left = until.since(self.queue.now());
+        if left > 40 * SECOND || left % (8 * SECOND) >= 100 * MILLISECOND {
             return Ok(());
         }
-        let mut statuses = self.nodes.values().filter_map(|node| Some(node.replica()?.status()));
-        let is_recovering =
-            statuses.find(|status| status.recovery_status != RecoveryStatus::Normal);
-        let missed = is_recovering.and_then(|_| self.gone_member());
-        if let Some(leader) = self.leader() {
-            let Some(gone) = missed else { return Ok(()) };
-            return self.ask_for_members(leader, vec![MembershipChange::Remove(gone)]);
-        }
-        let mut nodes = self.nodes.values().filter(|node| node.health.is_corrupt);
-        let is_log_corrupt = |node: &&Node| {
-            node.replica()
-                .map(strandline_replication::Replica::status)
-                .is_some_and(|status| status.is_log_corrupt || status.state_corruption.is_some())
+        let is_leaderless = self.leader().is_none();
+        let is_useless = |node: &&Node| {
+            node.replica().map(|replica| replica.status()).is_some_and(|status| {
+                let is_corrupt = status.is_log_corrupt || status.state_corruption.is_some();
+                is_corrupt && node.health.is_corrupt && is_leaderless
+                    || status.participation == Participation::Fenced
+                        && self.wanted.contains(&node.id)
+            })
         };
-        if let Some(id) = nodes.find(is_log_corrupt).map(|node| node.id) {
-            self.lose(id);
-        } else if let Some(id) = missed.or_else(|| self.lost_node_being_removed()) {
-            self.restart_on_empty_disk(id);
+        match self.nodes.values().find(is_useless).map(|node| node.id) {
+            Some(id) => self.lose(id),
+            None => self.recover_lost_majority()?,
         }
         Ok(())
+    }
+
+    /// Returns true if the voters are the wanted nodes, and the map knows that all others have left.
+    fn follows_plan(&self) -> bool {
+        let leader = self.leader().and_then(|id| self.nodes[&id].replica());
+        leader.zip(self.plan()).is_some_and(|(leader, plan)| {
+            let voters = leader.status().membership.voters();
+            let is_voter = |id: &ReplicaId| {
+                let replica = self.nodes[id].replica();
+                replica.is_some_and(|replica| voters.contains(&replica.hard_state().id))
+            };
+            plan.leaving.is_empty()
+                && voters.len() == self.wanted.len()
+                && self.wanted.iter().all(is_voter)
+        })
     }
 
     /// Returns true once every client has completed a write and every member has applied
@@ -107,7 +123,7 @@ impl Simulation {
             .collect();
         let is_quiet =
             !matches!(self.phase, Phase::LastSettling { .. }) || self.is_at_rest(&members);
-        let is_served = waiting == 0 && behind.is_empty();
+        let is_served = waiting == 0 && behind.is_empty() && self.follows_plan();
         if is_served && is_quiet && !self.has_unrepaired_state() && !self.has_expired_keys() {
             return Ok(true);
         }
@@ -146,6 +162,7 @@ impl Simulation {
             reason +=
                 &format!("; the leader sees {id} as {state:?} at {matched}, sending {sending:?}");
         }
+        reason += &format!("; the operator wants {:?}; the plan is {:?}", self.wanted, self.plan());
         Err(Violation::new(Checker::Liveness, reason))
     }
 
@@ -172,11 +189,12 @@ impl Simulation {
     /// Returns the leader's membership without lost machines. Removed nodes need not catch up.
     fn present_members(&self) -> BTreeSet<ReplicaId> {
         let leader = self.leader().and_then(|id| self.nodes[&id].replica());
-        let mut members: BTreeSet<ReplicaId> =
-            match leader.map(|replica| replica.status().membership) {
-                Some(membership) => membership.members.iter().map(|member| member.id).collect(),
-                None => self.nodes.keys().copied().collect(),
-            };
+        let mut members: BTreeSet<ReplicaId> = match leader
+            .map(|replica| replica.status().membership)
+        {
+            Some(membership) => membership.members.iter().map(|member| host(member.id)).collect(),
+            None => self.nodes.keys().copied().collect(),
+        };
         members.retain(|id| !self.nodes[id].is_gone);
         members
     }

@@ -7,11 +7,12 @@
 
 use strandline_replication::{Membership, ReplicaId};
 
+use crate::cluster::node::host;
 use crate::cluster::time::SECOND;
 use crate::faults::swarm::FaultClass;
 use crate::simulation::{Event, Phase, Simulation};
 
-/// A partition that starts when the leader's membership changes.
+/// A partition that starts when the leader's voters change.
 #[derive(Debug)]
 pub(crate) struct JointPartition {
     leader: ReplicaId,
@@ -36,18 +37,20 @@ impl Simulation {
         }
     }
 
-    /// Starts the armed partition if this step changed the leader's membership. Must be called
+    /// Starts the armed partition if this step changed the leader's voters. Must be called
     /// before the step's messages are sent.
     pub(crate) fn split_if_changed(&mut self, id: ReplicaId) {
         let has_changed = |joint_partition: &mut JointPartition| {
             let replica = self.nodes[&id].replica().filter(|_| id == joint_partition.leader);
-            replica.is_some_and(|replica| replica.status().membership != joint_partition.before)
+            replica.is_some_and(|replica| {
+                replica.status().membership.voters() != joint_partition.before.voters()
+            })
         };
         let Some(joint_partition) = self.joint_partition.take_if(has_changed) else { return };
         if self.phase != Phase::Faults || self.is_scenario_running() {
             return;
         }
-        let old = joint_partition.before.members.iter().map(|member| member.id);
+        let old = joint_partition.before.members.iter().map(|member| host(member.id));
         let old: Vec<ReplicaId> = old.filter(|other| *other != id).collect();
         self.trace(|| format!("{old:?} are cut off from the leader and the new members"));
         let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();

@@ -5,13 +5,15 @@
 
 use std::path::{Path, PathBuf};
 
-use strandline_replication::group::{Input, NodeId};
-use strandline_replication::{Event as ReplicaEvent, RecoveryStatus, Replica, ReplicaId, Role};
+use strandline_replication::group::{GroupId, Input, NodeId};
+use strandline_replication::{
+    Event as ReplicaEvent, Participation, RecoveryStatus, Replica, ReplicaId, Role,
+};
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
 use crate::checkers::violation::CheckResult;
 use crate::cluster::network::Partition;
-use crate::cluster::node::State;
+use crate::cluster::node::{State, host};
 use crate::cluster::time::{MILLISECOND, SECOND, Time};
 use crate::faults::swarm::FaultClass;
 use crate::simulation::{Event, Phase, Simulation};
@@ -97,7 +99,7 @@ impl Simulation {
     pub(crate) fn leader(&self) -> Option<ReplicaId> {
         let statuses = self.nodes.values().filter_map(|node| Some(node.replica()?.status()));
         let leaders = statuses.filter(|status| status.role == Role::Leader);
-        leaders.max_by_key(|status| status.term).map(|status| status.id)
+        leaders.max_by_key(|status| status.term).map(|status| host(status.id))
     }
 
     /// Injects one fault of this class and schedules the next.
@@ -161,12 +163,12 @@ impl Simulation {
             FaultClass::Figure8 => self.start_figure8(),
             FaultClass::StaleLeader => self.start_stale_leader(),
             FaultClass::Departures => self.lose_machine(id),
-            FaultClass::Membership => return self.change_members(),
+            FaultClass::Membership => self.change_members(),
             FaultClass::MapChanges => return self.propose_competing_changes(),
             FaultClass::Transfers => return self.transfer(),
             FaultClass::LostLinks => {
                 let leader = self.nodes[&id].replica().and_then(|replica| replica.status().leader);
-                if let Some(leader) = leader.filter(|leader| *leader != id) {
+                if let Some(leader) = leader.filter(|leader| host(*leader) != id) {
                     return self.process_if_ready(id, Input::Disconnected(NodeId::hosting(leader)));
                 }
             }
@@ -313,13 +315,10 @@ impl Simulation {
         has_room && !self.forbids_corruption() && !matches!(node.state, State::Lost)
     }
 
-    /// Replaces the node's disk with an empty one and restarts the node after a delay. If
-    /// `is_known`, the operator allows the replica to start on the empty disk.
-    pub(crate) fn replace_disk(&mut self, id: ReplicaId, is_known: bool, duration: u64) {
+    /// Replaces the node's disk with an empty one and restarts the node after a delay.
+    pub(crate) fn replace_disk(&mut self, id: ReplicaId, duration: u64) {
         self.stats.wipes += 1;
-        let node = self.node(id);
-        node.wipe();
-        node.is_replaced = is_known;
+        self.node(id).wipe();
         self.queue.after(duration, Event::Start { node: id });
     }
 
@@ -337,9 +336,14 @@ impl Simulation {
                 if !self.nodes[&id].has_existed {
                     return;
                 }
-                let is_known = self.stream(class).chance(500);
                 let duration = 5 * MILLISECOND + self.random.below(300 * MILLISECOND);
-                self.replace_disk(id, is_known, duration);
+                self.replace_disk(id, duration);
+                // Often a second disk is lost at the same moment.
+                let second = self.victim(class);
+                let is_due = second != id && self.stream(class).chance(500);
+                if is_due && self.nodes[&second].has_existed && self.may_corrupt(second) {
+                    self.replace_disk(second, duration);
+                }
             }
             FaultClass::Rot | FaultClass::StateRot => {
                 let disk = self.nodes[&id].disk.clone();
@@ -368,6 +372,8 @@ impl Simulation {
     /// disk to be corrupted.
     pub(crate) fn mark_recovered_disks(&mut self) {
         let last = self.oracle.last();
+        let Some(map) = self.maps.newest() else { return };
+        let plan = &map.groups[&GroupId::FIRST];
         for node in self.nodes.values_mut() {
             if !node.health.is_corrupt || !node.health.is_blank {
                 continue;
@@ -375,10 +381,16 @@ impl Simulation {
             let Some(status) = node.replica().map(Replica::status) else { continue };
             let is_whole =
                 !status.is_log_corrupt && status.corrupt == 0 && status.state_corruption.is_none();
-            if is_whole
+            let id = NodeId::hosting(node.id);
+            let directory = node.controller.as_ref().map(|controller| controller.directory());
+            let is_registered =
+                map.nodes.get(&id).is_some_and(|entry| entry.directory == directory);
+            let is_voter = status.participation == Participation::Active
+                && status.membership.voters().contains(&status.id)
                 && status.recovery_status == RecoveryStatus::Normal
-                && status.durable >= last
-            {
+                && status.durable >= last;
+            let has_rejoined = is_voter && !status.is_changing || !map.hosts(GroupId::FIRST, id);
+            if is_whole && is_registered && has_rejoined && plan.leaving.is_empty() {
                 node.health.is_corrupt = false;
                 node.health.stops = 0;
             }
@@ -388,6 +400,9 @@ impl Simulation {
     fn transfer(&mut self) -> CheckResult {
         let Some(leader) = self.leader() else { return Ok(()) };
         let to = self.victim(FaultClass::Transfers);
+        let Some(to) = self.nodes[&to].replica().map(|replica| replica.hard_state().id) else {
+            return Ok(());
+        };
         self.process_if_ready(leader, Input::Replica(ReplicaEvent::Transfer { to }))
     }
 

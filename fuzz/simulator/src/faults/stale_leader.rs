@@ -91,7 +91,7 @@ impl Simulation {
                 }
                 let replaced = others[self.random.index(others.len())];
                 self.isolate_only(&[first, replaced]);
-                self.replace_disk(replaced, true, MILLISECOND);
+                self.replace_disk(replaced, MILLISECOND);
                 if self.random.chance(500) {
                     let latency = MILLISECOND + self.random.below(300 * MILLISECOND);
                     self.node(replaced).latency = (latency / 2, latency);

@@ -59,6 +59,8 @@ stats! {
     states_replaced,
     /// Replicas that were given up because of their disk.
     lost_replicas,
+    /// Recoveries from the loss of a majority.
+    recoveries,
     /// Disks replaced by empty ones.
     wipes,
     /// Machines permanently lost.

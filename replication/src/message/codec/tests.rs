@@ -38,15 +38,7 @@ fn bodies() -> Vec<Body> {
             run_id: 8,
         },
         Body::Probe { nonce: u64::MAX, last: Index(3) },
-        Body::ProbeAnswer {
-            nonce: 5,
-            last: Index(3),
-            groups: [&members[..], &members[..1], &members[1..]].map(Membership::new),
-            is_leader: true,
-            has_led: true,
-            is_unanimous: false,
-            knows_votes: true,
-        },
+        Body::ProbeAnswer { nonce: 5, last: Index(3), has_led: true },
         Body::RepairRequest {
             first: Index(4),
             end: Index(9),

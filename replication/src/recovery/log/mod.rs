@@ -41,7 +41,7 @@ use super::tail::TailRepair;
 use crate::core::Core;
 use crate::message::Body;
 use crate::storage::log::Log;
-use crate::{HardState, Output, RecoveryStatus, ReplicaId, Result, Term};
+use crate::{Output, ReplicaId, Result, Term};
 
 /// The log is scrubbed in steps of at least this many bytes.
 const SCRUB_STEP_LEN: u64 = 64 << 10;
@@ -426,9 +426,7 @@ impl LogRepair {
             Err(error) if error.is_full() => return Ok(Next::Continue),
             flushed => flushed?,
         }
-        let state = core.hard_state.get();
-        let recovery_status = state.recovery_status.max(RecoveryStatus::RecoveringTail);
-        core.hard_state.save(HardState { recovery_status, was_rebuilt: true, ..state })?;
+        core.hard_state.save(core.hard_state.get().without_log())?;
         self.current = None;
         let flushed = core.applier.flushed();
         let all = core.db().log().corruptions();

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::Event;
+use crate::RecoveryStatus;
 use crate::replica::tests::{parts, restart_raft, sole_leader};
 
 /// A delayed answer to a tail request may hold entries that were never committed.

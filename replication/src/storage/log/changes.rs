@@ -2,7 +2,7 @@
 
 use super::Log;
 use crate::state::membership::MembershipEntry;
-use crate::{HardState, Membership, MembershipChange, ReplicaId};
+use crate::{HardState, Membership};
 
 impl Log {
     /// Whether the entry at `index` is an unapplied membership entry.
@@ -32,34 +32,7 @@ impl Log {
     pub(crate) fn initial_members(&self) -> Option<Membership> {
         self.memberships.values().find_map(|entry| match entry {
             MembershipEntry::Initial(members) => Some(Membership::new(members)),
-            MembershipEntry::Change(_) => None,
-        })
-    }
-
-    /// The membership that results from applying the whole log.
-    pub(crate) fn latest_membership(&self, applied: &Membership) -> Membership {
-        let mut members = applied.clone();
-        for entry in self.memberships.values() {
-            match entry {
-                MembershipEntry::Initial(first) if members.members.is_empty() => {
-                    members = Membership::new(first);
-                }
-                MembershipEntry::Initial(_) => {}
-                MembershipEntry::Change(changes) => members.apply(changes),
-            }
-        }
-        members
-    }
-
-    /// The replicas that unapplied changes make voters.
-    pub(crate) fn future_voters(&self) -> impl Iterator<Item = ReplicaId> {
-        let changes = self.memberships.values().filter_map(|entry| match entry {
-            MembershipEntry::Change(changes) => Some(changes),
-            MembershipEntry::Initial(_) => None,
-        });
-        changes.flatten().filter_map(|change| match change {
-            MembershipChange::Set(member) if member.role.votes() => Some(member.id),
-            _ => None,
+            MembershipEntry::Change(_) | MembershipEntry::Forced(_) => None,
         })
     }
 
@@ -72,7 +45,7 @@ impl Log {
         if self.has_holes {
             return None;
         }
-        let is_there = |term| HardState::truncate_term(term) == hard.committed_in;
+        let is_there = |term| term == hard.committed_in.0;
         let saved = self.term(hard.committed.0).is_some_and(is_there).then_some(hard.committed.0);
         let is_change = |entry: &MembershipEntry| matches!(entry, MembershipEntry::Change(_));
         let changes = self.memberships.iter().rev().filter(|(_, entry)| is_change(entry));

@@ -87,11 +87,7 @@ fn body(random: &mut Random, last: u64, term: u64) -> Body {
         12 => Body::ProbeAnswer {
             nonce: random.below(3),
             last: index(random),
-            groups: [1, 2, 3].map(|_| Membership::new(&voters(&[1, 2, 3, 4][..random.index(5)]))),
-            is_leader: random.chance(500),
             has_led: random.chance(500),
-            is_unanimous: random.chance(500),
-            knows_votes: random.chance(500),
         },
         _ => Body::Snapshot(snapshot_body(random, last)),
     }

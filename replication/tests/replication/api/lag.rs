@@ -57,10 +57,10 @@ fn slowed(seed: u64, lag_bytes_max: Option<u64>) -> (u32, u64) {
 
 #[test]
 fn a_lag_limit_makes_the_leader_wait_for_a_slow_voter() {
-    let (refused, lag) = slowed(1, None);
+    let (refused, lag) = slowed(3, None);
     assert_eq!(refused, 0);
     assert!(lag > 2 * BOUND, "without a limit the lag keeps growing: {lag}");
-    let (refused, lag) = slowed(1, Some(BOUND));
+    let (refused, lag) = slowed(3, Some(BOUND));
     assert!(refused > 10, "{refused}");
     assert!(lag <= BOUND + (2 << 10), "{lag}");
 }
@@ -173,7 +173,7 @@ fn a_follower_catches_up_from_compressed_segments() {
 }
 
 #[test]
-fn the_min_match_index_falls_when_a_voter_loses_its_disk() {
+fn the_min_match_index_falls_when_a_voter_loses_its_log() {
     let mut cluster = Cluster::new(3, 54);
     let leader = cluster.elect();
     for at in 0..50_u32 {
@@ -185,7 +185,7 @@ fn the_min_match_index_falls_when_a_voter_loses_its_disk() {
     };
     cluster.until("all voters have the whole log", has_all);
     let follower = (1..=3).find(|id| *id != leader).unwrap();
-    cluster.replace_disk(follower);
+    cluster.lose_log(follower);
     cluster.hangs = follower;
     cluster.rounds(20);
     assert!(!has_all(&cluster));

@@ -112,10 +112,10 @@ fn a_duplicated_read_request_is_not_confirmed_by_earlier_answers() {
     assert!(!cluster.nodes[&leader].outcomes.iter().any(is_answered));
 }
 
-/// A replaced disk restarts the open count and the round numbers. A delayed answer to the old
-/// disk's first round must not confirm the new one's.
+/// A restart resets the round numbers. A delayed answer to the first round of the earlier run must
+/// not confirm that of the new one.
 #[test]
-fn read_contexts_are_not_reused_after_a_disk_replacement() {
+fn read_contexts_are_not_reused_after_a_restart() {
     let mut cluster = Cluster::new(3, 8);
     let leader = cluster.elect();
     cluster.rounds(20);
@@ -130,7 +130,7 @@ fn read_contexts_are_not_reused_after_a_disk_replacement() {
         cluster.deliver();
     }
     let late = take(&mut cluster, is_answer).pop().unwrap();
-    cluster.replace_disk(reader);
+    cluster.lose_log(reader);
     cluster.converge();
     cluster.rounds(20);
     cluster.cut.insert((leader, reader));

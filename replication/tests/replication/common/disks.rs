@@ -1,17 +1,23 @@
 //! Controls the simulated disks of a cluster.
 
 use strandline_replication::Event;
-use strandline_wal::disk::SimulatedDisk;
+use strandline_wal::disk::{Disk as _, SimulatedDisk};
 
 use super::Cluster;
 
+/// Deletes all segments of the log.
+pub fn remove_log(disk: &SimulatedDisk) {
+    let files = disk.files().into_iter().map(|file| file.path);
+    for path in files.filter(|path| path.to_string_lossy().contains("/log/")) {
+        disk.remove(&path).unwrap();
+    }
+}
+
 impl Cluster {
-    /// Restarts a node on an empty disk.
-    pub fn replace_disk(&mut self, id: u64) {
+    /// Restarts a node without its log. It keeps its identity and its tables.
+    pub fn lose_log(&mut self, id: u64) {
         self.crash(id, true);
-        let node = self.node(id);
-        node.disk = SimulatedDisk::new(id + 1000);
-        node.options.seed += 1;
+        remove_log(&self.nodes[&id].disk);
         self.open(id).unwrap();
     }
 

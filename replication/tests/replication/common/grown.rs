@@ -1,6 +1,6 @@
-//! A scenario in which a cluster grows from one node, which then loses its log tail.
+//! Scenarios in which a cluster grows from one voter, which then loses entries.
 
-use strandline_replication::{MemberRole, RecoveryStatus};
+use strandline_replication::{MemberRole, MembershipChange, RecoveryStatus, ReplicaId};
 
 use super::log_groups::log_groups;
 use super::{Cluster, options, set, voters};
@@ -38,6 +38,38 @@ pub fn lose_membership_change(seed: u64, corruption: impl FnOnce(&Cluster)) -> C
     cluster.open(1).unwrap();
     assert!(cluster.replica(1).status().last.0 < change);
     cluster
+}
+
+/// Node 2 never learns that its removal is complete. The cluster then grows, and node 1 loses its
+/// log and reaches only node 2, for which it is the only other voter.
+pub fn campaign_after_removal(seed: u64) {
+    let mut cluster = Cluster::new(2, seed);
+    let first = cluster.elect();
+    let removed = 3 - first;
+    cluster.rounds(5);
+    cluster.change(vec![MembershipChange::Remove(ReplicaId(removed))]);
+    while cluster.replica(first).status().membership.contains(ReplicaId(removed)) {
+        cluster.deliver_oldest();
+        cluster.turn_disks();
+    }
+    cluster.crash(removed, false);
+    cluster.queue.clear();
+    cluster.rounds(5);
+    [3, 4].into_iter().for_each(|id| cluster.add(options(id, &[], seed)));
+    cluster.change(vec![set(3, MemberRole::Voter), set(4, MemberRole::Voter)]);
+    cluster.rounds(20);
+    let token = cluster.propose(first, &[b"kept"]);
+    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+    [3, 4].into_iter().for_each(|id| cluster.crash(id, false));
+    cluster.lose_log(first);
+    cluster.open(removed).unwrap();
+    let led = cluster.leaders.len();
+    cluster.rounds(200);
+    assert_eq!(cluster.leaders.len(), led, "a removed node was elected");
+    cluster.crash(removed, false);
+    [3, 4].into_iter().for_each(|id| cluster.open(id).unwrap());
+    cluster.elect();
+    cluster.converge();
 }
 
 /// Corrupts all groups of a replica's log that start at or after the index `from`.

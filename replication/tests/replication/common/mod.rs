@@ -6,11 +6,11 @@
 
 pub mod corrupt_state;
 mod disks;
+pub mod groups;
 pub mod grown;
 pub mod log_groups;
 mod members;
 mod recorder;
-pub mod stale_leader;
 pub mod workload;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -25,6 +25,7 @@ use strandline_replication::{
 use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::disk::simulated::Random;
 
+pub use disks::remove_log;
 pub use members::set;
 pub use recorder::{
     AcceptedEntry, Applied, BEFORE_APPLY, IDLE, Recorder, command, options, voters,
@@ -487,7 +488,7 @@ impl Cluster {
                         its.leader == Some(ReplicaId(leader)) && its.term == status.term
                     })
                 };
-                status.applied.0 > 0
+                status.applied.0 > 1
                     && cluster.nodes.values().filter(|n| !cluster.is_cut(n.id)).all(follows)
             })
         });

@@ -1,5 +1,6 @@
 //! Membership changes and witnesses.
 
 mod changes;
+mod map;
 mod removal;
 mod witness;

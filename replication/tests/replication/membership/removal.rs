@@ -1,4 +1,4 @@
-//! Membership changes combined with lost disks and members that never return.
+//! Membership changes combined with lost logs and members that never return.
 
 use super::changes::{acknowledged, changed, votes};
 use crate::common;
@@ -11,7 +11,7 @@ use strandline_replication::{
 use strandline_wal::disk::simulated::Survival;
 
 /// Only the leader and a new voter have an entry. The third replica has the change that added the
-/// voter, but does not know that it is committed. After the leader's disk is replaced, its
+/// voter, but does not know that it is committed. After the leader has lost its log, its
 /// conditional vote alone must not elect the third replica.
 #[test]
 fn a_unanimous_election_includes_voters_from_unapplied_changes() {
@@ -39,36 +39,11 @@ fn a_unanimous_election_includes_voters_from_unapplied_changes() {
         for id in [behind, 3] {
             cluster.open(id).unwrap();
         }
-        cluster.replace_disk(leader);
+        cluster.lose_log(leader);
         cluster.elect();
         cluster.converge();
         cluster.check_acknowledged();
     }
-}
-
-/// One of three voters is gone. A fourth would acknowledge nothing until it had heard from that
-/// one, so not even its removal could be committed.
-#[test]
-fn a_new_voter_is_refused_if_it_would_wait_for_a_dead_voter() {
-    let mut cluster = Cluster::new(3, 37);
-    let leader = cluster.elect();
-    let gone = (1..=3).find(|id| *id != leader).unwrap();
-    cluster.crash(gone, true);
-    cluster.rounds(50);
-    cluster.add(options(4, &[], 37));
-    for role in [MemberRole::Voter, MemberRole::Witness] {
-        let token = cluster.change(vec![set(4, role)]);
-        let unheard = RejectReason::Unheard { voter: ReplicaId(gone) };
-        assert_eq!(cluster.refusal(leader, token), Some(unheard));
-    }
-    for change in [MembershipChange::Remove(ReplicaId(gone)), set(4, MemberRole::Voter)] {
-        let token = cluster.change(vec![change]);
-        changed(&mut cluster, token);
-        cluster.rounds(20);
-    }
-    cluster.until("the new voter has caught up", |cluster| {
-        cluster.replica(4).status().durable == cluster.replica(leader).status().last
-    });
 }
 
 /// Two new voters know only the initial members. They must not wait for a removed one just because
@@ -100,62 +75,6 @@ fn new_voters_do_not_wait_for_removed_members() {
     acknowledged(&mut cluster, token);
 }
 
-/// A deposed leader has not applied the last change. The others have since elected the new voter
-/// and committed an entry. One of them loses its disk and reaches only the deposed leader. It must
-/// also wait for the voter that the unapplied change adds.
-#[test]
-fn a_replaced_disk_also_probes_future_voters() {
-    let mut cluster = Cluster::new(2, 39);
-    let first = cluster.elect();
-    let behind = 3 - first;
-    cluster.add(options(3, &[], 39));
-    let token = cluster.change(vec![set(3, MemberRole::Learner)]);
-    changed(&mut cluster, token);
-    cluster.until("recovery has finished", |cluster| {
-        cluster.replica(3).hard_state().recovery_status == RecoveryStatus::Normal
-    });
-    cluster.change(vec![set(3, MemberRole::Voter)]);
-    let left = cluster.replica(first).status().last.0 + 1;
-    while cluster.replica(behind).status().durable.0 < left {
-        cluster.deliver_one();
-        cluster.turn_disks();
-    }
-    cluster.cut.insert((first, behind));
-    cluster.until("the joint membership is left", |cluster| {
-        votes(cluster, 3, 3) && !cluster.replica(3).status().membership.is_joint()
-    });
-    cluster.reopen(first, true);
-    cluster.heal();
-    cluster.isolate(3);
-    cluster.queue.clear();
-    cluster.step(behind, Event::Campaign);
-    while cluster.replica(behind).status().role != Role::Leader {
-        cluster.deliver_one();
-        cluster.turn_disks();
-    }
-    assert!(cluster.replica(behind).status().membership.is_joint());
-    cluster.queue.clear();
-    cluster.heal();
-    cluster.isolate(behind);
-    cluster.paused = behind;
-    cluster.until("another leader", |cluster| cluster.leader() != Some(behind));
-    cluster.step(first, Event::Transfer { to: ReplicaId(3) });
-    cluster.until("the new one leads", |cluster| cluster.leader() == Some(3));
-    let token = cluster.propose(3, &[b"kept"]);
-    acknowledged(&mut cluster, token);
-    cluster.crash(3, true);
-    cluster.queue.clear();
-    cluster.replace_disk(first);
-    cluster.heal();
-    cluster.propose(behind, &[b"in its place"]);
-    cluster.wake_slowly(behind);
-    cluster.paused = 0;
-    cluster.rounds(30);
-    cluster.open(3).unwrap();
-    cluster.elect();
-    cluster.converge();
-}
-
 /// An entry after an unapplied removal would be committed by the old voters. If one of the two
 /// remaining voters then lost its disk, the other could be elected without the entry.
 #[test]
@@ -173,7 +92,7 @@ fn proposals_are_rejected_while_a_change_is_unapplied() {
     cluster.isolate(removed);
     let token = cluster.propose(leader, &[b"kept"]);
     acknowledged(&mut cluster, token);
-    cluster.replace_disk(leader);
+    cluster.lose_log(leader);
     assert_eq!(cluster.elect(), left);
     cluster.until("both have all", |cluster| cluster.replica(leader).status().applied.0 > 0);
     cluster.check_acknowledged();
@@ -196,7 +115,7 @@ fn a_removal_waits_until_the_remaining_voters_have_all_entries() {
     acknowledged(&mut cluster, token);
     cluster.change(vec![MembershipChange::Remove(ReplicaId(leader))]);
     cluster.rounds(50);
-    cluster.replace_disk(6 - lags - leader);
+    cluster.lose_log(6 - lags - leader);
     cluster.heal();
     cluster.until("it is gone", |cluster| {
         let status = cluster.leader().map(|id| cluster.replica(id).status());
@@ -228,7 +147,7 @@ fn is_learner(cluster: &Cluster, id: u64) -> bool {
     member.is_some_and(|member| member.role == MemberRole::Learner)
 }
 
-/// The initial member's disk is replaced. While it replays the log it is briefly the only voter,
+/// The initial member loses its log. While it replays the log it is briefly the only voter,
 /// and the leader fails at that moment.
 #[test]
 fn a_rebuilt_replica_does_not_elect_itself() {
@@ -246,7 +165,7 @@ fn a_rebuilt_replica_does_not_elect_itself() {
     let token = cluster.propose(1, &[b"kept"]);
     acknowledged(&mut cluster, token);
     cluster.node(1).options.members = voters(&[1, 2]);
-    cluster.replace_disk(1);
+    cluster.lose_log(1);
     slowly(&mut cluster, &[1, 2], |cluster| is_learner(cluster, 2));
     cluster.crash(2, true);
     cluster.queue.clear();
@@ -259,7 +178,7 @@ fn a_rebuilt_replica_does_not_elect_itself() {
     cluster.converge();
 }
 
-/// A replaced disk is opened with the current members in its options. Applying old changes to those
+/// A replica without its log is opened with the current members in its options. Applying old changes to those
 /// would give a membership that never existed, in which it could be elected.
 #[test]
 fn replayed_changes_apply_to_the_initial_members() {
@@ -289,7 +208,7 @@ fn replayed_changes_apply_to_the_initial_members() {
     acknowledged(&mut cluster, token);
     cluster.rounds(5);
     cluster.node(1).options.members = voters(&[1, 4, 5]);
-    cluster.replace_disk(1);
+    cluster.lose_log(1);
     cluster.open(5).unwrap();
     slowly(&mut cluster, &[1, 4, 5], |cluster| cluster.leader() == Some(4));
     cluster.cut.insert((4, 5));
@@ -355,39 +274,17 @@ fn removed_and_elected(seed: u64) -> (Cluster, [u64; 3]) {
     (cluster, [leader, left, removed])
 }
 
-/// If it acknowledged the old leader's entry, the removed voter could later overwrite that entry.
+/// The old leader campaigns in the term that the removed voter leads.
 #[test]
-fn a_replaced_disk_also_probes_a_just_removed_voter() {
-    let (mut cluster, [leader, left, removed]) = removed_and_elected(52);
-    cluster.replace_disk(left);
-    only(&mut cluster, &[left], 10);
-    let token = cluster.propose(leader, &[b"uncommitted"]);
-    only(&mut cluster, &[left], 10);
-    assert!(!cluster.acknowledged.contains(&token));
-    cluster.heal();
-    cluster.rounds(20);
-    cluster.paused = 0;
-    cluster.rounds(50);
-    cluster.crash(removed, true);
-    cluster.elect();
-    cluster.converge();
-}
-
-/// The old leader campaigns in the term that the removed voter leads. The conditional vote of the
-/// only other current voter must not elect it.
-#[test]
-fn a_unanimous_election_includes_a_just_removed_voter() {
+fn a_lost_log_does_not_allow_a_second_leader_in_the_term_of_a_removed_voter() {
     let (mut cluster, [leader, left, removed]) = removed_and_elected(53);
     cluster.crash(left, true);
     while cluster.replica(leader).status().role == Role::Leader {
         cluster.step(leader, Event::Tick);
     }
     cluster.open(left).unwrap();
-    cluster.replace_disk(left);
-    for _ in 0..100 {
-        only(&mut cluster, &[leader, left], 1);
-        assert_ne!(cluster.replica(leader).status().role, Role::Leader);
-    }
+    cluster.lose_log(left);
+    only(&mut cluster, &[leader, left], 100);
     cluster.heal();
     cluster.paused = 0;
     cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != removed));
@@ -413,7 +310,7 @@ fn a_removed_voter_is_not_needed_after_a_restart() {
         });
         cluster.crash(others[0], true);
         cluster.reopen(leader, true);
-        others[1..].iter().for_each(|id| cluster.replace_disk(*id));
+        others[1..].iter().for_each(|id| cluster.lose_log(*id));
         cluster.elect();
         cluster.converge();
     }
@@ -426,7 +323,8 @@ fn the_last_voter_recovers_with_help_from_the_removed_leader() {
     let mut cluster = Cluster::new(2, 56);
     let leader = cluster.elect();
     let left = 3 - leader;
-    cluster.replace_disk(left);
+    cluster.rounds(5);
+    cluster.lose_log(left);
     let recovery_status = |cluster: &Cluster| cluster.replica(left).hard_state().recovery_status;
     slowly(&mut cluster, &[1, 2], |cluster| {
         recovery_status(cluster) == RecoveryStatus::RecoveringTail
@@ -482,7 +380,7 @@ fn a_replica_fetches_its_own_lost_removal() {
     cluster.until("the joint membership is left", |cluster| {
         cluster.leader().is_some_and(|id| left(cluster, id))
     });
-    cluster.replace_disk(lost);
+    cluster.lose_log(lost);
     cluster.open(leader).unwrap();
     let next = cluster.leader().unwrap();
     let token = cluster.propose(next, &[b"after"]);

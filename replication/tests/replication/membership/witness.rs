@@ -44,7 +44,7 @@ fn a_witness_makes_a_quorum_and_keeps_no_state() {
     }
 }
 
-/// The witness's disk is replaced while a voter lacks entries that the witness had acknowledged. A
+/// The witness loses its log while a voter lacks entries that the witness had acknowledged. A
 /// snapshot would end its recovery while only the leader's disk has those entries.
 #[test]
 fn a_witness_finishes_recovery_only_after_the_voters_have_caught_up() {
@@ -59,21 +59,11 @@ fn a_witness_finishes_recovery_only_after_the_voters_have_caught_up() {
     cluster.flood(leader, 200, &[4; 100]);
     cluster.rounds(20);
     cluster.replica(leader).db().flush().unwrap();
-    // The lagging voter can answer the witness's probes, but cannot reach the leader.
-    for pair in [(3, other), (other, 3)] {
-        cluster.cut.remove(&pair);
-    }
-    cluster.replace_disk(3);
-    cluster.until("the probes are answered", |cluster| {
-        cluster.replica(3).status().recovery_status == RecoveryStatus::RecoveringTail
-    });
-    cluster.isolate(other);
+    cluster.lose_log(3);
+    let flushed = cluster.replica(3).status().last;
     cluster.rounds(200);
     let witness = cluster.replica(3).status();
-    assert_eq!(
-        (witness.recovery_status, witness.last),
-        (RecoveryStatus::RecoveringTail, strandline_engine::Index(0))
-    );
+    assert_eq!((witness.recovery_status, witness.last), (RecoveryStatus::RecoveringTail, flushed));
     cluster.heal();
     cluster.until("recovery has finished", |cluster| {
         cluster.replica(3).status().recovery_status == RecoveryStatus::Normal

@@ -117,10 +117,8 @@ fn one_hard_state_slot_is_enough() {
         let [path] = &files_of(&cluster, id, "hard-state")[..] else { panic!("there is one") };
         cluster.nodes[&id].disk.make_unreadable(path, slot * 4096);
         cluster.open(id).unwrap();
-        assert_eq!(cluster.replica(id).hard_state().recovery_status, RecoveryStatus::RecoveringAll);
-        cluster.until("recovery has finished", |cluster| {
-            cluster.replica(id).hard_state().recovery_status == RecoveryStatus::Normal
-        });
+        assert_eq!(cluster.replica(id).hard_state().recovery_status, RecoveryStatus::Normal);
+        cluster.rounds(5);
     }
     cluster.elect();
     cluster.converge();

@@ -5,12 +5,9 @@ use crate::common;
 use std::path::PathBuf;
 
 use common::log_groups::log_groups;
-use common::{Cluster, options, set, voters};
-use strandline_replication::{
-    Event, MemberRole, MembershipChange, Options, RecoveryStatus, ReplicaId, Role,
-};
+use common::{Cluster, options, set};
+use strandline_replication::{Event, MemberRole, RecoveryStatus, ReplicaId, Role};
 use strandline_wal::disk::simulated::Fault;
-use strandline_wal::disk::simulated::Random;
 
 fn acknowledged(cluster: &mut Cluster, id: u64, command: &[u8]) {
     let token = cluster.propose(id, &[command]);
@@ -18,144 +15,59 @@ fn acknowledged(cluster: &mut Cluster, id: u64, command: &[u8]) {
 }
 
 #[test]
-fn the_first_election_needs_all_initial_members() {
+fn a_majority_of_the_initial_members_elects_the_first_leader() {
     let mut cluster = Cluster::new(3, 1);
     cluster.crash(3, true);
-    cluster.rounds(100);
-    assert!(cluster.leader().is_none(), "two of three new replicas cannot know that they are new");
-    cluster.open(3).unwrap();
     cluster.elect();
-    cluster.rounds(20);
-    for id in 1..=3 {
-        assert_eq!(
-            cluster.replica(id).hard_state().recovery_status,
-            RecoveryStatus::Normal,
-            "replica {id}"
-        );
-    }
+    cluster.open(3).unwrap();
+    cluster.converge();
 }
 
-/// An entry is on the leader and one follower. That follower's disk is replaced while the leader is
-/// partitioned. Its vote must not elect the third replica, which lacks the entry.
 #[test]
-fn an_empty_disk_does_not_vote_under_its_old_identity() {
-    for seed in 0..10 {
-        let mut cluster = Cluster::new(3, seed);
-        let leader = cluster.elect();
-        cluster.rounds(20);
-        let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-        cluster.isolate(others[1]);
-        acknowledged(&mut cluster, leader, b"precious");
-        cluster.heal();
-        cluster.isolate(leader);
-        cluster.replace_disk(others[0]);
-        cluster.rounds(200);
-        let leads = |id: u64| cluster.replica(id).status().role == Role::Leader;
-        assert!(!leads(others[0]) && !leads(others[1]), "seed {seed}");
-        cluster.heal();
-        cluster.elect();
-        cluster.converge();
-        cluster.rounds(20);
-        assert_eq!(cluster.replica(others[0]).hard_state().recovery_status, RecoveryStatus::Normal);
-        assert!(cluster.history.values().any(|(_, command)| command == b"precious"));
-    }
+fn a_removed_node_is_not_elected_by_a_voter_that_has_lost_its_log() {
+    common::grown::campaign_after_removal(1);
 }
 
-/// The unanimous election took place before the disk was replaced, and the others have since
-/// elected another leader. The first leader's answer alone must not bound the replaced replica's
-/// terms.
+/// A voter helps to elect a second leader, is demoted, and loses its log. It must not help the first
+/// leader, which resumes, to commit anything.
 #[test]
-fn a_unanimous_leader_alone_does_not_bound_the_terms() {
-    for seed in 0..10 {
-        let mut cluster = common::stale_leader::resume_with_replaced_disk(seed);
-        cluster.converge();
-        assert!(
-            cluster.history.values().any(|(_, command)| command == common::stale_leader::PRECIOUS)
-        );
-    }
-}
-
-/// While a leader is paused, a learner replaces it as a voter and acknowledges an entry. The former
-/// learner then loses its disk and reaches only the paused leader, which still considers it a
-/// learner.
-#[test]
-fn a_deposed_leader_cannot_vouch_that_a_replica_never_voted() {
-    for seed in 0..10 {
+fn a_demoted_voter_that_loses_its_log_keeps_its_promises() {
+    for seed in 0..3 {
         let mut cluster = Cluster::new(3, seed);
         let first = cluster.elect();
         cluster.rounds(20);
-        cluster.add(options(4, &[], seed));
-        cluster.change(vec![set(4, MemberRole::Learner)]);
-        cluster.until("the learner has recovered", |cluster| {
-            cluster.replica(4).hard_state().recovery_status == RecoveryStatus::Normal
-        });
-        cluster.converge();
-        let second = cluster.pause_leader();
-        let third = (1..=3).find(|id| ![first, second].contains(id)).unwrap();
-        let remove = MembershipChange::Remove(ReplicaId(first));
-        cluster.change(vec![set(4, MemberRole::Voter), remove]);
-        let is_voter = |cluster: &Cluster, id| {
-            let membership = cluster.replica(id).status().membership;
-            membership.outgoing.is_empty() && membership.voters().contains(&ReplicaId(4))
-        };
-        cluster.until("it votes", |cluster| {
-            [second, third, 4].iter().all(|id| is_voter(cluster, *id))
-        });
-        cluster.isolate(third);
-        acknowledged(&mut cluster, second, b"precious");
-        cluster.crash(second, true);
-        cluster.queue.clear();
-        cluster.replace_disk(4);
-        // Connect the first leader and replica 4.
-        cluster.heal();
-        cluster.isolate(third);
-        cluster.propose(first, &[b"long ago"]);
-        cluster.wake_slowly(first);
-        // Connect the third replica and replica 4.
-        cluster.heal();
         cluster.isolate(first);
-        cluster.rounds(200);
-        cluster.open(second).unwrap();
-        cluster.rounds(200);
-        cluster.check_acknowledged();
-        assert!(cluster.history.values().any(|(_, command)| command == b"precious"), "{seed}");
-        for id in [second, third, 4] {
-            cluster.note(id);
-        }
+        cluster.paused = first;
+        cluster.until("another leader", |cluster| cluster.leader() != Some(first));
+        let second = cluster.leader().unwrap();
+        let demoted = 6 - first - second;
+        acknowledged(&mut cluster, second, b"precious");
+        cluster.add(options(4, &[], seed));
+        cluster.change(vec![set(demoted, MemberRole::Learner), set(4, MemberRole::Voter)]);
+        cluster.rounds(20);
+        assert_eq!(cluster.replica(demoted).status().role, Role::Learner);
+        cluster.lose_log(demoted);
+        cluster.heal();
+        [second, 4].into_iter().for_each(|id| cluster.isolate(id));
+        let token = cluster.propose(first, &[b"in its place"]);
+        cluster.paused = 0;
+        cluster.rounds(100);
+        assert!(!cluster.acknowledged.contains(&token));
+        cluster.heal();
+        cluster.elect();
+        cluster.converge();
     }
 }
 
 #[test]
-fn a_replaced_disk_catches_up_from_the_leader() {
+fn a_lost_log_catches_up_from_the_leader() {
     let mut cluster = Cluster::new(3, 2);
     let leader = cluster.elect();
     for at in 0..20_u32 {
         acknowledged(&mut cluster, leader, &at.to_le_bytes());
     }
     let follower = (1..=3).find(|id| *id != leader).unwrap();
-    cluster.replace_disk(follower);
-    acknowledged(&mut cluster, leader, b"meanwhile");
-    cluster.until("recovery has finished", |cluster| {
-        cluster.replica(follower).hard_state().recovery_status == RecoveryStatus::Normal
-    });
-    cluster.converge();
-}
-
-/// One slot of the hard state is corrupt, so a vote may be lost.
-#[test]
-fn a_corrupt_hard_state_starts_recovery() {
-    let mut cluster = Cluster::new(3, 3);
-    let leader = cluster.elect();
-    cluster.rounds(20);
-    let follower = (1..=3).find(|id| *id != leader).unwrap();
-    cluster.crash(follower, true);
-    let path = std::path::Path::new(common::DIR).join("groups/1/hard-state");
-    cluster.nodes[&follower].disk.flip_bit(&path, 8 * 33);
-    cluster.open(follower).unwrap();
-    assert_eq!(
-        cluster.replica(follower).hard_state().recovery_status,
-        RecoveryStatus::RecoveringAll
-    );
+    cluster.lose_log(follower);
     acknowledged(&mut cluster, leader, b"meanwhile");
     cluster.until("recovery has finished", |cluster| {
         cluster.replica(follower).hard_state().recovery_status == RecoveryStatus::Normal
@@ -185,10 +97,8 @@ fn a_silently_rolled_back_log_catches_up() {
     cluster.converge();
 }
 
-/// Both followers of a leader that was elected by a majority lose their disks. They can acknowledge
-/// nothing until it steps down and is elected unanimously (rule 9).
 #[test]
-fn a_stuck_leader_steps_down_for_a_unanimous_election() {
+fn a_leader_continues_when_both_followers_lose_their_logs() {
     for seed in 0..10 {
         let mut cluster = Cluster::new(3, seed);
         let first = cluster.elect();
@@ -199,7 +109,7 @@ fn a_stuck_leader_steps_down_for_a_unanimous_election() {
         let leader = cluster.leader().unwrap();
         acknowledged(&mut cluster, leader, b"precious");
         for id in (1..=3).filter(|id| *id != leader) {
-            cluster.replace_disk(id);
+            cluster.lose_log(id);
         }
         acknowledged(&mut cluster, leader, b"uncommitted");
         cluster.converge();
@@ -213,42 +123,6 @@ fn a_stuck_leader_steps_down_for_a_unanimous_election() {
         }
         assert!(cluster.history.values().any(|(_, command)| command == b"precious"));
     }
-}
-
-/// The same as above with slow snapshots. After the unanimous election the leader must not step
-/// down again.
-#[test]
-fn a_unanimous_leader_stays_while_its_followers_catch_up() {
-    let mut cluster = Cluster::empty(3);
-    for id in 1..=3 {
-        let mut options = options(id, &voters(&[1, 2, 3]), 3);
-        // Each table is one chunk, and one chunk is sent per tick.
-        options.db.engine.table_size = 1 << 10;
-        let slow = Options { retention_bytes_max: 1, snapshot_bytes_per_tick: 6 << 10, ..options };
-        cluster.add(slow);
-    }
-    let first = cluster.elect();
-    cluster.crash(first, true);
-    cluster.until("another leader", |cluster| cluster.leader().is_some());
-    let leader = cluster.leader().unwrap();
-    while cluster.replica(leader).status().first.0 < 200 {
-        // Incompressible data.
-        let mut value = [0; 1000];
-        Random::new(cluster.token).fill(&mut value);
-        acknowledged(&mut cluster, leader, &value);
-    }
-    for id in (1..=3).filter(|id| *id != leader) {
-        cluster.replace_disk(id);
-    }
-    cluster.propose(leader, &[b"uncommitted"]);
-    cluster.rounds(100);
-    let before = cluster.replica(leader).status();
-    assert!(before.role == Role::Leader && before.committed < before.last, "{before:?}");
-    cluster.rounds(100);
-    let status = cluster.replica(leader).status();
-    assert!(status.role == Role::Leader && status.committed < status.last, "{status:?}");
-    assert_eq!(status.term, before.term);
-    cluster.converge();
 }
 
 /// The file and offset of the last group in a replica's log.
@@ -300,7 +174,7 @@ fn without_a_tail(cluster: &mut Cluster, gone: u64, follower: u64) {
 }
 
 /// The former leader has everything that the follower can have lost, so the conditional vote counts
-/// (rule 4).
+/// (rule 1).
 #[test]
 fn a_conditional_vote_elects_the_previous_leader() {
     let mut cluster = Cluster::new(3, 47);
@@ -438,8 +312,7 @@ fn the_recovery_status_is_saved_before_the_log_is_reset() {
     }
 }
 
-/// A new leader loses its disk before any follower hears from it. The followers would vote for it
-/// again in the same term, and its old messages would pass for new ones (rule 6).
+/// A new leader loses its log before any follower hears from it.
 #[test]
 fn no_replica_leads_a_term_twice() {
     for seed in (0..30).step_by(common::stride()) {
@@ -454,14 +327,14 @@ fn no_replica_leads_a_term_twice() {
         let leader = cluster.leader().unwrap();
         let term = cluster.replica(leader).status().term;
         cluster.queue.clear();
-        cluster.replace_disk(leader);
+        cluster.lose_log(leader);
         let next = cluster.elect();
         assert!(cluster.replica(next).status().term > term, "seed {seed}");
         cluster.converge();
     }
 }
 
-/// Votes requested before the disk was replaced were granted for a log that no longer exists.
+/// Votes requested before the log was lost were granted for a log that no longer exists.
 #[test]
 fn votes_for_an_earlier_run_do_not_count() {
     let mut cluster = Cluster::new(3, 46);
@@ -485,10 +358,7 @@ fn votes_for_an_earlier_run_do_not_count() {
         cluster.deliver_one();
     }
     let real: Vec<_> = cluster.queue.drain(..).collect();
-    cluster.replace_disk(candidate);
-    cluster.until("it has a bound on its terms", |cluster| {
-        cluster.replica(candidate).hard_state().recovery_status == RecoveryStatus::RecoveringTail
-    });
+    cluster.lose_log(candidate);
     // Replace its new vote requests with the old ones.
     let mut was_candidate = false;
     for _ in 0..2000 {

@@ -154,7 +154,7 @@ pub(crate) fn prepare(spec: ClusterSpec) -> Result<PreparedCluster> {
     let mut prepared = Vec::new();
     for node in nodes.all() {
         let (data, config) = (files.data(node.id), files.config(node.id));
-        strandline_replication::prepare(&disk, &data, cluster_id, node.id.replica())?;
+        strandline_replication::prepare(&disk, &data, cluster_id, node.id)?;
         write(&config, &files.settings_of(node, &nodes, cluster_id, &spec), 0o600)?;
         prepared.push(PreparedNode { node: node.clone(), dir: data, config });
     }
@@ -415,7 +415,7 @@ mod tests {
         let disk = RealDisk::open(temp.path(), Some(SyncMethod::PortableFsync)).unwrap();
         for (prepared_node, id) in prepared.nodes.iter().zip(1..) {
             let found = strandline_replication::identity(&disk, &prepared_node.dir).unwrap();
-            assert_eq!(found, Some((prepared.cluster_id, NodeId(id).replica())));
+            assert_eq!(found, Some((prepared.cluster_id, NodeId(id))));
             let config = Config::load(Some(&prepared_node.config), std::iter::empty()).unwrap();
             assert_eq!(config.number("node-id"), i64::try_from(id).unwrap());
             assert_eq!(config.get("cluster-id"), prepared.cluster_id.to_string());

@@ -82,8 +82,7 @@ const COPY_OUT: &str =
 
 /// Advice for a cluster node that cannot start.
 pub(crate) const REPLACE_NODE: &str = "move the directory away, and start the node with an empty \
-    one: with a new ID (cluster add) if the cluster has a leader, and otherwise with its own ID \
-    and all nodes listed in --cluster";
+    one; it then receives the data from the other nodes";
 
 /// The findings and the actions taken.
 #[derive(Debug)]

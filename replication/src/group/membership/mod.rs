@@ -9,14 +9,17 @@
 //! from the current state. An address is listed before the node becomes a member and is removed
 //! afterwards, so every replica that knows a member also knows how to reach it.
 
+mod follower;
+mod identity;
+mod steps;
+
+pub(super) use self::follower::PlanFollower;
+pub use self::steps::LAG_ENTRIES_MAX;
 use super::{GroupId, NodeId, NodeInfo, NodeList, Refusal};
 use crate::cluster::MapChange;
 use crate::{
     Index, Member, MemberRole, MembershipChange, PeerState, PeerStatus, ReplicaId, Status,
 };
-
-/// A learner can be promoted if it lags by at most this many entries. Under load the lag is never 0.
-pub const LAG_ENTRIES_MAX: u64 = 4096;
 
 /// An operator's request to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,7 +58,7 @@ pub(super) fn plan(
 ) -> Result<Steps, Refusal> {
     let transfer = |to| Steps { transfer: Some(to), ..Steps::default() };
     match command {
-        AdminCommand::Transfer(to) => match status.membership.get(to.replica()) {
+        AdminCommand::Transfer(to) => match status.membership.on_node(*to) {
             Some(member) if member.role == MemberRole::Voter => Ok(transfer(member.id)),
             _ => Err(Refusal::Invalid(format!("node {to} is not a voter, so it cannot lead"))),
         },
@@ -192,6 +195,7 @@ mod tests {
             lag_ticks: 0,
             is_active: active.contains(id),
             is_corrupt: false,
+            is_recovering: false,
             sending: None,
         };
         let peers = voters[1..].iter().map(peer).collect();

@@ -1,0 +1,312 @@
+//! The election rules for replicas that lose data, in a group of three voters.
+//!
+//! The rules are stated in `replication/src/recovery/rejoin.rs`. The model is Raft with two kinds
+//! of fault: a replica restarts without any suffix of its log, or loses its disk. The cluster map
+//! gives a new disk a new id, so to this group of voters the replica is gone for ever.
+//!
+//! A request and its effect on the recipient are one step, and the sender acts on the answers in a
+//! later one. A leader can therefore commit by an acknowledgement, and a candidate can win by a vote,
+//! whose sender has lost data since. An entry is represented by its term. The membership is fixed,
+//! so rules 3 and 5 are not modelled.
+
+use stateright::{Checker, HasDiscoveries, Model, Property};
+
+const REPLICAS: [usize; 3] = [0, 1, 2];
+const ONE_LEADER: &str = "a term has at most one leader";
+const COMPLETE: &str = "a leader has every entry that was committed in an earlier term";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Bug {
+    EmptyDiskKeepsItsId,
+    ConditionalVoteCounts,
+    AnyEarlierLeaderCountsTheVote,
+    RecoveryEndsWithTheFirstAcknowledgement,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Election {
+    term_max: u8,
+    faults_max: u8,
+    bug: Option<Bug>,
+}
+
+/// Each leader appends one entry, so a log is the set of its entries' terms, as a bit mask.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Log(u8);
+
+impl Log {
+    /// The term of the last entry, which also ranks logs by how up to date they are.
+    fn last_term(self) -> u8 {
+        self.0.checked_ilog2().map_or(0, |term| term as u8)
+    }
+
+    fn up_to(self, term: u8) -> Log {
+        Log(self.0 & ((2 << term) - 1))
+    }
+
+    fn contains(self, other: Log) -> bool {
+        self.up_to(other.last_term()) == other
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+enum Role {
+    #[default]
+    Follower,
+    /// For each voter that has granted its vote, whether the vote counts by itself.
+    Candidate([Option<bool>; 3]),
+    /// Whether a follower has acknowledged this leader's entry.
+    Leader(bool),
+    Gone,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Replica {
+    term: u8,
+    has_voted: bool,
+    log: Log,
+    /// 0 unless the replica is recovering.
+    lost_in: u8,
+    elected_in: u8,
+    role: Role,
+}
+
+impl Replica {
+    /// Returns false if a message of `term` is ignored.
+    fn receives(&mut self, term: u8) -> bool {
+        if self.role == Role::Gone || term < self.term {
+            return false;
+        }
+        if term > self.term {
+            (self.term, self.has_voted, self.role) = (term, false, Role::Follower);
+        }
+        true
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct State {
+    replicas: [Replica; 3],
+    faults: u8,
+    /// The longest committed log. Its last entry has the term in which it was committed.
+    committed: Log,
+    /// The terms that have had a leader, as a bit mask.
+    led: u8,
+    has_second_leader: bool,
+    has_used_conditional_vote: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    Campaign(usize),
+    Vote {
+        candidate: usize,
+        voter: usize,
+    },
+    Win(usize),
+    /// The follower receives the leader's log up to the entry of this term, and acknowledges it.
+    Append {
+        leader: usize,
+        follower: usize,
+        up_to: u8,
+    },
+    Commit(usize),
+    LoseTail {
+        replica: usize,
+        keep: u8,
+    },
+    LoseDisk(usize),
+}
+
+impl Election {
+    fn has(&self, bug: Bug) -> bool {
+        self.bug == Some(bug)
+    }
+
+    fn vote(&self, state: &mut State, candidate: usize, voter: usize) -> Option<()> {
+        let asking = state.replicas[candidate];
+        let Role::Candidate(mut votes) = asking.role else { return None };
+        let asked = &mut state.replicas[voter];
+        let is_granted = asked.receives(asking.term)
+            && !asked.has_voted
+            && asking.log.last_term() >= asked.log.last_term();
+        if is_granted {
+            asked.has_voted = true;
+            let has_led = asked.lost_in <= asking.elected_in
+                || asking.elected_in > 0 && self.has(Bug::AnyEarlierLeaderCountsTheVote);
+            let counts = asking.lost_in == 0 && has_led || self.has(Bug::ConditionalVoteCounts);
+            votes[voter] = Some(counts);
+            state.replicas[candidate].role = Role::Candidate(votes);
+        }
+        Some(())
+    }
+
+    fn win(state: &mut State, at: usize) -> Option<()> {
+        let Role::Candidate(votes) = state.replicas[at].role else { return None };
+        let agrees =
+            |id: usize| id == at || votes[id].is_some() || state.replicas[id].role == Role::Gone;
+        let is_unanimous = votes.iter().any(Option::is_some) && REPLICAS.into_iter().all(agrees);
+        let has_majority = votes.contains(&Some(true));
+        if !has_majority && !is_unanimous {
+            return None;
+        }
+        state.has_used_conditional_vote |= !has_majority;
+        let leader = &mut state.replicas[at];
+        (leader.role, leader.lost_in, leader.elected_in) = (Role::Leader(false), 0, leader.term);
+        leader.log.0 |= 1 << leader.term;
+        state.has_second_leader |= state.led & 1 << leader.term != 0;
+        state.led |= 1 << leader.term;
+        Some(())
+    }
+
+    fn append(&self, state: &mut State, leader: usize, follower: usize, up_to: u8) -> Option<()> {
+        let Replica { term, log, .. } = state.replicas[leader];
+        let (sent, replica) = (log.up_to(up_to), &mut state.replicas[follower]);
+        replica.receives(term).then_some(())?;
+        replica.role = Role::Follower;
+        if !replica.log.contains(sent) {
+            replica.log = sent;
+        }
+        if sent == log || self.has(Bug::RecoveryEndsWithTheFirstAcknowledgement) {
+            replica.lost_in = 0;
+        }
+        if sent == log {
+            state.replicas[leader].role = Role::Leader(true);
+        }
+        Some(())
+    }
+}
+
+impl Model for Election {
+    type State = State;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<State> {
+        // By symmetry, replica 0 is the first to campaign.
+        Vec::from_iter(self.next_state(&State::default(), Action::Campaign(0)))
+    }
+
+    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        for (at, replica) in state.replicas.iter().enumerate() {
+            let others = REPLICAS.into_iter().filter(move |other| *other != at);
+            let terms = (0..=replica.term).filter(|term| (replica.log.0 | 1) & 1 << term != 0);
+            match replica.role {
+                Role::Gone => continue,
+                Role::Follower => {}
+                Role::Candidate(_) => {
+                    actions.extend(others.map(|voter| Action::Vote { candidate: at, voter }));
+                    actions.push(Action::Win(at));
+                }
+                Role::Leader(is_acknowledged) => {
+                    for follower in others {
+                        let append = |up_to| Action::Append { leader: at, follower, up_to };
+                        actions.extend(terms.clone().map(append));
+                    }
+                    actions.extend(is_acknowledged.then_some(Action::Commit(at)));
+                }
+            }
+            actions.extend((replica.term < self.term_max).then_some(Action::Campaign(at)));
+            if state.faults < self.faults_max && replica.term > 0 {
+                actions.extend(terms.map(|keep| Action::LoseTail { replica: at, keep }));
+                actions.push(Action::LoseDisk(at));
+            }
+        }
+    }
+
+    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+        let mut state = *last;
+        match action {
+            Action::Campaign(at) => {
+                let replica = &mut state.replicas[at];
+                (replica.term, replica.has_voted) = (replica.term + 1, true);
+                replica.role = Role::Candidate([None; 3]);
+            }
+            Action::Vote { candidate, voter } => self.vote(&mut state, candidate, voter)?,
+            Action::Win(at) => Self::win(&mut state, at)?,
+            Action::Append { leader, follower, up_to } => {
+                self.append(&mut state, leader, follower, up_to)?;
+            }
+            Action::Commit(at) => {
+                let log = state.replicas[at].log;
+                if log.last_term() > state.committed.last_term() {
+                    state.committed = log;
+                }
+            }
+            Action::LoseTail { replica, keep } => {
+                let replica = &mut state.replicas[replica];
+                (replica.log, replica.lost_in) = (replica.log.up_to(keep), replica.term);
+                (replica.role, replica.elected_in) = (Role::Follower, 0);
+                state.faults += 1;
+            }
+            Action::LoseDisk(at) => {
+                let role =
+                    if self.has(Bug::EmptyDiskKeepsItsId) { Role::Follower } else { Role::Gone };
+                state.replicas[at] = Replica { role, ..Replica::default() };
+                state.faults += 1;
+            }
+        }
+        (state != *last).then_some(state)
+    }
+
+    /// No rule can help once every copy of a committed entry is lost.
+    fn within_boundary(&self, state: &State) -> bool {
+        state.replicas.iter().any(|replica| replica.log.contains(state.committed))
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always(ONE_LEADER, |_, state: &State| !state.has_second_leader),
+            Property::always(COMPLETE, |_, state: &State| {
+                let is_later_leader = |replica: &&Replica| {
+                    matches!(replica.role, Role::Leader(_))
+                        && replica.term >= state.committed.last_term()
+                };
+                state
+                    .replicas
+                    .iter()
+                    .filter(is_later_leader)
+                    .all(|it| it.log.contains(state.committed))
+            }),
+            Property::sometimes("conditional votes elect a leader", |_, state: &State| {
+                state.has_used_conditional_vote && state.committed.0.count_ones() > 1
+            }),
+        ]
+    }
+}
+
+const ONE_FAULT: Election = Election { term_max: 3, faults_max: 1, bug: None };
+
+fn check(model: Election) {
+    let checker = model.checker().spawn_dfs().join();
+    println!("{model:?}: {} states", checker.unique_state_count());
+    checker.assert_properties();
+}
+
+#[test]
+fn a_leader_has_every_committed_entry_that_survives() {
+    [ONE_FAULT, Election { term_max: 2, faults_max: 3, bug: None }].into_iter().for_each(check);
+}
+
+#[test]
+#[ignore = "explores millions of states"]
+fn the_rules_hold_with_more_terms_and_faults() {
+    check(Election { term_max: 4, faults_max: 3, bug: None });
+}
+
+#[test]
+fn breaking_any_rule_is_found() {
+    for bug in [
+        Bug::EmptyDiskKeepsItsId,
+        Bug::ConditionalVoteCounts,
+        Bug::AnyEarlierLeaderCountsTheVote,
+        Bug::RecoveryEndsWithTheFirstAcknowledgement,
+    ] {
+        let checker = Election { bug: Some(bug), ..ONE_FAULT }.checker();
+        let checker = checker.finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();
+        let path = checker.discovery(COMPLETE).or_else(|| checker.discovery(ONE_LEADER));
+        println!(
+            "{bug:?}: {:?}",
+            path.unwrap_or_else(|| panic!("{bug:?} was not found")).into_actions()
+        );
+    }
+}

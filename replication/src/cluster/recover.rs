@@ -1,0 +1,177 @@
+//! Plans the recovery of a cluster that has lost a majority for good.
+//!
+//! The caller asks every node for a [`NodeReport`]. Nodes that do not answer are taken to be lost.
+//! Two kinds of majority can be missing, independently of each other:
+//!
+//! - **The acceptors of the map.** One survivor then forces a new version without Paxos.
+//! - **The voters of a group.** The group is then rebuilt from the most up-to-date surviving log,
+//!   by [`MapChange::RecoverGroup`]. Entries that only the lost nodes had are gone.
+//!
+//! Lost nodes stay in the map. One that returns receives the new version, which fences its old
+//! replicas. One that returns with an empty disk joins as usual.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterMap, DirectoryId, MapChange, MapError, Placement};
+use crate::group::{GroupId, LogId, NodeId};
+use crate::{Index, Participation, RecoveryStatus, ReplicaId, Role, Status, Term};
+
+/// The state of one node that has answered.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// The node's directory, by which the map names it as an acceptor.
+    pub directory: DirectoryId,
+    /// The version of its map, or 0 if it has none.
+    pub map_version: u64,
+    /// Its replicas that take part in their groups.
+    pub replicas: Vec<Survivor>,
+}
+
+/// A replica on a node that has answered.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survivor {
+    group: u64,
+    placement: Placement,
+    last: (Term, u64),
+    committed: u64,
+    is_leader: bool,
+    is_recovering: bool,
+    is_corrupt: bool,
+    /// The voters in the replica's membership, and the outgoing ones if that is joint.
+    voters: [Vec<ReplicaId>; 2],
+}
+
+impl Survivor {
+    /// Describes a replica, or returns `None` if it does not take part in its group.
+    pub fn of(group: GroupId, status: &Status, is_witness: bool) -> Option<Survivor> {
+        (status.participation == Participation::Active).then(|| Survivor {
+            group: group.0,
+            placement: Placement {
+                replica: status.id,
+                is_witness,
+                directory: Some(status.directory),
+            },
+            last: (status.last_term, status.last.0),
+            committed: status.committed.0,
+            is_leader: status.role == Role::Leader,
+            is_recovering: status.recovery_status != RecoveryStatus::Normal,
+            is_corrupt: status.is_log_corrupt || status.state_corruption.is_some(),
+            voters: [status.membership.voters(), status.membership.outgoing.clone()],
+        })
+    }
+}
+
+/// The rebuilding of one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupRecovery {
+    /// The group.
+    pub group: GroupId,
+    /// The survivor from whose log the group continues.
+    pub seed: Placement,
+    /// The last entry of that log. Later entries are lost.
+    pub last: LogId,
+    /// The last entry that any survivor knows to be committed. If it is after `last`, acknowledged
+    /// writes are certainly lost. Entries between it and `last` take effect.
+    pub committed: Index,
+    /// The other survivors.
+    pub others: Vec<Placement>,
+    /// The nodes whose voters are missing.
+    pub missing: BTreeSet<NodeId>,
+}
+
+/// The steps that bring a cluster back into service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RecoveryPlan {
+    /// The nodes that did not answer.
+    pub silent: BTreeSet<NodeId>,
+    /// Whether a majority of the acceptors is lost, so that the map must be forced.
+    pub forces_map: bool,
+    /// The groups that cannot elect a leader and can be rebuilt.
+    pub groups: Vec<GroupRecovery>,
+    /// The groups of which no intact copy survives.
+    pub without_copy: Vec<GroupId>,
+}
+
+impl RecoveryPlan {
+    /// Compares the newest surviving map with the reports of the nodes that have answered.
+    pub fn new(map: &ClusterMap, reports: &BTreeMap<NodeId, NodeReport>) -> RecoveryPlan {
+        let is_alive = |(node, directory): &(&NodeId, &DirectoryId)| {
+            reports.get(node).is_some_and(|report| report.directory == **directory)
+        };
+        let mut recovery = RecoveryPlan {
+            silent: map.nodes.keys().copied().filter(|id| !reports.contains_key(id)).collect(),
+            forces_map: 2 * map.acceptors.iter().filter(is_alive).count() <= map.acceptors.len(),
+            ..RecoveryPlan::default()
+        };
+        for (group, plan) in &map.groups {
+            let replicas = reports.values().flat_map(|report| &report.replicas);
+            let survivors: Vec<&Survivor> = replicas
+                .filter(|it| it.group == group.0 && plan.lists(it.placement.replica))
+                .collect();
+            if !can_elect(&survivors) {
+                match rebuild(*group, &survivors) {
+                    Some(rebuilt) => recovery.groups.push(rebuilt),
+                    None => recovery.without_copy.push(*group),
+                }
+            }
+        }
+        recovery
+    }
+
+    /// Whether there is nothing to do.
+    pub fn is_empty(&self) -> bool {
+        !self.forces_map && self.groups.is_empty()
+    }
+
+    /// The changes that rebuild the groups.
+    pub fn changes(&self) -> impl Iterator<Item = MapChange> {
+        self.groups.iter().cloned().map(|GroupRecovery { group, seed, last, others, .. }| {
+            MapChange::RecoverGroup { group, seed, last, others }
+        })
+    }
+
+    /// Returns `map` with all [`changes`](Self::changes), ready to be forced.
+    ///
+    /// # Errors
+    ///
+    /// [`MapError`] if the plan was made for another map.
+    pub fn forced_map(&self, map: &ClusterMap) -> Result<ClusterMap, MapError> {
+        let mut forced = map.clone();
+        forced.abandon_unclaimed_ids();
+        for change in self.changes() {
+            forced = forced.apply(&change)?.unwrap_or(forced);
+        }
+        Ok(forced)
+    }
+}
+
+/// Whether the survivors have a leader or will elect one by themselves.
+fn can_elect(survivors: &[&Survivor]) -> bool {
+    let Some(newest) = survivors.iter().max_by_key(|it| it.last) else { return false };
+    let is_sound = |id: &&ReplicaId| {
+        let survivor = survivors.iter().find(|it| it.placement.replica == **id);
+        survivor.is_some_and(|it| !it.is_recovering && !it.is_corrupt)
+    };
+    let is_majority = |ids: &[ReplicaId]| 2 * ids.iter().filter(is_sound).count() > ids.len();
+    let [voters, outgoing] = &newest.voters;
+    survivors.iter().any(|it| it.is_leader)
+        || is_majority(voters) && (outgoing.is_empty() || is_majority(outgoing))
+}
+
+fn rebuild(group: GroupId, survivors: &[&Survivor]) -> Option<GroupRecovery> {
+    let copies = survivors.iter().filter(|it| !it.placement.is_witness && !it.is_corrupt);
+    let seed = copies.max_by_key(|it| it.last)?;
+    let placements = || survivors.iter().map(|it| it.placement);
+    let is_missing = |id: &&ReplicaId| placements().all(|placement| placement.replica != **id);
+    let missing = seed.voters.iter().flatten().filter(is_missing);
+    Some(GroupRecovery {
+        group,
+        seed: seed.placement,
+        last: LogId { index: Index(seed.last.1), term: seed.last.0.0 },
+        committed: Index(survivors.iter().map(|it| it.committed).max()?),
+        others: placements().filter(|placement| *placement != seed.placement).collect(),
+        missing: missing.map(|id| NodeId::hosting(*id)).collect(),
+    })
+}

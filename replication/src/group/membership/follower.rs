@@ -1,0 +1,213 @@
+//! [`PlanFollower`]: makes a replica, and on the leader the whole group, follow the cluster map.
+
+use std::collections::BTreeSet;
+
+use super::identity::{self, Verdict};
+use super::steps::{self, Step};
+use crate::cluster::{ClusterMap, GroupPlan, Leaving, MapChange};
+use crate::group::{GroupId, NodeId};
+use crate::{Event, MemberRole, Replica, ReplicaId, Result, Role, Status, Term};
+
+/// The tokens of the follower's own requests. Drivers count up from 0.
+const CHANGE_TOKEN: u64 = u64::MAX;
+const READ_TOKEN: u64 = u64::MAX - 1;
+
+/// The replica is compared with the map at this interval, and whenever a new map arrives.
+const REVIEW_TICKS: u64 = 5;
+
+/// A leader waits this many election timeouts before it yields to the preferred leader. By then the
+/// map has recorded a manual transfer.
+const PREFERENCE_TIMEOUTS: u64 = 20;
+
+/// A failed transfer holds up writes, so the wait doubles after each one, at most this many times.
+const PREFERENCE_DOUBLINGS_MAX: u32 = 5;
+
+/// Compares a replica with the map, and decides what the replica and the map should do about it.
+#[derive(Debug)]
+pub(in crate::group) struct PlanFollower {
+    group: GroupId,
+    election_ticks: u64,
+    ticks: u64,
+    lost_disks: BTreeSet<ReplicaId>,
+    leadership: Leadership,
+    /// After a manual transfer, the preferred leader at that time and the operator's choice.
+    manual_transfer: Option<(NodeId, NodeId)>,
+}
+
+/// The state that belongs to one term as leader.
+#[derive(Debug, Default)]
+struct Leadership {
+    term: Term,
+    /// The tick of the election, or of the last transfer to the preferred leader.
+    since: u64,
+    transfers: u32,
+    /// Leaving replicas that were out of the membership when a read was started.
+    departed: BTreeSet<ReplicaId>,
+    /// Whether that read has confirmed that no later leader had added them.
+    are_confirmed: bool,
+}
+
+impl PlanFollower {
+    pub(in crate::group) fn new(group: GroupId, election_ticks: u32) -> Self {
+        Self {
+            group,
+            election_ticks: u64::from(election_ticks),
+            ticks: 0,
+            lost_disks: BTreeSet::new(),
+            leadership: Leadership::default(),
+            manual_transfer: None,
+        }
+    }
+
+    /// Counts a tick, and returns whether a review is due.
+    pub(in crate::group) fn tick(&mut self) -> bool {
+        self.ticks += 1;
+        self.ticks.is_multiple_of(REVIEW_TICKS)
+    }
+
+    /// Whether `token` belongs to a request of the follower rather than of the driver.
+    pub(in crate::group) fn owns(token: u64) -> bool {
+        matches!(token, CHANGE_TOKEN | READ_TOKEN)
+    }
+
+    /// Receives the result of one of its own requests. A refused change is simply planned again.
+    pub(in crate::group) fn finish(&mut self, token: u64, has_succeeded: bool) {
+        match (token, has_succeeded) {
+            (READ_TOKEN, true) => self.leadership.are_confirmed = true,
+            (READ_TOKEN, false) => self.leadership.departed.clear(),
+            _ => {}
+        }
+    }
+
+    /// Makes `to` the preferred leader, if the group has one, so that a transfer is not undone.
+    pub(in crate::group) fn note_manual_transfer(&mut self, map: &ClusterMap, to: NodeId) {
+        let preferred = map.groups.get(&self.group).and_then(|plan| plan.preferred_leader);
+        self.manual_transfer = preferred.filter(|node| *node != to).map(|node| (node, to));
+    }
+
+    /// Updates the replica's identity, adds the wanted changes of the map to `changes`, and returns
+    /// the events with which to step the replica.
+    pub(in crate::group) fn review(
+        &mut self,
+        replica: &mut Replica,
+        map: &ClusterMap,
+        suspected: &BTreeSet<NodeId>,
+        changes: &mut Vec<MapChange>,
+    ) -> Result<Vec<Event>> {
+        replica.set_origin(map.origin);
+        let status = replica.status();
+        match identity::judge(map, self.group, &status) {
+            Verdict::Wait => {}
+            Verdict::Claim(claim) => changes.push(claim),
+            Verdict::Take(assignment) => replica.take_id(assignment)?,
+            Verdict::Fence => replica.set_fenced(true),
+            Verdict::Participate => {
+                replica.set_fenced(false);
+                let plan = &map.groups[&self.group];
+                if status.membership.members.is_empty() && plan.founders.contains(&status.id) {
+                    replica.assume_members(&identity::founders(map, plan))?;
+                }
+                let mut events = Vec::from_iter(self.report_lost_disks(plan));
+                changes.extend(self.record_manual_transfer(plan));
+                events.extend(self.lead(map, &status, suspected, changes));
+                return Ok(events);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    fn report_lost_disks(&mut self, plan: &GroupPlan) -> Option<Event> {
+        // A replica that has left the plan can still be in this replica's older membership.
+        let lost = plan.leaving.iter().filter(|(_, why)| **why == Leaving::DiskLost);
+        let known = self.lost_disks.len();
+        self.lost_disks.extend(lost.map(|(id, _)| *id));
+        (self.lost_disks.len() > known).then(|| Event::DisksLost(self.lost_disks.clone()))
+    }
+
+    fn record_manual_transfer(&mut self, plan: &GroupPlan) -> Option<MapChange> {
+        self.manual_transfer.take_if(|(before, after)| {
+            plan.preferred_leader != Some(*before) || plan.placement_on(*after).is_none()
+        });
+        let (instead_of, node) = self.manual_transfer?;
+        Some(MapChange::PreferLeader { group: self.group, node, instead_of: Some(instead_of) })
+    }
+
+    fn lead(
+        &mut self,
+        map: &ClusterMap,
+        status: &Status,
+        suspected: &BTreeSet<NodeId>,
+        changes: &mut Vec<MapChange>,
+    ) -> Vec<Event> {
+        // An earlier leader may have followed a newer map than this node has.
+        let is_unknown = |id: ReplicaId| id.generation() > map.last_generation;
+        let is_stale = status.membership.members.iter().any(|member| is_unknown(member.id));
+        if status.role != Role::Leader || status.is_changing || is_stale {
+            return Vec::new();
+        }
+        if self.leadership.term != status.term {
+            let (term, since) = (status.term, self.ticks);
+            self.leadership = Leadership { term, since, ..Leadership::default() };
+        }
+        let plan = &map.groups[&self.group];
+        let read = self.report_departures(plan, status, changes);
+        let step = match steps::next(plan, status, suspected) {
+            Some(Step::Change(changes)) => {
+                Some(Event::ChangeMembership { token: CHANGE_TOKEN, changes })
+            }
+            Some(Step::Transfer(to)) => Some(Event::Transfer { to }),
+            None => self.yield_to_preferred(map, status, suspected),
+        };
+        read.into_iter().chain(step).collect()
+    }
+
+    /// Tells the map which leaving replicas are out of the group, after which their directories are
+    /// deleted. A deposed leader must not do that, so a read confirms the leadership first.
+    fn report_departures(
+        &mut self,
+        plan: &GroupPlan,
+        status: &Status,
+        changes: &mut Vec<MapChange>,
+    ) -> Option<Event> {
+        let Leadership { departed, are_confirmed, .. } = &mut self.leadership;
+        let is_out = |id: &ReplicaId| !status.membership.contains(*id);
+        if std::mem::take(are_confirmed) {
+            let confirmed = std::mem::take(departed).into_iter().filter(is_out);
+            let group = self.group;
+            changes.extend(confirmed.map(|replica| MapChange::ReplicaLeft { group, replica }));
+            return None;
+        }
+        if !departed.is_empty() {
+            return None;
+        }
+        departed.extend(plan.leaving.keys().copied().filter(is_out));
+        (!departed.is_empty()).then_some(Event::Read { token: READ_TOKEN })
+    }
+
+    fn yield_to_preferred(
+        &mut self,
+        map: &ClusterMap,
+        status: &Status,
+        suspected: &BTreeSet<NodeId>,
+    ) -> Option<Event> {
+        let plan = &map.groups[&self.group];
+        let node = plan.preferred_leader.filter(|node| !suspected.contains(node))?;
+        let to = plan.placement_on(node)?.replica;
+        let peer = status.peers.iter().find(|peer| peer.id == to)?;
+        // Without a majority of the acceptors, the map may have missed a manual transfer.
+        let missing = map.acceptors.keys().filter(|node| suspected.contains(node)).count();
+        let is_map_current = missing == 0 || 2 * missing < map.acceptors.len();
+        let Leadership { since, transfers, .. } = &mut self.leadership;
+        let wait = (PREFERENCE_TIMEOUTS * self.election_ticks) << *transfers;
+        let is_due = self.ticks - *since >= wait && self.manual_transfer.is_none();
+        if !is_due
+            || !is_map_current
+            || peer.role != MemberRole::Voter
+            || !steps::is_caught_up(peer)
+        {
+            return None;
+        }
+        (*since, *transfers) = (self.ticks, PREFERENCE_DOUBLINGS_MAX.min(*transfers + 1));
+        Some(Event::Transfer { to })
+    }
+}
