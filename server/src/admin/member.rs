@@ -28,6 +28,9 @@ pub(super) fn member(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
+    if args.is(1, "recover") {
+        return super::recover::parse(args);
+    }
     let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
         return Err(CommandError::other("ERR this node is standalone: it has no cluster").into());
     };
@@ -58,7 +61,7 @@ pub(super) fn member(
     Ok(Next::Command(command))
 }
 
-fn id(argument: &[u8]) -> Result<NodeId, CommandError> {
+pub(super) fn id(argument: &[u8]) -> Result<NodeId, CommandError> {
     let id = std::str::from_utf8(argument).ok().and_then(|text| text.parse().ok());
     match id {
         Some(id) if id > 0 => Ok(NodeId(id)),

@@ -10,6 +10,7 @@ mod config;
 mod connection;
 mod info;
 mod member;
+pub(crate) mod recover;
 mod replicaof;
 pub mod replication;
 mod server;
@@ -56,6 +57,8 @@ pub enum Next {
     },
     /// Sends a command to the cluster and replies with its result.
     Command(strandline_node::AdminCommand),
+    /// Plans a recovery from a lost majority, and carries it out if the lost nodes are given.
+    Recover(Option<std::collections::BTreeSet<strandline_node::NodeId>>),
     /// Starts or stops following a primary and replies with the result.
     Follow(crate::replicaof::role_change::RoleChange),
     /// Turns this connection into a replication stream to a replica.

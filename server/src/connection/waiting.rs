@@ -89,6 +89,15 @@ impl Connection {
                 }
                 true
             }
+            Next::Recover(lost) => {
+                match crate::admin::recover::run(&self.server, lost).await {
+                    Ok(json) => {
+                        Reply::new(&mut self.output, self.state.protocol).bulk(json.as_bytes())
+                    }
+                    Err(text) => self.answer_error(&text),
+                }
+                true
+            }
             Next::Follow(change) => {
                 match role_change::change_role(&self.server, change).await {
                     Ok(text) => {

@@ -18,9 +18,9 @@ use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
 use crate::replicaof::follower;
 use crate::routing::Stores;
-use crate::runtime::{housekeeping, member};
 use crate::runtime::server::Server;
 use crate::runtime::store::Store;
+use crate::runtime::{housekeeping, member};
 
 /// Why the server cannot start, or did not stop cleanly.
 #[derive(Debug, thiserror::Error)]
@@ -120,7 +120,8 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
         return start_standalone(config, listeners, |dir| Ok(Store::open(dir, options)?));
     };
     let address = listener::peer_address(&config, member.peer_address())?;
-    let member = strandline_node::Node::open(config.get("dir"), member.listen(address.to_string()))?;
+    let member =
+        strandline_node::Node::open(config.get("dir"), member.listen(address.to_string()))?;
     let (listeners, options) = (bind(&config, listeners)?, group_options(&config, options));
     let server = Server::with_stores(Stores::default(), config);
     serve(server, listeners, |server| member::attach(server, member, options))

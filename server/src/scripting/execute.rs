@@ -88,7 +88,9 @@ fn eval(
     let values: Vec<&[u8]> = args.from(3).collect();
     let (keys, arguments) = values.split_at(count);
     let switch = interpreter.kill_switch();
-    match scripts.while_running(switch, || interpreter.run(&script, keys, arguments, &mut host, reply)) {
+    match scripts
+        .while_running(switch, || interpreter.run(&script, keys, arguments, &mut host, reply))
+    {
         Ok(()) => Ok(()),
         Err(Error::Aborted(text)) => Err(host.failure.unwrap_or_else(|| error(text))),
         Err(other) => reply_with_error(Err(error(other.to_string())), reply),

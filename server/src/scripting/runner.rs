@@ -11,7 +11,9 @@ use std::thread::ThreadId;
 
 use strandline_engine::{EntryHeader, EntryKind};
 use strandline_node::clock::Randomness;
-use strandline_node::{Completion, CompletionSink, Failure as ProposalFailure, GroupId, LogId, Tag, Waiter};
+use strandline_node::{
+    Completion, CompletionSink, Failure as ProposalFailure, GroupId, LogId, Tag, Waiter,
+};
 use strandline_redis::error::{CommandError, Failure, THROTTLED};
 use strandline_redis::resp::{Protocol, Reply};
 use strandline_redis::session::{Transaction, Trial};

@@ -4,6 +4,7 @@
 mod certificates;
 mod change;
 mod init;
+mod recover;
 mod view;
 
 use std::process::ExitCode;
@@ -25,6 +26,8 @@ pub(crate) enum Command {
     Add(change::AddArgs),
     /// Create a cluster: a data directory and a configuration file for each node.
     Init(init::InitArgs),
+    /// Rebuild a cluster that has lost a majority for good. Acknowledged writes can be lost.
+    Recover(recover::RecoverArgs),
     /// Remove a node. A leader transfers its leadership first.
     Remove(change::RemoveArgs),
     /// Generate a test certificate authority and a TLS certificate for each node.
@@ -74,6 +77,7 @@ pub(crate) fn run(command: &Command) -> ExitCode {
             error::exit("cluster certificates", certificates::make(args))
         }
         Command::Init(args) => error::exit("cluster init", init::init(args)),
+        Command::Recover(args) => error::exit("cluster recover", recover::recover(args)),
         Command::Remove(args) => error::exit("cluster remove", change::remove(args)),
         Command::Status(args) => error::exit("cluster status", status(args)),
         Command::Transfer(args) => error::exit("cluster transfer", transfer(args)),

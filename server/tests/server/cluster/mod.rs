@@ -4,6 +4,7 @@ mod compression;
 mod formation;
 pub(crate) mod harness;
 mod missing_directory;
+mod recovery;
 mod sessions;
 mod stale_reads;
 mod wait;

@@ -1,0 +1,108 @@
+//! Nodes that lose their disks, and `cluster recover`.
+
+use std::fs;
+use std::process::Output;
+
+use super::harness::{Cluster, strandline};
+use crate::common::process::await_answer;
+
+fn start() -> Cluster {
+    Cluster::start_with(3, |_| "election-ms = 600")
+}
+
+fn wipe(cluster: &mut Cluster, index: usize) {
+    cluster.kill(index);
+    fs::remove_dir_all(cluster.dir.0.join(format!("node-{}", index + 1))).unwrap();
+    cluster.restart(index);
+}
+
+/// Waits until a node reports that all three nodes vote.
+fn await_three_voters(cluster: &Cluster, index: usize) {
+    let members = || Some(cluster.try_client(index)?.ask("member list"));
+    await_answer("three voters", members, |list| list.matches("role=voter").count() == 3);
+}
+
+fn recover(cluster: &Cluster, index: usize, flags: &[&str]) -> (Option<i32>, String) {
+    let node = format!("127.0.0.1:{}", cluster.ports[index]);
+    let Output { status, stdout, stderr } =
+        strandline(&[&["cluster", "recover", "--node", &node], flags].concat());
+    (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
+}
+
+/// Repeats the dry run until its output contains `words`.
+fn await_plan(cluster: &Cluster, index: usize, words: &str) {
+    await_answer(words, || Some(recover(cluster, index, &[]).1), |plan| plan.contains(words));
+}
+
+#[test]
+fn wiped_nodes_rejoin_by_themselves() {
+    let mut cluster = start();
+    cluster.client(0).await_answer("set kept 1", "OK");
+    // In the end, no disk that acknowledged the write is left.
+    for index in 0..3 {
+        // A write is accepted only when the previous promotion has finished.
+        cluster.client(index).await_answer("set other 1", "OK");
+        wipe(&mut cluster, index);
+        cluster.client(index).await_answer("get kept", "1");
+        let own = format!("id={},", index + 1);
+        let is_voter = |list: &str| {
+            list.split("id=")
+                .any(|line| format!("id={line}").starts_with(&own) && line.contains("role=voter"))
+        };
+        await_answer("a voter", || Some(cluster.client(index).ask("member list")), is_voter);
+        await_three_voters(&cluster, index);
+    }
+}
+
+#[test]
+fn a_recovery_continues_from_the_survivor_and_fences_the_old_members() {
+    let mut cluster = start();
+    cluster.client(0).await_answer("set kept 1", "OK");
+    (0..3).for_each(|index| cluster.client(index).await_answer("get kept", "1"));
+    cluster.kill(0);
+    cluster.client(1).await_answer("set lost 1", "OK");
+    [1, 2].into_iter().for_each(|index| cluster.kill(index));
+    cluster.restart(0);
+
+    await_plan(&cluster, 0, "--lost 2,3 --accept-data-loss");
+    let (code, plan) = recover(&cluster, 0, &[]);
+    assert!(code == Some(1) && plan.contains("continues from node 1"), "{plan}");
+    let (code, refusal) = recover(&cluster, 0, &["--lost", "2", "--accept-data-loss"]);
+    assert!(code == Some(3) && refusal.contains("nothing was changed"), "{refusal}");
+    let (code, done) = recover(&cluster, 0, &["--lost", "2,3", "--accept-data-loss"]);
+    assert_eq!(code, Some(0), "{done}");
+    cluster.client(0).await_answer("set new 1", "OK");
+
+    // The old majority returns with its data, sets it aside and receives the survivor's.
+    for index in [1, 2] {
+        cluster.restart(index);
+        let aside = cluster.dir.0.join(format!("node-{}/groups/1.aside-1", index + 1));
+        await_answer("the old data", || aside.exists().then(String::new), |_| true);
+    }
+    for index in 0..3 {
+        let get = |key| Some(cluster.try_client(index)?.ask(&format!("exists {key}")));
+        await_answer("the new data", || get("kept new"), |count| count == "2");
+        assert_eq!(get("lost").unwrap(), "0");
+        await_three_voters(&cluster, index);
+    }
+    await_plan(&cluster, 1, "nothing to recover");
+    cluster.kill(0);
+    cluster.client(1).await_answer("set after 1", "OK");
+}
+
+#[test]
+fn two_wiped_disks_of_three_need_a_recovery() {
+    let mut cluster = start();
+    cluster.client(0).await_answer("set kept 1", "OK");
+    (0..3).for_each(|index| cluster.client(index).await_answer("get kept", "1"));
+    [1, 2].into_iter().for_each(|index| cluster.kill(index));
+    [1, 2].into_iter().for_each(|index| wipe(&mut cluster, index));
+    await_plan(&cluster, 0, "missing voters: 2,3");
+    await_plan(&cluster, 0, "nodes that do not answer: none");
+    let (code, done) = recover(&cluster, 0, &["--accept-data-loss", "--json"]);
+    assert!(code == Some(0) && done.contains("\"is_recovered\":true"), "{done}");
+    for index in 0..3 {
+        cluster.client(index).await_answer("get kept", "1");
+        await_three_voters(&cluster, index);
+    }
+}
