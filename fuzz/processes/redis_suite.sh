@@ -17,7 +17,8 @@ expected=$here/redis_suite.expected
 work=$root/target/redis-suite
 binary=${BINARY:-$root/target/release/strandline}
 units_all="type/string type/incr bitops expire keyspace scan protocol quit info-command other
-    introspection slowlog multi pubsub"
+    introspection slowlog multi pubsub pubsubshard type/hash type/set type/list type/list-3 type/zset
+    type/stream type/stream-cgroups scripting sort bitfield hyperloglog geo dump"
 # Skip the tests that do not apply to an external server.
 tags="-needs:repl -needs:debug -needs:save -needs:config-maxmemory -slow -cluster:only"
 # Longer than any unit takes on a busy machine.
@@ -82,6 +83,11 @@ if [ ! -x "$work/redis/runtest" ]; then
     fetch
 fi
 
+# The unit `scripting` runs each test with FUNCTION, which Strandline lacks, and then with EVAL. The
+# first part of `pubsubshard` is tagged as needing a server of its own, although it does not.
+sed -i '1s/is_eval {0 1}/is_eval {1}/' "$work/redis/tests/unit/scripting.tcl"
+sed -i '1s/ external:skip//' "$work/redis/tests/unit/pubsubshard.tcl"
+
 server= scratch=
 finish() {
     [ -z "$server" ] || { kill "$server" && wait "$server"; } 2>/dev/null
@@ -91,6 +97,7 @@ trap finish EXIT
 if [ "$start" = yes ]; then
     [ -x "$binary" ] || { echo "cannot run: $binary is missing: cargo build --release" >&2; exit 3; }
     scratch=$(mktemp -d)
+    : >"$scratch/out"
     # The suite's long pipelines can exceed the default write timeout on a busy machine.
     STRANDLINE_WRITE_TIMEOUT_MS=60000 \
         "$binary" serve --dir "$scratch/data" --listen 127.0.0.1:0 >"$scratch/out" 2>"$work/logs/server.txt" &

@@ -53,6 +53,10 @@ local function checked_unpack(list, first, last)
     if not (first > -2 ^ 31 and last < 2 ^ 31 and last - first < UNPACK_MAX) then
         error("too many results to unpack", 2)
     end
+    -- The arguments share the stack with the results, so passing fewer leaves room for all of them.
+    if first == 1 and type(list) == "table" and last == #list then
+        return unpack(list)
+    end
     return unpack(list, first, last)
 end
 
@@ -95,6 +99,9 @@ local function variadic(call)
 end
 native.cmsgpack.pack = variadic(native.cmsgpack.pack)
 native.cmsgpack.unpack = variadic(native.cmsgpack.unpack)
+local unpack_limit = variadic(native.cmsgpack.unpack_limit)
+native.cmsgpack.unpack_limit = unpack_limit
+native.cmsgpack.unpack_one = function(bytes, offset) return unpack_limit(bytes, 1, offset) end
 native.struct.pack = variadic(native.struct.pack)
 native.struct.unpack = variadic(native.struct.unpack)
 

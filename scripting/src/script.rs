@@ -73,6 +73,12 @@ impl Script {
         self.is_read_only
     }
 
+    /// Returns whether the script has a `#!lua` line without the flag `no-writes`. The host must refuse
+    /// such a script at once while it refuses writes.
+    pub fn declares_writes(&self) -> bool {
+        self.code_start > 0 && !self.is_read_only
+    }
+
     pub(crate) fn code(&self) -> &[u8] {
         &self.source[self.code_start..]
     }

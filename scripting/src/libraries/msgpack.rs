@@ -1,4 +1,4 @@
-//! The `cmsgpack` library: `pack` and `unpack` for MessagePack.
+//! The `cmsgpack` library: `pack`, `unpack` and `unpack_limit` for MessagePack.
 
 use mlua::{Error, ExternalResult, Lua, LuaString, Result, Table, Value};
 use rmp::{Marker, decode, encode};
@@ -25,7 +25,27 @@ pub(super) fn load(lua: &Lua) -> Result<Table> {
         }
         results.finish()
     })?;
-    lua.create_table_from([("pack", pack), ("unpack", unpack)])
+    let limited = lua.create_function(unpack_limit)?;
+    lua.create_table_from([("pack", pack), ("unpack", unpack), ("unpack_limit", limited)])
+}
+
+/// `unpack_limit(bytes, limit [, offset])` returns the offset of the next value, or -1 at the end,
+/// followed by at most `limit` values.
+fn unpack_limit(lua: &Lua, arguments: Table) -> Result<Table> {
+    let bytes = arguments.raw_get::<LuaString>(1)?.as_bytes();
+    let (limit, offset): (usize, Option<usize>) = (arguments.raw_get(2)?, arguments.raw_get(3)?);
+    let input = bytes.get(offset.unwrap_or(0)..);
+    let mut input = input.ok_or(Error::runtime("Start offset greater than input length."))?;
+    let (mut results, mut count) = (Results::new(lua)?, 0);
+    results.push(Value::Nil)?;
+    while count < limit && !input.is_empty() {
+        results.push(unpack(lua, &mut input, 0)?)?;
+        count += 1;
+    }
+    let next = if input.is_empty() { -1.0 } else { (bytes.len() - input.len()) as f64 };
+    let results = results.finish()?;
+    results.raw_set(1, next)?;
+    Ok(results)
 }
 
 fn pack(value: &Value, out: &mut Vec<u8>, depth: usize) -> Result<()> {

@@ -97,6 +97,7 @@ fn resident_bytes() -> u64 {
 
 fn memory(server: &Server, out: &mut String) -> std::fmt::Result {
     let bytes = resident_bytes();
+    write!(out, "number_of_cached_scripts:{}\r\n", server.scripts.cached_count())?;
     write!(out, "used_memory:{bytes}\r\nused_memory_human:{}M\r\n", bytes >> 20)?;
     write!(out, "used_memory_rss:{bytes}\r\nused_memory_rss_human:{}M\r\n", bytes >> 20)?;
     write!(out, "used_memory_peak:{bytes}\r\nused_memory_lua:0\r\n")?;

@@ -27,6 +27,10 @@ impl Cache {
         self.by_sha.get(&sha.to_ascii_lowercase()).cloned()
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.by_sha.len()
+    }
+
     pub(super) fn insert(&mut self, script: &Script) {
         if self.by_sha.contains_key(script.sha()) {
             return;

@@ -84,6 +84,10 @@ fn eval(
         Ok(found) => found,
         Err(failure) => return reply_with_error(Err(failure), reply),
     };
+    let refusal = admission::write_refused(host.server.admission_flags());
+    if let Some(text) = refusal.filter(|_| script.declares_writes()) {
+        return reply_with_error(Err(error(text)), reply);
+    }
     host.is_read_only |= script.is_read_only();
     let values: Vec<&[u8]> = args.from(3).collect();
     let (keys, arguments) = values.split_at(count);

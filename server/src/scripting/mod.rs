@@ -74,6 +74,11 @@ pub struct Scripts {}
 impl Scripts {
     /// Does nothing, because there are no script threads.
     pub fn release(&self, _: strandline_node::GroupId) {}
+
+    /// Returns the number of scripts in the cache.
+    pub fn cached_count(&self) -> usize {
+        0
+    }
 }
 
 /// Refuses the request, because this server is built without Lua.

@@ -60,6 +60,11 @@ pub struct Scripts {
 }
 
 impl Scripts {
+    /// Returns the number of scripts in the cache.
+    pub fn cached_count(&self) -> usize {
+        self.cache().count()
+    }
+
     pub(super) fn cache(&self) -> MutexGuard<'_, Cache> {
         lock(&self.cache)
     }

@@ -136,8 +136,10 @@ pub(super) fn decode(
     }
     for _ in 0..input.number()? {
         let (name, last_delivered) = (input.string()?, read_id(input)?);
-        let entries_read = if has_counters { input.number()? } else { UNKNOWN };
-        let entries_read = Some(entries_read).filter(|count| *count != UNKNOWN);
+        let entries_read = match has_counters {
+            true => Some(input.number()?).filter(|count| *count != UNKNOWN),
+            false => stream.added_through(last_delivered),
+        };
         require(stream.group(apply, &name)?.is_none())?;
         let group = stream.create_group(apply, &name, last_delivered, entries_read)?;
         decode_consumers(apply, &mut stream, &group, input)?;

@@ -17,6 +17,7 @@
 //! | `1vvvvvll`          | `l + 1` registers that are `v + 1`      |
 
 use crate::commands::Command;
+use crate::commands::table::row::Flags;
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::state::apply::{Apply, KeyState};
@@ -24,10 +25,15 @@ use crate::state::budget::Store;
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
 
+const DEBUG: Flags = &["write", "denyoom", "admin"];
+const SELF_TEST: Flags = &["admin"];
+
 pub(crate) const COMMANDS: &[Command] = commands! {
     "pfcount" -2 READ ALL "hyperloglog" Read(pfcount);
     "pfadd" -2 WRITE_FAST ONE "hyperloglog" write(224, pfadd);
     "pfmerge" -2 WRITE ALL "hyperloglog" write(225, pfmerge);
+    "pfdebug" 3 DEBUG SECOND "hyperloglog" write(226, pfdebug);
+    "pfselftest" 1 SELF_TEST NO_KEYS "hyperloglog" Read(pfselftest);
 };
 
 /// The number of hash bits that select a register.
@@ -241,4 +247,71 @@ fn pfmerge(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
     }
     reply.ok();
     save(apply, &apply.find(args.at(1))?, &sketch)
+}
+
+/// `PFDEBUG GETREG|DECODE|ENCODING|TODENSE key`. As in Redis, `GETREG` also makes the value dense.
+fn pfdebug(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (key, mut sketch) = (apply.find(args.at(2))?, Sketch::new());
+    let bytes = key.string()?.ok_or(CommandError::other("ERR The specified key does not exist"))?;
+    sketch.merge(apply, Some(bytes))?;
+    let subcommand = String::from_utf8_lossy(&args.at(1)[..args.at(1).len().min(128)]);
+    match subcommand.to_lowercase().as_str() {
+        "encoding" => reply.simple(if sketch.is_dense { "dense" } else { "sparse" }),
+        "decode" if sketch.is_dense => {
+            return Err(CommandError::other("ERR HLL encoding is not sparse").into());
+        }
+        "decode" => reply.bulk(describe_runs(&bytes[HEADER_LEN..]).as_bytes()),
+        name @ ("getreg" | "todense") => {
+            if name == "todense" {
+                reply.integer((!sketch.is_dense).into());
+            } else {
+                reply.array(REGISTERS);
+                sketch.registers.iter().for_each(|register| reply.integer((*register).into()));
+            }
+            if !std::mem::replace(&mut sketch.is_dense, true) {
+                apply.put(&key, &sketch.encode(), key.expire_ms())?;
+            }
+        }
+        _ => {
+            let text = format!("ERR Unknown PFDEBUG subcommand '{subcommand}'");
+            return Err(CommandError::Other(text.into()).into());
+        }
+    }
+    Ok(())
+}
+
+/// Lists the runs of a valid sparse encoding, in the notation of Redis.
+fn describe_runs(mut runs: &[u8]) -> String {
+    let mut words = Vec::new();
+    while let Some(&byte) = runs.split_off_first() {
+        words.push(match byte >> 6 {
+            0 => format!("z:{}", byte + 1),
+            1 => {
+                let low = runs.split_off_first().copied().unwrap_or(0);
+                format!("Z:{}", u16::from_be_bytes([byte & 63, low]) + 1)
+            }
+            _ => format!("v:{},{}", (byte >> 2 & 31) + 1, (byte & 3) + 1),
+        });
+    }
+    words.join(" ")
+}
+
+/// `PFSELFTEST`: checks that both encodings keep the registers, and that the estimate is within six
+/// standard errors.
+fn pfselftest(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (mut sketch, mut added) = (Sketch::new(), 0_u64);
+    for count in [10, 100, 1_000, 10_000, 100_000] {
+        (std::mem::replace(&mut added, count)..count)
+            .for_each(|n| _ = sketch.add(&n.to_le_bytes()));
+        let mut decoded = Sketch::new();
+        decoded.merge(reader, Some(&sketch.encode()))?;
+        if decoded.registers != sketch.registers || sketch.count().abs_diff(count) > 1 + count / 20
+        {
+            return Err(
+                CommandError::other("TESTFAILED a sketch lost registers or is inexact").into()
+            );
+        }
+    }
+    reply.ok();
+    Ok(())
 }

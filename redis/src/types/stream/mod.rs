@@ -304,7 +304,7 @@ impl Stream {
 
     /// Returns how many entries were added up to and including `id`. That is only known at the ends
     /// of the stream.
-    fn added_through(&self, id: StreamId) -> Option<u64> {
+    pub(crate) fn added_through(&self, id: StreamId) -> Option<u64> {
         if self.entries_added == 0 || id == self.last_id || self.is_empty() && id < self.last_id {
             return Some(self.entries_added);
         }

@@ -33,6 +33,7 @@ const RETRIES_MAX: u32 = 50;
 const INPUT_LEN_MAX: usize = 1 << 20;
 
 const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
+const STREAM_DELETED: &str = "UNBLOCKED the stream key no longer exists";
 const DEMOTED: &str =
     "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)";
 
@@ -203,7 +204,21 @@ impl Connection {
         }
         let slot = blocked.ticket.keys().first().map_or(0, |key| slot_of(key));
         let encode = |into: &mut _, header: &_| entry::encode(into, header, opcode, args.from(1));
-        Ok(Some(self.propose_alone(slot, encode).await))
+        let reply = self.propose_alone(slot, encode).await;
+        let has_failed = reply.starts_with(b"-NOGROUP") || reply.starts_with(b"-WRONGTYPE");
+        if has_failed && blocked.has_waited && self.has_lost_stream(blocked) {
+            return Err(STREAM_DELETED.into());
+        }
+        Ok(Some(reply))
+    }
+
+    /// Returns whether one of the keys of a blocked `XREADGROUP` no longer holds a stream.
+    fn has_lost_stream(&mut self, blocked: &Blocked) -> bool {
+        blocked.kind == Kind::Stream
+            && blocked.ticket.keys().iter().any(|key| {
+                let args = OwnedArgs::new([&b"type"[..], key]);
+                self.read_together(&[(self.state.database, args.args())], false) != b"+stream\r\n"
+            })
     }
 
     fn is_demoted(&self, blocked: &Blocked) -> bool {
