@@ -6,3 +6,4 @@
 
 mod election;
 mod in_sync;
+mod paxos;

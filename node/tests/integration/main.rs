@@ -1,6 +1,7 @@
 //! Integration tests that run nodes over real sockets and disks.
 
 mod cluster;
+mod control;
 mod errors;
 mod groups;
 mod links;

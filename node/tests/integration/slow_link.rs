@@ -14,7 +14,7 @@ const LINK_BYTES_PER_SECOND: u32 = 4 << 20;
 const PROXY_BUFFER_LEN: usize = 64 << 10;
 
 /// Forwards connections from `public` to a free port at a limited rate, and returns that port.
-fn start_slow_proxy(public: &str) -> io::Result<SocketAddr> {
+pub(crate) fn start_slow_proxy(public: &str) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind(public)?;
     SockRef::from(&listener).set_recv_buffer_size(PROXY_BUFFER_LEN)?;
     let private = TcpListener::bind("127.0.0.1:0")?.local_addr()?;

@@ -1,0 +1,112 @@
+//! The cluster map and the heartbeats, over real sockets.
+
+#![allow(clippy::unwrap_used)]
+
+use std::net::UdpSocket;
+
+use pollster::block_on;
+use strandline_node::cluster::{ChangeError, Health, MapChange};
+use strandline_node::{Error, GroupId, Node, NodeId, NodeInfo, NodeOptions, Secret};
+
+use crate::cluster::{Cluster, wait_for};
+use crate::slow_link::start_slow_proxy;
+
+fn open(cluster: &Cluster, id: u64, options: NodeOptions) -> Node {
+    let options = options.secret(Secret::new(b"the secret of these tests").unwrap());
+    Node::open(cluster.dir.path().join(id.to_string()), options).unwrap()
+}
+
+fn start(size: u64) -> (Cluster, Vec<Node>) {
+    let cluster = Cluster::new(size.try_into().unwrap());
+    let nodes: Vec<Node> =
+        (1..=size).map(|id| open(&cluster, id, cluster.node_options(id))).collect();
+    nodes.iter().for_each(|node| drop(wait_for(|| node.map())));
+    (cluster, nodes)
+}
+
+fn add(peer: &str) -> MapChange {
+    MapChange::add_node(&NodeInfo::parse_peer(peer).unwrap())
+}
+
+fn address(peer: &str) -> &str {
+    peer.split_once('=').unwrap().1
+}
+
+#[test]
+fn a_joining_node_and_a_wiped_node_learn_the_map_from_their_peers() {
+    let (cluster, nodes) = start(3);
+    let joining = open(&cluster, 4, NodeOptions::new(4, &cluster.peers[3]).unwrap().join(true));
+    assert_eq!(joining.map(), None);
+    block_on(nodes[1].change_map(add(&cluster.peers[3]))).unwrap();
+    wait_for(|| nodes[0].map()?.nodes.get(&NodeId(4))?.directory);
+
+    let lost = nodes[2].map().unwrap().nodes[&NodeId(3)].directory;
+    nodes[2].close().unwrap();
+    std::fs::remove_dir_all(nodes[2].dir()).unwrap();
+    let wiped = open(&cluster, 3, cluster.node_options(3));
+    let map = wait_for(|| wiped.map().filter(|map| map.nodes[&NodeId(3)].directory != lost));
+    assert_eq!((map.nodes.len(), map.acceptors.len()), (4, 3));
+    assert!(map.acceptors.values().all(|directory| Some(*directory) != lost));
+}
+
+#[test]
+fn the_map_survives_a_restart_and_its_directory_is_locked() {
+    let (cluster, nodes) = start(1);
+    let map = block_on(nodes[0].change_map(add(&cluster.peers[1]))).unwrap();
+    let second = Node::open(nodes[0].dir(), cluster.node_options(1).listen("127.0.0.1:0"));
+    assert!(second.unwrap_err().to_string().contains("is locked"));
+    nodes[0].close().unwrap();
+    assert_eq!(open(&cluster, 1, cluster.node_options(1)).map(), Some(map));
+}
+
+#[test]
+fn a_node_on_another_machine_cannot_be_added_without_authentication() {
+    let cluster = Cluster::new(1);
+    let node = Node::open(cluster.dir.path(), cluster.node_options(1)).unwrap();
+    let error = block_on(node.change_map(add("2=10.0.0.2:7101"))).unwrap_err();
+    assert!(matches!(error, Error::Map(ChangeError::Refused(_))), "{error}");
+}
+
+#[test]
+fn every_node_learns_the_leader_and_that_a_closed_node_is_down() {
+    let (cluster, nodes) = start(3);
+    let groups = [0, 1, 2].map(|at| nodes[at].group(cluster.options.clone()).unwrap());
+    wait_for(|| groups[2].read().ok());
+    // Without a replica, the last node can learn the leader only from heartbeats.
+    groups[2].close().unwrap();
+    wait_for(|| {
+        let leader = nodes[2].liveness().leaders.get(&GroupId::FIRST)?.node;
+        groups[..2].iter().all(|group| group.status().leader == Some(leader)).then_some(())
+    });
+    nodes[2].close().unwrap();
+    wait_for(|| (nodes[0].liveness().health(NodeId(3)) == Health::Down).then_some(()));
+}
+
+/// Node 2 listens behind a TCP proxy, so the datagrams for it arrive at the test's socket.
+#[test]
+fn forged_replayed_and_malformed_datagrams_are_counted_and_have_no_effect() {
+    let cluster = Cluster::new(2);
+    let public = address(&cluster.peers[1]);
+    let (hidden, socket) = (start_slow_proxy(public).unwrap(), UdpSocket::bind(public).unwrap());
+    let one = open(&cluster, 1, cluster.node_options(1));
+    let two = open(&cluster, 2, cluster.node_options(2).listen(hidden.to_string()));
+    let mut buffer = [0; 2000];
+    socket.set_read_timeout(Some(crate::cluster::PATIENCE)).unwrap();
+    let len = socket.recv(&mut buffer).unwrap();
+    let genuine = &buffer[..len];
+    let send = |bytes: &[u8]| assert_eq!(socket.send_to(bytes, hidden).unwrap(), bytes.len());
+
+    send(genuine);
+    wait_for(|| (two.datagram_stats().received == 1).then_some(()));
+    one.close().unwrap();
+    wait_for(|| (two.liveness().health(NodeId(1)) != Health::Up).then_some(()));
+
+    let mut later = genuine.to_vec();
+    later[12] += 1;
+    for bytes in [genuine, &later, &genuine[..len - 1], b"", b"PING\r\n", &[0; 1500]] {
+        send(bytes);
+    }
+    let stats = wait_for(|| Some(two.datagram_stats()).filter(|stats| stats.malformed == 3));
+    assert_eq!((stats.received, stats.replayed, stats.forged), (1, 1, 2));
+    assert_ne!(two.liveness().health(NodeId(1)), Health::Up);
+}
