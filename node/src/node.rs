@@ -15,9 +15,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry};
 use strandline_replication::cluster::NODE_REPLICAS_MAX;
-use strandline_replication::cluster::{
-    ClusterMap, ControlConfig, Controller, Liveness, MapChange, MapError,
-};
+use strandline_replication::cluster::{ClusterMap, ControlConfig, Controller, Liveness, MapChange};
 use strandline_replication::group::{
     ClusterId, Failure, GroupConfig, GroupId, GroupReplica, Machine, NodeId, NodeList, Refusal,
 };
@@ -25,6 +23,7 @@ use strandline_replication::{Options, ReplicaId, SetAside};
 use strandline_wal::disk::{Disk, RealDisk, SharedDisk, SyncMethod};
 use tokio::sync::watch;
 
+pub(crate) use control::Control;
 use host::HostThread;
 pub use host::Hosted;
 pub(crate) use network::Network;
@@ -53,7 +52,6 @@ pub struct Node {
 struct Inner {
     dir: PathBuf,
     nodes: NodeList,
-    is_authenticated: bool,
     joins: bool,
     groups: watch::Sender<Groups>,
     /// Locked while a group is being opened and while the node is being closed.
@@ -83,7 +81,6 @@ impl Node {
         let address = listen.unwrap_or_else(|| nodes.own().peer_address.clone());
         let listener =
             TcpListener::bind(&address).map_err(|source| Error::Listen { address, source })?;
-        let is_authenticated = security.is_authenticated();
         let founding = (!joins).then(|| founding.unwrap_or_else(|| ClusterMap::founding(&nodes)));
         let controller = open_controller(dir.as_ref(), &nodes, founding)?;
         let network =
@@ -91,7 +88,6 @@ impl Node {
         let inner = Arc::new(Inner {
             dir: dir.as_ref().to_path_buf(),
             nodes,
-            is_authenticated,
             joins,
             groups: watch::Sender::default(),
             storage: Mutex::default(),
@@ -154,17 +150,6 @@ impl Node {
     /// [`Error::Map`], after at most 10 s. The change can still take effect only after
     /// [`ChangeError::Unknown`](crate::cluster::ChangeError::Unknown).
     pub async fn change_map(&self, change: MapChange) -> Result<Arc<ClusterMap>> {
-        if let MapChange::AddNode { id, entry } = &change
-            && !self.inner.is_authenticated
-            && entry.peer_address.contains(':')
-            && !entry.info(*id).is_loopback()
-        {
-            let reason = format!(
-                "node {id} can be reached from other machines, so peers must authenticate; restart \
-                 all nodes with a cluster secret (--cluster-secret-file) or TLS first"
-            );
-            return Err(Error::Map(MapError::Invalid(reason).into()));
-        }
         Ok(self.inner.network.control().change(change).await?)
     }
 
@@ -416,7 +401,6 @@ impl Node {
         let config = GroupConfig {
             nodes: nodes.unwrap_or_else(|| self.inner.nodes.clone()),
             tick_us: u64::from(TICK.subsec_micros()),
-            is_authenticated: self.inner.is_authenticated,
         };
         let replica_options = self.identify(replica_options);
         let replica =

@@ -135,6 +135,14 @@ pub const REMOVED_CANDIDATE_GETS_VOTE: u8 = 55;
 pub const OLD_MEMBER_NOT_FENCED: u8 = 56;
 /// A survivor keeps its data although the group is rebuilt from an older log.
 pub const NEWER_SURVIVOR_KEEPS_DATA: u8 = 57;
+/// A Paxos acceptor accepts a proposal although it has promised a higher ballot.
+pub const PROMISE_BROKEN: u8 = 73;
+/// A Paxos proposer proposes its own value although an acceptor has reported another.
+pub const ACCEPTED_VALUE_IGNORED: u8 = 74;
+/// A Paxos acceptor answers without saving its state.
+pub const ACCEPTOR_NOT_SAVED: u8 = 75;
+/// A node that has lost its directory answers as the acceptor that it was before.
+pub const WIPED_ACCEPTOR_ANSWERS: u8 = 76;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

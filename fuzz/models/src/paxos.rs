@@ -51,12 +51,23 @@ struct State {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Action {
     /// An acceptor receives the `Prepare` of an attempt.
-    Prepare { acceptor: usize, attempt: usize },
+    Prepare {
+        acceptor: usize,
+        attempt: usize,
+    },
     /// An attempt receives these promises in this order, and proposes.
-    Propose { attempt: usize, promises: Vec<(usize, Reply<Value>)> },
+    Propose {
+        attempt: usize,
+        promises: Vec<(usize, Reply<Value>)>,
+    },
     /// An acceptor receives the `Accept` of an attempt.
-    Accept { acceptor: usize, attempt: usize },
-    Crash { acceptor: usize },
+    Accept {
+        acceptor: usize,
+        attempt: usize,
+    },
+    Crash {
+        acceptor: usize,
+    },
 }
 
 fn node(acceptor: usize) -> NodeId {
@@ -84,7 +95,8 @@ impl Paxos {
             state.memory[acceptor] = Acceptor::default();
         }
         let reply = state.memory[acceptor].handle(request);
-        if !self.has(if is_accept { Bug::AcceptedValueIsNotSaved } else { Bug::PromiseIsNotSaved }) {
+        if !self.has(if is_accept { Bug::AcceptedValueIsNotSaved } else { Bug::PromiseIsNotSaved })
+        {
             state.disk[acceptor] = state.memory[acceptor].clone();
         }
         // A rejection only ends an attempt, and any attempt may end at any time.
@@ -96,7 +108,11 @@ impl Paxos {
         state.replies.extend(is_needed.then_some((acceptor, attempt, reply)));
     }
 
-    fn propose(&self, attempt: usize, promises: Vec<(usize, Reply<Value>)>) -> Option<Proposal<Value>> {
+    fn propose(
+        &self,
+        attempt: usize,
+        promises: Vec<(usize, Reply<Value>)>,
+    ) -> Option<Proposal<Value>> {
         let mut proposer = Proposer::new(self.ballot(attempt), self.quorum());
         for (acceptor, reply) in promises {
             let Reply::Promise { ballot, accepted } = reply else { continue };
@@ -173,10 +189,13 @@ impl Model for Paxos {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always(INVARIANT, |model: &Paxos, state| model.chosen(state).len() <= 1),
-            Property::sometimes("a proposer finishes another's value", |model: &Paxos, state| {
-                let last = state.proposals.last().and_then(Option::as_ref);
-                last.is_some_and(|last| last.value == 0) && model.chosen(state).contains(&0)
-            }),
+            Property::sometimes(
+                "a proposer finishes another's value",
+                |model: &Paxos, state: &State| {
+                    let last = state.proposals.last().and_then(Option::as_ref);
+                    last.is_some_and(|last| last.value == 0) && model.chosen(state).contains(&0)
+                },
+            ),
         ]
     }
 }

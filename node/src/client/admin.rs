@@ -1,11 +1,12 @@
 //! Membership changes and leadership transfers that wait until they have taken effect.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_timer::Delay;
 use pollster::block_on;
 use strandline_replication::MemberRole;
-use strandline_replication::group::{AdminCommand, NodeId, NodeInfo, Refusal};
+use strandline_replication::cluster::{ChangeError, MapChange};
+use strandline_replication::group::{AdminCommand, NodeId, NodeInfo};
 
 use super::until;
 use crate::{ClusterStatus, Error, Group, Result};
@@ -14,51 +15,58 @@ use crate::{ClusterStatus, Error, Group, Result};
 const REPEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Group {
-    /// Adds a node, written as `ID=HOST:PORT`, waits until it has the data, and makes it a voter. Call
-    /// this on the leader, after starting the node with [`join`](crate::NodeOptions::join).
+    /// Adds a node, written as `ID=HOST:PORT`, and waits until it has the data and is a voter. Call
+    /// this on any member, after starting the node with [`join`](crate::NodeOptions::join).
     ///
     /// # Errors
     ///
-    /// [`Refusal::NotLeader`] names the leader. [`Refusal::NotReady`] or [`Error::Unknown`] means
-    /// that the request timeout has passed; call again to continue.
+    /// [`Error::Map`]. With [`ChangeError::Unknown`], the request timeout has passed, but the
+    /// cluster may still finish the work; call again to keep waiting.
     pub fn add_node(&self, node: &str) -> Result<()> {
         let node = NodeInfo::parse_peer(node)?;
-        let role = |status: &ClusterStatus| {
-            let member = status.replica.membership.get(node.id.replica());
-            member.filter(|_| !status.replica.is_changing).map(|member| member.role)
-        };
-        self.repeat(&AdminCommand::Add(node.clone()), |status| {
-            role(status).is_some() && status.nodes.get(node.id) == Some(&node)
-        })?;
-        self.repeat(&AdminCommand::Promote(node.id), |status| {
-            role(status).is_some_and(|role| role != MemberRole::Learner)
+        block_on(self.control()?.change(MapChange::AddMember(node.clone())))?;
+        self.wait_until(|status| {
+            let member = status.replica.membership.on_node(node.id);
+            !status.replica.is_changing && member.is_some_and(|it| it.role != MemberRole::Learner)
         })
     }
 
-    /// Removes a node permanently, so that its id cannot be used again. Call this on the leader, which cannot remove itself.
+    /// Removes a node permanently, so that its id cannot be used again. Call this on any other
+    /// member. A leader transfers its leadership first, and the removal waits until a majority of
+    /// the remaining voters is running.
     ///
     /// # Errors
     ///
-    /// As for [`add_node`](Self::add_node), and [`Refusal::TooFewNodes`] if no running majority would
-    /// remain.
+    /// As for [`add_node`](Self::add_node).
     pub fn remove_node(&self, id: NodeId) -> Result<()> {
-        self.repeat(&AdminCommand::Remove { id, force: false }, |status| {
-            let replica = &status.replica;
-            let is_member = replica.membership.contains(id.replica()) || replica.is_changing;
-            !is_member && status.nodes.get(id).is_none()
-        })
+        let control = self.control()?;
+        block_on(control.change(MapChange::RemoveMember(id)))?;
+        self.wait_until(|_| control.map().is_some_and(|map| !map.hosts(self.id(), id)))?;
+        block_on(control.change(MapChange::RemoveNode(id)))?;
+        self.wait_until(|status| id == status.nodes.own || status.nodes.get(id).is_none())
     }
 
     /// Makes the voter `to` the leader without losing a write. Call this on the leader.
     ///
     /// # Errors
     ///
-    /// [`Refusal::NotLeader`] names the leader. [`Error::Unknown`] means that the transfer did not
+    /// [`NotLeader`](crate::Refusal::NotLeader) names the leader. [`Error::Unknown`] means that the transfer did not
     /// finish within the request timeout.
     pub fn transfer_leadership(&self, to: NodeId) -> Result<()> {
         self.repeat(&AdminCommand::Transfer(to), |status| {
             status.replica.leader.map(NodeId::hosting) == Some(to)
         })
+    }
+
+    fn wait_until(&self, is_done: impl Fn(&ClusterStatus) -> bool) -> Result<()> {
+        let began = Instant::now();
+        while !self.status().cluster.is_some_and(|status| is_done(&status)) {
+            if began.elapsed() > self.limits().timeout {
+                return Err(ChangeError::Unknown.into());
+            }
+            std::thread::sleep(REPEAT_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Sends `command` until it has been accepted and `is_done` holds.
@@ -81,7 +89,6 @@ impl Group {
                 }
                 match result {
                     Err(refusal) if !refusal.is_transient() => return Err(refusal.into()),
-                    Err(refusal @ Refusal::NotReady(_)) if is_late => return Err(refusal.into()),
                     Err(refusal) if is_late && !was_accepted => return Err(self.explain(refusal)),
                     _ if is_late => return Err(Error::Unknown),
                     _ => {}

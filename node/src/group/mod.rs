@@ -37,6 +37,7 @@ pub(crate) use replicated::Mailbox;
 use replicated::Replicated;
 
 use crate::client::Limits;
+use crate::node::Control;
 use crate::{Error, GroupOptions, Result, clock};
 
 /// A handle to a group. Clones refer to the same group and can be used from any thread.
@@ -269,8 +270,7 @@ impl Group {
         }
     }
 
-    /// Starts a membership change or leadership transfer. It returns once the change is in the
-    /// leader's log or the transfer has begun; [`status`](Self::status) shows when it has finished.
+    /// Starts a leadership transfer. [`status`](Self::status) shows when it has finished.
     ///
     /// # Errors
     ///
@@ -280,6 +280,12 @@ impl Group {
             Some(replicated) => replicated.admin(command).await,
             None => Err(Refusal::Invalid("this node is not part of a cluster".into())),
         }
+    }
+
+    /// The control thread of the group's node.
+    pub(crate) fn control(&self) -> std::result::Result<&Control, Refusal> {
+        let standalone = || Refusal::Invalid("this node is not part of a cluster".into());
+        self.replicated().map(Replicated::control).ok_or_else(standalone)
     }
 
     /// Completes the next time that entries are applied. Create the future before checking the

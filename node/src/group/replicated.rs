@@ -22,7 +22,7 @@ use super::driver::{Driver, Site};
 use super::health::Health;
 use super::{ClusterStatus, join, lock, spawn};
 use crate::client::until;
-use crate::node::Network;
+use crate::node::{Control, Network};
 use crate::transport::peers::PeerFault;
 use crate::transport::{Frame, Peers};
 use crate::{Error, GroupOptions, Result, clock};
@@ -123,6 +123,7 @@ pub(super) struct Replicated {
     db: Db,
     mailbox: Arc<Mailbox>,
     peers: Peers,
+    control: Arc<Control>,
     /// Proposals that were submitted since the last flush.
     proposals: Mutex<Vec<Proposal>>,
     is_witness: bool,
@@ -164,6 +165,7 @@ impl Replicated {
             db,
             mailbox: mailbox.clone(),
             peers: network.peers().clone(),
+            control: network.control().clone(),
             proposals: Mutex::default(),
             is_witness: nodes.own().is_witness,
             election_timeout: options.election_timeout,
@@ -296,6 +298,10 @@ impl Replicated {
             PeerFault::WrongSecret => Error::WrongSecret { peer },
             PeerFault::Mismatch(reason) => Error::WrongPeer { peer, reason },
         })
+    }
+
+    pub(super) fn control(&self) -> &Control {
+        &self.control
     }
 
     pub(super) fn is_witness(&self) -> bool {

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use crossbeam::channel::{self, Receiver, Sender};
 use strandline_replication::cluster::{
     ChangeError, ClusterMap, ControlEffects, ControlInput, Controller, DirectoryId, Health,
-    Liveness, MapChange,
+    Liveness, MapChange, MapError,
 };
 use strandline_replication::group::NodeList;
 use tokio::sync::{oneshot, watch};
@@ -67,6 +67,7 @@ impl Request {
 pub(crate) struct Control {
     requests: Sender<Request>,
     inbox_bytes: AtomicUsize,
+    is_authenticated: bool,
     directory: DirectoryId,
     map: watch::Sender<Option<Arc<ClusterMap>>>,
     liveness: watch::Sender<Arc<Liveness>>,
@@ -81,11 +82,12 @@ pub(super) struct Unstarted {
 }
 
 impl Unstarted {
-    pub(super) fn new(controller: Controller) -> Unstarted {
+    pub(super) fn new(controller: Controller, is_authenticated: bool) -> Unstarted {
         let (requests, received) = channel::unbounded();
         let control = Arc::new(Control {
             requests,
             inbox_bytes: AtomicUsize::new(0),
+            is_authenticated,
             directory: controller.directory(),
             map: watch::Sender::new(controller.map().cloned()),
             liveness: watch::Sender::default(),
@@ -133,7 +135,19 @@ impl Control {
         let _ = self.send(Request::Step(input));
     }
 
-    pub(super) async fn change(&self, change: MapChange) -> ChangeResult {
+    pub(crate) async fn change(&self, change: MapChange) -> ChangeResult {
+        let added = match &change {
+            MapChange::AddNode { id, entry } => Some(entry.info(*id)),
+            MapChange::AddMember(node) => Some(node.clone()),
+            _ => None,
+        };
+        if let Some(node) = added.filter(|node| !self.is_authenticated && !node.is_loopback()) {
+            return Err(ChangeError::Refused(MapError::Invalid(format!(
+                "node {} can be reached from other machines, so peers must authenticate; restart \
+                 all nodes with a cluster secret (--cluster-secret-file) or TLS first",
+                node.id
+            ))));
+        }
         let (responder, result) = oneshot::channel();
         self.send(Request::Change(change, responder))?;
         // The thread has stopped, possibly after proposing the change.

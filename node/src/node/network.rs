@@ -51,7 +51,7 @@ impl Network {
     ) -> io::Result<Arc<Network>> {
         let own = nodes.own;
         let stored = controller.map().map(|map| nodes.after(map));
-        let unstarted = Unstarted::new(controller);
+        let unstarted = Unstarted::new(controller, security.is_authenticated());
         let control = unstarted.control().clone();
         let routes = Arc::new(Routes::default());
         let (exchange, requests) = Exchange::new();
@@ -75,7 +75,7 @@ impl Network {
         Ok(network)
     }
 
-    pub(crate) fn control(&self) -> &Control {
+    pub(crate) fn control(&self) -> &Arc<Control> {
         &self.control
     }
 

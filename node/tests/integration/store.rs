@@ -190,19 +190,15 @@ fn a_node_is_added_takes_over_leadership_and_removes_another() {
     let (leader, follower) = (&cluster.groups[position], &cluster.groups[(position + 1) % 3]);
     let new = cluster.open(4, NodeOptions::new(4, &cluster.peers[3]).unwrap().join(true)).unwrap();
     get(follower, "key");
-    let refused = follower.add_node(&cluster.peers[3]);
+    let refused = follower.transfer_leadership(NodeId(1));
     assert!(matches!(refused, Err(Error::Refused(Refusal::NotLeader(at))) if at == id(position)));
 
-    leader.add_node(&cluster.peers[3]).unwrap();
+    follower.add_node(&cluster.peers[3]).unwrap();
     assert_eq!(get(&new, "key"), Some(b"value".to_vec()));
     leader.transfer_leadership(NodeId(4)).unwrap();
     wait_for(|| new.status().is_leader.then_some(()));
     new.write(&batch("key", b"new")).unwrap();
-    wait_for(|| match new.remove_node(id(position)) {
-        Err(Error::Refused(Refusal::TooFewNodes(_))) => None,
-        result => Some(result),
-    })
-    .unwrap();
+    new.remove_node(id(position)).unwrap();
     assert_eq!(new.status().cluster.unwrap().nodes.all().count(), 3);
     assert_eq!(get(follower, "key"), Some(b"new".to_vec()));
 }

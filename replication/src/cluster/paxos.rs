@@ -53,11 +53,6 @@ use strandline_wal::canary;
 
 use crate::group::NodeId;
 
-/// A canary: an acceptor accepts a proposal although it has promised a higher ballot.
-pub const PROMISE_BROKEN: u8 = 73;
-/// A canary: a proposer proposes its own value although an acceptor has reported another.
-pub const ACCEPTED_VALUE_IGNORED: u8 = 74;
-
 /// The number of one attempt to choose a value. Ballots are ordered by their fields, in order.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
@@ -148,7 +143,7 @@ impl<V: Clone> Acceptor<V> {
     /// Phase 2b: accepts `proposal` unless a higher ballot was promised.
     pub fn accept(&mut self, proposal: Proposal<V>) -> Reply<V> {
         let ballot = proposal.ballot;
-        if ballot < self.promised && !canary::is_on(PROMISE_BROKEN) {
+        if ballot < self.promised && !canary::is_on(canary::PROMISE_BROKEN) {
             return Reply::Rejected { ballot, promised: self.promised };
         }
         // The acceptor may have missed phase 1. Without this promise, a delayed proposal from a
@@ -215,7 +210,7 @@ impl<V> Proposer<V> {
             return None;
         }
         let value = match self.highest {
-            Some(highest) if !canary::is_on(ACCEPTED_VALUE_IGNORED) => highest.value,
+            Some(highest) if !canary::is_on(canary::ACCEPTED_VALUE_IGNORED) => highest.value,
             _ => own()?,
         };
         Some(Proposal { ballot: self.ballot, value })

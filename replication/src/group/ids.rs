@@ -26,14 +26,6 @@ impl NodeId {
     /// The highest node id. A replica id has 32 bits for it.
     pub const MAX: NodeId = NodeId(u32::MAX as u64);
 
-    /// The replica that this node hosts.
-    ///
-    /// A node joins a group only once, so its replica can have the same number. This function and
-    /// [`hosting`](Self::hosting) are the only places that rely on that.
-    pub fn replica(self) -> ReplicaId {
-        ReplicaId(self.0)
-    }
-
     /// The node that hosts `replica`.
     pub fn hosting(replica: ReplicaId) -> NodeId {
         NodeId(replica.0 & Self::MAX.0)

@@ -35,7 +35,7 @@ mod time;
 pub use hold::{HOLD_MAX_US, hold_entry, release_entry};
 pub use ids::{ClusterId, GroupId, LogId, NodeId};
 pub use machine::{GroupMachine, Machine, ReplyBuffer, Shared, keyspace_entries};
-pub use membership::{AdminCommand, LAG_ENTRIES_MAX};
+pub use membership::AdminCommand;
 pub use message::{Copies, PeerMessage};
 #[doc(hidden)]
 pub use mode::{Candidate, InSyncTracker, LeaderView};

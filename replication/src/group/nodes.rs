@@ -224,7 +224,7 @@ impl NodeInfo {
 
     /// Whether the node has a loopback address. See [`NodeList::is_loopback`].
     pub fn is_loopback(&self) -> bool {
-        let (host, _) = self.peer_address.rsplit_once(':').expect("it was made with a port");
+        let (host, _) = self.peer_address.rsplit_once(':').unwrap_or_default();
         let host = host.trim_start_matches('[').trim_end_matches(']');
         host.eq_ignore_ascii_case("localhost")
             || host.parse::<IpAddr>().is_ok_and(|address| address.to_canonical().is_loopback())

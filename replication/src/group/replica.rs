@@ -9,7 +9,7 @@ use strandline_wal::canary;
 use strandline_wal::disk::Disk;
 
 use super::hold::Hold;
-use super::membership::{self, PlanFollower, Steps};
+use super::membership::{self, PlanFollower};
 use super::mode::{ModeLayer, ModeStatus, Timing};
 use super::proposals::{Forwarded, lock};
 use super::time::LeaderClock;
@@ -40,8 +40,6 @@ pub struct GroupConfig {
     pub nodes: NodeList,
     /// The interval between ticks in microseconds.
     pub tick_us: u64,
-    /// Whether peers must prove their identity. If not, only loopback nodes can be added.
-    pub is_authenticated: bool,
 }
 
 /// An event for a [`GroupReplica`].
@@ -70,8 +68,7 @@ pub enum Input {
         /// The entry.
         entry: LogId,
     },
-    /// An operator's request. It succeeds in [`Effects::results`] once it is in the leader's log or
-    /// the transfer has started.
+    /// An operator's request. It succeeds in [`Effects::results`] once the transfer has started.
     Admin {
         /// Identifies the request. Reads and commands must use different tokens.
         token: u64,
@@ -134,7 +131,7 @@ struct Offer {
 }
 
 /// One node's member of a replicated group. It adds forwarding, reply delivery, the leader's clock
-/// and membership commands to a [`Replica`].
+/// and the cluster map to a [`Replica`].
 pub struct GroupReplica {
     replica: Replica,
     shared: Arc<Shared>,
@@ -144,7 +141,6 @@ pub struct GroupReplica {
     mode: ModeLayer,
     follower: PlanFollower,
     keyspaces: Vec<String>,
-    is_authenticated: bool,
     election_us: u64,
     role: Role,
     term: u64,
@@ -203,7 +199,6 @@ impl GroupReplica {
             mode,
             follower,
             keyspaces,
-            is_authenticated: config.is_authenticated,
             election_us,
             role: status.role,
             term: status.term.0,
@@ -708,29 +703,12 @@ impl GroupReplica {
         if !self.is_leader() {
             return Err(self.leader.map_or(Refusal::NoLeader, Refusal::NotLeader));
         }
-        let Steps { map_changes, change, transfer } =
-            membership::plan(command, &self.nodes, &self.replica.status(), self.is_authenticated)?;
-        let mut map = self.map.as_deref().cloned();
-        for change in &map_changes {
-            let applied = map.as_ref().ok_or(Refusal::NoQuorum)?.apply(change);
-            map = applied.map_err(|error| Refusal::Invalid(error.to_string()))?.or(map);
+        let to = membership::successor(command, &self.replica.status())?;
+        if let Some(map) = &self.map {
+            self.follower.note_manual_transfer(map, NodeId::hosting(to));
         }
-        effects.map_changes.extend(map_changes);
-        if let Some(to) = transfer {
-            if let Some(map) = &self.map {
-                self.follower.note_manual_transfer(map, NodeId::hosting(to));
-            }
-            self.step_replica(Event::Transfer { to }, effects);
-        }
-        match change {
-            Some(change) => {
-                self.step_replica(
-                    Event::ChangeMembership { token, changes: vec![change] },
-                    effects,
-                );
-            }
-            None => effects.results.push((token, Ok(()))),
-        }
+        self.step_replica(Event::Transfer { to }, effects);
+        effects.results.push((token, Ok(())));
         Ok(())
     }
 
@@ -797,7 +775,7 @@ pub(super) mod tests {
         db.wal.segment_size = 1 << 20;
         let members = (1..=3).map(member).collect();
         let options = Options { id: ReplicaId(id), members, seed: id, db, ..Options::default() };
-        let config = GroupConfig { nodes, tick_us: TICK_US, is_authenticated: false };
+        let config = GroupConfig { nodes, tick_us: TICK_US };
         let disk = SimulatedDisk::new(id);
         GroupReplica::open(disk, Path::new("/node"), options, config, Box::new(Echo)).unwrap()
     }

@@ -3,12 +3,11 @@
 //! ```text
 //! MEMBER LIST                              one line per node
 //! MEMBER ADD ID=HOST:PORT@PEERPORT[+witness]
-//! MEMBER PROMOTE ID                        makes a caught-up learner a voter
-//! MEMBER REMOVE ID [FORCE]
+//! MEMBER REMOVE ID                         repeat it until the node is no longer listed
 //! ```
 //!
-//! Changes must be sent to the leader, which replies once the change is in its log. `LIST` shows
-//! when it has taken effect. Repeating a change is harmless.
+//! Any node accepts a change, and replies once it is in the cluster map. The leader then follows the
+//! map, and `LIST` shows its progress. Repeating a change is harmless.
 
 use std::fmt::Write;
 
@@ -16,13 +15,13 @@ use strandline_replication::{MemberRole, PeerState, PeerStatus, Role, Status};
 
 use super::Next;
 use crate::connection::Context;
-use strandline_node::AdminCommand;
 use strandline_node::TICK;
+use strandline_node::cluster::MapChange;
 use strandline_node::{NodeId, NodeInfo, NodeList};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 
-/// `MEMBER LIST | ADD node | PROMOTE id | REMOVE id [FORCE]`
+/// `MEMBER LIST | ADD node | REMOVE id`
 pub(super) fn member(
     connection: &mut Context<'_>,
     args: Args<'_>,
@@ -40,25 +39,20 @@ pub(super) fn member(
         lines.iter().for_each(|line| reply.bulk(line.as_bytes()));
         return Ok(Next::Continue);
     }
-    let command = match args.len() {
+    let change = match args.len() {
         3 if args.is(1, "add") => {
             let node = NodeInfo::parse(&String::from_utf8_lossy(args.at(2)));
-            AdminCommand::Add(
+            MapChange::AddMember(
                 node.map_err(|error| CommandError::Other(format!("ERR {error}").into()))?,
             )
         }
-        3 if args.is(1, "promote") => AdminCommand::Promote(id(args.at(2))?),
-        3 if args.is(1, "remove") => AdminCommand::Remove { id: id(args.at(2))?, force: false },
-        4 if args.is(1, "remove") && args.is(3, "force") => {
-            AdminCommand::Remove { id: id(args.at(2))?, force: true }
-        }
+        3 if args.is(1, "remove") => MapChange::RemoveMember(id(args.at(2))?),
         _ => {
-            let text = "ERR MEMBER LIST | ADD ID=HOST:PORT@PEERPORT[+witness] | PROMOTE ID | REMOVE \
-                        ID [FORCE]";
+            let text = "ERR MEMBER LIST | ADD ID=HOST:PORT@PEERPORT[+witness] | REMOVE ID | MODE";
             return Err(CommandError::other(text).into());
         }
     };
-    Ok(Next::Command(command))
+    Ok(Next::ChangeMap(change))
 }
 
 pub(super) fn id(argument: &[u8]) -> Result<NodeId, CommandError> {

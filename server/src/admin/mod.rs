@@ -59,6 +59,8 @@ pub enum Next {
     Command(strandline_node::AdminCommand),
     /// Plans a recovery from a lost majority, and carries it out if the lost nodes are given.
     Recover(Option<std::collections::BTreeSet<strandline_node::NodeId>>),
+    /// Changes the cluster map and replies with the result.
+    ChangeMap(strandline_node::cluster::MapChange),
     /// Starts or stops following a primary and replies with the result.
     Follow(crate::replicaof::role_change::RoleChange),
     /// Turns this connection into a replication stream to a replica.

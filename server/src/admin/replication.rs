@@ -11,7 +11,8 @@ use crate::connection::Context;
 use crate::replicaof::role_change::RoleChange;
 use crate::replicaof::state_file::Target;
 use crate::runtime::server::Server;
-use strandline_node::AdminCommand;
+use strandline_node::cluster::Health;
+use strandline_node::{AdminCommand, Node};
 use strandline_node::{ClusterStatus, NodeId, NodeInfo, NodeList};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
@@ -235,6 +236,36 @@ fn data<'a>(nodes: &'a NodeList, status: &Status) -> Vec<(&'a NodeInfo, PeerStat
 
 /// Writes the replication section of `INFO`.
 pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
+    group_info(server, out)?;
+    server.node().map_or(Ok(()), |node| map_info(&node, out))
+}
+
+/// Writes the fields about the cluster map and the failure detector.
+fn map_info(node: &Node, out: &mut String) -> std::fmt::Result {
+    fn list<'a>(ids: impl Iterator<Item = &'a NodeId>) -> String {
+        ids.map(NodeId::to_string).collect::<Vec<_>>().join(",")
+    }
+    let (map, liveness, datagrams) = (node.map(), node.liveness(), node.datagram_stats());
+    let (version, checksum) = map.as_ref().map_or((0, 0), |map| (map.version, map.checksum()));
+    write!(out, "map_version:{version}\r\nmap_checksum:{checksum:08x}\r\n")?;
+    write!(out, "map_acceptors:{}\r\n", list(map.iter().flat_map(|map| map.acceptors.keys())))?;
+    for health in [Health::Suspected, Health::Down] {
+        let nodes = liveness.nodes.iter().filter(|(_, found)| **found == health);
+        write!(out, "nodes_{}:{}\r\n", health.name(), list(nodes.map(|(id, _)| id)))?;
+    }
+    for (name, count) in [
+        ("sent", datagrams.sent),
+        ("received", datagrams.received),
+        ("malformed", datagrams.malformed),
+        ("forged", datagrams.forged),
+        ("replayed", datagrams.replayed),
+    ] {
+        write!(out, "datagrams_{name}:{count}\r\n")?;
+    }
+    Ok(())
+}
+
+fn group_info(server: &Server, out: &mut String) -> std::fmt::Result {
     let Some(store) = server.main_store() else {
         return write!(out, "role:master\r\nconnected_slaves:0\r\n");
     };

@@ -12,6 +12,7 @@ use crate::admin::Next;
 use crate::replicaof::role_change;
 use crate::routing::NO_REPLICA;
 use crate::runtime::store::Store;
+use strandline_node::cluster::{ChangeError, MapChange};
 use strandline_node::{AdminCommand, Copies, LogId, Refusal};
 use strandline_redis::resp::Reply;
 
@@ -98,6 +99,13 @@ impl Connection {
                 }
                 true
             }
+            Next::ChangeMap(change) => {
+                match self.change_map(change).await {
+                    Ok(()) => Reply::new(&mut self.output, self.state.protocol).ok(),
+                    Err(text) => self.answer_error(&text),
+                }
+                true
+            }
             Next::Follow(change) => {
                 match role_change::change_role(&self.server, change).await {
                     Ok(text) => {
@@ -178,13 +186,22 @@ impl Connection {
         self.state.route.get().is_some_and(|store| store.group().is_readable(max_age))
     }
 
+    async fn change_map(&self, change: MapChange) -> std::result::Result<(), String> {
+        let node = self.server.node().ok_or("ERR this node is not part of a cluster")?;
+        node.change_map(change).await.map(drop).map_err(|error| match error {
+            strandline_node::Error::Map(ChangeError::NoQuorum) => format!("CLUSTERDOWN {error}"),
+            strandline_node::Error::Map(ChangeError::Overloaded) => format!("TRYAGAIN {error}"),
+            strandline_node::Error::Map(ChangeError::Unknown) => format!("UNKNOWN {error}"),
+            error => format!("ERR {error}"),
+        })
+    }
+
     /// Runs a cluster command. A leadership transfer succeeds only once the new leader is known.
     async fn run_admin_command(&self, command: AdminCommand) -> std::result::Result<(), String> {
         self.start_admin_command(command.clone()).await?;
         let target = match command {
             AdminCommand::Transfer(target) => Some(target),
             AdminCommand::StepDown => None,
-            _ => return Ok(()),
         };
         let started = Instant::now();
         let mut requested = started;

@@ -489,11 +489,7 @@ fn group_config(id: ReplicaId, swarm: &Swarm) -> GroupConfig {
         Some(_) => u64::try_from(NODES_MAX).expect("the number is small"),
         None => swarm.shape.replicas,
     };
-    GroupConfig {
-        nodes: node_list(id, count, swarm),
-        tick_us: swarm.shape.tick,
-        is_authenticated: false,
-    }
+    GroupConfig { nodes: node_list(id, count, swarm), tick_us: swarm.shape.tick }
 }
 
 /// Returns the list of the first `count` nodes, as node `id` knows it.

@@ -211,6 +211,34 @@ pub const CANARIES: &[Canary] = &[
         profile: "default",
         by: &[Checker::Transactions],
     },
+    Canary {
+        number: 73,
+        name: "an acceptor breaks its promise",
+        seeds: 200,
+        profile: "paxos",
+        by: &[Checker::Map],
+    },
+    Canary {
+        number: 74,
+        name: "a proposer ignores an accepted value",
+        seeds: 200,
+        profile: "paxos",
+        by: &[Checker::Map],
+    },
+    Canary {
+        number: 75,
+        name: "an acceptor answers without saving",
+        seeds: 1000,
+        profile: "paxos",
+        by: &[Checker::Map],
+    },
+    Canary {
+        number: 76,
+        name: "a wiped acceptor answers under its old identity",
+        seeds: 2000,
+        profile: "paxos",
+        by: &[Checker::Map],
+    },
 ];
 
 /// The result of searching for one canary.

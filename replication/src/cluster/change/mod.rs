@@ -47,6 +47,12 @@ pub enum MapChange {
     },
     /// Removes a node that has no replicas. Its id cannot be used again.
     RemoveNode(NodeId),
+    /// Adds a node as [`AddNode`](Self::AddNode) does. If the default database is not sharded, the
+    /// node also gets a replica of it.
+    AddMember(NodeInfo),
+    /// Takes the next step of removing a node. If the default database is not sharded, the first
+    /// step removes the node's replica. Once that has left its group, the change removes the node.
+    RemoveMember(NodeId),
     /// Records a node's current directory, which makes the node eligible as an acceptor.
     RegisterDirectory {
         /// The node.
@@ -181,9 +187,7 @@ pub enum MapError {
 impl MapChange {
     /// Returns the change that adds `node`, or changes its addresses.
     pub fn add_node(node: &NodeInfo) -> MapChange {
-        let NodeInfo { id, address, peer_address, is_witness } = node.clone();
-        let entry = NodeEntry { address, peer_address, is_witness, ..NodeEntry::default() };
-        MapChange::AddNode { id, entry }
+        MapChange::AddNode { id: node.id, entry: nodes::unnamed_entry(node) }
     }
 }
 
@@ -234,6 +238,8 @@ impl ClusterMap {
 
             MapChange::AddNode { id, entry } => nodes::add(self, *id, entry),
             MapChange::RemoveNode(id) => nodes::remove(self, *id),
+            MapChange::AddMember(node) => nodes::add_member(self, node),
+            MapChange::RemoveMember(id) => nodes::remove_member(self, *id),
             MapChange::RegisterDirectory { node, directory } => {
                 self.node_mut(*node).map(|node| node.directory = Some(*directory))
             }

@@ -1,8 +1,8 @@
 //! Adds and removes nodes.
 
-use super::MapError;
-use crate::cluster::{ClusterMap, NodeEntry};
-use crate::group::{NodeId, nodes};
+use super::{MapError, replicas};
+use crate::cluster::{ClusterMap, DEFAULT_DATABASE, NodeEntry};
+use crate::group::{GroupId, NodeId, NodeInfo, nodes};
 
 pub(super) fn add(map: &mut ClusterMap, id: NodeId, entry: &NodeEntry) -> Result<(), MapError> {
     match map.nodes.get_mut(&id) {
@@ -67,4 +67,82 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
         database.nodes.remove(&id);
     }
     Ok(())
+}
+
+pub(super) fn unnamed_entry(node: &NodeInfo) -> NodeEntry {
+    let NodeInfo { address, peer_address, is_witness, .. } = node.clone();
+    NodeEntry { address, peer_address, is_witness, ..NodeEntry::default() }
+}
+
+pub(super) fn add_member(map: &mut ClusterMap, node: &NodeInfo) -> Result<(), MapError> {
+    add(map, node.id, &unnamed_entry(node))?;
+    if let Some(group) = ordinary_group(map).filter(|_| !map.nodes[&node.id].is_proxy) {
+        replicas::add(map, group, node.id)?;
+        count_copies(map, group);
+    }
+    Ok(())
+}
+
+pub(super) fn remove_member(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
+    let Some(group) = ordinary_group(map).filter(|group| map.hosts(*group, id)) else {
+        return remove(map, id);
+    };
+    replicas::remove(map, group, id)?;
+    count_copies(map, group);
+    Ok(())
+}
+
+/// The only group of the default database, unless that is sharded.
+fn ordinary_group(map: &ClusterMap) -> Option<GroupId> {
+    map.databases.get(DEFAULT_DATABASE).filter(|database| !database.is_sharded)?.slots.owner(0)
+}
+
+fn count_copies(map: &mut ClusterMap, group: GroupId) {
+    let copies = u8::try_from(map.groups[&group].replicas.len()).unwrap_or(u8::MAX);
+    map.databases.entry(DEFAULT_DATABASE.into()).and_modify(|database| database.copies = copies);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::MapChange;
+    use crate::group::NodeList;
+
+    fn three() -> ClusterMap {
+        ClusterMap::founding(&NodeList::parse_peers(1, "1=a:1,2=b:1,3=c:1+witness").unwrap())
+    }
+
+    fn add(node: &str) -> MapChange {
+        MapChange::AddMember(NodeInfo::parse_peer(node).unwrap())
+    }
+
+    #[test]
+    fn a_member_is_removed_only_after_its_replica_has_left() {
+        let map = three().apply(&add("4=d:1")).unwrap().unwrap();
+        let (group, remove) = (GroupId::FIRST, MapChange::RemoveMember(NodeId(4)));
+        let replica = map.groups[&group].placement_on(NodeId(4)).unwrap().replica;
+        assert_eq!(map.apply(&add("4=d:1")), Ok(None));
+
+        let map = map.apply(&remove).unwrap().unwrap();
+        assert!(map.nodes.contains_key(&NodeId(4)) && map.apply(&remove) == Ok(None));
+        let map = map.apply(&MapChange::ReplicaLeft { group, replica }).unwrap().unwrap();
+        let map = map.apply(&remove).unwrap().unwrap();
+        assert!(!map.nodes.contains_key(&NodeId(4)) && map.apply(&remove) == Ok(None));
+        assert!(map.apply(&add("4=d:1")).unwrap_err().to_string().contains("the next is 5"));
+    }
+
+    #[test]
+    fn contradictory_changes_are_refused() {
+        let two = three().apply(&MapChange::RemoveMember(NodeId(2))).unwrap().unwrap();
+        for (change, expected) in [
+            (add("4=a:1"), "a:1 is named twice"),
+            (add("3=c:1"), "cannot change to or from a witness"),
+            (MapChange::RemoveMember(NodeId(4)), "does not belong to this cluster"),
+            (MapChange::RemoveMember(NodeId(1)), "holds the last copy"),
+            (MapChange::RemoveNode(NodeId(2)), "still holds a replica"),
+        ] {
+            let found = two.apply(&change).unwrap_err().to_string();
+            assert!(found.contains(expected), "{change:?}: {found}");
+        }
+    }
 }

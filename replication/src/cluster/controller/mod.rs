@@ -36,11 +36,6 @@ use super::{ClusterMap, DirectoryId, Health, Liveness, MapChange, MapError};
 use crate::group::{ClusterId, GroupId, NodeId};
 use crate::{Error, Result, Term};
 
-/// A canary: an acceptor answers without saving its state.
-const ACCEPTOR_NOT_SAVED: u8 = 75;
-/// A canary: a node that has lost its directory answers as the acceptor that it was before.
-const WIPED_ACCEPTOR_ANSWERS: u8 = 76;
-
 /// An unanswered request is sent again after this long.
 const RESEND_US: u64 = 100_000;
 
@@ -428,7 +423,7 @@ impl Controller {
     fn answer(&mut self, request: Request<Value>) -> Result<Reply<Value>> {
         let mut record = self.file.get().clone();
         let reply = record.acceptor.handle(request);
-        match canary::is_on(ACCEPTOR_NOT_SAVED) && self.map.is_some() {
+        match canary::is_on(canary::ACCEPTOR_NOT_SAVED) && self.map.is_some() {
             true => self.file.set_without_saving(record),
             false => self.file.save(record)?,
         }
@@ -571,7 +566,7 @@ impl Controller {
     fn is_acceptor(&self) -> bool {
         let Some(map) = &self.map else { return self.config.founding.is_some() };
         map.acceptors.get(&self.config.own).is_some_and(|directory| {
-            *directory == self.directory() || canary::is_on(WIPED_ACCEPTOR_ANSWERS)
+            *directory == self.directory() || canary::is_on(canary::WIPED_ACCEPTOR_ANSWERS)
         })
     }
 

@@ -284,6 +284,11 @@ impl ClusterMap {
         groups.filter(move |(_, plan)| plan.database == name)
     }
 
+    /// The CRC-32 of the encoded map, by which operators can compare the maps of two nodes.
+    pub fn checksum(&self) -> u32 {
+        crc32fast::hash(&postcard::to_stdvec(self).expect("a vector can grow"))
+    }
+
     /// Whether a decoded map keeps the limits on which the code that uses it relies.
     pub(super) fn is_well_formed(&self) -> bool {
         let counters = [self.version, self.last_node, self.last_group];
@@ -293,7 +298,6 @@ impl ClusterMap {
             && !self.acceptors.is_empty()
             && self.acceptors.keys().all(|id| self.nodes.contains_key(id))
             && self.nodes.len() <= crate::group::nodes::NODES_MAX
-            && self.nodes.values().all(|node| node.peer_address.contains(':'))
     }
 
     /// Allocates a replica id on `node` that no group has ever used.

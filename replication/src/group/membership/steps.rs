@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// A learner can be promoted if it lags by at most this many entries. Under load the lag is never 0.
-pub const LAG_ENTRIES_MAX: u64 = 4096;
+const LAG_ENTRIES_MAX: u64 = 4096;
 
 /// The most members that one step adds or removes.
 const STEP_CHANGES_MAX: usize = 32;

@@ -53,8 +53,7 @@ impl Cluster {
             let (members, is_witness) = (members.clone(), role == MemberRole::Witness);
             let options = Options { id, members, is_witness, seed: id.0, db, ..Options::default() };
             let options = Options { in_flight_messages_max, ..options };
-            let config =
-                GroupConfig { nodes: nodes(id.0), tick_us: TICK_US, is_authenticated: false };
+            let config = GroupConfig { nodes: nodes(id.0), tick_us: TICK_US };
             let disk = SimulatedDisk::new(id.0);
             GroupReplica::open(disk, Path::new("/node"), options, config, Box::new(Echo)).unwrap()
         };

@@ -74,7 +74,7 @@ impl Groups {
         let disk = self.disks.entry(id).or_insert_with(|| SimulatedDisk::new(self.opened));
         let list: Vec<_> = (1..=9).map(|id| format!("{id}=host:{id}")).collect();
         let nodes = NodeList::parse_peers(id, &list.join(",")).unwrap();
-        let config = GroupConfig { nodes, tick_us: TICK_US, is_authenticated: false };
+        let config = GroupConfig { nodes, tick_us: TICK_US };
         let is_witness = self.map.nodes.get(&NodeId(id)).is_some_and(|node| node.is_witness);
         let options = Options {
             starts_dormant: true,

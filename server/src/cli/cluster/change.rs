@@ -16,20 +16,20 @@ use crate::cli::error::{Error, Result};
 use crate::cli::harness::client::Reply;
 use crate::cli::output;
 use strandline_node::NodeInfo;
-use strandline_replication::group::LAG_ENTRIES_MAX;
 
 /// How often to poll the cluster.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often to print progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The reason for waiting when the queried node knows no leader.
 const NO_LEADER: &str = "the cluster has no leader";
 /// The longest timeout: one day.
 const SECONDS_MAX: u64 = 86_400;
-/// Error codes that justify a retry. `NOREPLICAS` is one because a new leader has not yet heard
-/// from its followers.
-const TRANSIENT_ERRORS: [&str; 6] =
-    ["CLUSTERDOWN", "READONLY", "TRYAGAIN", "THROTTLED", "MISCONF", "NOREPLICAS"];
+/// The reason for waiting when the change is in the cluster map.
+const NOT_FOLLOWED: &str = "the leader has not made the change yet; it waits until a majority of \
+                            the resulting voters is running";
+/// Error codes that justify a retry.
+const TRANSIENT_ERRORS: [&str; 5] = ["CLUSTERDOWN", "TRYAGAIN", "THROTTLED", "MISCONF", "UNKNOWN"];
 
 /// Add a node: it catches up as a learner and then becomes a voter.
 #[derive(Debug, Args)]
@@ -52,9 +52,6 @@ pub(crate) struct RemoveArgs {
     /// The ID of the node.
     #[arg(value_name = "ID")]
     id: u64,
-    /// Remove it even if no majority of the remaining nodes is running.
-    #[arg(long)]
-    force: bool,
     /// The timeout in seconds.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
     seconds: u64,
@@ -100,34 +97,22 @@ fn add_step(node: &NodeInfo, members: &[Member]) -> Step {
         "voter" | "witness" if is_there => {
             Step::Done(format!("node {id} is a {}", member.get("role")))
         }
-        "learner" if is_there => match member.number("lag_entries") {
-            Some(lag) if member.get("state") == "online" && lag <= LAG_ENTRIES_MAX => {
-                Step::Ask(vec!["PROMOTE".into(), id])
-            }
-            _ => Step::Wait(member.to_string()),
-        },
+        "learner" if is_there => Step::Wait(member.to_string()),
         _ => Step::Ask(vec!["ADD".into(), node.to_string()]),
     }
 }
 
 pub(super) fn remove(args: &RemoveArgs) -> Result<bool> {
     let id = args.id.to_string();
-    let force = args.force;
     if members(&args.target)?.iter().all(|member| member.get("id") != id) {
         // Let the leader decide whether the node was already removed or never existed.
         ask(&args.target, &["REMOVE".into(), id.clone()])?;
     }
     let step = |members: &[Member]| {
-        let Some(member) = members.iter().find(|member| member.get("id") == id) else {
-            let text = format!("node {id} is removed: stop it; its directory is no longer needed");
-            return Step::Done(text);
-        };
-        if member.get("leads") == "1" {
-            return Step::Ask(vec!["FAILOVER".into()]);
+        if members.iter().any(|member| member.get("id") == id) {
+            return Step::Ask(vec!["REMOVE".into(), id.clone()]);
         }
-        let mut asked = vec!["REMOVE".to_owned(), id.clone()];
-        asked.extend(force.then(|| "FORCE".to_owned()));
-        Step::Ask(asked)
+        Step::Done(format!("node {id} is removed: stop it; its directory is no longer needed"))
     };
     let hint = "run the same command again to resume";
     change(&args.target, Duration::from_secs(args.seconds), args.id, hint, step)
@@ -203,7 +188,9 @@ fn attempt(
     Ok(match step(&members(target)?) {
         Step::Done(text) => ControlFlow::Break(text),
         Step::Wait(text) => ControlFlow::Continue(text),
-        Step::Ask(asked) => ControlFlow::Continue(ask(target, &asked)?.unwrap_or_default()),
+        Step::Ask(asked) => {
+            ControlFlow::Continue(ask(target, &asked)?.unwrap_or_else(|| NOT_FOLLOWED.into()))
+        }
     })
 }
 
@@ -212,8 +199,7 @@ fn ask(target: &Target, words: &[String]) -> Result<Option<String>> {
     let fields = view::fields(&target.node, target.password.as_deref())?;
     let address = leader_address(&fields).unwrap_or_else(|| target.node.clone());
     let mut connection = connect(&address, target.password.as_deref())?;
-    let is_failover = words.first().is_some_and(|word| word == "FAILOVER");
-    let mut arguments: Vec<&[u8]> = if is_failover { Vec::new() } else { vec![b"MEMBER"] };
+    let mut arguments: Vec<&[u8]> = vec![b"MEMBER"];
     arguments.extend(words.iter().map(|word| word.as_bytes()));
     let reply = connection.ask(&arguments);
     match reply.map_err(|source| Error::Connection { address, source })? {
@@ -256,7 +242,7 @@ mod tests {
             (format!("{place},role=none"), "ADD 4=h:1@2"),
             (format!("{online},lag_entries=1000000,lag_bytes=1,lag_ms=1"), "behind"),
             (format!("{place},role=learner,state=snapshot,lag_entries=1"), "behind"),
-            (format!("{online},lag_entries=3"), "PROMOTE 4"),
+            (format!("{online},lag_entries=3"), "behind"),
             (format!("{place},role=voter"), "node 4 is a voter"),
             ("id=4,address=x:1,peer_address=h:2,role=voter".to_owned(), "ADD 4=h:1@2"),
         ] {

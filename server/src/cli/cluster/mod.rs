@@ -96,6 +96,8 @@ fn status(args: &StatusArgs) -> Result<bool> {
             "cluster_id": number("cluster_id"),
             "leader_id": number("leader_id"),
             "term": number("term"),
+            "map_version": number("map_version"),
+            "acceptors": get("map_acceptors").split(',').flat_map(str::parse).collect::<Vec<u64>>(),
             "committed": number("committed"),
             "min_match_index": number("min_match_index"),
             "nodes": members.iter().map(view::Member::json).collect::<Vec<_>>(),
@@ -111,6 +113,16 @@ fn status(args: &StatusArgs) -> Result<bool> {
     } else {
         let asked = &args.target.node;
         outln!("{asked} knows no leader: is a majority of the nodes running?");
+    }
+    match get("map_version") {
+        "" | "0" => outln!("map         none yet; a new cluster needs all of its nodes to start"),
+        version => outln!("map         version {version}, acceptors {}", get("map_acceptors")),
+    }
+    for health in ["suspected", "down"] {
+        let nodes = get(&format!("nodes_{health}"));
+        if !nodes.is_empty() {
+            outln!("{health:<11} {nodes}");
+        }
     }
     for member in &members {
         outln!("{member}");
