@@ -6,6 +6,8 @@ COPY . .
 RUN cargo build --release --locked -p strandline-server
 
 FROM debian:bookworm-slim
+# Webhooks and object stores need the root certificates. The health check in compose.yaml needs curl.
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
 COPY --from=build /source/target/release/strandline /usr/local/bin/strandline
 RUN install -d -o 10001 -g 10001 -m 700 /data
 USER 10001:10001
@@ -13,6 +15,6 @@ VOLUME /data
 ENV STRANDLINE_DIR=/data
 # The server refuses this address without a password, so set STRANDLINE_REQUIREPASS.
 ENV STRANDLINE_BIND=0.0.0.0
-EXPOSE 6379 16379
+EXPOSE 6379 16379 9121
 ENTRYPOINT ["strandline"]
 CMD ["serve"]

@@ -5,7 +5,7 @@ Usage: deploy/check.py PATH/TO/strandline
 
 Each container is imitated by its own network, mount and PID namespace, with the environment of the
 Dockerfile, the arguments of the Compose file or StatefulSet, and a read-only secret. The host names
-resolve only after all nodes have started. Needs PyYAML, unshare, nsenter, ip and user namespaces.
+resolve only after all nodes have started. Needs PyYAML, unshare, nsenter, ip, curl and user namespaces.
 """
 import os
 import re
@@ -61,7 +61,7 @@ def compose_nodes(yaml):
     """Yields the host name, arguments, environment and health check of each node."""
     for name, service in yaml.safe_load((HERE / "compose.yaml").read_text())["services"].items():
         environment = {**service["environment"], "STRANDLINE_REQUIREPASS": PASSWORD}
-        yield name, ["serve"], environment, service["healthcheck"]["test"][2:]
+        yield name, ["serve"], environment, service["healthcheck"]["test"][1:]
 
 
 def kubernetes_nodes(yaml):
@@ -70,7 +70,10 @@ def kubernetes_nodes(yaml):
     spec = next(one for one in documents if one["kind"] == "StatefulSet")["spec"]
     container = spec["template"]["spec"]["containers"][0]
     node_id, password = (variable["name"] for variable in container["env"])
-    probe = container["readinessProbe"]["exec"]["command"][1:]
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    requests = [container[f"{kind}Probe"]["httpGet"] for kind in ("startup", "liveness", "readiness")]
+    urls = [f"http://127.0.0.1:{ports[request['port']]}{request['path']}" for request in requests]
+    probe = ["curl", "--fail", "--fail-early", *urls]
     for ordinal in range(spec["ordinals"]["start"], spec["ordinals"]["start"] + spec["replicas"]):
         environment = {node_id: str(ordinal), password: PASSWORD}
         yield f"strandline-{ordinal}.{spec['serviceName']}", container["args"], environment, probe
@@ -101,7 +104,7 @@ def check_cluster(binary, title, nodes, subnet, work):
     with open(f"{work}/hosts", "a") as hosts:
         hosts.writelines(f"{address} {host}\n" for host, address, *_ in running)
     for host, address, process, environment, probe in running:
-        command = ["nsenter", "-t", str(process.pid), "-n", binary, *probe]
+        command = ["nsenter", "-t", str(process.pid), "-n", *probe]
         is_healthy = lambda: subprocess.run(command, env=environment, capture_output=True).returncode == 0
         wait_for(f"the health check of {host}", is_healthy)
         wait_for(f"a write on {host}", lambda: ask(address, "SET key value") == "+OK")

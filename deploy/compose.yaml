@@ -8,12 +8,13 @@ x-node: &node
   stop_grace_period: 30s
   secrets: [cluster-secret]
   healthcheck:
-    test: [CMD, strandline, cluster, status]
+    test: [CMD, curl, --fail, --silent, "http://127.0.0.1:9121/readyz"]
     interval: 10s
 
 x-settings: &settings
   STRANDLINE_CLUSTER: 1=node1:6379@16379,2=node2:6379@16379,3=node3:6379@16379
   STRANDLINE_CLUSTER_SECRET_FILE: /run/secrets/cluster-secret
+  STRANDLINE_HTTP: 0.0.0.0:9121
   STRANDLINE_REQUIREPASS: ${PASSWORD:?set PASSWORD to the password for clients}
   # Containers share the CPU, so allow longer pauses than the default before an election.
   STRANDLINE_ELECTION_MS: "1000"
@@ -24,21 +25,21 @@ services:
     environment:
       <<: *settings
       STRANDLINE_NODE_ID: "1"
-    ports: ["127.0.0.1:7001:6379"]
+    ports: ["127.0.0.1:7001:6379", "127.0.0.1:8001:9121"]
     volumes: ["data1:/data"]
   node2:
     <<: *node
     environment:
       <<: *settings
       STRANDLINE_NODE_ID: "2"
-    ports: ["127.0.0.1:7002:6379"]
+    ports: ["127.0.0.1:7002:6379", "127.0.0.1:8002:9121"]
     volumes: ["data2:/data"]
   node3:
     <<: *node
     environment:
       <<: *settings
       STRANDLINE_NODE_ID: "3"
-    ports: ["127.0.0.1:7003:6379"]
+    ports: ["127.0.0.1:7003:6379", "127.0.0.1:8003:9121"]
     volumes: ["data3:/data"]
 
 volumes:

@@ -81,6 +81,7 @@ spec:
             - --cluster=1=strandline-1.strandline-peers:6379@16379,2=strandline-2.strandline-peers:6379@16379,3=strandline-3.strandline-peers:6379@16379
             - --cluster-secret-file=/run/secrets/cluster-secret
             - --election-ms=1000
+            - --http=0.0.0.0:9121
             - --log-format=json
           env:
             - name: STRANDLINE_NODE_ID
@@ -97,10 +98,22 @@ spec:
               containerPort: 6379
             - name: peer
               containerPort: 16379
-          # There is no liveness probe: restarting a node does not bring back a lost majority.
+            - name: http
+              containerPort: 9121
+          # HTTP is served only after recovery, which must not be interrupted. This allows an hour.
+          startupProbe:
+            httpGet: {path: /livez, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 1800
+          # It fails only if the process is stuck, and not on overload or a lost majority.
+          livenessProbe:
+            httpGet: {path: /livez, port: http}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
           readinessProbe:
-            exec:
-              command: [strandline, cluster, status]
+            httpGet: {path: /readyz, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
           resources:

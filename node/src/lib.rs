@@ -37,6 +37,8 @@
 //! | `host` | node | opens and removes replicas as the cluster map says |
 //! | `services` | node | handles requests from other nodes |
 
+#[doc(hidden)]
+pub mod breaker;
 mod client;
 #[doc(hidden)]
 pub mod clock;

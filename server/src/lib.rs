@@ -17,6 +17,7 @@ pub mod cli;
 pub mod config;
 pub mod connection;
 pub mod monitor;
+pub mod overload;
 pub mod replicaof;
 pub mod routing;
 pub mod runtime;

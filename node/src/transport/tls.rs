@@ -10,6 +10,7 @@
 //! See `docs/decisions/0015-tls-without-c.md`.
 
 mod certificates;
+mod expiry;
 mod files;
 
 use std::io;
@@ -25,6 +26,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 pub use certificates::make as make_certificates;
+pub use expiry::expiry;
 use files::{Reloading, read_authorities, read_certificates, read_key};
 
 /// The reason why TLS cannot be set up.
@@ -182,6 +184,18 @@ impl ClientAcceptor {
 }
 
 /// Returns the cryptography provider. Using it on an unsupported processor would panic.
+/// Makes our cryptography the default of the process, which HTTP clients use. A default that the
+/// program has already chosen is kept.
+///
+/// # Errors
+///
+/// If the processor is too old.
+pub fn install_provider() -> Result<(), Error> {
+    // This fails only if there is a default already.
+    let _ = Arc::unwrap_or_clone(provider()?).install_default();
+    Ok(())
+}
+
 fn provider() -> Result<Arc<rustls::crypto::CryptoProvider>, Error> {
     match graviola::util::is_cpu_supported() {
         true => Ok(Arc::new(rustls_graviola::default_provider())),

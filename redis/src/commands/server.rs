@@ -27,6 +27,7 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "command" -1 ANY NO_KEYS "server" Server;
     "config" -2 ADMIN NO_KEYS "server" Server;
     "info" -1 ANY NO_KEYS "server" Server;
+    "status" 1 ADMIN NO_KEYS "server" Server;
     "time" 1 ANY_FAST NO_KEYS "server" Server;
     "slowlog" -2 ADMIN NO_KEYS "server" Server;
     "latency" -2 ADMIN NO_KEYS "server" Server;

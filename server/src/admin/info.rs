@@ -89,7 +89,7 @@ fn clients(server: &Server, out: &mut String) -> std::fmt::Result {
 }
 
 /// Returns the resident memory of the process, or 0 if the system does not report it.
-fn resident_bytes() -> u64 {
+pub(crate) fn resident_bytes() -> u64 {
     let Ok(text) = std::fs::read_to_string("/proc/self/statm") else { return 0 };
     let pages: u64 = text.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
     pages * u64::try_from(rustix::param::page_size()).unwrap_or(0)
@@ -226,6 +226,13 @@ fn errorstats(_: &Server, _: &mut String) -> std::fmt::Result {
 
 /// Writes the fields that have no Redis equivalent.
 fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
+    let ((mode, cause), counters) = (server.monitor.mode(), &server.overload.counters);
+    write!(out, "service_mode:{}\r\nservice_mode_cause:{cause}\r\n", mode.name())?;
+    for (name, counter) in
+        [("delayed", &counters.delayed), ("limited", &counters.limited), ("shed", &counters.shed)]
+    {
+        write!(out, "{name}_commands:{}\r\n", counter.load(Ordering::Relaxed))?;
+    }
     let Some(store) = server.main_store() else { return Ok(()) };
     let (engine, wal) = store.db().stats();
     let stopped = store.group().failure().unwrap_or("").replace(['\r', '\n'], " ");

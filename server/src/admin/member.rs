@@ -123,7 +123,7 @@ fn line(id: NodeId, node: Option<&NodeInfo>, status: &Status, peer: Option<&Peer
 }
 
 /// Returns the leader's replication state for a peer, in one word.
-pub(super) fn state(peer: &PeerStatus) -> &'static str {
+pub(crate) fn state(peer: &PeerStatus) -> &'static str {
     match (peer.is_active, peer.state) {
         (false, _) => "offline",
         (true, PeerState::Snapshotting) => "snapshot",

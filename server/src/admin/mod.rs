@@ -26,6 +26,9 @@ use strandline_redis::session::OwnedArgs;
 use crate::connection::Context;
 use crate::connection::session::{pubsub, transaction};
 
+pub(crate) use info::resident_bytes;
+pub(crate) use member::state as peer_state;
+
 /// Executes a connection or administration command.
 pub type Handler = fn(&mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result<Next, Failure>;
 
@@ -72,6 +75,8 @@ pub enum Next {
         /// Its arguments.
         arguments: Vec<String>,
     },
+    /// Asks the other nodes for their state, and replies with the status of the cluster as JSON.
+    Status,
     /// Asks the server to stop.
     Shutdown,
 }
@@ -111,6 +116,7 @@ fn by_name(name: &str) -> Option<Handler> {
         "command" => command::command,
         "config" => config::config,
         "info" => info::info,
+        "status" => |_, _, _| Ok(Next::Status),
         "time" => server::time,
         "slowlog" => server::slowlog,
         "latency" => server::latency,

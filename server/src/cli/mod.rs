@@ -21,6 +21,7 @@ mod demo;
 mod doctor;
 mod error;
 mod harness;
+mod notify;
 mod offline;
 mod serve;
 pub(crate) mod shell;
@@ -54,6 +55,9 @@ enum Command {
     /// Check or show the settings.
     #[command(subcommand)]
     Config(config::Command),
+    /// Check the alert channels.
+    #[command(subcommand)]
+    Notify(notify::Command),
     /// Write at full speed, kill the server, restart it and verify every acknowledged write.
     Demo(demo::DemoArgs),
     /// Measure the log, the store or the server.
@@ -91,6 +95,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
         Command::Serve(settings) => serve::run(&settings),
         Command::Cluster(command) => cluster::run(&command),
         Command::Config(command) => error::exit("config", config::run(&command).map(|()| true)),
+        Command::Notify(command) => error::exit("notify test", notify::run(&command)),
         Command::Demo(arguments) => demo::run(arguments),
         Command::Bench(arguments) => bench::run(arguments),
         Command::Doctor(arguments) => doctor::run(arguments),

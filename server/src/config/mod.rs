@@ -303,6 +303,7 @@ impl Config {
         if (1..BUDGET_MIN).contains(&self.bytes("maxmemory")) {
             return Err(self.invalid("maxmemory", "it must be 0 or at least 16mb"));
         }
+        crate::overload::RateLimits::new(self)?;
         let share_max = self.memory_budget() / 2;
         if self.bytes("cache-bytes") > share_max {
             let reason =

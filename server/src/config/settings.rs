@@ -80,6 +80,8 @@ pub static SECTIONS: &[Section] = &[
     Section { title: "Security", settings: SECURITY },
     Section { title: "Storage", settings: STORAGE },
     Section { title: "Memory", settings: MEMORY },
+    Section { title: "Overload", settings: OVERLOAD },
+    Section { title: "Monitoring", settings: MONITORING },
     Section { title: "REPLICAOF", settings: REPLICAOF },
     Section { title: "Cluster", settings: CLUSTER },
     Section { title: "Unsupported Redis settings", settings: UNSUPPORTED },
@@ -173,6 +175,26 @@ const MEMORY: &[Setting] = &[
          unlimited."),
     startup("in-flight-bytes-max", BytesOrPercent, "6%",
         "Limit on pending writes. A write that finds no room in time gets `THROTTLED`."),
+];
+
+#[rustfmt::skip]
+const OVERLOAD: &[Setting] = &[
+    live("user-rate-limits", Text, "",
+        "Commands and bytes per second of ACL users on this node: `app=1000 etl=0/5mb`. 0 is \
+         unlimited."),
+    live("database-rate-limits", Text, "", "The same for databases, by number or name."),
+    live("admission-target-ms", Number(0, 10_000), "20",
+        "Queueing time that an overloaded node maintains by shedding load. 0 disables shedding."),
+];
+
+// A client must not choose a program that the server runs, or a URL that it calls.
+#[rustfmt::skip]
+const MONITORING: &[Setting] = &[
+    startup("http", Address, "", "Address of the dashboard, the metrics and the probes."),
+    startup("notify-script", Path, "", "Program that is run for each alert."),
+    startup("notify-webhook", Secret, "", "URL to which each alert is posted as JSON."),
+    startup("notify-events", Choice(&["alerts", "all"]), "alerts",
+        "`all` also sends the events that need no attention, such as a new leader."),
 ];
 
 #[rustfmt::skip]

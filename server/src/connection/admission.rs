@@ -4,10 +4,15 @@
 //! fits into a log entry and a write batch. A command refused here was never proposed, so it is
 //! safe to retry.
 
-use strandline_engine::BATCH_LEN_MAX;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use super::State;
+use strandline_engine::BATCH_LEN_MAX;
+use strandline_node::clock;
+
+use super::{Connection, State, Step};
 use crate::config;
+use crate::overload::{Account, Verdict};
 use crate::replicaof::state::admission_flags;
 use strandline_redis::commands::{Command, Handler};
 use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
@@ -43,6 +48,42 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
     }
     // In a transaction, invalid arguments are an error of the command and do not abort the others.
     if state.session.in_transaction() { Ok(()) } else { check(args) }
+}
+
+/// Returns whether [overload control](crate::overload) applies to a command.
+pub(super) fn is_throttled(command: &Command) -> bool {
+    !matches!(command.handler, Handler::Server) || command.name.starts_with("eval")
+}
+
+impl Connection {
+    /// Applies the rate limits and load shedding to the current request, which is the command at
+    /// `place` in the table. Returns `None` if it may be executed now.
+    pub(super) fn throttle(&mut self, place: usize) -> Option<Step> {
+        let len = self.parser.args(&self.input[self.taken..]).from(0).map(<[u8]>::len).sum();
+        let user = self.state.login.user().map_or("", |user| user.name());
+        let account = Account { user, named_database: None, database: self.state.database };
+        match self.gate.check(account, len, clock::steady_us()) {
+            Verdict::Admit => None,
+            Verdict::Delay(delay) => Some(Step::Delay(delay)),
+            // Replies keep the order of the requests.
+            Verdict::Reject(_) if !self.batch.ends.is_empty() => Some(Step::CommitFirst),
+            Verdict::Reject(text) => {
+                self.gate.count_rejection();
+                self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
+                Some(self.refuse(&text))
+            }
+        }
+    }
+
+    /// Completes the earlier requests and waits for the rest of `delay`.
+    pub(super) async fn wait_for_rate_limit(&mut self, delay: Duration) {
+        let deadline = tokio::time::Instant::now() + delay;
+        self.commit_batch().await;
+        self.send_what_fits();
+        self.view = None;
+        tokio::time::sleep_until(deadline).await;
+        self.forget_state();
+    }
 }
 
 /// The reply to a write on a replica.

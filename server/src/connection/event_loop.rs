@@ -177,6 +177,7 @@ impl EventLoop {
                 biased;
                 () = self.woken() => self.take_inbox(),
                 _ = tick.tick() => {
+                    server.monitor.heartbeat();
                     self.end_idle();
                     server.users.disconnect_deleted(&server.clients);
                 }

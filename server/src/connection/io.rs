@@ -34,6 +34,8 @@ impl Connection {
         self.send_what_fits();
         if !self.output.is_empty() || self.stream.needs_flush() {
             self.count_output(self.output.len());
+            // Waiting for a client that does not read says nothing about the server's load.
+            self.gate.skip_timing();
             let sent = self.send_while_reading().await;
             // Clear it even after an error, so that no reply is sent twice.
             self.output.clear();
@@ -153,6 +155,7 @@ impl Connection {
     }
 
     fn count_output(&self, len: usize) {
+        self.gate.charge_replies(len);
         let len = u64::try_from(len).unwrap_or(u64::MAX);
         self.server.stats.output_bytes.fetch_add(len, Ordering::Relaxed);
     }

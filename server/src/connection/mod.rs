@@ -39,6 +39,7 @@ use crate::admin::{self, Next};
 use crate::connection::client::Client;
 use crate::connection::event_loop::Slot;
 use crate::connection::mailbox::Mailbox;
+use crate::overload::Gate;
 use crate::replicaof::state::admission_flags::READ_ONLY;
 use crate::routing::{NO_REPLICA, Route};
 use crate::runtime::server::Server;
@@ -115,6 +116,8 @@ enum Step {
     Paused,
     /// It must be retried after the group has confirmed that reads are up to date.
     ConfirmFirst,
+    /// It must be retried after this delay, which a rate limit imposes.
+    Delay(Duration),
     /// It is the blocking command at this position in the table.
     Block(usize, BlockingRequest),
     /// It needs a further action. `is_muted` suppresses that action's reply.
@@ -129,6 +132,7 @@ pub struct Connection {
     slot: Rc<Slot>,
     stream: socket::Stream,
     state: State,
+    gate: Gate,
     parser: Parser,
     /// Received bytes. The requests before `taken` have been processed.
     input: Vec<u8>,
@@ -171,6 +175,7 @@ impl Connection {
         let mut state = State::default();
         state.login.refresh(&server.users, &client);
         Self {
+            gate: Gate::new(server.overload.clone(), client.id),
             server,
             mailbox,
             client,
@@ -211,8 +216,10 @@ impl Connection {
                 }
                 self.slot.idle.set(false);
             }
+            self.gate.begin_round(clock::steady_us());
             let stays_open = self.execute_requests().await;
             yield_to_others().await;
+            let pause = self.gate.end_round(clock::steady_us(), || self.stream.unread_len());
             if self.send().await.is_err() || self.server.shutdown.is_asked() {
                 return;
             }
@@ -220,6 +227,9 @@ impl Connection {
                 return self.part().await;
             }
             self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
+            if let Some(pause) = pause {
+                tokio::time::sleep(pause).await;
+            }
         }
     }
 
@@ -259,7 +269,12 @@ impl Connection {
                     self.commit_batch().await;
                     continue;
                 }
+                Step::Delay(delay) => {
+                    self.wait_for_rate_limit(delay).await;
+                    continue;
+                }
                 Step::Paused => {
+                    self.gate.skip_timing();
                     self.commit_batch().await;
                     // A client that has left may have written again elsewhere. Do not overwrite
                     // that.
@@ -280,11 +295,15 @@ impl Connection {
                 }
                 Step::Done => {}
                 Step::Block(place, request) => {
+                    self.gate.skip_timing();
                     self.view = None;
                     stays_open = self.block(&table::COMMANDS[place], request).await;
                 }
                 Step::DoneThenCommit => self.commit_batch().await,
                 Step::Next { next, is_muted } => {
+                    if !matches!(next, Next::Exec | Next::Script(_) | Next::Refresh) {
+                        self.gate.skip_timing();
+                    }
                     self.send_what_fits();
                     let before = self.output.len();
                     self.view = None;
@@ -296,6 +315,7 @@ impl Connection {
                 }
             }
             self.taken += len;
+            self.gate.finish_request(len);
             requests += 1;
             self.parser.reset();
         }
@@ -381,6 +401,13 @@ impl Connection {
         if needs_store && self.state.route.get().is_none() {
             return self.refuse(NO_REPLICA);
         }
+        if admission::is_throttled(command)
+            && !self.gate.admit_quickly()
+            && let Some(step) = self.throttle(place)
+        {
+            return step;
+        }
+        let args = self.parser.args(&self.input[self.taken..]);
         if self.state.session.queues(command) {
             return self.enqueue(place);
         }

@@ -85,6 +85,17 @@ impl Stream {
         }
     }
 
+    /// Returns the number of bytes that the kernel has received and that have not been read.
+    pub(super) fn unread_len(&self) -> u64 {
+        let unread = match self {
+            Stream::Tcp(stream) => rustix::io::ioctl_fionread(stream),
+            Stream::Unix(stream) => rustix::io::ioctl_fionread(stream),
+            #[cfg(feature = "tls")]
+            Stream::Tls(stream) => rustix::io::ioctl_fionread(stream.get_ref().0),
+        };
+        unread.unwrap_or(0)
+    }
+
     /// Returns whether TLS holds written bytes that have not reached the socket.
     pub(super) fn needs_flush(&self) -> bool {
         match self {

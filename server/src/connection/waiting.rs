@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use super::Connection;
 use super::proposal::{ELECTION_PAUSE, refusal_text};
 use crate::admin::Next;
+use crate::monitor::status::Snapshot;
 use crate::replicaof::role_change;
 use crate::routing::NO_REPLICA;
 use crate::runtime::store::Store;
@@ -124,6 +125,11 @@ impl Connection {
                 // The leader can reply before this node has applied the change. Wait for that, so a
                 // revoked permission is already gone here. A failure does not undo the change.
                 let _ = self.confirm_read().await;
+                true
+            }
+            Next::Status => {
+                let status = Snapshot::gather(&self.server).await.json();
+                Reply::new(&mut self.output, self.state.protocol).bulk(status.as_bytes());
                 true
             }
             Next::Shutdown => {

@@ -1,3 +1,217 @@
 //! Tells operators how the server and its cluster are doing.
+//!
+//! ```text
+//! cluster map, failure detector, reports --> snapshot --> HTTP, STATUS
+//!                                               |
+//!                                            watcher --> events --> log, script, webhook, peers
+//! ```
+//!
+//! All of this runs on one thread of its own, so a slow scraper or alert channel delays no client,
+//! and an overloaded node still answers its probes.
 
+pub mod alerts;
 pub mod events;
+pub mod histogram;
+pub mod history;
+pub mod http;
+mod mode;
+pub mod status;
+mod watcher;
+
+use std::collections::HashMap;
+use std::net::TcpListener;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::ThreadId;
+use std::time::{Duration, Instant};
+
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::MissedTickBehavior;
+
+use crate::config::Config;
+use crate::runtime::server::Server;
+use crate::runtime::start;
+use alerts::Channel;
+use events::{Event, Mode, Record};
+use history::{History, Totals};
+use status::{Certificate, Snapshot, exchange};
+use strandline_node::clock;
+use watcher::Watcher;
+
+/// The interval between two looks at the node.
+const TICK: Duration = Duration::from_millis(250);
+/// The certificate files are read once in this many ticks.
+const CERTIFICATE_TICKS: u64 = 40;
+/// A connection thread that has not run for this long is stuck.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
+
+/// The observations that the monitor thread shares with the others.
+#[derive(Debug, Default)]
+pub struct Monitor {
+    /// Delivered and dropped alerts.
+    pub alerts: alerts::Counters,
+    observed: Mutex<Observed>,
+}
+
+#[derive(Debug, Default)]
+struct Observed {
+    /// The mode and its cause.
+    mode: (Mode, String),
+    history: History,
+    certificates: Vec<Certificate>,
+    /// When each connection thread last ran.
+    heartbeats: HashMap<ThreadId, Instant>,
+}
+
+impl Monitor {
+    /// Returns the node's mode, and its cause unless it is normal.
+    pub fn mode(&self) -> (Mode, String) {
+        self.observed().mode.clone()
+    }
+
+    /// Records that the calling connection thread is running. Call it about once a second.
+    pub fn heartbeat(&self) {
+        self.observed().heartbeats.insert(std::thread::current().id(), Instant::now());
+    }
+
+    fn is_stuck(&self) -> bool {
+        self.observed().heartbeats.values().any(|beat| beat.elapsed() > STUCK_AFTER)
+    }
+
+    fn observed(&self) -> MutexGuard<'_, Observed> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The resources of the monitor thread.
+#[derive(Debug)]
+pub struct Setup {
+    listener: Option<TcpListener>,
+    channels: Vec<Channel>,
+}
+
+impl Setup {
+    /// Binds the HTTP port and checks the alert channels.
+    ///
+    /// # Errors
+    ///
+    /// If a setting is invalid or the port is in use.
+    pub fn new(config: &Config) -> start::Result<Setup> {
+        Ok(Setup { channels: Channel::all(config)?, listener: http::bind(config)? })
+    }
+
+    /// Checks the settings without binding the port.
+    ///
+    /// # Errors
+    ///
+    /// If a setting is invalid.
+    pub fn check(config: &Config) -> start::Result<()> {
+        Channel::all(config)?;
+        http::address(config).map(drop)
+    }
+
+    /// Returns the function of the monitor thread, which runs until shutdown is requested. Events
+    /// that are emitted after this call reach the channels.
+    pub fn attach(self, server: Arc<Server>) -> impl FnOnce() -> std::io::Result<()> {
+        let subscribe = |channel| (channel, server.events.subscribe());
+        let channels: Vec<_> = self.channels.into_iter().map(subscribe).collect();
+        let own_events = server.events.subscribe();
+        move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let _entered = runtime.enter();
+            if let Some(listener) = self.listener {
+                runtime.spawn(http::serve(server.clone(), listener.try_into()?));
+            }
+            for (channel, queue) in channels {
+                let server = server.clone();
+                runtime.spawn(async move { channel.deliver(queue, &server.monitor.alerts).await });
+            }
+            runtime.spawn(announce(server.clone(), own_events));
+            runtime.block_on(async {
+                tokio::select! {
+                    () = watch(&server) => {}
+                    () = server.shutdown.asked() => {}
+                }
+            });
+            // A webhook's name lookup cannot be cancelled and must not delay the shutdown.
+            runtime.shutdown_background();
+            Ok(())
+        }
+    }
+}
+
+/// Sends this node's events to the other nodes.
+async fn announce(server: Arc<Server>, mut events: Receiver<Record>) {
+    loop {
+        match events.recv().await {
+            Ok(record) => exchange::announce(&server, record),
+            Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return,
+        }
+    }
+}
+
+/// Samples the node and reports its events. It never returns.
+async fn watch(server: &Arc<Server>) {
+    let mut watcher = Watcher::new(Duration::from_millis(server.config().bytes("election-ms")));
+    let (mut debounce, mut is_serving, mut reachable) = (mode::Debounce::default(), false, 1);
+    let mut interval = tokio::time::interval(TICK);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    for tick in 0_u64.. {
+        interval.tick().await;
+        // A server can become a cluster node at any time.
+        if let Some(node) = server.node().filter(|_| !is_serving) {
+            server.events.set_reporter(node.id().0);
+            exchange::serve(server, node);
+            is_serving = true;
+        }
+        if tick.is_multiple_of(CERTIFICATE_TICKS) {
+            let certificates = certificates(&server.config().clone());
+            server.monitor.observed().certificates = certificates;
+        }
+        server.overload.tick(clock::steady_us());
+        let totals = Totals::of(server);
+        server.monitor.observed().history.record(totals);
+
+        let snapshot = Snapshot::local(server);
+        report_mode(server, &snapshot, &mut debounce);
+        let due = watcher.tick(&snapshot, &server.events.open());
+        // Before reporting, and when nodes come into reach, learn what the others have reported.
+        let answering = snapshot.nodes.iter().filter(|node| node.is_up).count();
+        let answering = if snapshot.has_leader { answering } else { 1 };
+        if std::mem::replace(&mut reachable, answering) < answering || !due.is_empty() {
+            exchange::fetch_events(server).await;
+        }
+        due.into_iter().for_each(|event| server.events.emit_change(event));
+    }
+}
+
+fn report_mode(server: &Server, snapshot: &Snapshot, debounce: &mut mode::Debounce) {
+    let ((mode, cause), previous) = (mode::current(server, snapshot), snapshot.own().mode);
+    let node = snapshot.node_id;
+    let event = |previous| Event::ModeChanged { node, mode, previous, cause: cause.into() };
+    if debounce.is_due(previous, mode) {
+        server.monitor.observed().mode = (mode, cause.into());
+        server.events.emit(event(previous));
+    } else if mode != Mode::Shedding {
+        // This node may have been shedding when it last stopped.
+        server.events.emit_change(event(Mode::Shedding));
+    }
+}
+
+/// Returns the expiry of the configured certificates. Unreadable files are reported by their users.
+#[cfg(feature = "tls")]
+fn certificates(config: &Config) -> Vec<Certificate> {
+    let names = ["tls-cert-file", "tls-ca-cert-file", "cluster-tls-cert", "cluster-tls-ca"];
+    let paths: std::collections::BTreeSet<_> = names.iter().flat_map(|it| config.path(it)).collect();
+    let read = |path| {
+        let expires_s = strandline_node::transport::tls::expiry(path)?;
+        Some(Certificate { path: path.display().to_string(), expires_s })
+    };
+    paths.into_iter().filter_map(read).collect()
+}
+
+#[cfg(not(feature = "tls"))]
+fn certificates(_: &Config) -> Vec<Certificate> {
+    Vec::new()
+}

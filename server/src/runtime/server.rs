@@ -16,7 +16,9 @@ use crate::config::{Config, ConfigError, Origin};
 use crate::connection::auth::{self, Users};
 use crate::connection::client::Clients;
 use crate::connection::listener;
+use crate::monitor::Monitor;
 use crate::monitor::events::Events;
+use crate::overload::Overload;
 use crate::replicaof::link_state::LinkState;
 use crate::replicaof::state::admission_flags;
 use crate::replicaof::state_file::Target;
@@ -101,6 +103,10 @@ pub struct Server {
     pub stats: Stats,
     /// Events for the log, the dashboard and the alert channels.
     pub events: Events,
+    /// The mode, the history of activity and the counters of alerts.
+    pub monitor: Monitor,
+    /// Rate limits and load shedding.
+    pub overload: Arc<Overload>,
     /// The read failures logged so far.
     read_failures: ReadFailures,
     /// The state of `CLIENT PAUSE`.
@@ -144,6 +150,8 @@ impl Server {
             clients: Clients::default(),
             stats: Stats::default(),
             events: Events::default(),
+            monitor: Monitor::default(),
+            overload: Arc::default(),
             read_failures: ReadFailures::default(),
             pause: Pause::default(),
             in_flight: Arc::new(Semaphore::new(permits)),
@@ -319,6 +327,7 @@ impl Server {
         live.serves_stale.store(config.is_on("replica-serve-stale-data"), Ordering::Relaxed);
         live.stale_read_max_us.store(number("stale-read-max-ms") * 1000, Ordering::Relaxed);
         self.users.configure(config);
+        self.overload.configure(config);
         self.configure_stores(config);
     }
 
@@ -364,6 +373,11 @@ impl Server {
             self.read_failures.report(error, store.location().1);
         }
         format!("ERR the store cannot be read: {error}")
+    }
+
+    /// Returns the first corruption that a read on a standalone server has found.
+    pub fn read_corruption(&self) -> Option<String> {
+        self.read_failures.corruption()
     }
 
     /// Returns the total number of in-flight permits.

@@ -16,6 +16,7 @@ use strandline_wal::disk::SyncMethod;
 use crate::config::{Config, ConfigError};
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
+use crate::monitor;
 use crate::replicaof::follower;
 use crate::routing::Stores;
 use crate::runtime::server::Server;
@@ -41,6 +42,14 @@ pub enum Error {
          another port with --listen"
     )]
     Listen {
+        /// The address.
+        address: SocketAddr,
+        /// The system's error.
+        source: std::io::Error,
+    },
+    /// The address in `http` cannot be bound.
+    #[error("cannot serve HTTP on {address}: {source}; choose another port with --http")]
+    HttpListen {
         /// The address.
         address: SocketAddr,
         /// The system's error.
@@ -115,6 +124,7 @@ pub fn start(config: Config) -> Result<Node> {
 /// Starts a node on existing listeners, or binds new ones if the list is empty.
 fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     config.validate()?;
+    monitor::Setup::check(&config)?;
     let options = db_options(&config);
     let Some(member) = node_options(&config)? else {
         return start_standalone(config, listeners, |dir| Ok(Store::open(dir, options)?));
@@ -142,6 +152,7 @@ fn db_options(config: &Config) -> DbOptions {
 pub fn check(config: &Config) -> Result<()> {
     listener::check(config)?;
     super::planner::options(config).validate()?;
+    monitor::Setup::check(config)?;
     node_options(config)?.map_or(Ok(()), |node| Ok(node.validate()?))
 }
 
@@ -263,7 +274,8 @@ fn serve(
     let spawned = prepare(&node.server)
         .and_then(|()| Ok(node.server.users.load_file(&node.server.config())?))
         .and_then(|()| Ok(super::planner::start(&node.server)?))
-        .and_then(|()| node.spawn(listeners, threads).map_err(Error::System));
+        .and_then(|()| monitor::Setup::new(&node.server.config()))
+        .and_then(|monitor| node.spawn(listeners, threads, monitor).map_err(Error::System));
     if let Err(error) = spawned {
         node.server.shutdown.ask();
         // Report the first error.
@@ -280,7 +292,9 @@ fn parse_sync_method(name: &str) -> Option<SyncMethod> {
 }
 
 impl Node {
-    fn spawn(&mut self, listeners: Vec<Listener>, threads: usize) -> std::io::Result<()> {
+    fn spawn(&mut self, listeners: Vec<Listener>, threads: usize, monitor: monitor::Setup) -> std::io::Result<()> {
+        let thread = std::thread::Builder::new().name("monitor".into());
+        self.serving.push(thread.spawn(monitor.attach(self.server.clone()))?);
         let inboxes: Vec<Arc<Inbox>> = (0..threads).map(|_| Arc::default()).collect();
         for (number, inbox) in inboxes.iter().enumerate() {
             let (server, inbox) = (self.server.clone(), inbox.clone());

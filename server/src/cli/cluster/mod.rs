@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 
 use super::error::{self, Error, Result};
+use super::harness::client::Reply;
 pub(crate) use init::{ClusterSpec, prepare};
 use view::{connect, fields, leader_address, leader_fields, members};
 
@@ -85,26 +86,13 @@ pub(crate) fn run(command: &Command) -> ExitCode {
 }
 
 fn status(args: &StatusArgs) -> Result<bool> {
+    if args.target.json {
+        return print_snapshot(&args.target);
+    }
     let fields = leader_fields(&args.target)?;
     let get = |name: &str| fields.get(name).map_or("", String::as_str);
     let leads = get("role") == "master";
     let members = members(&args.target)?;
-    if args.target.json {
-        let number = |name: &str| get(name).parse::<u64>().ok();
-        let object = serde_json::json!({
-            "has_leader": leads,
-            "cluster_id": number("cluster_id"),
-            "leader_id": number("leader_id"),
-            "term": number("term"),
-            "map_version": number("map_version"),
-            "acceptors": get("map_acceptors").split(',').flat_map(str::parse).collect::<Vec<u64>>(),
-            "committed": number("committed"),
-            "min_match_index": number("min_match_index"),
-            "nodes": members.iter().map(view::Member::json).collect::<Vec<_>>(),
-        });
-        outln!("{object}");
-        return Ok(leads);
-    }
     if leads {
         outln!("cluster     {}", get("cluster_id"));
         outln!("leader      node {} in term {}", get("leader_id"), get("term"));
@@ -134,6 +122,17 @@ fn status(args: &StatusArgs) -> Result<bool> {
         );
     }
     Ok(leads)
+}
+
+/// Prints the same JSON as `/status.json`, and returns whether every group has a leader.
+fn print_snapshot(target: &Target) -> Result<bool> {
+    let reply = connect(&target.node, target.password.as_deref())?.ask(&[b"STATUS"]);
+    let reply = reply.map_err(|source| Error::Connection { address: target.node.clone(), source })?;
+    let Reply::Bulk(json) = reply else {
+        return Err(Error::UnexpectedReply { command: "STATUS", reply: format!("{reply:?}") });
+    };
+    outln!("{}", String::from_utf8_lossy(&json));
+    Ok(serde_json::from_slice(&json).is_ok_and(|it: serde_json::Value| it["has_leader"] == true))
 }
 
 fn transfer(args: &TransferArgs) -> Result<bool> {

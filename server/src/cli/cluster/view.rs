@@ -34,18 +34,6 @@ impl Member {
     pub(super) fn number(&self, name: &str) -> Option<u64> {
         self.0.get(name)?.parse().ok()
     }
-
-    /// Returns all fields as JSON, with numeric fields as numbers.
-    pub(super) fn json(&self) -> serde_json::Value {
-        let value = |(name, text): (&String, &String)| {
-            let value = match text.parse::<u64>() {
-                Ok(number) => number.into(),
-                Err(_) => text.as_str().into(),
-            };
-            (name.clone(), value)
-        };
-        serde_json::Value::Object(self.0.iter().map(value).collect())
-    }
 }
 
 impl fmt::Display for Member {

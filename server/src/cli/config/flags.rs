@@ -13,7 +13,8 @@ use crate::config::{
 };
 
 /// Flags whose value is a password, and the environment variable that replaces each.
-const SECRET_FLAGS: [(&str, &str); 3] = [
+const SECRET_FLAGS: [(&str, &str); 4] = [
+    ("--notify-webhook", "STRANDLINE_NOTIFY_WEBHOOK"),
     ("--requirepass", "STRANDLINE_REQUIREPASS"),
     ("--masterauth", "STRANDLINE_MASTERAUTH"),
     ("--password", "STRANDLINE_REQUIREPASS"),
@@ -103,6 +104,7 @@ fn flag(setting: &Setting) -> Arg {
         Kind::Path => flag.value_name("PATH").value_hint(ValueHint::AnyPath),
         Kind::Number(..) => flag.value_name("NUMBER"),
         Kind::Bytes | Kind::BytesOrPercent => flag.value_name("SIZE"),
+        Kind::Secret if setting.name == "notify-webhook" => flag.value_name("URL"),
         Kind::Secret => flag.value_name("PASSWORD"),
         Kind::Address => flag.value_name("HOST:PORT"),
         Kind::Primary => flag.value_name("HOST PORT"),
@@ -115,7 +117,7 @@ fn flag(setting: &Setting) -> Arg {
 /// As in redis-server, a value extends to the next `--`, and its words may start with a single
 /// hyphen, as in `--bind * -::*`. Clap cannot express that.
 pub(crate) fn join_values(arguments: Vec<OsString>) -> Vec<OsString> {
-    if !arguments.get(1).is_some_and(|name| name == "serve" || name == "config") {
+    if !arguments.get(1).is_some_and(|name| name == "serve" || name == "config" || name == "notify") {
         return arguments;
     }
     let is_value = |word: &OsString| !word.as_encoded_bytes().starts_with(b"--");

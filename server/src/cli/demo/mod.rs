@@ -14,13 +14,14 @@
 
 mod load;
 mod nodes;
+mod overload;
 mod report;
 
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::error::{self, Error, Result};
@@ -45,6 +46,9 @@ const SECONDS_MAX: u64 = 3600;
 /// Write at full speed, kill the server, restart it and verify every acknowledged write.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
+    /// The fault to inject.
+    #[arg(value_enum, default_value_t)]
+    pub(crate) scenario: Scenario,
     /// The number of nodes.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=7))]
     pub(crate) nodes: u32,
@@ -56,8 +60,21 @@ pub(crate) struct DemoArgs {
     pub(crate) json: bool,
 }
 
+/// The demonstrations.
+#[derive(Clone, Copy, Debug, Default, ValueEnum)]
+pub(crate) enum Scenario {
+    /// Kill the server, or the leader, under full load.
+    #[default]
+    Crash,
+    /// Send twice the load that saturates the server.
+    Overload,
+}
+
 /// Runs the demo. Exits with 0 if every write was intact, 1 if not, and 3 if it could not run.
 pub(crate) fn run(args: DemoArgs) -> ExitCode {
+    if let Scenario::Overload = args.scenario {
+        return error::exit("demo", overload::run(&args));
+    }
     let outcome = show(&args).map(|report| {
         match args.json {
             true => outln!("{}", report.json()),

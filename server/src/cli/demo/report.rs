@@ -98,7 +98,7 @@ fn milliseconds(time: Duration) -> u64 {
 }
 
 /// Formats a number with its digits in groups of three.
-fn grouped(number: u64) -> String {
+pub(super) fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
     for (place, digit) in digits.chars().enumerate() {

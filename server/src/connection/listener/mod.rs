@@ -64,7 +64,7 @@ pub(crate) fn check(config: &Config) -> Result<()> {
 }
 
 /// Returns whether the settings allow listening on a public address without a password.
-fn allows_open_access(config: &Config) -> bool {
+pub(crate) fn allows_open_access(config: &Config) -> bool {
     config.is_on("insecure") || !config.is_on("protected-mode")
 }
 

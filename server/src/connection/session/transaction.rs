@@ -197,7 +197,7 @@ pub(crate) fn unwatch(
 fn is_forbidden(command: &Command, args: Args<'_>) -> bool {
     match command.name {
         "auth" | "hello" | "monitor" | "save" | "shutdown" => true,
-        "replicaof" | "slaveof" | "follow" | "failover" | "member" => true,
+        "replicaof" | "slaveof" | "follow" | "failover" | "member" | "status" => true,
         "client" => args.is(1, "reply"),
         "acl" => args.is(1, "setuser") || args.is(1, "deluser"),
         name => name.ends_with("subscribe"),

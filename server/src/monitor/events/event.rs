@@ -141,6 +141,9 @@ impl Event {
     pub fn condition(&self) -> Option<String> {
         use Event::*;
         Some(match self {
+            NodeDown { node: 0, address } | NodeUp { node: 0, address } => {
+                format!("down/{address}")
+            }
             NodeDown { node, .. } | NodeUp { node, .. } => format!("down/node-{node}"),
             QuorumLost { group } | QuorumRestored { group } => format!("quorum/group-{group}"),
             ReplicaLagging { group, node, .. } | ReplicaCaughtUp { group, node } => {
@@ -183,6 +186,7 @@ impl Event {
     /// Returns the next step for an operator, if the event begins a condition.
     pub fn advice(&self) -> Option<&'static str> {
         Some(match self {
+            Event::NodeDown { node: 0, .. } => "Restart it, or promote a replica: `REPLICAOF NO ONE`.",
             Event::NodeDown { .. } => "Restart it, or replace it with `strandline cluster add`.",
             Event::QuorumLost { .. } => "Start a majority of its nodes, or restore their network.",
             Event::ReplicaLagging { .. } => "Check that node's disk and network.",
@@ -204,10 +208,17 @@ impl Event {
     }
 }
 
+/// Names a node in a description. A standalone server is node 0.
+fn name(node: &u64) -> String {
+    if *node == 0 { "this server".into() } else { format!("node {node}") }
+}
+
 impl fmt::Display for Event {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         use Event::*;
         match self {
+            NodeDown { node: 0, address } => write!(out, "the primary at {address} is unreachable"),
+            NodeUp { node: 0, address } => write!(out, "{address} is no longer unreachable"),
             NodeDown { node, address } => write!(out, "node {node} at {address} is down"),
             NodeUp { node, address } => write!(out, "node {node} at {address} is no longer down"),
             LeaderChanged { group, node, term } => {
@@ -222,28 +233,28 @@ impl fmt::Display for Event {
                 write!(out, "node {node} no longer lags in group {group}")
             }
             DiskSlow { node, sync_ms } => {
-                write!(out, "the disk of node {node} is slow: a sync takes {sync_ms} ms")
+                write!(out, "the disk of {} is slow: a sync takes {sync_ms} ms", name(node))
             }
-            DiskRecovered { node } => write!(out, "the disk of node {node} is no longer slow"),
-            DiskFull { node } => write!(out, "the disk of node {node} is full"),
-            DiskSpaceAvailable { node } => write!(out, "the disk of node {node} has space again"),
+            DiskRecovered { node } => write!(out, "the disk of {} is no longer slow", name(node)),
+            DiskFull { node } => write!(out, "the disk of {} is full", name(node)),
+            DiskSpaceAvailable { node } => write!(out, "the disk of {} has space again", name(node)),
             StorageFailed { group, node, reason } => {
-                write!(out, "group {group} has stopped on node {node}: {reason}")
+                write!(out, "group {group} has stopped on {}: {reason}", name(node))
             }
             StorageRecovered { group, node } => {
-                write!(out, "group {group} runs again on node {node}")
+                write!(out, "group {group} runs again on {}", name(node))
             }
             CorruptionFound { group, node, reason } => {
-                write!(out, "node {node} has corrupt data in group {group}: {reason}")
+                write!(out, "{} has corrupt data in group {group}: {reason}", name(node))
             }
             CorruptionRepaired { group, node } => {
-                write!(out, "node {node} has repaired its data in group {group}")
+                write!(out, "{} has repaired its data in group {group}", name(node))
             }
             ModeChanged { node, mode: Mode::Normal, .. } => {
-                write!(out, "node {node} is back in mode normal")
+                write!(out, "{} is back in mode normal", name(node))
             }
             ModeChanged { node, mode, cause, .. } => {
-                write!(out, "node {node} is in mode {}: {cause}", mode.name())
+                write!(out, "{} is in mode {}: {cause}", name(node), mode.name())
             }
             BackupFailed { reason } => write!(out, "a backup has failed: {reason}"),
             BackupOverdue { age_s } => {
@@ -251,13 +262,13 @@ impl fmt::Display for Event {
             }
             BackupCompleted { name } => write!(out, "backup {name} is complete"),
             CertificateExpiring { node, path, days_left: ..0 } => {
-                write!(out, "certificate {path} of node {node} has expired")
+                write!(out, "certificate {path} of {} has expired", name(node))
             }
             CertificateExpiring { node, path, days_left } => {
-                write!(out, "certificate {path} of node {node} expires in {days_left} days")
+                write!(out, "certificate {path} of {} expires in {days_left} days", name(node))
             }
             CertificateRenewed { node, path } => {
-                write!(out, "certificate {path} of node {node} has been renewed")
+                write!(out, "certificate {path} of {} has been renewed", name(node))
             }
             Test => out.write_str("this is a test of the alert channels"),
         }

@@ -111,7 +111,19 @@ impl Default for Events {
 impl Events {
     /// Logs an event and sends it to the subscribers, unless it begins a condition that is open.
     pub fn emit(&self, event: Event) {
-        let mut state = self.lock();
+        self.publish(self.lock(), event);
+    }
+
+    /// Like [`emit`](Self::emit), but also drops the ending of a condition that is not open.
+    pub fn emit_change(&self, event: Event) {
+        let state = self.lock();
+        let is_open = |name: String| state.conditions.get(&name).is_some_and(Record::begins);
+        if event.severity() > Severity::Info || event.condition().is_none_or(is_open) {
+            self.publish(state, event);
+        }
+    }
+
+    fn publish(&self, mut state: MutexGuard<'_, State>, event: Event) {
         let mut record = Record::new(event, state.reporter);
         if let Some(last) = record.condition.as_ref().and_then(|name| state.conditions.get(name)) {
             if last.begins() && record.begins() {

@@ -2,6 +2,8 @@
 
 mod harness;
 mod listening;
+mod monitoring;
+mod rate_limits;
 mod service;
 mod settings;
 #[cfg(feature = "tls")]

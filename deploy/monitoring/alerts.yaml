@@ -1,0 +1,97 @@
+# Prometheus alert rules for Strandline. See docs/guides/monitoring.md.
+#
+# They assume one scrape job per cluster, whose name starts with "strandline". Conditions of the whole cluster are
+# aggregated by job, so each fires once although every node reports it.
+groups:
+  - name: strandline-availability
+    rules:
+      - alert: StrandlineUnreachable
+        expr: up{job=~"strandline.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}. Check the process and the password."
+      - alert: StrandlineNodeDown
+        # At least half of the nodes must agree, so one isolated node does not accuse all others.
+        expr: avg by (job, node) (strandline_node_up) <= 0.5
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.node }} is down. Restart it or replace it."
+      - alert: StrandlineNoLeader
+        expr: max by (job, group) (strandline_group_has_leader) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Group {{ $labels.group }} has no leader and refuses writes. Start a majority of its nodes."
+      - alert: StrandlineFrequentElections
+        expr: max by (job, group) (changes(strandline_raft_term[15m])) > 4
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} keeps electing leaders. Check the network, or raise election-ms."
+      - alert: StrandlineReplicaLagging
+        expr: >
+          max by (job, group, node) (strandline_replica_lag_bytes) > 16 * 1024 * 1024
+          and on (job, node) avg by (job, node) (strandline_node_up) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.node }} lags in group {{ $labels.group }}. Check its disk and network."
+      - alert: StrandlinePrimaryUnreachable
+        expr: strandline_replicaof_link_up{role="primary"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} receives no entries from its primary {{ $labels.address }}."
+
+  - name: strandline-storage
+    rules:
+      - alert: StrandlineDiskFull
+        expr: max by (job, instance) (strandline_disk_full) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full. Writes resume when you free space."
+      - alert: StrandlineStorageFailed
+        expr: max by (job, instance) (strandline_storage_failed) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A storage error has stopped a replica on {{ $labels.instance }}. Check its log and disk."
+      - alert: StrandlineCorruption
+        expr: max by (job, instance) (strandline_corrupt == 1 or increase(strandline_repairs_total[1h]) > 0) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has found corrupt data. Check its disk, even if the data was repaired."
+      - alert: StrandlineSlowDisk
+        expr: >
+          histogram_quantile(0.99,
+            sum by (job, instance, le) (rate(strandline_wal_sync_duration_seconds_bucket[5m]))) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Syncs on {{ $labels.instance }} take over 250 ms. Check the disk with strandline doctor."
+
+  - name: strandline-clients
+    rules:
+      - alert: StrandlineOverloaded
+        expr: rate(strandline_throttled_commands_total{reason="overload"}[1m]) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is shedding load. Reduce the load, set rate limits, or add nodes."
+      - alert: StrandlineNearConnectionLimit
+        expr: strandline_connections > 0.9 * strandline_connections_max
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is close to maxclients. Look for a connection leak."
+      - alert: StrandlineCertificateExpiring
+        expr: strandline_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.path }} on {{ $labels.instance }} expires within 14 days. Replace the file."
+      - alert: StrandlineAlertsDropped
+        expr: increase(strandline_alerts_total{result="dropped"}[30m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot deliver its own alerts. Run strandline notify test there."

@@ -1,0 +1,135 @@
+// Polls the node that served this page, and shows the health, the nodes and the events.
+
+import { Charts, SPAN_S } from "./charts.js";
+import { NONE, age, bytes, capitalize, clock, count, html, icon, micros, plural, update } from "./common.js";
+import { showTopology } from "./topology.js";
+
+const POLL_MS = 1000;
+const TIMEOUT_MS = 4000;
+/** Data older than this is greyed out. */
+const STALE_MS = 5000;
+
+const byId = (id) => document.getElementById(id);
+const sum = (values) => values.reduce((total, value) => total + (value ?? 0), 0);
+const charts = new Charts(byId("charts"));
+let status = null;
+let samples = [];
+let updatedAt = performance.now();
+
+async function load(path) {
+  // A relative URL would inherit credentials from the address bar, which fetch refuses.
+  const url = new URL(path, location.origin + location.pathname);
+  const response = await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  if (!response.ok) throw new Error(response.statusText);
+  return response.json();
+}
+
+function showHealth() {
+  const [problem, ...others] = status.problems;
+  const severity = problem?.severity ?? (status.groups.length ? "ok" : "info");
+  // Advice marks commands with backticks.
+  const advice = problem?.advice.split("`").map((part, index) => (index % 2 ? html("code", {}, part) : part));
+  const more = others.slice(0, 3).map((other) => html("li", {}, icon(other.severity), capitalize(other.description)));
+  byId("health").dataset.severity = severity;
+  document.title = `${problem ? `(${status.problems.length}) ` : ""}Strandline`;
+  update(byId("verdict"), icon(severity), html("div", {},
+    html("p", { id: "summary" }, status.summary),
+    advice && html("p", { class: "advice" }, advice),
+    more.length > 0 && html("ul", {}, more, others.length > 3 && html("li", {}, `and ${others.length - 3} more`))));
+}
+
+function showFigures() {
+  const reports = status.nodes.map((node) => node.report).filter(Boolean);
+  const isCounted = status.groups.every((group) => group.keys != null);
+  const lastBackupMs = status.backup?.last_backup_ms;
+  const figures = {
+    Keys: isCounted ? count(sum(status.groups.map((group) => group.keys))) : NONE,
+    "On disk": bytes(sum(reports.flatMap((report) => report.replicas.map((it) => it.stored_bytes)))),
+    Clients: count(sum(reports.map((report) => report.clients))),
+    "Last backup": lastBackupMs ? `${age((status.time_ms - lastBackupMs) / 1000)} ago`
+      : status.backup ? "none yet" : "not set up",
+  };
+  update(byId("figures"), Object.entries(figures).map(([name, value]) =>
+    html("div", {}, html("dt", {}, name), html("dd", {}, value))));
+}
+
+function roleOf(node) {
+  const members = status.groups.flatMap((group) => group.members.filter((member) => member.node === node.id));
+  if (status.cluster_id == null) return node.report.primary ? "replica" : "primary";
+  if (!members.length) return "no replicas";
+  if (status.groups.length > 1) return `leads ${node.leads} of ${members.length}`;
+  return node.leads ? "leader" : members[0].role === "voter" ? "follower" : members[0].role;
+}
+
+function stateOf({ is_up, report }) {
+  if (!is_up) return [icon("critical"), "down"];
+  if (!report) return [icon("warning"), "no answer"];
+  return [icon(report.mode === "normal" ? "ok" : "warning"), report.mode];
+}
+
+function showNodes() {
+  const columns = [
+    ["Node", "", (node) => [node.id > 0 && html("b", {}, `${node.id}`), html("span", { class: "address" }, node.address),
+      node.zone && html("span", { class: "zone" }, node.zone)]],
+    ["Role", "", roleOf],
+    ["State", "", (node) => html("span", { class: "state", title: node.report?.mode_cause }, stateOf(node))],
+    ["Commands/s", "number optional", ({ report }) => count(report?.activity.commands_per_s)],
+    ["p99", "number optional", ({ report }) => micros(report?.activity.latency_p99_us)],
+    ["Memory", "number optional", ({ report }) => bytes(report?.memory_bytes)],
+    ["Uptime", "number optional", ({ report }) => (report ? age(report.uptime_s) : NONE)],
+  ];
+  const up = status.nodes.filter((node) => node.is_up).length;
+  update(byId("nodes-note"), `${up} of ${status.nodes.length} up`);
+  update(byId("nodes"),
+    html("thead", {}, html("tr", {}, columns.map(([name, kind]) => html("th", { class: kind }, name)))),
+    html("tbody", {}, status.nodes.map((node) =>
+      html("tr", {}, columns.map(([, kind, cell]) => html("td", { class: kind }, cell(node)))))));
+}
+
+function showEvents() {
+  const items = status.events.map((event) => html("li", {},
+    icon(event.ends ? "ok" : event.severity),
+    html("span", {}, capitalize(event.description)),
+    html("time", { title: new Date(event.time_ms).toLocaleString() },
+      status.time_ms - event.time_ms < 86_400_000 ? clock(event.time_ms) : new Date(event.time_ms).toLocaleDateString())));
+  update(byId("events"), items.length ? items : html("li", { class: "empty" }, "Nothing has happened since the start."));
+}
+
+function show() {
+  if (!status) return;
+  document.querySelector("main").hidden = false;
+  const { version } = status.nodes.find((node) => node.id === status.node_id).report;
+  const where = status.cluster_id == null ? "standalone"
+    : `${plural(status.nodes.length, "node")} · seen from node ${status.node_id}`;
+  update(byId("identity"), `${version} · ${where}`);
+  showHealth();
+  showFigures();
+  showNodes();
+  showEvents();
+  showTopology(byId("topology"), byId("topology-note"), status, samples.at(-1)?.sync_p50_us != null);
+  charts.show(samples, status.events, Math.floor(status.time_ms / 1000) - 1);
+}
+
+function showFreshness() {
+  const silentMs = performance.now() - updatedAt;
+  const isStale = silentMs > STALE_MS;
+  document.body.classList.toggle("stale", isStale);
+  update(byId("freshness"), isStale ? `No answer for ${age(silentMs / 1000)}` : status ? "Live" : "Connecting");
+}
+
+async function poll() {
+  const from = samples.length ? samples.at(-1).time_s + 1 : 0;
+  // A failure needs no handling: the data becomes stale, and the next poll tries again.
+  const answers = await Promise.all([load("status.json"), load(`history.json?from=${from}`)]).catch(() => null);
+  setTimeout(poll, POLL_MS);
+  if (answers) {
+    [status, updatedAt] = [answers[0], performance.now()];
+    samples = [...samples, ...answers[1]].filter((sample) => sample.time_s >= status.time_ms / 1000 - SPAN_S - 1);
+    show();
+    showFreshness();
+  }
+}
+
+addEventListener("resize", show);
+setInterval(showFreshness, POLL_MS);
+poll();

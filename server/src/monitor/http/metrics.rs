@@ -1,0 +1,256 @@
+//! The Prometheus metrics of one node.
+//!
+//! The server keeps plain counters, and a scrape copies them. A scrape asks no other node, so it
+//! also works during a partition. Each metric is listed in `docs/reference/metrics.md`.
+
+use std::fmt;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use prometheus_client::collector::Collector;
+pub(super) use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
+use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
+use strandline_redis::commands::table::COMMANDS;
+
+use crate::monitor::events::Mode;
+use crate::monitor::histogram::{BOUNDS_US, Histogram};
+use crate::monitor::status::{Member, Snapshot};
+use crate::runtime::server::Server;
+use crate::runtime::store::Store;
+
+type Labels = Vec<(&'static str, String)>;
+
+#[derive(Debug)]
+enum Value {
+    Counter(u64),
+    Gauge(u64),
+    Durations(Box<Histogram>),
+}
+
+/// The samples of one metric.
+#[derive(Debug)]
+struct Family {
+    name: &'static str,
+    help: &'static str,
+    samples: Vec<(Labels, Value)>,
+}
+
+#[derive(Debug, Default)]
+struct Metrics {
+    families: Vec<Family>,
+    /// The labels of the samples that are added next.
+    labels: Labels,
+}
+
+/// Returns all metrics in the Prometheus text format.
+pub(super) fn render(server: &Server) -> String {
+    let (mut metrics, snapshot) = (Metrics::default(), Snapshot::local(server));
+    metrics.add_node(server, &snapshot);
+    metrics.add_clients(server);
+    metrics.add_cluster(&snapshot);
+    metrics.add_replicas(&snapshot);
+    server.stores().iter().for_each(|store| metrics.add_storage(store));
+    let (mut registry, mut text) = (Registry::with_prefix("strandline"), String::new());
+    registry.register_collector(Box::new(metrics));
+    prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
+    text
+}
+
+impl Metrics {
+    /// Sets the labels of the samples that are added next.
+    fn with(&mut self, labels: &[(&'static str, &dyn fmt::Display)]) -> &mut Self {
+        self.labels = labels.iter().map(|(name, value)| (*name, value.to_string())).collect();
+        self
+    }
+
+    fn add(&mut self, name: &'static str, value: Value, help: &'static str) {
+        let sample = (self.labels.clone(), value);
+        match self.families.iter_mut().find(|family| family.name == name) {
+            Some(family) => family.samples.push(sample),
+            None => self.families.push(Family { name, help, samples: vec![sample] }),
+        }
+    }
+
+    fn gauge(&mut self, name: &'static str, value: impl TryInto<u64>, help: &'static str) {
+        self.add(name, Value::Gauge(value.try_into().unwrap_or(u64::MAX)), help);
+    }
+
+    /// Adds a counter. The encoder appends `_total` to its name.
+    fn counter(&mut self, name: &'static str, value: u64, help: &'static str) {
+        self.add(name, Value::Counter(value), help);
+    }
+}
+
+#[rustfmt::skip]
+impl Metrics {
+    fn add_node(&mut self, server: &Server, snapshot: &Snapshot) {
+        let own = snapshot.own();
+        let is_ready = snapshot.readiness().iter().all(|(_, failure)| failure.is_none());
+        self.with(&[("version", &own.version), ("node", &snapshot.node_id)]);
+        self.gauge("build_info", 1, "Always 1. The labels give the version and the node id.");
+        self.with(&[]);
+        self.gauge("uptime_seconds", own.uptime_s, "Time since the server started.");
+        self.gauge("ready", is_ready, "Whether /readyz succeeds.");
+        self.gauge("memory_resident_bytes", own.memory_bytes, "Resident memory of the process.");
+        self.gauge("memory_budget_bytes", server.config().memory_budget(), "The memory budget.");
+        self.gauge("connections", own.clients, "Open client connections.");
+        self.gauge("connections_max", server.live.clients_max.load(Relaxed), "maxclients.");
+        let alerts = &server.monitor.alerts;
+        for (result, count) in [("delivered", &alerts.delivered), ("dropped", &alerts.dropped)] {
+            self.with(&[("result", &result)]);
+            self.counter("alerts", count.load(Relaxed), "Alerts for the script and the webhook.");
+        }
+        for mode in Mode::ALL {
+            self.with(&[("mode", &mode.name())]);
+            self.gauge("mode", mode == own.mode, "Whether the node is in this mode.");
+        }
+        for certificate in &own.certificates {
+            self.with(&[("path", &certificate.path)]);
+            self.gauge("certificate_expiry_timestamp_seconds", certificate.expires_s,
+                "Time at which a certificate expires.");
+        }
+        let primary = own.primary.iter().map(|link| ("primary", link));
+        for (role, link) in primary.chain(own.followers.iter().map(|link| ("replica", link))) {
+            self.with(&[("role", &role), ("address", &link.address)]);
+            self.gauge("replicaof_link_up", link.state == "online",
+                "Whether a REPLICAOF link streams entries.");
+            self.gauge("replicaof_lag_entries", link.lag_entries,
+                "Entries that the replica on a REPLICAOF link lacks.");
+        }
+    }
+
+    fn add_clients(&mut self, server: &Server) {
+        let (stats, overload) = (&server.stats, &server.overload);
+        let counters: [(_, &AtomicU64, _); 9] = [
+            ("connections_accepted", &stats.connections, "Accepted connections."),
+            ("connections_rejected", &stats.rejected_connections, "Connections over maxclients."),
+            ("network_received_bytes", &stats.input_bytes, "Bytes read from clients."),
+            ("network_sent_bytes", &stats.output_bytes, "Bytes written to clients."),
+            ("keyspace_hits", &stats.hits, "Lookups that found their key."),
+            ("keyspace_misses", &stats.misses, "Lookups that did not find their key."),
+            ("expired_keys", &stats.expired_keys, "Keys deleted because they expired."),
+            ("error_replies", &stats.errors, "Commands refused with an error."),
+            ("unknown_outcomes", &stats.unknown_outcomes, "Writes answered with UNKNOWN."),
+        ];
+        self.with(&[]);
+        for (name, counter, help) in counters {
+            self.counter(name, counter.load(Relaxed), help);
+        }
+        self.counter("delayed_commands", overload.counters.delayed.load(Relaxed),
+            "Commands delayed by a rate limit.");
+        self.add("command_duration_seconds", Value::Durations(overload.latency.load().into()),
+            "Time from reading a data command until its reply is ready.");
+        let throttled = [("limit", &overload.counters.limited), ("overload", &overload.counters.shed)];
+        for (reason, count) in throttled {
+            self.with(&[("reason", &reason)]);
+            self.counter("throttled_commands", count.load(Relaxed),
+                "Commands rejected by overload control.");
+        }
+        for (command, stats) in COMMANDS.iter().zip(&stats.commands) {
+            let calls = stats.calls.load(Relaxed);
+            if calls > 0 {
+                self.with(&[("command", &command.name)]);
+                self.counter("commands", calls, "Executed commands.");
+            }
+        }
+    }
+
+    fn add_cluster(&mut self, snapshot: &Snapshot) {
+        let Some(version) = snapshot.map_version else { return };
+        self.with(&[]).gauge("cluster_map_version", version, "Version of the cluster map.");
+        self.gauge("slot_moves", snapshot.moves.len(), "Slot moves in progress.");
+        for node in &snapshot.nodes {
+            self.with(&[("node", &node.id)]);
+            self.gauge("node_up", node.is_up, "Whether a node is alive, as this node sees it.");
+        }
+        for group in &snapshot.groups {
+            self.with(&[("group", &group.id)]);
+            self.gauge("group_has_leader", group.leadership.leader_id.is_some(),
+                "Whether this node knows a leader of the group.");
+            let is_reported = |member: &&Member| member.upstream.is_some();
+            for member in group.members.iter().filter(is_reported) {
+                self.with(&[("group", &group.id), ("node", &member.node)]);
+                self.gauge("replica_lag_entries", member.lag_entries,
+                    "On a leader, the entries that a replica lacks.");
+                self.gauge("replica_lag_bytes", member.lag_bytes, "The size of those entries.");
+            }
+        }
+    }
+
+    fn add_replicas(&mut self, snapshot: &Snapshot) {
+        for replica in &snapshot.own().replicas {
+            self.with(&[("group", &replica.group)]);
+            self.gauge("is_leader", replica.leader == Some(snapshot.node_id),
+                "Whether this node leads the group.");
+            self.gauge("raft_term", replica.term, "The term, which grows with each election.");
+            self.gauge("committed_index", replica.committed, "The last committed entry.");
+            self.gauge("applied_index", replica.applied, "The last entry applied on this node.");
+            self.gauge("keys", replica.keys, "Keys in this node's replica.");
+            self.gauge("stored_bytes", replica.stored_bytes, "Size of tables, values and log.");
+            self.gauge("disk_full", replica.is_disk_full, "Whether the log lacks disk space.");
+            self.gauge("storage_failed", replica.failure.is_some(),
+                "Whether an error has stopped the replica.");
+            self.gauge("corrupt", replica.corruption.is_some(),
+                "Whether the replica has corruption that is not repaired.");
+            self.counter("repairs", replica.repairs, "Repairs of corrupt data.");
+        }
+    }
+
+    fn add_storage(&mut self, store: &Store) {
+        let ((engine, log), mut syncs) = (store.db().stats(), Histogram::default());
+        let (hits, misses) = store.redis().cache.hits_and_misses();
+        syncs.add(&log.sync_micros);
+        self.with(&[("group", &store.id().0)]);
+        self.add("wal_sync_duration_seconds", Value::Durations(syncs.into()),
+            "Duration of a durable write to the log.");
+        self.counter("wal_written_bytes", log.device_bytes, "Bytes written to the log.");
+        self.counter("flush_written_bytes", engine.flushed_bytes, "Bytes written by flushes.");
+        self.counter("compaction_written_bytes", engine.compaction_written_bytes,
+            "Bytes written by compactions.");
+        self.gauge("memtable_bytes", engine.active_bytes + engine.sealed_bytes,
+            "Memory of the memtables.");
+        self.counter("cache_hits", hits, "Reads served from the value cache.");
+        self.counter("cache_misses", misses, "Reads that missed the value cache.");
+    }
+}
+
+impl Collector for Metrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        for Family { name, help, samples } in &self.families {
+            let kind = match samples[0].1 {
+                Value::Counter(_) => MetricType::Counter,
+                Value::Gauge(_) => MetricType::Gauge,
+                Value::Durations(_) => MetricType::Histogram,
+            };
+            let mut family = encoder.encode_descriptor(name, help, None, kind)?;
+            for (labels, value) in samples {
+                match labels.is_empty() {
+                    true => value.encode(&mut family)?,
+                    false => value.encode(&mut family.encode_family(labels)?)?,
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Value {
+    fn encode(&self, encoder: &mut MetricEncoder<'_>) -> fmt::Result {
+        match self {
+            Value::Counter(count) => encoder.encode_counter::<NoLabelSet, _, u64>(count, None),
+            Value::Gauge(value) => encoder.encode_gauge(value),
+            Value::Durations(histogram) => {
+                let bound = |us| if us == u64::MAX { f64::INFINITY } else { seconds(us) };
+                let buckets: Vec<_> = BOUNDS_US.map(bound).into_iter().zip(histogram.counts).collect();
+                let (sum, count) = (seconds(histogram.sum_us), histogram.count());
+                encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
+            }
+        }
+    }
+}
+
+fn seconds(microseconds: u64) -> f64 {
+    std::time::Duration::from_micros(microseconds).as_secs_f64()
+}

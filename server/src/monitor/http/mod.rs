@@ -1,0 +1,187 @@
+//! The HTTP server of `--http`: metrics, probes, the status and the dashboard. It changes nothing.
+
+mod access;
+mod metrics;
+
+use std::collections::VecDeque;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{StatusCode, Uri};
+use axum::middleware::{from_fn_with_state, map_response};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+
+use super::history::Sample;
+use super::status::{Snapshot, exchange};
+use crate::config::Config;
+use crate::connection::listener;
+use crate::runtime::server::Server;
+use crate::runtime::start::{Error, Result};
+
+/// The most connections at once. A new one replaces the oldest, so idle connections cannot lock out
+/// a probe.
+const CONNECTIONS_MAX: usize = 64;
+/// The time for one request and its response. A connection carries only one.
+const REQUEST_MAX: Duration = Duration::from_secs(10);
+/// The longest request head.
+const HEAD_LEN_MAX: usize = 16 << 10;
+/// The most requests for which other nodes are being asked at once.
+const GATHERS_MAX: usize = 4;
+/// The wait after a failed accept, for example when the process has no descriptors left.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// The dashboard's files: path, content type and content.
+const ASSETS: [(&str, &str, &str); 7] = [
+    ("/", "text/html; charset=utf-8", include_str!("dashboard/index.html")),
+    ("/style.css", "text/css; charset=utf-8", include_str!("dashboard/style.css")),
+    ("/icon.svg", "image/svg+xml", include_str!("dashboard/icon.svg")),
+    ("/main.js", JAVASCRIPT, include_str!("dashboard/main.js")),
+    ("/charts.js", JAVASCRIPT, include_str!("dashboard/charts.js")),
+    ("/topology.js", JAVASCRIPT, include_str!("dashboard/topology.js")),
+    ("/common.js", JAVASCRIPT, include_str!("dashboard/common.js")),
+];
+const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
+const JSON: &str = "application/json";
+
+#[derive(Debug)]
+struct Site {
+    server: Arc<Server>,
+    /// Whether other machines can reach the port.
+    is_public: bool,
+    gathers: Semaphore,
+}
+
+/// Resolves `http`, and refuses a public address that no password would protect.
+pub(super) fn address(config: &Config) -> Result<Option<SocketAddr>> {
+    if config.get("http").is_empty() {
+        return Ok(None);
+    }
+    let resolved = config.get("http").to_socket_addrs().ok();
+    let address = resolved.and_then(|all| all.min_by_key(SocketAddr::is_ipv6));
+    let address = address.ok_or_else(|| config.invalid("http", "the host does not resolve"))?;
+    if listener::is_public(address.ip())
+        && crate::connection::auth::allows_anonymous(config)?
+        && !listener::allows_open_access(config)
+    {
+        return Err(Error::Public(address));
+    }
+    Ok(Some(address))
+}
+
+pub(super) fn bind(config: &Config) -> Result<Option<std::net::TcpListener>> {
+    let Some(address) = address(config)? else { return Ok(None) };
+    let bound = std::net::TcpListener::bind(address)
+        .and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
+    bound.map(Some).map_err(|source| Error::HttpListen { address, source })
+}
+
+/// Accepts connections until the task is dropped.
+pub(super) async fn serve(server: Arc<Server>, listener: TcpListener) {
+    let address = listener.local_addr().ok();
+    if let Some(address) = address {
+        tracing::info!("the dashboard is at http://{address}/");
+    }
+    let is_public = address.is_none_or(|address| listener::is_public(address.ip()));
+    let router = router(Arc::new(Site { server, is_public, gathers: Semaphore::new(GATHERS_MAX) }));
+    let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_RETRY).await;
+            continue;
+        };
+        connections.retain(|task| !task.is_finished());
+        if connections.len() >= CONNECTIONS_MAX {
+            connections.pop_front().inspect(|oldest| oldest.abort());
+        }
+        let service = TowerToHyperService::new(router.clone());
+        let connection = http1::Builder::new()
+            .keep_alive(false)
+            .half_close(true)
+            .max_buf_size(HEAD_LEN_MAX)
+            .serve_connection(TokioIo::new(stream), service);
+        connections.push_back(tokio::spawn(async move {
+            // A client that is slow or disconnects concerns nobody else.
+            let _ = tokio::time::timeout(REQUEST_MAX, connection).await;
+        }));
+        // Let the new connection run before a flood of others can replace it.
+        tokio::task::yield_now().await;
+    }
+}
+
+fn router(site: Arc<Site>) -> Router {
+    let mut router = Router::new()
+        .route("/metrics", get(metrics))
+        .route("/status.json", get(status))
+        .route("/history.json", get(history));
+    for (path, kind, content) in ASSETS {
+        router = router.route(path, get(move || async move { ([(CONTENT_TYPE, kind)], content) }));
+    }
+    // The probes come after the layer: they reveal no data, and Kubernetes sends no credentials.
+    router
+        .route_layer(from_fn_with_state(site.clone(), access::require))
+        .route("/livez", get(livez))
+        .route("/readyz", get(readyz))
+        .layer(map_response(add_headers))
+        .with_state(site)
+}
+
+async fn add_headers(response: Response) -> impl IntoResponse {
+    let headers = [
+        (CACHE_CONTROL, "no-store"),
+        (CONTENT_SECURITY_POLICY, "default-src 'self'; base-uri 'none'; form-action 'none'"),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
+    (headers, response)
+}
+
+async fn metrics(State(site): State<Arc<Site>>) -> impl IntoResponse {
+    ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::render(&site.server))
+}
+
+async fn status(State(site): State<Arc<Site>>) -> impl IntoResponse {
+    let _permit = site.gathers.acquire().await;
+    ([(CONTENT_TYPE, JSON)], Snapshot::gather(&site.server).await.json() + "\n")
+}
+
+/// `/history.json?from=UNIX_SECONDS`: the combined samples of all nodes.
+async fn history(State(site): State<Arc<Site>>, uri: Uri) -> Response {
+    let from = uri.query().map_or(Some(0), |query| query.strip_prefix("from=")?.parse().ok());
+    let Some(from_s) = from else {
+        return (StatusCode::BAD_REQUEST, "the only parameter is from=SECONDS\n").into_response();
+    };
+    let _permit = site.gathers.acquire().await;
+    let now_s = strandline_node::clock::now_ms() / 1000;
+    let mut samples = Sample::combine(exchange::histories(&site.server, from_s).await);
+    // Not every node has taken the sample of the current second yet.
+    samples.retain(|sample| sample.time_s < now_s);
+    let body = serde_json::to_string(&samples).expect("samples are plain data");
+    ([(CONTENT_TYPE, JSON)], body + "\n").into_response()
+}
+
+async fn livez(State(site): State<Arc<Site>>) -> impl IntoResponse {
+    match site.server.monitor.is_stuck() {
+        true => (StatusCode::SERVICE_UNAVAILABLE, "a connection thread is stuck\n"),
+        false => (StatusCode::OK, "ok\n"),
+    }
+}
+
+async fn readyz(State(site): State<Arc<Site>>) -> impl IntoResponse {
+    let checks = Snapshot::local(&site.server).readiness();
+    let failed = checks.iter().filter_map(|(name, reason)| Some(format!("{name}: {}\n", (*reason)?)));
+    match failed.collect::<String>() {
+        text if text.is_empty() => (StatusCode::OK, "ok\n".to_owned()),
+        text => (StatusCode::SERVICE_UNAVAILABLE, text),
+    }
+}

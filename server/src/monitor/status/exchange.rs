@@ -1,0 +1,114 @@
+//! The requests by which nodes share their reports, histories and events.
+//!
+//! Requests and replies are JSON, so a node ignores the fields that a newer version has added.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use strandline_node::{Node, NodeId, service};
+use tokio::task::JoinSet;
+
+use super::NodeReport;
+use super::view::View;
+use crate::monitor::events::Record;
+use crate::monitor::history::Sample;
+use crate::runtime::server::Server;
+
+/// How long to wait for the other nodes. A frozen node must not freeze the dashboard.
+const ANSWER_MAX: Duration = Duration::from_millis(750);
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum Request {
+    /// Asks for the [`NodeReport`].
+    Report,
+    /// Asks for the samples from this Unix time on.
+    History(u64),
+    /// Asks for the known events.
+    Events,
+    /// Announces an event. It is sent one way.
+    Event(Record),
+}
+
+/// Answers the requests of other nodes from now on.
+pub(in crate::monitor) fn serve(server: &Arc<Server>, node: &Node) {
+    // The server owns the node, so a strong reference would keep both alive.
+    let server = Arc::downgrade(server);
+    node.serve(service::STATUS, move |_, request| {
+        let server = server.upgrade().ok_or("the server has stopped");
+        std::future::ready(server.map_err(str::to_owned).and_then(|server| {
+            answer(&server, &request).map_err(|error| format!("invalid status request: {error}"))
+        }))
+    });
+}
+
+fn answer(server: &Server, request: &[u8]) -> serde_json::Result<Vec<u8>> {
+    match serde_json::from_slice(request)? {
+        Request::Report => serde_json::to_vec(&NodeReport::of(server)),
+        Request::History(from_s) => {
+            serde_json::to_vec(&server.monitor.observed().history.since(from_s))
+        }
+        Request::Events => serde_json::to_vec(&server.events.known()),
+        Request::Event(record) => {
+            server.events.merge([record]);
+            Ok(Vec::new())
+        }
+    }
+}
+
+/// Returns the reports of the other nodes.
+pub(super) async fn reports(server: &Server) -> BTreeMap<u64, NodeReport> {
+    ask_all(server, &Request::Report).await
+}
+
+/// Returns the samples of each node from a Unix time on.
+pub(in crate::monitor) async fn histories(server: &Server, from_s: u64) -> Vec<Vec<Sample>> {
+    let others = ask_all(server, &Request::History(from_s)).await.into_values();
+    others.chain([server.monitor.observed().history.since(from_s)]).collect()
+}
+
+/// Merges the events that the other nodes know.
+pub(in crate::monitor) async fn fetch_events(server: &Server) {
+    let known: BTreeMap<u64, Vec<Record>> = ask_all(server, &Request::Events).await;
+    server.events.merge(known.into_values().flatten());
+}
+
+/// Tells the other nodes about an event. One that misses it fetches it before it reports anything.
+pub(in crate::monitor) fn announce(server: &Server, record: Record) {
+    let Some(node) = server.node() else { return };
+    let request = encode(&Request::Event(record));
+    for peer in peers(server, node) {
+        node.notify(peer, service::STATUS, request.clone());
+    }
+}
+
+/// Sends a request to every other node that is up, and returns the replies that arrive in time.
+async fn ask_all<T: DeserializeOwned>(server: &Server, request: &Request) -> BTreeMap<u64, T> {
+    let (mut replies, mut pending) = (BTreeMap::new(), JoinSet::new());
+    let Some(node) = server.node() else { return replies };
+    for peer in peers(server, node) {
+        let (node, request) = (node.clone(), encode(request));
+        pending.spawn(async move { (peer, node.request(peer, service::STATUS, request).await) });
+    }
+    let deadline = tokio::time::Instant::now() + ANSWER_MAX;
+    while let Ok(Some(outcome)) = tokio::time::timeout_at(deadline, pending.join_next()).await {
+        if let Ok((peer, Ok(bytes))) = outcome
+            && let Ok(reply) = serde_json::from_slice(&bytes)
+        {
+            replies.insert(peer.0, reply);
+        }
+    }
+    replies
+}
+
+fn peers(server: &Server, node: &Node) -> Vec<NodeId> {
+    let Some(view) = View::of(server) else { return Vec::new() };
+    view.map.nodes.keys().copied().filter(|id| *id != node.id() && view.is_up(*id)).collect()
+}
+
+fn encode(request: &Request) -> Vec<u8> {
+    serde_json::to_vec(request).expect("a request is plain data")
+}

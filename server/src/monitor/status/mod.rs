@@ -1,0 +1,305 @@
+//! One snapshot of the whole cluster.
+//!
+//! It feeds `/status.json`, the `STATUS` command, the dashboard, the metrics and the watcher. The
+//! cluster map and the failure detector give its outline on every node. Each node adds a
+//! [`NodeReport`] about itself:
+//!
+//! - [`Snapshot::local`] has only this node's report. It never waits.
+//! - [`Snapshot::gather`] also asks every node that is up, and waits for them briefly.
+//!
+//! A standalone server appears as node 0, which leads the only group.
+
+pub(super) mod exchange;
+mod problems;
+mod report;
+mod view;
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use strandline_node::{GroupId, NodeId, clock};
+use strandline_replication::cluster::{ClusterMap, CommitRule, GroupPlan, Route, SlotSet};
+
+pub use problems::Problem;
+pub use report::{Certificate, Link, Member, NodeReport, ReplicaReport};
+use view::View;
+
+use super::events::Record;
+use crate::runtime::server::Server;
+
+/// The state of the cluster as one node sees it.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Snapshot {
+    /// The Unix time in milliseconds.
+    pub time_ms: u64,
+    /// The node that took the snapshot.
+    pub node_id: u64,
+    /// The cluster, unless this is a standalone server.
+    pub cluster_id: Option<u64>,
+    /// The version of the cluster map, unless there is none.
+    pub map_version: Option<u64>,
+    /// The nodes that decide the next version of the map.
+    pub acceptors: Vec<u64>,
+    /// Whether all is well or what is wrong, in one sentence.
+    pub summary: String,
+    /// The conditions that need attention, most urgent first.
+    pub problems: Vec<Problem>,
+    /// Whether there are groups and each has a leader.
+    pub has_leader: bool,
+    /// The state of the first group, which is the only one in most clusters.
+    #[serde(flatten)]
+    pub first_group: Leadership,
+    /// All nodes, by id.
+    pub nodes: Vec<NodeStatus>,
+    /// All groups, by id.
+    pub groups: Vec<GroupStatus>,
+    /// The slot moves in progress.
+    pub moves: Vec<MoveStatus>,
+    /// The newest events of all nodes, newest first.
+    pub events: Vec<Record>,
+}
+
+/// A node of the cluster.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct NodeStatus {
+    /// Its id.
+    pub id: u64,
+    /// Its `HOST:PORT` for clients.
+    pub address: String,
+    /// Its `HOST:PORT` for other nodes.
+    pub peer_address: String,
+    /// Its rack or data centre.
+    pub zone: String,
+    /// Whether it is alive, according to the failure detector.
+    pub is_up: bool,
+    /// Whether its replicas are being moved away.
+    pub is_draining: bool,
+    /// The number of groups that it leads.
+    pub leads: usize,
+    /// Its membership in the first group.
+    #[serde(flatten)]
+    pub first_group: Option<Member>,
+    /// Its own description, if it was asked and has answered.
+    pub report: Option<NodeReport>,
+}
+
+/// The leader of a group and its progress. The indexes are `None` without a report from the leader.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Leadership {
+    /// The node that leads.
+    pub leader_id: Option<u64>,
+    /// Its Raft term.
+    pub term: Option<u64>,
+    /// The last committed entry.
+    pub committed: Option<u64>,
+    /// The last entry that all voters have.
+    pub min_match_index: Option<u64>,
+}
+
+/// A replication group.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct GroupStatus {
+    /// Its id.
+    pub id: u64,
+    /// The name of its database.
+    pub database: String,
+    /// `star` or `chain`.
+    pub route: String,
+    /// `majority` or `all`.
+    pub commit: String,
+    /// Under the commit rule `all`, the in-sync replicas that writes need. Otherwise 0.
+    pub min_in_sync: u8,
+    /// Its leader.
+    #[serde(flatten)]
+    pub leadership: Leadership,
+    /// The first and last slot of each range that it owns, if its database is sharded.
+    pub slots: Option<Vec<[u16; 2]>>,
+    /// The number of keys on the leader.
+    pub keys: Option<u64>,
+    /// Its replicas, in the order of the map.
+    pub members: Vec<Member>,
+}
+
+/// A move of slots between two groups.
+#[derive(Clone, Debug, Serialize)]
+pub struct MoveStatus {
+    /// The name of the database.
+    pub database: String,
+    /// The first and last slot of each range.
+    pub slots: Vec<[u16; 2]>,
+    /// The group that still owns them.
+    pub from: u64,
+    /// The group that receives them.
+    pub to: u64,
+}
+
+impl Snapshot {
+    /// Takes a snapshot without asking other nodes.
+    pub fn local(server: &Server) -> Snapshot {
+        Snapshot::assemble(server, BTreeMap::new())
+    }
+
+    /// Takes a snapshot with the reports of all nodes that answer in time.
+    pub async fn gather(server: &Server) -> Snapshot {
+        Snapshot::assemble(server, exchange::reports(server).await)
+    }
+
+    /// Returns a node by its id.
+    pub fn node(&self, id: u64) -> Option<&NodeStatus> {
+        self.nodes.iter().find(|node| node.id == id)
+    }
+
+    /// Returns the report of the node that took the snapshot.
+    pub fn own(&self) -> &NodeReport {
+        let own = self.node(self.node_id).and_then(|node| node.report.as_ref());
+        own.expect("a snapshot has the report of its node")
+    }
+
+    /// Returns the snapshot as one line of JSON.
+    pub fn json(&self) -> String {
+        serde_json::to_string(self).expect("a snapshot is plain data")
+    }
+
+    fn assemble(server: &Server, mut reports: BTreeMap<u64, NodeReport>) -> Snapshot {
+        let node_id = server.node().map_or(0, |node| node.id().0);
+        reports.insert(node_id, NodeReport::of(server));
+        let mut snapshot = Snapshot {
+            time_ms: clock::now_ms(),
+            node_id,
+            cluster_id: server.node().map(|node| node.cluster_id().0),
+            events: server.events.recent(),
+            ..Snapshot::default()
+        };
+        match View::of(server) {
+            Some(view) => snapshot.add_cluster(&view, &reports),
+            None if server.standalone().is_some() => snapshot.add_standalone(&reports[&node_id]),
+            None => {}
+        }
+        // This node may not have joined yet, or may have been removed.
+        if snapshot.node(node_id).is_none() {
+            let address = server.addresses().first().map(ToString::to_string).unwrap_or_default();
+            snapshot.nodes.push(NodeStatus { id: node_id, address, is_up: true, ..<_>::default() });
+        }
+        let (groups, first) = (&snapshot.groups, snapshot.groups.first());
+        for node in &mut snapshot.nodes {
+            node.report = reports.remove(&node.id);
+            node.leads = groups.iter().filter(|it| it.leadership.leader_id == Some(node.id)).count();
+            node.first_group = first.and_then(|group| group.member(node.id)).cloned();
+        }
+        snapshot.has_leader =
+            first.is_some() && groups.iter().all(|group| group.leadership.leader_id.is_some());
+        snapshot.first_group = first.map(|group| group.leadership.clone()).unwrap_or_default();
+        snapshot.problems = problems::find(&snapshot, server.events.open());
+        snapshot.summary = problems::summary(&snapshot);
+        snapshot
+    }
+
+    fn add_standalone(&mut self, report: &NodeReport) {
+        self.groups.extend(report.replicas.iter().map(|replica| GroupStatus {
+            id: replica.group,
+            database: strandline_replication::cluster::DEFAULT_DATABASE.into(),
+            route: Route::Star.to_string(),
+            commit: CommitRule::Majority.to_string(),
+            leadership: Leadership::of(0, replica),
+            keys: Some(replica.keys),
+            ..GroupStatus::default()
+        }));
+    }
+
+    fn add_cluster(&mut self, view: &View, reports: &BTreeMap<u64, NodeReport>) {
+        let map = &view.map;
+        self.map_version = Some(map.version);
+        self.acceptors.extend(map.acceptors.keys().map(|id| id.0));
+        self.nodes.extend(map.nodes.iter().map(|(id, entry)| NodeStatus {
+            id: id.0,
+            address: entry.address.clone(),
+            peer_address: entry.peer_address.clone(),
+            zone: entry.zone.clone(),
+            is_up: view.is_up(*id),
+            is_draining: entry.is_draining,
+            ..NodeStatus::default()
+        }));
+        self.groups.extend(map.groups.keys().map(|id| GroupStatus::of(*id, view, reports)));
+        for (name, database) in &map.databases {
+            self.moves.extend(database.moves.iter().map(|one| MoveStatus {
+                database: name.clone(),
+                slots: ranges(&one.slots),
+                from: one.from.0,
+                to: one.to.0,
+            }));
+        }
+    }
+}
+
+impl Leadership {
+    fn of(node: u64, leader: &ReplicaReport) -> Leadership {
+        Leadership {
+            leader_id: Some(node),
+            term: Some(leader.term),
+            committed: Some(leader.committed),
+            min_match_index: Some(leader.min_match_index),
+        }
+    }
+}
+
+impl GroupStatus {
+    /// Returns the replica on a node.
+    pub fn member(&self, node: u64) -> Option<&Member> {
+        self.members.iter().find(|member| member.node == node)
+    }
+
+    fn of(id: GroupId, view: &View, reports: &BTreeMap<u64, NodeReport>) -> GroupStatus {
+        let plan = &view.map.groups[&id];
+        let replicas = reports.iter().filter_map(|(node, report)| {
+            Some((*node, report.replicas.iter().find(|replica| replica.group == id.0)?))
+        });
+        // A deposed leader may not know it yet, so the highest term counts.
+        let leaders = replicas.filter(|(node, replica)| replica.leader == Some(*node));
+        let heard = view.leader(id);
+        let leader = leaders
+            .max_by_key(|(_, replica)| replica.term)
+            .filter(|(_, replica)| heard.is_none_or(|(_, term)| term <= replica.term));
+        let leadership = match leader {
+            Some((node, replica)) => Leadership::of(node, replica),
+            None => Leadership {
+                leader_id: heard.map(|(node, _)| node),
+                term: heard.map(|(_, term)| term),
+                ..Leadership::default()
+            },
+        };
+        GroupStatus {
+            id: id.0,
+            database: plan.database.clone(),
+            route: plan.route.to_string(),
+            commit: plan.commit.to_string(),
+            min_in_sync: if plan.commit == CommitRule::All { plan.min_in_sync } else { 0 },
+            leadership,
+            slots: owned_slots(&view.map, id, plan),
+            keys: leader.map(|(_, replica)| replica.keys),
+            members: members(plan, leader.map_or(&[], |(_, replica)| &replica.members)),
+        }
+    }
+}
+
+/// Returns the replicas in the plan, with what the leader has `reported` about them.
+fn members(plan: &GroupPlan, reported: &[Member]) -> Vec<Member> {
+    let members = plan.replicas.iter().map(|placement| {
+        let NodeId(node) = placement.node();
+        let role = if placement.is_witness { "witness" } else { "voter" }.into();
+        let unknown = Member { node, role, state: "unknown".into(), ..Member::default() };
+        let member = reported.iter().find(|member| member.node == node).cloned().unwrap_or(unknown);
+        let has_in_sync_set = plan.commit == CommitRule::All && !placement.is_witness;
+        let is_in_sync = has_in_sync_set.then(|| plan.in_sync.contains(&placement.replica));
+        Member { is_in_sync, ..member }
+    });
+    members.collect()
+}
+
+fn owned_slots(map: &ClusterMap, id: GroupId, plan: &GroupPlan) -> Option<Vec<[u16; 2]>> {
+    let database = map.databases.get(&plan.database).filter(|database| database.is_sharded)?;
+    Some(ranges(&database.slots.slots_of(id)))
+}
+
+fn ranges(slots: &SlotSet) -> Vec<[u16; 2]> {
+    slots.ranges().map(|range| [*range.start(), *range.end()]).collect()
+}

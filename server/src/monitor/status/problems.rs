@@ -1,0 +1,144 @@
+//! Derives from a snapshot what needs attention, and whether this node is ready for clients.
+
+use serde::Serialize;
+
+use super::{NodeReport, Snapshot};
+use crate::monitor::events::{Event, Mode, Record, Severity};
+
+/// A replica that lacks this many bytes lags. Ordinary bursts stay far below it.
+const LAG_BYTES_MAX: u64 = 16 << 20;
+/// A certificate is reported this many days before it expires.
+const CERTIFICATE_DAYS_MIN: i64 = 14;
+const DAY_S: i64 = 86_400;
+
+/// A condition that needs attention now. It becomes an event only if it lasts.
+#[derive(Clone, Debug, Serialize)]
+pub struct Problem {
+    /// The event that would report it.
+    #[serde(flatten)]
+    pub event: Event,
+    /// How urgent it is.
+    pub severity: Severity,
+    /// The problem in one line.
+    pub description: String,
+    /// The next step for an operator.
+    pub advice: &'static str,
+}
+
+impl From<Event> for Problem {
+    fn from(event: Event) -> Self {
+        let advice = event.advice().unwrap_or_default();
+        Problem { severity: event.severity(), description: event.to_string(), advice, event }
+    }
+}
+
+/// Returns the problems, most urgent first. `open` has the events of the open conditions.
+pub(super) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Problem> {
+    let mut events = Vec::new();
+    for node in &snapshot.nodes {
+        if !node.is_up {
+            events.push(Event::NodeDown { node: node.id, address: node.address.clone() });
+        }
+        if let Some(report) = &node.report {
+            of_node(node.id, report, snapshot.time_ms, &mut events);
+        }
+    }
+    for status in &snapshot.groups {
+        let group = status.id;
+        if status.leadership.leader_id.is_none() {
+            events.push(Event::QuorumLost { group });
+        }
+        for member in &status.members {
+            let (node, lag_bytes) = (member.node, member.lag_bytes);
+            // A learner is expected to be behind, and a dead node has its own event.
+            let is_expected =
+                member.role == "learner" || snapshot.node(node).is_none_or(|node| !node.is_up);
+            if (lag_bytes >= LAG_BYTES_MAX || member.state == "snapshot") && !is_expected {
+                events.push(Event::ReplicaLagging { group, node, lag_bytes });
+            }
+        }
+    }
+    // Only the node that takes the backups observes these.
+    events.extend(open.into_iter().map(|record| record.event).filter(|event| {
+        matches!(event, Event::BackupFailed { .. } | Event::BackupOverdue { .. })
+    }));
+    events.sort_by_key(|event| std::cmp::Reverse(event.severity()));
+    events.into_iter().map(Problem::from).collect()
+}
+
+fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>) {
+    if let Some(primary) = report.primary.as_ref().filter(|link| link.state == "offline") {
+        events.push(Event::NodeDown { node: 0, address: primary.address.clone() });
+    }
+    if report.replicas.iter().any(|replica| replica.is_disk_full) {
+        events.push(Event::DiskFull { node });
+    }
+    events.extend(report.slow_sync_ms.map(|sync_ms| Event::DiskSlow { node, sync_ms }));
+    for replica in &report.replicas {
+        let (group, corruption) = (replica.group, replica.corruption.clone());
+        events.extend(replica.failure.clone().map(|reason| Event::StorageFailed {
+            group,
+            node,
+            reason,
+        }));
+        events.extend(corruption.map(|reason| Event::CorruptionFound { group, node, reason }));
+    }
+    if report.mode == Mode::Shedding {
+        let (mode, previous, cause) = (report.mode, Mode::Normal, report.mode_cause.clone());
+        events.push(Event::ModeChanged { node, mode, previous, cause });
+    }
+    for certificate in &report.certificates {
+        let left_s = certificate.expires_s.cast_signed() - (now_ms / 1000).cast_signed();
+        let days_left = left_s.div_euclid(DAY_S);
+        if days_left < CERTIFICATE_DAYS_MIN {
+            let path = certificate.path.clone();
+            events.push(Event::CertificateExpiring { node, path, days_left });
+        }
+    }
+}
+
+/// Returns one sentence that says whether all is well.
+pub(super) fn summary(snapshot: &Snapshot) -> String {
+    if let Some(problem) = snapshot.problems.first() {
+        let (first, rest) = problem.description.split_at(1);
+        return format!("{}{rest}.", first.to_uppercase());
+    }
+    let nodes = snapshot.nodes.len();
+    match (&snapshot.groups[..], snapshot.first_group.leader_id, &snapshot.own().primary) {
+        ([], ..) if snapshot.map_version.is_none() => "This node waits to form a cluster.".into(),
+        ([], ..) => "No slots are assigned yet.".into(),
+        (.., Some(primary)) => format!("All is well: this server follows {}.", primary.address),
+        ([_], Some(0), _) => "All is well: the server accepts reads and writes.".into(),
+        ([_], Some(leader), _) if nodes > 1 => {
+            format!("All is well: {nodes} nodes are up, and node {leader} leads.")
+        }
+        (_, _, _) if nodes == 1 => "All is well: the only node is up.".into(),
+        _ => format!("All is well: {nodes} nodes are up, and every group has a leader."),
+    }
+}
+
+impl Snapshot {
+    /// Returns each readiness check of this node, with the reason if it fails.
+    ///
+    /// Overload and a full disk do not fail a check. They usually affect all nodes at once, and
+    /// taking every node out of service would also stop the requests that still succeed.
+    pub fn readiness(&self) -> [(&'static str, Option<&'static str>); 4] {
+        let (own, fails) = (self.own(), |is_failing: bool, reason| is_failing.then_some(reason));
+        let is_broken = own.replicas.iter().any(|replica| {
+            // A standalone server has no other copy, so it keeps serving its intact files.
+            replica.failure.is_some() || replica.corruption.is_some() && self.cluster_id.is_some()
+        });
+        let has_leader = match &own.replicas[..] {
+            [] => self.groups.iter().any(|group| group.leadership.leader_id.is_some()),
+            replicas => replicas.iter().any(|replica| replica.leader.is_some()),
+        };
+        let is_copying = own.primary.as_ref().is_some_and(|link| link.state != "online")
+            || !own.replicas.is_empty() && own.replicas.iter().all(|it| it.is_catching_up);
+        [
+            ("storage", fails(is_broken, "a replica on this node has stopped or is corrupt")),
+            ("leader", fails(!has_leader, "this node knows no leader")),
+            ("data", fails(is_copying, "this node is copying its data or has lost its primary")),
+            ("membership", fails(own.mode == Mode::Draining, "this node is leaving")),
+        ]
+    }
+}

@@ -1,0 +1,245 @@
+//! The part of the status that only a node itself knows.
+
+use serde::{Deserialize, Serialize};
+use strandline_node::{MemberRole, NodeId, PeerStatus, Status, TICK};
+use strandline_redis::encoding::databases::DATABASE_COUNT;
+use strandline_wal::Space;
+
+use crate::admin;
+use crate::monitor::events::Mode;
+use crate::monitor::history::Sample;
+use crate::replicaof::link_state::LinkState;
+use crate::runtime::server::Server;
+use crate::runtime::store::Store;
+
+/// A node's description of itself.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeReport {
+    /// The version of the program.
+    pub version: String,
+    /// Seconds since the start.
+    pub uptime_s: u64,
+    /// How the node serves its clients.
+    pub mode: Mode,
+    /// Why the mode is not normal, or an empty string.
+    pub mode_cause: String,
+    /// The number of connections.
+    pub clients: usize,
+    /// The resident memory of the process.
+    pub memory_bytes: u64,
+    /// The activity of the last second.
+    pub activity: Sample,
+    /// The time that a sync takes, if the disk is slow.
+    pub slow_sync_ms: Option<u64>,
+    /// The certificates that the node presents.
+    pub certificates: Vec<Certificate>,
+    /// The node's replicas.
+    pub replicas: Vec<ReplicaReport>,
+    /// The primary that a standalone server follows after `REPLICAOF`.
+    pub primary: Option<Link>,
+    /// The servers that follow this one after `REPLICAOF`.
+    pub followers: Vec<Link>,
+}
+
+/// A certificate file.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Certificate {
+    /// The path from the settings.
+    pub path: String,
+    /// The Unix time at which it expires.
+    pub expires_s: u64,
+}
+
+/// The other end of a `REPLICAOF` link.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Link {
+    /// Its `HOST:PORT`.
+    pub address: String,
+    /// `online`, `snapshot` or `offline`.
+    pub state: String,
+    /// The entries that the follower lacks.
+    pub lag_entries: u64,
+}
+
+/// The state of a group on one node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReplicaReport {
+    /// The group's id.
+    pub group: u64,
+    /// The leader that this replica knows. On a standalone server it is node 0.
+    pub leader: Option<u64>,
+    /// The Raft term.
+    pub term: u64,
+    /// The last entry that is known to be committed.
+    pub committed: u64,
+    /// The last entry that is applied here.
+    pub applied: u64,
+    /// On a leader, the last entry that all voters have.
+    pub min_match_index: u64,
+    /// The number of keys in all numbered databases.
+    pub keys: u64,
+    /// The size of the tables, the value files and the log.
+    pub stored_bytes: u64,
+    /// Whether the replica is receiving a snapshot or recovering entries that it may have lost.
+    pub is_catching_up: bool,
+    /// Whether the log cannot get more space.
+    pub is_disk_full: bool,
+    /// The error that has stopped the replica.
+    pub failure: Option<String>,
+    /// The corruption that has not been repaired yet.
+    pub corruption: Option<String>,
+    /// The number of repairs since the replica was opened.
+    pub repairs: u64,
+    /// On a leader, all members including itself.
+    pub members: Vec<Member>,
+}
+
+/// A member of a group, as its leader sees it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Member {
+    /// The node that hosts it.
+    pub node: u64,
+    /// `voter`, `learner` or `witness`.
+    pub role: String,
+    /// `online`, `snapshot`, `offline`, or `unknown` if no leader has reported.
+    pub state: String,
+    /// The last entry that is on its disk.
+    pub matched: u64,
+    /// The entries that it lacks.
+    pub lag_entries: u64,
+    /// Their approximate size.
+    pub lag_bytes: u64,
+    /// How long it has lacked entries.
+    pub lag_ms: u64,
+    /// The node from which it gets entries. It is `None` for the leader.
+    pub upstream: Option<u64>,
+    /// The bytes that `upstream` has and it lacks. In a star this equals `lag_bytes`.
+    pub hop_lag_bytes: u64,
+    /// Under the commit rule `all`, whether it is in the in-sync set.
+    pub is_in_sync: Option<bool>,
+}
+
+impl NodeReport {
+    /// Describes this node. It does no I/O other than reading `/proc`.
+    pub fn of(server: &Server) -> NodeReport {
+        let observed = server.monitor.observed();
+        let (mode, mode_cause) = observed.mode.clone();
+        let mut report = NodeReport {
+            version: env!("CARGO_PKG_VERSION").into(),
+            uptime_s: server.started.elapsed().as_secs(),
+            mode,
+            mode_cause,
+            activity: observed.history.last(),
+            slow_sync_ms: observed.history.slow_sync_ms(),
+            certificates: observed.certificates.clone(),
+            ..NodeReport::default()
+        };
+        drop(observed);
+        report.clients = server.clients.count();
+        report.memory_bytes = admin::resident_bytes();
+        report.replicas = server.stores().iter().map(|store| ReplicaReport::of(store)).collect();
+        if let Some(store) = server.standalone() {
+            report.add_standalone(server, store);
+        }
+        report
+    }
+
+    fn add_standalone(&mut self, server: &Server, store: &Store) {
+        let own = store.db().durable().0;
+        self.primary = store.replication().follows().map(|primary| {
+            let (state, lag_entries) = match store.replication().link() {
+                LinkState::Up { durable, .. } => ("online", durable.0.saturating_sub(own)),
+                LinkState::Syncing(..) => ("snapshot", 0),
+                LinkState::Down { .. } => ("offline", 0),
+            };
+            Link { address: primary.to_string(), state: state.into(), lag_entries }
+        });
+        let followers = store.replicas().all().into_iter().filter(|replica| replica.port != 0);
+        self.followers.extend(followers.map(|replica| Link {
+            address: format!("{}:{}", replica.host, replica.port),
+            state: if replica.is_online() { "online" } else { "offline" }.into(),
+            lag_entries: own.saturating_sub(replica.durable.0),
+        }));
+        for replica in &mut self.replicas {
+            replica.corruption = replica.corruption.take().or_else(|| server.read_corruption());
+        }
+    }
+}
+
+impl ReplicaReport {
+    fn of(store: &Store) -> ReplicaReport {
+        let (status, (engine, log)) = (store.group().status(), store.db().stats());
+        let divergence = store.redis().consistency.check_readable().err();
+        let directory = &store.redis().directory;
+        let mut report = ReplicaReport {
+            group: store.id().0,
+            leader: status.leader.map(|node| node.0).or(status.is_leader.then_some(0)),
+            committed: status.durable.0,
+            applied: status.applied.0,
+            keys: (0..DATABASE_COUNT).map(|number| directory.get(number).keys).sum(),
+            stored_bytes: engine.stored_bytes() + log.live_bytes,
+            is_disk_full: log.space == Space::Full,
+            failure: store.group().failure().map(str::to_owned),
+            corruption: engine.compaction_error.or(divergence.map(|error| error.to_string())),
+            repairs: u64::from(store.db().rebuilt().is_some()),
+            ..ReplicaReport::default()
+        };
+        if let Some(cluster) = status.cluster {
+            report.add_raft(&cluster.replica, status.is_leader);
+            for hop in store.group().mode_status().into_iter().flat_map(|mode| mode.hops) {
+                if let Some(member) = report.members.iter_mut().find(|it| it.node == hop.to.0) {
+                    (member.upstream, member.hop_lag_bytes) = (Some(hop.from.0), hop.lag_bytes);
+                }
+            }
+            if cluster.has_stopped {
+                report.leader = None;
+                report.failure.get_or_insert_with(|| "see the node's log".into());
+            }
+        }
+        report
+    }
+
+    fn add_raft(&mut self, status: &Status, is_leader: bool) {
+        (self.term, self.committed) = (status.term.0, status.committed.0);
+        self.min_match_index = status.min_match_index.0;
+        self.is_catching_up = status.receiving.is_some();
+        self.is_disk_full |= status.lacks_room;
+        self.repairs += status.repaired + status.states_replaced;
+        let is_log_corrupt = status.is_log_corrupt || status.corrupt > 0;
+        let log_corruption = is_log_corrupt.then(|| "entries of the log fail their checksum".into());
+        self.corruption =
+            self.corruption.take().or(status.state_corruption.clone()).or(log_corruption);
+        if is_leader {
+            let node = NodeId::hosting(status.id).0;
+            let (role, state) = ("voter".into(), "online".into());
+            let matched = status.durable.0;
+            self.members.push(Member { node, role, state, matched, ..Member::default() });
+            self.members.extend(status.peers.iter().map(|peer| Member::of(peer, node)));
+        }
+    }
+}
+
+impl Member {
+    fn of(peer: &PeerStatus, leader: u64) -> Member {
+        let role = match peer.role {
+            MemberRole::Voter => "voter",
+            MemberRole::Learner => "learner",
+            MemberRole::Witness => "witness",
+        };
+        Member {
+            node: NodeId::hosting(peer.id).0,
+            role: role.into(),
+            state: admin::peer_state(peer).into(),
+            matched: peer.matched.0,
+            lag_entries: peer.lag_entries,
+            lag_bytes: peer.lag_bytes,
+            lag_ms: peer.lag_ticks * u64::try_from(TICK.as_millis()).expect("a tick is short"),
+            upstream: Some(leader),
+            hop_lag_bytes: peer.lag_bytes,
+            is_in_sync: None,
+        }
+    }
+}

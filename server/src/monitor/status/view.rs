@@ -1,0 +1,42 @@
+//! The outline of the cluster that every node knows without asking.
+
+use std::sync::Arc;
+
+use strandline_node::{GroupId, NodeId};
+use strandline_replication::cluster::{ClusterMap, Health, Liveness};
+
+use crate::runtime::server::Server;
+
+/// The cluster map and the opinion of the failure detector.
+pub(super) struct View {
+    pub(super) map: Arc<ClusterMap>,
+    liveness: Arc<Liveness>,
+    /// Whether this node hears enough acceptors for them to declare a node down.
+    hears_majority: bool,
+}
+
+impl View {
+    /// Returns `None` if this server is not a member of a cluster.
+    pub(super) fn of(server: &Server) -> Option<View> {
+        let node = server.node()?;
+        let (map, liveness) = (node.map()?, node.liveness());
+        let heard = map.acceptors.keys().filter(|id| liveness.health(**id) == Health::Up);
+        let hears_majority = heard.count() > map.acceptors.len() / 2;
+        Some(View { map, liveness, hears_majority })
+    }
+
+    /// Returns whether a node is alive. Without a majority, this node's own suspicion decides.
+    pub(super) fn is_up(&self, node: NodeId) -> bool {
+        match self.liveness.health(node) {
+            Health::Up => true,
+            Health::Suspected => self.hears_majority,
+            Health::Down => false,
+        }
+    }
+
+    /// Returns the leader of a group and its term, unless that node is down.
+    pub(super) fn leader(&self, group: GroupId) -> Option<(u64, u64)> {
+        let leader = self.liveness.leaders.get(&group).filter(|leader| self.is_up(leader.node))?;
+        Some((leader.node.0, leader.term.0))
+    }
+}

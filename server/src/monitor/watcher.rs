@@ -1,0 +1,240 @@
+//! Turns the problems in successive snapshots into events, each on exactly one node.
+//!
+//! | condition | begun by | ended by |
+//! |---|---|---|
+//! | a dead node, a lost quorum | the *reporter* | the same node, or the reporter if it is down |
+//! | a lagging replica | the group's leader | the group's leader |
+//! | anything about one node | that node | that node, or the reporter if it was removed |
+//!
+//! The reporter is the leader of the first group that has one, and otherwise the reachable node with
+//! the lowest id. During a partition each side has its own.
+//!
+//! A change must last for some ticks before it is reported. Ticks are counted instead of time, so a
+//! process that was suspended first learns what has really happened.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::TICK;
+use super::events::{Event, Record};
+use super::status::{Problem, Snapshot};
+
+/// How long a node must be down or up again. The failure detector has already waited.
+const HOLD_NODE: Duration = Duration::from_secs(1);
+/// How long a group must lack a leader, unless elections are configured to be slower.
+const HOLD_QUORUM: Duration = Duration::from_secs(5);
+/// How long lag or a slow disk must be present or absent.
+const HOLD_TREND: Duration = Duration::from_secs(10);
+/// Nodes that are started together may take this long to see each other.
+const START_GRACE: Duration = Duration::from_secs(20);
+
+#[derive(Debug, Default)]
+pub(super) struct Watcher {
+    hold_quorum: Duration,
+    uptime: Duration,
+    /// For each condition, how long it has differed from its last event.
+    pending: BTreeMap<String, Duration>,
+    /// The nodes that have been seen working since the start.
+    seen: BTreeSet<u64>,
+    /// For each group, the last term in which this node led it.
+    terms: BTreeMap<u64, u64>,
+    /// For each group, the number of repairs of this node's replica.
+    repairs: BTreeMap<u64, u64>,
+}
+
+impl Watcher {
+    pub(super) fn new(election_timeout: Duration) -> Self {
+        Self { hold_quorum: HOLD_QUORUM.max(5 * election_timeout), ..Self::default() }
+    }
+
+    /// Takes the local snapshot of one tick and the events of the open conditions. Returns the
+    /// events that this node should report.
+    pub(super) fn tick(&mut self, snapshot: &Snapshot, open: &[Record]) -> Vec<Event> {
+        self.uptime += TICK;
+        if snapshot.has_leader {
+            self.seen.extend(snapshot.nodes.iter().filter(|node| node.is_up).map(|node| node.id));
+        }
+        let mut due = self.new_terms(snapshot);
+        let problems = snapshot.problems.iter().map(|Problem { event, .. }| event.clone());
+        let mut present: Vec<Event> = problems.filter(|event| event.ending().is_some()).collect();
+        present.extend(self.new_repairs(snapshot));
+        let is_open = |event: &Event| open.iter().any(|it| it.condition == event.condition());
+        let is_present = |it: &Record| present.iter().any(|event| event.condition() == it.condition);
+        let beginnings = present.iter().filter(|it| !is_open(it) && self.may_begin(it, snapshot));
+        let ended = open.iter().filter(|record| !is_present(record) && may_end(record, snapshot));
+        let endings = ended.filter_map(|record| record.event.ending());
+        let changes: Vec<Event> = beginnings.cloned().chain(endings).collect();
+        let before = std::mem::take(&mut self.pending);
+        for event in changes {
+            let condition = event.condition().expect("it begins or ends one");
+            let held = before.get(&condition).map_or(Duration::ZERO, |held| *held + TICK);
+            if held >= self.hold(&event) {
+                due.push(event);
+            } else {
+                self.pending.insert(condition, held);
+            }
+        }
+        due
+    }
+
+    fn hold(&self, event: &Event) -> Duration {
+        match event {
+            // A `REPLICAOF` link has no failure detector, and is down while it connects.
+            Event::NodeDown { node: 0, .. } => HOLD_QUORUM,
+            Event::NodeDown { .. } | Event::NodeUp { .. } => HOLD_NODE,
+            Event::QuorumLost { .. } => self.hold_quorum,
+            Event::ReplicaLagging { .. }
+            | Event::ReplicaCaughtUp { .. }
+            | Event::DiskSlow { .. }
+            | Event::DiskRecovered { .. } => HOLD_TREND,
+            Event::QuorumRestored { .. } | Event::DiskSpaceAvailable { .. } => HOLD_NODE,
+            _ => Duration::ZERO,
+        }
+    }
+
+    fn may_begin(&self, event: &Event, snapshot: &Snapshot) -> bool {
+        let has_started = match event {
+            Event::NodeDown { node, .. } => self.seen.contains(node),
+            Event::QuorumLost { .. } => !self.seen.is_empty(),
+            // A local snapshot has no other problem that another node should report.
+            _ => return true,
+        };
+        (has_started || self.uptime >= START_GRACE) && is_reporter(snapshot)
+    }
+
+    fn new_terms(&mut self, snapshot: &Snapshot) -> Vec<Event> {
+        let node = snapshot.node_id;
+        let led = snapshot.own().replicas.iter().filter(|it| it.leader == Some(node) && it.term > 0);
+        led.filter(|replica| self.terms.insert(replica.group, replica.term) != Some(replica.term))
+            .map(|replica| Event::LeaderChanged { group: replica.group, node, term: replica.term })
+            .collect()
+    }
+
+    /// Reports corruption that was found and repaired between two ticks. The disk needs a check.
+    fn new_repairs(&mut self, snapshot: &Snapshot) -> Vec<Event> {
+        let (node, mut events) = (snapshot.node_id, Vec::new());
+        for replica in &snapshot.own().replicas {
+            if self.repairs.insert(replica.group, replica.repairs).unwrap_or(0) < replica.repairs {
+                let reason = "it is being restored from an intact copy".into();
+                events.push(Event::CorruptionFound { group: replica.group, node, reason });
+            }
+        }
+        events
+    }
+}
+
+fn is_reporter(snapshot: &Snapshot) -> bool {
+    let leader = snapshot.groups.iter().find_map(|group| group.leadership.leader_id);
+    let lowest = || snapshot.nodes.iter().find(|node| node.is_up).map(|node| node.id);
+    leader.or_else(lowest) == Some(snapshot.node_id)
+}
+
+/// Returns whether this node should report that a condition, which it does not see, has ended.
+fn may_end(record: &Record, snapshot: &Snapshot) -> bool {
+    let own = snapshot.node_id;
+    let is_down = |id| snapshot.node(id).is_some_and(|node| !node.is_up);
+    let is_removed = |id| snapshot.map_version.is_some() && snapshot.node(id).is_none();
+    match record.event {
+        Event::NodeDown { .. } | Event::QuorumLost { .. } => {
+            let is_orphan = is_down(record.reporter) || is_removed(record.reporter);
+            record.reporter == own || is_orphan && is_reporter(snapshot)
+        }
+        Event::ReplicaLagging { group, node, .. } => {
+            match snapshot.groups.iter().find(|status| status.id == group) {
+                Some(status) => status.leadership.leader_id == Some(own) && !is_down(node),
+                None => is_reporter(snapshot),
+            }
+        }
+        _ => record.reporter == own || is_removed(record.reporter) && is_reporter(snapshot),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::monitor::events::Events;
+    use crate::monitor::status::{GroupStatus, Leadership, NodeReport, NodeStatus};
+
+    /// Five nodes that share their events at once.
+    struct Cluster {
+        watchers: Vec<Watcher>,
+        events: Events,
+    }
+
+    impl Cluster {
+        fn new() -> Self {
+            let watchers = (0..5).map(|_| Watcher::new(Duration::ZERO)).collect();
+            Self { watchers, events: Events::default() }
+        }
+
+        /// Returns "REPORTER TYPE" for each event in `seconds` with this leader and these dead nodes.
+        fn run(&mut self, seconds: u32, leader_id: Option<u64>, down: &[u64]) -> Vec<String> {
+            let mut reported = Vec::new();
+            for _ in 0..seconds * 4 {
+                // All nodes decide at once, so a duplicate would not be filtered by the bus.
+                let open = self.events.open();
+                for (watcher, id) in self.watchers.iter_mut().zip(1..) {
+                    if !down.contains(&id) {
+                        self.events.set_reporter(id);
+                        for event in watcher.tick(&snapshot(id, leader_id, down), &open) {
+                            reported.push(format!("{id} {}", event.name()));
+                            self.events.emit(event);
+                        }
+                    }
+                }
+            }
+            reported
+        }
+    }
+
+    fn snapshot(node_id: u64, leader_id: Option<u64>, down: &[u64]) -> Snapshot {
+        let node = |id| NodeStatus {
+            id,
+            is_up: !down.contains(&id),
+            report: (id == node_id).then(NodeReport::default),
+            ..NodeStatus::default()
+        };
+        let leadership = Leadership { leader_id, ..Leadership::default() };
+        let dead = down.iter().map(|node| Event::NodeDown { node: *node, address: String::new() });
+        let lost = leader_id.is_none().then_some(Event::QuorumLost { group: 1 });
+        Snapshot {
+            node_id,
+            map_version: Some(1),
+            has_leader: leader_id.is_some(),
+            nodes: (1..=5).map(node).collect(),
+            groups: vec![GroupStatus { id: 1, leadership, ..GroupStatus::default() }],
+            problems: dead.chain(lost).map(Problem::from).collect(),
+            ..Snapshot::default()
+        }
+    }
+
+    #[test]
+    fn each_change_is_reported_once_while_leaders_come_and_go() {
+        let mut cluster = Cluster::new();
+        for (seconds, leader, down, expected) in [
+            (10, None, &[4, 5][..], ""),
+            (5, Some(3), &[], ""),
+            (1, None, &[3], ""),
+            (5, Some(2), &[3], "2 node-down"),
+            (5, Some(4), &[3], ""),
+            (5, Some(4), &[2, 3], "4 node-down"),
+            (9, None, &[2, 3, 4], "1 node-down, 1 quorum-lost"),
+            (5, Some(5), &[2, 4], "5 node-up, 1 quorum-restored"),
+            (5, Some(2), &[], "1 node-up, 4 node-up"),
+        ] {
+            let mut reported = cluster.run(seconds, leader, down);
+            let mut expected: Vec<_> = expected.split_terminator(", ").collect();
+            reported.sort();
+            expected.sort_unstable();
+            assert_eq!(reported, expected, "leader {leader:?}, down {down:?}");
+        }
+        assert_eq!(cluster.events.open(), []);
+    }
+
+    #[test]
+    fn a_node_that_never_starts_is_reported_after_the_grace_period() {
+        let mut cluster = Cluster::new();
+        assert_eq!(cluster.run(19, Some(1), &[5]), [""; 0]);
+        assert_eq!(cluster.run(5, Some(1), &[5]), ["1 node-down"]);
+    }
+}

@@ -1,0 +1,344 @@
+//! The overload control of one connection.
+//!
+//! A connection works in *rounds*: it reads what has arrived, executes it and replies. After a long
+//! or large round it asks the kernel how many more bytes have arrived. At the pace of that round,
+//! they give the predicted queueing time of the client's newest request.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use super::Overload;
+use super::rate_limit::Limit;
+use super::shedder::{OVERLOAD_FACTOR, Round, STANDING_US};
+
+/// The longest that a rate limit delays a command. Beyond that, the command is rejected.
+const DELAY_MAX_US: u64 = 50_000;
+/// A rejected connection is not read for this long, which keeps rejection cheap.
+const REJECTED_PAUSE: Duration = Duration::from_millis(25);
+/// Fewer unread bytes are not a backlog, however slow the disk is.
+const BACKLOG_LEN_MIN: u64 = 4 << 10;
+/// With this many unread bytes, the socket buffer may be full and hide more requests in the client.
+const BACKLOG_LEN_DEEP: u64 = 32 << 10;
+/// A round this long is taken for a stall, such as an election or one slow sync.
+const STALL_US: u64 = 500_000;
+/// The backlog after a stall gets this many times the stall's length to drain. That is enough for a
+/// node at 80 % of its capacity.
+const STALL_GRACE_FACTOR: u64 = 4;
+
+const OVERLOADED: &str = "THROTTLED retry_in_ms=50 reason=overload; the command was not executed";
+
+/// The decision about one data command.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Execute it.
+    Admit,
+    /// Wait for this long, then execute it.
+    Delay(Duration),
+    /// Answer with this error.
+    Reject(std::borrow::Cow<'static, str>),
+}
+
+/// The user and the database of a command, which select its rate limits.
+#[derive(Clone, Copy, Debug)]
+pub struct Account<'a> {
+    /// The name of the ACL user.
+    pub user: &'a str,
+    /// The name of the database, unless it is the default one.
+    pub named_database: Option<&'a str>,
+    /// The number chosen with `SELECT`.
+    pub database: usize,
+}
+
+/// The rate limits that were last looked up, and the key of that lookup.
+#[derive(Debug, Default)]
+struct CachedLimits {
+    version: u64,
+    user: String,
+    named_database: Option<String>,
+    database: usize,
+    limits: Vec<Arc<Limit>>,
+}
+
+/// The state of the current round.
+#[derive(Debug, Default)]
+struct Current {
+    began_us: u64,
+    /// The number of admitted data commands, and the bytes of all requests.
+    commands: u64,
+    len: u64,
+    is_shed: bool,
+    /// Whether the round waited for something other than this node's capacity.
+    is_untimed: bool,
+    has_rejected: bool,
+}
+
+/// The time for which a connection's backlog has not emptied.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Backlog {
+    age_us: u64,
+    grace_us: u64,
+}
+
+impl Backlog {
+    fn extend(&mut self, duration_us: u64) {
+        if duration_us >= STALL_US && self.grace_us == 0 {
+            self.grace_us = (STALL_GRACE_FACTOR + 1) * duration_us;
+        }
+        self.age_us += duration_us;
+    }
+
+    fn is_standing(&self) -> bool {
+        self.age_us >= STANDING_US + self.grace_us
+    }
+}
+
+/// Decides which of a connection's data commands are executed. Times are microseconds of a monotonic
+/// clock.
+#[derive(Debug)]
+pub struct Gate {
+    overload: Arc<Overload>,
+    /// The connection is shed while the admitted share is at most this. It never changes, so the
+    /// same connections are shed and the others can finish work that takes several commands.
+    rank: u32,
+    round: Current,
+    backlog: Backlog,
+    /// Whether the backlog is being rejected because it would be answered too late.
+    is_discarding: bool,
+    /// Whether the current request has been admitted. A request is checked again after each wait.
+    is_admitted: bool,
+    cached: CachedLimits,
+}
+
+impl Gate {
+    /// Creates the gate of the client with this id.
+    pub fn new(overload: Arc<Overload>, client: u64) -> Self {
+        // Fibonacci hashing spreads consecutive ids evenly.
+        let hash = client.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
+        Self {
+            overload,
+            rank: u32::try_from(hash).expect("16 bits are left"),
+            round: Current::default(),
+            backlog: Backlog::default(),
+            is_discarding: false,
+            is_admitted: false,
+            cached: CachedLimits::default(),
+        }
+    }
+
+    /// Starts a round.
+    pub fn begin_round(&mut self, now_us: u64) {
+        let shed_from = self.overload.shed_from.load(Relaxed);
+        self.is_discarding &= shed_from < super::RANKS;
+        let is_shed = self.rank >= shed_from || self.is_discarding;
+        self.round = Current { began_us: now_us, is_shed, ..Current::default() };
+    }
+
+    /// Admits the current data command if no rate limit or overload could prevent that. Otherwise
+    /// the caller must [`check`](Self::check) it.
+    #[inline]
+    pub fn admit_quickly(&mut self) -> bool {
+        if !self.round.is_shed && self.overload.limits_version.load(Relaxed) == 0 {
+            self.admit();
+        }
+        self.is_admitted
+    }
+
+    /// Decides about the current data command, whose arguments have `len` bytes. A rejection changes
+    /// nothing until the caller [confirms](Self::count_rejection) it.
+    pub fn check(&mut self, account: Account<'_>, len: usize, now_us: u64) -> Verdict {
+        if self.round.is_shed {
+            return Verdict::Reject(OVERLOADED.into());
+        }
+        self.look_up_limits(account);
+        let limits = &self.cached.limits;
+        let wait_us = limits.iter().map(|limit| limit.wait_us(now_us)).max().unwrap_or(0);
+        if wait_us > DELAY_MAX_US {
+            let ms = wait_us.div_ceil(1000);
+            let text =
+                format!("THROTTLED retry_in_ms={ms} reason=limit; the command was not executed");
+            return Verdict::Reject(text.into());
+        }
+        limits.iter().for_each(|limit| limit.spend(1, len, now_us));
+        self.admit();
+        if wait_us == 0 {
+            return Verdict::Admit;
+        }
+        self.skip_timing();
+        self.overload.counters.delayed.fetch_add(1, Relaxed);
+        Verdict::Delay(Duration::from_micros(wait_us))
+    }
+
+    fn admit(&mut self) {
+        self.round.commands += u64::from(!self.is_admitted);
+        self.is_admitted = true;
+    }
+
+    fn look_up_limits(&mut self, account: Account<'_>) {
+        let Account { user, named_database, database } = account;
+        let (version, known) = (self.overload.limits_version.load(Relaxed), &self.cached);
+        if (known.version, &*known.user, known.named_database.as_deref(), known.database)
+            != (version, user, named_database, database)
+        {
+            let name = named_database.map_or_else(|| database.to_string(), str::to_owned);
+            let limits = self.overload.limits().limits.find(user, &name);
+            let (user, named_database) = (user.to_owned(), named_database.map(str::to_owned));
+            self.cached = CachedLimits { version, user, named_database, database, limits };
+        }
+    }
+
+    /// Records that the current command was rejected.
+    pub fn count_rejection(&mut self) {
+        let counters = &self.overload.counters;
+        let counter = if self.round.is_shed { &counters.shed } else { &counters.limited };
+        counter.fetch_add(1, Relaxed);
+        self.round.has_rejected = true;
+        self.skip_timing();
+    }
+
+    /// Moves on from a request of `len` bytes, of any kind.
+    #[inline]
+    pub fn finish_request(&mut self, len: usize) {
+        self.is_admitted = false;
+        self.round.len += u64::try_from(len).unwrap_or(u64::MAX);
+    }
+
+    /// Charges sent replies to the byte limits of the last data command.
+    pub fn charge_replies(&self, len: usize) {
+        if !self.round.has_rejected {
+            self.cached.limits.iter().for_each(|limit| limit.spend(0, len, self.round.began_us));
+        }
+    }
+
+    /// Excludes this round from the measurements, because it waits at the client's request.
+    pub fn skip_timing(&mut self) {
+        self.round.is_untimed = true;
+        self.set_backlog(None);
+    }
+
+    /// Ends a round before its last replies are sent. `unread` returns the number of bytes that have
+    /// arrived since. Returns how long to wait before the next read.
+    pub fn end_round(&mut self, now_us: u64, unread: impl FnOnce() -> u64) -> Option<Duration> {
+        let Current { began_us, commands, len, is_untimed, has_rejected, .. } = self.round;
+        if has_rejected {
+            let has_backlog = unread() >= BACKLOG_LEN_MIN;
+            let was_discarding = self.is_discarding;
+            self.is_discarding &= has_backlog;
+            let is_draining = self.round.is_shed && (has_backlog || was_discarding);
+            return (!is_draining).then_some(REJECTED_PAUSE);
+        }
+        if commands == 0 || is_untimed {
+            return None;
+        }
+        let duration_us = now_us.saturating_sub(began_us);
+        self.overload.latency.record(duration_us, commands);
+        let target_us = self.overload.target_us.load(Relaxed);
+        if target_us > 0 {
+            let may_have_backlog = len >= BACKLOG_LEN_MIN / 2 || duration_us > target_us;
+            let unread = if may_have_backlog { unread() } else { 0 };
+            self.measure_queue(duration_us, unread, target_us, now_us);
+        }
+        None
+    }
+
+    fn measure_queue(&mut self, duration_us: u64, unread: u64, target_us: u64, now_us: u64) {
+        let Current { commands, len, .. } = self.round;
+        let backlog_us = match unread {
+            ..BACKLOG_LEN_MIN => 0,
+            _ if unread >= BACKLOG_LEN_DEEP.max(2 * len) => u64::MAX,
+            _ => duration_us.saturating_mul(unread) / len.max(1),
+        };
+        let overloaded_us = OVERLOAD_FACTOR * target_us;
+        self.set_backlog((backlog_us > overloaded_us).then_some(duration_us));
+        let is_shedding = self.overload.is_shedding();
+        self.is_discarding = is_shedding && backlog_us > 2 * target_us;
+        if is_shedding || duration_us > overloaded_us || self.backlog.is_standing() {
+            self.overload.advance(now_us, Some(Round { commands, duration_us, backlog_us }));
+        }
+    }
+
+    /// Extends the backlog by the duration of a round, or ends it.
+    fn set_backlog(&mut self, duration_us: Option<u64>) {
+        let was_standing = self.backlog.is_standing();
+        match duration_us {
+            Some(duration_us) => self.backlog.extend(duration_us),
+            None => self.backlog = Backlog::default(),
+        }
+        match (was_standing, self.backlog.is_standing()) {
+            (false, true) => self.overload.backlogged.fetch_add(1, Relaxed),
+            (true, false) => self.overload.backlogged.fetch_sub(1, Relaxed),
+            _ => return,
+        };
+    }
+}
+
+impl Drop for Gate {
+    fn drop(&mut self) {
+        self.set_backlog(None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Config, Origin};
+
+    const APP: Account<'_> = Account { user: "app", named_database: None, database: 0 };
+
+    fn gates(count: u64, user_limits: &str) -> Vec<Gate> {
+        let (overload, mut config) = (Arc::new(Overload::default()), Config::default());
+        config.set("user-rate-limits", user_limits, Origin::Command).unwrap();
+        overload.configure(&config);
+        (0..count).map(|client| Gate::new(overload.clone(), client)).collect()
+    }
+
+    /// Runs rounds of 16 KiB on all connections. Each entry of `script` is a number of rounds, their
+    /// length in milliseconds and the unread bytes after each. Returns the number of rejections.
+    fn rejections(connections: u64, script: &[(u32, u64, u64)]) -> u64 {
+        let (mut gates, mut now_us) = (gates(connections, ""), 0);
+        for (rounds, ms, unread) in script {
+            for _ in 0..*rounds {
+                for gate in &mut gates {
+                    gate.begin_round(now_us);
+                    if !gate.admit_quickly() {
+                        gate.count_rejection();
+                    }
+                    gate.finish_request(16 << 10);
+                    gate.end_round(now_us + ms * 1000, || *unread);
+                }
+                now_us += ms * 1000;
+            }
+        }
+        gates[0].overload.counters.shed.load(Relaxed)
+    }
+
+    #[test]
+    fn only_a_standing_queue_on_many_connections_is_overload() {
+        const DEEP: u64 = 1 << 20;
+        assert!(rejections(64, &[(101, 20, DEEP)]) > 0);
+        let long_pipelines = [(90, 20, DEEP), (1, 20, 0)].repeat(10);
+        for (name, connections, script) in [
+            ("bulk loaders", 8, &[(1000, 20, DEEP)][..]),
+            ("long pipelines", 64, &long_pipelines),
+            ("a slow machine", 64, &[(100, 400, 0)]),
+            ("a steady stream near the limit", 64, &[(1000, 40, 16 << 10)]),
+            ("catching up after a stall", 64, &[(1, 2000, DEEP), (400, 20, DEEP), (9, 20, 0)]),
+        ] {
+            assert_eq!(rejections(connections, script), 0, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_rate_limit_delays_first_and_then_rejects_only_its_user() {
+        let mut gate = gates(1, "app=25").remove(0);
+        let mut verdict = |account| {
+            gate.finish_request(10);
+            gate.check(account, 10, 1_000_000)
+        };
+        (0..3).for_each(|_| assert_eq!(verdict(APP), Verdict::Admit));
+        assert_eq!(verdict(APP), Verdict::Delay(Duration::from_millis(20)));
+        let text = "THROTTLED retry_in_ms=60 reason=limit; the command was not executed";
+        assert_eq!(verdict(APP), Verdict::Reject(text.into()));
+        assert_eq!(verdict(Account { user: "other", ..APP }), Verdict::Admit);
+    }
+}
