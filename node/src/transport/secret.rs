@@ -10,7 +10,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use hmac::{Hmac, KeyInit};
+use hmac::{Hmac, KeyInit, Mac};
 use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use sha2::Sha256;
 
@@ -125,6 +125,24 @@ impl Secret {
             return Err(Error::Length { found: bytes.len() });
         }
         Ok(Secret { bytes: bytes.to_vec() })
+    }
+
+    /// Returns the HMAC-SHA256 of a message that is exchanged outside a peer link. The first part
+    /// should name its purpose.
+    pub fn sign(&self, parts: &[&[u8]]) -> [u8; MAC_LEN] {
+        self.mac_of(parts).finalize().into_bytes().into()
+    }
+
+    /// Checks a result of [`sign`](Self::sign) in constant time.
+    pub fn verify(&self, parts: &[&[u8]], tag: &[u8]) -> bool {
+        self.mac_of(parts).verify_slice(tag).is_ok()
+    }
+
+    /// The prefix differs from that of every input in a link's handshake.
+    fn mac_of(&self, parts: &[&[u8]]) -> Hmac<Sha256> {
+        parts.iter().fold(self.mac().chain_update(b"signed message"), |mac, part| {
+            mac.chain_update((part.len() as u64).to_le_bytes()).chain_update(part)
+        })
     }
 
     /// Starts an HMAC with the secret as its key.

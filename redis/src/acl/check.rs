@@ -6,7 +6,11 @@ use crate::error::CommandError;
 use crate::resp::Args;
 
 /// Subcommands that every client library uses, although their command is administrative.
-const ORDINARY_SUBCOMMANDS: [(&str, &[&str]); 2] = [
+const ORDINARY_SUBCOMMANDS: [(&str, &[&str]); 3] = [
+    (
+        "cluster",
+        &["countkeysinslot", "getkeysinslot", "help", "info", "keyslot", "myid", "nodes", "shards", "slots"],
+    ),
     ("acl", &["cat", "genpass", "help", "whoami"]),
     (
         "client",

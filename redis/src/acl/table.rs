@@ -71,12 +71,34 @@ impl UserTable {
         reply.count(deleted.count());
     }
 
+    /// Applies the entry with this `opcode` to the encoded table `before`, and returns the new
+    /// encoding. A sharded cluster keeps its users in the cluster map, whose `version` dates them.
+    ///
+    /// # Errors
+    ///
+    /// If a rule is invalid, the table would become too large, or `before` is malformed.
+    pub fn edit(
+        before: &[u8],
+        version: u64,
+        opcode: u16,
+        args: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> crate::error::Result<Vec<u8>> {
+        let (mut table, mut after) = (Self::decode(before)?.0, Vec::new());
+        match opcode {
+            OPCODE_SET_USER => table.set_user(version, args, reply)?,
+            _ => table.delete_users(args, reply),
+        }
+        table.encode(&mut after);
+        Ok(after)
+    }
+
     fn text(&self) -> String {
         self.0.values().map(|user| format!("{} {} {user}\n", user.created(), user.name())).collect()
     }
 
     /// Appends the table to a machine state.
-    pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
+    pub fn encode(&self, bytes: &mut Vec<u8>) {
         if self.0.is_empty() {
             return;
         }
@@ -86,7 +108,11 @@ impl UserTable {
     }
 
     /// Decodes the table at the start of `bytes`, and returns it with the remaining bytes.
-    pub(crate) fn decode(bytes: &[u8]) -> strandline_engine::Result<(Self, &[u8])> {
+    ///
+    /// # Errors
+    ///
+    /// If the bytes are malformed.
+    pub fn decode(bytes: &[u8]) -> strandline_engine::Result<(Self, &[u8])> {
         if bytes.is_empty() {
             return Ok((Self::default(), bytes));
         }

@@ -24,6 +24,10 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "client" -2 ADMIN NO_KEYS "connection" Server;
     "readonly" 1 ANY_FAST NO_KEYS "cluster" Server;
     "readwrite" 1 ANY_FAST NO_KEYS "cluster" Server;
+    "asking" 1 ANY_FAST NO_KEYS "cluster" Server;
+    "cluster" -2 ADMIN NO_KEYS "cluster" Server;
+    "database" -2 ADMIN NO_KEYS "cluster" Server;
+    "handshake" -3 HANDSHAKE NO_KEYS "cluster" Server;
     "command" -1 ANY NO_KEYS "server" Server;
     "config" -2 ADMIN NO_KEYS "server" Server;
     "info" -1 ANY NO_KEYS "server" Server;

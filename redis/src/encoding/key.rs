@@ -104,6 +104,16 @@ pub fn collection_id(slot: u16, counter: u64) -> u64 {
     u64::from(slot) << COUNTER_BITS | counter
 }
 
+/// Returns the slot in a `SCAN` cursor of at most [`CURSOR_MAX`].
+pub fn slot_of_cursor(cursor: u64) -> u16 {
+    (cursor >> CURSOR_HASH_BITS) as u16
+}
+
+/// Returns the `SCAN` cursor at the start of a slot.
+pub fn cursor_of_slot(slot: u16) -> u64 {
+    u64::from(slot) << CURSOR_HASH_BITS
+}
+
 /// Returns the slot in a collection id.
 pub fn slot_of_id(id: u64) -> u16 {
     (id >> COUNTER_BITS) as u16

@@ -16,5 +16,5 @@ pub use args::{Args, Span};
 pub use limits::Limits;
 pub(crate) use reply::push_decimal;
 pub use reply::{Mark, Protocol, Reply, format_double};
-pub(crate) use request::parse_unsigned;
+pub use request::parse_unsigned;
 pub use request::{Parsed, Parser, ProtocolError, parse_integer};

@@ -280,7 +280,7 @@ pub fn parse_integer(bytes: &[u8]) -> Option<i64> {
 }
 
 /// Parses an unsigned decimal number, as used for cursors.
-pub(crate) fn parse_unsigned(bytes: &[u8]) -> Option<u64> {
+pub fn parse_unsigned(bytes: &[u8]) -> Option<u64> {
     if bytes.is_empty() || !bytes.iter().all(u8::is_ascii_digit) {
         return None;
     }

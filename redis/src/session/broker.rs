@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
+use strandline_engine::Index;
 use strandline_replication::cluster::SlotSet;
 
 use super::{NotifyFlags, lock};
@@ -49,6 +50,8 @@ impl Topic {
 /// A published message whose entry is not visible yet.
 #[derive(Debug)]
 pub struct Message {
+    /// The entry that published it.
+    pub(crate) index: Index,
     /// The number of keyspace events that happened before it.
     pub(crate) position: usize,
     pub(crate) topic: Topic,
@@ -231,6 +234,44 @@ impl Broker {
             registry.publish(message.topic, &message.channel, &message.payload);
         }
         events.for_each(|event| registry.notify(event));
+    }
+}
+
+/// The way in which a replica of a sharded database publishes. Its subscribers can be on any node,
+/// and may listen to several nodes, so only the group's leader reports messages and keyspace events.
+pub struct Outlet {
+    /// Returns whether this replica leads its group.
+    pub is_leader: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Sends a message to all nodes.
+    pub publish: Box<Publish>,
+}
+
+/// Takes an entry's index, the number of the message in that entry, its channel and its payload.
+type Publish = dyn Fn(Index, u64, &[u8], &[u8]) + Send + Sync;
+
+impl Outlet {
+    /// Like [`Broker::deliver`]. The subscribers of a shard channel are served by every replica.
+    pub(crate) fn deliver(&self, broker: &Broker, events: &Events, messages: &[Message]) {
+        let has_events = lock(&broker.registry).flags != NotifyFlags::default();
+        let is_leader = (has_events || !messages.is_empty()) && (self.is_leader)();
+        if is_leader {
+            broker.deliver(events, &[]);
+        }
+        for of_entry in messages.chunk_by(|one, next| one.index == next.index) {
+            for (number, Message { index, topic, channel, payload, .. }) in (0..).zip(of_entry) {
+                if *topic == Topic::Shard {
+                    broker.publish(*topic, channel, payload);
+                } else if is_leader {
+                    (self.publish)(*index, number, channel, payload);
+                }
+            }
+        }
+    }
+}
+
+impl std::fmt::Debug for Outlet {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Outlet").finish_non_exhaustive()
     }
 }
 

@@ -65,7 +65,7 @@ fn publish(
     let (channel, payload) = (args.at(1).to_vec(), args.at(2).to_vec());
     reply.count(apply.broker.map_or(0, |broker| broker.reach(topic, &channel)));
     let position = apply.effects.events.iter().len();
-    apply.effects.messages.push(Message { position, topic, channel, payload });
+    apply.effects.messages.push(Message { index: apply.index, position, topic, channel, payload });
     Ok(())
 }
 

@@ -15,7 +15,7 @@ pub(crate) mod transaction;
 mod trial;
 mod waiters;
 
-pub use broker::{Broker, CHANNEL_LEN_MAX, Message, Subscriber, Topic};
+pub use broker::{Broker, CHANNEL_LEN_MAX, Message, Outlet, Subscriber, Topic};
 pub use commands::{BlockingRequest, check_channel};
 pub use guard::{ChangeHistory, Guard};
 pub use notifications::NotifyFlags;

@@ -1,6 +1,6 @@
 //! The state machine of the server, which executes logged commands and writes their replies.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use strandline_engine::{Changes, Entry, EntryKind, Error, GroupId, Index, KeyspaceId, Result};
@@ -16,7 +16,7 @@ use crate::commands::{Handler, table};
 use crate::encoding::databases::{self, DATABASE_COUNT, Databases, Directory};
 use crate::error::{Failure, malformed};
 use crate::resp::{Args, Protocol, Reply, Span};
-use crate::session::{Broker, ChangeHistory, PublishedState, Waiters, transaction};
+use crate::session::{Broker, ChangeHistory, Outlet, PublishedState, Waiters, transaction};
 use crate::slots::{self, Shard, SharedSlots};
 
 /// The state that the machine shares with readers.
@@ -36,6 +36,8 @@ pub struct Shared {
     pub users: SharedUsers,
     /// The subscribers on this node.
     pub broker: Arc<Broker>,
+    /// Set by the server if the database is sharded.
+    pub outlet: OnceLock<Outlet>,
     /// The blocked clients on this node.
     pub waiters: Arc<Waiters>,
     /// The number of times that the state was replaced. A full resynchronization can install another
@@ -65,6 +67,7 @@ impl Default for Shared {
             swept: AtomicU64::new(0),
             users: SharedUsers::default(),
             broker: Arc::default(),
+            outlet: OnceLock::new(),
             waiters: Arc::default(),
             restores: AtomicU64::new(0),
             published: PublishedState::default(),
@@ -205,7 +208,10 @@ impl Machine for RedisMachine {
         self.shared.directory.publish(&self.state.databases);
         self.finish_cache_writes();
         let Shared { broker, waiters, directory, restores, .. } = &*self.shared;
-        broker.deliver(&self.effects.events, &self.effects.messages);
+        match self.shared.outlet.get() {
+            Some(outlet) => outlet.deliver(broker, &self.effects.events, &self.effects.messages),
+            None => broker.deliver(&self.effects.events, &self.effects.messages),
+        }
         if !self.effects.left_slots.is_empty() {
             broker.evict_slots(&std::mem::take(&mut self.effects.left_slots));
         }

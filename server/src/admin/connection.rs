@@ -4,6 +4,8 @@ use std::sync::atomic::Ordering;
 
 use super::{Next, numbers};
 use crate::connection::{Context, ReplyMode};
+use crate::runtime::server::Server;
+use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Protocol, Reply};
 
@@ -46,23 +48,49 @@ pub(super) fn reset(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply
     connection.state.reply_mode = ReplyMode::On;
     connection.state.reads_stale = false;
     connection.state.session.reset(connection.client);
+    connection.select_named(DEFAULT_DATABASE)?;
     connection.log_out();
     connection.client.identity().name.clear();
     tell(connection);
     reply.simple("RESET");
+    Ok(Next::Refresh)
+}
+
+/// `ASKING`. This server never replies `ASK`, so the command has no effect.
+pub(super) fn asking(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    if !connection.state.route.is_sharded() {
+        return Err(CommandError::other("ERR This instance has cluster support disabled").into());
+    }
+    reply.ok();
     Ok(Next::Continue)
 }
 
-/// `SELECT number`
+/// Returns the argument of `SELECT` if it is meant as the name of a database in a cluster.
+pub(crate) fn named_database<'a>(server: &Server, argument: &'a [u8]) -> Option<&'a str> {
+    let is_name = server.standalone().is_none() && argument.first()?.is_ascii_alphabetic();
+    str::from_utf8(argument).ok().filter(|name| is_name && name.len() <= 256)
+}
+
+/// `SELECT number | name`
 pub(super) fn select(
     connection: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    connection.state.database = numbers::database(args.at(1))?;
+    let mut next = Next::Continue;
+    if let Some(name) = named_database(connection.server, args.at(1)) {
+        connection.select_named(name)?;
+        next = Next::Refresh;
+    } else {
+        let number = numbers::database(args.at(1))?;
+        if number > 0 && connection.state.route.is_sharded() {
+            return Err(CommandError::other("ERR SELECT is not allowed in cluster mode").into());
+        }
+        connection.state.database = number;
+    }
     tell(connection);
     reply.ok();
-    Ok(Next::Continue)
+    Ok(next)
 }
 
 /// Publishes the connection's database and protocol for `CLIENT LIST`.
@@ -92,8 +120,9 @@ pub(super) fn auth(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Rep
         .into());
     }
     connection.log_in(user.unwrap_or(b"default"), password)?;
+    tell(connection);
     reply.ok();
-    Ok(Next::Continue)
+    Ok(Next::Refresh)
 }
 
 /// `HELLO [version [AUTH username password] [SETNAME name]]`
@@ -142,7 +171,7 @@ pub(super) fn hello(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Re
     connection.state.protocol = protocol.unwrap_or(connection.state.protocol);
     tell(connection);
     greet(connection, reply);
-    Ok(Next::Continue)
+    Ok(Next::Refresh)
 }
 
 /// Writes the `HELLO` reply in the newly selected protocol.
@@ -159,7 +188,8 @@ fn greet(connection: &Context<'_>, reply: &mut Reply<'_>) {
     reply.integer(i64::try_from(connection.client.id).unwrap_or(i64::MAX));
     let is_replica = connection.server.primary().is_some();
     let role = if is_replica { "replica" } else { "master" };
-    for (name, value) in [("mode", "standalone"), ("role", role)] {
+    let mode = if connection.state.route.is_sharded() { "cluster" } else { "standalone" };
+    for (name, value) in [("mode", mode), ("role", role)] {
         reply.bulk(name.as_bytes());
         reply.bulk(value.as_bytes());
     }

@@ -15,24 +15,32 @@ use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::Topic;
+use strandline_replication::cluster::DEFAULT_DATABASE;
 
-type Section = fn(&Server, &mut String) -> std::fmt::Result;
+use Section::{OfDatabase, OfServer};
+
+/// Writes one section.
+enum Section {
+    OfServer(fn(&Server, &mut String) -> std::fmt::Result),
+    /// This also takes the name of the connection's database.
+    OfDatabase(fn(&Server, &str, &mut String) -> std::fmt::Result),
+}
 
 /// The sections in output order. The flag marks the sections shown by default.
 const SECTIONS: &[(&str, bool, Section)] = &[
-    ("server", true, server),
-    ("clients", true, clients),
-    ("memory", true, memory),
-    ("persistence", true, persistence),
-    ("stats", true, stats),
-    ("replication", true, replication::info),
-    ("cpu", true, cpu),
-    ("modules", true, modules),
-    ("commandstats", false, commandstats),
-    ("errorstats", true, errorstats),
-    ("strandline", true, strandline),
-    ("cluster", true, cluster),
-    ("keyspace", true, keyspace),
+    ("server", true, OfServer(server)),
+    ("clients", true, OfServer(clients)),
+    ("memory", true, OfServer(memory)),
+    ("persistence", true, OfServer(persistence)),
+    ("stats", true, OfServer(stats)),
+    ("replication", true, OfServer(replication::info)),
+    ("cpu", true, OfServer(cpu)),
+    ("modules", true, OfServer(modules)),
+    ("commandstats", false, OfServer(commandstats)),
+    ("errorstats", true, OfServer(errorstats)),
+    ("strandline", true, OfServer(strandline)),
+    ("cluster", true, OfDatabase(cluster)),
+    ("keyspace", true, OfDatabase(keyspace)),
 ];
 
 /// `INFO [section ...]`
@@ -54,7 +62,10 @@ pub(super) fn info(
             let title = if *name == "cpu" { "CPU" } else { &title };
             // Writing to a string cannot fail.
             let _ = write!(text, "# {title}\r\n");
-            let _ = section(connection.server, &mut text);
+            let _ = match section {
+                OfServer(write) => write(connection.server, &mut text),
+                OfDatabase(write) => write(connection.server, connection.state.route.database(), &mut text),
+            };
         }
     }
     reply.verbatim(&text);
@@ -66,7 +77,8 @@ fn server(server: &Server, out: &mut String) -> std::fmt::Result {
     let port = server.addresses().first().map_or(0, |address| address.port());
     write!(out, "redis_version:{REDIS_VERSION}\r\n")?;
     write!(out, "redis_git_sha1:00000000\r\nredis_git_dirty:0\r\nredis_build_id:0\r\n")?;
-    write!(out, "redis_mode:standalone\r\n")?;
+    let mode = if server.is_sharded(DEFAULT_DATABASE) { "cluster" } else { "standalone" };
+    write!(out, "redis_mode:{mode}\r\n")?;
     write!(out, "strandline_version:{}\r\n", env!("CARGO_PKG_VERSION"))?;
     write!(out, "os:{} {}\r\n", std::env::consts::OS, std::env::consts::ARCH)?;
     write!(out, "arch_bits:{}\r\nmultiplexing_api:epoll\r\n", usize::BITS)?;
@@ -254,16 +266,16 @@ fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "log_full:{}\r\nstopped:{stopped}\r\n", u8::from(wal.is_full))
 }
 
-fn cluster(_: &Server, out: &mut String) -> std::fmt::Result {
-    write!(out, "cluster_enabled:0\r\n")
+fn cluster(server: &Server, database: &str, out: &mut String) -> std::fmt::Result {
+    write!(out, "cluster_enabled:{}\r\n", u8::from(server.is_sharded(database)))
 }
 
-fn keyspace(server: &Server, out: &mut String) -> std::fmt::Result {
-    let Some(store) = server.main_store() else { return Ok(()) };
+fn keyspace(server: &Server, database: &str, out: &mut String) -> std::fmt::Result {
+    let stores = server.serving(database);
     for number in 0..DATABASE_COUNT {
-        let database = store.redis().directory.get(number);
-        if database.keys > 0 {
-            let (keys, expires) = (database.keys, database.expires);
+        let parts = stores.iter().map(|store| store.redis().directory.get(number));
+        let (keys, expires) = parts.fold((0, 0), |sum, it| (sum.0 + it.keys, sum.1 + it.expires));
+        if keys > 0 {
             write!(out, "db{number}:keys={keys},expires={expires},avg_ttl=0\r\n")?;
         }
     }

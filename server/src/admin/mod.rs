@@ -23,6 +23,7 @@ use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::OwnedArgs;
 
+pub(crate) use self::connection::named_database;
 use crate::connection::Context;
 use crate::connection::session::{pubsub, transaction};
 
@@ -43,6 +44,10 @@ pub enum Next {
     Exec,
     /// Passes a scripting command to the script thread.
     Script(OwnedArgs),
+    /// Executes `CLUSTER`, `DATABASE` or `HANDSHAKE`.
+    Cluster(OwnedArgs),
+    /// Executes a command that concerns all groups that the node leads, or all nodes.
+    Everywhere(OwnedArgs),
     /// Sends the replies and closes the connection.
     Close,
     /// Sleeps for this many milliseconds.
@@ -68,7 +73,7 @@ pub enum Next {
     Follow(crate::replicaof::role_change::RoleChange),
     /// Turns this connection into a replication stream to a replica.
     Stream(crate::replicaof::replicas::Request),
-    /// Commits an entry for the state machine and sends its reply.
+    /// Changes the replicated users and sends the reply.
     Propose {
         /// The opcode of the entry.
         opcode: u16,
@@ -113,6 +118,10 @@ fn by_name(name: &str) -> Option<Handler> {
         "monitor" => pubsub::monitor,
         "readonly" => replication::readonly,
         "readwrite" => replication::readwrite,
+        "asking" => connection::asking,
+        "cluster" | "database" | "handshake" => {
+            |_, args, _| Ok(Next::Cluster(OwnedArgs::new(args.from(0))))
+        }
         "command" => command::command,
         "config" => config::config,
         "info" => info::info,

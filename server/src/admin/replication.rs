@@ -21,7 +21,11 @@ type Result = std::result::Result<Next, Failure>;
 
 /// `ROLE`
 pub(super) fn role(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let status = connection.state.route.require()?.group().status();
+    let Some(status) = connection.state.route.get().map(|store| store.group().status()) else {
+        // A node without data is a master without slots.
+        reply.raw(b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n");
+        return Ok(Next::Continue);
+    };
     let Some(cluster) = status.cluster else { return replicaof::role(connection.server, reply) };
     let applied = integer_of(status.applied.0);
     if cluster.replica.role != Role::Leader {
@@ -61,6 +65,9 @@ pub(super) fn replicaof(
     reply: &mut Reply<'_>,
 ) -> Result {
     let change = replicaof::parse_role_change(args)?;
+    if connection.state.route.is_sharded() {
+        return Err(CommandError::other("ERR REPLICAOF not allowed in cluster mode.").into());
+    }
     let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
         return Ok(Next::Follow(change));
     };
@@ -120,6 +127,10 @@ pub(super) fn failover(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
+    if connection.state.route.is_sharded() {
+        let text = "ERR FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER instead.";
+        return Err(CommandError::other(text).into());
+    }
     if args.len() == 2 && args.is(1, "abort") {
         if !connection
             .state

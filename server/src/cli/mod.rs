@@ -20,7 +20,7 @@ mod config;
 mod demo;
 mod doctor;
 mod error;
-mod harness;
+pub(crate) mod harness;
 mod notify;
 mod offline;
 mod serve;

@@ -114,7 +114,9 @@ pub enum ConfigError {
 pub type Result<T> = std::result::Result<T, ConfigError>;
 
 /// Old names that Redis still accepts, and the current name of each.
-pub const OLD_NAMES: [(&str, &str); 6] = [
+pub const OLD_NAMES: [(&str, &str); 8] = [
+    ("cluster-slave-no-failover", "cluster-replica-no-failover"),
+    ("cluster-slave-validity-factor", "cluster-replica-validity-factor"),
     ("slaveof", "replicaof"),
     ("min-slaves-to-write", "min-replicas-to-write"),
     ("min-slaves-max-lag", "min-replicas-max-lag"),
@@ -283,6 +285,10 @@ impl Config {
     pub fn validate(&self) -> Result<()> {
         let is_changed = |name: &&&str| find(name).is_some_and(|one| self.get(name) != one.default);
         let (inapplicable, reason): (&[&str], _) = match self.get("cluster") {
+            "" if self.is_on("cluster-enabled") => (
+                &["join", "cluster-tls-cert", "replicaof", "min-replicas-to-write"],
+                "it does not apply to a node that joins its cluster by CLUSTER MEET",
+            ),
             "" => (
                 &["join", "peer-listen", "cluster-secret-file", "cluster-tls-cert"],
                 "it applies only to a node of a cluster: set cluster and node-id too",
@@ -293,6 +299,11 @@ impl Config {
             ),
         };
         if let Some(name) = inapplicable.iter().find(is_changed) {
+            return Err(self.invalid(name, reason));
+        }
+        let for_meeting = ["cluster-role", "cluster-port", "cluster-announce-ip", "cluster-announce-port", "cluster-announce-bus-port"];
+        if let Some(name) = for_meeting.iter().find(is_changed).filter(|_| !self.is_meeting()) {
+            let reason = "it applies only with cluster-enabled yes, and without the setting cluster";
             return Err(self.invalid(name, reason));
         }
         // A restarted node does not vote for one minimal election timeout. That must cover the
@@ -311,6 +322,11 @@ impl Config {
             return Err(self.invalid("cache-bytes", reason));
         }
         Ok(())
+    }
+
+    /// Returns whether the node gets its cluster and its id from `CLUSTER MEET`.
+    pub fn is_meeting(&self) -> bool {
+        self.is_on("cluster-enabled") && self.get("cluster").is_empty()
     }
 
     /// Builds the error that rejects the current value of a setting.

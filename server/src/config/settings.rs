@@ -84,6 +84,7 @@ pub static SECTIONS: &[Section] = &[
     Section { title: "Monitoring", settings: MONITORING },
     Section { title: "REPLICAOF", settings: REPLICAOF },
     Section { title: "Cluster", settings: CLUSTER },
+    Section { title: "Sharding", settings: SHARDING },
     Section { title: "Unsupported Redis settings", settings: UNSUPPORTED },
     Section { title: "Redis settings without effect", settings: NO_EFFECT },
 ];
@@ -249,14 +250,42 @@ const CLUSTER: &[Setting] = &[
 ];
 
 #[rustfmt::skip]
+const SHARDING: &[Setting] = &[
+    startup("cluster-enabled", Switch, "no",
+        "Divides the keys among the nodes, as Redis Cluster does. Without `cluster`, the node \
+         waits for `CLUSTER MEET`."),
+    startup("cluster-copies", Number(1, 9), "3",
+        "Replicas of each slot in a new cluster, and the default for `DATABASE CREATE`."),
+    live("cluster-require-full-coverage", Switch, "yes",
+        "Refuses all keys while some slots are not assigned to a node."),
+    startup("cluster-role", Choice(&["data", "witness", "proxy"]), "data",
+        "Role of a node that joins by `CLUSTER MEET`. A witness only votes, and a proxy holds no \
+         replicas."),
+    startup("cluster-port", PORT, "0",
+        "Peer port of a node that joins by `CLUSTER MEET`. 0 means `port` plus 10000."),
+    startup("cluster-announce-ip", Text, "",
+        "Host that such a node announces. The default is the address used for `CLUSTER MEET`."),
+    startup("cluster-announce-port", PORT, "0", "Client port that it announces. 0 means `port`."),
+    startup("cluster-announce-bus-port", PORT, "0",
+        "Peer port that it announces. 0 means `cluster-port`."),
+];
+
+#[rustfmt::skip]
 const UNSUPPORTED: &[Setting] = &[
     unsupported("maxmemory-policy", Text, "noeviction",
         "Keys are stored on disk and never evicted. Give them a time to live instead."),
     unsupported("databases", COUNT, "16", "There are always 16 databases."),
     unsupported("replica-read-only", Switch, "yes",
         "Replicas never accept writes. Promote one with `REPLICAOF NO ONE`."),
-    unsupported("cluster-enabled", Switch, "no",
-        "There is no sharding. For replication with failover, set `cluster`."),
+    unsupported("cluster-allow-reads-when-down", Switch, "no",
+        "Reads need a majority of their group. `READONLY` allows reads of bounded age."),
+    unsupported("cluster-replica-no-failover", Switch, "no",
+        "Any replica of a group can be elected. A node with `cluster-role proxy` holds none."),
+    unsupported("cluster-announce-hostname", Text, "", "Put the name in `cluster-announce-ip`."),
+    unsupported("cluster-preferred-endpoint-type", Text, "ip",
+        "Clients are always given the host in `cluster-announce-ip`, which may be a name."),
+    unsupported("cluster-announce-tls-port", PORT, "0", "Put the port in `cluster-announce-port`."),
+    unsupported("tls-cluster", Switch, "no", "Use `cluster-tls-cert` for TLS between the nodes."),
     unsupported("latency-monitor-threshold", COUNT, "0",
         "There is no latency monitor. Use `SLOWLOG` and `INFO commandstats`."),
     unsupported("proto-max-bulk-len", Bytes, "33554432",
@@ -297,6 +326,13 @@ const NO_EFFECT: &[Setting] = &[
     no_effect("auto-aof-rewrite-min-size", Bytes, "67108864"),
     no_effect("auto-aof-rewrite-percentage", COUNT, "100"),
     no_effect("client-output-buffer-limit", Text, "normal 0 0 0"),
+    no_effect("cluster-allow-pubsubshard-when-down", Switch, "yes"),
+    no_effect("cluster-allow-replica-migration", Switch, "yes"),
+    no_effect("cluster-config-file", Text, "nodes.conf"),
+    no_effect("cluster-link-sendbuf-limit", Bytes, "0"),
+    no_effect("cluster-migration-barrier", COUNT, "1"),
+    no_effect("cluster-node-timeout", COUNT, "15000"),
+    no_effect("cluster-replica-validity-factor", COUNT, "10"),
     no_effect("crash-log-enabled", Switch, "yes"),
     no_effect("dbfilename", Text, "dump.rdb"),
     no_effect("disable-thp", Switch, "yes"),

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_engine::BATCH_LEN_MAX;
+use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_node::clock;
 
 use super::{Connection, State, Step};
@@ -61,7 +62,8 @@ impl Connection {
     pub(super) fn throttle(&mut self, place: usize) -> Option<Step> {
         let len = self.parser.args(&self.input[self.taken..]).from(0).map(<[u8]>::len).sum();
         let user = self.state.login.user().map_or("", |user| user.name());
-        let account = Account { user, named_database: None, database: self.state.database };
+        let named_database = Some(self.state.route.database()).filter(|it| *it != DEFAULT_DATABASE);
+        let account = Account { user, named_database, database: self.state.database };
         match self.gate.check(account, len, clock::steady_us()) {
             Verdict::Admit => None,
             Verdict::Delay(delay) => Some(Step::Delay(delay)),
@@ -122,18 +124,10 @@ pub(super) fn is_http(args: Args<'_>) -> bool {
     is_http
 }
 
-/// The reply to `CLUSTER ...`. Redis Cluster is not supported.
-const CLUSTER_OFF: &str = "ERR This instance has cluster support disabled: there are no hash slots; for the nodes' \
-     roles see INFO replication or `strandline cluster status`";
-
 /// Returns a hint if the unknown command is the name of a setting.
 fn setting_hint(name: &[u8]) -> Option<String> {
     let name = std::str::from_utf8(name).ok().filter(|name| config::is_setting(name))?;
     let name = name.to_lowercase();
-    if name == "cluster" {
-        // Clients recognize this Redis error text.
-        return Some(CLUSTER_OFF.into());
-    }
     Some(format!(
         "ERR unknown command '{name}': it is a setting; to change it type CONFIG SET {name} <value>, to \
          see it CONFIG GET {name}"
@@ -165,9 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cluster_command_replies_like_redis_without_cluster_support() {
-        let hint = setting_hint(b"CLUSTER").expect("it is a setting, too");
-        assert!(hint.starts_with("ERR This instance has cluster support disabled"), "{hint}");
+    fn a_setting_typed_as_a_command_gets_a_hint() {
         assert!(setting_hint(b"maxclients").is_some_and(|hint| hint.contains("CONFIG SET")));
     }
 }

@@ -4,7 +4,8 @@
 //!
 //! 1. The node's `aclfile`. Commands cannot change these users, so the file is always the truth,
 //!    and it lets an operator back in after a mistake with `ACL SETUSER`.
-//! 2. The replicated table that `ACL SETUSER` changes.
+//! 2. The replicated table that `ACL SETUSER` changes. It is part of the state of the first group, or
+//!    of the cluster map if the cluster is sharded.
 //! 3. For `default` only, a built-in user that may do everything.
 //!
 //! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.
@@ -45,6 +46,9 @@ pub struct Users {
 struct Local {
     /// The state machine that holds the replicated table.
     machine: Option<Arc<Shared>>,
+    /// The table in the cluster map with its encoding, if that replaces the machine's.
+    from_map: Option<(Vec<u8>, UserTable)>,
+    map_version: u64,
     file: FileUsers,
     /// The rule that adds the hash of `requirepass`, if that is set.
     password_rule: Option<String>,
@@ -86,7 +90,33 @@ impl Users {
 
     /// Returns the users that `ACL SETUSER` has created.
     fn table(&self) -> UserTable {
-        self.local().machine.as_ref().map(|machine| machine.users.table()).unwrap_or_default()
+        let local = self.local();
+        let from_map = local.from_map.as_ref().map(|(_, table)| table.clone());
+        from_map.or_else(|| Some(local.machine.as_ref()?.users.table())).unwrap_or_default()
+    }
+
+    /// Takes the replicated users from a `version` of the cluster map, or with `None` from the state
+    /// machine again.
+    pub(crate) fn follow_map(&self, version: u64, encoded: Option<&Vec<u8>>) {
+        let mut local = self.local();
+        if version <= local.map_version {
+            return;
+        }
+        local.map_version = version;
+        if local.from_map.as_ref().map(|(known, _)| known) == encoded {
+            return;
+        }
+        match encoded.map(|bytes| UserTable::decode(bytes).map(|it| (bytes.clone(), it.0))).transpose() {
+            Ok(from_map) => local.from_map = from_map,
+            Err(error) => tracing::error!(%error, "the users in the cluster map are ignored"),
+        }
+        self.version.fetch_add(1, Ordering::Release);
+    }
+
+    /// Splits a login of the form `user@database`, unless a user has that whole name.
+    fn split_login<'a>(&self, name: &'a str) -> (&'a str, Option<&'a str>) {
+        let parts = name.rsplit_once('@').filter(|_| self.get(name).is_none());
+        parts.map_or((name, None), |(user, database)| (user, Some(database)))
     }
 
     fn local(&self) -> MutexGuard<'_, Local> {
@@ -164,7 +194,9 @@ impl Users {
             },
             _ => return false,
         };
-        name != DEFAULT_USER.as_bytes() && !self.is_from_file(&String::from_utf8_lossy(name))
+        let name = String::from_utf8_lossy(name);
+        let (name, _) = self.split_login(&name);
+        name != DEFAULT_USER && !self.is_from_file(name)
     }
 
     /// Returns the rule that adds the password in `requirepass`, if that is set.
@@ -338,15 +370,20 @@ impl Login {
 }
 
 impl Context<'_> {
-    /// Authenticates the connection as the user `name`. A failure keeps its current user.
+    /// Authenticates the connection as the user `name`. `user@database` also selects a named database,
+    /// which is the only way for most clients to choose one. A failure changes nothing.
     pub(crate) fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
         let users = &self.server.users;
-        let user = std::str::from_utf8(name).ok().and_then(|name| users.get(name));
+        let login = std::str::from_utf8(name).ok().map(|name| users.split_login(name));
+        let user = login.and_then(|(name, _)| users.get(name));
         let Some(user) = user.filter(|user| user.accepts(password)) else {
             users.record("auth", b"AUTH", name, self.client);
             let text = "WRONGPASS invalid username-password pair or user is disabled.";
             return Err(CommandError::other(text));
         };
+        if let Some((_, Some(database))) = login {
+            self.select_named(database)?;
+        }
         self.state.login.set(Some(user), self.client);
         Ok(())
     }

@@ -28,6 +28,7 @@ pub mod session;
 pub mod socket;
 mod waiting;
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -41,14 +42,15 @@ use crate::connection::event_loop::Slot;
 use crate::connection::mailbox::Mailbox;
 use crate::overload::Gate;
 use crate::replicaof::state::admission_flags::READ_ONLY;
-use crate::routing::{NO_REPLICA, Route};
+use crate::routing::Route;
+use crate::routing::forming::Challenge;
 use crate::runtime::server::Server;
 use io::yield_to_others;
 use proposal::ProposalBatch;
-use strandline_node::LogId;
+use strandline_node::{GroupId, LogId};
 use strandline_node::clock::{self, Randomness};
 use strandline_redis::commands::{Handler, ReadHandler, table};
-use strandline_redis::error::Failure;
+use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Limits, Parsed, Parser, Protocol, Reply};
 use strandline_redis::session::{BlockingRequest, Ticket};
 use strandline_redis::state::reader::{Reader, Source};
@@ -79,7 +81,7 @@ pub enum ReplyMode {
 pub struct State {
     /// The selected database.
     pub database: usize,
-    /// The store of the current command.
+    /// The named database, and the store of the current command.
     pub route: Route,
     /// The RESP version.
     pub protocol: Protocol,
@@ -91,6 +93,8 @@ pub struct State {
     pub reads_stale: bool,
     /// The transaction and the subscriptions.
     pub session: session::Session,
+    /// Set between the two `HANDSHAKE` commands of another node.
+    pub(crate) challenge: Option<Challenge>,
 }
 
 /// The state available to a connection or administration command.
@@ -114,6 +118,8 @@ enum Step {
     DoneThenCommit,
     /// It must be retried after `CLIENT PAUSE` ends.
     Paused,
+    /// It must be retried in a moment, when its slot may have a leader or have finished moving.
+    Wait,
     /// It must be retried after the group has confirmed that reads are up to date.
     ConfirmFirst,
     /// It must be retried after this delay, which a rate limit imposes.
@@ -142,8 +148,8 @@ pub struct Connection {
     /// Unsent replies.
     output: Vec<u8>,
     batch: ProposalBatch,
-    /// The log position of the last acknowledged write.
-    last_write: LogId,
+    /// The log position of the last acknowledged write in each group.
+    last_writes: BTreeMap<GroupId, LogId>,
     /// The number of the last write batch.
     batch_number: u64,
     /// The result of the last read confirmation. It is cleared together with the view.
@@ -188,7 +194,7 @@ impl Connection {
             has_more: false,
             output: Vec::new(),
             batch: ProposalBatch::default(),
-            last_write: LogId::default(),
+            last_writes: BTreeMap::new(),
             batch_number: 0,
             readable: None,
             view: None,
@@ -285,6 +291,10 @@ impl Connection {
                     self.forget_state();
                     continue;
                 }
+                Step::Wait => {
+                    self.wait_for_route().await;
+                    continue;
+                }
                 Step::ConfirmFirst => {
                     self.send_what_fits();
                     // A view from before the confirmation may be stale.
@@ -331,6 +341,8 @@ impl Connection {
     fn forget_state(&mut self) {
         self.view = None;
         self.readable = None;
+        // The next read may use another store.
+        self.moves = u64::MAX;
         // Time has passed, so refresh the clock for the next command.
         self.now_ms = self.state.route.now_ms();
     }
@@ -378,6 +390,7 @@ impl Connection {
         // up continues with the users and the messages that it has.
         if (self.server.users.needs_catch_up(command, args)
             || matches!(command.name, "subscribe" | "psubscribe" | "ssubscribe"))
+            && self.state.route.is_direct()
             && self.readable.is_none()
             && !self.is_readable()
         {
@@ -397,9 +410,10 @@ impl Connection {
             self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
             return self.refuse(text);
         }
-        let needs_store = !matches!(command.handler, Handler::Server) || command.name == "watch";
-        if needs_store && self.state.route.get().is_none() {
-            return self.refuse(NO_REPLICA);
+        if !self.state.route.is_direct()
+            && let Some(step) = self.route_request(place)
+        {
+            return step;
         }
         if admission::is_throttled(command)
             && !self.gate.admit_quickly()
@@ -421,8 +435,7 @@ impl Connection {
         if is_collecting && blocking.is_some() {
             return Step::CommitFirst;
         }
-        self.client.last_command.store(place + 1, Ordering::Relaxed);
-        self.server.stats.commands[place].calls.fetch_add(1, Ordering::Relaxed);
+        self.count_call(place);
         if let Some(request) = blocking {
             return Step::Block(place, request);
         }
@@ -442,6 +455,19 @@ impl Connection {
                     step
                 }
             },
+        }
+    }
+
+    fn count_call(&self, place: usize) {
+        self.client.last_command.store(place + 1, Ordering::Relaxed);
+        self.server.stats.commands[place].calls.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Remembers the position of a write that the current store has acknowledged, for `WAIT`.
+    fn note_write(&mut self, position: LogId) {
+        if let Some(store) = self.state.route.get().filter(|_| position != LogId::default()) {
+            let last = self.last_writes.entry(store.id()).or_default();
+            *last = last.max(position);
         }
     }
 
@@ -474,6 +500,11 @@ impl Connection {
         let is_push = done.is_ok() && command.group == "pubsub" && command.name != "pubsub";
         let next = match done {
             Ok(next) => next,
+            // The slot has left since the read was routed. Routing it again finds out where to.
+            Err(Failure::Refused(CommandError::Closed(_))) => {
+                self.output.truncate(before);
+                return Step::Wait;
+            }
             Err(failure) => {
                 self.output.truncate(before);
                 let text = match failure {

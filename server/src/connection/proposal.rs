@@ -11,7 +11,6 @@ use tokio::time::Instant;
 use super::admission::READ_ONLY;
 use super::{CLOCK_REFRESH_INTERVAL, Connection, KEPT_LEN_MAX, ReplyMode, Step};
 use crate::replicaof::state::admission_flags;
-use crate::routing::NO_REPLICA;
 use crate::runtime::server::PERMIT_LEN;
 use strandline_node::transport::link::BODY_LEN_MAX;
 use strandline_node::{Completion, Failure, Refusal, Tag, Waiter};
@@ -108,7 +107,7 @@ impl Connection {
         self.forget_state();
         self.send_what_fits();
         let count = self.batch.ends.len();
-        let mut replies = self.propose().await;
+        let mut replies = self.propose_routed().await;
         let publishes = std::mem::take(&mut self.batch.publishes);
         if !publishes.is_empty()
             && let Some(parts) = split_replies(&replies, count)
@@ -151,9 +150,6 @@ impl Connection {
         if let Some(text) = super::admission::write_refused(flags) {
             return self.answer_error(text);
         }
-        if self.state.route.get().is_none() {
-            return self.answer_error(NO_REPLICA);
-        }
         let header =
             EntryHeader { time_ms: self.now_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         entry::encode(
@@ -174,20 +170,25 @@ impl Connection {
         slot: u16,
         encode: impl FnOnce(&mut Vec<u8>, &EntryHeader),
     ) -> Vec<u8> {
+        self.stage(slot, encode);
+        let reply = self.propose_routed().await;
+        self.batch = ProposalBatch::default();
+        reply
+    }
+
+    /// Adds the entry that `encode` appends to the batch.
+    pub(super) fn stage(&mut self, slot: u16, encode: impl FnOnce(&mut Vec<u8>, &EntryHeader)) {
         self.forget_state();
         let header = header(self.state.database, slot, self.now_ms, self.randomness.draw());
         encode(&mut self.batch.entries, &header);
         self.batch.ends.push(self.batch.entries.len());
-        let reply = self.propose().await;
-        self.batch = ProposalBatch::default();
-        reply
     }
 
     /// Proposes the batch and returns one reply per write.
     ///
     /// Writes that a change of leader has refused were certainly not executed, so they are proposed
     /// again. Most clients then notice a failover only as a pause.
-    async fn propose(&mut self) -> Vec<u8> {
+    pub(super) async fn propose(&mut self) -> Vec<u8> {
         // If a blocking pop is answered with `UNKNOWN`, its element may be lost.
         let timeout = match self.ticket {
             Some(_) => self.server.job_timeout(),
@@ -254,7 +255,7 @@ impl Connection {
             self.state.route.store().group().report_timeout();
             return (Vec::new(), Some(Failure::Unknown));
         };
-        self.last_write = self.last_write.max(last);
+        self.note_write(last);
         if failure.is_some() {
             self.batch.remove_first(usize::try_from(executed).expect("it is at most count"));
         }

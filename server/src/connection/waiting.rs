@@ -1,5 +1,6 @@
 //! Waits other than for writes: read confirmation, replicas, the disk and cluster commands.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -121,10 +122,15 @@ impl Connection {
                 false
             }
             Next::Propose { opcode, arguments } => {
-                self.commit_entry(opcode, &arguments).await;
-                // The leader can reply before this node has applied the change. Wait for that, so a
-                // revoked permission is already gone here. A failure does not undo the change.
-                let _ = self.confirm_read().await;
+                self.change_users(opcode, &arguments).await;
+                true
+            }
+            Next::Cluster(args) => {
+                self.manage_cluster(args.args()).await;
+                true
+            }
+            Next::Everywhere(args) => {
+                self.execute_everywhere(args.args()).await;
                 true
             }
             Next::Status => {
@@ -250,15 +256,22 @@ impl Connection {
         on_leader: bool,
         timeout_ms: u64,
     ) -> Option<Copies> {
-        let store = self.state.route.get()?;
-        // Replicas are sent only durable entries.
-        store.group().drive();
-        let last_write = self.last_write.max(LogId { index: store.db().applied(), term: 0 });
+        let written = self.last_writes.iter();
+        let mut writes: Vec<_> =
+            written.filter_map(|(id, write)| Some((self.server.store(*id)?, *write))).collect();
+        if writes.is_empty() {
+            writes.push((self.state.route.get()?.clone(), LogId::default()));
+        }
+        for (store, write) in &mut writes {
+            // Replicas are sent only durable entries.
+            store.group().drive();
+            *write = write.max(LogId { index: store.db().applied(), term: 0 });
+        }
         let mut deadline =
             (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
         let mut known = None;
         loop {
-            known = self.copies(last_write).await.or(known);
+            known = Self::copies(&writes).await.or(known);
             let has_come =
                 |copies: Copies| copies.replicas >= wanted && (copies.on_leader || !on_leader);
             let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
@@ -285,11 +298,15 @@ impl Connection {
         }
     }
 
-    /// Counts the copies of the log up to `last_write`. Returns `None` if that is not known now.
-    async fn copies(&self, last_write: LogId) -> Option<Copies> {
-        let store = self.state.route.store();
-        let mut copies = store.group().copies(last_write).await?;
-        copies.replicas += store.replicas().having(last_write.index);
-        Some(copies)
+    /// Counts the copies of the least replicated of `writes`. Returns `None` if that is not known now.
+    async fn copies(writes: &[(Arc<Store>, LogId)]) -> Option<Copies> {
+        let mut fewest = Copies { on_leader: true, replicas: usize::MAX };
+        for (store, write) in writes {
+            let copies = store.group().copies(*write).await?;
+            let replicas = copies.replicas + store.replicas().having(write.index);
+            fewest.on_leader &= copies.on_leader;
+            fewest.replicas = fewest.replicas.min(replicas);
+        }
+        Some(fewest)
     }
 }

@@ -44,8 +44,8 @@ impl Stores {
     }
 
     /// Removes the store of a replica that is about to be closed.
-    pub fn remove(&self, id: GroupId) -> Option<Arc<Store>> {
-        self.all.write().unwrap_or_else(PoisonError::into_inner).remove(&id)
+    pub fn remove(&self, id: GroupId) {
+        self.all.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
     }
 
     /// Passes the submitted proposals of every store on to its log.

@@ -1,16 +1,22 @@
 //! Connects a server to its cluster node, which opens and closes the replicas that the map lists.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use strandline_node::{Group, GroupId, GroupOptions, Hosted, Node};
+use strandline_node::{Group, GroupId, Hosted, Node};
 use strandline_redis::state::machine::{RedisMachine, Shared};
-use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
+use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange};
 use strandline_wal::disk::{Disk, RealDisk};
 
 use super::ownership;
 use super::server::Server;
-use super::start::Result;
+use super::start::{self, Result};
 use super::store::Store;
+use crate::routing::commands::Hints;
+use crate::routing::relay;
+
+/// The interval at which the users in the map are compared with those in the first group.
+const USERS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Makes `server` a member of the cluster of `node`, and starts everything that needs the node. This
 /// happens at start-up, or later after `CLUSTER MEET`.
@@ -18,22 +24,73 @@ use super::store::Store;
 /// # Errors
 ///
 /// If the directory holds a standalone store, or none of its replicas can be opened.
-pub(crate) fn attach(server: &Arc<Server>, node: Node, options: GroupOptions) -> Result<()> {
+pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     server.set_node(node.clone());
+    let config = server.config().clone();
+    let options = start::group_options(&config);
+    if config.is_on("cluster-enabled") && !server.is_sharded(DEFAULT_DATABASE) {
+        let reason = "this cluster was created without sharding; create a new cluster and copy the \
+             keys with `strandline import`, or add a sharded database with DATABASE CREATE";
+        return Err(config.invalid("cluster-enabled", reason).into());
+    }
     let disk = RealDisk::open(node.dir(), options.db.sync_method);
     let disk: Arc<dyn Disk> = Arc::new(disk.map_err(strandline_engine::Error::from)?);
     ownership::refuse_standalone_directory(&*disk, node.dir())
         .map_err(strandline_node::Error::from)?;
     let weak = Arc::downgrade(server);
     node.host_groups(options, move |id, map| host(&weak, &disk, id, map))?;
+    node.map().inspect(|map| take_users(server, &node, map));
+    node.spawn(follow_map(Arc::downgrade(server), node.clone()));
+    relay::listen(server, &node);
+    super::planner::start(server)?;
     Ok(())
+}
+
+/// Keeps the server's users and hints in step with the map.
+async fn follow_map(server: Weak<Server>, node: Node) {
+    let (mut maps, mut known) = (node.watch_map(), node.map());
+    loop {
+        let _ = tokio::time::timeout(USERS_INTERVAL, maps.changed()).await;
+        let Some(server) = server.upgrade() else { return };
+        let Some(map) = node.map() else { continue };
+        known.replace(map.clone()).inspect(|before| Hints::of(&server).observe(before, &map));
+        take_users(&server, &node, &map);
+        let change = users_for_map(&server, &map);
+        drop(server);
+        if let Some(change) = change
+            && let Err(error) = node.change_map(change).await
+        {
+            tracing::debug!(%error, "cannot copy the users to the cluster map");
+        }
+    }
+}
+
+/// A sharded cluster keeps its users in the map. An unsharded one keeps them in its first group, and
+/// has a copy in the map for the nodes that lack that group.
+pub(crate) fn take_users(server: &Server, node: &Node, map: &ClusterMap) {
+    let has_group = !server.is_sharded(DEFAULT_DATABASE) && map.hosts(GroupId::FIRST, node.id());
+    server.users.follow_map(map.version, (!has_group).then_some(&map.users));
+}
+
+/// Returns the change that updates that copy, if this node leads the first group.
+fn users_for_map(server: &Server, map: &ClusterMap) -> Option<MapChange> {
+    let is_needed = map.nodes.keys().any(|node| !map.hosts(GroupId::FIRST, *node));
+    let store = server.main_store().filter(|_| is_needed && !server.is_sharded(DEFAULT_DATABASE))?;
+    // A new leader may not have applied the latest changes yet.
+    let status = store.group().status().cluster?.replica;
+    let is_current = status.last_term == status.term && status.applied >= status.committed;
+    let mut after = Vec::new();
+    store.redis().users.table().encode(&mut after);
+    (store.is_leader() && is_current && after != map.users)
+        .then(|| MapChange::SetUsers { before: map.users.clone(), after })
 }
 
 /// Creates the state machine of a replica, and keeps its store in the server while it is open.
 fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterMap) -> Hosted {
     let database = map.groups[&id].database.clone();
-    let mut redis = Shared::default();
-    let holds_users = database == DEFAULT_DATABASE;
+    let is_sharded = map.databases[&database].is_sharded;
+    let mut redis = if is_sharded { Shared::sharded(id) } else { Shared::default() };
+    let holds_users = database == DEFAULT_DATABASE && !is_sharded;
     if let Some(server) = server.upgrade() {
         redis.broker = server.broker_of(&database);
         redis.users = server.users.new_table();
@@ -42,14 +99,22 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
     let machine = Box::new(RedisMachine::new(redis.clone()));
     let on_change = move |group: Option<&Group>| {
         let Some(server) = server.upgrade() else { return };
-        let Some(group) = group else { return drop(server.remove_store(id)) };
+        let Some(group) = group else {
+            server.remove_store(id);
+            redis.slots.ownership().inspect(|slots| redis.broker.evict_slots(&slots.held()));
+            return;
+        };
         if holds_users {
             server.users.read_from(redis.clone());
         }
         let dir = server.config().get("dir").into();
         let (redis, database) = (redis.clone(), database.clone());
         let store = Store::of_replica(group.clone(), redis, database, disk.clone(), dir);
-        server.add_store(Arc::new(store));
+        let store = Arc::new(store);
+        if is_sharded {
+            store.redis().outlet.get_or_init(|| relay::outlet(Arc::downgrade(&server), &store));
+        }
+        server.add_store(store);
     };
     Hosted { machine, on_change: Box::new(on_change) }
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use strandline_engine::{Error, Result, group_dir, log_dir};
+use strandline_replication::cluster::MAP_FILE;
 use strandline_wal::disk::Disk;
 
 use crate::replicaof::state_file::STATE_FILE;
@@ -16,10 +17,14 @@ use crate::replicaof::state_file::STATE_FILE;
 pub fn refuse_cluster_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
     let refused = |reason: String| Error::Malformed { what: "directory", offset: 0, reason };
     match strandline_replication::identity(disk, dir) {
+        // A node need not have a replica of the first group.
+        Ok(None) if disk.exists(&dir.join(MAP_FILE))? => Err(refused(
+            "it belongs to a node of a cluster: start it with its earlier settings".into(),
+        )),
         Ok(None) => Ok(()),
         Ok(Some((cluster, node))) => Err(refused(format!(
             "it belongs to node {node} of cluster {cluster}: start it with --node-id, --cluster \
-             and --cluster-id, or with its configuration file"
+             and --cluster-id, with --cluster-enabled yes, or with its configuration file"
         ))),
         Err(error) => Err(refused(error.to_string())),
     }

@@ -22,7 +22,9 @@ use crate::overload::Overload;
 use crate::replicaof::link_state::LinkState;
 use crate::replicaof::state::admission_flags;
 use crate::replicaof::state_file::Target;
-use crate::routing::Stores;
+use crate::routing::commands::Hints;
+use crate::routing::forming::Forming;
+use crate::routing::{Routing, Stores};
 use crate::runtime::read_failures::ReadFailures;
 use crate::runtime::shutdown::Shutdown;
 use crate::runtime::stats::Stats;
@@ -65,6 +67,8 @@ pub struct Live {
     pub serves_stale: AtomicBool,
     /// `maxmemory-clients`, in bytes, or 0 for no limit.
     pub held_bytes_max: AtomicU64,
+    /// `cluster-require-full-coverage`
+    pub needs_all_slots: AtomicBool,
     /// `stale-read-max-ms`, in microseconds.
     pub stale_read_max_us: AtomicU64,
 }
@@ -85,6 +89,14 @@ pub struct Server {
     stores: Stores,
     /// Set once this server is a member of a cluster.
     node: OnceLock<Node>,
+    /// Set if the server gets its node id from `CLUSTER MEET`.
+    forming: OnceLock<Forming>,
+    /// `cluster-enabled`
+    is_cluster_enabled: bool,
+    /// The last result of [`routing`](Self::routing).
+    routing: Mutex<Arc<Routing>>,
+    /// The state of the `CLUSTER` command.
+    pub(crate) hints: Mutex<Hints>,
     /// The subscriptions of this node's clients in the default database.
     pub broker: Arc<Broker>,
     /// The subscriptions in each of the other databases.
@@ -144,6 +156,10 @@ impl Server {
             users: Users::new(redis),
             stores,
             node: OnceLock::new(),
+            forming: OnceLock::new(),
+            is_cluster_enabled: config.is_on("cluster-enabled"),
+            routing: Mutex::default(),
+            hints: Mutex::default(),
             config: RwLock::new(config),
             live: Live::default(),
             scripts: Scripts::default(),
@@ -178,7 +194,58 @@ impl Server {
     /// Returns the store of the default database that `INFO` and other commands without keys
     /// describe, if this node has a replica of that database.
     pub fn main_store(&self) -> Option<Arc<Store>> {
-        self.stores.get(GroupId::FIRST)
+        self.serving(DEFAULT_DATABASE).into_iter().next()
+    }
+
+    /// Returns the stores whose keys clients consider to be this node's. In a sharded database, those
+    /// are the groups that it leads, or else those of the node that it was told to replicate.
+    pub fn serving(&self, database: &str) -> Vec<Arc<Store>> {
+        let mut stores = self.stores();
+        stores.retain(|store| store.database() == database);
+        let routing = self.routing();
+        let Some(slots) = routing.database(database).filter(|it| it.is_sharded).map(|it| &it.slots)
+        else {
+            stores.retain(|store| database == DEFAULT_DATABASE || store.has_data());
+            return stores;
+        };
+        let (mut led, mut others): (Vec<_>, Vec<_>) = stores.into_iter().partition(|it| it.is_leader());
+        let has_slots = |store: &Arc<Store>| {
+            let holds = store.redis().slots.ownership().is_some_and(|it| !it.held().is_empty());
+            holds || slots.ranges().any(|(_, group)| group == store.id())
+        };
+        led.retain(has_slots);
+        let own = self.node().and_then(|node| routing.map()?.nodes.get(&node.id()));
+        let primary = own.and_then(|own| own.replicates).filter(|_| led.is_empty());
+        others.retain(|it| primary.is_some() && routing.owner(it.id()) == primary && it.has_data());
+        [led, others].concat()
+    }
+
+    /// Returns the current cluster map together with the leaders of the groups.
+    pub fn routing(&self) -> Arc<Routing> {
+        let parts = self.node().and_then(|node| Some((node.map()?, node.liveness())));
+        let mut routing = self.routing.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((map, liveness)) = parts.filter(|(map, liveness)| !routing.is_from(map, liveness)) {
+            *routing = Arc::new(Routing::new(map, liveness));
+        }
+        routing.clone()
+    }
+
+    /// Returns whether a database is sharded. Until there is a cluster map, the settings decide.
+    pub fn is_sharded(&self, database: &str) -> bool {
+        match self.node().and_then(Node::map) {
+            Some(map) => map.databases.get(database).is_some_and(|database| database.is_sharded),
+            None => self.is_cluster_enabled,
+        }
+    }
+
+    /// Returns the state of a server that gets its node id from `CLUSTER MEET`.
+    pub(crate) fn forming(&self) -> Option<&Forming> {
+        self.forming.get()
+    }
+
+    /// Makes this a server that gets its node id from `CLUSTER MEET`.
+    pub(crate) fn set_forming(&self, forming: Forming) {
+        assert!(self.forming.set(forming).is_ok(), "this is set once, at start-up");
     }
 
     /// Returns the store if this is a standalone server.
@@ -202,11 +269,10 @@ impl Server {
     }
 
     /// Stops serving from a replica that is about to be closed.
-    pub(crate) fn remove_store(&self, id: GroupId) -> Option<Arc<Store>> {
-        let store = self.stores.remove(id);
+    pub(crate) fn remove_store(&self, id: GroupId) {
+        self.stores.remove(id);
         self.scripts.release(id);
         self.configure_stores(&self.config());
-        store
     }
 
     /// Returns the subscriptions of this node's clients in a database.
@@ -324,6 +390,8 @@ impl Server {
         let replicas_min = config.size("min-replicas-to-write");
         live.replicas_min.store(replicas_min, Ordering::Relaxed);
         live.replica_lag_s.store(number("min-replicas-max-lag"), Ordering::Relaxed);
+        let needs_all_slots = config.is_on("cluster-require-full-coverage");
+        live.needs_all_slots.store(needs_all_slots, Ordering::Relaxed);
         live.serves_stale.store(config.is_on("replica-serve-stale-data"), Ordering::Relaxed);
         live.stale_read_max_us.store(number("stale-read-max-ms") * 1000, Ordering::Relaxed);
         self.users.configure(config);

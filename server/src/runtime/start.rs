@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use strandline_engine::{DbOptions, Index, MemoryBudget};
 use strandline_node::{GroupOptions, NodeList, NodeOptions};
+use strandline_replication::cluster::ClusterMap;
 use strandline_wal::disk::SyncMethod;
 
 use crate::config::{Config, ConfigError};
@@ -19,6 +20,7 @@ use crate::connection::listener::{self, Listener};
 use crate::monitor;
 use crate::replicaof::follower;
 use crate::routing::Stores;
+use crate::routing::forming::{self, Forming};
 use crate::runtime::server::Server;
 use crate::runtime::store::Store;
 use crate::runtime::{housekeeping, member};
@@ -58,6 +60,14 @@ pub enum Error {
     /// `cluster` is malformed, or does not list `node-id`.
     #[error("--cluster: {0}")]
     Cluster(strandline_replication::group::nodes::Error),
+    /// The directory of a node that joins by `CLUSTER MEET` cannot be used.
+    #[error("cannot use {} for a node with cluster-enabled yes: {source}", dir.display())]
+    Membership {
+        /// The directory.
+        dir: std::path::PathBuf,
+        /// The reason.
+        source: std::io::Error,
+    },
     /// `node-id` is set without `cluster`.
     #[error("node-id is set but no nodes are named: set cluster too, or leave node-id out")]
     NoCluster,
@@ -125,16 +135,22 @@ pub fn start(config: Config) -> Result<Node> {
 fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     config.validate()?;
     monitor::Setup::check(&config)?;
-    let options = db_options(&config);
     let Some(member) = node_options(&config)? else {
+        if config.is_meeting() {
+            let (listeners, state) = (bind(&config, listeners)?, Forming::open(&config)?);
+            let server = Server::with_stores(Stores::default(), config);
+            server.set_forming(state);
+            return serve(server, listeners, forming::resume);
+        }
+        let options = db_options(&config);
         return start_standalone(config, listeners, |dir| Ok(Store::open(dir, options)?));
     };
     let address = listener::peer_address(&config, member.peer_address())?;
     let member =
         strandline_node::Node::open(config.get("dir"), member.listen(address.to_string()))?;
-    let (listeners, options) = (bind(&config, listeners)?, group_options(&config, options));
+    let listeners = bind(&config, listeners)?;
     let server = Server::with_stores(Stores::default(), config);
-    serve(server, listeners, |server| member::attach(server, member, options))
+    serve(server, listeners, |server| member::attach(server, member))
 }
 
 fn db_options(config: &Config) -> DbOptions {
@@ -162,10 +178,12 @@ fn node_options(config: &Config) -> Result<Option<NodeOptions>> {
     if config.get("cluster").is_empty() {
         return if id == 0 { Ok(None) } else { Err(Error::NoCluster) };
     }
-    let nodes = NodeList::parse(id, config.get("cluster")).map_err(Error::Cluster)?;
+    let mut nodes = NodeList::parse(id, config.get("cluster")).map_err(Error::Cluster)?;
+    nodes.cluster.0 = u64::try_from(config.number("cluster-id")).expect("it is positive");
+    let sharded = ClusterMap::founding_sharded(&nodes, forming::copies(config));
     let mut options = NodeOptions::with_nodes(nodes).join(config.is_on("join"));
-    if let Ok(cluster) = u64::try_from(config.number("cluster-id")) {
-        options = options.cluster_id(cluster);
+    if config.is_on("cluster-enabled") {
+        options = options.founding(sharded);
     }
     if !config.get("cluster-secret-file").is_empty() {
         options = options.secret_file(config.get("cluster-secret-file"));
@@ -202,12 +220,12 @@ fn log_options(config: &Config) -> strandline_wal::Options {
     strandline_wal::Options { compress, ..strandline_wal::Options::default() }
 }
 
-fn group_options(config: &Config, db: DbOptions) -> GroupOptions {
+pub(super) fn group_options(config: &Config) -> GroupOptions {
     let bytes = |name| u64::try_from(config.size(name)).unwrap_or(u64::MAX);
     let millis = |name| Duration::from_millis(u64::try_from(config.number(name)).unwrap_or(0));
     let drift = u32::try_from(config.number("lease-drift-per-mille")).unwrap_or(u32::MAX);
     GroupOptions {
-        db,
+        db: db_options(config),
         election_timeout: millis("election-ms"),
         lease_drift_per_mille: config.is_on("leases").then_some(drift),
         retention_bytes_max: bytes("retention-bytes-max"),
@@ -273,7 +291,6 @@ fn serve(
     };
     let spawned = prepare(&node.server)
         .and_then(|()| Ok(node.server.users.load_file(&node.server.config())?))
-        .and_then(|()| Ok(super::planner::start(&node.server)?))
         .and_then(|()| monitor::Setup::new(&node.server.config()))
         .and_then(|monitor| node.spawn(listeners, threads, monitor).map_err(Error::System));
     if let Err(error) = spawned {
@@ -375,6 +392,7 @@ impl Node {
         // A node closes its groups together, so that their leadership transfers overlap.
         let mut closed: Vec<_> = self.server.node().iter().map(|node| node.close()).collect();
         closed.extend(self.server.stores().iter().map(|store| store.close()));
+        self.server.forming().inspect(|forming| forming.close());
         let closed: strandline_node::Result<()> = closed.into_iter().collect();
         match (first_error, closed) {
             (Some(error), _) => Err(error),

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_engine::{Db, DbOptions, Result, View};
-use strandline_node::{Group, GroupId};
+use strandline_node::{Group, GroupId, MemberRole};
+use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::state::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
@@ -79,6 +80,29 @@ impl Store {
     /// The name of the database to which the group belongs.
     pub fn database(&self) -> &str {
         &self.database
+    }
+
+    /// Whether this node leads the group.
+    pub fn is_leader(&self) -> bool {
+        self.group.status().is_leader
+    }
+
+    /// Whether this replica is a voter of its group and holds the data, unlike a witness.
+    pub fn has_data(&self) -> bool {
+        self.group.status().cluster.is_none_or(|cluster| {
+            let own = cluster.replica.membership.get(cluster.replica.id);
+            own.is_some_and(|own| own.role == MemberRole::Voter)
+        })
+    }
+
+    /// The number of replicas that vote, including witnesses.
+    pub fn voters(&self) -> usize {
+        self.group.status().cluster.map_or(1, |cluster| cluster.replica.membership.voters().len())
+    }
+
+    /// The number of keys in all numbered databases.
+    pub fn key_count(&self) -> u64 {
+        (0..DATABASE_COUNT).map(|number| self.redis.directory.get(number).keys).sum()
     }
 
     /// The id of the group.

@@ -9,4 +9,5 @@ mod common;
 mod operations;
 mod replicaof;
 mod session;
+mod sharding;
 mod storage;

@@ -19,6 +19,10 @@ const REVIEW_TICKS: u64 = 5;
 /// map has recorded a manual transfer.
 const PREFERENCE_TIMEOUTS: u64 = 20;
 
+/// A group with at most this many entries is new. It has no clients to disturb, and tools are
+/// waiting for it, so the first transfer does not wait.
+const NEW_GROUP_ENTRIES_MAX: u64 = 4;
+
 /// A failed transfer holds up writes, so the wait doubles after each one, at most this many times.
 const PREFERENCE_DOUBLINGS_MAX: u32 = 5;
 
@@ -199,7 +203,8 @@ impl PlanFollower {
         let is_map_current = missing == 0 || 2 * missing < map.acceptors.len();
         let Leadership { since, transfers, .. } = &mut self.leadership;
         let wait = (PREFERENCE_TIMEOUTS * self.election_ticks) << *transfers;
-        let is_due = self.ticks - *since >= wait && self.manual_transfer.is_none();
+        let is_new = *transfers == 0 && status.last.0 <= NEW_GROUP_ENTRIES_MAX;
+        let is_due = (is_new || self.ticks - *since >= wait) && self.manual_transfer.is_none();
         if !is_due
             || !is_map_current
             || peer.role != MemberRole::Voter

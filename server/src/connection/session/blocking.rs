@@ -13,6 +13,7 @@ use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::Result;
 use strandline_redis::resp::Reply;
 use strandline_redis::session::{BlockingRequest, Interrupt, OwnedArgs, Ticket, split_array};
+use strandline_redis::slots::Closed;
 use strandline_redis::state::entry;
 use strandline_redis::state::reader::{Reader, Source};
 use strandline_redis::types::Collection;
@@ -34,6 +35,7 @@ const INPUT_LEN_MAX: usize = 1 << 20;
 
 const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
 const STREAM_DELETED: &str = "UNBLOCKED the stream key no longer exists";
+const CLOSED: &str = "UNBLOCKED the replica on this node has been closed; repeat the command";
 const DEMOTED: &str =
     "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)";
 
@@ -93,7 +95,11 @@ impl Connection {
         self.ticket = Some(blocked.ticket.clone());
         let outcome = match self.prepare(&mut blocked, request.keys.end).await {
             Ok(()) => self.serve(&mut blocked).await,
-            Err(text) => Some(self.encode_reply(|reply| reply.error(&text))),
+            Err(text) => {
+                let closed = Closed::parse(format!("-{text}").as_bytes());
+                let text = closed.map_or(text, |it| Closed { is_sealed: true, ..it }.to_string());
+                Some(self.encode_reply(|reply| reply.error(&text)))
+            }
         };
         self.ticket = None;
         self.client.activity().waiter = None;
@@ -157,6 +163,13 @@ impl Connection {
                 Err(text) => Some(self.encode_reply(|reply| reply.error(&text))),
             };
             blocked.ticket.release();
+            if let Some(closed) = reply.as_deref().and_then(Closed::parse) {
+                self.state.route.stop_waiting();
+                match self.wait_for_slot(closed.slot).await {
+                    Ok(()) => continue,
+                    Err(text) => return Some(self.encode_reply(|reply| reply.error(&text))),
+                }
+            }
             match reply {
                 Some(reply) if is_temporary_refusal(&reply) => {
                     retries += 1;
@@ -188,6 +201,12 @@ impl Connection {
         if let Err(denied) = login.check(blocked.command, args) {
             return Err(login.deny(denied, &self.server.users, &self.client).to_string());
         }
+        if self.state.route.store().group().is_closed() {
+            let slot = blocked.ticket.keys().first().filter(|_| self.state.route.is_sharded());
+            let closed = slot.map(|key| Closed { slot: slot_of(key), is_sealed: false });
+            return Err(closed.map_or(CLOSED.into(), |closed| closed.to_string()));
+        }
+        self.state.route.stop_waiting();
         let Handler::Write { opcode, .. } = blocked.command.handler else {
             let reply = self.read_together(&[(self.state.database, args)], false);
             let is_replaced = blocked.has_waited && reply.starts_with(b"-WRONGTYPE");
@@ -259,7 +278,8 @@ impl Connection {
 
     /// Waits for a wake-up or the deadline. Returns false if the connection must close.
     async fn wait_for_change(&mut self, blocked: &Blocked) -> bool {
-        while !blocked.is_late() && !self.is_demoted(blocked) {
+        let store = self.state.route.store().clone();
+        while !blocked.is_late() && !self.is_demoted(blocked) && !store.group().is_closed() {
             if !self.take_messages() || self.send().await.is_err() || self.has_closed().await {
                 return false;
             }

@@ -4,17 +4,20 @@
 
 mod blocking;
 pub(crate) mod pubsub;
+mod routed;
 pub(crate) mod transaction;
 
 use strandline_engine::View;
 use strandline_redis::commands::{Handler, table};
-use strandline_redis::error::Failure;
+use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::{OwnedArgs, Subscriber, Topic, Transaction};
+use strandline_redis::slots::Closed;
 use strandline_redis::state::reader::{Reader, Source};
 
-use super::Connection;
+use super::{Connection, Context};
 use super::client::Client;
+use crate::routing::Need;
 use crate::runtime::server::Server;
 use crate::runtime::store::Store;
 use crate::scripting;
@@ -64,8 +67,24 @@ impl Session {
     }
 }
 
+impl Context<'_> {
+    /// Switches the connection to the named database.
+    pub(crate) fn select_named(&mut self, name: &str) -> Result<(), CommandError> {
+        let state = &mut *self.state;
+        if state.route.database() == name {
+            return Ok(());
+        }
+        if state.session.is_subscribed() || state.session.is_monitor {
+            return Err(CommandError::other("ERR a subscriber cannot change its named database"));
+        }
+        state.route.select(self.server, name)?;
+        (state.session.subscriber, state.database) = (None, 0);
+        Ok(())
+    }
+}
+
 /// Runs `action` with a view that matches the directory of databases, repeating it if necessary.
-fn with_view<T>(store: &Store, mut action: impl FnMut(&View) -> T) -> T {
+pub(crate) fn with_view<T>(store: &Store, mut action: impl FnMut(&View) -> T) -> T {
     let directory = &store.redis().directory;
     loop {
         let moves = directory.moves();
@@ -108,8 +127,18 @@ impl Connection {
             response = scripting::run(&self.server, request) => response,
             response = abandoned => response,
         };
-        self.last_write = self.last_write.max(response.last_write);
-        response.reply
+        self.note_write(response.last_write);
+        match Closed::parse(&response.reply).filter(|closed| !closed.is_sealed) {
+            // A redirection could loop, because the script need not have declared this key.
+            Some(Closed { slot, .. }) if self.state.route.is_sharded() => {
+                let text = match self.state.route.covers(slot, Need::Replica) {
+                    true => Closed { slot, is_sealed: true }.to_string(),
+                    false => "ERR Script attempted to access a non local key in a cluster node".into(),
+                };
+                self.encode_reply(|reply| reply.error(&text))
+            }
+            _ => response.reply,
+        }
     }
 
     /// Executes read commands, each with its database, against one view. Returns their concatenated

@@ -21,7 +21,7 @@ const MONITOR_LINE_LEN_MAX: usize = 1 << 20;
 
 impl Context<'_> {
     fn subscriber(&mut self) -> &mut Subscriber {
-        let (broker, id) = (&self.server.broker, self.client.id);
+        let (broker, id) = (self.state.route.broker(self.server), self.client.id);
         self.state.session.subscriber.get_or_insert_with(|| Subscriber::new(broker.clone(), id))
     }
 }
@@ -94,7 +94,7 @@ pub(crate) fn pubsub(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next> {
-    let broker = &context.server.broker;
+    let broker = context.state.route.broker(context.server);
     let subcommand = args.at(1).to_ascii_lowercase();
     let topic = if subcommand.starts_with(b"shard") { Topic::Shard } else { Topic::Channel };
     match (&subcommand[..], args.len()) {
@@ -242,7 +242,7 @@ impl Connection {
         command: &Command,
         args: Args<'_>,
     ) -> Option<usize> {
-        let broker = &self.server.broker;
+        let broker = self.state.route.broker(&self.server);
         (command.is_write() && command.group == "pubsub")
             .then(|| broker.reach(topic_of(args).0, args.at(1)))
     }
@@ -251,7 +251,7 @@ impl Connection {
     /// message reaches only the replica's own subscribers.
     pub(in crate::connection) fn publish_locally(&mut self) -> Step {
         let args = self.parser.args(&self.input[self.taken..]);
-        let broker = &self.server.broker;
+        let broker = self.state.route.broker(&self.server);
         let count = broker.publish(topic_of(args).0, args.at(1), args.at(2));
         self.respond(|reply| reply.count(count))
     }
@@ -259,7 +259,7 @@ impl Connection {
     /// Sends a command to the clients that have run `MONITOR`. Administrative commands are left out
     /// and credentials are hidden, because they can contain passwords.
     pub(in crate::connection) fn show_to_monitors(&self, args: Args<'_>) {
-        let broker = &self.server.broker;
+        let broker = self.state.route.broker(&self.server);
         if !broker.has_monitors()
             || table::find(args.at(0)).is_none_or(|command| command.flags.contains(&"admin"))
         {

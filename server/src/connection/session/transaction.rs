@@ -6,12 +6,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use strandline_engine::Index;
 use strandline_redis::commands::{Command, Handler, numbers, table};
+use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{CommandError, Result};
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::{Guard, OwnedArgs, TRANSACTION_LEN_MAX, Transaction, split_array};
+use strandline_redis::slots::Closed;
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
 use super::{Session, error_text};
@@ -19,7 +22,8 @@ use crate::admin::{self, Next};
 use crate::connection::client::Client;
 use crate::connection::proposal::append_reply;
 use crate::connection::{Connection, Context, Step, admission};
-use crate::routing::NO_REPLICA;
+use crate::routing::{CROSS_SLOT, Miss, NO_REPLICA, slot_of_command};
+use crate::runtime::store::Store;
 
 /// The maximum size of the watched keys of one connection in bytes.
 const WATCHES_LEN_MAX: usize = 8 << 20;
@@ -77,9 +81,37 @@ pub(super) struct Watches {
     size: usize,
     /// The number of times that the state had been replaced before the first `WATCH`.
     restores: u64,
+    /// The store of the first `WATCH`. The indexes mean nothing in any other.
+    store: Weak<Store>,
+}
+
+impl Watches {
+    fn are_in(&self, store: &Arc<Store>) -> bool {
+        self.store.as_ptr() == Arc::as_ptr(store)
+    }
 }
 
 impl Session {
+    /// Returns the slot of the open transaction and of the watched keys, in a sharded database.
+    pub(super) fn slot(&self) -> Result<Option<u16>, Miss> {
+        let Some(queue) = self.queue.as_ref().filter(|queue| !queue.is_aborted) else {
+            return Ok(None);
+        };
+        let watched = self.watches.keys.keys().map(|(_, key)| Ok(slot_of(key)));
+        let queued = queue.commands.iter().filter_map(|(place, args)| {
+            slot_of_command(&table::COMMANDS[*place], args.args()).transpose()
+        });
+        queued.chain(watched).try_fold(None, |first, slot| match (first, slot?) {
+            (Some(first), slot) if first != slot => Err(Miss::permanent(CROSS_SLOT)),
+            (_, slot) => Ok(Some(slot)),
+        })
+    }
+
+    /// Ends the transaction and the watches.
+    pub(super) fn discard(&mut self, client: &Client) {
+        self.end_transaction(client);
+    }
+
     /// Returns whether `command` is an `EXEC` that would write.
     pub(in crate::connection) fn commits_writes(&self, command: &Command) -> bool {
         self.queue.as_ref().is_some_and(|queue| queue.has_writes && command.name == "exec")
@@ -168,6 +200,9 @@ pub(crate) fn watch(
     }
     if watches.keys.is_empty() {
         watches.restores = store.redis().restores.load(Ordering::Acquire);
+        watches.store = Arc::downgrade(store);
+    } else if !watches.are_in(store) {
+        watches.store = Weak::new();
     }
     let since = (store.db().applied(), store.now_ms());
     for key in args.from(1) {
@@ -198,6 +233,7 @@ fn is_forbidden(command: &Command, args: Args<'_>) -> bool {
     match command.name {
         "auth" | "hello" | "monitor" | "save" | "shutdown" => true,
         "replicaof" | "slaveof" | "follow" | "failover" | "member" | "status" => true,
+        "handshake" => true,
         "client" => args.is(1, "reply"),
         "acl" => args.is(1, "setuser") || args.is(1, "deluser"),
         name => name.ends_with("subscribe"),
@@ -209,7 +245,13 @@ impl Connection {
     pub(in crate::connection) fn enqueue(&mut self, place: usize) -> Step {
         let (command, args) =
             (&table::COMMANDS[place], self.parser.args(&self.input[self.taken..]));
-        if is_forbidden(command, args) {
+        // The commands after `SELECT` would run in a database that the connection cannot enter.
+        let leaves_group = command.name == "select"
+            && match numbers::database(args.at(1)) {
+                Ok(number) => number > 0 && self.state.route.is_sharded(),
+                Err(_) => admin::named_database(&self.server, args.at(1)).is_some(),
+            };
+        if leaves_group || is_forbidden(command, args) {
             return self.refuse("ERR Command not allowed inside a transaction");
         }
         if let Some(queue) = self.state.session.queue.as_mut().filter(|queue| !queue.is_aborted) {
@@ -275,13 +317,19 @@ impl Connection {
             if !self.is_readable() {
                 self.confirm_read().await?;
             }
-            return Ok(self.read_together(&commands, true));
+            let replies = self.read_together(&commands, true);
+            let parts = self.state.route.is_sharded().then(|| split_array(&replies)).flatten();
+            return match parts.into_iter().flatten().find_map(Closed::parse) {
+                Some(closed) => Err(Closed { is_sealed: true, ..closed }.to_string()),
+                None => Ok(replies),
+            };
         }
         if let Some(text) = admission::write_refused(flags).filter(|_| !queue.has_scripts) {
             return Err(format!("{DISCARDED}: {text}"));
         }
         let restores = self.state.route.store().redis().restores.load(Ordering::Acquire);
-        if !watches.keys.is_empty() && watches.restores != restores {
+        let is_same_history = watches.restores == restores && watches.are_in(self.state.route.store());
+        if !watches.keys.is_empty() && !is_same_history {
             return Ok(self.encode_reply(|reply| reply.null_array()));
         }
         let mut transaction = Transaction::default();

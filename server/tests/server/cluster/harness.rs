@@ -52,6 +52,13 @@ impl Cluster {
     }
 
     fn form(count: usize, options: &[&str], settings: impl Fn(usize) -> &'static str) -> Self {
+        let cluster = Self::launch(count, options, settings);
+        cluster.leader();
+        cluster
+    }
+
+    /// Starts a cluster with these options of `cluster init`, without waiting for a leader.
+    pub(crate) fn launch(count: usize, options: &[&str], settings: impl Fn(usize) -> &'static str) -> Self {
         let dir = Directory::new();
         let (ports, list) = node_list(count);
         let mut args = vec!["cluster", "init", &list, "--dir", dir.0.to_str().unwrap()];
@@ -65,7 +72,6 @@ impl Cluster {
             writeln!(file.unwrap(), "{}", settings(index)).unwrap();
         }
         (0..count).for_each(|index| cluster.restart(index));
-        cluster.leader();
         cluster
     }
 

@@ -1,0 +1,347 @@
+//! Sends a connection's commands to the right store, and executes those that span several.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use strandline_redis::commands::{Command, Handler, table};
+use strandline_redis::encoding::key;
+use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::resp::{Args, Reply, parse_unsigned};
+use strandline_redis::session::{OwnedArgs, split_array, split_replies};
+use strandline_redis::slots::Closed;
+use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
+use strandline_redis::state::entry;
+use strandline_replication::cluster::DEFAULT_DATABASE;
+
+use super::error_text;
+use crate::admin::Next;
+use crate::connection::admission::READ_ONLY;
+use crate::connection::{Connection, Context, ReplyMode, Step};
+use crate::routing::{self, Miss, NO_REPLICA, Need, relay, slot_of_command};
+use crate::runtime::store::Store;
+
+/// The interval at which a waiting command looks for its slot again.
+const WAIT_SLICE: Duration = Duration::from_millis(2);
+
+/// Returns whether a command concerns all keys of the node in a sharded database.
+fn spans_slots(command: &Command) -> bool {
+    matches!(command.name, "dbsize" | "keys" | "scan" | "randomkey" | "flushdb" | "flushall")
+}
+
+/// Returns the contents of a bulk string.
+fn contents(bulk: &[u8]) -> &[u8] {
+    let start = bulk.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+    bulk.get(start..bulk.len().saturating_sub(2)).unwrap_or_default()
+}
+
+impl Connection {
+    /// Selects the store for the current request. Returns a step if it cannot be executed there now.
+    pub(in crate::connection) fn route_request(&mut self, place: usize) -> Option<Step> {
+        let command = &table::COMMANDS[place];
+        let args = self.parser.args(&self.input[self.taken..]);
+        let is_collecting = !self.batch.ends.is_empty();
+        let (route, in_transaction) = (&self.state.route, self.state.session.in_transaction());
+        let is_wide = spans_slots(command) || command.name == "publish";
+        if route.is_sharded() && is_wide && !in_transaction {
+            let everywhere = Next::Everywhere(OwnedArgs::new(args.from(0)));
+            return Some(match () {
+                () if is_collecting => Step::CommitFirst,
+                () if self.server.is_paused(command.is_write()) => Step::Paused,
+                () => self.defer(place, everywhere),
+            });
+        }
+        let found = self.target(command, args).and_then(|target| {
+            let Some((slot, need)) = target.filter(|(slot, need)| !route.covers(*slot, *need)) else {
+                return Ok(None);
+            };
+            Ok(Some((route.find(&self.server, slot, need)?, need)))
+        });
+        match found {
+            Ok(None) => None,
+            Ok(Some((store, _))) if is_collecting && !route.is_at(&store) => Some(Step::CommitFirst),
+            Ok(Some((store, need))) => {
+                self.enter(store, Some(need));
+                self.state.route.stop_waiting();
+                None
+            }
+            Err(_) if is_collecting => Some(Step::CommitFirst),
+            Err(miss) if miss.is_transient && self.state.route.may_wait(&self.server) => {
+                Some(Step::Wait)
+            }
+            Err(Miss { text, .. }) => {
+                // A redirected `EXEC` ends its transaction, and the client needs the plain error.
+                if command.name == "exec" {
+                    self.state.session.discard(&self.client);
+                }
+                Some(self.refuse(&text))
+            }
+        }
+    }
+
+    /// Returns the slot and the kind of replica that a request needs, or `None` if it can use the
+    /// current store.
+    fn target(&self, command: &Command, args: Args<'_>) -> Result<Option<(u16, Need)>, Miss> {
+        let (route, session) = (&self.state.route, &self.state.session);
+        let is_data = !matches!(command.handler, Handler::Server);
+        let runs_script = command.is_scripting() && command.name != "script";
+        if !route.is_sharded() {
+            let needs_store = is_data || runs_script || command.name.ends_with("subscribe");
+            let slot = slot_of_command(command, args).ok().flatten().unwrap_or(0);
+            return Ok((needs_store || command.name == "watch").then_some((slot, Need::Replica)));
+        }
+        if matches!(command.name, "move" | "swapdb") {
+            let name = command.name.to_uppercase();
+            return Err(Miss::permanent(format!("ERR {name} is not allowed in cluster mode")));
+        }
+        if spans_slots(command) && self.server.serving(route.database()).len() > 1 {
+            return Err(Miss::permanent(
+                "ERR this node leads several groups, which one transaction cannot span",
+            ));
+        }
+        let (slot, writes) = match command.name {
+            "exec" => (session.slot()?, session.commits_writes(command)),
+            name => (slot_of_command(command, args)?, command.is_write() || runs_script && !name.ends_with("_ro")),
+        };
+        let need = match () {
+            () if writes => Need::Write,
+            () if self.state.reads_stale || command.name == "ssubscribe" => Need::Replica,
+            () => Need::Leader,
+        };
+        match slot {
+            None if (is_data || runs_script) && route.get().is_none() => Err(Miss::permanent(NO_REPLICA)),
+            slot => Ok(slot.map(|slot| (slot, need))),
+        }
+    }
+
+    /// Counts the current request, and leaves its execution to `next`.
+    fn defer(&mut self, place: usize, next: Next) -> Step {
+        self.count_call(place);
+        self.show_to_monitors(self.parser.args(&self.input[self.taken..]));
+        let is_muted = self.state.reply_mode != ReplyMode::On;
+        self.respond(|_| {});
+        Step::Next { next, is_muted }
+    }
+
+    /// Makes `store` the current store. The write batch must be empty if that is a change.
+    pub(in crate::connection) fn enter(&mut self, store: Arc<Store>, need: Option<Need>) {
+        let is_change = !self.state.route.is_at(&store);
+        self.state.route.enter(store, need);
+        if is_change {
+            self.forget_state();
+        }
+    }
+
+    /// Pauses a request that waits for its slot, and then looks at the cluster afresh.
+    pub(in crate::connection) async fn wait_for_route(&mut self) {
+        self.send_what_fits();
+        self.view = None;
+        tokio::time::sleep(WAIT_SLICE).await;
+        self.state.route.begin(&self.server);
+        self.forget_state();
+    }
+
+    /// Waits until the current store serves `slot` again, for a command that cannot change its store.
+    ///
+    /// # Errors
+    ///
+    /// The redirection or the error for the client.
+    pub(super) async fn wait_for_slot(&mut self, slot: u16) -> Result<(), String> {
+        loop {
+            if !self.state.route.may_wait(&self.server) {
+                return Err(Closed { slot, is_sealed: true }.to_string());
+            }
+            tokio::time::sleep(WAIT_SLICE).await;
+            let route = &self.state.route;
+            match route.find(&self.server, slot, Need::Leader) {
+                Ok(store) if route.is_at(&store) => return Ok(()),
+                Ok(_) => return Err(route.moved_here(&self.server, slot)),
+                Err(miss) if miss.is_transient => {}
+                Err(miss) => return Err(miss.text),
+            }
+        }
+    }
+
+    /// Proposes the batch. A write whose slot turns out not to be open has not been executed, so it
+    /// is proposed again when the slot reopens, or else redirected.
+    pub(in crate::connection) async fn propose_routed(&mut self) -> Vec<u8> {
+        if !self.state.route.is_sharded() {
+            return self.propose().await;
+        }
+        // A retry after an election removes entries from the batch.
+        let (entries, ends) = (self.batch.entries.clone(), self.batch.ends.clone());
+        let replies = self.propose().await;
+        let parts = replies.contains(&b'-').then(|| split_replies(&replies, ends.len())).flatten();
+        let Some(parts) = parts.filter(|parts| parts.iter().any(|it| Closed::parse(it).is_some()))
+        else {
+            return replies;
+        };
+        let (mut corrected, mut start) = (Vec::new(), 0);
+        for (part, end) in parts.into_iter().zip(ends) {
+            let (entry, mut reply) = (&entries[std::mem::replace(&mut start, end)..end], part.to_vec());
+            while let Some(closed) = Closed::parse(&reply) {
+                if let Err(text) = self.wait_for_slot(closed.slot).await {
+                    reply = self.encode_reply(|reply| reply.error(&text));
+                    break;
+                }
+                (self.batch.entries, self.batch.ends) = (entry.to_vec(), vec![entry.len()]);
+                reply = self.propose().await;
+            }
+            corrected.extend_from_slice(&reply);
+        }
+        corrected
+    }
+
+    /// Changes the replicated users with an entry of `ACL`, and appends the reply.
+    pub(in crate::connection) async fn change_users(&mut self, opcode: u16, arguments: &[String]) {
+        if self.server.is_sharded(DEFAULT_DATABASE) {
+            let args = OwnedArgs::new([""].into_iter().chain(arguments.iter().map(|it| &it[..])).map(str::as_bytes));
+            return match routing::commands::change_users(&self.server, opcode, args.args()).await {
+                Ok(reply) => self.output.extend_from_slice(&reply),
+                Err(failure) => self.answer_error(&error_text(&self.server, failure)),
+            };
+        }
+        let Some(store) = self.server.main_store() else { return self.answer_error(NO_REPLICA) };
+        self.enter(store, None);
+        self.commit_entry(opcode, arguments).await;
+        // The leader can reply before this node has applied the change. Wait for that, so a revoked
+        // permission is already gone here. A failure does not undo the change.
+        let _ = self.confirm_read().await;
+        self.state.route.begin(&self.server);
+    }
+
+    /// Executes `CLUSTER`, `DATABASE` or `HANDSHAKE`.
+    pub(in crate::connection) async fn manage_cluster(&mut self, args: Args<'_>) {
+        let mut bytes = Vec::new();
+        let mut reply = Reply::new(&mut bytes, self.state.protocol);
+        let server = &self.server;
+        let mut context = Context { server, client: &self.client, state: &mut self.state };
+        match routing::commands::execute(server, &mut context, args, &mut reply).await {
+            Ok(()) => self.output.extend_from_slice(&bytes),
+            Err(failure) => self.answer_error(&error_text(&self.server, failure)),
+        }
+        self.state.route.begin(&self.server);
+    }
+
+    /// Executes `PUBLISH`, or a command on all keys that this node serves, in a sharded database.
+    pub(in crate::connection) async fn execute_everywhere(&mut self, args: Args<'_>) {
+        let command = table::find(args.at(0)).expect("the command was found before");
+        let database = self.state.route.database();
+        let stores = self.server.serving(database);
+        let result = match (command.name, command.handler) {
+            ("publish", _) => {
+                let count = relay::publish(&self.server, database, args.at(1), args.at(2));
+                Ok(self.encode_reply(|reply| reply.count(count)))
+            }
+            (_, Handler::Write { opcode, .. }) => self.flush_stores(stores, opcode, args).await,
+            ("scan", _) => self.scan_stores(stores, args).await,
+            (name, _) => self.read_stores(stores, name, args).await,
+        };
+        let (Ok(reply) | Err(reply)) = result;
+        self.output.extend_from_slice(&reply);
+    }
+
+    /// Executes a read in one store. An error is returned as its encoded reply.
+    async fn read_store(&mut self, store: Arc<Store>, args: Args<'_>) -> Result<Vec<u8>, Vec<u8>> {
+        self.enter(store, None);
+        if !self.is_readable() {
+            let confirmed = self.confirm_read().await;
+            confirmed.map_err(|text| self.encode_reply(|reply| reply.error(&text)))?;
+        }
+        let reply = self.read_together(&[(0, args)], false);
+        if reply.starts_with(b"-") { Err(reply) } else { Ok(reply) }
+    }
+
+    /// `DBSIZE`, `KEYS` and `RANDOMKEY`
+    async fn read_stores(
+        &mut self,
+        mut stores: Vec<Arc<Store>>,
+        name: &str,
+        args: Args<'_>,
+    ) -> Result<Vec<u8>, Vec<u8>> {
+        let first = self.randomness.draw().checked_rem(stores.len() as u64).unwrap_or(0);
+        stores.rotate_left(usize::try_from(first).expect("it is below the length"));
+        let (mut count, mut keys) = (0, Vec::new());
+        for store in stores {
+            let reply = self.read_store(store, args).await?;
+            let header_len = reply.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+            let number = parse_unsigned(reply[1..header_len].trim_ascii_end());
+            if name == "randomkey" && number.is_some() {
+                return Ok(reply);
+            }
+            count += usize::try_from(number.unwrap_or(0)).unwrap_or(0);
+            keys.extend_from_slice(&reply[header_len..]);
+            if keys.len() > READ_REPLY_LEN_MAX {
+                return Err(b"-ERR too many keys for one reply; use SCAN\r\n".to_vec());
+            }
+        }
+        Ok(self.encode_reply(|reply| match name {
+            "dbsize" => reply.count(count),
+            "randomkey" => reply.null(),
+            _ => {
+                reply.array(count);
+                reply.raw(&keys);
+            }
+        }))
+    }
+
+    /// `SCAN`. A cursor starts with a slot, so it means the same in every store. One call reads the
+    /// store with the next slot, and stops at the first slot of another store.
+    async fn scan_stores(&mut self, stores: Vec<Arc<Store>>, args: Args<'_>) -> Result<Vec<u8>, Vec<u8>> {
+        let cursor = parse_unsigned(args.at(1)).filter(|cursor| *cursor <= key::CURSOR_MAX);
+        let from = key::slot_of_cursor(cursor.ok_or(&b"-ERR invalid cursor\r\n"[..])?);
+        let next_slot = |store: Arc<Store>| {
+            let held = store.redis().slots.ownership()?.held();
+            let range = held.ranges().find(|range| *range.end() >= from)?;
+            Some((from.max(*range.start()), store))
+        };
+        let mut ahead: Vec<_> = stores.into_iter().filter_map(next_slot).collect();
+        ahead.sort_by_key(|(slot, _)| *slot);
+        let Some((first, store)) = ahead.first().cloned() else {
+            return Ok(b"*2\r\n$1\r\n0\r\n*0\r\n".to_vec());
+        };
+        let page = self.read_store(store, args).await?;
+        let Some(end) = ahead.iter().map(|(slot, _)| *slot).find(|slot| *slot > first) else {
+            return Ok(page);
+        };
+        let parts = split_array(&page).expect("the reply of SCAN is an array");
+        let (next, limit) = (parse_unsigned(contents(parts[0])), key::cursor_of_slot(end));
+        let next = next.filter(|next| (1..limit).contains(next)).unwrap_or(limit);
+        let mut keys = split_array(parts[1]).expect("the keys are an array");
+        keys.retain(|key| slot_of(contents(key)) < end);
+        Ok(self.encode_reply(|reply| {
+            reply.array(2);
+            reply.bulk(next.to_string().as_bytes());
+            reply.array(keys.len());
+            keys.iter().for_each(|key| reply.raw(key));
+        }))
+    }
+
+    /// `FLUSHDB` and `FLUSHALL`, in one store after another.
+    async fn flush_stores(
+        &mut self,
+        stores: Vec<Arc<Store>>,
+        opcode: u16,
+        args: Args<'_>,
+    ) -> Result<Vec<u8>, Vec<u8>> {
+        if stores.iter().any(|store| !store.is_leader()) {
+            return Err(self.encode_reply(|reply| reply.error(READ_ONLY)));
+        }
+        for store in stores {
+            self.enter(store, None);
+            loop {
+                self.stage(0, |into, header| entry::encode(into, header, opcode, args.from(1)));
+                let reply = self.propose().await;
+                self.batch = Default::default();
+                if !reply.starts_with(b"-") {
+                    break;
+                }
+                // A group refuses to flush while it hands over a slot.
+                if Closed::parse(&reply).is_none() || !self.state.route.may_wait(&self.server) {
+                    return Err(reply);
+                }
+                tokio::time::sleep(WAIT_SLICE).await;
+            }
+        }
+        Ok(self.encode_reply(|reply| reply.ok()))
+    }
+}

@@ -1,0 +1,142 @@
+//! The file in which a node without the setting `cluster` remembers its name and its cluster. See
+//! `docs/format/cluster-meet.md`.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use strandline_node::GroupId;
+use strandline_replication::cluster::{MAP_FILE, SlotSet};
+use strandline_wal::disk::{RealDisk, SyncMethod, replace_file};
+
+use super::{NAME_LEN, random_hex};
+
+/// The name of the file in the node's directory.
+pub(crate) const MEMBERSHIP_FILE: &str = "membership.json";
+const LOCK_FILE: &str = "membership.lock";
+const VERSION: u32 = 1;
+
+/// The contents of the file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Membership {
+    version: u32,
+    /// The 40 hexadecimal digits of `CLUSTER MYID`.
+    pub(crate) name: String,
+    /// The slots that the node claims when it founds or joins a cluster.
+    pub(crate) slots: SlotSet,
+    /// The value of `CLUSTER SET-CONFIG-EPOCH`, which is shown until then.
+    pub(crate) epoch: u64,
+    /// The node's place in a cluster, once it has one.
+    pub(crate) member: Option<Member>,
+    /// Whether `CLUSTER RESET` has asked for the files of the former cluster to be deleted.
+    pub(crate) is_resetting: bool,
+}
+
+/// The equivalents of the settings `node-id`, `cluster-id`, `cluster` and `join`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Member {
+    pub(crate) node: u64,
+    pub(crate) cluster: u64,
+    pub(crate) nodes: String,
+    pub(crate) is_founder: bool,
+}
+
+impl Membership {
+    /// Creates the state of a new node.
+    pub(crate) fn new() -> Self {
+        let (name, slots) = (random_hex(NAME_LEN), SlotSet::default());
+        Self { version: VERSION, name, slots, epoch: 0, member: None, is_resetting: false }
+    }
+}
+
+/// The file, and the lock that keeps a second process out of a directory that has no replica yet.
+#[derive(Debug)]
+pub(super) struct MembershipFile {
+    dir: PathBuf,
+    lock: File,
+}
+
+impl MembershipFile {
+    /// Reads the file in `dir`, or creates it. Finishes a `CLUSTER RESET`.
+    pub(super) fn open(dir: &Path) -> io::Result<(Self, Membership)> {
+        // This creates the directory durably.
+        RealDisk::open(dir, Some(SyncMethod::PortableFsync)).map_err(io::Error::other)?;
+        let lock = File::create(dir.join(LOCK_FILE))?;
+        lock.try_lock().map_err(|_| {
+            io::Error::other("another process uses the directory; give each node its own --dir")
+        })?;
+        let file = Self { dir: dir.to_owned(), lock };
+        let mut membership = match fs::read(dir.join(MEMBERSHIP_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Membership::new(),
+            bytes => decode(&bytes?)?,
+        };
+        if std::mem::take(&mut membership.is_resetting) {
+            unless_missing(fs::remove_dir_all(GroupId::parent_dir(dir)))?;
+            unless_missing(fs::remove_file(dir.join(MAP_FILE)))?;
+            File::open(dir)?.sync_all()?;
+        }
+        let has_groups = !GroupId::stored_in(dir).unwrap_or_default().is_empty();
+        if membership.member.is_none() && (has_groups || dir.join(MAP_FILE).exists()) {
+            return Err(io::Error::other(
+                "it holds a standalone store, or a node that was started with --cluster; restore \
+                 the earlier settings, or use an empty directory and copy the keys with \
+                 `strandline import`",
+            ));
+        }
+        file.save(&membership)?;
+        Ok((file, membership))
+    }
+
+    /// Lets another server use the directory.
+    pub(super) fn unlock(&self) {
+        // Closing the file releases the lock too.
+        let _ = self.lock.unlock();
+    }
+
+    /// Replaces the file durably.
+    pub(super) fn save(&self, membership: &Membership) -> io::Result<()> {
+        let (path, bytes) = (self.dir.join(MEMBERSHIP_FILE), serde_json::to_vec(membership)?);
+        RealDisk::open(&self.dir, Some(SyncMethod::PortableFsync))
+            .and_then(|disk| replace_file(&disk, &path, &bytes))
+            .map_err(io::Error::other)
+    }
+}
+
+fn decode(bytes: &[u8]) -> io::Result<Membership> {
+    let reason = match serde_json::from_slice::<Membership>(bytes) {
+        Ok(membership) if membership.version == VERSION => return Ok(membership),
+        Ok(membership) => format!("has the unknown version {}", membership.version),
+        Err(error) => format!("is damaged: {error}"),
+    };
+    Err(io::Error::other(format!("{MEMBERSHIP_FILE} {reason}")))
+}
+
+fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_documented_file_is_read_and_other_versions_are_refused() {
+        let page = include_str!("../../../../docs/format/cluster-meet.md");
+        let text = page.split("```json\n").nth(1).unwrap().split("```").next().unwrap();
+        let membership = decode(text.as_bytes()).unwrap();
+        assert_eq!((membership.slots.len(), membership.member.unwrap().node), (5461, 2));
+        assert!(decode(text.replace("\"version\": 1", "\"version\": 2").as_bytes()).is_err());
+    }
+
+    #[test]
+    fn a_directory_keeps_its_name_and_admits_one_process() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, first) = MembershipFile::open(dir.path()).unwrap();
+        assert!(MembershipFile::open(dir.path()).is_err());
+        drop(file);
+        assert_eq!(MembershipFile::open(dir.path()).unwrap().1, first);
+    }
+}

@@ -1,0 +1,157 @@
+//! `HANDSHAKE`: the requests between two nodes that are not yet peers. See
+//! `docs/format/cluster-meet.md`.
+//!
+//! A peer link needs a cluster id and node ids, which is what these requests establish. They
+//! therefore use the client port, and prove knowledge of the cluster secret in the same way as a
+//! link: each side signs its message together with a fresh nonce from the other.
+
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use strandline_node::Secret;
+use strandline_redis::resp::{Args, Reply};
+use strandline_replication::cluster::{NodeEntry, SlotSet};
+
+use super::file::Member;
+use super::random_hex;
+use crate::cli::harness::client::{Connection, Reply as Received};
+
+const VERSION: &[u8] = b"1";
+const NONCE_LEN: usize = 16;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest argument that a server accepts before authentication.
+const PIECE_LEN: usize = 16 << 10;
+
+const WRONG_SECRET: &str = "the nodes have different cluster secrets, or only one of them has one; \
+     give both the same --cluster-secret-file";
+
+/// A request to another node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Asks for the node's identity.
+    Describe,
+    /// Asks the node to add the sender to its cluster, which it founds if necessary.
+    Admit { entry: Box<NodeEntry>, slots: SlotSet },
+    /// Asks a node without a cluster to join the one at this client address.
+    Invite { address: String },
+}
+
+/// The answer to a [`Request`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Response {
+    /// The node's name, and whether it belongs to a cluster.
+    Described { name: String, is_member: bool },
+    /// The sender's place in the cluster.
+    Admitted(Member),
+    /// The node has joined.
+    Joined,
+    /// The node is itself in the middle of a `CLUSTER MEET`.
+    Busy,
+    /// The request was refused for this reason.
+    Refused(String),
+}
+
+/// The nonces of one request.
+#[derive(Debug)]
+pub(crate) struct Challenge {
+    caller: Vec<u8>,
+    callee: Vec<u8>,
+}
+
+impl Challenge {
+    fn parts<'a>(&'a self, role: &'a str, body: &'a [u8]) -> [&'a [u8]; 4] {
+        [role.as_bytes(), &self.caller, &self.callee, body]
+    }
+
+    fn sign(&self, secret: Option<&Secret>, role: &str, body: &[u8]) -> Vec<u8> {
+        secret.map(|secret| secret.sign(&self.parts(role, body)).to_vec()).unwrap_or_default()
+    }
+
+    fn verify(&self, secret: Option<&Secret>, role: &str, body: &[u8], tag: &[u8]) -> bool {
+        secret.map_or(tag.is_empty(), |secret| secret.verify(&self.parts(role, body), tag))
+    }
+
+    /// Answers `HANDSHAKE version nonce`.
+    pub(super) fn begin(args: Args<'_>, reply: &mut Reply<'_>) -> Result<Challenge, String> {
+        if args.at(1) != VERSION {
+            return Err("HANDSHAKE is internal, or the nodes run incompatible versions".into());
+        }
+        let callee = random_hex(NONCE_LEN).into_bytes();
+        reply.bulk(&callee);
+        Ok(Challenge { caller: args.at(2).to_vec(), callee })
+    }
+
+    /// Checks and decodes `HANDSHAKE tag piece [piece ...]`.
+    pub(super) fn open(&self, secret: Option<&Secret>, args: Args<'_>) -> Result<Request, String> {
+        let body = args.from(2).collect::<Vec<_>>().concat();
+        if !self.verify(secret, "meet request", &body, args.at(1)) {
+            return Err(WRONG_SECRET.into());
+        }
+        serde_json::from_slice(&body).map_err(|error| format!("the request is malformed: {error}"))
+    }
+
+    /// Writes the signed response.
+    pub(super) fn answer(self, secret: Option<&Secret>, response: &Response, reply: &mut Reply<'_>) {
+        let body = serde_json::to_vec(response).expect("a response can be serialized");
+        reply.array(2);
+        reply.bulk(&self.sign(secret, "meet response", &body));
+        reply.bulk(&body);
+    }
+}
+
+/// Returns the socket address of `HOST:PORT`. It may block.
+pub(super) fn resolve(address: &str) -> io::Result<SocketAddr> {
+    address.to_socket_addrs()?.next().ok_or_else(|| io::Error::other("the name does not resolve"))
+}
+
+/// Sends one request to the node with this client address, and blocks until it answers.
+pub(super) fn call(
+    address: SocketAddr,
+    secret: Option<&Secret>,
+    request: &Request,
+) -> io::Result<Response> {
+    let unexpected = |reply| match reply {
+        Received::Error(text) => io::Error::other(text.trim_start_matches("ERR ").to_owned()),
+        _ => io::Error::other("it is not a Strandline node"),
+    };
+    let mut connection = Connection::open(address, CONNECT_TIMEOUT)?;
+    let caller = random_hex(NONCE_LEN).into_bytes();
+    let challenge = match connection.ask(&[b"HANDSHAKE", VERSION, &caller])? {
+        Received::Bulk(callee) => Challenge { caller, callee },
+        other => return Err(unexpected(other)),
+    };
+    let body = serde_json::to_vec(request)?;
+    let tag = challenge.sign(secret, "meet request", &body);
+    let arguments: Vec<&[u8]> =
+        [&b"HANDSHAKE"[..], &tag].into_iter().chain(body.chunks(PIECE_LEN)).collect();
+    let reply = connection.ask(&arguments)?;
+    let Received::Array(parts) = &reply else { return Err(unexpected(reply)) };
+    match &parts[..] {
+        [Received::Bulk(tag), Received::Bulk(body)]
+            if challenge.verify(secret, "meet response", body, tag) =>
+        {
+            Ok(serde_json::from_slice(body)?)
+        }
+        _ => Err(io::Error::other(WRONG_SECRET)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_signature_holds_for_one_secret_role_and_pair_of_nonces() {
+        let [secret, other] = [[b'a'; 16], [b'b'; 16]].map(|bytes| Secret::new(&bytes).ok());
+        let challenge = |callee: &[u8]| Challenge { caller: b"1".to_vec(), callee: callee.to_vec() };
+        let tag = challenge(b"2").sign(secret.as_ref(), "meet request", b"body");
+        assert!(challenge(b"2").verify(secret.as_ref(), "meet request", b"body", &tag));
+        assert!(!challenge(b"3").verify(secret.as_ref(), "meet request", b"body", &tag));
+        assert!(!challenge(b"2").verify(secret.as_ref(), "meet response", b"body", &tag));
+        assert!(!challenge(b"2").verify(secret.as_ref(), "meet request", b"body", b""));
+        assert!(!challenge(b"2").verify(other.as_ref(), "meet request", b"body", &tag));
+        assert!(!challenge(b"2").verify(None, "meet request", b"body", &tag));
+    }
+}

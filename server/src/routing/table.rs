@@ -1,0 +1,92 @@
+//! [`Routing`]: which node leads the group of each slot.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use strandline_node::{GroupId, NodeId};
+use strandline_replication::cluster::{ClusterMap, Database, Health, Liveness, SLOT_COUNT};
+
+/// One version of the cluster map, with this node's current knowledge of the leaders. It is empty on
+/// a standalone server and before a cluster has formed.
+#[derive(Debug, Default)]
+pub struct Routing {
+    map: Option<Arc<ClusterMap>>,
+    liveness: Arc<Liveness>,
+    /// The databases in which some slots have no group.
+    incomplete: BTreeSet<String>,
+}
+
+impl Routing {
+    pub(crate) fn new(map: Arc<ClusterMap>, liveness: Arc<Liveness>) -> Self {
+        let has_gaps = |database: &Database| database.slots.assigned().len() < SLOT_COUNT.into();
+        let incomplete = map.databases.iter().filter(|(_, database)| has_gaps(database));
+        let incomplete = incomplete.map(|(name, _)| name.clone()).collect();
+        Self { map: Some(map), liveness, incomplete }
+    }
+
+    /// Whether this value was built from exactly these parts.
+    pub(crate) fn is_from(&self, map: &Arc<ClusterMap>, liveness: &Arc<Liveness>) -> bool {
+        self.map.as_ref().is_some_and(|own| Arc::ptr_eq(own, map))
+            && Arc::ptr_eq(&self.liveness, liveness)
+    }
+
+    /// The cluster map.
+    pub fn map(&self) -> Option<&Arc<ClusterMap>> {
+        self.map.as_ref()
+    }
+
+    /// The health of the nodes.
+    pub fn liveness(&self) -> &Liveness {
+        &self.liveness
+    }
+
+    /// Returns the database with this name.
+    pub fn database(&self, name: &str) -> Option<&Database> {
+        self.map.as_ref()?.databases.get(name)
+    }
+
+    /// Whether the database exists and is sharded.
+    pub fn is_sharded(&self, database: &str) -> bool {
+        self.database(database).is_some_and(|database| database.is_sharded)
+    }
+
+    /// Whether every slot of the database has a group.
+    pub fn is_complete(&self, database: &str) -> bool {
+        self.map.is_some() && !self.incomplete.contains(database)
+    }
+
+    /// Returns the leader of a group, unless it is unknown or the cluster considers it down.
+    pub fn leader(&self, group: GroupId) -> Option<NodeId> {
+        let leader = self.liveness.leaders.get(&group)?.node;
+        (self.liveness.health(leader) != Health::Down).then_some(leader)
+    }
+
+    /// Returns the node under which a group's slots are listed: its leader, or else the node that
+    /// led it last or should lead it.
+    pub fn owner(&self, group: GroupId) -> Option<NodeId> {
+        let map = self.map.as_ref()?;
+        let plan = map.groups.get(&group)?;
+        let last = self.liveness.leaders.get(&group).map(|leader| leader.node);
+        let any = || plan.replicas.iter().find(|one| !one.is_witness).map(|one| one.node());
+        last.filter(|node| map.nodes.contains_key(node)).or(plan.preferred_leader).or_else(any)
+    }
+
+    /// Returns a node's `HOST:PORT` for clients.
+    pub fn address(&self, node: NodeId) -> Option<&str> {
+        Some(&self.map.as_ref()?.nodes.get(&node)?.address)
+    }
+
+    /// Returns the client address of the node that leads the group of `slot`, if one is known.
+    pub fn address_of(&self, database: &str, slot: u16) -> Option<&str> {
+        self.address(self.leader(self.database(database)?.slots.owner(slot)?)?)
+    }
+
+    /// Returns the client addresses of the nodes that own slots of the database, in the order of
+    /// their ids. A group without a leader is represented by its [`owner`](Self::owner).
+    pub fn leaders(&self, database: &str) -> Vec<&str> {
+        let groups = self.database(database).map(|database| database.slots.groups());
+        let nodes: BTreeSet<NodeId> =
+            groups.into_iter().flatten().filter_map(|group| self.owner(group)).collect();
+        nodes.into_iter().filter_map(|node| self.address(node)).collect()
+    }
+}

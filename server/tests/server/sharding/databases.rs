@@ -1,0 +1,53 @@
+//! Clusters whose nodes are listed in their settings, and named databases.
+
+use super::harness::assert_has;
+use crate::cluster::harness::Cluster;
+
+#[test]
+fn listed_nodes_share_the_slots_evenly() {
+    let cluster = Cluster::launch(2, &[], |_| "cluster-enabled = true\nelection-ms = 500");
+    let [first, second] = [cluster.ports[0], cluster.ports[1]];
+    let mut client = cluster.client(0);
+    client.await_word("cluster slots", &format!("0 8191 127.0.0.1 {first}"));
+    client.await_answer("get a", &format!("-MOVED 15495 127.0.0.1:{second}"));
+    client.await_answer("set b 1", "OK");
+}
+
+#[test]
+fn a_database_without_a_majority_does_not_affect_another() {
+    let mut cluster = Cluster::start_with(3, |_| "election-ms = 500");
+    let mut admin = cluster.client(0);
+    assert_has(admin.ask("cluster info"), "ERR This instance has cluster support disabled");
+    assert_has(admin.ask("select orders"), "does not exist");
+    assert_has(admin.ask("database create orders copies 3 nodes 1 2"), "cannot keep 3 copies");
+    assert_eq!(admin.ask("database create orders nodes 1 2"), "OK");
+    assert_eq!(admin.ask("database create carts sharded copies 1 nodes 1 3"), "OK");
+    assert_has(admin.ask("database create orders"), "already exists");
+    assert_has(admin.ask("database list"), "name orders sharded no balanced no copies 2 groups 2");
+
+    let (mut orders, mut carts) = (cluster.client(0), cluster.client(0));
+    assert_eq!(orders.ask("select orders"), "OK");
+    assert_eq!(carts.ask("auth default@carts any"), "OK");
+    for (client, value) in [(&mut admin, "0"), (&mut orders, "1"), (&mut carts, "2")] {
+        assert_eq!(client.ask("get b"), "(nil)");
+        client.await_answer(&format!("set b {value}"), "OK");
+    }
+    carts.await_answer("get a", &format!("-MOVED 15495 127.0.0.1:{}", cluster.ports[2]));
+    let mut elsewhere = cluster.client(2);
+    elsewhere.await_answer("select orders", "OK");
+    elsewhere.await_word("get b", "-MOVED");
+
+    cluster.kill(1);
+    let mut script = cluster.client(0);
+    assert_eq!(script.ask("select orders"), "OK");
+    script.send("eval \"return redis.call('get', 'b')\" 0");
+    orders.send("get b");
+    admin.await_answer("incr b", "1");
+    assert_eq!(carts.ask("eval \"return redis.call('incr', KEYS[1])\" 1 b"), "3");
+
+    cluster.restart(1);
+    assert_eq!(orders.take().unwrap(), "1");
+    assert_eq!(admin.ask("database drop orders"), "OK");
+    orders.await_word("get b", "has been dropped");
+    assert_has(admin.ask("database drop default"), "cannot be dropped");
+}

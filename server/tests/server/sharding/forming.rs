@@ -1,0 +1,113 @@
+//! Forming and changing a cluster with the commands of Redis Cluster.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use super::harness::{Node, assert_has};
+use crate::common::directory::Directory;
+use crate::common::process::{Client, await_answer};
+
+#[test]
+fn a_master_and_its_replica_keep_their_data_when_both_are_killed() {
+    let mut master = Node::start_with(|dir, port, peer_port| {
+        let text = format!(
+            "port {port}\ncluster-enabled yes\ncluster-config-file nodes-{port}.conf\n\
+             cluster-node-timeout 5000\ncluster-port {peer_port}\nappendonly yes\n"
+        );
+        fs::write(dir.sibling("redis.conf"), text).unwrap();
+        dir.sibling("redis.conf").display().to_string()
+    });
+    let mut replica = Node::start("--cluster-config-file nodes.conf --cluster-node-timeout 5000");
+    let name = master.name();
+    assert_eq!(master.ask("set a 1"), "-CLUSTERDOWN Hash slot not served");
+    assert_eq!(master.meet(&replica), "OK");
+    master.run("cluster addslotsrange 0 16383");
+    replica.client().await_word("cluster info", "cluster_slots_assigned:16384");
+    replica.run(&format!("cluster replicate {name}"));
+    assert_has(replica.ask("cluster nodes"), &format!("myself,slave {name}"));
+    master.client().await_answer("set a 1", "OK");
+    replica.client().await_answer("get a", &master.moved("a"));
+
+    master.kill();
+    replica.kill();
+    replica.restart();
+    master.restart();
+    assert_eq!(master.name(), name);
+    master.client().await_answer("get a", "1");
+    replica.client().await_word("cluster info", "cluster_state:ok");
+    let mut reader = replica.client();
+    assert_eq!(reader.ask("readonly"), "OK");
+    reader.await_answer("get a", "1");
+    assert_eq!(reader.ask("dbsize"), "1");
+
+    replica.client().await_answer("cluster failover", "OK");
+    replica.client().await_answer("get a", "1");
+    master.client().await_answer("get a", &replica.moved("a"));
+}
+
+#[test]
+fn a_witness_lets_the_replica_take_over_and_a_proxy_holds_nothing() {
+    let [mut master, replica] = ["", ""].map(Node::start);
+    let [witness, proxy] = ["--cluster-role witness", "--cluster-role proxy"].map(Node::start);
+    master.run("cluster addslotsrange 0 16383");
+    assert_has(witness.ask("cluster addslots 1"), "cannot own slots");
+    for node in [&replica, &witness, &proxy] {
+        assert_eq!(master.meet(node), "OK");
+    }
+    replica.run(&format!("cluster replicate {}", master.name()));
+    master.client().await_answer("set a 1", "OK");
+    proxy.client().await_answer("get a", &master.moved("a"));
+    assert!(!proxy.dir.0.join("groups/1").exists());
+    assert_eq!(proxy.ask("script load return").len(), 40);
+
+    master.kill();
+    replica.client().await_answer("incr a", "2");
+    witness.client().await_answer("get a", &replica.moved("a"));
+}
+
+#[test]
+fn changes_that_could_lose_data_are_refused() {
+    let [one, other, new] = ["--cluster-copies 1", "", ""].map(Node::start);
+    for node in [&one, &other] {
+        node.run("cluster addslotsrange 0 16383");
+        node.client().await_answer("set a 1", "OK");
+    }
+    assert_has(one.meet(&other), "belongs to another cluster");
+    assert_has(other.ask("cluster reset"), "containing keys");
+    assert_has(one.ask("cluster delslots 7"), "always has an owner");
+    assert_has(new.ask("cluster addslots 7 7"), "specified multiple times");
+    assert_has(new.ask("cluster addslots 16384"), "out of range");
+    new.run("cluster addslots 7");
+    assert_has(new.meet(&one), "Slot 7 is already busy");
+    new.run("cluster delslots 7");
+    assert_eq!(new.meet(&one), "OK");
+    assert_has(new.ask("cluster addslots 7"), "Slot 7 is already busy");
+    assert_has(new.ask(&format!("cluster forget {}", one.name())), "last copy");
+    assert_has(new.ask("cluster reset"), "still a member");
+
+    // An empty cluster of one can be dissolved, and its node can then join another.
+    other.run("flushall");
+    other.run("cluster reset");
+    let info = || Client::connect(other.port).map(|mut client| client.ask("cluster info"));
+    await_answer("cluster info", info, |info| info.contains("cluster_slots_assigned:0"));
+    assert_eq!(one.meet(&other), "OK");
+    other.client().await_answer("get a", &one.moved("a"));
+}
+
+#[test]
+fn only_a_node_with_the_cluster_secret_can_join() {
+    let dir = Directory::new();
+    let flags = ["a", "b"].map(|letter| {
+        let path = dir.sibling(letter);
+        fs::write(&path, letter.repeat(32)).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        format!("--cluster-secret-file {}", path.display())
+    });
+    let first = Node::start(&format!("{} --requirepass word", flags[0]));
+    let [second, wrong, without] = [&flags[0], &flags[1], ""].map(Node::start);
+    assert_has(wrong.meet(&first), "different cluster secrets");
+    assert_has(without.meet(&first), "different cluster secrets");
+    assert_has(second.meet(&without), "different cluster secrets");
+    assert_eq!(second.meet(&first), "OK");
+    assert_has(second.ask("cluster info"), "cluster_known_nodes:2");
+}

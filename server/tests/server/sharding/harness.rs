@@ -1,0 +1,109 @@
+//! Nodes with `cluster-enabled yes` that start without a cluster.
+
+use std::process::Child;
+
+use strandline_redis::encoding::slot::slot_of;
+
+use crate::common::directory::Directory;
+use crate::common::process::{Client, own_port, serve};
+
+/// A node that is killed when it is dropped.
+pub(super) struct Node {
+    pub(super) dir: Directory,
+    pub(super) port: u16,
+    arguments: Vec<String>,
+    child: Option<Child>,
+}
+
+impl Node {
+    /// Starts a node with these further flags.
+    pub(super) fn start(flags: &str) -> Node {
+        Node::start_with(|_, port, peer_port| {
+            format!("--port {port} --cluster-port {peer_port} --cluster-enabled yes {flags}")
+        })
+    }
+
+    /// Starts a node whose arguments depend on its directory, its port and its peer port.
+    pub(super) fn start_with(arguments: impl FnOnce(&Directory, u16, u16) -> String) -> Node {
+        let (dir, port) = (Directory::new(), own_port());
+        let arguments = arguments(&dir, port, own_port());
+        let arguments = arguments.split_whitespace().map(str::to_owned).collect();
+        let mut node = Node { dir, port, arguments, child: None };
+        node.restart();
+        node
+    }
+
+    pub(super) fn restart(&mut self) {
+        self.child = Some(serve(|command| {
+            command.args(&self.arguments).arg("--dir").arg(&self.dir.0);
+            // These suit a loaded machine.
+            command.args(["--write-timeout-ms", "20000", "--election-ms", "500"]);
+        }));
+    }
+
+    /// Kills the node with SIGKILL.
+    pub(super) fn kill(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+
+    pub(super) fn client(&self) -> Client {
+        Client::connect(self.port).unwrap()
+    }
+
+    /// Sends one command on a new connection.
+    pub(super) fn ask(&self, line: &str) -> String {
+        self.client().ask(line)
+    }
+
+    /// Sends a command that must succeed.
+    #[track_caller]
+    pub(super) fn run(&self, line: &str) {
+        assert_eq!(self.ask(line), "OK", "{line}");
+    }
+
+    pub(super) fn meet(&self, other: &Node) -> String {
+        self.ask(&format!("cluster meet 127.0.0.1 {}", other.port))
+    }
+
+    pub(super) fn name(&self) -> String {
+        self.ask("cluster myid")
+    }
+
+    /// Returns the reply that sends a client to this node for `key`.
+    pub(super) fn moved(&self, key: &str) -> String {
+        format!("-MOVED {} 127.0.0.1:{}", slot_of(key.as_bytes()), self.port)
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// Forms a cluster as `redis-cli --cluster create` does. The keys `b`, `c` and `a` belong to the
+/// first, second and third node.
+pub(super) fn three_nodes() -> [Node; 3] {
+    let nodes = ["0 5460", "5461 10922", "10923 16383"].map(|slots| {
+        let node = Node::start("");
+        node.run(&format!("cluster addslotsrange {slots}"));
+        node
+    });
+    for node in &nodes[1..] {
+        assert_eq!(node.meet(&nodes[0]), "OK");
+    }
+    for (node, key) in nodes.iter().zip(["b", "c", "a"]) {
+        node.client().await_answer(&format!("del {key}"), "0");
+        nodes[1].client().await_word("cluster info", "cluster_state:ok");
+    }
+    nodes
+}
+
+/// Checks that a reply contains `part`.
+#[track_caller]
+pub(super) fn assert_has(reply: String, part: &str) {
+    assert!(reply.contains(part), "expected {part:?} in {reply:?}");
+}

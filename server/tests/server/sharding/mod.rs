@@ -1,0 +1,6 @@
+//! Sharded clusters and named databases, with real processes.
+
+mod databases;
+mod forming;
+mod harness;
+mod protocol;
