@@ -18,6 +18,7 @@ pub mod config;
 pub mod connection;
 pub mod monitor;
 pub mod overload;
+pub mod moves;
 pub mod replicaof;
 pub mod routing;
 pub mod runtime;

@@ -19,12 +19,14 @@
 //! `Refuse` in the target's log decides, and `Finish` carries that decision back. No timeout ever
 //! reopens a slot. A slot is therefore open in at most one group, whichever party crashes.
 //!
-//! The [`Ledger`] holds these rules, the [`Mover`] proposes the [`Step`]s, and [`SharedSlots`] is
-//! what the machine shows to other threads. An unsharded database uses none of this.
+//! The [`Ledger`] holds these rules, the leader's [`SlotManager`] proposes the [`Step`]s, and
+//! [`SharedSlots`] is what the machine shows to other threads. An unsharded database uses none of
+//! this.
 
 pub(crate) mod apply;
 mod capture;
 mod ledger;
+mod manager;
 mod mover;
 mod ownership;
 mod rows;
@@ -37,7 +39,8 @@ mod usage;
 pub use apply::Shard;
 pub(crate) use capture::RowKey;
 pub use ledger::{Incoming, Ledger, Outgoing, Stage};
-pub use mover::{Action, Mover, Progress};
+pub use manager::{Action, SlotManager};
+pub use mover::Progress;
 pub use ownership::{Closed, Ownership, keys_in_slot};
 pub use shared::SharedSlots;
 pub use step::{Answer, Piece, Step};

@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use strandline_engine::{Db, GroupId, KeyspaceId, Range, Read, Result};
 use strandline_replication::cluster::{SlotMove, SlotSet};
 use strandline_wal::canary;
@@ -31,11 +32,11 @@ const SEAL_ROWS_MAX: usize = 256;
 /// Clients then write faster than the mover copies, and only stopping them ends the move.
 const STALLS_MAX: u32 = 8;
 /// The pause before a step is repeated, and between checks of a condition that takes a while.
-const RETRY_MS: u64 = 20;
+pub(super) const RETRY_MS: u64 = 20;
 
 /// The next thing that the driver of a [`Mover`] must do.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub(super) enum MoverAction {
     /// Propose this entry to the group, and pass the outcome to [`Mover::answered`].
     Propose(GroupId, Arc<[u8]>),
     /// Ask again after this many milliseconds.
@@ -48,7 +49,7 @@ pub enum Action {
 }
 
 /// How much of a move is done.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// The keys that the first pass has read.
     pub keys: u64,
@@ -84,14 +85,14 @@ enum Phase {
 /// Decides the steps of one move. It does no I/O other than reading the source's store, and has one
 /// proposal in flight at a time. It may be dropped at any point.
 #[derive(Debug)]
-pub struct Mover {
+pub(super) struct Mover {
     order: SlotMove,
     token: u64,
     shared: Arc<Shared>,
     capture: Arc<Capture>,
     phase: Phase,
     /// The proposal that is repeated until it has a conclusive answer.
-    pending: Option<Action>,
+    pending: Option<MoverAction>,
     must_pause: bool,
     /// The ranges that the first pass has yet to read.
     unread: VecDeque<(KeyspaceId, Range)>,
@@ -109,7 +110,7 @@ pub struct Mover {
 impl Mover {
     /// Creates the mover for a move out of the group whose machine has `shared`. `token` must be a
     /// new random number.
-    pub fn new(order: SlotMove, shared: Arc<Shared>, token: u64) -> Mover {
+    pub(super) fn new(order: SlotMove, shared: Arc<Shared>, token: u64) -> Mover {
         let total = shared.slots.total(&order.slots);
         Mover {
             capture: shared.slots.start_capture(order.slots.clone()),
@@ -135,17 +136,17 @@ impl Mover {
     }
 
     /// Returns the id of the move.
-    pub fn id(&self) -> u64 {
+    pub(super) fn id(&self) -> u64 {
         self.order.id
     }
 
     /// Returns how much of the move is done.
-    pub fn progress(&self) -> Progress {
+    pub(super) fn progress(&self) -> Progress {
         self.progress
     }
 
     /// Abandons the move, unless the target has already opened the slots.
-    pub fn cancel(&mut self) {
+    pub(super) fn cancel(&mut self) {
         if matches!(
             self.phase,
             Phase::Begin | Phase::Prepare | Phase::Copy | Phase::Seal | Phase::Drain
@@ -160,23 +161,23 @@ impl Mover {
     /// # Errors
     ///
     /// If the store cannot be read. The mover then cancels the move.
-    pub fn next(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Action> {
+    pub(super) fn next(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<MoverAction> {
         if self.capture.count().is_none() {
             self.cancel();
         }
         if std::mem::take(&mut self.must_pause) {
-            return Ok(Action::Wait(RETRY_MS));
+            return Ok(MoverAction::Wait(RETRY_MS));
         }
         if let Some(pending) = &self.pending {
             return Ok(pending.clone());
         }
         let action = self.decide(db, now_ms, rate).inspect_err(|_| self.cancel())?;
-        self.pending = matches!(action, Action::Propose(..)).then(|| action.clone());
+        self.pending = matches!(action, MoverAction::Propose(..)).then(|| action.clone());
         Ok(action)
     }
 
     /// Takes the reply to the last proposal, or `None` if it was refused or its outcome is unknown.
-    pub fn answered(&mut self, reply: Option<&[u8]>) {
+    pub(super) fn answered(&mut self, reply: Option<&[u8]>) {
         if self.pending.is_none() {
             // The move was cancelled while the proposal was in flight.
             return;
@@ -205,9 +206,9 @@ impl Mover {
         self.pending = None;
     }
 
-    fn decide(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Action> {
+    fn decide(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<MoverAction> {
         let SlotMove { id, from, to, .. } = self.order;
-        let propose = |group, step: Step| Ok(Action::Propose(group, step.encode(now_ms).into()));
+        let propose = |group, step: Step| Ok(MoverAction::Propose(group, step.encode(now_ms).into()));
         match self.phase {
             Phase::Begin => propose(
                 from,
@@ -217,14 +218,14 @@ impl Mover {
             Phase::Abort => propose(from, Step::Abort { id }),
             Phase::Refuse => propose(to, Step::Refuse { source: from.0, id }),
             Phase::Finish { has_moved } => propose(from, Step::Finish { id, has_moved }),
-            Phase::End { has_moved } => Ok(Action::End { has_moved }),
+            Phase::End { has_moved } => Ok(MoverAction::End { has_moved }),
             Phase::Prepare | Phase::Copy | Phase::Drain => {
                 let (databases, ledger) = self.shared.published.slots();
                 let outgoing = ledger.outgoing().filter(|outgoing| outgoing.id >= id);
                 let stage = outgoing.map(|outgoing| (outgoing.id == id).then_some(outgoing.stage));
                 let action = match (self.phase, stage) {
                     // The answer came from another replica, and this one has yet to apply the step.
-                    (_, None) | (Phase::Drain, Some(Some(Stage::Copying))) => Some(Action::Wait(1)),
+                    (_, None) | (Phase::Drain, Some(Some(Stage::Copying))) => Some(MoverAction::Wait(1)),
                     (Phase::Prepare, Some(Some(Stage::Copying))) => self.prepare(db, &databases)?,
                     (Phase::Copy, Some(Some(Stage::Copying))) => self.copy(db, now_ms, rate)?,
                     (Phase::Drain, Some(Some(Stage::Sealed))) => {
@@ -241,14 +242,14 @@ impl Mover {
     }
 
     /// Plans the first pass. This and the next two functions return `None` if they changed the phase.
-    fn prepare(&mut self, db: &Db, databases: &Databases) -> Result<Option<Action>> {
+    fn prepare(&mut self, db: &Db, databases: &Databases) -> Result<Option<MoverAction>> {
         // The rows of a flushed collection would be copied without the head that leads to their
         // deletion, so wait until active expiry has put them in the garbage queue.
         let (view, slots) = (db.view(), &self.order.slots);
         for epoch in databases.flushed_epochs_of_first() {
             for range in slots.ranges() {
                 if view.range(DATA, key::head_range(epoch, range)).next().transpose()?.is_some() {
-                    return Ok(Some(Action::Wait(RETRY_MS)));
+                    return Ok(Some(MoverAction::Wait(RETRY_MS)));
                 }
             }
         }
@@ -260,7 +261,7 @@ impl Mover {
         Ok(None)
     }
 
-    fn copy(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Option<Action>> {
+    fn copy(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Option<MoverAction>> {
         let changed = self.capture.count().unwrap_or(0);
         let mut rows = Rows::default();
         if self.unread.is_empty() {
@@ -285,13 +286,13 @@ impl Mover {
             self.read_unread(db, &mut rows)?;
             self.last_read = (now_ms, rows.bytes.len() as u64);
         } else {
-            return Ok(Some(Action::Wait(wait_ms.min(RETRY_MS))));
+            return Ok(Some(MoverAction::Wait(wait_ms.min(RETRY_MS))));
         }
         self.was_last_piece_changes = sends_changes;
         Ok(Some(self.send(&rows, None, now_ms)))
     }
 
-    fn drain(&mut self, db: &Db, databases: &Databases, now_ms: u64) -> Result<Option<Action>> {
+    fn drain(&mut self, db: &Db, databases: &Databases, now_ms: u64) -> Result<Option<MoverAction>> {
         let mut rows = Rows::default();
         if canary::is_on(canary::OPENED_BEFORE_TAIL) {
             self.capture.take(usize::MAX);
@@ -307,7 +308,7 @@ impl Mover {
     }
 
     /// Proposes the next piece. With the source's `next_id`, it is the last.
-    fn send(&mut self, rows: &Rows, next_id: Option<u64>, now_ms: u64) -> Action {
+    fn send(&mut self, rows: &Rows, next_id: Option<u64>, now_ms: u64) -> MoverAction {
         let piece = Piece { source: self.order.from.0, id: self.order.id, number: self.pieces };
         let step = match next_id {
             Some(next_id) => Step::Open { piece, next_id },
@@ -316,7 +317,7 @@ impl Mover {
         };
         self.pieces += 1;
         self.progress.bytes += rows.bytes.len() as u64;
-        Action::Propose(self.order.to, step.encode_with(&rows.bytes, now_ms).into())
+        MoverAction::Propose(self.order.to, step.encode_with(&rows.bytes, now_ms).into())
     }
 
     /// Continues the first pass.

@@ -11,7 +11,8 @@ use strandline_replication::cluster::{SlotMove, SlotSet};
 use strandline_replication::group::{Machine, ReplyBuffer};
 use strandline_wal::disk::SimulatedDisk;
 
-use super::{Action, Answer, Mover, Step, Usage, keys_in_slot};
+use super::mover::{Mover, MoverAction};
+use super::{Answer, Step, Usage, keys_in_slot};
 use crate::commands::{Handler, table};
 use crate::encoding::head::Kind;
 use crate::encoding::slot::slot_of;
@@ -172,14 +173,14 @@ impl<'a> Move<'a> {
     /// twice, as after a lost reply.
     fn step(&mut self) -> Option<bool> {
         match self.mover.next(&self.from.db, NOW_MS, 0).unwrap() {
-            Action::Propose(id, entry) => {
+            MoverAction::Propose(id, entry) => {
                 assert!(entry.len() < 300 << 10, "a piece is bounded");
                 let group = if id == self.from.id { self.from } else { self.to };
                 group.apply(&entry);
                 self.mover.answered(Some(&group.apply(&entry)));
             }
-            Action::Wait(_) => [self.from, self.to].into_iter().for_each(Group::clean_up),
-            Action::End { has_moved } => return Some(has_moved),
+            MoverAction::Wait(_) => [self.from, self.to].into_iter().for_each(Group::clean_up),
+            MoverAction::End { has_moved } => return Some(has_moved),
         }
         None
     }
@@ -302,7 +303,7 @@ fn a_successor_cancels_or_completes_a_move_that_was_stopped_at_any_step() {
         let mut first = Move::new(5, &source, &target, 1).steps(steps);
         let late = first.mover.next(&source.db, NOW_MS, 0).unwrap();
         let has_moved = Move::new(5, &source, &target, 2).finish();
-        if let Action::Propose(id, entry) = late {
+        if let MoverAction::Propose(id, entry) = late {
             [&source, &target][id.0 as usize - 1].apply(&entry);
         }
         // The target's leader does this for a move that is no longer in the map.
@@ -374,8 +375,8 @@ fn the_first_pass_keeps_to_the_rate() {
     let mut moving = Move::new(5, &source, &target, 1).steps(2);
     let sent = moving.mover.progress().bytes;
     let mut next = |after_ms| moving.mover.next(&source.db, NOW_MS + after_ms, sent).unwrap();
-    assert_eq!(next(999), Action::Wait(1));
-    assert!(matches!(next(1000), Action::Propose(..)));
+    assert_eq!(next(999), MoverAction::Wait(1));
+    assert!(matches!(next(1000), MoverAction::Propose(..)));
 }
 
 #[test]

@@ -160,6 +160,8 @@ const STORAGE: &[Setting] = &[
     live("write-timeout-ms", Number(1, HOUR_MS), "900",
         "Time after which a write is answered with `UNKNOWN`. Scripts and blocking pops wait ten times as long."),
     live("active-expire", Switch, "yes", "Deletes expired keys in the background."),
+    live("slot-move-rate", Bytes, "33554432",
+        "Bytes per second that each slot move copies, not counting rows that clients change meanwhile. 0 is unlimited."),
     startup("retention-bytes-max", Bytes, "1073741824",
         "Log retained for lagging replicas and cluster nodes. The groups of a node share it."),
 ];

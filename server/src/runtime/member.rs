@@ -42,6 +42,7 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     node.map().inspect(|map| take_users(server, &node, map));
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     relay::listen(server, &node);
+    crate::moves::start(server, &node);
     super::planner::start(server)?;
     Ok(())
 }

@@ -19,6 +19,7 @@ use crate::connection::listener;
 use crate::monitor::Monitor;
 use crate::monitor::events::Events;
 use crate::overload::Overload;
+use crate::moves::Moves;
 use crate::replicaof::link_state::LinkState;
 use crate::replicaof::state::admission_flags;
 use crate::replicaof::state_file::Target;
@@ -119,6 +120,8 @@ pub struct Server {
     pub monitor: Monitor,
     /// Rate limits and load shedding.
     pub overload: Arc<Overload>,
+    /// The slot moves that this node is carrying out.
+    pub moves: Moves,
     /// The read failures logged so far.
     read_failures: ReadFailures,
     /// The state of `CLIENT PAUSE`.
@@ -168,6 +171,7 @@ impl Server {
             events: Events::default(),
             monitor: Monitor::default(),
             overload: Arc::default(),
+            moves: Moves::default(),
             read_failures: ReadFailures::default(),
             pause: Pause::default(),
             in_flight: Arc::new(Semaphore::new(permits)),

@@ -1,0 +1,110 @@
+//! Makes a group's slots follow the cluster map.
+
+use std::sync::Arc;
+
+use strandline_engine::{Db, GroupId, Result};
+use strandline_replication::cluster::{ClusterMap, MapChange};
+
+use super::mover::{Mover, MoverAction, RETRY_MS};
+use super::{Progress, Stage, Step};
+use crate::state::machine::Shared;
+
+/// The next thing that the driver of a [`SlotManager`] must do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Propose this entry to the group, and pass the outcome to [`SlotManager::answered`].
+    Propose(GroupId, Arc<[u8]>),
+    /// Propose this change of the map. It is repeated until a map contains it.
+    ChangeMap(MapChange),
+    /// Ask again after this many milliseconds.
+    Wait(u64),
+    /// Ask again when the map changes, and a few times a second.
+    Idle,
+}
+
+/// The duties of the leader of one group of a sharded database:
+///
+/// - It logs the slots that the map has given to the group directly.
+/// - It refuses an import whose move has left the map, so that its rows are deleted.
+/// - It carries out the moves out of the group.
+///
+/// It does no I/O other than reading the group's store, and has one proposal in flight at a time.
+/// Drop it when the replica stops leading. Two managers of one group are harmless.
+#[derive(Debug)]
+pub struct SlotManager {
+    group: GroupId,
+    shared: Arc<Shared>,
+    token: u64,
+    mover: Option<Mover>,
+    /// Whether the last action was a proposal that is not the mover's.
+    has_proposed: bool,
+}
+
+impl SlotManager {
+    /// Creates the manager for the replica whose machine has `shared`. `token` must be a new random
+    /// number.
+    pub fn new(group: GroupId, shared: Arc<Shared>, token: u64) -> SlotManager {
+        SlotManager { group, shared, token, mover: None, has_proposed: false }
+    }
+
+    /// Returns the id and the progress of the move that is running.
+    pub fn progress(&self) -> Option<(u64, Progress)> {
+        self.mover.as_ref().map(|mover| (mover.id(), mover.progress()))
+    }
+
+    /// Returns the next action. The versions of `map` must not decrease between calls. `db` is the
+    /// replica's store, and `now_ms` is Unix time. A move reads at most `rate` bytes per second in
+    /// addition to the rows that clients change, or at full speed if that is 0.
+    ///
+    /// # Errors
+    ///
+    /// If the store cannot be read. The running move is then cancelled.
+    pub fn next(&mut self, map: &ClusterMap, db: &Db, now_ms: u64, rate: u64) -> Result<Action> {
+        let has_proposed = std::mem::take(&mut self.has_proposed);
+        if let Some(step) = self.overdue_step(map) {
+            self.has_proposed = !has_proposed;
+            return Ok(match has_proposed {
+                true => Action::Wait(RETRY_MS),
+                false => Action::Propose(self.group, step.encode(now_ms).into()),
+            });
+        }
+        let Some(order) = map.next_move_from(self.group) else {
+            self.mover = None;
+            return Ok(Action::Idle);
+        };
+        self.mover.take_if(|mover| mover.id() != order.id);
+        let mover = (self.mover)
+            .get_or_insert_with(|| Mover::new(order.clone(), self.shared.clone(), self.token));
+        if order.is_cancelled {
+            mover.cancel();
+        }
+        Ok(match mover.next(db, now_ms, rate)? {
+            MoverAction::Propose(group, entry) => Action::Propose(group, entry),
+            MoverAction::Wait(ms) => Action::Wait(ms),
+            MoverAction::End { has_moved } => {
+                Action::ChangeMap(MapChange::EndMove { id: order.id, has_moved })
+            }
+        })
+    }
+
+    /// Takes the reply to the last proposal, or `None` if it was refused or its outcome is unknown.
+    pub fn answered(&mut self, reply: Option<&[u8]>) {
+        if let Some(mover) = self.mover.as_mut().filter(|_| !self.has_proposed) {
+            mover.answered(reply);
+        }
+    }
+
+    /// Returns a step that the map calls for and that is not in the group's state yet.
+    fn overdue_step(&self, map: &ClusterMap) -> Option<Step> {
+        let (plan, ledger) = (map.groups.get(&self.group)?, self.shared.published.ledger());
+        if !plan.initial_slots.is_subset(ledger.granted()) {
+            return Some(Step::Grant(plan.initial_slots.clone()));
+        }
+        // A move's id is the version that started it, so an older map says nothing about it.
+        let has_ended = |id| id <= map.version && map.moves().all(|order| order.id != id);
+        let mut imports = ledger.incoming().iter();
+        let (source, import) =
+            imports.find(|(_, import)| import.stage == Stage::Copying && has_ended(import.id))?;
+        Some(Step::Refuse { source: *source, id: import.id })
+    }
+}
