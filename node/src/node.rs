@@ -34,7 +34,7 @@ use crate::client::{ExactlyOnce, NoCommands};
 use crate::clock::Randomness;
 use crate::group::{Site, lock};
 use crate::transport::DatagramStats;
-use crate::{Error, Group, GroupOptions, NodeOptions, Result, TICK};
+use crate::{Error, Group, GroupOptions, Mode, ModeChange, NodeOptions, Result, TICK};
 
 /// The groups that are open on a node.
 pub type Groups = Arc<BTreeMap<GroupId, Group>>;
@@ -77,12 +77,18 @@ impl Node {
     /// [`Error::WrongDirectory`], [`Error::System`], or a storage error.
     pub fn open(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Node> {
         let security = options.load_security()?;
-        let NodeOptions { nodes, listen, joins, founding, .. } = options;
+        let founding = options.founding_map()?;
+        let NodeOptions { nodes, listen, joins, mode, .. } = options;
         let address = listen.unwrap_or_else(|| nodes.own().peer_address.clone());
         let listener =
             TcpListener::bind(&address).map_err(|source| Error::Listen { address, source })?;
-        let founding = (!joins).then(|| founding.unwrap_or_else(|| ClusterMap::founding(&nodes)));
         let controller = open_controller(dir.as_ref(), &nodes, founding)?;
+        if let Some(current) = controller.map().map(|map| map.default_mode)
+            && mode != current
+            && mode != Mode::default()
+        {
+            tracing::warn!(%current, "the configured replication mode applies only to a new cluster");
+        }
         let network =
             Network::start(nodes.clone(), listener, security, controller).map_err(Error::System)?;
         let inner = Arc::new(Inner {
@@ -151,6 +157,27 @@ impl Node {
     /// [`ChangeError::Unknown`](crate::cluster::ChangeError::Unknown).
     pub async fn change_map(&self, change: MapChange) -> Result<Arc<ClusterMap>> {
         Ok(self.inner.network.control().change(change).await?)
+    }
+
+    /// Changes the route, the commit rule or the minimum of replicas in sync, and blocks until the
+    /// cluster map records it. A change to [`CommitRule::All`](crate::CommitRule::All) is complete
+    /// once [`ModeStatus::is_commit_pending`](crate::ModeStatus::is_commit_pending) is false.
+    ///
+    /// ```
+    /// use strandline_node::{ModeChange, Node, NodeOptions, Route};
+    ///
+    /// # let dir = tempfile::tempdir()?;
+    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    /// let node = Node::open(dir.path(), NodeOptions::new(1, &format!("1={address}"))?)?;
+    /// node.set_mode(ModeChange { route: Some(Route::Chain), ..ModeChange::default() })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// As for [`change_map`](Self::change_map).
+    pub fn set_mode(&self, change: ModeChange) -> Result<()> {
+        pollster::block_on(self.change_map(MapChange::SetMode(change))).map(drop)
     }
 
     /// Replaces the map by an edited copy without asking the acceptors, and returns it as it was

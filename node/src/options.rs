@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use strandline_engine::DbOptions;
-use strandline_replication::cluster::ClusterMap;
+use strandline_replication::cluster::{ClusterMap, MapChange, Mode, ModeChange};
 use strandline_replication::group::{ClusterId, NodeList};
 use strandline_replication::{LeaseOptions, Options};
 
@@ -26,7 +26,8 @@ pub struct NodeOptions {
     security: Security,
     pub(crate) listen: Option<String>,
     pub(crate) joins: bool,
-    pub(crate) founding: Option<ClusterMap>,
+    founding: Option<ClusterMap>,
+    pub(crate) mode: Mode,
 }
 
 impl NodeOptions {
@@ -52,6 +53,7 @@ impl NodeOptions {
             listen: None,
             joins: false,
             founding: None,
+            mode: Mode::default(),
         }
     }
 
@@ -110,6 +112,15 @@ impl NodeOptions {
         self
     }
 
+    /// Sets the route, the commit rule and the minimum of replicas in sync of a new cluster. Give
+    /// all founders the same mode. An existing cluster keeps its own, which
+    /// [`Node::set_mode`](crate::Node::set_mode) changes.
+    #[must_use]
+    pub fn mode(mut self, mode: Mode) -> Self {
+        self.mode = mode;
+        self
+    }
+
     /// The address at which peers reach this node, according to the list.
     pub fn peer_address(&self) -> &str {
         &self.nodes.own().peer_address
@@ -119,9 +130,23 @@ impl NodeOptions {
     ///
     /// # Errors
     ///
-    /// [`Error::Secret`] or [`Error::Unauthenticated`].
+    /// [`Error::Secret`], [`Error::Unauthenticated`], or [`Error::InvalidInput`] for the mode.
     pub fn validate(&self) -> Result<()> {
+        self.founding_map()?;
         self.load_security().map(drop)
+    }
+
+    /// The map to propose as version 1, unless this node joins a running cluster.
+    pub(crate) fn founding_map(&self) -> Result<Option<ClusterMap>> {
+        if self.joins {
+            return Ok(None);
+        }
+        let map = self.founding.clone().unwrap_or_else(|| ClusterMap::founding(&self.nodes));
+        let minimum =
+            ModeChange { min_in_sync: Some(self.mode.min_in_sync), ..ModeChange::default() };
+        map.apply(&MapChange::SetMode(minimum))
+            .map_err(|error| Error::InvalidInput(error.to_string()))?;
+        Ok(Some(map.with_mode(self.mode)))
     }
 
     pub(crate) fn load_security(&self) -> Result<Security> {

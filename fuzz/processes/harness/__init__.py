@@ -136,8 +136,9 @@ class Server:
     are passed as environment variables.
     """
 
-    def __init__(self, binary, directory, port=None, flags=(), prefix=(), settings=None):
+    def __init__(self, binary, directory, port=None, flags=(), prefix=(), settings=None, host="127.0.0.1"):
         self.binary = binary
+        self.host = host
         self.directory = directory
         self.port = port or free_port()
         self.flags = list(flags)
@@ -149,7 +150,7 @@ class Server:
 
     @property
     def address(self):
-        return ("127.0.0.1", self.port)
+        return (self.host, self.port)
 
     def start(self, ready_max=READY_MAX_S):
         """Starts the server, waits for its `ready` line and returns the seconds that this took."""
@@ -157,7 +158,7 @@ class Server:
         self.log = tempfile.TemporaryFile()
         self.logs.append(self.log)
         command = [*self.prefix, self.binary, "serve", "--dir", self.directory]
-        command += ["--listen", f"127.0.0.1:{self.port}", *self.flags]
+        command += ["--listen", f"{self.host}:{self.port}", *self.flags]
         self.process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,

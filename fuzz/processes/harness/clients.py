@@ -17,10 +17,10 @@ class Writer(threading.Thread):
     `waits` is set, a write counts as acknowledged only when WAIT reports that many replicas.
     """
 
-    def __init__(self, name, cluster, node, pinned=False, waits=0):
+    def __init__(self, name, cluster, node, pinned=False, waits=0, value_len=100):
         super().__init__(daemon=True)
         self.name, self.cluster, self.node = name, cluster, node
-        self.pinned, self.waits = pinned, waits
+        self.pinned, self.waits, self.value_len = pinned, waits, value_len
         self.number = 0
         self.acknowledged = []
         self.unknown = self.refused = 0
@@ -44,7 +44,7 @@ class Writer(threading.Thread):
     def batch(self, client):
         keys = [f"{self.name}:{self.number + index}" for index in range(PIPELINE)]
         self.number += PIPELINE
-        commands = [("SET", key, value_of(key)) for key in keys]
+        commands = [("SET", key, value_of(key, self.value_len)) for key in keys]
         if self.waits:
             commands.append(("WAIT", self.waits, 1000))
         sent = time.monotonic()

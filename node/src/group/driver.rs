@@ -158,9 +158,13 @@ impl Driver {
                 self.step_down();
             }
         }
-        *lock(&self.mailbox.mode) =
-            ModeStatus { bytes_sent: self.bytes_sent, ..self.replica.mode_status() };
+        self.publish_mode();
         *lock(&self.mailbox.status) = (Arc::new(status), self.replica.nodes().clone());
+    }
+
+    fn publish_mode(&self) {
+        let status = ModeStatus { bytes_sent: self.bytes_sent, ..self.replica.mode_status() };
+        *lock(&self.mailbox.mode) = status;
     }
 
     /// Transfers leadership. Unlike an operator's transfer, this keeps the preferred leader.
@@ -178,6 +182,11 @@ impl Driver {
 
     fn handle(&mut self, request: Request) {
         match request {
+            // A write that a smaller in-sync set lets through must not overtake the status.
+            Request::Step(input @ Input::Map(_)) => {
+                self.step(input);
+                self.publish_mode();
+            }
             Request::Step(input) => {
                 if let Input::Disconnected(peer) = &input {
                     self.large_appends.remove(peer);

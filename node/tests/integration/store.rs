@@ -4,14 +4,28 @@ use std::time::Duration;
 
 use strandline_node::cluster::ClusterMap;
 use strandline_node::{
-    Error, Group, GroupId, Index, KeyspaceId, NodeId, NodeList, NodeOptions, Payload, Read,
-    Refusal, Request,
+    CommitRule, Error, Group, GroupId, Index, KeyspaceId, Mode, NodeId, NodeList, NodeOptions,
+    Payload, Read, Refusal, Request, Route,
 };
 
 use crate::cluster::{Cluster, PATIENCE, batch, get, term, wait_for};
 
 fn id(position: usize) -> NodeId {
     NodeId(u64::try_from(position).expect("it is small") + 1)
+}
+
+#[test]
+fn a_group_can_be_founded_as_a_chain_that_waits_for_all_members() {
+    let mode = Mode { route: Route::Chain, commit: CommitRule::All, min_in_sync: 3 };
+    let mut cluster = Cluster::new(3);
+    let too_many = cluster.node_options(1).mode(Mode { min_in_sync: 4, ..mode });
+    assert!(matches!(too_many.validate(), Err(Error::InvalidInput(_))));
+    cluster.start_all(|_, options| options.mode(mode));
+    let index = wait_for(|| cluster.groups[0].write(&batch("key", b"value")).ok());
+    assert!(cluster.groups.iter().all(|group| group.db().durable() >= index));
+    let status = |group: &Group| group.mode_status().unwrap();
+    let is_link = |group: &&Group| status(group).downstream.len() == 1;
+    wait_for(|| (cluster.groups.iter().filter(is_link).count() == 2).then_some(()));
 }
 
 #[test]

@@ -9,7 +9,17 @@ use crate::resp::Args;
 const ORDINARY_SUBCOMMANDS: [(&str, &[&str]); 3] = [
     (
         "cluster",
-        &["countkeysinslot", "getkeysinslot", "help", "info", "keyslot", "myid", "nodes", "shards", "slots"],
+        &[
+            "countkeysinslot",
+            "getkeysinslot",
+            "help",
+            "info",
+            "keyslot",
+            "myid",
+            "nodes",
+            "shards",
+            "slots",
+        ],
     ),
     ("acl", &["cat", "genpass", "help", "whoami"]),
     (

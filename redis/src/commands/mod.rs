@@ -215,7 +215,9 @@ impl Command {
     fn group_category(&self) -> &'static str {
         match (self.name, self.group) {
             ("dbsize" | "flushdb" | "flushall" | "swapdb", _) => "keyspace",
-            ("command" | "wait" | "waitaof" | "readonly" | "readwrite" | "asking", _) => "connection",
+            ("command" | "wait" | "waitaof" | "readonly" | "readwrite" | "asking", _) => {
+                "connection"
+            }
             (_, "generic") => "keyspace",
             (_, "sorted-set") => "sortedset",
             (_, "transactions") => "transaction",

@@ -208,7 +208,8 @@ impl Mover {
 
     fn decide(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<MoverAction> {
         let SlotMove { id, from, to, .. } = self.order;
-        let propose = |group, step: Step| Ok(MoverAction::Propose(group, step.encode(now_ms).into()));
+        let propose =
+            |group, step: Step| Ok(MoverAction::Propose(group, step.encode(now_ms).into()));
         match self.phase {
             Phase::Begin => propose(
                 from,
@@ -225,7 +226,9 @@ impl Mover {
                 let stage = outgoing.map(|outgoing| (outgoing.id == id).then_some(outgoing.stage));
                 let action = match (self.phase, stage) {
                     // The answer came from another replica, and this one has yet to apply the step.
-                    (_, None) | (Phase::Drain, Some(Some(Stage::Copying))) => Some(MoverAction::Wait(1)),
+                    (_, None) | (Phase::Drain, Some(Some(Stage::Copying))) => {
+                        Some(MoverAction::Wait(1))
+                    }
                     (Phase::Prepare, Some(Some(Stage::Copying))) => self.prepare(db, &databases)?,
                     (Phase::Copy, Some(Some(Stage::Copying))) => self.copy(db, now_ms, rate)?,
                     (Phase::Drain, Some(Some(Stage::Sealed))) => {
@@ -292,7 +295,12 @@ impl Mover {
         Ok(Some(self.send(&rows, None, now_ms)))
     }
 
-    fn drain(&mut self, db: &Db, databases: &Databases, now_ms: u64) -> Result<Option<MoverAction>> {
+    fn drain(
+        &mut self,
+        db: &Db,
+        databases: &Databases,
+        now_ms: u64,
+    ) -> Result<Option<MoverAction>> {
         let mut rows = Rows::default();
         if canary::is_on(canary::OPENED_BEFORE_TAIL) {
             self.capture.take(usize::MAX);

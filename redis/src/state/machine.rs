@@ -1,7 +1,7 @@
 //! The state machine of the server, which executes logged commands and writes their replies.
 
-use std::sync::{Arc, OnceLock};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use strandline_engine::{Changes, Entry, EntryKind, Error, GroupId, Index, KeyspaceId, Result};
 use strandline_replication::group::{Machine, ReplyBuffer};

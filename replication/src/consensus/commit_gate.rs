@@ -13,7 +13,8 @@ use super::Consensus;
 use crate::{ReplicaId, Term};
 
 /// The members that must have an entry on disk, in addition to a majority, before it is committed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The default lets nothing through.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommitGate {
     /// The term in which `members` applies. A leader of any other term commits nothing.
     pub term: Term,

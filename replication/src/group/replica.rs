@@ -19,7 +19,8 @@ use super::{
 };
 use crate::cluster::{ClusterMap, MapChange};
 use crate::{
-    Applied, ApplyTask, Error, Event, Index, Options, Outcome, Output, Replica, Result, Role,
+    Applied, ApplyTask, CommitGate, Error, Event, Index, Options, Outcome, Output, Replica, Result,
+    Role,
 };
 
 /// Proposals are offered to the replica together up to this size. A larger one is offered alone, so
@@ -187,7 +188,10 @@ impl GroupReplica {
             Timing { tick_us: config.tick_us, election_ticks: options.election_ticks.into() };
         let mode = ModeLayer::new(options.db.group, timing);
         let follower = PlanFollower::new(options.db.group, options.election_ticks);
-        let replica = Replica::open(disk, dir, options, machine)?;
+        let needs_map = options.starts_dormant;
+        let mut replica = Replica::open(disk, dir, options, machine)?;
+        // Only the map can tell whether a majority is enough, and the node may have lost its copy.
+        replica.set_commit_gate(needs_map.then(CommitGate::default));
         let status = replica.status();
         Ok(Self {
             nonce: mix(seed ^ replica.hard_state().open_count),
@@ -302,7 +306,7 @@ impl GroupReplica {
     /// The replication mode, this node's place on the route, and the lag on each hop.
     /// [`ModeStatus::bytes_sent`] is left for the driver to fill in.
     pub fn mode_status(&self) -> ModeStatus {
-        self.mode.status(&self.replica, self.now.steady_us)
+        self.mode.status(&self.replica)
     }
 
     /// Whether this node is the leader.
@@ -368,7 +372,7 @@ impl GroupReplica {
 
     fn tick(&mut self, effects: &mut Effects) {
         let Now { steady_us, wall_ms } = self.now;
-        self.mode.tick(&mut self.replica, steady_us, effects);
+        self.mode.tick(&mut self.replica, effects);
         // However long an election takes, the first entry of the new term settles the outcome.
         let awaits_election = |sent: &Forwarded| {
             sent.is_traceable && (self.leader.is_none() || sent.term < self.term)
@@ -716,7 +720,7 @@ impl GroupReplica {
         if self.map.as_ref().is_none_or(|known| known.version < map.version) {
             self.mode.set_map(&map);
             self.shared.registry.set_too_few_in_sync(self.mode.check_in_sync().is_err());
-            self.mode.review(&mut self.replica, self.now.steady_us, effects);
+            self.mode.review(&mut self.replica, effects);
             self.nodes = Arc::new(self.nodes.after(&map));
             self.map = Some(map);
         }

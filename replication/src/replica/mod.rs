@@ -321,7 +321,7 @@ impl Replica {
             matched: Index(peer.matched),
             lag_entries: log.last().saturating_sub(peer.matched),
             lag_bytes: log.bytes_after(peer.matched),
-            lag_ticks: self.monitor.lag_ticks(peer.id),
+            lag_ticks: self.monitor.lag_ticks(peer.matched),
             is_active: peer.is_active,
             is_recovering: self.rejoin.is_peer_recovering(&self.core, peer.id),
             is_corrupt: self.sender.is_corrupt(peer.id),

@@ -1,11 +1,14 @@
 //! Observes Raft on behalf of the driver: role changes, the minimum match index and peer lag.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 
 use strandline_engine::Index;
 
 use crate::consensus::Consensus;
 use crate::{Outcome, Output, ReplicaId, Role, Term};
+
+/// The most samples of the log's end. Beyond that, the older ones are thinned out.
+const SAMPLES_MAX: usize = 1024;
 
 /// Remembers what was last reported, so that only changes become outcomes.
 #[derive(Debug, Default)]
@@ -13,8 +16,9 @@ pub(super) struct Monitor {
     /// The last reported role, term and leader.
     role: Option<(Role, Term, Option<ReplicaId>)>,
     min_match_index: Index,
-    /// The number of consecutive ticks on which each peer lacked entries.
-    lag_ticks: BTreeMap<ReplicaId, u64>,
+    ticks: u64,
+    /// On a leader, the last index at each tick on which it had risen, and that tick. Oldest first.
+    samples: VecDeque<(u64, u64)>,
 }
 
 impl Monitor {
@@ -22,21 +26,28 @@ impl Monitor {
         self.min_match_index
     }
 
-    pub(super) fn lag_ticks(&self, id: ReplicaId) -> u64 {
-        self.lag_ticks.get(&id).copied().unwrap_or(0)
+    /// The age in ticks of the oldest entry after `matched`. It counts from the election at most.
+    pub(super) fn lag_ticks(&self, matched: u64) -> u64 {
+        let lacked = self.samples.partition_point(|(last, _)| *last <= matched);
+        self.samples.get(lacked).map_or(0, |(_, tick)| self.ticks - tick + 1)
     }
 
     pub(super) fn tick(&mut self, consensus: &Consensus) {
+        self.ticks += 1;
         if !consensus.is_leader() {
-            self.lag_ticks.clear();
+            self.samples.clear();
             return;
         }
         let last = consensus.log().last();
-        let progress = consensus.progress();
-        self.lag_ticks.retain(|id, _| progress.iter().any(|peer| peer.id == *id));
-        for peer in progress {
-            let ticks = self.lag_ticks.entry(peer.id).or_default();
-            *ticks = if peer.matched < last { *ticks + 1 } else { 0 };
+        if self.samples.back().is_none_or(|(sampled, _)| *sampled < last) {
+            self.samples.push_back((last, self.ticks));
+        }
+        let everywhere = consensus.progress().iter().map(|peer| peer.matched).min().unwrap_or(last);
+        self.samples.drain(..self.samples.partition_point(|(last, _)| *last <= everywhere));
+        if self.samples.len() > SAMPLES_MAX {
+            // The recent samples stay, because the members that keep up are measured by them.
+            let recent = self.samples.split_off(SAMPLES_MAX / 2);
+            self.samples = self.samples.iter().copied().step_by(2).chain(recent).collect();
         }
     }
 

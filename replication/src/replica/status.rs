@@ -123,7 +123,7 @@ pub struct PeerStatus {
     pub lag_entries: u64,
     /// The approximate size of those entries in bytes.
     pub lag_bytes: u64,
-    /// The number of consecutive ticks on which it lacked entries.
+    /// The age of the oldest of those entries, in ticks.
     pub lag_ticks: u64,
     /// Whether it has responded within the last election timeout.
     pub is_active: bool,

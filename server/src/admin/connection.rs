@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 use super::{Next, numbers};
 use crate::connection::{Context, ReplyMode};
 use crate::runtime::server::Server;
-use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Protocol, Reply};
+use strandline_replication::cluster::DEFAULT_DATABASE;
 
 /// The Redis version whose commands and replies this server implements.
 pub(super) const REDIS_VERSION: &str = "7.0.15";

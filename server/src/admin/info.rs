@@ -64,7 +64,9 @@ pub(super) fn info(
             let _ = write!(text, "# {title}\r\n");
             let _ = match section {
                 OfServer(write) => write(connection.server, &mut text),
-                OfDatabase(write) => write(connection.server, connection.state.route.database(), &mut text),
+                OfDatabase(write) => {
+                    write(connection.server, connection.state.route.database(), &mut text)
+                }
             };
         }
     }

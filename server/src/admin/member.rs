@@ -4,6 +4,7 @@
 //! MEMBER LIST                              one line per node
 //! MEMBER ADD ID=HOST:PORT@PEERPORT[+witness]
 //! MEMBER REMOVE ID                         repeat it until the node is no longer listed
+//! MEMBER MODE ...                          see the module `mode`
 //! ```
 //!
 //! Any node accepts a change, and replies once it is in the cluster map. The leader then follows the
@@ -29,6 +30,9 @@ pub(super) fn member(
 ) -> Result<Next, Failure> {
     if args.is(1, "recover") {
         return super::recover::parse(args);
+    }
+    if args.is(1, "mode") {
+        return super::mode::mode(connection.server, args, reply);
     }
     let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
         return Err(CommandError::other("ERR this node is standalone: it has no cluster").into());

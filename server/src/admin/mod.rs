@@ -10,6 +10,7 @@ mod config;
 mod connection;
 mod info;
 mod member;
+mod mode;
 pub(crate) mod recover;
 mod replicaof;
 pub mod replication;

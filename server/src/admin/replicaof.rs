@@ -9,7 +9,7 @@ use super::Next;
 use crate::connection::Context;
 use crate::replicaof::frame;
 use crate::replicaof::link_state::LinkState;
-use crate::replicaof::replicas::{ReplicaInfo, Request};
+use crate::replicaof::replicas::{Lag, LogEnd, ReplicaInfo, Request};
 use crate::replicaof::role_change::RoleChange;
 use crate::replicaof::state_file::Target;
 use crate::runtime::server::Server;
@@ -190,6 +190,7 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
         Some(target) => {
             write!(out, "role:slave\r\n")?;
             write!(out, "master_host:{}\r\nmaster_port:{}\r\n", target.host, target.port)?;
+            write!(out, "upstream:{target}\r\n")?;
             write_link(&replication.link(), applied, out)?;
             write!(out, "slave_read_repl_offset:{applied}\r\nslave_repl_offset:{applied}\r\n")?;
             write!(out, "slave_priority:100\r\nslave_read_only:1\r\nreplica_announced:1\r\n")?;
@@ -203,12 +204,17 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
         let responsive = store.replicas().responsive(Duration::from_secs(lag_s.load(relaxed)));
         write!(out, "min_slaves_good_slaves:{responsive}\r\n")?;
     }
+    let addresses: Vec<String> =
+        replicas.iter().map(|it| format!("{}:{}", it.host, it.port)).collect();
+    write!(out, "downstream:{}\r\n", addresses.join(","))?;
+    let end = LogEnd::of(store.db());
     for (number, replica) in replicas.iter().enumerate() {
         let (host, port, durable) = (&replica.host, replica.port, replica.durable);
         let lag = seconds(replica.heard.elapsed());
-        let lag_entries = last.0.saturating_sub(durable.0);
+        let Lag { entries, bytes, time } = store.replicas().lag(durable, end);
         write!(out, "slave{number}:ip={host},port={port},state=online,offset={durable},")?;
-        write!(out, "lag={lag},lag_entries={lag_entries}\r\n")?;
+        write!(out, "lag={lag},lag_entries={entries},lag_bytes={bytes},")?;
+        write!(out, "lag_ms={}\r\n", time.as_millis())?;
     }
     let state = match replication.catching_up.load(relaxed) {
         true => "waiting-for-sync",

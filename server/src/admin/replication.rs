@@ -323,6 +323,9 @@ fn group_info(server: &Server, out: &mut String) -> std::fmt::Result {
         }
         write!(out, "\r\n")?;
     }
+    if let Some(status) = group.mode_status() {
+        super::mode::info(&status, out)?;
+    }
     write!(out, "master_failover_state:no-failover\r\n")?;
     write!(out, "master_replid:{}\r\nmaster_replid2:{}\r\n", server.run_id, "0".repeat(40))?;
     write!(out, "master_repl_offset:{applied}\r\nsecond_repl_offset:-1\r\n")?;

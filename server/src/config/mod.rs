@@ -290,7 +290,15 @@ impl Config {
                 "it does not apply to a node that joins its cluster by CLUSTER MEET",
             ),
             "" => (
-                &["join", "peer-listen", "cluster-secret-file", "cluster-tls-cert"],
+                &[
+                    "join",
+                    "peer-listen",
+                    "cluster-secret-file",
+                    "cluster-tls-cert",
+                    "route",
+                    "commit",
+                    "min-in-sync",
+                ],
                 "it applies only to a node of a cluster: set cluster and node-id too",
             ),
             _ => (
@@ -301,9 +309,16 @@ impl Config {
         if let Some(name) = inapplicable.iter().find(is_changed) {
             return Err(self.invalid(name, reason));
         }
-        let for_meeting = ["cluster-role", "cluster-port", "cluster-announce-ip", "cluster-announce-port", "cluster-announce-bus-port"];
+        let for_meeting = [
+            "cluster-role",
+            "cluster-port",
+            "cluster-announce-ip",
+            "cluster-announce-port",
+            "cluster-announce-bus-port",
+        ];
         if let Some(name) = for_meeting.iter().find(is_changed).filter(|_| !self.is_meeting()) {
-            let reason = "it applies only with cluster-enabled yes, and without the setting cluster";
+            let reason =
+                "it applies only with cluster-enabled yes, and without the setting cluster";
             return Err(self.invalid(name, reason));
         }
         // A restarted node does not vote for one minimal election timeout. That must cover the
@@ -373,6 +388,15 @@ impl Config {
     /// Returns whether a setting that takes `yes` or `no` is `yes`.
     pub fn is_on(&self, name: &str) -> bool {
         self.get(name) == "yes"
+    }
+
+    /// The replication mode with which a new cluster starts.
+    pub fn mode(&self) -> strandline_node::Mode {
+        strandline_node::Mode {
+            route: self.get("route").parse().unwrap_or_default(),
+            commit: self.get("commit").parse().unwrap_or_default(),
+            min_in_sync: u8::try_from(self.number("min-in-sync")).unwrap_or(u8::MAX),
+        }
     }
 
     /// Returns the node-wide memory budget in bytes: `maxmemory`, or its default.

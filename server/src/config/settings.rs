@@ -233,6 +233,13 @@ const CLUSTER: &[Setting] = &[
     startup("cluster-tls-cert", Path, "", "Certificate presented to peers, in PEM."),
     startup("cluster-tls-key", Path, "", "Private key of that certificate, in PEM."),
     startup("cluster-tls-ca", Path, "", "Authorities that sign the nodes' certificates, in PEM."),
+    startup("route", Choice(&["star", "chain"]), "star",
+        "Path of writes from the leader in a new cluster. Change it later with `cluster set`."),
+    startup("commit", Choice(&["majority", "all"]), "majority",
+        "Nodes that must have a write in a new cluster. Change it later with `cluster set`."),
+    startup("min-in-sync", Number(1, 32), "1",
+        "Nodes in sync below which `commit all` refuses writes in a new cluster. Change it later \
+         with `cluster set`."),
     startup("election-ms", Number(150, 60_000), "150",
         "Election timeout. Use the same value on all nodes."),
     startup("stall-max-ms", Number(0, HOUR_MS), "500",

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_engine::BATCH_LEN_MAX;
-use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_node::clock;
+use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use super::{Connection, State, Step};
 use crate::config;

@@ -106,7 +106,10 @@ impl Users {
         if local.from_map.as_ref().map(|(known, _)| known) == encoded {
             return;
         }
-        match encoded.map(|bytes| UserTable::decode(bytes).map(|it| (bytes.clone(), it.0))).transpose() {
+        match encoded
+            .map(|bytes| UserTable::decode(bytes).map(|it| (bytes.clone(), it.0)))
+            .transpose()
+        {
             Ok(from_map) => local.from_map = from_map,
             Err(error) => tracing::error!(%error, "the users in the cluster map are ignored"),
         }

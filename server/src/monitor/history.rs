@@ -155,7 +155,8 @@ mod tests {
             history.record(Totals { time_s, steady_ms, unsynced, ..Totals::default() });
             history.slow_sync_ms()
         };
-        let seen = [(1, 7), (2, 7), (3, 7), (4, 7), (5, 8)].map(|(at, index)| slow_after(at, index));
+        let seen =
+            [(1, 7), (2, 7), (3, 7), (4, 7), (5, 8)].map(|(at, index)| slow_after(at, index));
         assert_eq!(seen, [None, None, None, Some(3000), None]);
     }
 }

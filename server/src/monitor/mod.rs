@@ -203,7 +203,8 @@ fn report_mode(server: &Server, snapshot: &Snapshot, debounce: &mut mode::Deboun
 #[cfg(feature = "tls")]
 fn certificates(config: &Config) -> Vec<Certificate> {
     let names = ["tls-cert-file", "tls-ca-cert-file", "cluster-tls-cert", "cluster-tls-ca"];
-    let paths: std::collections::BTreeSet<_> = names.iter().flat_map(|it| config.path(it)).collect();
+    let paths: std::collections::BTreeSet<_> =
+        names.iter().flat_map(|it| config.path(it)).collect();
     let read = |path| {
         let expires_s = strandline_node::transport::tls::expiry(path)?;
         Some(Certificate { path: path.display().to_string(), expires_s })

@@ -59,7 +59,8 @@ impl Watcher {
         let mut present: Vec<Event> = problems.filter(|event| event.ending().is_some()).collect();
         present.extend(self.new_repairs(snapshot));
         let is_open = |event: &Event| open.iter().any(|it| it.condition == event.condition());
-        let is_present = |it: &Record| present.iter().any(|event| event.condition() == it.condition);
+        let is_present =
+            |it: &Record| present.iter().any(|event| event.condition() == it.condition);
         let beginnings = present.iter().filter(|it| !is_open(it) && self.may_begin(it, snapshot));
         let ended = open.iter().filter(|record| !is_present(record) && may_end(record, snapshot));
         let endings = ended.filter_map(|record| record.event.ending());
@@ -104,7 +105,8 @@ impl Watcher {
 
     fn new_terms(&mut self, snapshot: &Snapshot) -> Vec<Event> {
         let node = snapshot.node_id;
-        let led = snapshot.own().replicas.iter().filter(|it| it.leader == Some(node) && it.term > 0);
+        let led =
+            snapshot.own().replicas.iter().filter(|it| it.leader == Some(node) && it.term > 0);
         led.filter(|replica| self.terms.insert(replica.group, replica.term) != Some(replica.term))
             .map(|replica| Event::LeaderChanged { group: replica.group, node, term: replica.term })
             .collect()

@@ -3,11 +3,12 @@
 //! `WAIT`, `INFO`, `ROLE` and `min-replicas-to-write` use this list. A disconnected replica stays
 //! in it for a while, and the log is retained for it during that time.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use strandline_engine::Index;
+use strandline_engine::{Db, Index};
 
 /// The most replicas that are remembered. A new one displaces the one that has been disconnected
 /// longest.
@@ -15,6 +16,37 @@ pub const REPLICAS_MAX: usize = 64;
 
 /// A replica counts as responsive if it has sent an acknowledgement within this time.
 const RESPONSIVE_WITHIN: Duration = Duration::from_secs(5);
+
+/// The most samples of the log's end. Beyond that, every second one is dropped.
+const SAMPLES_MAX: usize = 1024;
+
+/// The end of this node's log at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct LogEnd {
+    last: Index,
+    /// The bytes that have been appended since the log was opened.
+    bytes: u64,
+    at: Instant,
+}
+
+impl LogEnd {
+    /// Returns the present end of the log of `db`.
+    pub fn of(db: &Db) -> Self {
+        let last = Index(db.log().last().0);
+        Self { last, bytes: db.log().stats().payload_bytes, at: Instant::now() }
+    }
+}
+
+/// How far a replica is behind this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Lag {
+    /// The entries that this node has and the replica does not have on disk.
+    pub entries: u64,
+    /// Their approximate size.
+    pub bytes: u64,
+    /// How long this node has had the oldest of them, to within the interval between samples.
+    pub time: Duration,
+}
 
 /// A replica of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,6 +107,8 @@ pub enum Request {
 #[derive(Debug, Default)]
 pub struct Replicas {
     list: Mutex<Vec<ReplicaInfo>>,
+    /// Earlier ends of the log, oldest first, from which lag is estimated.
+    samples: Mutex<VecDeque<LogEnd>>,
     /// Whether the warning about two replicas with one id has been logged.
     has_warned: AtomicBool,
 }
@@ -211,6 +245,37 @@ impl Replicas {
         there.max_by_key(|replica| replica.durable).cloned()
     }
 
+    /// Records the end of the log, and forgets the samples that all replicas have passed.
+    pub fn sample(&self, end: LogEnd) {
+        let needed = self.needed().unwrap_or(Index(u64::MAX));
+        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        if samples.back().is_none_or(|newest| newest.last < end.last) {
+            samples.push_back(end);
+        }
+        let passed = samples.partition_point(|sample| sample.last < needed);
+        samples.drain(..passed.saturating_sub(1));
+        if samples.len() > SAMPLES_MAX {
+            // The first two enclose the position of the slowest replica.
+            let later = samples.split_off(2);
+            samples.extend(later.into_iter().step_by(2));
+        }
+    }
+
+    /// Estimates the lag of a replica that has the log up to `durable`, given its present `end`.
+    pub fn lag(&self, durable: Index, end: LogEnd) -> Lag {
+        let entries = end.last.0.saturating_sub(durable.0);
+        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let lacked = samples.partition_point(|sample| sample.last <= durable);
+        let Some(base) = samples.get(lacked.saturating_sub(1)).filter(|_| entries > 0) else {
+            return Lag { entries, ..Lag::default() };
+        };
+        // The entries are assumed to have the mean size of those since the nearest sample.
+        let mean =
+            end.bytes.saturating_sub(base.bytes) / end.last.0.saturating_sub(base.last.0).max(1);
+        let since = samples.get(lacked).map_or(end.at, |sample| sample.at);
+        Lag { entries, bytes: entries * mean, time: end.at.saturating_duration_since(since) }
+    }
+
     /// Returns the first entry that some replica lacks, or `None` if there are no replicas.
     pub fn needed(&self) -> Option<Index> {
         self.lock().iter().map(|replica| Index(replica.durable.0 + 1)).min()
@@ -279,6 +344,21 @@ mod tests {
         replicas.end(3);
         replicas.begin(4, 100, "h".into(), 1, Index(100), Index(300));
         assert!(!replicas.is_syncing());
+    }
+
+    #[test]
+    fn lag_is_estimated_from_samples_of_the_log() {
+        let (replicas, start) = (Replicas::default(), Instant::now());
+        let end = |last: u64| LogEnd {
+            last: Index(last),
+            bytes: last * 100,
+            at: start + Duration::from_secs(last),
+        };
+        begin(&replicas, 1, 100, 15);
+        [0, 10, 20, 30].into_iter().for_each(|last| replicas.sample(end(last)));
+        let expected = Lag { entries: 20, bytes: 2000, time: Duration::from_secs(15) };
+        assert_eq!(replicas.lag(Index(15), end(35)), expected);
+        assert_eq!(replicas.lag(Index(35), end(35)), Lag::default());
     }
 
     /// With `min-replicas-max-lag 1`, writes used to be refused now and then.

@@ -297,7 +297,10 @@ fn redirect(
         return Miss::transient(Closed { slot, is_sealed: true }.to_string());
     };
     // A leader that this node does not hear is probably about to be replaced.
-    Miss { text: moved(slot, address), is_transient: routing.liveness().suspected.contains(&leader) }
+    Miss {
+        text: moved(slot, address),
+        is_transient: routing.liveness().suspected.contains(&leader),
+    }
 }
 
 /// Clients expect an IPv6 address without brackets.

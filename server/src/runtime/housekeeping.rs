@@ -19,6 +19,7 @@ use strandline_redis::state::consistency::CheckSchedule;
 use strandline_redis::state::expiry::ActiveExpiry;
 use strandline_wal::Space;
 
+use crate::replicaof::replicas::LogEnd;
 use crate::runtime::server::Server;
 use crate::runtime::store::Store;
 use crate::runtime::watch::Watch;
@@ -189,6 +190,7 @@ const FULL_SYNC_RETENTION_FACTOR: u64 = 4;
 /// that falls further behind gets a full sync. `is_short` remembers that the warning was logged.
 fn retain_log(server: &Server, is_short: &mut bool) {
     let (replicas, db) = (server.sole_store().replicas(), server.sole_store().db());
+    replicas.sample(LogEnd::of(db));
     let Some(needed) = replicas.needed() else { return db.keep_from(None) };
     let stats = db.log().stats();
     let times = if replicas.is_syncing() { FULL_SYNC_RETENTION_FACTOR } else { 1 };

@@ -76,7 +76,8 @@ pub(crate) fn take_users(server: &Server, node: &Node, map: &ClusterMap) {
 /// Returns the change that updates that copy, if this node leads the first group.
 fn users_for_map(server: &Server, map: &ClusterMap) -> Option<MapChange> {
     let is_needed = map.nodes.keys().any(|node| !map.hosts(GroupId::FIRST, *node));
-    let store = server.main_store().filter(|_| is_needed && !server.is_sharded(DEFAULT_DATABASE))?;
+    let store =
+        server.main_store().filter(|_| is_needed && !server.is_sharded(DEFAULT_DATABASE))?;
     // A new leader may not have applied the latest changes yet.
     let status = store.group().status().cluster?.replica;
     let is_current = status.last_term == status.term && status.applied >= status.committed;

@@ -18,8 +18,8 @@ use crate::connection::client::Clients;
 use crate::connection::listener;
 use crate::monitor::Monitor;
 use crate::monitor::events::Events;
-use crate::overload::Overload;
 use crate::moves::Moves;
+use crate::overload::Overload;
 use crate::replicaof::link_state::LinkState;
 use crate::replicaof::state::admission_flags;
 use crate::replicaof::state_file::Target;
@@ -212,7 +212,8 @@ impl Server {
             stores.retain(|store| database == DEFAULT_DATABASE || store.has_data());
             return stores;
         };
-        let (mut led, mut others): (Vec<_>, Vec<_>) = stores.into_iter().partition(|it| it.is_leader());
+        let (mut led, mut others): (Vec<_>, Vec<_>) =
+            stores.into_iter().partition(|it| it.is_leader());
         let has_slots = |store: &Arc<Store>| {
             let holds = store.redis().slots.ownership().is_some_and(|it| !it.held().is_empty());
             holds || slots.ranges().any(|(_, group)| group == store.id())
@@ -228,7 +229,9 @@ impl Server {
     pub fn routing(&self) -> Arc<Routing> {
         let parts = self.node().and_then(|node| Some((node.map()?, node.liveness())));
         let mut routing = self.routing.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((map, liveness)) = parts.filter(|(map, liveness)| !routing.is_from(map, liveness)) {
+        if let Some((map, liveness)) =
+            parts.filter(|(map, liveness)| !routing.is_from(map, liveness))
+        {
             *routing = Arc::new(Routing::new(map, liveness));
         }
         routing.clone()

@@ -181,7 +181,7 @@ fn node_options(config: &Config) -> Result<Option<NodeOptions>> {
     let mut nodes = NodeList::parse(id, config.get("cluster")).map_err(Error::Cluster)?;
     nodes.cluster.0 = u64::try_from(config.number("cluster-id")).expect("it is positive");
     let sharded = ClusterMap::founding_sharded(&nodes, forming::copies(config));
-    let mut options = NodeOptions::with_nodes(nodes).join(config.is_on("join"));
+    let mut options = NodeOptions::with_nodes(nodes).join(config.is_on("join")).mode(config.mode());
     if config.is_on("cluster-enabled") {
         options = options.founding(sharded);
     }
@@ -309,7 +309,12 @@ fn parse_sync_method(name: &str) -> Option<SyncMethod> {
 }
 
 impl Node {
-    fn spawn(&mut self, listeners: Vec<Listener>, threads: usize, monitor: monitor::Setup) -> std::io::Result<()> {
+    fn spawn(
+        &mut self,
+        listeners: Vec<Listener>,
+        threads: usize,
+        monitor: monitor::Setup,
+    ) -> std::io::Result<()> {
         let thread = std::thread::Builder::new().name("monitor".into());
         self.serving.push(thread.spawn(monitor.attach(self.server.clone()))?);
         let inboxes: Vec<Arc<Inbox>> = (0..threads).map(|_| Arc::default()).collect();

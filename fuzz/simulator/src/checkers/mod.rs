@@ -6,6 +6,7 @@
 //! | election | at every election | [`election`] |
 //! | map | at every version of the cluster map that a node adopts | [`map`] |
 //! | promises | at every vote, acknowledgement and read request | [`promises`] |
+//! | in-sync | at every executed command and every new map | `in_sync` |
 //! | replies | at every completed proposal | [`replies`] |
 //! | linearizability | at the end | [`linearizability`] |
 //! | staleness | at the end | [`staleness`] |
@@ -16,6 +17,7 @@
 pub mod agreement;
 pub mod durability;
 pub mod election;
+mod in_sync;
 pub mod linearizability;
 pub mod map;
 pub mod promises;

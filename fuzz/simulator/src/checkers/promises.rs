@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use strandline_replication::cluster::DirectoryId;
+use strandline_replication::group::{ModeMessage, PeerMessage};
 use strandline_replication::{Body, Envelope, HardState, Index, ReplicaId, Term, VoteKind};
 
 use crate::checkers::violation::{CheckResult, Checker, Violation};
@@ -32,6 +33,18 @@ pub enum Promise {
 }
 
 impl Promise {
+    /// Returns the promises that the sender of a message makes. In a chain, it also passes on
+    /// acknowledgements that are not its own.
+    pub fn all_of(message: &PeerMessage) -> impl Iterator<Item = (ReplicaId, Promise)> {
+        let (direct, relayed) = match message {
+            PeerMessage::Raft(envelope) => (Some(envelope), &[][..]),
+            PeerMessage::Mode(ModeMessage::Acks(acks)) => (None, &acks[..]),
+            _ => (None, &[][..]),
+        };
+        let own = relayed.iter().filter(|ack| ack.hops == 1).map(|ack| &ack.envelope);
+        direct.into_iter().chain(own).filter_map(|it| Some((it.from, Promise::of(it)?)))
+    }
+
     /// Returns the promise that a message makes, if any.
     pub fn of(envelope: &Envelope) -> Option<Promise> {
         let term = envelope.message.term;

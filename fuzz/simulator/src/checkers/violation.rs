@@ -29,6 +29,8 @@ pub enum Checker {
     Replies,
     /// Transactions are atomic and isolated.
     Transactions,
+    /// Every member of the in-sync set has every committed entry on disk.
+    InSync,
     /// The cluster makes progress within a bounded time after the faults end.
     Liveness,
     /// A replica with a healthy disk opens and keeps running.
@@ -57,6 +59,7 @@ impl Checker {
             Checker::ExactlyOnce => "exactly-once",
             Checker::Replies => "replies",
             Checker::Transactions => "transactions",
+            Checker::InSync => "in-sync",
             Checker::Liveness => "liveness",
             Checker::Opening => "opening",
             Checker::Identity => "identity",

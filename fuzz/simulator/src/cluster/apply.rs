@@ -102,6 +102,7 @@ impl Simulation {
         let (now, last) = (self.queue.now(), self.oracle.last());
         if self.executed.last().is_none_or(|(_, index)| *index < last) {
             self.executed.push((now, last));
+            self.check_in_sync()?;
         }
         Ok(())
     }

@@ -50,6 +50,7 @@ impl Simulation {
             self.trace(|| format!("{id} adopts map {}: {:?}", map.version, map.groups));
             self.stats.maps_adopted += 1;
             self.maps.adopted(NodeId::hosting(id), &map)?;
+            self.check_in_sync()?;
             self.process(id, Input::Map(map))?;
         }
         if let Some(liveness) = effects.liveness {
@@ -64,10 +65,10 @@ impl Simulation {
     }
 
     fn send_control(&mut self, from: ReplicaId, to: ReplicaId, bytes: Vec<u8>, is_datagram: bool) {
-        if !self.nodes.contains_key(&to) {
+        let now = self.queue.now();
+        if self.nodes.get(&to).is_none_or(|node| !is_datagram && now < node.misses_maps_until) {
             return;
         }
-        let now = self.queue.now();
         let deliveries = match is_datagram {
             true => self.network.send_datagram(now, from, to, bytes),
             false => self.network.send(now, from, to, bytes),
@@ -80,7 +81,10 @@ impl Simulation {
     /// Whether lost, repeated and reordered datagrams are all that has gone wrong in this run. No
     /// node may then be suspected, and no leader may be replaced.
     pub(crate) fn has_only_datagram_faults(&self) -> bool {
-        self.phase == Phase::Faults && self.swarm.classes().eq([FaultClass::DatagramLoss])
+        let is_fault =
+            |class: &FaultClass| !matches!(class, FaultClass::Chain | FaultClass::CommitAll);
+        self.phase == Phase::Faults
+            && self.swarm.classes().filter(is_fault).eq([FaultClass::DatagramLoss])
     }
 
     /// Checks that an election is not the result of lost datagrams.

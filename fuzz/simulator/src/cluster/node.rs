@@ -114,6 +114,10 @@ pub(crate) struct Node {
     pub(crate) latency: (u64, u64),
     /// An extra delay for the next durable write, in microseconds.
     pub(crate) hang: u64,
+    /// The replica on the disk, and its last durable entry, after the latest step.
+    pub(crate) on_disk: (ReplicaId, Index),
+    /// Until this time, messages to the node's controller are lost.
+    pub(crate) misses_maps_until: Time,
     /// The leader that the process knows.
     pub(crate) leader: Option<ReplicaId>,
     /// The state that the Redis machine shares with readers.
@@ -171,6 +175,8 @@ impl Node {
             cost: 20,
             latency: (50, 400),
             hang: 0,
+            on_disk: (id, Index(0)),
+            misses_maps_until: Time(0),
             leader: None,
             redis: Arc::default(),
             expiry: ActiveExpiry::default(),
@@ -214,7 +220,10 @@ impl Node {
             own: config.nodes.own,
             // If all founders were empty, they would found a second cluster.
             founding: (!self.is_joining && (!self.health.is_corrupt || swarm.shape.replicas > 2))
-                .then(|| ClusterMap::founding(&node_list(self.id, swarm.shape.replicas, swarm))),
+                .then(|| {
+                    ClusterMap::founding(&node_list(self.id, swarm.shape.replicas, swarm))
+                        .with_mode(swarm.mode())
+                }),
             tick_us: swarm.shape.tick,
             seed: self.random.next_u64(),
         };
@@ -259,7 +268,11 @@ impl Node {
                 Input::Applied(_) => self.needs_flush || group.has_pending_proposals(),
                 _ => true,
             };
-            match group.step(input, now, effects) {
+            let stepped = group.step(input, now, effects);
+            let replica = group.replica();
+            self.on_disk =
+                (replica.hard_state().id, replica.db().durable().max(replica.db().applied()));
+            match stepped {
                 Ok(()) => {}
                 Err(error @ Error::Message { .. }) => result = Err(error),
                 Err(error) => return Err(error),

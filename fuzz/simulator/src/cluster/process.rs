@@ -257,10 +257,8 @@ impl Simulation {
         message: &PeerMessage,
     ) -> CheckResult {
         let lifetime = self.nodes[&from].lifetime;
-        if let PeerMessage::Raft(envelope) = message
-            && let Some(promise) = Promise::of(envelope)
-        {
-            self.promises.on_send(envelope.from, lifetime, promise)?;
+        for (sender, promise) in Promise::all_of(message) {
+            self.promises.on_send(sender, lifetime, promise)?;
         }
         let Some(receiver) = self.nodes.get(&to) else { return Ok(()) };
         if let PeerMessage::Forward { id, .. } = message {

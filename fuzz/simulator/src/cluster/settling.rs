@@ -31,6 +31,7 @@ impl Simulation {
                 Ok(())
             }
             Phase::Settling { until } => {
+                self.lower_min_in_sync()?;
                 if !self.is_settled(until)? {
                     return self.intervene_as_operator(until);
                 }

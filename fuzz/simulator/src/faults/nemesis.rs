@@ -45,6 +45,7 @@ const DISCRETE_FAULTS: &[FaultClass] = &[
     FaultClass::StaleLeader,
     FaultClass::Departures,
     FaultClass::MapChanges,
+    FaultClass::ModeChanges,
 ];
 
 /// With more simultaneous partitions than this there is rarely a quorum.
@@ -60,7 +61,7 @@ impl Simulation {
         }
     }
 
-    fn stream(&mut self, class: FaultClass) -> &mut Random {
+    pub(crate) fn stream(&mut self, class: FaultClass) -> &mut Random {
         self.streams.get_mut(&class).expect("every enabled class has a random stream")
     }
 
@@ -165,6 +166,7 @@ impl Simulation {
             FaultClass::Departures => self.lose_machine(id),
             FaultClass::Membership => self.change_members(),
             FaultClass::MapChanges => return self.propose_competing_changes(),
+            FaultClass::ModeChanges => return self.change_mode(),
             FaultClass::Transfers => return self.transfer(),
             FaultClass::LostLinks => {
                 let leader = self.nodes[&id].replica().and_then(|replica| replica.status().leader);

@@ -55,6 +55,13 @@ fn many_reads(shape: &mut Shape) {
     shape.think = shape.think.min(10_000);
 }
 
+/// Keeps writes in flight in a group of three or five.
+fn many_writes(shape: &mut Shape) {
+    shape.replicas = if shape.replicas < 4 { 3 } else { 5 };
+    shape.reads = 100;
+    shape.think = shape.think.clamp(10_000, 30_000);
+}
+
 /// All profiles.
 pub const ALL: &[Profile] = &[
     Profile {
@@ -83,6 +90,9 @@ pub const ALL: &[Profile] = &[
             (FaultClass::Delay, Bias::Free),
             (FaultClass::Reordering, Bias::Free),
             (FaultClass::Partitions, Bias::On),
+            (FaultClass::Chain, Bias::Free),
+            (FaultClass::CommitAll, Bias::Free),
+            (FaultClass::ModeChanges, Bias::Free),
             (FaultClass::Pauses, Bias::Free),
             (FaultClass::SlowNodes, Bias::Free),
             (FaultClass::ClockRates, Bias::Free),
@@ -99,7 +109,11 @@ pub const ALL: &[Profile] = &[
         name: "datagrams",
         about: "only datagrams are lost, which must cause no suspicion and no failover",
         others: Bias::Off,
-        biases: &[(FaultClass::DatagramLoss, Bias::On)],
+        biases: &[
+            (FaultClass::DatagramLoss, Bias::On),
+            (FaultClass::Chain, Bias::Free),
+            (FaultClass::CommitAll, Bias::Free),
+        ],
         shape: |shape| (shape.replicas, shape.think) = (shape.replicas.max(3), 300_000),
     },
     Profile {
@@ -118,6 +132,42 @@ pub const ALL: &[Profile] = &[
             (FaultClass::Wipes, Bias::Free),
         ],
         shape: |shape| (shape.replicas, shape.clients, shape.think) = (3, 2, 100_000),
+    },
+    Profile {
+        name: "in-sync",
+        about: "members leave and rejoin the in-sync set while leaders change",
+        others: Bias::Off,
+        biases: &[
+            (FaultClass::CommitAll, Bias::On),
+            (FaultClass::Chain, Bias::Free),
+            (FaultClass::Partitions, Bias::Free),
+            (FaultClass::Delay, Bias::Free),
+            (FaultClass::SlowDisks, Bias::On),
+            (FaultClass::Transfers, Bias::On),
+            (FaultClass::Kills, Bias::Free),
+            (FaultClass::Pauses, Bias::Free),
+            (FaultClass::Loss, Bias::Free),
+            (FaultClass::SmallMessages, Bias::Free),
+            (FaultClass::Witnesses, Bias::Free),
+        ],
+        shape: many_writes,
+    },
+    Profile {
+        name: "modes",
+        about: "the route and the commit rule are switched while leaders change",
+        others: Bias::Off,
+        biases: &[
+            (FaultClass::ModeChanges, Bias::Strong),
+            (FaultClass::Transfers, Bias::Strong),
+            (FaultClass::Chain, Bias::Free),
+            (FaultClass::Partitions, Bias::Free),
+            (FaultClass::SlowDisks, Bias::Free),
+            (FaultClass::Kills, Bias::Free),
+            (FaultClass::Delay, Bias::Free),
+            (FaultClass::Reordering, Bias::Free),
+            (FaultClass::Witnesses, Bias::Free),
+        ],
+        shape: many_writes,
     },
     Profile {
         name: "crashes",

@@ -129,6 +129,12 @@ classes! {
     DatagramLoss "datagram-loss",
     /// Several nodes propose changes of the cluster map at once.
     MapChanges "map-changes",
+    /// The cluster starts with the route `chain`.
+    Chain "chain",
+    /// The cluster starts with the commit rule `all`.
+    CommitAll "commit-all",
+    /// The route and the commit rule are switched, and a node may learn of it late.
+    ModeChanges "mode-changes",
 }
 
 impl FaultClass {

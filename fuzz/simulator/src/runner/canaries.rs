@@ -239,6 +239,55 @@ pub const CANARIES: &[Canary] = &[
         profile: "paxos",
         by: &[Checker::Map],
     },
+    Canary {
+        number: 81,
+        name: "new leader commits before the map records its term",
+        seeds: 200,
+        profile: "in-sync",
+        by: &[Checker::InSync],
+    },
+    Canary {
+        number: 82,
+        name: "leader stops waiting for a member before its removal is decided",
+        seeds: 50,
+        profile: "in-sync",
+        by: &[Checker::InSync],
+    },
+    Canary {
+        number: 83,
+        name: "member added to the in-sync set before it has all committed entries",
+        seeds: 500,
+        profile: "in-sync",
+        by: &[Checker::InSync],
+    },
+    Canary {
+        number: 84,
+        name: "leader does not wait for a member whose addition is undecided",
+        seeds: 50,
+        profile: "in-sync",
+        by: &[Checker::InSync],
+    },
+    Canary {
+        number: 85,
+        name: "late change of the in-sync set applied",
+        seeds: 500,
+        profile: "in-sync",
+        by: &[Checker::InSync],
+    },
+    Canary {
+        number: 86,
+        name: "first in-sync set recorded before all replicas know the commit rule",
+        seeds: 500,
+        profile: "modes",
+        by: &[Checker::InSync],
+    },
+    Canary {
+        number: 87,
+        name: "chain member acknowledges for its downstream",
+        seeds: 50,
+        profile: "in-sync",
+        by: &[Checker::InSync],
+    },
 ];
 
 /// The result of searching for one canary.

@@ -29,7 +29,8 @@ fn not_after(der: &[u8]) -> Option<u64> {
     let field = |at: usize| rest.get(at..at + 2)?.parse::<u8>().ok();
     let time = rcgen::date_time_ymd(2000, 1, 1).replace_year(year).ok()?;
     let time = time.replace_month(field(0)?.try_into().ok()?).ok()?.replace_day(field(2)?).ok()?;
-    let seconds = [4, 6, 8].iter().try_fold(0, |sum, at| Some(sum * 60 + u64::from(field(*at)?)))?;
+    let seconds =
+        [4, 6, 8].iter().try_fold(0, |sum, at| Some(sum * 60 + u64::from(field(*at)?)))?;
     Some(u64::try_from(time.unix_timestamp()).ok()? + seconds)
 }
 

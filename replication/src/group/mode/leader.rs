@@ -30,7 +30,6 @@ pub(super) struct Facts<'a> {
     pub(super) suspected: &'a BTreeSet<NodeId>,
     pub(super) has_committed_in_term: bool,
     pub(super) timing: Timing,
-    pub(super) now_us: u64,
 }
 
 #[derive(Debug)]
@@ -59,9 +58,9 @@ impl Leader {
         self.term
     }
 
-    pub(super) fn tick(&mut self, status: &Status, now_us: u64) {
+    pub(super) fn tick(&mut self, status: &Status) {
         self.ticks += 1;
-        self.progress.tick(status, now_us);
+        self.progress.tick(status);
     }
 
     pub(super) fn receive_report(
@@ -146,18 +145,18 @@ impl Leader {
     }
 
     fn is_caught_up(&self, peer: &PeerStatus, facts: Facts<'_>) -> bool {
-        self.progress.is_caught_up(peer, facts.now_us, facts.timing.election_us())
+        self.progress.is_caught_up(peer, facts.timing.election_ticks)
     }
 
     /// The hop into each member, with the chain first.
-    pub(super) fn hops(&self, status: &Status, now_us: u64) -> Vec<Hop> {
+    pub(super) fn hops(&self, status: &Status, timing: Timing) -> Vec<Hop> {
         // Members acknowledge to the leader, so a hop's lag is the difference of two such lags.
         let from_leader = |peer: &PeerStatus| Hop {
             from: NodeId::hosting(status.id),
             to: NodeId::hosting(peer.id),
             lag_entries: peer.lag_entries,
             lag_bytes: peer.lag_bytes,
-            lag_ms: self.progress.lag_us(peer, now_us) / 1000,
+            lag_ms: peer.lag_ticks * timing.tick_us / 1000,
         };
         let chain = self.chain.members();
         let linked = chain.iter().filter_map(|id| status.peers.iter().find(|peer| peer.id == *id));

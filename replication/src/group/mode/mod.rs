@@ -44,12 +44,6 @@ pub(super) struct Timing {
     pub(super) election_ticks: u64,
 }
 
-impl Timing {
-    fn election_us(self) -> u64 {
-        self.tick_us * self.election_ticks
-    }
-}
-
 /// Sits between a replica and its links, and carries out the group's mode.
 #[derive(Debug)]
 pub(super) struct ModeLayer {
@@ -116,33 +110,28 @@ impl ModeLayer {
     }
 
     /// Measures the members' progress, and reviews the chain and the in-sync set.
-    pub(super) fn tick(&mut self, replica: &mut Replica, now_us: u64, effects: &mut Effects) {
+    pub(super) fn tick(&mut self, replica: &mut Replica, effects: &mut Effects) {
         self.ticks += 1;
         if self.leader.is_some() {
-            self.review_as_leader(replica, now_us, true, effects);
+            self.review_as_leader(replica, true, effects);
         }
     }
 
     /// Reacts to a new map.
-    pub(super) fn review(&mut self, replica: &mut Replica, now_us: u64, effects: &mut Effects) {
+    pub(super) fn review(&mut self, replica: &mut Replica, effects: &mut Effects) {
         match self.leader {
-            Some(_) => self.review_as_leader(replica, now_us, false, effects),
+            Some(_) => self.review_as_leader(replica, false, effects),
+            None if self.map_version == 0 => {}
             // The gate names an earlier term, so it will stop this replica if it is elected.
             None => replica.set_commit_gate(InSyncTracker::default().gate(&self.plan)),
         }
     }
 
-    fn review_as_leader(
-        &mut self,
-        replica: &mut Replica,
-        now_us: u64,
-        is_tick: bool,
-        effects: &mut Effects,
-    ) {
+    fn review_as_leader(&mut self, replica: &mut Replica, is_tick: bool, effects: &mut Effects) {
         let Some(leader) = self.leader.as_mut().filter(|_| !replica.has_stopped()) else { return };
         let status = replica.status();
         if is_tick {
-            leader.tick(&status, now_us);
+            leader.tick(&status);
         }
         let facts = Facts {
             status: &status,
@@ -150,13 +139,14 @@ impl ModeLayer {
             suspected: &self.suspected,
             has_committed_in_term: replica.has_committed_in_term(),
             timing: self.timing,
-            now_us,
         };
         // Requests and layouts can be lost, so both are repeated.
         let is_repeat_due = is_tick && self.ticks.is_multiple_of(self.timing.election_ticks);
 
         let change = leader.review_in_sync(facts).cloned();
-        replica.set_commit_gate(leader.in_sync.gate(&self.plan));
+        if self.map_version > 0 {
+            replica.set_commit_gate(leader.in_sync.gate(&self.plan));
+        }
         if let Some(change) =
             change.filter(|it| is_repeat_due || self.requested.as_ref() != Some(it))
         {
@@ -168,7 +158,7 @@ impl ModeLayer {
         leader.review_chain(facts);
         if is_repeat_due || leader.chain.members() != before {
             let layout =
-                ModeMessage::Layout { term: status.term, hops: leader.hops(&status, now_us) };
+                ModeMessage::Layout { term: status.term, hops: leader.hops(&status, self.timing) };
             let nodes = other_nodes(&status, &self.plan).into_iter();
             effects.messages.extend(nodes.map(|to| (to, PeerMessage::Mode(layout.clone()))));
         }
@@ -256,10 +246,10 @@ impl ModeLayer {
         Err(Refusal::TooFewInSync { in_sync, min: self.plan.min_in_sync })
     }
 
-    pub(super) fn status(&self, replica: &Replica, now_us: u64) -> ModeStatus {
+    pub(super) fn status(&self, replica: &Replica) -> ModeStatus {
         let own = NodeId::hosting(replica.hard_state().id);
         let hops = match &self.leader {
-            Some(leader) => leader.hops(&replica.status(), now_us),
+            Some(leader) => leader.hops(&replica.status(), self.timing),
             None => self.hops.clone(),
         };
         ModeStatus {

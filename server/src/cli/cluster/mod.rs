@@ -5,6 +5,7 @@ mod certificates;
 mod change;
 mod init;
 mod recover;
+mod set;
 mod view;
 
 use std::process::ExitCode;
@@ -33,6 +34,8 @@ pub(crate) enum Command {
     Remove(change::RemoveArgs),
     /// Generate a test certificate authority and a TLS certificate for each node.
     Certificates(certificates::CertificatesArgs),
+    /// Change the route, the commit rule or the minimum of replicas in sync.
+    Set(set::SetArgs),
     /// Show the leader, the followers and their replication lag.
     Status(StatusArgs),
     /// Transfer leadership to another node without losing writes.
@@ -80,6 +83,7 @@ pub(crate) fn run(command: &Command) -> ExitCode {
         Command::Init(args) => error::exit("cluster init", init::init(args)),
         Command::Recover(args) => error::exit("cluster recover", recover::recover(args)),
         Command::Remove(args) => error::exit("cluster remove", change::remove(args)),
+        Command::Set(args) => error::exit("cluster set", set::set(args)),
         Command::Status(args) => error::exit("cluster status", status(args)),
         Command::Transfer(args) => error::exit("cluster transfer", transfer(args)),
     }
@@ -98,6 +102,7 @@ fn status(args: &StatusArgs) -> Result<bool> {
         outln!("leader      node {} in term {}", get("leader_id"), get("term"));
         outln!("committed   {}", get("committed"));
         outln!("on all nodes {}", get("min_match_index"));
+        set::print_mode(&fields);
     } else {
         let asked = &args.target.node;
         outln!("{asked} knows no leader: is a majority of the nodes running?");
@@ -127,7 +132,8 @@ fn status(args: &StatusArgs) -> Result<bool> {
 /// Prints the same JSON as `/status.json`, and returns whether every group has a leader.
 fn print_snapshot(target: &Target) -> Result<bool> {
     let reply = connect(&target.node, target.password.as_deref())?.ask(&[b"STATUS"]);
-    let reply = reply.map_err(|source| Error::Connection { address: target.node.clone(), source })?;
+    let reply =
+        reply.map_err(|source| Error::Connection { address: target.node.clone(), source })?;
     let Reply::Bulk(json) = reply else {
         return Err(Error::UnexpectedReply { command: "STATUS", reply: format!("{reply:?}") });
     };

@@ -25,6 +25,12 @@ impl Member {
         Member(parts(line))
     }
 
+    /// Parses one element of the reply to `MEMBER`.
+    pub(super) fn from_reply(line: &Reply) -> Option<Member> {
+        let Reply::Bulk(text) = line else { return None };
+        Some(Member::read(&String::from_utf8_lossy(text)))
+    }
+
     /// Returns a field, or an empty string if the queried node does not know it.
     pub(super) fn get(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
@@ -79,11 +85,7 @@ pub(super) fn members(target: &Target) -> Result<Vec<Member>> {
     let Reply::Array(lines) = reply else {
         return Err(Error::UnexpectedReply { command: "MEMBER LIST", reply: format!("{reply:?}") });
     };
-    let member = |line: &Reply| match line {
-        Reply::Bulk(text) => Some(Member::read(&String::from_utf8_lossy(text))),
-        _ => None,
-    };
-    Ok(lines.iter().filter_map(member).collect())
+    Ok(lines.iter().filter_map(Member::from_reply).collect())
 }
 
 /// Returns the leader's `INFO replication`, or that of the queried node if it knows no leader.

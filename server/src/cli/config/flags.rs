@@ -117,7 +117,8 @@ fn flag(setting: &Setting) -> Arg {
 /// As in redis-server, a value extends to the next `--`, and its words may start with a single
 /// hyphen, as in `--bind * -::*`. Clap cannot express that.
 pub(crate) fn join_values(arguments: Vec<OsString>) -> Vec<OsString> {
-    if !arguments.get(1).is_some_and(|name| name == "serve" || name == "config" || name == "notify") {
+    if !arguments.get(1).is_some_and(|name| name == "serve" || name == "config" || name == "notify")
+    {
         return arguments;
     }
     let is_value = |word: &OsString| !word.as_encoded_bytes().starts_with(b"--");

@@ -12,6 +12,7 @@
 //! acknowledged before the kill has an unknown outcome and is not counted. The directory and the
 //! processes are removed at the end, even after an interrupt.
 
+mod chain;
 mod load;
 mod nodes;
 mod overload;
@@ -66,6 +67,8 @@ pub(crate) enum Scenario {
     /// Kill the server, or the leader, under full load.
     #[default]
     Crash,
+    /// Kill a node in the middle of a chain, of five nodes by default.
+    Chain,
     /// Send twice the load that saturates the server.
     Overload,
 }
@@ -75,7 +78,11 @@ pub(crate) fn run(args: DemoArgs) -> ExitCode {
     if let Scenario::Overload = args.scenario {
         return error::exit("demo", overload::run(&args));
     }
-    let outcome = show(&args).map(|report| {
+    let report = match args.scenario {
+        Scenario::Chain => chain::show(&args),
+        _ => show(&args),
+    };
+    let outcome = report.map(|report| {
         match args.json {
             true => outln!("{}", report.json()),
             false => out!("{}", report.table()),
@@ -86,12 +93,25 @@ pub(crate) fn run(args: DemoArgs) -> ExitCode {
 }
 
 fn show(args: &DemoArgs) -> Result<Report> {
+    under_load(args, args.nodes, &[], |nodes, progress, bar| {
+        kill_and_restart(args, nodes, progress, bar, Nodes::leader, |_| Ok(()))
+    })
+}
+
+/// Starts `count` nodes with `settings`, runs `fault` while they are under load, and reads back
+/// every acknowledged write.
+fn under_load(
+    args: &DemoArgs,
+    count: u32,
+    settings: &[(&'static str, &str)],
+    fault: impl FnOnce(&mut Nodes, &Progress, &ProgressBar) -> Result<Report>,
+) -> Result<Report> {
     interrupt::watch()?;
     let temp = temp_dir(None, "demo")?;
     let bar = progress_bar(args.json);
 
     bar.set_message("starting the nodes");
-    let mut nodes = Nodes::start(&temp, args.nodes)?;
+    let mut nodes = Nodes::start_with(&temp, count, settings)?;
     let progress = Arc::new(Progress::new(nodes.addresses()));
     let mut writers: Vec<_> = (0..THREADS)
         .map(|thread| {
@@ -101,14 +121,14 @@ fn show(args: &DemoArgs) -> Result<Report> {
             std::thread::spawn(move || load::write(&progress, ledgers))
         })
         .collect();
-    let report = kill_and_restart(args, &mut nodes, &progress, &bar);
+    let report = fault(&mut nodes, &progress, &bar);
     // Stop the writers before the directory is removed, even after an error.
     progress.stop();
     let mut ledgers = Vec::new();
     for writer in writers.drain(..) {
         ledgers.extend(writer.join().expect("writers do not panic"));
     }
-    let mut report = report?;
+    let mut report = Report { nodes: count, ..report? };
     for index in 0..nodes.addresses().len() {
         nodes.wait_until_readable(index)?;
     }
@@ -135,12 +155,15 @@ fn show(args: &DemoArgs) -> Result<Report> {
     Ok(report)
 }
 
-/// Waits while the writers run, kills the leader under load, and restarts it.
+/// Waits while the writers run, kills the node that `choose` returns, and restarts it. In a
+/// cluster, `observe` runs after writes have resumed and before the restart.
 fn kill_and_restart(
     args: &DemoArgs,
     nodes: &mut Nodes,
     progress: &Progress,
     bar: &ProgressBar,
+    choose: impl FnOnce(&Nodes) -> Result<usize>,
+    observe: impl FnOnce(&Nodes) -> Result<()>,
 ) -> Result<Report> {
     let ticks_per_second = 1000 / u64::try_from(TICK.as_millis()).expect("a tick is short");
     bar.set_length(args.seconds * ticks_per_second);
@@ -156,12 +179,12 @@ fn kill_and_restart(
     let wrote_for = started.elapsed();
 
     bar.set_message("kill -9");
-    let victim = nodes.leader()?;
+    let victim = choose(nodes)?;
     let killed = progress.kill();
     nodes.kill(victim)?;
     // A single node must restart before writes can resume. In a cluster, another node takes over.
     let mut ready_after = None;
-    if args.nodes == 1 {
+    if nodes.addresses().len() == 1 {
         nodes.restart(victim)?;
         ready_after = Some(killed.elapsed());
     }
@@ -180,6 +203,7 @@ fn kill_and_restart(
         Some(ready_after) => ready_after,
         None => {
             std::thread::sleep(AFTERWARDS);
+            observe(nodes)?;
             nodes.restart(victim)?;
             killed.elapsed()
         }
@@ -187,7 +211,6 @@ fn kill_and_restart(
     bar.set_message("writing again");
     std::thread::sleep(AFTERWARDS);
     let report = Report {
-        nodes: args.nodes,
         seconds: args.seconds,
         writes_per_s: report::per_second(before, wrote_for),
         ready_after,

@@ -9,7 +9,7 @@ use crate::cli::error::{Error, Result};
 use crate::cli::harness::client::{Connection, Reply};
 use crate::cli::harness::interrupt;
 use crate::cli::harness::process::ServerProcess;
-use crate::config::Config;
+use crate::config::{Config, Origin};
 use tempfile::TempDir;
 
 /// How long to wait for an election.
@@ -33,12 +33,21 @@ pub(super) struct Nodes {
 impl Nodes {
     /// Starts `count` nodes on empty directories and waits for a leader.
     pub(super) fn start(temp: &TempDir, count: u32) -> Result<Nodes> {
+        Self::start_with(temp, count, &[])
+    }
+
+    /// Like [`start`](Self::start), with settings for the nodes of a cluster.
+    pub(super) fn start_with(
+        temp: &TempDir,
+        count: u32,
+        settings: &[(&'static str, &str)],
+    ) -> Result<Nodes> {
         let count = usize::try_from(count).expect("there are few nodes");
         let addresses = free_addresses(2 * count)?;
         let (clients, peers) = addresses.split_at(count);
         let configs = match count {
             1 => Vec::new(),
-            _ => prepare(temp, clients, peers)?,
+            _ => prepare(temp, clients, peers, settings)?,
         };
         let mut nodes = Nodes {
             list: (0..count).map(|_| None).collect(),
@@ -109,25 +118,38 @@ impl Nodes {
         Err(Error::NotReady { reason, log: String::new() })
     }
 
-    fn leads(&self, index: usize) -> bool {
+    /// Returns a field of a node's `INFO`.
+    pub(super) fn info(&self, index: usize, name: &str) -> Option<String> {
         let answer = Connection::open(self.addresses[index], ANSWER_MAX)
-            .and_then(|mut connection| connection.ask(&[b"INFO", b"replication"]));
-        match answer {
-            Ok(Reply::Bulk(text)) => String::from_utf8_lossy(&text).contains("role:master"),
-            _ => false,
-        }
+            .and_then(|mut connection| connection.ask(&[b"INFO"]));
+        let Ok(Reply::Bulk(text)) = answer else { return None };
+        let value = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(':')?.to_owned());
+        String::from_utf8_lossy(&text).lines().find_map(value)
+    }
+
+    fn leads(&self, index: usize) -> bool {
+        self.info(index, "role").is_some_and(|role| role == "master")
     }
 }
 
 /// Prepares a cluster like `cluster init`, and returns each node's configuration file.
-fn prepare(temp: &TempDir, clients: &[SocketAddr], peers: &[SocketAddr]) -> Result<Vec<PathBuf>> {
+fn prepare(
+    temp: &TempDir,
+    clients: &[SocketAddr],
+    peers: &[SocketAddr],
+    changes: &[(&'static str, &str)],
+) -> Result<Vec<PathBuf>> {
+    let mut settings = Config::default();
+    for (name, value) in changes {
+        settings.set(name, value, Origin::Flag(name)).expect("the demo's settings are valid");
+    }
     let pairs = clients.iter().zip(peers).zip(1..);
     let nodes: Vec<String> =
         pairs.map(|((client, peer), id)| format!("{id}={client}@{}", peer.port())).collect();
     let prepared = cluster::prepare(cluster::ClusterSpec {
         dir: temp.path().to_path_buf(),
         nodes: nodes.join(","),
-        settings: Config::default(),
+        settings,
         tls: false,
     })?;
     Ok(prepared.nodes.into_iter().map(|node| node.config).collect())

@@ -24,6 +24,8 @@ pub(crate) struct Report {
     pub(crate) refused: u64,
     /// The result of reading back.
     pub(crate) check: Check,
+    /// Further results of the scenario, by their names in the JSON.
+    pub(crate) details: Vec<(&'static str, String)>,
 }
 
 impl Report {
@@ -48,7 +50,7 @@ impl Report {
 
     /// Formats the report as JSON.
     pub(crate) fn json(&self) -> serde_json::Value {
-        serde_json::json!({
+        let mut object = serde_json::json!({
             "nodes": self.nodes,
             "seconds": self.seconds,
             "acknowledged": self.acknowledged,
@@ -58,7 +60,9 @@ impl Report {
             "writes_per_s": self.writes_per_s,
             "ready_after_ms": milliseconds(self.ready_after),
             "writes_resumed_after_ms": milliseconds(self.resumed_after),
-        })
+        });
+        self.details.iter().for_each(|(name, value)| object[*name] = value.as_str().into());
+        object
     }
 
     /// Formats the report as a table.
@@ -72,6 +76,10 @@ impl Report {
             ("refused", grouped(self.refused)),
             ("writes resumed after", format!("{} ms", milliseconds(self.resumed_after))),
         ];
+        let details =
+            self.details.iter().map(|(name, value)| (name.replace('_', " "), value.clone()));
+        let rows: Vec<_> =
+            details.chain(rows.map(|(name, value)| (name.to_owned(), value))).collect();
         let width = rows.iter().map(|(_, value)| value.len()).max().unwrap_or(0);
         let mut text = String::new();
         for (name, value) in rows {

@@ -15,8 +15,8 @@ use strandline_redis::session::{OwnedArgs, Subscriber, Topic, Transaction};
 use strandline_redis::slots::Closed;
 use strandline_redis::state::reader::{Reader, Source};
 
-use super::{Connection, Context};
 use super::client::Client;
+use super::{Connection, Context};
 use crate::routing::Need;
 use crate::runtime::server::Server;
 use crate::runtime::store::Store;
@@ -133,7 +133,9 @@ impl Connection {
             Some(Closed { slot, .. }) if self.state.route.is_sharded() => {
                 let text = match self.state.route.covers(slot, Need::Replica) {
                     true => Closed { slot, is_sealed: true }.to_string(),
-                    false => "ERR Script attempted to access a non local key in a cluster node".into(),
+                    false => {
+                        "ERR Script attempted to access a non local key in a cluster node".into()
+                    }
                 };
                 self.encode_reply(|reply| reply.error(&text))
             }

@@ -51,14 +51,17 @@ impl Connection {
             });
         }
         let found = self.target(command, args).and_then(|target| {
-            let Some((slot, need)) = target.filter(|(slot, need)| !route.covers(*slot, *need)) else {
+            let Some((slot, need)) = target.filter(|(slot, need)| !route.covers(*slot, *need))
+            else {
                 return Ok(None);
             };
             Ok(Some((route.find(&self.server, slot, need)?, need)))
         });
         match found {
             Ok(None) => None,
-            Ok(Some((store, _))) if is_collecting && !route.is_at(&store) => Some(Step::CommitFirst),
+            Ok(Some((store, _))) if is_collecting && !route.is_at(&store) => {
+                Some(Step::CommitFirst)
+            }
             Ok(Some((store, need))) => {
                 self.enter(store, Some(need));
                 self.state.route.stop_waiting();
@@ -100,7 +103,10 @@ impl Connection {
         }
         let (slot, writes) = match command.name {
             "exec" => (session.slot()?, session.commits_writes(command)),
-            name => (slot_of_command(command, args)?, command.is_write() || runs_script && !name.ends_with("_ro")),
+            name => (
+                slot_of_command(command, args)?,
+                command.is_write() || runs_script && !name.ends_with("_ro"),
+            ),
         };
         let need = match () {
             () if writes => Need::Write,
@@ -108,7 +114,9 @@ impl Connection {
             () => Need::Leader,
         };
         match slot {
-            None if (is_data || runs_script) && route.get().is_none() => Err(Miss::permanent(NO_REPLICA)),
+            None if (is_data || runs_script) && route.get().is_none() => {
+                Err(Miss::permanent(NO_REPLICA))
+            }
             slot => Ok(slot.map(|slot| (slot, need))),
         }
     }
@@ -177,7 +185,8 @@ impl Connection {
         };
         let (mut corrected, mut start) = (Vec::new(), 0);
         for (part, end) in parts.into_iter().zip(ends) {
-            let (entry, mut reply) = (&entries[std::mem::replace(&mut start, end)..end], part.to_vec());
+            let (entry, mut reply) =
+                (&entries[std::mem::replace(&mut start, end)..end], part.to_vec());
             while let Some(closed) = Closed::parse(&reply) {
                 if let Err(text) = self.wait_for_slot(closed.slot).await {
                     reply = self.encode_reply(|reply| reply.error(&text));
@@ -194,7 +203,9 @@ impl Connection {
     /// Changes the replicated users with an entry of `ACL`, and appends the reply.
     pub(in crate::connection) async fn change_users(&mut self, opcode: u16, arguments: &[String]) {
         if self.server.is_sharded(DEFAULT_DATABASE) {
-            let args = OwnedArgs::new([""].into_iter().chain(arguments.iter().map(|it| &it[..])).map(str::as_bytes));
+            let args = OwnedArgs::new(
+                [""].into_iter().chain(arguments.iter().map(|it| &it[..])).map(str::as_bytes),
+            );
             return match routing::commands::change_users(&self.server, opcode, args.args()).await {
                 Ok(reply) => self.output.extend_from_slice(&reply),
                 Err(failure) => self.answer_error(&error_text(&self.server, failure)),
@@ -286,7 +297,11 @@ impl Connection {
 
     /// `SCAN`. A cursor starts with a slot, so it means the same in every store. One call reads the
     /// store with the next slot, and stops at the first slot of another store.
-    async fn scan_stores(&mut self, stores: Vec<Arc<Store>>, args: Args<'_>) -> Result<Vec<u8>, Vec<u8>> {
+    async fn scan_stores(
+        &mut self,
+        stores: Vec<Arc<Store>>,
+        args: Args<'_>,
+    ) -> Result<Vec<u8>, Vec<u8>> {
         let cursor = parse_unsigned(args.at(1)).filter(|cursor| *cursor <= key::CURSOR_MAX);
         let from = key::slot_of_cursor(cursor.ok_or(&b"-ERR invalid cursor\r\n"[..])?);
         let next_slot = |store: Arc<Store>| {

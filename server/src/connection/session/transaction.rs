@@ -328,7 +328,8 @@ impl Connection {
             return Err(format!("{DISCARDED}: {text}"));
         }
         let restores = self.state.route.store().redis().restores.load(Ordering::Acquire);
-        let is_same_history = watches.restores == restores && watches.are_in(self.state.route.store());
+        let is_same_history =
+            watches.restores == restores && watches.are_in(self.state.route.store());
         if !watches.keys.is_empty() && !is_same_history {
             return Ok(self.encode_reply(|reply| reply.null_array()));
         }

@@ -186,7 +186,9 @@ impl Event {
     /// Returns the next step for an operator, if the event begins a condition.
     pub fn advice(&self) -> Option<&'static str> {
         Some(match self {
-            Event::NodeDown { node: 0, .. } => "Restart it, or promote a replica: `REPLICAOF NO ONE`.",
+            Event::NodeDown { node: 0, .. } => {
+                "Restart it, or promote a replica: `REPLICAOF NO ONE`."
+            }
             Event::NodeDown { .. } => "Restart it, or replace it with `strandline cluster add`.",
             Event::QuorumLost { .. } => "Start a majority of its nodes, or restore their network.",
             Event::ReplicaLagging { .. } => "Check that node's disk and network.",
@@ -237,7 +239,9 @@ impl fmt::Display for Event {
             }
             DiskRecovered { node } => write!(out, "the disk of {} is no longer slow", name(node)),
             DiskFull { node } => write!(out, "the disk of {} is full", name(node)),
-            DiskSpaceAvailable { node } => write!(out, "the disk of {} has space again", name(node)),
+            DiskSpaceAvailable { node } => {
+                write!(out, "the disk of {} has space again", name(node))
+            }
             StorageFailed { group, node, reason } => {
                 write!(out, "group {group} has stopped on {}: {reason}", name(node))
             }

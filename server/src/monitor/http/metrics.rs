@@ -243,7 +243,8 @@ impl Value {
             Value::Gauge(value) => encoder.encode_gauge(value),
             Value::Durations(histogram) => {
                 let bound = |us| if us == u64::MAX { f64::INFINITY } else { seconds(us) };
-                let buckets: Vec<_> = BOUNDS_US.map(bound).into_iter().zip(histogram.counts).collect();
+                let buckets: Vec<_> =
+                    BOUNDS_US.map(bound).into_iter().zip(histogram.counts).collect();
                 let (sum, count) = (seconds(histogram.sum_us), histogram.count());
                 encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
             }

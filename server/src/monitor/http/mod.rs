@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{StatusCode, Uri};
 use axum::middleware::{from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
@@ -179,7 +179,8 @@ async fn livez(State(site): State<Arc<Site>>) -> impl IntoResponse {
 
 async fn readyz(State(site): State<Arc<Site>>) -> impl IntoResponse {
     let checks = Snapshot::local(&site.server).readiness();
-    let failed = checks.iter().filter_map(|(name, reason)| Some(format!("{name}: {}\n", (*reason)?)));
+    let failed =
+        checks.iter().filter_map(|(name, reason)| Some(format!("{name}: {}\n", (*reason)?)));
     match failed.collect::<String>() {
         text if text.is_empty() => (StatusCode::OK, "ok\n".to_owned()),
         text => (StatusCode::SERVICE_UNAVAILABLE, text),

@@ -183,7 +183,8 @@ impl Snapshot {
         let (groups, first) = (&snapshot.groups, snapshot.groups.first());
         for node in &mut snapshot.nodes {
             node.report = reports.remove(&node.id);
-            node.leads = groups.iter().filter(|it| it.leadership.leader_id == Some(node.id)).count();
+            node.leads =
+                groups.iter().filter(|it| it.leadership.leader_id == Some(node.id)).count();
             node.first_group = first.and_then(|group| group.member(node.id)).cloned();
         }
         snapshot.has_leader =

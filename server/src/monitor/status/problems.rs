@@ -59,9 +59,11 @@ pub(super) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Problem> {
         }
     }
     // Only the node that takes the backups observes these.
-    events.extend(open.into_iter().map(|record| record.event).filter(|event| {
-        matches!(event, Event::BackupFailed { .. } | Event::BackupOverdue { .. })
-    }));
+    events.extend(
+        open.into_iter().map(|record| record.event).filter(|event| {
+            matches!(event, Event::BackupFailed { .. } | Event::BackupOverdue { .. })
+        }),
+    );
     events.sort_by_key(|event| std::cmp::Reverse(event.severity()));
     events.into_iter().map(Problem::from).collect()
 }

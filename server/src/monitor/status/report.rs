@@ -209,7 +209,8 @@ impl ReplicaReport {
         self.is_disk_full |= status.lacks_room;
         self.repairs += status.repaired + status.states_replaced;
         let is_log_corrupt = status.is_log_corrupt || status.corrupt > 0;
-        let log_corruption = is_log_corrupt.then(|| "entries of the log fail their checksum".into());
+        let log_corruption =
+            is_log_corrupt.then(|| "entries of the log fail their checksum".into());
         self.corruption =
             self.corruption.take().or(status.state_corruption.clone()).or(log_corruption);
         if is_leader {

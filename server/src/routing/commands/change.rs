@@ -7,7 +7,8 @@ use strandline_node::{Node, NodeId};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, parse_integer};
 use strandline_replication::cluster::{
-    ClusterMap, DEFAULT_DATABASE, DatabaseChange, GroupPlan, MapChange, RoleChange, SLOT_COUNT, SlotSet,
+    ClusterMap, DEFAULT_DATABASE, DatabaseChange, GroupPlan, MapChange, RoleChange, SLOT_COUNT,
+    SlotSet,
 };
 
 use super::{Hints, Result, change_map, error, member, named_node, slot, text, unmatched};
@@ -78,10 +79,12 @@ fn slots(args: Args<'_>) -> Result<SlotSet> {
     let mut is_named = vec![false; SLOT_COUNT.into()];
     for (first, last) in numbers.chunks(width).map(|range| (range[0], range[width - 1])) {
         if first > last {
-            let reason = format!("start slot number {first} is greater than end slot number {last}");
+            let reason =
+                format!("start slot number {first} is greater than end slot number {last}");
             return Err(error(reason));
         }
-        let mut is_repeated = |slot: &u16| std::mem::replace(&mut is_named[usize::from(*slot)], true);
+        let mut is_repeated =
+            |slot: &u16| std::mem::replace(&mut is_named[usize::from(*slot)], true);
         if let Some(slot) = (first..=last).find(&mut is_repeated) {
             return Err(error(format!("Slot {slot} specified multiple times")));
         }
@@ -97,7 +100,11 @@ async fn new_node(server: &Server) -> Option<(&Forming, tokio::sync::MutexGuard<
 }
 
 /// Waits until `is_done` holds. Returns false if `limit` passes first.
-pub(super) async fn wait_until(server: &Server, limit: Duration, is_done: impl Fn() -> bool) -> bool {
+pub(super) async fn wait_until(
+    server: &Server,
+    limit: Duration,
+    is_done: impl Fn() -> bool,
+) -> bool {
     let started = Instant::now();
     while !is_done() {
         if started.elapsed() > limit || server.shutdown.is_asked() {
@@ -115,7 +122,8 @@ pub(super) async fn settle(server: &Server, database: &str) -> bool {
         let routing = server.routing();
         let Some(map) = routing.map() else { return false };
         map.groups_of(database).all(|(id, plan)| {
-            let wanted = plan.preferred_leader.filter(|it| !routing.liveness().suspected.contains(it));
+            let wanted =
+                plan.preferred_leader.filter(|it| !routing.liveness().suspected.contains(it));
             let is_led = routing.leader(id).is_some_and(|it| wanted.is_none_or(|node| node == it));
             let is_open = |store: Arc<Store>| {
                 let has_slots = store.redis().slots.ownership().is_none_or(|ownership| {
@@ -132,9 +140,11 @@ pub(super) async fn settle(server: &Server, database: &str) -> bool {
 async fn meet(server: &Arc<Server>, args: Args<'_>) -> Result {
     let (host, port) = (text(args, 2), text(args, 3));
     let port = port.parse::<u16>().ok().filter(|port| *port > 0);
-    let port = port.ok_or_else(|| error(format!("Invalid TCP base port specified: {}", text(args, 3))))?;
+    let port =
+        port.ok_or_else(|| error(format!("Invalid TCP base port specified: {}", text(args, 3))))?;
     // The other node reports its own peer port, so the third argument is not needed.
-    let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    let address =
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
     let name = forming::meet(server, address).await.map_err(error)?;
     if server.node().is_some() {
         let knows = || server.routing().map().is_some_and(|map| map.node_named(&name).is_some());
@@ -177,16 +187,25 @@ async fn add_slots(server: &Arc<Server>, context: &Context<'_>, slots: SlotSet) 
         }
     } else {
         let (node, map) = member(server)?;
-        refuse_busy(&slots, &map.databases.get(database).map(|it| it.slots.assigned()).unwrap_or_default())?;
+        refuse_busy(
+            &slots,
+            &map.databases.get(database).map(|it| it.slots.assigned()).unwrap_or_default(),
+        )?;
         give_slots(node, database, node.id(), slots).await?;
     }
     settle(server, database).await;
     Ok(())
 }
 
-async fn give_slots(node: &Node, database: &str, to: NodeId, slots: SlotSet) -> Result<Arc<ClusterMap>> {
+async fn give_slots(
+    node: &Node,
+    database: &str,
+    to: NodeId,
+    slots: SlotSet,
+) -> Result<Arc<ClusterMap>> {
     let (database, avoid) = (database.to_owned(), node.liveness().suspected.clone());
-    change_map(node, MapChange::Role(RoleChange::AddSlots { database, node: to, slots, avoid })).await
+    change_map(node, MapChange::Role(RoleChange::AddSlots { database, node: to, slots, avoid }))
+        .await
 }
 
 /// `DELSLOTS`, or `FLUSHSLOTS` if `slots` is `None`.
@@ -207,7 +226,8 @@ async fn set_slot(server: &Server, database: &str, args: Args<'_>) -> Result {
     let slots = SlotSet::range(number..=number);
     let mark = |is_migrating| {
         let migrating = &mut Hints::of(server).migrating;
-        *migrating = if is_migrating { migrating.union(&slots) } else { migrating.difference(&slots) };
+        *migrating =
+            if is_migrating { migrating.union(&slots) } else { migrating.difference(&slots) };
     };
     match (text(args, 3).to_ascii_lowercase().as_str(), args.len()) {
         ("stable", 4) => mark(false),
@@ -217,7 +237,11 @@ async fn set_slot(server: &Server, database: &str, args: Args<'_>) -> Result {
             assign(server, database, number, named_node(server, args, 4)?).await?;
             mark(false);
         }
-        _ => return Err(error("Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP")),
+        _ => {
+            return Err(error(
+                "Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP",
+            ));
+        }
     }
     Ok(())
 }
@@ -232,7 +256,11 @@ async fn assign(server: &Server, database: &str, slot: u16, to: NodeId) -> Resul
     if is_there(&map) {
         return Ok(());
     }
-    if map.nodes.get(&to).is_some_and(|node| node.is_witness || node.is_proxy || node.replicates.is_some()) {
+    if map
+        .nodes
+        .get(&to)
+        .is_some_and(|node| node.is_witness || node.is_proxy || node.replicates.is_some())
+    {
         return Err(error("Target node is not a master"));
     }
     // The planner would undo the move. This also fetches the newest map, in which the command that
@@ -250,7 +278,8 @@ async fn assign(server: &Server, database: &str, slot: u16, to: NodeId) -> Resul
         map = give_slots(node, database, to, SlotSet::default()).await?;
         settle(server, database).await;
     }
-    let group = map.own_group(database, to).ok_or_else(|| error("the target has no group; try again"))?;
+    let group =
+        map.own_group(database, to).ok_or_else(|| error("the target has no group; try again"))?;
     move_slots(server, database, slots, group).await.map_err(error)
 }
 
@@ -284,9 +313,8 @@ async fn forget(server: &Server, args: Args<'_>) -> Result {
     if id == node.id() {
         return Err(error("I tried hard but I can't forget myself..."));
     }
-    let others = |plan: &GroupPlan| {
-        plan.replicas.iter().any(|one| one.node() != id && !one.is_witness)
-    };
+    let others =
+        |plan: &GroupPlan| plan.replicas.iter().any(|one| one.node() != id && !one.is_witness);
     for (group, _) in map.placements_on(id) {
         let plan = &map.groups[&group];
         if !others(plan) && !map.databases[&plan.database].slots.slots_of(group).is_empty() {
@@ -331,12 +359,16 @@ async fn reset(server: &Server, is_hard: bool) -> Result {
     if is_member && !has_left() {
         let (_, map) = member(server)?;
         if map.nodes.len() > 1 {
-            return Err(error("this node is still a member; send CLUSTER FORGET to another node first"));
+            return Err(error(
+                "this node is still a member; send CLUSTER FORGET to another node first",
+            ));
         }
         for store in server.stores() {
             let confirmed = tokio::time::timeout(SETTLE_MAX, store.group().confirm_read()).await;
             if !matches!(confirmed, Ok(Ok(()))) || store.key_count() > 0 {
-                return Err(error("CLUSTER RESET can't be called with master nodes containing keys"));
+                return Err(error(
+                    "CLUSTER RESET can't be called with master nodes containing keys",
+                ));
             }
         }
     }

@@ -28,7 +28,11 @@ const HELP: &[&str] = &[
 ];
 
 /// `DATABASE subcommand ...`
-pub(super) async fn execute(context: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) async fn execute(
+    context: &Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
     let server = context.server;
     if args.is(1, "help") && args.len() == 2 {
         help(reply, HELP);

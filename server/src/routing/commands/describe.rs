@@ -192,7 +192,10 @@ impl Topology {
             bounds.for_each(|slot| reply.count(slot.into()));
             reply.bulk(b"nodes");
             reply.array(1 + self.replicas_of(master).count());
-            [master].into_iter().chain(self.replicas_of(master)).for_each(|node| node.fields(reply));
+            [master]
+                .into_iter()
+                .chain(self.replicas_of(master))
+                .for_each(|node| node.fields(reply));
         }
     }
 }
@@ -217,7 +220,8 @@ impl Shown {
         let (_, peer_port) = split_address(&self.entry.peer_address).unwrap_or_default();
         let link = if self.health == Health::Up { "connected" } else { "disconnected" };
         let (name, flags, epoch) = (&self.entry.name, flags.join(","), self.epoch);
-        let mut line = format!("{name} {host}:{port}@{peer_port} {flags} {master} 0 0 {epoch} {link}");
+        let mut line =
+            format!("{name} {host}:{port}@{peer_port} {flags} {master} 0 0 {epoch} {link}");
         if !self.slots.is_empty() {
             write!(line, " {}", self.slots.to_string().replace(',', " ")).expect("it is a string");
         }

@@ -146,7 +146,9 @@ pub(crate) async fn execute(
         }
         ("countkeysinslot", 3) => describe::count_keys(context, slot(args.at(2))?, reply).await?,
         ("getkeysinslot", 4) => describe::keys(context, args, reply).await?,
-        ("links", 2) => return Err(error("there is no cluster bus; see `strandline cluster status`")),
+        ("links", 2) => {
+            return Err(error("there is no cluster bus; see `strandline cluster status`"));
+        }
         ("count-failure-reports", 3) => {
             return Err(error("failure reports are not kept; CLUSTER NODES shows fail? and fail"));
         }

@@ -93,7 +93,12 @@ impl Challenge {
     }
 
     /// Writes the signed response.
-    pub(super) fn answer(self, secret: Option<&Secret>, response: &Response, reply: &mut Reply<'_>) {
+    pub(super) fn answer(
+        self,
+        secret: Option<&Secret>,
+        response: &Response,
+        reply: &mut Reply<'_>,
+    ) {
         let body = serde_json::to_vec(response).expect("a response can be serialized");
         reply.array(2);
         reply.bulk(&self.sign(secret, "meet response", &body));
@@ -145,7 +150,8 @@ mod tests {
     #[test]
     fn a_signature_holds_for_one_secret_role_and_pair_of_nonces() {
         let [secret, other] = [[b'a'; 16], [b'b'; 16]].map(|bytes| Secret::new(&bytes).ok());
-        let challenge = |callee: &[u8]| Challenge { caller: b"1".to_vec(), callee: callee.to_vec() };
+        let challenge =
+            |callee: &[u8]| Challenge { caller: b"1".to_vec(), callee: callee.to_vec() };
         let tag = challenge(b"2").sign(secret.as_ref(), "meet request", b"body");
         assert!(challenge(b"2").verify(secret.as_ref(), "meet request", b"body", &tag));
         assert!(!challenge(b"3").verify(secret.as_ref(), "meet request", b"body", &tag));

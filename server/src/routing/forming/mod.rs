@@ -103,7 +103,8 @@ pub(crate) fn resume(server: &Arc<Server>) -> start::Result<()> {
     let config = server.config().clone();
     let mut nodes = NodeList::parse(member.node, &member.nodes).map_err(start::Error::Cluster)?;
     nodes.cluster.0 = member.cluster;
-    let mut options = NodeOptions::with_nodes(nodes.clone()).join(!member.is_founder);
+    let mut options =
+        NodeOptions::with_nodes(nodes.clone()).join(!member.is_founder).mode(config.mode());
     if member.is_founder {
         options = options.founding(founding_map(&config, &nodes, &membership));
     }
@@ -158,14 +159,17 @@ fn peer_port(config: &Config, port: i64) -> i64 {
 /// reach it, unless the settings name one.
 pub(crate) fn own_entry(server: &Server, host: &str) -> Result<NodeEntry> {
     let config = server.config();
-    let announced = |name, otherwise| Some(config.number(name)).filter(|n| *n != 0).unwrap_or(otherwise);
+    let announced =
+        |name, otherwise| Some(config.number(name)).filter(|n| *n != 0).unwrap_or(otherwise);
     let host = Some(config.get("cluster-announce-ip")).filter(|ip| !ip.is_empty()).unwrap_or(host);
     let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
     let bound = server.addresses().first().map_or(0, |address| address.port()).into();
     let port = announced("cluster-announce-port", bound);
     let peer_port = announced("cluster-announce-bus-port", peer_port(&config, bound));
     let info = NodeInfo::parse(&format!("1={host}:{port}@{peer_port}")).map_err(|_| {
-        format!("{host}:{port} with the peer port {peer_port} is not an address; set --cluster-port")
+        format!(
+            "{host}:{port} with the peer port {peer_port} is not an address; set --cluster-port"
+        )
     })?;
     Ok(NodeEntry {
         address: info.address,
@@ -217,7 +221,9 @@ fn become_member(server: &Arc<Server>, forming: &Forming, member: Member) -> Res
 /// Founds a cluster of one, unless the node is a member already. `ip` is an address of this node.
 /// Returns false if another change of its membership is in progress.
 pub(crate) async fn found(server: &Arc<Server>, ip: IpAddr) -> Result<bool> {
-    let Some(forming) = server.forming().filter(|_| server.node().is_none()) else { return Ok(true) };
+    let Some(forming) = server.forming().filter(|_| server.node().is_none()) else {
+        return Ok(true);
+    };
     if forming.turn.try_lock().is_err() {
         return Ok(false);
     }
@@ -288,7 +294,8 @@ fn try_to_meet(server: &Arc<Server>, address: &str) -> Result<Option<String>> {
         return Ok(Some(name).filter(|name| *name == membership.name));
     }
     let entry = Box::new(usable_entry(server, local_ip(server, address)?)?);
-    let Response::Admitted(member) = call(Request::Admit { entry, slots: membership.slots })? else {
+    let Response::Admitted(member) = call(Request::Admit { entry, slots: membership.slots })?
+    else {
         return Ok(None);
     };
     become_member(server, forming, member).map(|()| Some(name))
@@ -352,7 +359,12 @@ pub(crate) fn own_name(server: &Server) -> Option<String> {
     server.forming().map(|forming| forming.get().name).or_else(from_map)
 }
 
-async fn admit(server: &Arc<Server>, ip: IpAddr, entry: NodeEntry, slots: SlotSet) -> Result<Response> {
+async fn admit(
+    server: &Arc<Server>,
+    ip: IpAddr,
+    entry: NodeEntry,
+    slots: SlotSet,
+) -> Result<Response> {
     if let Some(forming) = server.forming().filter(|_| server.node().is_none())
         && let Some(slot) = forming.get().slots.intersection(&slots).iter().next()
     {

@@ -58,9 +58,21 @@ impl Cluster {
     }
 
     /// Starts a cluster with these options of `cluster init`, without waiting for a leader.
-    pub(crate) fn launch(count: usize, options: &[&str], settings: impl Fn(usize) -> &'static str) -> Self {
-        let dir = Directory::new();
-        let (ports, list) = node_list(count);
+    pub(crate) fn launch(
+        count: usize,
+        options: &[&str],
+        settings: impl Fn(usize) -> &'static str,
+    ) -> Self {
+        Self::launch_nodes(node_list(count), options, settings)
+    }
+
+    /// Like `launch`, for the result of [`node_list`].
+    pub(crate) fn launch_nodes(
+        (ports, list): (Vec<u16>, String),
+        options: &[&str],
+        settings: impl Fn(usize) -> &'static str,
+    ) -> Self {
+        let (dir, count) = (Directory::new(), ports.len());
         let mut args = vec!["cluster", "init", &list, "--dir", dir.0.to_str().unwrap()];
         args.extend(options);
         let made = strandline(&args);

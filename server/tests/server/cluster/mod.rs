@@ -4,6 +4,7 @@ mod compression;
 mod formation;
 pub(crate) mod harness;
 mod missing_directory;
+mod modes;
 mod recovery;
 mod sessions;
 mod stale_reads;

@@ -53,7 +53,11 @@ fn a_standalone_server_serves_every_page_despite_idle_connections() {
     assert_eq!(get(http, "/status.json", "Host: attacker.example\r\n").0, 401);
     let status: Value = serde_json::from_str(&get(http, "/status.json", "").1).unwrap();
     assert_eq!(status["groups"][0]["keys"], 1);
-    assert_documented(&await_page(http, "/metrics", "strandline_commands_total{command=\"set\"} 1"));
+    assert_documented(&await_page(
+        http,
+        "/metrics",
+        "strandline_commands_total{command=\"set\"} 1",
+    ));
 }
 
 #[test]
@@ -69,7 +73,8 @@ fn a_public_port_needs_a_user_who_may_run_info() {
         assert_eq!(admin.ask(&format!("acl setuser {user}")), "OK");
     }
     // In order: default:tide, ann:a, default:wrong, bob:b, eve:x and garbage.
-    let logins = ["ZGVmYXVsdDp0aWRl", "YW5uOmE=", "ZGVmYXVsdDp3cm9uZw==", "Ym9iOmI=", "ZXZlOng=", "!"];
+    let logins =
+        ["ZGVmYXVsdDp0aWRl", "YW5uOmE=", "ZGVmYXVsdDp3cm9uZw==", "Ym9iOmI=", "ZXZlOng=", "!"];
     let code = |login| get(http, "/metrics", &format!("Authorization: Basic {login}\r\n")).0;
     assert_eq!(logins.map(code), [200, 200, 401, 401, 401, 401]);
     let paths = ["/", "/status.json", "/history.json", "/livez", "/readyz"];
@@ -79,7 +84,8 @@ fn a_public_port_needs_a_user_who_may_run_info() {
 #[test]
 fn clients_cannot_choose_a_program_or_a_url() {
     let server = Server::start("");
-    for setting in ["notify-script /bin/sh", "notify-webhook http://localhost/", "http 0.0.0.0:80"] {
+    for setting in ["notify-script /bin/sh", "notify-webhook http://localhost/", "http 0.0.0.0:80"]
+    {
         let reply = server.client().ask(&format!("config set {setting}"));
         assert!(reply.starts_with("-ERR"), "{setting}: {reply}");
     }

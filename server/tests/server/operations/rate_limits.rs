@@ -9,7 +9,10 @@ fn exhaust(client: &mut Client) {
 }
 
 fn assert_throttled(reply: &str) {
-    assert!(reply.starts_with("-THROTTLED retry_in_ms=") && reply.contains("reason=limit"), "{reply}");
+    assert!(
+        reply.starts_with("-THROTTLED retry_in_ms=") && reply.contains("reason=limit"),
+        "{reply}"
+    );
 }
 
 #[test]

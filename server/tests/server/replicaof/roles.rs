@@ -150,6 +150,10 @@ fn a_replica_can_be_followed() {
     last.await_link();
     first.ask("set first one");
     last.await_answer("get first", "one");
+    let [upstream, downstream] = [&first, &last].map(|node| node.address().replace(' ', ":"));
+    middle.await_answer("info replication", &format!("upstream:{upstream}\r"));
+    middle.await_answer("info replication", &format!("downstream:{downstream}\r"));
+    middle.await_answer("info replication", "lag_entries=0,lag_bytes=0,lag_ms=0");
     let refused = follow(&first, &last);
     assert!(refused.contains("follows this one"), "{refused}");
     assert_eq!(middle.ask("replicaof no one"), "OK");

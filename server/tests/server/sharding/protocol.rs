@@ -54,7 +54,10 @@ fn redirects([first, _, third]: &[Node; 3]) {
         ("get a", "(nil)"),
         ("set a 1", &moved),
     ] {
-        assert_has(format!("{command}: {}", client.ask(command)).split_off(command.len()), expected);
+        assert_has(
+            format!("{command}: {}", client.ask(command)).split_off(command.len()),
+            expected,
+        );
     }
 }
 
