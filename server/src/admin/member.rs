@@ -34,10 +34,12 @@ pub(super) fn member(
     if args.is(1, "mode") {
         return super::mode::mode(connection.server, args, reply);
     }
-    let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
-        return Err(CommandError::other("ERR this node is standalone: it has no cluster").into());
-    };
     if args.is(1, "list") && args.len() == 2 {
+        let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
+            return Err(
+                CommandError::other("ERR this node is standalone: it has no cluster").into()
+            );
+        };
         let lines = lines(&cluster.nodes, &cluster.replica);
         reply.array(lines.len());
         lines.iter().for_each(|line| reply.bulk(line.as_bytes()));

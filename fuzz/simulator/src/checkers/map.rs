@@ -1,9 +1,11 @@
-//! Checks that a version of the cluster map never has two values, including across restarts.
+//! Checks that a version of the cluster map never has two values, and that acceptors keep their
+//! promises, including across restarts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use strandline_replication::cluster::ClusterMap;
+use strandline_replication::cluster::paxos::Ballot;
+use strandline_replication::cluster::{ClusterMap, Controller, DirectoryId};
 use strandline_replication::group::NodeId;
 
 use crate::checkers::violation::{CheckResult, Checker, Violation};
@@ -12,6 +14,8 @@ use crate::checkers::violation::{CheckResult, Checker, Violation};
 #[derive(Debug, Default)]
 pub struct Maps {
     versions: BTreeMap<u64, (NodeId, Arc<ClusterMap>)>,
+    /// The version that each directory knew last, and its promise for the next one.
+    promises: BTreeMap<DirectoryId, (u64, Ballot)>,
 }
 
 impl Maps {
@@ -30,6 +34,26 @@ impl Maps {
              {map:?}",
             map.version
         );
+        Err(Violation::new(Checker::Map, reason))
+    }
+
+    /// Records the state of a node's acceptor.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the acceptor has gone back on its version or its promise, or has made a promise
+    /// although its map does not name its directory.
+    pub fn observe(&mut self, node: NodeId, controller: &Controller) -> CheckResult {
+        let Some(map) = controller.map() else { return Ok(()) };
+        let (directory, now) = (controller.directory(), (map.version, controller.promised()));
+        let before = self.promises.insert(directory, now).unwrap_or_default();
+        let reason = if now < before {
+            format!("the acceptor of node {node} has gone back from {before:?} to {now:?}")
+        } else if now.1 != Ballot::default() && map.acceptors.get(&node) != Some(&directory) {
+            format!("node {node} has promised {now:?}, but its directory is not an acceptor")
+        } else {
+            return Ok(());
+        };
         Err(Violation::new(Checker::Map, reason))
     }
 

@@ -9,7 +9,7 @@ pub enum Checker {
     Agreement,
     /// Each term has at most one leader.
     Election,
-    /// Each version of the cluster map has one value.
+    /// Each version of the cluster map has one value, and acceptors keep their promises.
     Map,
     /// Lost datagrams alone cause neither a suspicion nor a failover.
     Suspicion,

@@ -33,6 +33,9 @@ impl Simulation {
         if node.disk.is_down() {
             return self.dies(id, "in its controller");
         }
+        if let Some(controller) = &self.nodes[&id].controller {
+            self.maps.observe(NodeId::hosting(id), controller)?;
+        }
         match stepped {
             Ok(()) => {}
             Err(Error::Message { .. }) => self.stats.messages_refused += 1,

@@ -228,14 +228,14 @@ pub const CANARIES: &[Canary] = &[
     Canary {
         number: 75,
         name: "an acceptor answers without saving",
-        seeds: 1000,
+        seeds: 200,
         profile: "paxos",
         by: &[Checker::Map],
     },
     Canary {
         number: 76,
         name: "a wiped acceptor answers under its old identity",
-        seeds: 2000,
+        seeds: 200,
         profile: "paxos",
         by: &[Checker::Map],
     },

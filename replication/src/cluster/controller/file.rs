@@ -63,11 +63,17 @@ impl MapFile {
             );
             return Err(Error::Identity { reason });
         }
-        // A process that was killed may have renamed the file without syncing the directory.
-        if record.map.is_some() {
-            disk.sync_dir(dir)?;
+        let mut file = MapFile { disk, dir: dir.to_owned(), record, is_durable: false, _lock };
+        // The record may have come from the page cache after a failed or missing sync, and one of
+        // its copies may be damaged. Writing it again settles both, but a full disk must not keep
+        // the node from starting.
+        if file.record.map.is_some() {
+            match file.save(file.record.clone()) {
+                Err(error) if error.is_full() => file.disk.sync_dir(dir)?,
+                saved => saved?,
+            }
         }
-        Ok(MapFile { disk, dir: dir.to_owned(), record, is_durable: false, _lock })
+        Ok(file)
     }
 
     pub(super) fn get(&self) -> &Record {

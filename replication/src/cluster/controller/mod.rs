@@ -236,6 +236,11 @@ impl Controller {
         self.file.get().directory
     }
 
+    /// The highest ballot that this node has promised for the version after [`map`](Self::map).
+    pub fn promised(&self) -> Ballot {
+        self.file.get().acceptor.promised()
+    }
+
     /// Handles one input and adds its consequences to `effects`. It may wait for an fsync.
     ///
     /// # Errors

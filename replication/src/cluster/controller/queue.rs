@@ -45,12 +45,12 @@ struct Waiting {
     /// The values that were proposed for it in the current instance of Paxos.
     proposed: Vec<ClusterMap>,
     /// Whether it was proposed for a version whose value this node never saw.
-    is_in_doubt: bool,
+    has_unseen_outcome: bool,
 }
 
 impl Waiting {
     fn finish(&self, result: Result<&Arc<ClusterMap>, ChangeError>, results: &mut Results) {
-        let may_be_made = self.is_in_doubt || !self.proposed.is_empty();
+        let may_be_made = self.has_unseen_outcome || !self.proposed.is_empty();
         let result = result.map_err(|error| if may_be_made { ChangeError::Unknown } else { error });
         results.extend(self.token.map(|token| (token, result.cloned())));
     }
@@ -94,7 +94,7 @@ impl Queue {
             serial: self.last_serial,
             deadline_us: now_us + CHANGE_TIMEOUT_US,
             proposed: Vec::new(),
-            is_in_doubt: false,
+            has_unseen_outcome: false,
         });
     }
 
@@ -133,7 +133,7 @@ impl Queue {
     pub(super) fn on_chosen(&mut self, map: &Arc<ClusterMap>, results: &mut Results) -> bool {
         let Some(first) = self.waiting.front_mut() else { return false };
         let proposed = std::mem::take(&mut first.proposed);
-        first.is_in_doubt |= proposed.iter().any(|value| value.version != map.version);
+        first.has_unseen_outcome |= proposed.iter().any(|value| value.version != map.version);
         let has_won = proposed.contains(map);
         if has_won {
             self.finish_first(Ok(map), results);

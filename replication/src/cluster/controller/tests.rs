@@ -226,9 +226,11 @@ fn the_file_survives_damage_to_one_copy() {
     let mut cluster = Cluster::founded(3);
     let path = Path::new(DIR).join(MAP_FILE);
     let directory = cluster.running[&1].directory();
-    for (bit, is_kept) in [(100, true), (4096 * 8 + 100, false)] {
+    for (copies, is_kept) in [(0..1, true), (1..2, true), (0..2, false)] {
         cluster.crash(1);
-        cluster.disks[&1].flip_bit(&path, bit);
+        for copy in copies {
+            cluster.disks[&1].flip_bit(&path, copy * 4096 * 8 + 100);
+        }
         cluster.start(1);
         assert_eq!(cluster.running[&1].directory() == directory, is_kept);
         assert_eq!(cluster.running[&1].map().is_some(), is_kept);

@@ -16,6 +16,7 @@ mod chain;
 mod load;
 mod nodes;
 mod overload;
+mod paxos;
 mod report;
 
 use std::process::ExitCode;
@@ -69,6 +70,8 @@ pub(crate) enum Scenario {
     Crash,
     /// Kill a node in the middle of a chain, of five nodes by default.
     Chain,
+    /// Kill acceptors while all nodes, five by default, compete to change the cluster map.
+    Paxos,
     /// Send twice the load that saturates the server.
     Overload,
 }
@@ -80,6 +83,7 @@ pub(crate) fn run(args: DemoArgs) -> ExitCode {
     }
     let report = match args.scenario {
         Scenario::Chain => chain::show(&args),
+        Scenario::Paxos => paxos::show(&args),
         _ => show(&args),
     };
     let outcome = report.map(|report| {

@@ -35,7 +35,7 @@ fn initialized_directories_run_only_in_their_own_cluster() {
     let list = other.as_str();
     let elsewhere =
         refused(&["--dir", &node, "--listen", "127.0.0.1:0", "--node-id", "3", "--cluster", list]);
-    assert!(elsewhere.contains("replica 3 of cluster 1"), "{elsewhere}");
+    assert!(elsewhere.contains("node 3 of cluster 1"), "{elsewhere}");
     cluster.restart(2);
     cluster.client(2).await_answer("get a", "1");
 }
@@ -132,8 +132,8 @@ fn failover_replies_ok_only_when_the_target_leads() {
     assert_eq!(cluster.leader(), target);
 }
 
-/// Only a leader can change the stored peer addresses. If all nodes move, they must use the
-/// configured addresses to elect one.
+/// Only a majority can change the stored peer addresses. If all nodes move, they must use the
+/// configured addresses to find each other.
 #[test]
 fn nodes_that_all_moved_use_their_configured_addresses() {
     let mut cluster = Cluster::start(3);
@@ -155,4 +155,29 @@ fn nodes_that_all_moved_use_their_configured_addresses() {
     let leader = cluster.leader();
     assert_eq!(cluster.client(leader).ask("get a"), "1");
     assert_eq!(cluster.client(leader).ask("set a 2"), "OK");
+}
+
+#[test]
+fn removing_the_leader_changes_the_map_and_its_acceptors() {
+    let cluster = Cluster::start_with(3, |_| "election-ms = 600");
+    let leader = cluster.leader();
+    let other = (leader + 1) % 3;
+    assert_eq!(cluster.client(other).ask("set a 1"), "OK");
+    let address = format!("127.0.0.1:{}", cluster.ports[other]);
+    let run = |words: &[&str]| {
+        let output = strandline(&[&["cluster"], words, &["--node", &address]].concat());
+        Some(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    };
+    await_answer("status", || run(&["status"]), |text| text.contains(", acceptors 1,2,3\n"));
+
+    let removed = run(&["remove", &(leader + 1).to_string()]).unwrap();
+    assert!(removed.contains("is removed"), "{removed}");
+    let has_one_acceptor = |text: &str| {
+        let acceptors = text.lines().find_map(|line| line.split_once(", acceptors "));
+        acceptors.is_some_and(|(_, list)| list.len() == 1 && list != (leader + 1).to_string())
+    };
+    await_answer("status", || run(&["status"]), has_one_acceptor);
+    cluster.client(other).await_answer("set a 2", "OK");
+    let again = cluster.client(other).ask(&format!("member add {}=localhost:1@2", leader + 1));
+    assert!(again.contains("was used before"), "{again}");
 }
