@@ -8,12 +8,14 @@
 //! - [`session`] has transactions, pub/sub and the lines of blocked clients.
 //! - [`slots`] has the ownership of hash slots, and moves them between groups.
 //! - [`acl`] defines users and checks their permissions.
+//! - [`rdb`] reads the files and `DUMP` payloads of Redis.
 //! - [`encoding`] defines the stored formats.
 
 pub mod acl;
 pub mod commands;
 pub mod encoding;
 pub mod error;
+pub mod rdb;
 pub mod resp;
 pub mod session;
 pub mod slots;

@@ -50,7 +50,7 @@ fn hostile_payloads_are_refused() {
         (b"\x00\x01ab", "Bad data format"),
         (b"\x00\xc3\x02\x09\x20\x05", "Bad data format"),
         (b"\x00\xc3\x02\x80\xff\xff\xff\xff\x00a", "bytes after decompression"),
-        (b"\x0e\x01", "before Redis 7.0"),
+        (b"\x0e\x01", "Bad data format"),
     ];
     let mut fixture = Fixture::new();
     for (body, expected) in cases {
@@ -79,6 +79,9 @@ fn a_mutated_payload_is_restored_whole_or_changes_nothing() {
     bodies.push(b"\x0b\x0c\x02\x00\x00\x00\x02\x00\x00\x00\x01\x00\x02\x00".to_vec());
     bodies.push(b"\x12\x01\x02\x0c\x0c\x00\x00\x00\x02\x00\x81a\x02\x0c\x01\xff".to_vec());
     bodies.push(b"\x00\xc3\x05\x1f\x00a\xe0\x15\x00".to_vec());
+    // A hash as a ziplist and as a zipmap.
+    bodies.push(b"\x0d\x10\x10\0\0\0\x0d\0\0\0\x02\0\0\x01a\x03\xf6\xff".to_vec());
+    bodies.push(b"\x09\x09\x01\x01f\x01\x02v??\xff".to_vec());
     let seed = super::test_seed();
     println!("seed {seed}");
     let mut random = Random::new(seed);

@@ -6,55 +6,32 @@
 //! +----------+-------+-----------------+------------+
 //! ```
 //!
-//! `DUMP` writes the plain, uncompressed encoding of each type. `RESTORE` also reads the compact
-//! encodings. It never trusts a length in the payload, and it writes elements as it decodes them,
+//! `DUMP` writes the plain, uncompressed encoding of each type. `RESTORE` reads all encodings up to
+//! Redis 7.2. It never trusts a length in the payload, and it writes elements as it decodes them,
 //! so the budget of the log entry bounds its work and an error rolls everything back.
 
-mod listpack;
-mod rdb;
 mod stream;
-
-use std::borrow::Cow;
-
-use crc::{CRC_64_REDIS, Crc};
 
 use super::{Command, numbers};
 use crate::encoding::head::{Head, Kind};
 use crate::error::{CommandError, Result};
+use crate::rdb::input::{Input, push_len, push_string};
+use crate::rdb::value::{self, HASH, LIST, SET, SORTED_SET, STREAM_2, STRING};
+use crate::rdb::{self, Element, require};
 use crate::resp::{Args, Reply};
 use crate::state::apply::Apply;
 use crate::state::budget::Store;
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
 use crate::types::{Collection, Dictionary, End, List, SortedSet, Stream};
-use listpack::Listpack;
-use rdb::{Input, push_len, push_string};
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "dump" 2 READ ONE "generic" Read(dump);
     "restore" -4 WRITE ONE "generic" write(52, restore);
 };
 
-/// The RDB version of Redis 7.0.
+/// The version of the payloads that are written, which is that of Redis 7.0.
 const VERSION: u16 = 10;
-static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
-const MALFORMED: CommandError = CommandError::other("ERR Bad data format");
-
-// The type bytes.
-const STRING: u8 = 0;
-const LIST: u8 = 1;
-const SET: u8 = 2;
-const HASH: u8 = 4;
-const SORTED_SET: u8 = 5;
-const INTEGER_SET: u8 = 11;
-/// A stream without the counters that Redis 7.0 added.
-const OLD_STREAM: u8 = 15;
-const PACKED_HASH: u8 = 16;
-const PACKED_SORTED_SET: u8 = 17;
-const QUICKLIST: u8 = 18;
-const STREAM: u8 = 19;
-/// Text scores, zipmaps and ziplists, which only older versions of Redis write.
-const OBSOLETE: [u8; 6] = [3, 9, 10, 12, 13, 14];
 
 /// `DUMP key`
 fn dump(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
@@ -62,10 +39,7 @@ fn dump(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
         reply.null();
         return Ok(());
     };
-    let mut payload = encode(reader, &head)?;
-    payload.extend(VERSION.to_le_bytes());
-    payload.extend(CHECKSUM.checksum(&payload).to_le_bytes());
-    reply.bulk(&payload);
+    reply.bulk(&rdb::seal(encode(reader, &head)?, VERSION));
     Ok(())
 }
 
@@ -108,7 +82,7 @@ fn encode(store: &dyn Store, head: &Head) -> Result<Vec<u8>> {
             }
         }
         Kind::Stream => {
-            out.push(STREAM);
+            out.push(STREAM_2);
             let rows = Collection::open(Some(head), Kind::Stream)?;
             stream::encode(store, &Stream::open(rows)?, &mut out)?;
         }
@@ -142,14 +116,6 @@ fn parse_options(args: Args<'_>) -> Result<(bool, bool), CommandError> {
     Ok((replaces, is_absolute))
 }
 
-/// Returns the type byte and the value, if the version and the checksum are right.
-fn verify(payload: &[u8]) -> Option<&[u8]> {
-    let (covered, checksum) = payload.split_last_chunk()?;
-    let (body, version) = covered.split_last_chunk()?;
-    let is_intact = CHECKSUM.checksum(covered) == u64::from_le_bytes(*checksum);
-    (is_intact && u16::from_le_bytes(*version) <= VERSION).then_some(body)
-}
-
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
 fn restore(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (replaces, is_absolute) = parse_options(args)?;
@@ -167,11 +133,11 @@ fn restore(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
         }
     };
     let damaged = CommandError::other("ERR DUMP payload version or checksum are wrong");
-    let mut input = Input::new(verify(args.at(3)).ok_or(damaged)?);
+    let mut input = Input::for_entry(rdb::unseal(args.at(3)).ok_or(damaged)?);
     match input.array()? {
         [STRING] => apply.put(&key, &input.string()?, expire_ms)?,
         [type_byte] => {
-            let rows = decode_collection(apply, type_byte, &mut input)?;
+            let rows = restore_collection(apply, type_byte, &mut input)?;
             require(rows.len > 0 || rows.kind() == Kind::Stream)?;
             apply.put_collection(&key, &rows, expire_ms)?;
         }
@@ -186,123 +152,33 @@ fn restore(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
     Ok(())
 }
 
-fn require(is_well_formed: bool) -> Result<(), CommandError> {
-    if is_well_formed { Ok(()) } else { Err(MALFORMED) }
-}
-
-fn decode_collection(
+fn restore_collection(
     apply: &mut Apply<'_, '_>,
     type_byte: u8,
     input: &mut Input<'_>,
 ) -> Result<Collection> {
-    match type_byte {
-        LIST | QUICKLIST => decode_list(apply, type_byte, input),
-        SET | INTEGER_SET => decode_set(apply, type_byte, input),
-        HASH | PACKED_HASH => decode_hash(apply, type_byte, input),
-        SORTED_SET | PACKED_SORTED_SET => decode_sorted_set(apply, type_byte, input),
-        STREAM | OLD_STREAM => stream::decode(apply, input, type_byte == STREAM)?.finish(apply),
-        _ if OBSOLETE.contains(&type_byte) => Err(CommandError::other(
-            "ERR the payload has an encoding from before Redis 7.0; restore it into Redis 7.0 and \
-             dump it again",
-        )
-        .into()),
-        _ => Err(MALFORMED.into()),
+    let kind = value::kind_of(type_byte)?;
+    if kind == Kind::Stream {
+        return stream::restore(apply, type_byte, input);
     }
-}
-
-fn decode_list(
-    apply: &mut Apply<'_, '_>,
-    type_byte: u8,
-    input: &mut Input<'_>,
-) -> Result<Collection> {
-    /// The kinds of node in a quicklist: one element, or a listpack of elements.
-    const PLAIN: u64 = 1;
-    const PACKED: u64 = 2;
-    let mut list = List::default();
-    for _ in 0..input.number()? {
-        match if type_byte == LIST { PLAIN } else { input.number()? } {
-            PLAIN => list.push(apply, End::Right, &input.string()?)?,
-            PACKED => {
-                let bytes = input.string()?;
-                let mut elements = Listpack::open(&bytes)?;
-                while !elements.is_empty() {
-                    list.push(apply, End::Right, &elements.string()?)?;
-                }
+    // Only the one that matches `kind` gets any elements.
+    let (mut list, mut sorted_set) = (List::default(), SortedSet::default());
+    let mut dictionary = Dictionary::from(Collection::new(kind));
+    value::decode(type_byte, input, &mut |element| -> Result {
+        let is_new = match element {
+            Element::ListElement(element) => list.push(apply, End::Right, element).map(|()| true)?,
+            Element::SetMember(member) => dictionary.insert(apply, member, &[])?,
+            Element::HashField(field, value) => dictionary.insert(apply, field, value)?,
+            Element::SortedSetMember(name, score) => {
+                sorted_set.insert(apply, name, score)?.is_none()
             }
-            _ => return Err(MALFORMED.into()),
-        }
+            _ => unreachable!("strings and streams are restored elsewhere"),
+        };
+        Ok(require(is_new)?)
+    })?;
+    match kind {
+        Kind::List => Ok(list.rows),
+        Kind::SortedSet => sorted_set.finish(apply),
+        _ => Ok(dictionary.rows),
     }
-    Ok(list.rows)
-}
-
-fn decode_set(
-    apply: &mut Apply<'_, '_>,
-    type_byte: u8,
-    input: &mut Input<'_>,
-) -> Result<Collection> {
-    let mut set = Dictionary::from(Collection::new(Kind::Set));
-    if type_byte == SET {
-        for _ in 0..input.number()? {
-            require(set.insert(apply, &input.string()?, &[])?)?;
-        }
-        return Ok(set.rows);
-    }
-    // The width of the integers in bytes, their number, and the integers.
-    let bytes = input.string()?;
-    let mut integers = Input::new(&bytes);
-    let width = integers.signed(4)?;
-    require(matches!(width, 2 | 4 | 8))?;
-    for _ in 0..integers.signed(4)? {
-        require(set.insert(apply, &decimal(integers.signed(width as usize)?), &[])?)?;
-    }
-    require(integers.is_empty())?;
-    Ok(set.rows)
-}
-
-fn decode_hash(
-    apply: &mut Apply<'_, '_>,
-    type_byte: u8,
-    input: &mut Input<'_>,
-) -> Result<Collection> {
-    let mut hash = Dictionary::from(Collection::new(Kind::Hash));
-    if type_byte == HASH {
-        for _ in 0..input.number()? {
-            require(hash.insert(apply, &input.string()?, &input.string()?)?)?;
-        }
-    } else {
-        let bytes = input.string()?;
-        let mut pairs = Listpack::open(&bytes)?;
-        while !pairs.is_empty() {
-            require(hash.insert(apply, &pairs.string()?, &pairs.string()?)?)?;
-        }
-    }
-    Ok(hash.rows)
-}
-
-fn decode_sorted_set(
-    apply: &mut Apply<'_, '_>,
-    type_byte: u8,
-    input: &mut Input<'_>,
-) -> Result<Collection> {
-    let mut set = SortedSet::default();
-    let mut add = |name: &[u8], score: f64| -> Result {
-        Ok(require(!score.is_nan() && set.insert(apply, name, score)?.is_none())?)
-    };
-    if type_byte == SORTED_SET {
-        for _ in 0..input.number()? {
-            add(&input.string()?, f64::from_le_bytes(input.array()?))?;
-        }
-    } else {
-        let bytes = input.string()?;
-        let mut pairs = Listpack::open(&bytes)?;
-        while !pairs.is_empty() {
-            add(&pairs.string()?, numbers::double(&pairs.string()?).map_err(|_| MALFORMED)?)?;
-        }
-    }
-    set.finish(apply)
-}
-
-/// Returns the string that an integer in a compact encoding stands for.
-fn decimal(number: i64) -> Cow<'static, [u8]> {
-    number.to_string().into_bytes().into()
 }

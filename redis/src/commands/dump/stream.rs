@@ -1,47 +1,24 @@
-//! Streams in the RDB format: blocks of entries, then counters, then consumer groups.
-//!
-//! Each block is a base ID and a listpack of this form:
-//!
-//! ```text
-//! header:  live entries | deleted entries | field count | field ... | 0
-//! entry:   flags | ms offset | seq offset | field count | field, value ... | element count
-//!    or:   flags | ms offset | seq offset | value ... | element count     with the header's fields
-//! ```
-
-use std::borrow::Cow;
-use std::collections::BTreeMap;
+//! Writes streams in the format that `rdb::stream` describes, and builds them
+//! from decoded elements.
 
 use strandline_engine::Direction::Forward;
 
-use super::listpack::{Builder, Listpack};
-use super::rdb::{Input, push_len, push_string};
-use super::{MALFORMED, require};
 use crate::encoding::head::Kind;
 use crate::error::Result;
+use crate::rdb::input::{Input, push_len, push_string};
+use crate::rdb::listpack::Builder;
+use crate::rdb::stream::{SAME_FIELDS, UNKNOWN};
+use crate::rdb::{Element, require, value};
 use crate::state::apply::Apply;
 use crate::state::budget::Store;
 use crate::types::{Collection, Group, Pending, Stream, StreamEntry, StreamId};
 
 /// The number of entries in each block that is written, as in Redis by default.
 const BLOCK_LEN: u64 = 100;
-// The flags of an entry.
-const DELETED: i64 = 1;
-const SAME_FIELDS: i64 = 2;
-/// Stands for an unknown number of entries that a group has read.
-const UNKNOWN: u64 = u64::MAX;
 
 fn push_id(out: &mut Vec<u8>, id: StreamId) {
     push_len(out, id.ms);
     push_len(out, id.seq);
-}
-
-fn read_id(input: &mut Input<'_>) -> Result<StreamId> {
-    Ok(StreamId { ms: input.number()?, seq: input.number()? })
-}
-
-/// Decodes an ID of 16 big-endian bytes.
-fn raw_id(bytes: &[u8]) -> Result<StreamId> {
-    Ok(StreamId::from_key(bytes).filter(|_| bytes.len() == 16).ok_or(MALFORMED)?)
 }
 
 pub(super) fn encode(store: &dyn Store, stream: &Stream, out: &mut Vec<u8>) -> Result {
@@ -114,113 +91,43 @@ fn encode_group(store: &dyn Store, stream: &Stream, group: &Group, out: &mut Vec
     Ok(())
 }
 
-/// Decodes a stream. Payloads from before Redis 7.0 have no counters.
-pub(super) fn decode(
+pub(super) fn restore(
     apply: &mut Apply<'_, '_>,
+    type_byte: u8,
     input: &mut Input<'_>,
-    has_counters: bool,
-) -> Result<Stream> {
+) -> Result<Collection> {
     let mut stream = Stream::open(Collection::new(Kind::Stream))?;
-    for _ in 0..input.number()? {
-        let base = raw_id(&input.string()?)?;
-        decode_block(apply, &mut stream, base, Listpack::open(&input.string()?)?)?;
-    }
-    let (len, last_id) = (input.number()?, read_id(input)?);
-    require(len == stream.len() && last_id >= stream.last_id)?;
-    stream.last_id = last_id;
-    if has_counters {
-        // The first ID follows from the entries.
-        read_id(input)?;
-        stream.max_deleted_id = read_id(input)?;
-        stream.entries_added = input.number()?;
-    }
-    for _ in 0..input.number()? {
-        let (name, last_delivered) = (input.string()?, read_id(input)?);
-        let entries_read = match has_counters {
-            true => Some(input.number()?).filter(|count| *count != UNKNOWN),
-            false => stream.added_through(last_delivered),
-        };
-        require(stream.group(apply, &name)?.is_none())?;
-        let group = stream.create_group(apply, &name, last_delivered, entries_read)?;
-        decode_consumers(apply, &mut stream, &group, input)?;
-    }
-    Ok(stream)
-}
-
-fn decode_block(
-    apply: &mut Apply<'_, '_>,
-    stream: &mut Stream,
-    base: StreamId,
-    mut block: Listpack<'_>,
-) -> Result {
-    let (live, _deleted, field_count) = (block.integer()?, block.integer()?, block.integer()?);
-    let fields = read_strings(apply, &mut block, field_count)?;
-    require(block.integer()? == 0)?;
-    let len_before = stream.len();
-    while !block.is_empty() {
-        let flags = block.integer()?;
-        let ms = base.ms.wrapping_add_signed(block.integer()?);
-        let id = StreamId { ms, seq: base.seq.wrapping_add_signed(block.integer()?) };
-        let has_same_fields = flags & SAME_FIELDS != 0;
-        let count = if has_same_fields { field_count } else { block.integer()?.saturating_mul(2) };
-        let strings = read_strings(apply, &mut block, count)?;
-        // The element count is only needed for walking backwards.
-        block.integer()?;
-        if flags & DELETED != 0 {
-            continue;
+    let (mut group, mut consumer) = (None, None);
+    value::decode(type_byte, input, &mut |element| -> Result {
+        match (element, &group, &consumer) {
+            (Element::StreamEntry(id, strings), ..) => {
+                stream.append(apply, id, strings.iter().copied())?;
+            }
+            (Element::StreamState { last_id, max_deleted_id, entries_added }, ..) => {
+                (stream.last_id, stream.max_deleted_id) = (last_id, max_deleted_id);
+                stream.entries_added = entries_added;
+            }
+            (Element::Group { name, last_delivered, entries_read }, ..) => {
+                let entries_read = match type_byte {
+                    value::STREAM_1 => stream.added_through(last_delivered),
+                    _ => entries_read,
+                };
+                require(stream.group(apply, name)?.is_none())?;
+                group = Some(stream.create_group(apply, name, last_delivered, entries_read)?);
+            }
+            (Element::Consumer { name, seen_ms }, Some(group), _) => {
+                let (touched, is_new) = stream.touch_consumer(apply, group, name, seen_ms)?;
+                require(is_new)?;
+                consumer = Some(touched);
+            }
+            (Element::Pending { id, delivered_ms, deliveries }, Some(group), Some(consumer)) => {
+                apply.budget().count_row(0)?;
+                let pending = Pending::new(id, consumer, delivered_ms, deliveries);
+                stream.put_pending(apply, group, &pending)?;
+            }
+            _ => unreachable!("a stream's elements are decoded in order"),
         }
-        require(id > stream.last_id && count > 0)?;
-        if has_same_fields {
-            let pairs = fields.iter().zip(&strings).flat_map(|(field, value)| [field, value]);
-            stream.append(apply, id, pairs.map(AsRef::as_ref))?;
-        } else {
-            stream.append(apply, id, strings.iter().map(AsRef::as_ref))?;
-        }
-    }
-    Ok(require(u64::try_from(live) == Ok(stream.len() - len_before))?)
-}
-
-fn read_strings<'a>(
-    store: &dyn Store,
-    block: &mut Listpack<'a>,
-    count: i64,
-) -> Result<Vec<Cow<'a, [u8]>>> {
-    /// A generous estimate of the memory that a decoded string takes, besides the payload.
-    const STRING_OVERHEAD: usize = 96;
-    let read = |_| -> Result<_> {
-        store.budget().count_bytes(STRING_OVERHEAD)?;
-        Ok(block.string()?)
-    };
-    (0..count).map(read).collect()
-}
-
-/// Decodes the pending entries of a group, and then the consumers that own them.
-fn decode_consumers(
-    apply: &mut Apply<'_, '_>,
-    stream: &mut Stream,
-    group: &Group,
-    input: &mut Input<'_>,
-) -> Result {
-    let read_time = |input: &mut Input<'_>| input.signed(8).map(|time| time.max(0).unsigned_abs());
-    let mut unowned = BTreeMap::new();
-    for _ in 0..input.number()? {
-        apply.budget().count_row(0)?;
-        let id = raw_id(input.bytes(16)?)?;
-        require(unowned.insert(id, (read_time(input)?, input.number()?)).is_none())?;
-    }
-    for _ in 0..input.number()? {
-        let (name, seen_ms) = (input.string()?, read_time(input)?);
-        let (consumer, is_new) = stream.touch_consumer(apply, group, &name, seen_ms)?;
-        require(is_new)?;
-        for _ in 0..input.number()? {
-            let id = raw_id(input.bytes(16)?)?;
-            let (delivered_ms, deliveries) = unowned.remove(&id).ok_or(MALFORMED)?;
-            stream.put_pending(
-                apply,
-                group,
-                &Pending::new(id, &consumer, delivered_ms, deliveries),
-            )?;
-        }
-    }
-    Ok(require(unowned.is_empty())?)
+        Ok(())
+    })?;
+    stream.finish(apply)
 }

@@ -14,7 +14,7 @@
 
 use std::borrow::Cow;
 
-use super::rdb::Input;
+use super::input::Input;
 use super::{MALFORMED, decimal, require};
 use crate::error::{CommandError, Result};
 use crate::resp::parse_integer;
@@ -28,22 +28,22 @@ fn trailer_len(element_len: usize) -> usize {
 }
 
 /// The unread elements of a listpack.
-pub(super) struct Listpack<'a>(Input<'a>);
+pub(crate) struct Listpack<'a>(Input<'a>);
 
 impl<'a> Listpack<'a> {
-    pub(super) fn open(bytes: &'a [u8]) -> Result<Self, CommandError> {
+    pub(crate) fn open(bytes: &'a [u8]) -> Result<Self, CommandError> {
         let mut input = Input::new(bytes.strip_suffix(&[END]).ok_or(MALFORMED)?);
         let [size @ .., _, _] = input.array::<HEADER_LEN>()?;
         require(u32::from_le_bytes(size) as usize == bytes.len())?;
         Ok(Self(input))
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Reads an element as a string.
-    pub(super) fn string(&mut self) -> Result<Cow<'a, [u8]>, CommandError> {
+    pub(crate) fn string(&mut self) -> Result<Cow<'a, [u8]>, CommandError> {
         let input = &mut self.0;
         let before = input.len();
         let element = match input.byte()? {
@@ -69,20 +69,20 @@ impl<'a> Listpack<'a> {
     }
 
     /// Reads an element as an integer.
-    pub(super) fn integer(&mut self) -> Result<i64, CommandError> {
+    pub(crate) fn integer(&mut self) -> Result<i64, CommandError> {
         parse_integer(&self.string()?).ok_or(MALFORMED)
     }
 }
 
 /// Builds a listpack.
 #[derive(Default)]
-pub(super) struct Builder {
+pub(crate) struct Builder {
     elements: Vec<u8>,
     count: usize,
 }
 
 impl Builder {
-    pub(super) fn integer(&mut self, number: i64) {
+    pub(crate) fn integer(&mut self, number: i64) {
         match number {
             0..0x80 => self.push(&[number as u8], &[]),
             -0x8000..0x8000 => self.push(&[0xf1], &number.to_le_bytes()[..2]),
@@ -90,7 +90,7 @@ impl Builder {
         }
     }
 
-    pub(super) fn string(&mut self, bytes: &[u8]) {
+    pub(crate) fn string(&mut self, bytes: &[u8]) {
         match (bytes.len() as u32).to_le_bytes() {
             [len @ ..0x40, 0, 0, 0] => self.push(&[0x80 | len], bytes),
             [low, high @ ..0x10, 0, 0] => self.push(&[0xe0 | high, low], bytes),
@@ -108,7 +108,7 @@ impl Builder {
         self.count += 1;
     }
 
-    pub(super) fn finish(self) -> Vec<u8> {
+    pub(crate) fn finish(self) -> Vec<u8> {
         let size = (HEADER_LEN + self.elements.len() + 1) as u32;
         // The largest count means that the count is unknown.
         let count = u16::try_from(self.count).unwrap_or(u16::MAX);

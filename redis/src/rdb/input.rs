@@ -19,7 +19,7 @@ use crate::state::budget::ENTRY_WRITE_LEN_MAX;
 
 type Result<T> = std::result::Result<T, CommandError>;
 
-pub(super) fn push_len(out: &mut Vec<u8>, number: u64) {
+pub(crate) fn push_len(out: &mut Vec<u8>, number: u64) {
     let (tag, len) = match number {
         ..0x40 => return out.push(number as u8),
         0x40..0x4000 => (0x40 | (number >> 8) as u8, 1),
@@ -30,51 +30,69 @@ pub(super) fn push_len(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(&ordered(number)[8 - len..]);
 }
 
-pub(super) fn push_string(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn push_string(out: &mut Vec<u8>, bytes: &[u8]) {
     push_len(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
 /// The unread part of a payload.
-pub(super) struct Input<'a> {
+#[derive(Debug)]
+pub(crate) struct Input<'a> {
     rest: &'a [u8],
-    /// The number of bytes that decompression has produced so far.
-    expanded: usize,
+    /// The number of bytes that decompression has produced so far, if a log entry's limit applies.
+    expanded: Option<usize>,
+    has_run_out: bool,
 }
 
 impl<'a> Input<'a> {
-    pub(super) fn new(rest: &'a [u8]) -> Self {
-        Self { rest, expanded: 0 }
+    pub(crate) fn new(rest: &'a [u8]) -> Self {
+        Self { rest, expanded: None, has_run_out: false }
     }
 
-    pub(super) fn len(&self) -> usize {
+    /// Like [`new`](Self::new), but decompresses no more than one log entry may write.
+    pub(crate) fn for_entry(rest: &'a [u8]) -> Self {
+        Self { expanded: Some(0), ..Self::new(rest) }
+    }
+
+    /// Whether a read has failed because the input ended.
+    pub(crate) fn has_run_out(&self) -> bool {
+        self.has_run_out
+    }
+
+    pub(crate) fn peek(&self) -> Option<u8> {
+        self.rest.first().copied()
+    }
+
+    pub(crate) fn len(&self) -> usize {
         self.rest.len()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    pub(super) fn bytes(&mut self, len: u64) -> Result<&'a [u8]> {
-        usize::try_from(len).ok().and_then(|len| self.rest.split_off(..len)).ok_or(MALFORMED)
+    pub(crate) fn bytes(&mut self, len: u64) -> Result<&'a [u8]> {
+        let bytes = usize::try_from(len).ok().and_then(|len| self.rest.split_off(..len));
+        self.has_run_out = bytes.is_none();
+        bytes.ok_or(MALFORMED)
     }
 
-    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
         self.bytes(N as u64)?.try_into().map_err(|_| MALFORMED)
     }
 
-    pub(super) fn byte(&mut self) -> Result<u8> {
+    pub(crate) fn byte(&mut self) -> Result<u8> {
         self.array().map(|[byte]| byte)
     }
 
     /// Reads a little-endian signed integer of 1 to 8 bytes.
-    pub(super) fn signed(&mut self, len: usize) -> Result<i64> {
+    pub(crate) fn signed(&mut self, len: usize) -> Result<i64> {
         let mut bytes = [0; 8];
         bytes[8 - len..].copy_from_slice(self.bytes(len as u64)?);
         Ok(i64::from_le_bytes(bytes) >> (64 - 8 * len))
     }
 
-    pub(super) fn number(&mut self) -> Result<u64> {
+    pub(crate) fn number(&mut self) -> Result<u64> {
         let (high, len) = match self.byte()? {
             byte @ ..0x80 => (byte & 0x3f, byte >> 6),
             0x80 => (0, 4),
@@ -85,7 +103,7 @@ impl<'a> Input<'a> {
         Ok(low.iter().fold(high.into(), |number, byte| number << 8 | u64::from(*byte)))
     }
 
-    pub(super) fn string(&mut self) -> Result<Cow<'a, [u8]>> {
+    pub(crate) fn string(&mut self) -> Result<Cow<'a, [u8]>> {
         if !matches!(self.rest.first(), Some(0xc0..=0xc3)) {
             let len = self.number()?;
             return Ok(self.bytes(len)?.into());
@@ -97,8 +115,8 @@ impl<'a> Input<'a> {
         let (compressed_len, len) = (self.number()?, self.number()?);
         let compressed = Input::new(self.bytes(compressed_len)?);
         let len = usize::try_from(len).unwrap_or(usize::MAX);
-        self.expanded = self.expanded.saturating_add(len);
-        if self.expanded > ENTRY_WRITE_LEN_MAX {
+        self.expanded = self.expanded.map(|expanded| expanded.saturating_add(len));
+        if self.expanded.is_some_and(|expanded| expanded > ENTRY_WRITE_LEN_MAX) {
             let limit = ENTRY_WRITE_LEN_MAX;
             return Err(CommandError::OverBudget { limit, unit: "bytes after decompression" });
         }

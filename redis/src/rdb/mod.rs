@@ -1,0 +1,51 @@
+//! Decodes the RDB format of Redis, versions 1 to 11 (Redis 7.2 and Valkey 8).
+//!
+//! `RESTORE` and the import of RDB files share this decoder. It turns a [`Value`] in any encoding
+//! into a sequence of [`Element`]s, and never trusts a length in its input.
+
+mod file;
+pub(crate) mod input;
+mod legacy;
+pub(crate) mod listpack;
+pub(crate) mod stream;
+pub(crate) mod value;
+
+use std::borrow::Cow;
+
+use crc::{CRC_64_REDIS, Crc};
+
+pub use file::{File, FileError, Record};
+pub use value::{Element, Value};
+
+use crate::error::CommandError;
+
+/// The newest version that can be read.
+pub const VERSION_MAX: u16 = 11;
+
+static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
+
+const MALFORMED: CommandError = CommandError::other("ERR Bad data format");
+
+pub(crate) fn require(is_well_formed: bool) -> Result<(), CommandError> {
+    if is_well_formed { Ok(()) } else { Err(MALFORMED) }
+}
+
+/// Returns the string that an integer in a compact encoding stands for.
+fn decimal(number: i64) -> Cow<'static, [u8]> {
+    number.to_string().into_bytes().into()
+}
+
+/// Turns a type byte and a value into a payload of `DUMP`, by appending a version and a checksum.
+pub(crate) fn seal(mut payload: Vec<u8>, version: u16) -> Vec<u8> {
+    payload.extend(version.to_le_bytes());
+    payload.extend(CHECKSUM.checksum(&payload).to_le_bytes());
+    payload
+}
+
+/// Returns the type byte and the value in a payload, if its version and checksum are right.
+pub(crate) fn unseal(payload: &[u8]) -> Option<&[u8]> {
+    let (covered, checksum) = payload.split_last_chunk()?;
+    let (body, version) = covered.split_last_chunk()?;
+    let is_intact = CHECKSUM.checksum(covered) == u64::from_le_bytes(*checksum);
+    (is_intact && u16::from_le_bytes(*version) <= VERSION_MAX).then_some(body)
+}
