@@ -65,10 +65,7 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
     let restore = Restore::begin(Arc::new(RealDisk::open(dir.as_ref(), None)?), dir.as_ref())?;
     let machine = |backup: &Backup| match backup.program() {
         EMBEDDED => Ok(None),
-        program => Err(Error::Incompatible(format!(
-            "{} holds backups of a store of the kind '{program}', not of an embedded store",
-            target.url()
-        ))),
+        _ => Err(backup.of_another_program(EMBEDDED)),
     };
     let progress = Progress::default();
     let restored = restore.group(&archive, point, DbOptions::default(), machine, &progress)?;

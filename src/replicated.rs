@@ -27,6 +27,7 @@
 
 #[cfg(feature = "tls")]
 pub use strandline_node::Tls;
+pub use strandline_node::backup;
 pub use strandline_node::{
     AdminCommand, Batch, Changes, ClusterId, ClusterStatus, CommitRule, CommittedEntry, Copies,
     DbOptions, Direction, Entry, EntryHeader, Error, Group, GroupOptions, GroupStatus, Hop, Index,

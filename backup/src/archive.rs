@@ -59,6 +59,17 @@ impl Backup {
     pub fn details(&self) -> &serde_json::Value {
         &self.0.details
     }
+
+    /// Returns the error for a program of the kind `expected` that cannot restore this backup.
+    #[doc(hidden)]
+    pub fn of_another_program(&self, expected: &str) -> Error {
+        Error::Incompatible(format!(
+            "backup {} is of a store of the kind '{}', not '{expected}'; restore it with the \
+             program that wrote it",
+            self.name(),
+            self.program()
+        ))
+    }
 }
 
 /// The backups that an archive held at one moment.

@@ -198,10 +198,12 @@ impl Archiver {
     fn resume_from(&mut self, catalog: &Catalog) -> Result<()> {
         let Some(Backup(latest)) = catalog.latest() else { return Ok(()) };
         let Some(head) = catalog.heads.get(&latest.timeline) else { return Ok(()) };
-        let is_ours = self.timeline.as_ref().is_some_and(|timeline| timeline.id == latest.timeline);
-        if !is_ours && head.fingerprint != 0 && self.fingerprint(head.index)? == head.fingerprint {
-            let (id, backup_time_ms) = (latest.timeline.clone(), Some(latest.time_ms));
+        let (id, backup_time_ms) = (latest.timeline.clone(), Some(latest.time_ms));
+        if let Some(timeline) = self.timeline.as_mut().filter(|timeline| timeline.id == id) {
+            timeline.backup_time_ms = backup_time_ms;
+        } else if head.fingerprint != 0 && self.fingerprint(head.index)? == head.fingerprint {
             self.timeline = Some(Timeline { id, head: *head, backup_time_ms });
+            self.set_head(*head);
         }
         Ok(())
     }

@@ -157,13 +157,30 @@ impl Restore {
             let mut replay = Replay::new(archive, manifest, &db, lease, progress);
             replay.install(&*self.disk, &group.dir(dir).join(STAGING_DIR))?;
             let (digest, time_ms) = replay.run(point)?;
-            db.flush()?;
             let index = db.applied();
-            db.reset_log(Index(index.0 + 1))?;
-            db.close()?;
+            close_flushed(&db)?;
             Ok(Restored { group, backup: backup.clone(), index, time_ms, digest })
         };
         restore().map_err(|error| explain(&self.dir, error))
+    }
+
+    /// Applies one more entry to the restored group that `options` names.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails or `machine` cannot apply the entry.
+    pub fn append(
+        &self,
+        options: DbOptions,
+        machine: Box<dyn StateMachine>,
+        entry: &[u8],
+    ) -> Result<()> {
+        let append = || {
+            let db = Db::open_with(self.disk.clone(), &self.dir, options, machine)?;
+            db.wait(db.append(&[entry], Durability::Disk)?)?;
+            close_flushed(&db)
+        };
+        append().map_err(|error| explain(&self.dir, error))
     }
 
     /// Makes the directory usable. A `note` is saved as [`RESTORED_FILE`], for the program that opens
@@ -191,6 +208,13 @@ impl Drop for Restore {
             let _ = remove_files(&*self.disk, &self.dir.join("groups"));
         }
     }
+}
+
+/// Closes a store with all data in its tables and an empty log.
+fn close_flushed(db: &Db) -> Result<()> {
+    db.flush()?;
+    db.reset_log(Index(db.applied().0 + 1))?;
+    Ok(db.close()?)
 }
 
 /// The store's own message for a full disk is worded for a store that keeps running.

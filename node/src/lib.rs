@@ -37,6 +37,7 @@
 //! | `host` | node | opens and removes replicas as the cluster map says |
 //! | `services` | node | handles requests from other nodes |
 
+pub mod backup;
 #[doc(hidden)]
 pub mod breaker;
 mod client;

@@ -13,7 +13,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 
-use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry};
+use strandline_engine::{Db, KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry};
 use strandline_replication::cluster::NODE_REPLICAS_MAX;
 use strandline_replication::cluster::{ClusterMap, ControlConfig, Controller, Liveness, MapChange};
 use strandline_replication::group::{
@@ -30,6 +30,7 @@ pub(crate) use network::Network;
 pub use planner::PlannerOptions;
 pub use services::{REQUEST_LEN_MAX, RequestError, service};
 
+use crate::backup::{Layout, founding};
 use crate::client::{ExactlyOnce, NoCommands};
 use crate::clock::Randomness;
 use crate::group::{Site, lock};
@@ -515,7 +516,7 @@ fn open_controller(
 ) -> Result<Controller> {
     let wrong_directory = |reason| Error::WrongDirectory { dir: dir.to_owned(), reason };
     let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync));
-    let disk = Arc::new(disk.map_err(strandline_engine::Error::from)?);
+    let disk: Arc<dyn Disk> = Arc::new(disk.map_err(strandline_engine::Error::from)?);
     // A directory can belong to a node before it has a map, and must not be given another's.
     if let Ok(Some((cluster, node))) = strandline_replication::identity(&*disk, dir)
         && (ClusterId(cluster), node) != (nodes.cluster, nodes.own)
@@ -525,17 +526,24 @@ fn open_controller(
             node, nodes.own, nodes.cluster
         )));
     }
-    let config = ControlConfig {
+    let config = |founding| ControlConfig {
         cluster: nodes.cluster,
         own: nodes.own,
         founding,
         tick_us: u64::from(control::CONTROL_TICK.subsec_micros()),
         seed: Randomness::new().draw(),
     };
-    Controller::open(disk, dir, config).map_err(|error| match error {
-        strandline_replication::Error::Identity { reason } => wrong_directory(reason),
-        error => error.into(),
-    })
+    let open = |founding| {
+        Controller::open(disk.clone(), dir, config(founding)).map_err(|error| match error {
+            strandline_replication::Error::Identity { reason } => wrong_directory(reason),
+            error => error.into(),
+        })
+    };
+    Db::refuse_incomplete_restore(&*disk, dir)?;
+    match Layout::of_restored(dir)? {
+        Some(layout) => founding::open_controller(&disk, dir, nodes, layout, founding, open),
+        None => open(founding),
+    }
 }
 
 /// Checks that creating the keyspaces in order will give each the id that the machine expects.

@@ -70,6 +70,7 @@ pub use message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
 pub use options::{LeaseOptions, Options};
 pub use replica::Replica;
 pub use replica::event::{Event, Outcome, Output, RejectReason};
+pub use replica::found::{found_group, replication_state_len};
 pub use replica::identity::Participation;
 pub use replica::open::{SetAside, identity, prepare, set_aside};
 pub use replica::status::{PeerState, PeerStatus, Role, Status, Transfer};

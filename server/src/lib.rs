@@ -13,6 +13,7 @@ const _: () = assert!(
 );
 
 pub mod admin;
+pub mod backup;
 pub mod cli;
 pub mod config;
 pub mod connection;

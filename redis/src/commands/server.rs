@@ -39,6 +39,7 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "shutdown" -1 ADMIN NO_KEYS "server" Server;
     "save" 1 ADMIN NO_KEYS "server" Server;
     "bgsave" -1 ADMIN NO_KEYS "server" Server;
+    "backup" -2 ADMIN NO_KEYS "server" Server;
     "lastsave" 1 ANY_FAST NO_KEYS "server" Server;
     "bgrewriteaof" 1 ADMIN NO_KEYS "server" Server;
     "acl" -2 ADMIN NO_KEYS "server" Server;

@@ -178,7 +178,11 @@ impl<'a> File<'a> {
         }
     }
 
-    fn record(&mut self, type_byte: u8, expire_ms: Option<i64>) -> Result<Record<'a>, CommandError> {
+    fn record(
+        &mut self,
+        type_byte: u8,
+        expire_ms: Option<i64>,
+    ) -> Result<Record<'a>, CommandError> {
         value::kind_of(type_byte)?;
         let key = self.input.string()?;
         let (start, mut elements, mut len) = (self.offset(), 0, 0);
@@ -197,7 +201,8 @@ impl<'a> File<'a> {
         if self.version >= CHECKSUM_VERSION {
             let stored = self.input.array().map_err(|_| FileError::Truncated(offset))?;
             // Redis writes zero if checksums are turned off.
-            if stored != [0; 8] && stored != CHECKSUM.checksum(&self.bytes[..offset]).to_le_bytes() {
+            if stored != [0; 8] && stored != CHECKSUM.checksum(&self.bytes[..offset]).to_le_bytes()
+            {
                 return Err(FileError::Checksum);
             }
         }
@@ -278,7 +283,8 @@ mod tests {
 
     #[test]
     fn the_encodings_of_old_and_new_versions_are_read() {
-        let integers = b"\x0a\x01k\x27\x27\0\0\0\0\0\0\0\x05\0\0\xfe\xff\x03\xc0\0\x80\x04\xf0\x01\0\
+        let integers =
+            b"\x0a\x01k\x27\x27\0\0\0\0\0\0\0\x05\0\0\xfe\xff\x03\xc0\0\x80\x04\xf0\x01\0\
             \x01\x05\xd0\0\0\0\x01\x06\xe0\0\0\0\0\x01\0\0\0\xff";
         let cases: [(&str, &[u8], &str); 9] = [
             ("0002", b"\xfe\x03\xfd\x02\0\0\0\0\x01k\x01v", "3 k Some(2000) v"),

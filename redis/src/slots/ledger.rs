@@ -149,7 +149,19 @@ impl Ledger {
             Step::Import { piece, slots } => self.import(*piece, slots, epoch),
             Step::Open { piece, .. } => self.open_imported(*piece),
             Step::Refuse { source, id } => self.refuse(*source, *id, epoch),
+            Step::Restart(slots) => self.restart(slots, epoch),
         }
+    }
+
+    fn restart(&mut self, slots: &SlotSet, epoch: u32) -> Answer {
+        self.flushed(epoch);
+        let sealed = self.outgoing.take().map(|outgoing| outgoing.slots).unwrap_or_default();
+        let held = self.open.union(&sealed);
+        self.add_stale(epoch, &held.difference(slots));
+        self.open = held.intersection(slots);
+        self.granted = self.open.clone();
+        self.incoming.clear();
+        Answer::Done
     }
 
     /// Cancels all moves, because the database was flushed and has left the epoch `epoch`.

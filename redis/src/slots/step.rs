@@ -68,6 +68,9 @@ pub enum Step {
         /// The move.
         id: u64,
     },
+    /// After a restore: forgets all moves, whose ids belong to the old cluster, and keeps exactly
+    /// these of the slots that the group holds.
+    Restart(SlotSet),
 }
 
 /// Names one piece of the rows of a move.

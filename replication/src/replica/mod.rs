@@ -10,6 +10,7 @@
 
 mod election;
 pub(crate) mod event;
+pub(crate) mod found;
 pub(crate) mod identity;
 mod lag;
 mod monitor;

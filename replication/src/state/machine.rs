@@ -68,7 +68,7 @@ impl Shared {
 }
 
 impl Replicated {
-    fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let has_former = !self.former.members.is_empty();
         let flag = |is_set, flag| if is_set { flag } else { 0 };
         let flags =

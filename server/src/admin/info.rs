@@ -130,13 +130,30 @@ fn persistence(server: &Server, out: &mut String) -> std::fmt::Result {
     let is_stopped = server.stores().iter().any(|store| store.group().failure().is_some());
     let status = if is_stopped { "err" } else { "ok" };
     write!(out, "loading:0\r\nasync_loading:0\r\nrdb_changes_since_last_save:0\r\n")?;
-    write!(out, "rdb_bgsave_in_progress:0\r\nrdb_last_save_time:0\r\n")?;
-    write!(out, "rdb_last_bgsave_status:ok\r\nrdb_last_bgsave_time_sec:-1\r\n")?;
+    backups(server, out)?;
     write!(out, "rdb_current_bgsave_time_sec:-1\r\nrdb_saves:0\r\n")?;
     write!(out, "aof_enabled:1\r\naof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0\r\n")?;
     write!(out, "aof_last_rewrite_time_sec:-1\r\naof_current_rewrite_time_sec:-1\r\n")?;
     write!(out, "aof_last_bgrewrite_status:ok\r\naof_last_write_status:{status}\r\n")?;
     server.main_store().map_or(Ok(()), |store| log(&store.db().stats().1, out))
+}
+
+/// Describes the backups in `backup-to`, partly in the fields that Redis has for RDB files.
+fn backups(server: &Server, out: &mut String) -> std::fmt::Result {
+    let status = crate::backup::status(server);
+    write!(out, "backup_enabled:{}\r\n", u8::from(status.is_some()))?;
+    let crate::backup::Status { last_backup_ms, last_archive_ms, error } =
+        status.unwrap_or_default();
+    let result = if error.is_some() { "err" } else { "ok" };
+    let error = error.unwrap_or_default().replace(['\r', '\n'], " ");
+    write!(
+        out,
+        "backup_archived_time:{}\r\nbackup_last_error:{error}\r\n",
+        last_archive_ms / 1000
+    )?;
+    write!(out, "rdb_bgsave_in_progress:{}\r\n", u8::from(server.backups.is_job_running()))?;
+    write!(out, "rdb_last_save_time:{}\r\n", last_backup_ms / 1000)?;
+    write!(out, "rdb_last_bgsave_status:{result}\r\nrdb_last_bgsave_time_sec:-1\r\n")
 }
 
 /// Writes the log's counters. Sizes are in bytes and times in microseconds.

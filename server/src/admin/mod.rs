@@ -4,6 +4,7 @@
 //! need the connection or the server. [`handler`] supplies it.
 
 mod acl;
+mod backup;
 mod client;
 mod command;
 mod config;
@@ -133,8 +134,9 @@ fn by_name(name: &str) -> Option<Handler> {
         "debug" => server::debug,
         "shutdown" => server::shutdown,
         "save" => server::save,
-        "bgsave" => server::no_dump,
-        "lastsave" => server::no_dump,
+        "bgsave" => backup::bgsave,
+        "lastsave" => backup::lastsave,
+        "backup" => backup::backup,
         "bgrewriteaof" => server::no_dump,
         "acl" => acl::acl,
         "lolwut" => server::lolwut,

@@ -172,13 +172,13 @@ pub(super) fn save(_: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Resul
     Ok(Next::Sync)
 }
 
-/// `BGSAVE`, `LASTSAVE` and `BGREWRITEAOF`. They are refused, because a backup script that trusted
-/// them would copy a file that was never written.
+/// `BGREWRITEAOF` is refused, because a backup script that trusted it would copy a file that was
+/// never written.
 pub(super) fn no_dump(_: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result {
     Err(CommandError::other(
         "ERR this server writes no RDB or AOF file, because its data directory is always up to \
-         date. To wait until writes are on disk, use SAVE or WAITAOF; to back up, copy the \
-         directory of a stopped replica",
+         date. To wait until writes are on disk, use SAVE or WAITAOF; to back up, use BGSAVE \
+         or `strandline backup create`; to load the data of Redis, use `strandline import`",
     )
     .into())
 }

@@ -51,6 +51,8 @@ pub(crate) enum Error {
     #[error("interrupted; all temporary files were removed")]
     Interrupted,
     #[error(transparent)]
+    Backup(#[from] strandline_backup::Error),
+    #[error(transparent)]
     Config(#[from] ConfigError),
     #[error(transparent)]
     Start(start::Error),
@@ -86,6 +88,7 @@ impl Error {
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Error::Config(ConfigError::Unreadable { .. }) => EXIT_CANNOT,
+            Error::Backup(error) => super::backup::exit_code(error),
             Error::Usage { .. }
             | Error::Config(_)
             | Error::Start(

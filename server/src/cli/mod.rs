@@ -14,6 +14,7 @@
 mod output;
 
 mod advice;
+mod backup;
 mod bench;
 mod cluster;
 mod config;
@@ -21,6 +22,7 @@ mod demo;
 mod doctor;
 mod error;
 pub(crate) mod harness;
+mod import;
 mod notify;
 mod offline;
 mod serve;
@@ -52,6 +54,13 @@ enum Command {
     /// Create, inspect and change a cluster.
     #[command(subcommand)]
     Cluster(cluster::Command),
+    /// Take, list, check and expire backups.
+    #[command(subcommand)]
+    Backup(backup::Command),
+    /// Restore a backup into an empty directory.
+    Restore(backup::RestoreArgs),
+    /// Copy data from an RDB file or from a running Redis or Valkey.
+    Import(import::ImportArgs),
     /// Check or show the settings.
     #[command(subcommand)]
     Config(config::Command),
@@ -94,6 +103,9 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     match arguments.command {
         Command::Serve(settings) => serve::run(&settings),
         Command::Cluster(command) => cluster::run(&command),
+        Command::Backup(command) => backup::run(&command),
+        Command::Restore(arguments) => backup::restore(&arguments),
+        Command::Import(arguments) => import::run(&arguments),
         Command::Config(command) => error::exit("config", config::run(&command).map(|()| true)),
         Command::Notify(command) => error::exit("notify test", notify::run(&command)),
         Command::Demo(arguments) => demo::run(arguments),

@@ -399,6 +399,11 @@ impl Config {
         }
     }
 
+    /// Returns a setting that is an interval.
+    pub fn duration(&self, name: &str) -> std::time::Duration {
+        value::parse_interval(self.get(name)).expect("the setting is a valid interval")
+    }
+
     /// Returns the node-wide memory budget in bytes: `maxmemory`, or its default.
     ///
     /// The default is half of the cgroup limit. The other half is for the page cache, thread stacks

@@ -85,6 +85,7 @@ pub static SECTIONS: &[Section] = &[
     Section { title: "REPLICAOF", settings: REPLICAOF },
     Section { title: "Cluster", settings: CLUSTER },
     Section { title: "Sharding", settings: SHARDING },
+    Section { title: "Backups", settings: BACKUPS },
     Section { title: "Unsupported Redis settings", settings: UNSUPPORTED },
     Section { title: "Redis settings without effect", settings: NO_EFFECT },
 ];
@@ -198,6 +199,16 @@ const MONITORING: &[Setting] = &[
     startup("notify-webhook", Secret, "", "URL to which each alert is posted as JSON."),
     startup("notify-events", Choice(&["alerts", "all"]), "alerts",
         "`all` also sends the events that need no attention, such as a new leader."),
+];
+
+#[rustfmt::skip]
+const BACKUPS: &[Setting] = &[
+    live("backup-to", Kind::BackupUrl, "",
+        "Directory or `s3://BUCKET/PREFIX` for scheduled backups and the log archive. Use the same \
+         value on all nodes."),
+    live("backup-every", Kind::Interval, "1d", "Interval between backups, such as `15m` or `6h`."),
+    live("backup-keep", Number(1, 100_000), "7",
+        "Backups that are kept. Any point after the oldest one can be restored."),
 ];
 
 #[rustfmt::skip]

@@ -31,6 +31,10 @@ pub enum Kind {
     Primary,
     /// Letters that select keyspace events.
     Events,
+    /// A time of at least a second, such as `90`, `15m` or `1d`.
+    Interval,
+    /// A directory, `s3://BUCKET/PREFIX`, or empty.
+    BackupUrl,
 }
 
 impl Kind {
@@ -58,6 +62,13 @@ impl Kind {
             Kind::Events => NotifyFlags::parse(value)
                 .map(|flags| flags.to_string())
                 .ok_or_else(|| "Invalid event class character. Use 'Ag$lshzxeKEtdn'.".into()),
+            Kind::Interval => parse_interval(value)
+                .map(|_| value.to_owned())
+                .ok_or_else(|| "argument must be a time such as 90s, 15m, 6h or 1d".into()),
+            Kind::BackupUrl if value.is_empty() => Ok(String::new()),
+            Kind::BackupUrl => strandline_backup::Target::check_url(value)
+                .map(|()| value.to_owned())
+                .map_err(|error| error.to_string()),
             Kind::Mode => match u32::from_str_radix(value, 8) {
                 Ok(mode @ ..=0o777) => Ok(format!("{mode:o}")),
                 _ => Err("argument must be octal permission bits, such as 770".into()),
@@ -90,6 +101,13 @@ pub fn split_address(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
     Some((host, port.parse().ok()?)).filter(|_| !host.is_empty())
+}
+
+/// Parses a time between a second and a year. A number without a unit counts seconds.
+pub(super) fn parse_interval(value: &str) -> Option<std::time::Duration> {
+    let seconds = value.parse().map(std::time::Duration::from_secs).ok();
+    let interval = seconds.or_else(|| humantime::parse_duration(value).ok())?;
+    (1..=366 * 24 * 3600).contains(&interval.as_secs()).then_some(interval)
 }
 
 fn parse_bytes(value: &str) -> Option<i64> {

@@ -96,6 +96,7 @@ pub fn run(server: &Arc<Server>) {
     while !server.shutdown.is_asked() {
         std::thread::sleep(rest);
         server.refresh_admission();
+        crate::backup::review(server);
         rate.check(server);
         let mut known = std::mem::take(&mut all);
         for store in server.stores() {

@@ -26,11 +26,12 @@ const USERS_INTERVAL: Duration = Duration::from_millis(500);
 /// If the directory holds a standalone store, or none of its replicas can be opened.
 pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     server.set_node(node.clone());
+    crate::backup::serve(server, &node);
     let config = server.config().clone();
     let options = start::group_options(&config);
     if config.is_on("cluster-enabled") && !server.is_sharded(DEFAULT_DATABASE) {
         let reason = "this cluster was created without sharding; create a new cluster and copy the \
-             keys with `strandline import`, or add a sharded database with DATABASE CREATE";
+             keys with a client, or add a sharded database with DATABASE CREATE";
         return Err(config.invalid("cluster-enabled", reason).into());
     }
     let disk = RealDisk::open(node.dir(), options.db.sync_method);

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-use strandline_engine::{Error, Result, group_dir, log_dir};
+use strandline_engine::{Db, Error, Result, group_dir, log_dir};
+use strandline_node::backup::Layout;
 use strandline_replication::cluster::MAP_FILE;
-use strandline_wal::disk::Disk;
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::replicaof::state_file::STATE_FILE;
 
@@ -30,6 +31,35 @@ pub fn refuse_cluster_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
     }
 }
 
+/// Returns the layout of a directory that was restored and has not been used since.
+///
+/// # Errors
+///
+/// If the restore is unfinished, or a standalone server cannot serve its data.
+pub fn check_restored(disk: &dyn Disk, dir: &Path) -> Result<Option<Layout>> {
+    Db::refuse_incomplete_restore(disk, dir)?;
+    match Layout::of_restored(dir)? {
+        Some(layout) if !layout.is_single() => Err(must_found_cluster()),
+        layout => Ok(layout),
+    }
+}
+
+/// Refuses a restored directory on a node that would wait for `CLUSTER MEET` as if it were empty.
+///
+/// # Errors
+///
+/// If the directory was restored and has not founded a cluster yet.
+pub fn refuse_restored_directory(dir: &Path) -> Result<()> {
+    Db::refuse_incomplete_restore(&RealDisk::open(dir, Some(SyncMethod::PortableFsync))?, dir)?;
+    Layout::of_restored(dir)?.map_or(Ok(()), |_| Err(must_found_cluster()))
+}
+
+fn must_found_cluster() -> Error {
+    let reason = "it was restored from a backup and must found a cluster: start it with --node-id, a \
+                  --cluster that lists only this node, and a new --cluster-id";
+    Error::Malformed { what: "directory", offset: 0, reason: reason.into() }
+}
+
 /// Refuses to open a standalone directory with data as a cluster node. The other nodes would not
 /// have that data. A standalone directory with an empty log is accepted.
 ///
@@ -53,7 +83,7 @@ pub fn refuse_standalone_directory(
     }
     let reason = format!(
         "{} marks this store as standalone: start it without --cluster and --node-id; to move it \
-         to a cluster, start the cluster with empty directories and copy the data with a client",
+         to a cluster, run `strandline backup create` and then `strandline restore`",
         path.display()
     );
     Err(strandline_replication::Error::Identity { reason })

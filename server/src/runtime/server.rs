@@ -110,6 +110,8 @@ pub struct Server {
     pub users: Users,
     /// The script cache and the thread that runs scripts.
     pub scripts: Scripts,
+    /// The scheduled and requested backups.
+    pub backups: crate::backup::Backups,
     /// The connected clients.
     pub clients: Clients,
     /// Counters for `INFO`.
@@ -166,6 +168,7 @@ impl Server {
             config: RwLock::new(config),
             live: Live::default(),
             scripts: Scripts::default(),
+            backups: crate::backup::Backups::default(),
             clients: Clients::default(),
             stats: Stats::default(),
             events: Events::default(),
@@ -349,9 +352,13 @@ impl Server {
                 origin: Origin::Command,
             });
         }
+        let has_new_target = current.get("backup-to") != changed.get("backup-to");
         *current = changed;
         self.take_effect(&current);
         drop(current);
+        if has_new_target {
+            self.backups.forget_status();
+        }
         self.refresh_admission();
         Ok(())
     }

@@ -137,6 +137,7 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     monitor::Setup::check(&config)?;
     let Some(member) = node_options(&config)? else {
         if config.is_meeting() {
+            super::ownership::refuse_restored_directory(Path::new(config.get("dir")))?;
             let (listeners, state) = (bind(&config, listeners)?, Forming::open(&config)?);
             let server = Server::with_stores(Stores::default(), config);
             server.set_forming(state);
@@ -279,6 +280,7 @@ fn serve(
         threads => threads,
     };
     let server = Arc::new(server);
+    crate::backup::start(&server);
     server.refresh_admission();
     let bound = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
     server.set_addresses(bound);
@@ -394,6 +396,7 @@ impl Node {
         if self.housekeeping.is_some_and(|thread| thread.join().is_err()) {
             first_error = first_error.or(Some(Error::Panicked("housekeeping".into())));
         }
+        crate::backup::stop(&self.server);
         // A node closes its groups together, so that their leadership transfers overlap.
         let mut closed: Vec<_> = self.server.node().iter().map(|node| node.close()).collect();
         closed.extend(self.server.stores().iter().map(|store| store.close()));

@@ -51,13 +51,18 @@ impl Store {
     /// As for [`open`](Store::open).
     pub fn open_on(disk: Arc<dyn Disk>, dir: &Path, options: DbOptions) -> Result<Store> {
         ownership::refuse_cluster_directory(&*disk, dir)?;
+        let restored = ownership::check_restored(&*disk, dir)?;
         let mut file = StateFile::open(disk.clone(), dir, state::random_id())?;
         full_sync::remove_replaced_store(&file, dir)?;
         let redis = Arc::new(Shared::default());
         let group =
             Group::open_local(disk.clone(), dir, options, RedisMachine::new(redis.clone()))?;
         full_sync::install_staged(&mut file, group.db())?;
-        if group.db().log().last().0 > 0 {
+        if let Some(layout) = restored {
+            // The file marks the directory as standalone, so it can no longer found a cluster.
+            file.save(file.get().clone())?;
+            layout.forget(dir)?;
+        } else if group.db().log().last().0 > 0 {
             file.must_exist()?;
         }
         let (replication, replicas) = (ReplicationState::new(Some(file)), Replicas::default());

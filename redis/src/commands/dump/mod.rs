@@ -166,7 +166,9 @@ fn restore_collection(
     let mut dictionary = Dictionary::from(Collection::new(kind));
     value::decode(type_byte, input, &mut |element| -> Result {
         let is_new = match element {
-            Element::ListElement(element) => list.push(apply, End::Right, element).map(|()| true)?,
+            Element::ListElement(element) => {
+                list.push(apply, End::Right, element).map(|()| true)?
+            }
             Element::SetMember(member) => dictionary.insert(apply, member, &[])?,
             Element::HashField(field, value) => dictionary.insert(apply, field, value)?,
             Element::SortedSetMember(name, score) => {

@@ -16,7 +16,8 @@ use clap::{Args, Subcommand};
 use super::error::{self, Error, Result};
 use super::harness::client::Reply;
 pub(crate) use init::{ClusterSpec, prepare};
-use view::{connect, fields, leader_address, leader_fields, members};
+pub(crate) use view::connect;
+use view::{fields, leader_address, leader_fields, members};
 
 /// How long to wait for a leadership transfer.
 const TRANSFER_MAX: Duration = Duration::from_secs(10);
@@ -47,13 +48,13 @@ pub(crate) enum Command {
 pub(crate) struct Target {
     /// The client address of any node of the cluster.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6379")]
-    node: String,
+    pub(crate) node: String,
     /// The password of the user `default`.
     #[arg(long, value_name = "PASSWORD", env = "STRANDLINE_REQUIREPASS", hide_env_values = true)]
-    password: Option<String>,
+    pub(crate) password: Option<String>,
     /// Print JSON.
     #[arg(long)]
-    json: bool,
+    pub(crate) json: bool,
 }
 
 /// Show the leader, the followers and their replication lag.

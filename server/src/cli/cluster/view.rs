@@ -120,7 +120,7 @@ pub(super) fn fields(address: &str, password: Option<&str>) -> Result<Fields> {
     Ok(pairs.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect())
 }
 
-pub(super) fn connect(address: &str, password: Option<&str>) -> Result<Connection> {
+pub(crate) fn connect(address: &str, password: Option<&str>) -> Result<Connection> {
     let broken = |source| Error::Connection { address: address.into(), source };
     let resolved: Vec<SocketAddr> = address.to_socket_addrs().map_err(broken)?.collect();
     // A name may resolve to several addresses, and the server may listen on only one of them.

@@ -104,6 +104,8 @@ fn flag(setting: &Setting) -> Arg {
         Kind::Path => flag.value_name("PATH").value_hint(ValueHint::AnyPath),
         Kind::Number(..) => flag.value_name("NUMBER"),
         Kind::Bytes | Kind::BytesOrPercent => flag.value_name("SIZE"),
+        Kind::Interval => flag.value_name("TIME"),
+        Kind::BackupUrl => flag.value_name("URL"),
         Kind::Secret if setting.name == "notify-webhook" => flag.value_name("URL"),
         Kind::Secret => flag.value_name("PASSWORD"),
         Kind::Address => flag.value_name("HOST:PORT"),

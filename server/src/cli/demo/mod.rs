@@ -12,6 +12,7 @@
 //! acknowledged before the kill has an unknown outcome and is not counted. The directory and the
 //! processes are removed at the end, even after an interrupt.
 
+mod backup;
 mod chain;
 mod load;
 mod nodes;
@@ -24,10 +25,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::ProgressBar;
 
 use super::error::{self, Error, Result};
-use super::harness::{interrupt, temp_dir};
+use super::harness::{interrupt, progress_bar, temp_dir};
 use load::{Ledger, Progress};
 use nodes::Nodes;
 use report::Report;
@@ -72,12 +73,17 @@ pub(crate) enum Scenario {
     Chain,
     /// Kill acceptors while all nodes, five by default, compete to change the cluster map.
     Paxos,
+    /// Take backups under load, delete every node, and restore.
+    Backup,
     /// Send twice the load that saturates the server.
     Overload,
 }
 
 /// Runs the demo. Exits with 0 if every write was intact, 1 if not, and 3 if it could not run.
 pub(crate) fn run(args: DemoArgs) -> ExitCode {
+    if let Scenario::Backup = args.scenario {
+        return error::exit("demo", backup::run(&args));
+    }
     if let Scenario::Overload = args.scenario {
         return error::exit("demo", overload::run(&args));
     }
@@ -231,18 +237,6 @@ fn distribute(ledgers: Vec<Ledger>) -> Vec<Vec<Ledger>> {
         shares[index % THREADS].push(ledger);
     }
     shares
-}
-
-/// Returns a progress bar on standard error. It is hidden with `--json` or without a terminal.
-fn progress_bar(json: bool) -> ProgressBar {
-    let bar = ProgressBar::new(1);
-    if json {
-        bar.set_draw_target(ProgressDrawTarget::hidden());
-    }
-    if let Ok(style) = ProgressStyle::with_template("[{elapsed_precise}] {bar:40} {msg}") {
-        bar.set_style(style);
-    }
-    bar
 }
 
 #[cfg(test)]

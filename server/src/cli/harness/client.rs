@@ -15,8 +15,8 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 
 /// The size of one read from the socket, in bytes.
 const READ_SIZE: usize = 64 << 10;
-/// The maximum size of a reply, in bytes. The server's values are smaller.
-const REPLY_LEN_MAX: usize = 64 << 20;
+/// The maximum size of a reply, in bytes. It is the limit of a value in Redis.
+const REPLY_LEN_MAX: usize = 512 << 20;
 /// The maximum nesting depth of arrays. The commands we send need at most three levels.
 const DEPTH_MAX: usize = 8;
 /// The read and write timeout. It is long because a disk can stall for several seconds.
@@ -44,6 +44,16 @@ impl Reply {
     pub(crate) fn is_ok(&self) -> bool {
         matches!(self, Reply::Status(text) if text == "OK")
     }
+
+    /// Returns the bytes of a bulk string.
+    pub(crate) fn bytes(&self) -> Option<&[u8]> {
+        if let Reply::Bulk(bytes) = self { Some(bytes) } else { None }
+    }
+
+    /// Returns the items of an array, or none for any other reply.
+    pub(crate) fn items(&self) -> &[Reply] {
+        if let Reply::Array(items) = self { items } else { &[] }
+    }
 }
 
 /// A connection to a server.
@@ -66,6 +76,11 @@ impl Connection {
         stream.set_read_timeout(Some(IO_TIMEOUT))?;
         stream.set_write_timeout(Some(IO_TIMEOUT))?;
         Ok(Connection { stream, input: Vec::new(), taken: 0, output: Vec::new() })
+    }
+
+    /// Returns the socket. Any input that was not returned as a reply is lost.
+    pub(crate) fn into_stream(self) -> TcpStream {
+        self.stream
     }
 
     /// Queues a command.
@@ -124,7 +139,7 @@ impl Connection {
         self.input.drain(..self.taken);
         self.taken = 0;
         if self.input.len() > REPLY_LEN_MAX {
-            return Err(malformed("a reply is longer than 64 MiB"));
+            return Err(malformed("a reply is longer than 512 MiB"));
         }
         let len = self.input.len();
         self.input.resize(len + READ_SIZE, 0);
@@ -168,7 +183,7 @@ fn malformed(reason: &str) -> io::Error {
 
 /// Parses the reply at the start of `bytes` and returns it with its length, or `None` if it is
 /// incomplete.
-fn parse(bytes: &[u8], depth: usize) -> io::Result<Option<(Reply, usize)>> {
+pub(crate) fn parse(bytes: &[u8], depth: usize) -> io::Result<Option<(Reply, usize)>> {
     if depth > DEPTH_MAX {
         return Err(malformed("replies are nested too deeply"));
     }
@@ -194,7 +209,7 @@ fn parse(bytes: &[u8], depth: usize) -> io::Result<Option<(Reply, usize)>> {
                 return Ok(Some((Reply::Null, after)));
             };
             if len > REPLY_LEN_MAX {
-                return Err(malformed("a value is longer than 64 MiB"));
+                return Err(malformed("a value is longer than 512 MiB"));
             }
             match bytes.get(after..after + len + 2) {
                 Some(value) => Ok(Some((Reply::Bulk(value[..len].to_vec()), after + len + 2))),

@@ -9,6 +9,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tempfile::TempDir;
 
 use super::error::{Error, Result};
@@ -23,6 +24,18 @@ pub(super) fn temp_dir(parent: Option<&Path>, purpose: &str) -> Result<TempDir> 
         .permissions(Permissions::from_mode(0o700))
         .tempdir_in(&parent)
         .map_err(|source| Error::Path { operation: "create a directory in", path: parent, source })
+}
+
+/// Returns a progress bar on standard error. It is hidden with `--json` or without a terminal.
+pub(super) fn progress_bar(json: bool) -> ProgressBar {
+    let bar = ProgressBar::new(1);
+    if json {
+        bar.set_draw_target(ProgressDrawTarget::hidden());
+    }
+    if let Ok(style) = ProgressStyle::with_template("[{elapsed_precise}] {bar:40} {msg}") {
+        bar.set_style(style);
+    }
+    bar
 }
 
 #[cfg(test)]

@@ -35,12 +35,15 @@ fn check_redis_files(config: &Config) -> Result<()> {
     let found: Vec<PathBuf> = paths.filter(|path| path.exists()).collect();
     let Some(path) = found.first().map(|path| path.display()) else { return Ok(()) };
     if strandline_engine::group_dir(dir).exists() {
-        tracing::warn!("{path} is a Redis data file; it is neither loaded nor updated");
+        tracing::warn!(
+            "{path} is a Redis data file; it is neither loaded nor updated: see `strandline import` \
+             and `strandline backup`"
+        );
         return Ok(());
     }
     let reason = format!(
         "{path} is a Redis data file, which is not loaded, so this server would start empty: move \
-         the file away or choose another --dir, and copy the keys from a running Redis"
+         the file away or choose another --dir, and then load it with `strandline import FILE`"
     );
     Err(Error::Refused { reason })
 }

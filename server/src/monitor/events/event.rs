@@ -42,11 +42,13 @@ pub enum Event {
     /// A node serves its clients in another mode.
     ModeChanged { node: u64, mode: Mode, previous: Mode, cause: String },
     /// A backup or the log archive has failed.
-    BackupFailed { reason: String },
+    BackupFailed { group: u64, reason: String },
     /// The schedule has produced no backup for too long.
-    BackupOverdue { age_s: u64 },
+    BackupOverdue { group: u64, age_s: u64 },
     /// A backup is complete.
-    BackupCompleted { name: String },
+    BackupCompleted { group: u64, name: String },
+    /// The log is archived again after a failure.
+    BackupResumed { group: u64 },
     /// A certificate expires soon, or has expired if `days_left` is negative.
     CertificateExpiring { node: u64, path: String, days_left: i64 },
     /// The certificate has been replaced.
@@ -158,7 +160,10 @@ impl Event {
                 format!("corruption/group-{group}/node-{node}")
             }
             ModeChanged { node, .. } => format!("overload/node-{node}"),
-            BackupFailed { .. } | BackupOverdue { .. } | BackupCompleted { .. } => "backup".into(),
+            BackupFailed { group, .. }
+            | BackupOverdue { group, .. }
+            | BackupCompleted { group, .. }
+            | BackupResumed { group } => format!("backup/group-{group}"),
             CertificateExpiring { node, path, .. } | CertificateRenewed { node, path } => {
                 format!("certificate/node-{node}/{path}")
             }
@@ -260,11 +265,16 @@ impl fmt::Display for Event {
             ModeChanged { node, mode, cause, .. } => {
                 write!(out, "{} is in mode {}: {cause}", name(node), mode.name())
             }
-            BackupFailed { reason } => write!(out, "a backup has failed: {reason}"),
-            BackupOverdue { age_s } => {
-                write!(out, "there has been no backup for {} minutes", age_s.div_ceil(60))
+            BackupFailed { group, reason } => {
+                write!(out, "a backup of group {group} has failed: {reason}")
             }
-            BackupCompleted { name } => write!(out, "backup {name} is complete"),
+            BackupOverdue { group, age_s } => {
+                write!(out, "group {group} has had no backup for {} minutes", age_s.div_ceil(60))
+            }
+            BackupCompleted { group, name } => {
+                write!(out, "backup {name} of group {group} is complete")
+            }
+            BackupResumed { group } => write!(out, "group {group} is being backed up again"),
             CertificateExpiring { node, path, days_left: ..0 } => {
                 write!(out, "certificate {path} of {} has expired", name(node))
             }

@@ -97,6 +97,14 @@ impl Metrics {
         self.gauge("memory_budget_bytes", server.config().memory_budget(), "The memory budget.");
         self.gauge("connections", own.clients, "Open client connections.");
         self.gauge("connections_max", server.live.clients_max.load(Relaxed), "maxclients.");
+        if let Some(backup) = &snapshot.backup {
+            self.gauge("backup_last_success_timestamp_seconds", backup.last_backup_ms / 1000,
+                "Time of the newest backup of the group that is furthest behind.");
+            self.gauge("backup_archived_timestamp_seconds", backup.last_archive_ms / 1000,
+                "Time before which all acknowledged writes can be restored.");
+            self.gauge("backup_failed", backup.error.is_some(),
+                "Whether the last attempt to back up or archive has failed.");
+        }
         let alerts = &server.monitor.alerts;
         for (result, count) in [("delivered", &alerts.delivered), ("dropped", &alerts.dropped)] {
             self.with(&[("result", &result)]);

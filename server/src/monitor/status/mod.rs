@@ -55,6 +55,8 @@ pub struct Snapshot {
     pub groups: Vec<GroupStatus>,
     /// The slot moves in progress.
     pub moves: Vec<MoveStatus>,
+    /// The state of the backups, or `None` without `backup-to`.
+    pub backup: Option<crate::backup::Status>,
     /// The newest events of all nodes, newest first.
     pub events: Vec<Record>,
 }
@@ -167,6 +169,7 @@ impl Snapshot {
             time_ms: clock::now_ms(),
             node_id,
             cluster_id: server.node().map(|node| node.cluster_id().0),
+            backup: crate::backup::status(server),
             events: server.events.recent(),
             ..Snapshot::default()
         };

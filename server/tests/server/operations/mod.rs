@@ -1,5 +1,6 @@
 //! Running the real binary as a service: settings, sockets, signals, secrets, TLS and users.
 
+mod backups;
 mod harness;
 mod listening;
 mod monitoring;

@@ -1,0 +1,158 @@
+#!/usr/bin/env python3
+"""Imports keys of all types from a redis-server that is taking writes, and from its RDB file.
+
+The contents are compared twice: by the import itself, and here with ordinary read commands.
+--source names another program, such as valkey-server. With --nodes 3, the destination is sharded.
+"""
+
+import json
+import os
+import random
+import shutil
+import signal
+import subprocess
+import time
+
+import harness
+from backup import Load, Router, Run, address, wait_for
+from harness import Client, ServerError, free_port
+
+# Keys of each type in their compact encodings, and every hundredth in its general encoding.
+POPULATE = """
+for n = tonumber(ARGV[1]), tonumber(ARGV[2]) - 1 do
+    local key, kind, count = 'key:' .. n, n % 7, (n % 100 == 0) and 600 or 3
+    for i = 1, (kind < 2) and 1 or count do
+        if kind == 0 then redis.call('SET', key, string.rep('v' .. n, 1 + n % 20))
+        elseif kind == 1 then redis.call('SET', key, n)
+        elseif kind == 2 then redis.call('RPUSH', key, i, 'e' .. i)
+        elseif kind == 3 then redis.call('SADD', key, (n % 2 == 0) and i or 'm' .. i)
+        elseif kind == 4 then redis.call('HSET', key, 'f' .. i, i * n)
+        elseif kind == 5 then redis.call('ZADD', key, i / 7, 'm' .. i)
+        else redis.call('XADD', key, i .. '-1', 'f', i) end
+    end
+    if kind == 6 and n % 2 == 0 then
+        redis.call('XGROUP', 'CREATE', key, 'g', '0')
+        redis.call('XREADGROUP', 'GROUP', 'g', 'c', 'COUNT', 2, 'STREAMS', key, '>')
+    end
+    if n % 5 == 0 then redis.call('PEXPIREAT', key, 4102444800000 + n) end
+end"""
+
+
+def populate(source, parsed):
+    for start in range(0, parsed.keys, 5000):
+        reply = source.ask("EVAL", POPULATE, 0, start, min(start + 5000, parsed.keys))
+        assert reply is None, reply
+    commands = [("PFADD", "hll", *range(500)), ("SETBIT", "bits", 9999, 1), ("GEOADD", "geo", "13.3", "38.1", "p"),
+                ("ZADD", "large:zset", "inf", "top", "-inf", "bottom", "1e-300", "tiny"),
+                ("XGROUP", "CREATE", "empty", "g", "$", "MKSTREAM"), ("SET", "large:string", os.urandom(2 << 20))]
+    for start in range(0, parsed.elements, 1000):
+        part = range(start, start + 1000)
+        commands += [("RPUSH", "large:list", *part), ("SADD", "large:set", *part),
+                     ("HSET", "large:hash", *(x for n in part for x in (n, f"{n:050}"))),
+                     ("ZADD", "large:zset", *(x for n in part for x in (str(n / 3), n)))]
+    commands += [("XADD", "large:stream", f"{n}-0", "f", n) for n in range(1, 1500)]
+    commands += [("XGROUP", "CREATE", "large:stream", "g", "0"), ("XDEL", "large:stream", "1499-0"),
+                 ("XREADGROUP", "GROUP", "g", "c", "COUNT", 5, "STREAMS", "large:stream", ">"),
+                 ("PEXPIREAT", "large:list", 4102444800000)]
+    if parsed.nodes == 1:
+        commands += [("SELECT", 3), ("SET", "other", "database"), ("SELECT", 0)]
+    for command in commands:
+        assert not isinstance(source.ask(*command), ServerError), command[:2]
+
+
+def write(source, choices, keys, n):
+    key = f"key:{choices.randrange(keys)}"
+    source.ask_all([
+        ("INCR", "counter"), ("RPUSH", "queue", n, n), ("LPOP", "queue"), ("SADD", "pool", n, -n), ("SPOP", "pool"),
+        ("XADD", "events", "MAXLEN", 50, "*", "n", n), ("XREADGROUP", "GROUP", "g", "c", "STREAMS", "events", ">"),
+        ("MSET", f"a:{n % 50}", n, f"b:{n % 50}", n), ("SET", f"brief:{n}", n, "PX", 30),
+        # This key would expire in a destination that lags, before the PERSIST arrives.
+        ("SET", f"saved:{n % 50}", n, "PX", 200), ("PERSIST", f"saved:{(n - 1) % 50}"),
+        ("MULTI",), ("HINCRBYFLOAT", "totals", "sum", "0.1"), ("ZINCRBY", "ranks", 1, n % 9), ("EXEC",),
+        choices.choice([("DEL", key, f"a:{n % 49}"), ("EXPIRE", key, 100000), ("PERSIST", key), ("SET", key, n)]),
+    ])
+    time.sleep(0.01)
+
+
+def contents(client, key):
+    kind = client.ask("TYPE", key)
+    read = {"none": lambda: None, "string": lambda: client.ask("GET", key),
+            "list": lambda: client.ask("LRANGE", key, 0, -1), "set": lambda: sorted(client.ask("SMEMBERS", key)),
+            "hash": lambda: dict(zip(*[iter(client.ask("HGETALL", key))] * 2)),
+            "zset": lambda: [(m, float(s)) for m, s in zip(*[iter(client.ask("ZRANGE", key, 0, -1, "WITHSCORES"))] * 2)],
+            "stream": lambda: client.ask("XRANGE", key, "-", "+")}
+    return kind, read[kind]()
+
+
+def compare(source, server, run):
+    destination = Router(server)
+    keys = [key for pattern in ("[^kb]*", "bits") for key in source.ask("KEYS", pattern)]
+    keys += [f"key:{run.random.randrange(run.parsed.keys)}" for _ in range(300)]
+    for key in keys:
+        assert contents(source, key) == contents(destination, key), key
+        remaining = source.ask("TTL", key), destination.ask("TTL", key)
+        assert remaining[0] == remaining[1] or min(remaining) > 0 and abs(remaining[0] - remaining[1]) < 60, key
+
+
+def scenario(run, redis_port):
+    parsed, sharded = run.parsed, ["--cluster-enabled", "yes"]
+    source = wait_for(lambda: Client(("127.0.0.1", redis_port)), "the source")
+    populate(source, parsed)
+    source.ask("XGROUP", "CREATE", "events", "g", "$", "MKSTREAM")
+    server = run.serve("node") if parsed.nodes == 1 else run.cluster(parsed.nodes, *sharded)[0]
+
+    writer, choices = Client(("127.0.0.1", redis_port)), random.Random(parsed.seed)
+    load, started = Load(lambda n: write(writer, choices, parsed.keys, n)), time.monotonic()
+    load.advance(5)
+    process = run.spawn("import", f"redis://127.0.0.1:{redis_port}", "--node", address(server), "--follow",
+                        "--temp-dir", run.directory)
+    try:
+        line = process.stderr.readline()
+        assert line.startswith("following"), line
+        copied = time.monotonic()
+        load.advance(20)
+        assert source.ask("CLIENT", "KILL", "TYPE", "slave") == 1
+        load.advance(20)
+        load.stop()
+        source.ask("DEL", *(f"saved:{n}" for n in range(50) if source.ask("PTTL", f"saved:{n}") > 0), "none")
+        process.send_signal(signal.SIGINT)
+        output, errors = process.communicate()
+    finally:
+        process.kill()
+    assert process.returncode == 0, output + errors
+    followed, switched = json.loads(output), time.monotonic()
+    assert followed["comparison"]["different"] == 0 and followed["changes"] > 0
+    compare(source, server, run)
+
+    source.ask("SAVE")
+    dump, broken = run.path("dump.rdb"), run.path("broken.rdb")
+    assert "already has keys" in run.cli("import", dump, "--node", address(server), code=3)
+    server = run.serve("from-file")
+    with open(dump, "rb") as whole, open(broken, "wb") as part:
+        part.write(whole.read(os.path.getsize(dump) // 2))
+    assert "truncated" in run.cli("import", broken, "--node", address(server), code=3)
+    assert server.connect().ask("DBSIZE") == 0
+    loaded = run.cli("import", dump, "--node", address(server))
+    compare(source, server, run)
+    return {"good": True, "follow": followed, "file": loaded, "copy_s": round(copied - started, 1),
+            "switch_s": round(switched - copied, 1)}
+
+
+def work(parsed, directory):
+    if not shutil.which(parsed.source):
+        harness.skip(f"{parsed.source} is not installed")
+    run, port = Run(parsed, os.path.join(directory, "run")), free_port()
+    command = [parsed.source, "--port", str(port), "--bind", "127.0.0.1", "--dir", run.directory, "--save", "",
+               "--repl-diskless-sync", parsed.diskless, "--repl-diskless-sync-delay", "0"]
+    redis = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+    try:
+        return scenario(run, port)
+    finally:
+        redis.kill()
+        redis.wait()
+        run.destroy(*run.servers)
+
+
+if __name__ == "__main__":
+    harness.main(work, harness.arguments(__doc__, keys=3000, elements=3000, nodes=1, source="redis-server",
+                                         diskless="yes"))

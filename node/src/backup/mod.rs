@@ -1,0 +1,115 @@
+//! Backups of a group, and restoring them as a new cluster.
+//!
+//! ```
+//! use strandline_node::backup::{self, Point, Progress, Target};
+//! use strandline_node::{Batch, GroupOptions, KeyspaceId, Node, NodeOptions, Read};
+//!
+//! # let dir = tempfile::tempdir()?;
+//! # let (old, new, url) = (dir.path().join("old"), dir.path().join("new"), dir.path().join("b"));
+//! # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+//! # let (peers, url) = (format!("1={address}"), url.to_str().unwrap());
+//! let node = Node::open(old, NodeOptions::new(1, &peers)?)?;
+//! let orders = node.group(GroupOptions::default())?;
+//! let mut batch = Batch::new();
+//! batch.put(KeyspaceId::DEFAULT, b"order:1", b"paid")?;
+//! orders.write(&batch)?;
+//!
+//! let target = Target::open(url)?;
+//! node.archiver(&orders, &target)?.backup(&Progress::default())?;
+//! node.close()?;
+//!
+//! // The restored directory founds a new cluster of one node, to which others can be added.
+//! backup::restore(&target, &new, &Point::Latest, &GroupOptions::default(), |_| None)?;
+//! let node = Node::open(new, NodeOptions::new(1, &peers)?.cluster_id(2))?;
+//! let orders = node.group(GroupOptions::default())?;
+//! assert!(orders.read()?.get(KeyspaceId::DEFAULT, b"order:1")?.is_some());
+//! # node.close()?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! Any node with a copy of the data can take the backups. Prefer the same one each time, because the
+//! tables differ between replicas and another node may have to upload all of its own.
+
+pub(crate) mod founding;
+mod layout;
+mod source;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_backup::Restore;
+pub use strandline_backup::{
+    Archive, Archiver, Backup, Catalog, Created, Error, Point, Progress, Pruned, Restored, Result,
+    Target, Verified,
+};
+use strandline_engine::StateMachine;
+use strandline_replication::group::GroupMachine;
+use strandline_wal::disk::RealDisk;
+
+#[doc(hidden)]
+pub use layout::{DatabaseLayout, Layout};
+#[doc(hidden)]
+pub use source::archiver;
+
+use crate::client::{ExactlyOnce, NoCommands};
+use crate::{Group, GroupId, GroupOptions, Machine, Node};
+
+/// The program name in the backups of a library user's groups.
+const REPLICATED: &str = "replicated";
+
+impl Node {
+    /// Returns an archiver that backs up one of this node's groups to `target`. See the
+    /// [module](crate::backup).
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] on a witness, or if the cluster has not been formed yet.
+    pub fn archiver(&self, group: &Group, target: &Target) -> Result<Archiver> {
+        archiver(Some(self), group, self.dir(), REPLICATED, target)
+    }
+}
+
+/// Restores the cluster that is backed up in `target` into the empty directory `dir`. Open the
+/// directory as the only node of a cluster with a new [id](crate::NodeOptions::cluster_id).
+///
+/// `options` must be those of the groups, and `machine` must return each group's state machine, or
+/// `None` for a group that is written in batches.
+///
+/// # Errors
+///
+/// If `dir` is not empty, no backup covers `point`, an object is corrupt or missing, or the target
+/// or the disk fails. A directory with an unfinished restore cannot be opened, but can be restored
+/// into again.
+pub fn restore(
+    target: &Target,
+    dir: impl AsRef<Path>,
+    point: &Point,
+    options: &GroupOptions,
+    mut machine: impl FnMut(GroupId) -> Option<Box<dyn Machine>>,
+) -> Result<Vec<Restored>> {
+    let (archives, dir) = (target.only_store()?, dir.as_ref());
+    let restore = Restore::begin(Arc::new(RealDisk::open(dir, options.db.sync_method)?), dir)?;
+    let (mut restored, progress) = (Vec::new(), Progress::default());
+    for archive in &archives {
+        let machine = |backup: &Backup| {
+            if backup.program() != REPLICATED {
+                return Err(backup.of_another_program(REPLICATED));
+            }
+            let mut machine = machine(archive.group()).unwrap_or_else(|| Box::new(NoCommands));
+            if options.exactly_once {
+                machine = Box::new(ExactlyOnce::new(machine));
+            }
+            Ok(Some(replaying(machine)))
+        };
+        restored.push(restore.group(archive, point, options.db.clone(), machine, &progress)?);
+    }
+    let newest = restored.iter().map(|it| &it.backup).max_by_key(|backup| backup.time_ms());
+    let layout = Layout::of_backup(newest.expect("a store has at least one archive"))?;
+    restore.finish(Some(&layout.encode())).map(|()| restored)
+}
+
+/// Wraps a machine so that it can replay a group's entries outside of any group.
+#[doc(hidden)]
+pub fn replaying(machine: Box<dyn Machine>) -> Box<dyn StateMachine> {
+    Box::new(GroupMachine::new(machine, Arc::default()))
+}

@@ -1,0 +1,116 @@
+//! A [`Group`] as the source of backups.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use futures_timer::Delay;
+use strandline_backup::{Archiver, Error, Result, Source, Target, standalone_name};
+use strandline_engine::{Db, Index};
+use strandline_wal::disk::{RealDisk, SyncMethod};
+
+use super::Layout;
+use crate::client::until;
+use crate::{Group, Node};
+
+/// How long a node waits for the leader to confirm that its state is current.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a backup waits for a flush. After that it uses older tables and more of the log.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Returns an archiver for a group of `node`, or for the local group in `dir` if there is no node.
+///
+/// # Errors
+///
+/// As for [`Node::archiver`], or if the name of a local store cannot be saved.
+pub fn archiver(
+    node: Option<&Node>,
+    group: &Group,
+    dir: &Path,
+    program: &'static str,
+    target: &Target,
+) -> Result<Archiver> {
+    if group.is_witness() {
+        return Err(Error::Unavailable("this node is a witness and holds no data".into()));
+    }
+    let name = match node.map(Node::map) {
+        // The origin tells apart two clusters that were given the same id.
+        Some(Some(map)) => format!("cluster-{}-{}", map.cluster.0, map.origin),
+        Some(None) => return Err(Error::Unavailable("the cluster has not been formed yet".into())),
+        None => standalone_name(&RealDisk::open(dir, Some(SyncMethod::PortableFsync))?, dir)?,
+    };
+    let source = GroupSource { node: node.cloned(), group: group.clone(), program };
+    Ok(Archiver::new(source, target.archive(&name, group.id())))
+}
+
+struct GroupSource {
+    /// `None` for a local group.
+    node: Option<Node>,
+    group: Group,
+    program: &'static str,
+}
+
+impl Source for GroupSource {
+    fn db(&self) -> &Db {
+        self.group.db()
+    }
+
+    fn program(&self) -> &str {
+        self.program
+    }
+
+    fn details(&self) -> serde_json::Value {
+        let map = self.node.as_ref().and_then(Node::map);
+        serde_json::json!(map.map_or_else(Layout::standalone, |map| Layout::of_map(&map)))
+    }
+
+    fn confirm(&self) -> std::result::Result<(), String> {
+        if let Some(failure) = self.group.failure() {
+            return Err(failure.into());
+        }
+        let (mut deadline, mut reason) = (Delay::new(CONFIRM_TIMEOUT), "no leader answers".into());
+        while let Some(answer) = pollster::block_on(until(&mut deadline, self.group.confirm_read()))
+        {
+            match answer {
+                Ok(()) => return Ok(()),
+                Err(refusal) if refusal.is_transient() => reason = refusal.to_string(),
+                Err(refusal) => return Err(refusal.to_string()),
+            }
+            if pollster::block_on(until(&mut deadline, Delay::new(10 * POLL_INTERVAL))).is_none() {
+                break;
+            }
+        }
+        Err(reason)
+    }
+
+    fn committed(&self) -> Index {
+        // A local group may have applied writes that it acknowledged from memory.
+        if self.db().durable() < self.db().applied() {
+            self.group.drive();
+        }
+        self.group.committed_in_log().min(self.db().durable())
+    }
+
+    /// The group's own threads do the work, because they also drive its log.
+    fn flush(&self) -> Result<()> {
+        let (applied, started) = (self.db().applied(), Instant::now());
+        self.db().request_flush();
+        while self.db().flushed() < applied && started.elapsed() < FLUSH_TIMEOUT {
+            if self.group.is_closed() {
+                return Err(strandline_engine::Error::Closed.into());
+            }
+            self.committed();
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.group.now_ms()
+    }
+
+    fn replication_state_len(&self, machine_state: &[u8]) -> usize {
+        let len = strandline_replication::replication_state_len(machine_state);
+        len.filter(|_| self.node.is_some()).unwrap_or(0)
+    }
+}

@@ -1,0 +1,239 @@
+//! Backups on demand.
+//!
+//! The node that gets the command runs a *job*, which polls one *task* for each group, on a node that
+//! has the group. The first poll starts the task. When all groups have a backup, each task archives
+//! its log once more. All archives then cover one common moment, at which a restore can find the
+//! groups in agreement even if slots were moving.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use strandline_node::backup::{self, Error, Progress, Target};
+use strandline_node::clock::Randomness;
+use strandline_node::{GroupId, NodeId, service};
+
+use super::{Message, back_up, candidates, configured_url, groups, lock, open_archiver};
+use crate::runtime::server::Server;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A task is cancelled and forgotten when its job has not polled it for this long.
+const ABANDONED_AFTER: Duration = Duration::from_secs(60);
+/// The most tasks that a node runs at once, which is twice the number of groups that it can host.
+const TASKS_MAX: usize = 64;
+/// The number of jobs whose results are kept.
+const JOBS_MAX: usize = 8;
+
+#[derive(Debug, Default)]
+pub(super) struct Jobs {
+    jobs: Mutex<VecDeque<(u64, JobState)>>,
+    /// By job and group.
+    tasks: Mutex<BTreeMap<(u64, u64), Arc<Task>>>,
+}
+
+/// The reply to `BACKUP STATUS`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct JobState {
+    pub(crate) is_finished: bool,
+    pub(crate) error: Option<String>,
+    pub(crate) groups: Vec<TaskState>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct TaskState {
+    pub(crate) done_bytes: u64,
+    pub(crate) total_bytes: u64,
+    pub(crate) backup: Option<Summary>,
+    is_finished: bool,
+    error: Option<String>,
+}
+
+/// A completed backup of one group.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Summary {
+    pub(crate) group: u64,
+    pub(crate) url: String,
+    pub(crate) name: String,
+    pub(crate) index: u64,
+    pub(crate) digest: String,
+    pub(crate) table_bytes: u64,
+    pub(crate) uploaded_bytes: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Poll {
+    job: u64,
+    group: u64,
+    url: String,
+    /// Whether all groups have a backup.
+    may_finish: bool,
+}
+
+#[derive(Debug)]
+struct Task {
+    progress: Progress,
+    state: Mutex<TaskState>,
+    /// The time of the last poll, and whether it allowed the task to finish.
+    polled: Mutex<(Instant, bool)>,
+}
+
+impl Jobs {
+    pub(super) fn is_running(&self) -> bool {
+        lock(&self.jobs).iter().any(|(_, job)| !job.is_finished)
+    }
+
+    pub(super) fn cancel(&self) {
+        lock(&self.tasks).values().for_each(|task| task.progress.cancel());
+    }
+
+    fn update(&self, id: u64, change: impl FnOnce(&mut JobState)) {
+        if let Some((_, job)) = lock(&self.jobs).iter_mut().find(|(known, _)| *known == id) {
+            change(job);
+        }
+    }
+}
+
+/// Starts backing up all groups to `url`, and returns the id of the job.
+pub(crate) fn start(server: &Server, url: String) -> Result<u64, String> {
+    Target::check_url(&url).map_err(|error| error.to_string())?;
+    let mut jobs = lock(&server.backups.jobs.jobs);
+    if jobs.iter().any(|(_, job)| !job.is_finished) {
+        return Err("Background save already in progress".into());
+    }
+    let server = server.backups.server.get().and_then(std::sync::Weak::upgrade);
+    let (id, server) = (Randomness::new().draw() >> 1, server.ok_or("the server is not running")?);
+    let thread = std::thread::Builder::new().name("backup-job".into()).spawn(move || {
+        let error = run(&server, id, &url).err();
+        error.iter().for_each(|error| tracing::warn!(url, error, "a requested backup has failed"));
+        server.backups.jobs.update(id, |job| (job.is_finished, job.error) = (true, error));
+    });
+    thread.map_err(|error| format!("cannot start a thread: {error}"))?;
+    if jobs.len() == JOBS_MAX {
+        jobs.pop_front();
+    }
+    jobs.push_back((id, JobState::default()));
+    Ok(id)
+}
+
+/// Returns the state of one of the latest jobs.
+pub(crate) fn state(server: &Server, id: u64) -> Option<JobState> {
+    let jobs = lock(&server.backups.jobs.jobs);
+    jobs.iter().find(|(known, _)| *known == id).map(|(_, job)| job.clone())
+}
+
+fn run(server: &Arc<Server>, job: u64, url: &str) -> Result<(), String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    let runtime = runtime.map_err(|error| error.to_string())?;
+    let placed = groups(server).into_iter().map(|group| Ok((group, place(server, group, url)?)));
+    let placed = placed.collect::<Result<Vec<_>, String>>()?;
+    if placed.is_empty() {
+        return Err("this node knows no data yet; wait until the cluster has been formed".into());
+    }
+    let mut may_finish = false;
+    while !server.shutdown.is_asked() {
+        let mut states = Vec::new();
+        for (group, peer) in &placed {
+            let request = Poll { job, group: group.0, url: url.into(), may_finish };
+            let state = match server.node().zip(*peer) {
+                None => poll(server, &request)?,
+                Some((node, peer)) => {
+                    let sent = node.request(peer, service::BACKUP, Message::Poll(request).encode());
+                    let reply =
+                        runtime.block_on(sent).map_err(|it| format!("node {peer}: {it}"))?;
+                    serde_json::from_slice(&reply).map_err(|it| format!("node {peer}: {it}"))?
+                }
+            };
+            states.push(state);
+        }
+        if let Some(error) = states.iter().find_map(|state| state.error.clone()) {
+            return Err(error);
+        }
+        may_finish = states.iter().all(|state| state.backup.is_some());
+        let is_finished = states.iter().all(|state| state.is_finished);
+        server.backups.jobs.update(job, |job| job.groups = states);
+        if is_finished {
+            return Ok(());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Err("the node is shutting down".into())
+}
+
+/// Chooses the node that backs up a group, or `None` for this one. The configured target has the
+/// tables of the responsible node. For any other target, the node that was asked is preferred.
+fn place(server: &Server, group: GroupId, url: &str) -> Result<Option<NodeId>, String> {
+    let Some(node) = server.node() else { return Ok(None) };
+    let candidates = candidates(&node, group);
+    let first = *candidates.first().ok_or(format!("all nodes of group {group} are down"))?;
+    let is_scheduled = configured_url(server).as_deref() == Some(url);
+    let is_own = first == node.id() || !is_scheduled && candidates.contains(&node.id());
+    Ok((!is_own).then_some(first))
+}
+
+/// Returns the state of a task, after starting it if this is the first poll.
+pub(super) fn poll(server: &Arc<Server>, poll: &Poll) -> Result<TaskState, String> {
+    let mut tasks = lock(&server.backups.jobs.tasks);
+    tasks.retain(|_, task| {
+        let is_abandoned = lock(&task.polled).0.elapsed() > ABANDONED_AFTER;
+        if is_abandoned {
+            task.progress.cancel();
+        }
+        !is_abandoned
+    });
+    let key = (poll.job, poll.group);
+    if !tasks.contains_key(&key) {
+        if tasks.values().filter(|task| !lock(&task.state).is_finished).count() >= TASKS_MAX {
+            return Err("too many backups are running; wait for them to end".into());
+        }
+        tasks.insert(key, Task::start(server.clone(), poll.clone())?);
+    }
+    let task = &tasks[&key];
+    *lock(&task.polled) = (Instant::now(), poll.may_finish);
+    let (done_bytes, total_bytes) = task.progress.get();
+    Ok(TaskState { done_bytes, total_bytes, ..lock(&task.state).clone() })
+}
+
+impl Task {
+    fn start(server: Arc<Server>, poll: Poll) -> Result<Arc<Task>, String> {
+        let polled = Mutex::new((Instant::now(), false));
+        let task =
+            Arc::new(Task { progress: Progress::default(), state: Mutex::default(), polled });
+        let running = task.clone();
+        let thread = std::thread::Builder::new().name("backup".into()).spawn(move || {
+            let (group, url) = (GroupId(poll.group), &poll.url);
+            let error = running.run(&server, group, url).err().map(|error| error.to_string());
+            if error.is_some() {
+                // Scripts that use `BGSAVE` look for the failure in `INFO`.
+                let status = super::Status { error: error.clone(), ..Default::default() };
+                super::publish_status(&server, group, url, status);
+            }
+            let mut state = lock(&running.state);
+            (state.is_finished, state.error) = (true, error);
+        });
+        thread.map(|_| task).map_err(|error| format!("cannot start a thread: {error}"))
+    }
+
+    fn run(&self, server: &Server, group: GroupId, url: &str) -> backup::Result<()> {
+        let mut archiver = open_archiver(server, group, url)?;
+        let created = back_up(server, &mut archiver, url, &self.progress)?;
+        lock(&self.state).backup = Some(Summary {
+            group: group.0,
+            url: archiver.archive().store_url().into(),
+            name: created.backup.name(),
+            index: created.backup.index().0,
+            digest: format!("{:016x}", created.backup.digest()),
+            table_bytes: created.backup.table_bytes(),
+            uploaded_bytes: created.uploaded_bytes,
+        });
+        loop {
+            let (polled, may_finish) = *lock(&self.polled);
+            if may_finish {
+                return archiver.archive_log();
+            } else if polled.elapsed() > ABANDONED_AFTER || server.shutdown.is_asked() {
+                return Err(Error::Cancelled);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! Restores all groups of a store or a cluster into one directory.
+//!
+//! The groups of a sharded database are archived independently, so their latest states are a few
+//! seconds apart. If a slot moved in between, it is in two groups or in none. All groups are then
+//! restored again, to the last moment that every archive covers.
+//!
+//! A move may be in progress at that moment. Its slots go to the target if that has opened them, and
+//! otherwise stay with the source. One more log entry in each group records the result.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_backup::{EMBEDDED, Restore, format_time};
+use strandline_engine::{DbOptions, GroupId, StateMachine};
+use strandline_node::backup::{
+    Archive, Backup, Catalog, Error, Layout, Point, Progress, Restored, Result, replaying,
+};
+use strandline_redis::slots::{Ownership, Step};
+use strandline_redis::state::machine::{RedisMachine, Shared};
+use strandline_replication::cluster::{NODE_REPLICAS_MAX, SlotSet};
+use strandline_wal::disk::RealDisk;
+
+use super::PROGRAM;
+
+/// The result of a restore.
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    pub(crate) groups: Vec<Restored>,
+    /// `None` for an embedded store.
+    pub(crate) layout: Option<Layout>,
+}
+
+/// The groups that were restored to one point, and the slots that each sharded one has.
+type Attempt = (Vec<Restored>, BTreeMap<u64, Arc<Ownership>>);
+
+/// Restores the archives of one store or cluster into `dir`.
+pub(crate) fn run(
+    archives: &[Archive],
+    dir: &Path,
+    point: &Point,
+    progress: &Progress,
+) -> Result<Outcome> {
+    let catalogs = archives.iter().map(Archive::catalog).collect::<Result<Vec<_>>>()?;
+    let newest = newest_backup(&catalogs, point).filter(|backup| backup.program() == PROGRAM);
+    let layout = newest.map(Layout::of_backup).transpose()?;
+    let wanted = match &layout {
+        Some(layout) => select(archives, layout, point)?,
+        // This is an embedded store, or restoring the first group explains what is wrong.
+        None => archives.iter().take(1).collect(),
+    };
+    let restore = Restore::begin(Arc::new(RealDisk::open(dir, None)?), dir)?;
+    let attempt =
+        |point: &Point| restore_groups(&restore, &wanted, layout.as_ref(), point, progress);
+    let (mut groups, mut owners) = attempt(point)?;
+    let Some(mut settled) = layout.clone() else {
+        return restore.finish(None).map(|()| Outcome { groups, layout: None });
+    };
+    let mut result = settle(&mut settled, &owners);
+    if result.is_err() && *point == Point::Latest {
+        let common_ms = groups.iter().map(|group| group.time_ms).min().unwrap_or(0);
+        (groups, owners) = attempt(&Point::Time(common_ms))?;
+        result = settle(&mut settled, &owners);
+    }
+    result.map_err(|slots| {
+        let time = format_time(groups.iter().map(|group| group.time_ms).min().unwrap_or(0));
+        Error::NoBackup(format!(
+            "at {time} the groups do not agree on the owner of the slots {slots}, which were \
+             moving; restore a slightly earlier time with --at"
+        ))
+    })?;
+    for (group, database) in settled.groups().filter(|(_, database)| database.is_sharded) {
+        let time_ms = groups.iter().map(|group| group.time_ms).max().unwrap_or(0);
+        let entry = Step::Restart(database.groups[&group.0].clone()).encode(time_ms);
+        let options = DbOptions { group, ..DbOptions::default() };
+        restore.append(options, machine(group, true).0, &entry)?;
+    }
+    restore.finish(Some(&settled.encode()))?;
+    Ok(Outcome { groups, layout: Some(settled) })
+}
+
+/// Returns the newest backup of any group that is not after `point`.
+fn newest_backup<'a>(catalogs: &'a [Catalog], point: &Point) -> Option<&'a Backup> {
+    let backups = catalogs.iter().flat_map(|catalog| &catalog.backups);
+    let is_before = |backup: &&Backup| !matches!(point, Point::Time(at) if backup.time_ms() > *at);
+    backups.filter(is_before).max_by_key(|backup| backup.time_ms())
+}
+
+/// Returns the archives of the layout's groups. The archives of removed groups are left out.
+fn select<'a>(archives: &'a [Archive], layout: &Layout, point: &Point) -> Result<Vec<&'a Archive>> {
+    let count = layout.groups().count();
+    if count > 1 && matches!(point, Point::Index(_) | Point::Backup(_)) {
+        let reason = "each group of this cluster has its own indexes and backups; name a time";
+        return Err(Error::InvalidInput(reason.into()));
+    } else if count > NODE_REPLICAS_MAX {
+        return Err(Error::Incompatible(format!(
+            "the cluster had {count} groups, but one node can start with at most {NODE_REPLICAS_MAX}"
+        )));
+    }
+    let find = |(group, _): (GroupId, _)| {
+        archives.iter().find(|archive| archive.group() == group).ok_or_else(|| {
+            Error::NoBackup(format!(
+                "{} has no backup of group {group}; if it is a directory, all nodes must share it",
+                archives[0].store_url()
+            ))
+        })
+    };
+    layout.groups().map(find).collect()
+}
+
+fn machine(group: GroupId, is_sharded: bool) -> (Box<dyn StateMachine>, Arc<Shared>) {
+    let shared = Arc::new(if is_sharded { Shared::sharded(group) } else { Shared::default() });
+    (replaying(Box::new(RedisMachine::new(shared.clone()))), shared)
+}
+
+fn restore_groups(
+    restore: &Restore,
+    archives: &[&Archive],
+    layout: Option<&Layout>,
+    point: &Point,
+    progress: &Progress,
+) -> Result<Attempt> {
+    let (mut groups, mut owners) = Attempt::default();
+    for archive in archives {
+        let group = archive.group();
+        let mut sharded = layout.into_iter().flat_map(Layout::groups).filter(|it| it.1.is_sharded);
+        let (machine, shared) = machine(group, sharded.any(|(id, _)| id == group));
+        let machine = |backup: &Backup| match backup.program() {
+            EMBEDDED => Ok(None),
+            PROGRAM => Ok(Some(machine)),
+            _ => Err(backup.of_another_program(PROGRAM)),
+        };
+        groups.push(restore.group(archive, point, DbOptions::default(), machine, progress)?);
+        owners.extend(shared.slots.ownership().map(|ownership| (group.0, ownership)));
+    }
+    Ok((groups, owners))
+}
+
+/// Gives each slot to the group that has it open, or else to the one that has sealed it. Fails with
+/// the slots for which there is not exactly one such group, and then leaves `layout` unchanged.
+fn settle(
+    layout: &mut Layout,
+    owners: &BTreeMap<u64, Arc<Ownership>>,
+) -> std::result::Result<(), SlotSet> {
+    let union = |sets: &mut dyn Iterator<Item = &SlotSet>| {
+        SlotSet::from_ranges(sets.flat_map(SlotSet::ranges))
+    };
+    let mut databases = layout.databases.clone();
+    for database in databases.values_mut().filter(|database| database.is_sharded) {
+        let assigned = union(&mut database.groups.values());
+        let open = union(&mut database.groups.keys().map(|id| &owners[id].open));
+        let mut taken = SlotSet::default();
+        for (id, slots) in &mut database.groups {
+            *slots = owners[id].open.union(&owners[id].sealed.difference(&open));
+            if !slots.is_disjoint(&taken) {
+                return Err(slots.intersection(&taken));
+            }
+            taken = taken.union(slots);
+        }
+        if !assigned.is_subset(&taken) {
+            return Err(assigned.difference(&taken));
+        }
+    }
+    layout.databases = databases;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_node::backup::DatabaseLayout;
+
+    use super::*;
+
+    #[test]
+    fn a_moving_slot_gets_exactly_one_owner() {
+        let set = |slots: &[u16]| slots.iter().copied().collect::<SlotSet>();
+        // Slot 2 moves from group 1 to group 2. Each case has the open and sealed slots of both.
+        let settled = |source: [&[u16]; 2], target: &[u16]| {
+            let groups = [(1, set(&[1, 2])), (2, set(&[3]))].into();
+            let database = DatabaseLayout { is_sharded: true, groups, ..Default::default() };
+            let databases = [("default".to_owned(), database)].into();
+            let mut layout = Layout { cluster: None, databases, last_group: 2, users: Vec::new() };
+            let owner = |id, open, sealed| {
+                (
+                    id,
+                    Arc::new(Ownership {
+                        group: GroupId(id),
+                        open: set(open),
+                        sealed: set(sealed),
+                    }),
+                )
+            };
+            let owners = [owner(1, source[0], source[1]), owner(2, target, &[])].into();
+            settle(&mut layout, &owners).map(|()| layout.databases["default"].groups[&1].clone())
+        };
+        assert_eq!(settled([&[1, 2], &[]], &[3]), Ok(set(&[1, 2])));
+        assert_eq!(settled([&[1], &[2]], &[3]), Ok(set(&[1, 2])));
+        assert_eq!(settled([&[1], &[2]], &[2, 3]), Ok(set(&[1])));
+        assert_eq!(settled([&[1], &[]], &[2, 3]), Ok(set(&[1])));
+        assert_eq!(settled([&[1], &[]], &[3]), Err(set(&[2])));
+        assert_eq!(settled([&[1, 2], &[]], &[2, 3]), Err(set(&[2])));
+    }
+}

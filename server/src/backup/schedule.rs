@@ -1,0 +1,198 @@
+//! Scheduled backups and the log archive.
+//!
+//! Each group for which this node is responsible has a thread, so a slow upload or an unreachable
+//! target delays neither clients nor other groups. The schedule counts from the newest backup in the
+//! target, so restarts do not postpone it.
+
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::sync::{Arc, Weak};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use strandline_node::GroupId;
+use strandline_node::backup::{self, Archiver, Error, Progress};
+use strandline_node::breaker::CircuitBreaker;
+use strandline_node::clock;
+
+use super::{Status, back_up, candidates, configured_url, lock, open_archiver, publish};
+use crate::monitor::events::Event;
+use crate::runtime::server::Server;
+use crate::runtime::store::Store;
+
+/// How often a worker checks whether anything is due, and retries after a failure.
+const TICK: Duration = Duration::from_secs(1);
+/// After several failures in a row, the target is tried at this interval.
+const BREAKER_COOLDOWN: Duration = Duration::from_secs(15);
+/// A backup is overdue after one and a half intervals and this much more.
+const OVERDUE_GRACE: Duration = Duration::from_secs(60);
+/// How long a shutdown waits for the last entries to be archived.
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The thread that backs up one group. Dropping this makes it archive the log once more and end.
+#[derive(Debug)]
+pub(super) struct Worker {
+    url: String,
+    store: Weak<Store>,
+    started_ms: u64,
+    progress: Arc<Progress>,
+    thread: Option<JoinHandle<()>>,
+    _stop: Sender<()>,
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        self.progress.cancel();
+    }
+}
+
+/// Starts and stops workers as the settings and the cluster change. Housekeeping calls this.
+pub(crate) fn review(server: &Arc<Server>) {
+    let url = configured_url(server);
+    let is_responsible = |store: &Arc<Store>| {
+        server.node().is_none_or(|node| candidates(&node, store.id()).first() == Some(&node.id()))
+    };
+    let stores: Vec<_> =
+        url.iter().flat_map(|_| server.stores()).filter(|store| is_responsible(store)).collect();
+    let mut workers = lock(&server.backups.workers);
+    workers.retain(|_, worker| {
+        Some(&worker.url) == url.as_ref()
+            && stores.iter().any(|store| Arc::as_ptr(store) == worker.store.as_ptr())
+            && worker.thread.as_ref().is_some_and(|thread| !thread.is_finished())
+    });
+    let Some(url) = url else { return };
+    for store in stores {
+        let worker = workers.entry(store.id()).or_insert_with(|| start(server, &store, &url));
+        check_overdue(server, store.id(), worker.started_ms);
+    }
+}
+
+/// Stops all workers and jobs. A worker that hangs on its target is left behind.
+pub(crate) fn stop(server: &Server) {
+    server.backups.jobs.cancel();
+    let workers = std::mem::take(&mut *lock(&server.backups.workers)).into_values();
+    let threads: Vec<_> = workers.filter_map(|mut worker| worker.thread.take()).collect();
+    let started = Instant::now();
+    while !threads.iter().all(JoinHandle::is_finished) && started.elapsed() < STOP_TIMEOUT {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+fn start(server: &Arc<Server>, store: &Arc<Store>, url: &str) -> Worker {
+    let ((stop, stopped), progress) = (mpsc::channel(), Arc::<Progress>::default());
+    let schedule = Schedule {
+        server: server.clone(),
+        group: store.id(),
+        url: url.into(),
+        progress: progress.clone(),
+        archiver: None,
+        archived: None,
+    };
+    let thread = std::thread::Builder::new().name("backup".into());
+    // If no thread can be started, the next review tries again.
+    let thread = thread.spawn(move || schedule.run(&stopped)).ok();
+    let (url, store) = (url.into(), Arc::downgrade(store));
+    Worker { url, store, started_ms: clock::now_ms(), progress, thread, _stop: stop }
+}
+
+/// This is checked outside the worker, which may be stuck.
+fn check_overdue(server: &Server, group: GroupId, started_ms: u64) {
+    let last_ms = lock(&server.backups.groups).get(&group).map_or(0, |it| it.last_backup_ms);
+    let age = |since_ms| Duration::from_millis(clock::now_ms().saturating_sub(since_ms));
+    let since_ms = if last_ms == 0 { started_ms } else { last_ms };
+    let limit = server.config().duration("backup-every") * 3 / 2 + OVERDUE_GRACE;
+    if age(since_ms) > limit && age(started_ms) > OVERDUE_GRACE {
+        server.events.emit(Event::BackupOverdue { group: group.0, age_s: age(since_ms).as_secs() });
+    }
+}
+
+struct Schedule {
+    server: Arc<Server>,
+    group: GroupId,
+    url: String,
+    progress: Arc<Progress>,
+    archiver: Option<Archiver>,
+    /// When the log was last archived.
+    archived: Option<Instant>,
+}
+
+impl Schedule {
+    fn run(mut self, stopped: &Receiver<()>) {
+        let (mut breaker, mut has_failed) = (CircuitBreaker::new(BREAKER_COOLDOWN), false);
+        loop {
+            if breaker.check(clock::steady_us()).is_ok() {
+                match self.work() {
+                    Ok(false) | Err(Error::Cancelled) => {}
+                    // A missing quorum has its own event, and a lasting one makes the backup overdue.
+                    Err(Error::Unavailable(reason)) => tracing::debug!(reason, "a backup waits"),
+                    result => {
+                        breaker.record(result.is_ok(), clock::steady_us());
+                        let had_failed = std::mem::replace(&mut has_failed, result.is_err());
+                        self.report(result.err(), had_failed);
+                    }
+                }
+            }
+            if stopped.recv_timeout(TICK) != Err(RecvTimeoutError::Timeout) {
+                break;
+            }
+        }
+        if let Some(archiver) = self.archiver.as_mut().filter(|it| it.times_ms().is_some())
+            && let Err(error) = archiver.archive_log()
+        {
+            tracing::warn!(group = self.group.0, %error, "the last log entries were not archived");
+        }
+    }
+
+    /// Does whatever is due, and returns whether there was anything.
+    fn work(&mut self) -> backup::Result<bool> {
+        let archiver = match &mut self.archiver {
+            Some(archiver) => archiver,
+            none => none.insert(open_archiver(&self.server, self.group, &self.url)?),
+        };
+        let every = self.server.config().duration("backup-every");
+        let is_backup_due = |archiver: &Archiver| {
+            let age_ms =
+                archiver.times_ms().map(|(at_ms, _)| clock::now_ms().saturating_sub(at_ms));
+            age_ms.is_none_or(|age_ms| Duration::from_millis(age_ms) >= every)
+        };
+        let is_log_due = self.archived.is_none_or(|at| at.elapsed() >= Archiver::LOG_INTERVAL);
+        if is_backup_due(archiver) {
+            // An earlier run of this node, another node or `BGSAVE` may have taken one.
+            archiver.resume()?;
+        } else if !is_log_due {
+            return Ok(false);
+        }
+        let started = Instant::now();
+        match archiver.archive_log() {
+            Err(Error::Gap(index)) if self.archived.is_some() => tracing::warn!(
+                group = self.group.0,
+                "the log archive has a gap after index {index}, so a new backup is taken"
+            ),
+            Err(Error::Gap(_)) => {}
+            archived => archived?,
+        }
+        self.archived = None;
+        if is_backup_due(archiver) {
+            back_up(&self.server, archiver, &self.url, &self.progress)?;
+        }
+        self.archived = Some(started);
+        Ok(true)
+    }
+
+    fn report(&self, error: Option<Error>, had_failed: bool) {
+        let (group, error) = (self.group.0, error.map(|error| error.to_string()));
+        match &error {
+            Some(reason) => {
+                self.server.events.emit(Event::BackupFailed { group, reason: reason.clone() })
+            }
+            None if had_failed => self.server.events.emit(Event::BackupResumed { group }),
+            None => {}
+        }
+        match &self.archiver {
+            Some(archiver) => publish(&self.server, archiver, &self.url, error),
+            None => {
+                let status = Status { error, ..Status::default() };
+                super::publish_status(&self.server, self.group, &self.url, status);
+            }
+        }
+    }
+}

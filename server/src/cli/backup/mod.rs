@@ -1,0 +1,96 @@
+//! `strandline backup` and `strandline restore`.
+//!
+//! Only `backup create` talks to a server. The other subcommands work on the target alone.
+
+mod create;
+mod inspect;
+mod restore;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use strandline_node::backup::{self, Progress};
+
+use super::error::{self, EXIT_BAD, Error, Result};
+use super::harness::{interrupt, progress_bar};
+pub(super) use create::take;
+pub(crate) use restore::RestoreArgs;
+
+/// How often a progress bar is updated.
+const TICK: Duration = Duration::from_millis(50);
+
+/// The subcommands of `strandline backup`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Take a backup of a running server or cluster now.
+    Create(create::CreateArgs),
+    /// List the backups and the range of the archived log.
+    List(TargetArgs),
+    /// Read every object and check its checksum.
+    Verify(TargetArgs),
+    /// Restore into a temporary directory and compare the digest.
+    Drill(restore::DrillArgs),
+    /// Delete old backups and the objects that only they need.
+    Prune(inspect::PruneArgs),
+}
+
+/// The arguments that select a backup target.
+#[derive(Debug, Args)]
+pub(crate) struct TargetArgs {
+    /// A directory, or s3://BUCKET/PREFIX with the usual AWS_ environment variables.
+    url: String,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs a subcommand. Exits with 1 if it finds a corrupt or missing object.
+pub(crate) fn run(command: &Command) -> ExitCode {
+    match command {
+        Command::Create(args) => error::exit("backup create", create::run(args)),
+        Command::List(args) => error::exit("backup list", inspect::list(args)),
+        Command::Verify(args) => error::exit("backup verify", inspect::verify(args)),
+        Command::Drill(args) => error::exit("backup drill", restore::drill(args)),
+        Command::Prune(args) => error::exit("backup prune", inspect::prune(args)),
+    }
+}
+
+/// Runs `strandline restore`.
+pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
+    error::exit("restore", restore::run(args))
+}
+
+/// Returns the exit code for an error of a backup operation.
+pub(super) fn exit_code(error: &backup::Error) -> u8 {
+    match error {
+        backup::Error::InvalidInput(_) => error::EXIT_USAGE,
+        error if error.is_damage() => EXIT_BAD,
+        _ => error::EXIT_CANNOT,
+    }
+}
+
+/// Runs an operation on another thread, shows its progress, and cancels it on a signal.
+fn with_progress<T: Send>(
+    activity: &'static str,
+    is_json: bool,
+    operation: impl FnOnce(&Progress) -> backup::Result<T> + Send,
+) -> Result<T> {
+    interrupt::watch()?;
+    let (progress, bar) = (Progress::default(), progress_bar(is_json).with_message(activity));
+    let result = std::thread::scope(|scope| {
+        let thread = scope.spawn(|| operation(&progress));
+        while !thread.is_finished() {
+            if interrupt::check().is_err() {
+                progress.cancel();
+            }
+            let (done, total) = progress.get();
+            bar.set_length(total.max(1));
+            bar.set_position(done);
+            std::thread::sleep(TICK);
+        }
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    });
+    bar.finish_and_clear();
+    result.map_err(Error::Backup)
+}
