@@ -6,4 +6,5 @@
 
 mod election;
 mod in_sync;
+mod slot_move;
 mod paxos;

@@ -12,6 +12,7 @@
 //! | [`workload`] | clients, their Redis commands, and active expiry |
 //! | [`faults`] | the choice and injection of faults, and scripted scenarios |
 //! | [`checkers`] | the safety and liveness properties |
+//! | [`sharded`] | a separate simulation of several groups that move slots |
 //! | [`runner`] | running many seeds, minimizing failures, and canaries |
 //!
 //! ```text
@@ -28,5 +29,6 @@ pub mod cluster;
 pub mod faults;
 pub mod hash;
 pub mod runner;
+pub mod sharded;
 pub mod simulation;
 pub mod workload;

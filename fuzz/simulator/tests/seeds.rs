@@ -43,6 +43,12 @@ fn clusters_with_faults_keep_their_promises() {
 }
 
 #[test]
+fn slots_move_between_groups_without_loss() {
+    let stats = run("sharded", 1..4);
+    assert!(stats.slot_moves > 0 && stats.slot_moves_cancelled > 0 && stats.kills > 0, "{stats:?}");
+}
+
+#[test]
 fn a_run_is_determined_by_its_seed() {
     let hash = |seed| {
         let swarm = Swarm::generate(seed, profiles::named("votes").unwrap());

@@ -29,6 +29,8 @@ pub enum Checker {
     Replies,
     /// Transactions are atomic and isolated.
     Transactions,
+    /// A slot is open in at most one group, and only that group keeps and counts its rows.
+    Ownership,
     /// Every member of the in-sync set has every committed entry on disk.
     InSync,
     /// The cluster makes progress within a bounded time after the faults end.
@@ -59,6 +61,7 @@ impl Checker {
             Checker::ExactlyOnce => "exactly-once",
             Checker::Replies => "replies",
             Checker::Transactions => "transactions",
+            Checker::Ownership => "ownership",
             Checker::InSync => "in-sync",
             Checker::Liveness => "liveness",
             Checker::Opening => "opening",

@@ -80,6 +80,22 @@ pub const ALL: &[Profile] = &[
         shape: unchanged,
     },
     Profile {
+        name: crate::sharded::PROFILE,
+        about: "several groups move slots while nodes crash and the network fails",
+        others: Bias::Off,
+        biases: &[
+            (FaultClass::Loss, Bias::Free),
+            (FaultClass::Duplicates, Bias::Free),
+            (FaultClass::Delay, Bias::Free),
+            (FaultClass::Reordering, Bias::Free),
+            (FaultClass::Partitions, Bias::Free),
+            (FaultClass::Kills, Bias::On),
+            (FaultClass::PowerCuts, Bias::Free),
+            (FaultClass::SmallLogs, Bias::Free),
+        ],
+        shape: unchanged,
+    },
+    Profile {
         name: "network",
         about: "only the network and the processes fail",
         others: Bias::Off,
@@ -442,9 +458,9 @@ mod tests {
 
     #[test]
     fn profiles_rotate_and_calm_runs_rarely() {
-        let turns: Vec<_> = (0..16 * 17).map(|number| in_turn(ALL, number).name).collect();
+        let turns: Vec<_> =
+            (0..16 * ALL.len() as u64).map(|number| in_turn(ALL, number).name).collect();
         let of = |name| turns.iter().filter(|turn| **turn == name).count();
-        assert_eq!(ALL.len(), 17);
         assert_eq!((of("calm"), of("default"), of("storm")), (2, 30, 16));
         let calm = std::slice::from_ref(named("calm").unwrap());
         assert!((0..20).all(|number| in_turn(calm, number).name == "calm"));

@@ -191,6 +191,27 @@ pub const CANARIES: &[Canary] = &[
         by: &[Checker::ExactlyOnce],
     },
     Canary {
+        number: 59,
+        name: "the target opens slots without the last changed rows",
+        seeds: 50,
+        profile: "sharded",
+        by: &[Linearizability],
+    },
+    Canary {
+        number: 60,
+        name: "the source reopens sealed slots after a timeout",
+        seeds: 200,
+        profile: "sharded",
+        by: &[Checker::Ownership],
+    },
+    Canary {
+        number: 61,
+        name: "the ownership of a slot is checked only when a write is proposed",
+        seeds: 200,
+        profile: "sharded",
+        by: &[Linearizability],
+    },
+    Canary {
         number: 67,
         name: "a guard does not notice that its key was overwritten",
         seeds: 100,

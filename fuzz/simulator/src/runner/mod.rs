@@ -53,7 +53,10 @@ pub fn catch_panics() {
 
 /// Runs one simulation. A panic is reported as a violation of [`Checker::Panic`].
 pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
-    let ended = catch_unwind(AssertUnwindSafe(|| simulation::run(swarm.clone(), is_traced)));
+    let ended = catch_unwind(AssertUnwindSafe(|| match swarm.profile {
+        crate::sharded::PROFILE => crate::sharded::run(swarm, is_traced),
+        _ => simulation::run(swarm.clone(), is_traced),
+    }));
     ended.unwrap_or_else(|panic| {
         let kept = PANIC.with(|kept| std::mem::take(&mut *kept.borrow_mut()));
         let reason = if kept.is_empty() { text_of(&*panic) } else { kept };

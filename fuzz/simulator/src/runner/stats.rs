@@ -83,6 +83,10 @@ stats! {
     sweeps,
     /// Transactions proposed, each after an audit.
     transactions,
+    /// Slot moves that succeeded.
+    slot_moves,
+    /// Slot moves that were cancelled.
+    slot_moves_cancelled,
     /// Sessions opened.
     sessions,
     /// Writes acknowledged.

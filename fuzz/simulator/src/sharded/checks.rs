@@ -1,0 +1,148 @@
+//! The properties of a sharded database, apart from linearizability.
+
+use std::collections::BTreeSet;
+
+use strandline_engine::{GroupId, Range, Read};
+use strandline_redis::encoding::head::Head;
+use strandline_redis::encoding::number::split_ordered;
+use strandline_redis::encoding::{DATA, ELEMENTS, EXPIRY, key};
+use strandline_redis::slots::{Stage, Usage};
+use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
+
+use super::clients::{BULK_KEY, REGISTERS, register_slot};
+use super::replicas::{Process, stopped};
+use super::{GROUPS, Place, World};
+use crate::checkers::violation::{CheckResult, Checker, Violation};
+use crate::workload::history::{CallKind, CallResult};
+
+impl World {
+    /// Checks that no slot is open in two groups, if the replica's slots have changed.
+    pub(super) fn check_open_slots(&mut self, place: Place) -> CheckResult {
+        let Some(process) = self.process(place) else { return Ok(()) };
+        let moves = process.redis.directory.moves();
+        if std::mem::replace(&mut process.checked_moves, moves) == moves {
+            return Ok(());
+        }
+        let (index, open) =
+            (process.db().applied(), process.redis.published.ledger().open().clone());
+        if self.open.get(&place.0).is_some_and(|(newest, _)| *newest >= index) {
+            return Ok(());
+        }
+        self.trace(|| format!("group {} has {open} open at index {index}", place.0));
+        for (other, (_, slots)) in self.open.iter().filter(|(other, _)| **other != place.0) {
+            let both = slots.intersection(&open);
+            if !both.is_empty() {
+                let reason = format!("slots {both} are open in groups {} and {other}", place.0);
+                return Err(Violation::new(Checker::Ownership, reason));
+            }
+        }
+        self.open.insert(place.0, (index, open));
+        Ok(())
+    }
+
+    fn processes_of(&self, group: GroupId) -> impl Iterator<Item = (Place, &Process)> {
+        let replicas = self.replicas.iter().filter(move |(place, _)| place.0 == group);
+        replicas.filter_map(|(place, replica)| Some((*place, replica.process.as_ref()?)))
+    }
+
+    /// Returns the first reason why the cluster has not come to rest.
+    pub(super) fn unsettled(&self) -> Option<String> {
+        if let Some(order) = self.newest_map().moves().next() {
+            return Some(format!("a move does not end: {order:?}"));
+        }
+        if self.has_calls() {
+            return Some("a call does not end".into());
+        }
+        for group in GROUPS {
+            // A manager starts a tick after the election, when the leader has its first entry.
+            let leader = self.processes_of(group).find(|(_, process)| process.manager.is_some());
+            let Some((_, leader)) = leader else {
+                return Some(format!("group {group} has no leader"));
+            };
+            let (last, ledger) = (leader.db().log().last().0, leader.redis.published.ledger());
+            let is_importing = ledger.incoming().values().any(|one| one.stage == Stage::Copying);
+            if self.processes_of(group).any(|(_, process)| process.db().applied().0 != last)
+                || ledger.granted().is_empty()
+            {
+                return Some(format!("a replica of group {group} lags"));
+            }
+            if is_importing
+                || ledger.first_stale().is_some()
+                || leader.redis.directory.garbage() > 0
+            {
+                return Some(format!("group {group} keeps the rows of a move: {ledger:?}"));
+            }
+        }
+        None
+    }
+
+    /// Checks every replica against the map, and adds a last read of every register to the history.
+    pub(super) fn check_final_state(&mut self) -> CheckResult {
+        let table = self.newest_map().databases[DEFAULT_DATABASE].slots.clone();
+        let mut values = Vec::new();
+        for group in GROUPS {
+            let (slots, mut digests) = (table.slots_of(group), BTreeSet::new());
+            for (place, process) in self.processes_of(group) {
+                let fault = find_fault(process, &slots).map_err(|error| stopped(place, error))?;
+                if let Some(fault) = fault {
+                    return Err(Violation::new(Checker::Ownership, format!("{place:?}: {fault}")));
+                }
+                digests.insert(process.db().view().digest().map_err(|it| stopped(place, it))?);
+                for key in (0..REGISTERS).filter(|key| slots.contains(register_slot(*key))) {
+                    values
+                        .push((key, process.read_register(key).map_err(|it| stopped(place, it))?));
+                }
+                let bulk = process.read_number(&format!("hstrlen {BULK_KEY} 599")).ok();
+                if self.bulk_len.is_some() && bulk == Some(0) {
+                    return Err(Violation::new(
+                        Checker::Durability,
+                        "the large hash is incomplete",
+                    ));
+                }
+            }
+            if digests.len() > 1 {
+                let reason = format!("the replicas of group {group} have different rows");
+                return Err(Violation::new(Checker::Agreement, reason));
+            }
+        }
+        for (key, value) in values {
+            let call = self.history.begin(0, 0, CallKind::Read { key });
+            self.history.end(call, CallResult::Found(value));
+        }
+        Ok(())
+    }
+}
+
+/// Checks that a replica at rest has exactly `slots` open, has rows only of the live keys in them,
+/// and counts those keys correctly.
+fn find_fault(process: &Process, slots: &SlotSet) -> strandline_engine::Result<Option<String>> {
+    let (redis, view) = (&process.redis, process.db().view());
+    let ownership = redis.slots.ownership().expect("the database is sharded");
+    if ownership.open != *slots || !ownership.sealed.is_empty() {
+        return Ok(Some(format!("it has {ownership:?}, but the map gives it {slots}")));
+    }
+    let (mut keys, mut expires, mut named) = (0, 0, BTreeSet::new());
+    for row in view.range(DATA, Range::all()) {
+        let (data_key, value) = row?;
+        if !slots.contains(key::slot_in(&data_key)) {
+            return Ok(Some(format!("it keeps the foreign key {}", data_key.escape_ascii())));
+        }
+        let head = Head::decode(value)?;
+        (keys, expires) = (keys + 1, expires + u64::from(head.expire_ms().is_some()));
+        named.extend(head.elements_id());
+    }
+    let mut stored = BTreeSet::new();
+    for row in view.range(ELEMENTS, Range::all()) {
+        stored.extend(split_ordered(&row?.0).map(|(id, _)| id));
+    }
+    if stored != named {
+        return Ok(Some(format!("it has the collections {stored:?}, but its keys name {named:?}")));
+    }
+    let (Usage { keys: in_slots, expires: expiring, .. }, database) =
+        (redis.slots.total(slots), redis.directory.get(0));
+    let counted = [(in_slots, expiring), (database.keys, database.expires)];
+    let is_right = counted == [(keys, expires); 2]
+        && view.range(EXPIRY, Range::all()).count() as u64 == expires;
+    Ok((!is_right)
+        .then(|| format!("it has {keys} keys and {expires} expiries, but counts {counted:?}")))
+}

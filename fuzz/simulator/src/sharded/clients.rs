@@ -1,0 +1,242 @@
+//! Clients that read and write registers, and route by a map that may be old.
+//!
+//! An even register is a string, and an odd one is a field of a hash that is too large for its head.
+//! Two registers share each slot. A compare-and-swap is a transaction that watches its key.
+
+use strandline_engine::{EntryHeader, EntryKind, GroupId, Index};
+use strandline_redis::commands::{Handler, table};
+use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::resp::{Protocol, Reply};
+use strandline_redis::session::{Guard, OwnedArgs, Transaction};
+use strandline_redis::slots::Closed;
+use strandline_redis::state::reader::{Reader, Source};
+use strandline_replication::cluster::DEFAULT_DATABASE;
+use strandline_replication::group::Input;
+
+use super::replicas::{Origin, Process, REFUSED, stopped};
+use super::{Event, Place, World};
+use crate::checkers::violation::CheckResult;
+use crate::cluster::time::MILLISECOND;
+use crate::workload::history::{CallId, CallKind, CallResult};
+use crate::workload::operation::Action;
+
+pub(super) const REGISTERS: u16 = 6;
+/// The large hash, which makes a move take several pieces. It is in the slot of register 0.
+pub(super) const BULK_KEY: &str = "{0}bulk";
+const BULK_LEN: usize = 600;
+/// The client number under which the large hash is written.
+const BULK_CLIENT: usize = usize::MAX;
+const TIMEOUT: u64 = 200 * MILLISECOND;
+
+#[derive(Debug, Default)]
+pub(super) struct Client {
+    /// The position of the map by which it routes, among all versions.
+    map_at: usize,
+    /// The call in progress, and its token.
+    call: Option<(CallId, u64)>,
+    /// The last read, which a compare-and-swap can watch.
+    watch: Option<Watch>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Watch {
+    key: u16,
+    value: u64,
+    group: GroupId,
+    index: Index,
+}
+
+fn register_name(key: u16) -> String {
+    format!("{{{}}}{key}", key / 2)
+}
+
+pub(super) fn register_slot(key: u16) -> u16 {
+    slot_of(register_name(key).as_bytes())
+}
+
+fn args(line: &str) -> OwnedArgs {
+    OwnedArgs::new(line.split(' ').map(str::as_bytes))
+}
+
+fn encode(guard: Option<Guard<'_>>, lines: &[String], time_ms: u64) -> Vec<u8> {
+    let (mut transaction, mut entry) = (Transaction::default(), Vec::new());
+    guard.into_iter().for_each(|guard| transaction.guard(guard));
+    lines.iter().for_each(|line| transaction.push(0, args(line).args()));
+    let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
+    transaction.encode(&mut entry, &header);
+    entry
+}
+
+impl Process {
+    /// Executes a read command, and returns the number that its reply is or starts with. A null is 0.
+    pub(super) fn read_number(&self, line: &str) -> Result<u64, Failure> {
+        let (args, mut bytes, mut scratch) = (args(line), Vec::new(), Vec::new());
+        let Some(Handler::Read(handler)) = table::find(args.args().at(0)).map(|row| row.handler)
+        else {
+            unreachable!("the line is a read command")
+        };
+        let source = Source::Newest { cache: &self.redis.cache, db: self.db() };
+        Reader::new(source, self.redis.directory.get(0), 0, 0, &mut scratch)
+            .owning(self.redis.slots.ownership())
+            .execute(handler, args.args(), &mut Reply::new(&mut bytes, Protocol::Resp2))?;
+        let text = String::from_utf8_lossy(&bytes);
+        let last = text.lines().last().unwrap_or_default();
+        Ok(last.trim_matches([':', '.']).parse().unwrap_or(0))
+    }
+
+    pub(super) fn read_register(&self, key: u16) -> Result<u64, Failure> {
+        self.read_number(&match key % 2 {
+            0 => format!("get {}", register_name(key)),
+            _ => format!("hget {} value", register_name(key)),
+        })
+    }
+}
+
+impl World {
+    pub(super) fn pick_register(&mut self) -> u16 {
+        u16::try_from(self.random.below(REGISTERS.into())).expect("the number is small")
+    }
+
+    pub(super) fn has_calls(&self) -> bool {
+        self.clients.iter().any(|client| client.call.is_some())
+    }
+
+    /// Writes the large hash in a few runs. It is expensive to move.
+    pub(super) fn write_bulk(&mut self) {
+        if !self.random.chance(40) {
+            return;
+        }
+        let fields: Vec<_> = (0..BULK_LEN).map(|number| format!("{number} x")).collect();
+        let to = self.route(0, 0);
+        let line = format!("hset {BULK_KEY} {}", fields.join(" "));
+        let entry = encode(None, &[line], self.wall_ms(to.1));
+        let origin = Origin::Client { client: BULK_CLIENT, token: 0 };
+        self.queue.after(0, Event::Proposal { to, entry, origin });
+    }
+
+    fn route(&mut self, client: usize, key: u16) -> Place {
+        let table = &self.maps[self.clients[client].map_at].databases[DEFAULT_DATABASE].slots;
+        self.any_place(table.owner(register_slot(key)).expect("every slot has a group"))
+    }
+
+    /// Begins a client's next call.
+    pub(super) fn act(&mut self, client: usize) -> CheckResult {
+        if !self.has_faults() {
+            return Ok(());
+        }
+        let (token, key) = (self.next_serial(), self.pick_register());
+        let watch = self.clients[client].watch.take_if(|_| self.random.chance(300));
+        let (kind, place) = match watch {
+            // An index means nothing in another group, so the transaction goes to the same one.
+            Some(Watch { key, value, group, .. }) => {
+                let action = Action::CompareAndSwap { key, expected: value, value: token };
+                (CallKind::Write(action), self.any_place(group))
+            }
+            None if self.random.chance(400) => (CallKind::Read { key }, self.route(client, key)),
+            None => {
+                let value = if self.random.chance(150) { 0 } else { token };
+                (CallKind::Write(Action::Put { key, value }), self.route(client, key))
+            }
+        };
+        let call = self.history.begin(client as u64, token, kind);
+        self.clients[client].call = Some((call, token));
+        self.trace(|| format!("client {client} sends {kind:?} to {place:?}"));
+        let origin = Origin::Client { client, token };
+        self.queue.after(TIMEOUT, Event::Reply { origin, reply: None });
+        // Like the server, the node turns away a request that its own state rules out.
+        let slot = register_slot(kind.key());
+        let is_open =
+            |it: &&mut Process| it.redis.slots.ownership().is_some_and(|it| it.open.contains(slot));
+        let Some(process) = self.process(place).filter(is_open) else {
+            self.end_call(client, token, CallResult::Rejected);
+            return Ok(());
+        };
+        match kind {
+            CallKind::Write(action) => {
+                let entry = self.write_entry(action, watch, self.wall_ms(place.1));
+                self.propose(place, entry, origin)
+            }
+            _ => {
+                process.reads.insert(token, client);
+                self.step(place, Input::Read { token })
+            }
+        }
+    }
+
+    fn write_entry(&mut self, action: Action, watch: Option<Watch>, time_ms: u64) -> Vec<u8> {
+        let (Action::Put { key, value } | Action::CompareAndSwap { key, value, .. }) = action;
+        let name = register_name(key);
+        let (delete, fill) =
+            (format!("del {name}"), || format!("hset {name} value {value:.<1030}"));
+        let lines = match (value, key % 2, self.random.below(3)) {
+            (0, ..) => vec![delete],
+            (_, 0, 0) => vec![format!("set {name} {value} ex 100000")],
+            (_, 0, _) => vec![format!("set {name} {value}")],
+            (_, _, 0) => vec![delete, fill()],
+            _ => vec![fill()],
+        };
+        let guard =
+            |Watch { index, .. }| Guard { index, time_ms, database: 0, key: Some(name.as_bytes()) };
+        encode(watch.map(guard), &lines, time_ms)
+    }
+
+    pub(super) fn finish_read(
+        &mut self,
+        place: Place,
+        token: u64,
+        is_confirmed: bool,
+    ) -> CheckResult {
+        let Some(client) = self.process(place).and_then(|it| it.reads.remove(&token)) else {
+            return Ok(());
+        };
+        let Some((call, _)) = self.clients[client].call.filter(|call| call.1 == token) else {
+            return Ok(());
+        };
+        let key = self.history.call(call).kind.key();
+        let process = self.replicas[&place].process.as_ref().expect("it has just answered");
+        let result = match is_confirmed.then(|| process.read_register(key)) {
+            Some(Ok(value)) => {
+                let index = process.db().applied();
+                self.clients[client].watch = Some(Watch { key, value, group: place.0, index });
+                self.stats.reads += 1;
+                CallResult::Found(value)
+            }
+            None | Some(Err(Failure::Refused(CommandError::Closed(_)))) => CallResult::Rejected,
+            Some(Err(error)) => return Err(stopped(place, error)),
+        };
+        self.end_call(client, token, result);
+        Ok(())
+    }
+
+    pub(super) fn answer_client(&mut self, client: usize, token: u64, reply: Option<&[u8]>) {
+        let result = match reply {
+            None => CallResult::Unknown,
+            Some(REFUSED | b"*-1\r\n") => CallResult::Rejected,
+            Some(reply) if Closed::parse(reply).is_some() => CallResult::Rejected,
+            Some(reply) => {
+                assert!(!reply.contains(&b'-'), "a write has failed: {}", reply.escape_ascii());
+                CallResult::Done
+            }
+        };
+        match client {
+            BULK_CLIENT => self.bulk_len = (result == CallResult::Done).then_some(BULK_LEN),
+            _ => self.end_call(client, token, result),
+        }
+    }
+
+    fn end_call(&mut self, client: usize, token: u64, result: CallResult) {
+        let Some((call, _)) = self.clients[client].call.take_if(|call| call.1 == token) else {
+            return;
+        };
+        self.trace(|| format!("client {client} gets {result:?}"));
+        self.stats.acknowledged += u64::from(result == CallResult::Done);
+        if result != CallResult::Unknown {
+            self.history.end(call, result);
+        }
+        if result == CallResult::Rejected {
+            self.clients[client].map_at = self.maps.len() - 1;
+        }
+        self.queue.after(self.random.below(30 * MILLISECOND), Event::ClientActs(client));
+    }
+}

@@ -1,0 +1,140 @@
+//! Plays the operator and the cluster map, and drives the slot manager of each leader.
+
+use std::sync::Arc;
+
+use strandline_redis::slots::{Action, SlotManager};
+use strandline_replication::ReplicaId;
+use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, SlotSet};
+use strandline_replication::group::NodeList;
+
+use super::clients::register_slot;
+use super::replicas::{Origin, stopped};
+use super::{Event, GROUPS, NODES, Place, World};
+use crate::checkers::violation::CheckResult;
+use crate::cluster::time::MILLISECOND;
+
+/// A manager gives up waiting for a reply after this long. The proposal may still be applied.
+const REPLY_TIMEOUT: u64 = 150 * MILLISECOND;
+/// The probability, per thousand, that a step of a move brings a fault on one of its parties.
+const STRIKE_CHANCE: u32 = 35;
+
+pub(super) fn first_map() -> ClusterMap {
+    let nodes = NodeList::parse_peers(1, "1=localhost:1,2=localhost:2,3=localhost:3");
+    let map = ClusterMap::founding_sharded(&nodes.expect("the list is valid"), 3);
+    assert!(map.groups.keys().eq(&GROUPS));
+    map
+}
+
+impl World {
+    /// Starts or cancels a move. A move has the slots around a register, so that it also has empty
+    /// ones and splits ranges.
+    pub(super) fn operate(&mut self) {
+        self.queue.after(self.random.below(120 * MILLISECOND), Event::Operator);
+        let map = self.newest_map().clone();
+        let ids: Vec<u64> = map.moves().map(|order| order.id).collect();
+        if !ids.is_empty() && self.random.chance(100) {
+            let id = self.pick(&ids);
+            return self.change_map(&MapChange::CancelMove(id));
+        }
+        let table = &map.databases[DEFAULT_DATABASE].slots;
+        let chosen = [(); 2].map(|()| register_slot(self.pick_register()));
+        let from = table.owner(chosen[0]).expect("every slot has a group");
+        let around = chosen.map(|slot| slot.saturating_sub(1)..=slot + 1);
+        let slots = SlotSet::from_ranges(around).intersection(&table.slots_of(from));
+        let others: Vec<_> = GROUPS.into_iter().filter(|group| *group != from).collect();
+        let to = self.pick(&others);
+        self.change_map(&MapChange::StartMove { slots, from, to });
+        if self.random.chance(100) {
+            let cancel = MapChange::CancelMove(map.version + 1);
+            self.queue.after(self.random.below(30 * MILLISECOND), Event::ChangeMap(cancel));
+        }
+    }
+
+    pub(super) fn change_map(&mut self, change: &MapChange) {
+        let Ok(Some(map)) = self.newest_map().apply(change) else { return };
+        self.trace(|| format!("map {}: {change:?}", map.version));
+        match change {
+            MapChange::EndMove { has_moved: true, .. } => self.stats.slot_moves += 1,
+            MapChange::EndMove { .. } => self.stats.slot_moves_cancelled += 1,
+            _ => {}
+        }
+        let map = Arc::new(map);
+        for node in NODES {
+            let most = if self.random.chance(100) { 300 * MILLISECOND } else { 2 * MILLISECOND };
+            self.queue.after(self.random.below(most), Event::LearnMap(node, map.clone()));
+        }
+        self.maps.push(map);
+    }
+
+    pub(super) fn learn_map(&mut self, node: ReplicaId, map: Arc<ClusterMap>) {
+        if map.version > self.known_maps[&node].version {
+            self.known_maps.insert(node, map);
+        }
+    }
+
+    /// Starts a manager on a replica that has become the leader, and drops that of a former one.
+    pub(super) fn follow_leadership(&mut self, place: Place) {
+        let token = self.next_serial();
+        let Some(process) = self.process(place) else { return };
+        if !process.group.is_leader() {
+            process.manager = None;
+        } else if process.manager.is_none() {
+            let manager = SlotManager::new(place.0, process.redis.clone(), token);
+            process.manager = Some((manager, token));
+            self.queue.after(0, Event::Manage { place, token });
+        }
+    }
+
+    pub(super) fn answer_manager(
+        &mut self,
+        place: Place,
+        token: u64,
+        reply: Option<&[u8]>,
+    ) -> CheckResult {
+        let manager = self.process(place).and_then(|process| process.manager.as_mut());
+        let Some((manager, _)) = manager.filter(|(_, awaited)| *awaited == token) else {
+            return Ok(());
+        };
+        manager.answered(reply);
+        self.trace(|| {
+            format!("{place:?} gets {:?}", reply.map(strandline_redis::slots::Answer::decode))
+        });
+        self.manage(place, token)
+    }
+
+    pub(super) fn manage(&mut self, place: Place, awaited: u64) -> CheckResult {
+        let (token, now_ms) = (self.next_serial(), self.wall_ms(place.1));
+        let map = self.known_maps[&place.1].clone();
+        let Some(process) = self.process(place) else { return Ok(()) };
+        let Some((manager, current)) = process.manager.as_mut().filter(|it| it.1 == awaited) else {
+            return Ok(());
+        };
+        *current = token;
+        let action = manager.next(&map, process.group.replica().db(), now_ms, 1 << 20);
+        let pause = match action.map_err(|error| stopped(place, error))? {
+            Action::Propose(group, entry) => {
+                let (to, origin) = (self.any_place(group), Origin::Manager { place, token });
+                self.trace(|| format!("{place:?} proposes {} bytes to {to:?}", entry.len()));
+                self.send_event(
+                    place.1,
+                    to.1,
+                    Event::Proposal { to, entry: entry.to_vec(), origin },
+                );
+                self.queue.after(REPLY_TIMEOUT, Event::Reply { origin, reply: None });
+                if self.has_faults() && map.version > 1 && self.random.chance(STRIKE_CHANCE) {
+                    let victim = self.pick(&[place.1, to.1]);
+                    self.strike(victim);
+                }
+                return Ok(());
+            }
+            Action::ChangeMap(change) => {
+                self.queue.after(self.random.below(3 * MILLISECOND), Event::ChangeMap(change));
+                5 * MILLISECOND
+            }
+            Action::Wait(ms) => ms * MILLISECOND,
+            Action::Idle => 10 * MILLISECOND,
+        };
+        self.queue.after(pause, Event::Manage { place, token });
+        Ok(())
+    }
+}
