@@ -4,6 +4,7 @@
 //! MEMBER LIST                              one line per node
 //! MEMBER ADD ID=HOST:PORT@PEERPORT[+witness]
 //! MEMBER REMOVE ID                         repeat it until the node is no longer listed
+//! MEMBER MOVE ... and MEMBER CANCEL ID     see the module `moves`
 //! MEMBER MODE ...                          see the module `mode`
 //! ```
 //!
@@ -28,6 +29,9 @@ pub(super) fn member(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
+    if (args.is(1, "move") || args.is(1, "cancel")) && connection.server.node().is_some() {
+        return Ok(Next::ChangeMap(crate::moves::command::parse(args)?));
+    }
     if args.is(1, "recover") {
         return super::recover::parse(args);
     }

@@ -4,6 +4,7 @@
 //! `driver` runs a [`SlotManager`](strandline_redis::slots::SlotManager) for each group that this
 //! node leads, which carries them out.
 
+pub(crate) mod command;
 mod driver;
 
 use std::collections::BTreeMap;

@@ -6,6 +6,7 @@ mod change;
 mod init;
 mod recover;
 mod set;
+pub(super) mod slots;
 mod view;
 
 use std::process::ExitCode;
@@ -29,6 +30,8 @@ pub(crate) enum Command {
     Add(change::AddArgs),
     /// Create a cluster: a data directory and a configuration file for each node.
     Init(init::InitArgs),
+    /// Move slots to another group, or cancel a move.
+    Move(slots::MoveArgs),
     /// Rebuild a cluster that has lost a majority for good. Acknowledged writes can be lost.
     Recover(recover::RecoverArgs),
     /// Remove a node. A leader transfers its leadership first.
@@ -82,6 +85,7 @@ pub(crate) fn run(command: &Command) -> ExitCode {
             error::exit("cluster certificates", certificates::make(args))
         }
         Command::Init(args) => error::exit("cluster init", init::init(args)),
+        Command::Move(args) => error::exit("cluster move", slots::run(args)),
         Command::Recover(args) => error::exit("cluster recover", recover::recover(args)),
         Command::Remove(args) => error::exit("cluster remove", change::remove(args)),
         Command::Set(args) => error::exit("cluster set", set::set(args)),
@@ -93,6 +97,10 @@ pub(crate) fn run(command: &Command) -> ExitCode {
 fn status(args: &StatusArgs) -> Result<bool> {
     if args.target.json {
         return print_snapshot(&args.target);
+    }
+    let layout = slots::Layout::of(&args.target)?;
+    if layout.is_sharded() {
+        return Ok(layout.print());
     }
     let fields = leader_fields(&args.target)?;
     let get = |name: &str| fields.get(name).map_or("", String::as_str);
@@ -120,6 +128,9 @@ fn status(args: &StatusArgs) -> Result<bool> {
     }
     for member in &members {
         outln!("{member}");
+    }
+    if layout.groups.len() > 1 {
+        layout.print_groups();
     }
     if !leads {
         outln!(

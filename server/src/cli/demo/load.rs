@@ -36,7 +36,7 @@ fn key(connection: usize, number: u64) -> Vec<u8> {
 }
 
 /// Returns the value of a write: pseudo-random bytes that are unique to it.
-fn value(connection: usize, number: u64) -> [u8; VALUE_LEN] {
+pub(super) fn value(connection: usize, number: u64) -> [u8; VALUE_LEN] {
     let connection = u64::try_from(connection).expect("there are few connections");
     let mut state = (connection << 48) ^ number;
     let mut value = [0; VALUE_LEN];

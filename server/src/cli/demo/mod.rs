@@ -19,6 +19,7 @@ mod nodes;
 mod overload;
 mod paxos;
 mod report;
+mod reshard;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -71,6 +72,8 @@ pub(crate) enum Scenario {
     Crash,
     /// Kill a node in the middle of a chain, of five nodes by default.
     Chain,
+    /// Add a node to a sharded cluster, and kill a leader while slots move.
+    Reshard,
     /// Kill acceptors while all nodes, five by default, compete to change the cluster map.
     Paxos,
     /// Take backups under load, delete every node, and restore.
@@ -89,6 +92,7 @@ pub(crate) fn run(args: DemoArgs) -> ExitCode {
     }
     let report = match args.scenario {
         Scenario::Chain => chain::show(&args),
+        Scenario::Reshard => reshard::show(&args),
         Scenario::Paxos => paxos::show(&args),
         _ => show(&args),
     };

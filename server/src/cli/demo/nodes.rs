@@ -156,7 +156,7 @@ fn prepare(
 }
 
 /// Returns `count` loopback addresses that are currently unused.
-fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
+pub(super) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
     let taken = |source| Error::System { what: "a free port", source };
     let listeners = (0..count)
         .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))

@@ -101,7 +101,7 @@ pub(crate) fn per_second(count: u64, time: Duration) -> u64 {
     count.saturating_mul(1000) / millis
 }
 
-fn milliseconds(time: Duration) -> u64 {
+pub(super) fn milliseconds(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use strandline_node::{GroupId, NodeId, clock};
+use strandline_redis::slots::Progress;
 use strandline_replication::cluster::{ClusterMap, CommitRule, GroupPlan, Route, SlotSet};
 
 pub use problems::Problem;
@@ -125,6 +126,8 @@ pub struct GroupStatus {
 /// A move of slots between two groups.
 #[derive(Clone, Debug, Serialize)]
 pub struct MoveStatus {
+    /// The number by which it can be cancelled.
+    pub id: u64,
     /// The name of the database.
     pub database: String,
     /// The first and last slot of each range.
@@ -133,6 +136,10 @@ pub struct MoveStatus {
     pub from: u64,
     /// The group that receives them.
     pub to: u64,
+    /// Whether it should be abandoned.
+    pub is_cancelled: bool,
+    /// How much is done, if it is running and the source's leader has reported.
+    pub progress: Option<Progress>,
 }
 
 impl Snapshot {
@@ -230,6 +237,9 @@ impl Snapshot {
                 slots: ranges(&one.slots),
                 from: one.from.0,
                 to: one.to.0,
+                id: one.id,
+                is_cancelled: one.is_cancelled,
+                progress: reports.values().find_map(|report| report.moves.get(&one.id)).copied(),
             }));
         }
     }

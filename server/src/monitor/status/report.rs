@@ -1,8 +1,11 @@
 //! The part of the status that only a node itself knows.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use strandline_node::{MemberRole, NodeId, PeerStatus, Status, TICK};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
+use strandline_redis::slots::Progress;
 use strandline_wal::Space;
 
 use crate::admin;
@@ -36,6 +39,8 @@ pub struct NodeReport {
     pub certificates: Vec<Certificate>,
     /// The node's replicas.
     pub replicas: Vec<ReplicaReport>,
+    /// The progress of the slot moves that the node is carrying out, by their ids.
+    pub moves: BTreeMap<u64, Progress>,
     /// The primary that a standalone server follows after `REPLICAOF`.
     pub primary: Option<Link>,
     /// The servers that follow this one after `REPLICAOF`.
@@ -138,6 +143,7 @@ impl NodeReport {
             ..NodeReport::default()
         };
         drop(observed);
+        report.moves = server.moves.progress();
         report.clients = server.clients.count();
         report.memory_bytes = admin::resident_bytes();
         report.replicas = server.stores().iter().map(|store| ReplicaReport::of(store)).collect();

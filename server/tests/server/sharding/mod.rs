@@ -3,4 +3,5 @@
 mod databases;
 mod forming;
 mod harness;
+mod moves;
 mod protocol;

@@ -1,0 +1,92 @@
+#!/usr/bin/env python3
+"""Grows a sharded cluster from three nodes to four and shrinks it again, while clients write.
+
+The cluster clients of redis-py and ioredis write every data type, and at the end they read back all
+that was acknowledged. The cluster balances itself. About a quarter of the --keys that are written
+beforehand must move when it grows, and no node may then have more than 1.2 times the keys of another.
+"""
+
+import binascii
+import contextlib
+import json
+import os
+import sys
+
+from redis_cluster import WAIT_MAX_S, Steps, address, ask, harness, start_clients, wait_for_masters, wait_until
+
+BATCH_LEN = 500
+
+
+def owners(server, keys):
+    """Returns the port of the node that serves each key."""
+    ports = [None] * 16384
+    for first, last, (_, port, *_), *_ in ask(server, "CLUSTER", "SLOTS"):
+        ports[first:last + 1] = [port] * (last - first + 1)
+    return [ports[binascii.crc_hqx(key.encode(), 0) % 16384] for key in keys]
+
+
+def for_each_key(servers, keys, command):
+    """Sends `command(key)` to the owner of each key until the reply is not an error."""
+    replies = {}
+
+    def is_complete():
+        rest = [key for key in keys if key not in replies]
+        ports = owners(servers[0], rest)
+        for server in servers:
+            own = [key for key, port in zip(rest, ports) if port == server.port]
+            with contextlib.closing(server.connect()) as client:
+                for at in range(0, len(own), BATCH_LEN):
+                    batch = own[at:at + BATCH_LEN]
+                    answers = zip(batch, client.ask_all([command(key) for key in batch]))
+                    replies.update(pair for pair in answers if not isinstance(pair[1], harness.ServerError))
+        return len(replies) == len(keys)
+
+    wait_until("every key is served", is_complete)
+    return replies
+
+
+def exercise(parsed, servers, new, stack):
+    steps, three, keys = Steps(), servers[:3], [f"old:{number}" for number in range(parsed.keys)]
+    wait_for_masters(three, 3)
+    for_each_key(three, keys, lambda key: ("SET", key, key))
+    before = owners(servers[0], keys)
+    clients = start_clients(stack, servers[0])
+
+    steps.run("add", parsed.binary, "cluster", "add", new, "--node", address(servers[0]))
+    wait_for_masters(servers, 4)
+    moved = sum(one != other for one, other in zip(before, owners(servers[0], keys))) / len(keys)
+    counts = [ask(server, "DBSIZE") for server in servers]
+    steps.run("remove", parsed.binary, "cluster", "remove", 4, "--node", address(servers[0]))
+    wait_for_masters(three, 3)
+
+    results = {name: json.loads(process.communicate("", WAIT_MAX_S)[0]) for name, process in clients.items()}
+    values = for_each_key(three, keys, lambda key: ("GET", key))
+    lost = sum(values[key] != key.encode() for key in keys) + sum(one["lost"] for one in results.values())
+    spread = max(counts) / max(min(counts), 1)
+    has_written = all(result["acknowledged"] > 0 for result in results.values())
+    return {"good": lost == 0 and has_written and 0.2 <= moved <= 0.3 and spread <= 1.2, "lost": lost,
+            "share_moved": round(moved, 3), "keys_on_four_nodes": counts, "max_over_min": round(spread, 3),
+            "seconds": steps.seconds, **results}
+
+
+def run(parsed, directory):
+    ports = [harness.free_port() for _ in range(4)]
+    names = [f"{number}=127.0.0.1:{port}@{harness.free_port()}" for number, port in enumerate(ports, 1)]
+    with contextlib.ExitStack() as stack:
+        servers = []
+        for number, port in enumerate(ports, 1):
+            nodes = ["--cluster", ",".join(names[:3])] if number < 4 else ["--cluster", names[3], "--join", "yes"]
+            flags = ["--cluster-enabled", "yes", "--node-id", str(number), *nodes,
+                     "--election-ms", str(parsed.election_ms), "--write-timeout-ms", str(6 * parsed.election_ms)]
+            servers.append(harness.Server(parsed.binary, os.path.join(directory, str(number)), port, flags))
+            stack.callback(servers[-1].kill9)
+            servers[-1].start()
+        try:
+            return exercise(parsed, servers, names[3], stack)
+        except AssertionError as error:
+            print(error, *(server.tail() for server in servers), sep="\n\n", file=sys.stderr)
+            return {"good": False}
+
+
+if __name__ == "__main__":
+    harness.main(run, harness.arguments(__doc__, keys=20_000, election_ms=300))

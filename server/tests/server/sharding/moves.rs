@@ -1,0 +1,196 @@
+//! Slot moves under load: crashes of the parties, cancelling, and growing and shrinking a cluster.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use redis::cluster::{ClusterClient, ClusterConnection};
+use serde_json::Value;
+use strandline_redis::encoding::slot::slot_of;
+
+use super::harness::{Node, assert_has, three_nodes};
+use crate::cluster::harness::{node_list, strandline};
+use crate::common::process::{PATIENCE, await_answer};
+
+/// For each data type, a command that writes `#` to the new key `@`, and one that reads it.
+const TYPES: [(&str, &str); 6] = [
+    ("set @ #", "get @"),
+    ("hset @ field #", "hget @ field"),
+    ("rpush @ #", "lindex @ 0"),
+    ("sadd @ #", "smembers @"),
+    ("zadd @ 1 #", "zrange @ 0 0"),
+    ("xadd @ * field #", "xrange @ - +"),
+];
+
+fn connect(nodes: &[Node]) -> ClusterConnection {
+    let urls = nodes.iter().map(|node| format!("redis://127.0.0.1:{}", node.port));
+    let builder = ClusterClient::builder(urls).min_retry_wait(10).max_retry_wait(100);
+    builder.build().unwrap().get_connection().unwrap()
+}
+
+fn command(template: &str, tag: &str, number: usize) -> redis::Cmd {
+    let line = template.replace('@', &format!("{tag}{number}")).replace('#', &format!("<{number}>"));
+    let mut command = redis::Cmd::new();
+    line.split(' ').for_each(|word| _ = command.arg(word));
+    command
+}
+
+/// Runs `action` while a cluster client writes every data type to keys that start with `tag`, and
+/// then checks that every acknowledged write can be read. Returns their number.
+fn under_load(mut client: ClusterConnection, tag: &str, action: impl FnOnce()) -> usize {
+    /// Stops the writer even if the action panics.
+    struct Stop<'a>(&'a AtomicBool);
+    impl Drop for Stop<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+    let is_stopped = AtomicBool::new(false);
+    let acknowledged: Vec<usize> = std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            let numbers = (0..).take_while(|_| !is_stopped.load(Ordering::Relaxed));
+            let write = |number: &usize| {
+                std::thread::sleep(Duration::from_millis(2));
+                command(TYPES[number % TYPES.len()].0, tag, *number).exec(&mut client).is_ok()
+            };
+            numbers.filter(write).collect()
+        });
+        let stop = Stop(&is_stopped);
+        action();
+        drop(stop);
+        writer.join().unwrap()
+    });
+    for number in &acknowledged {
+        let read = command(TYPES[number % TYPES.len()].1, tag, *number);
+        let ask = || read.query::<redis::Value>(&mut client).ok().map(|it| format!("{it:?}"));
+        assert_has(await_answer("a read", ask, |_| true), &format!("<{number}>"));
+    }
+    assert!(!acknowledged.is_empty());
+    acknowledged.len()
+}
+
+/// Waits until the status that `node` reports satisfies a condition, and returns it.
+fn await_status(node: &Node, is_wanted: impl Fn(&Value) -> bool) -> Value {
+    let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap_or_default();
+    let ask = || {
+        std::thread::sleep(Duration::from_millis(30));
+        Some(node.ask("status"))
+    };
+    parse(&await_answer("status", ask, |text| is_wanted(&parse(text))))
+}
+
+fn is_at_rest(status: &Value) -> bool {
+    status["moves"] == serde_json::json!([]) && status["has_leader"] == true
+}
+
+fn group_with(status: &Value, slot: u16) -> u64 {
+    let has_slot = |range: &Value| (range[0].as_u64()..=range[1].as_u64()).contains(&Some(slot.into()));
+    let mut groups = status["groups"].as_array().unwrap().iter();
+    let group = groups.find(|group| group["slots"].as_array().unwrap().iter().any(has_slot));
+    group.unwrap()["id"].as_u64().unwrap()
+}
+
+fn cluster(node: &Node, line: &str) -> (Option<i32>, String) {
+    let line = format!("cluster {line} --node 127.0.0.1:{}", node.port);
+    let output = strandline(&line.split(' ').collect::<Vec<_>>());
+    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
+}
+
+/// The mover runs in the process of the source's leader, so the first kill ends both.
+#[test]
+fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
+    const FIELDS: usize = 2000;
+    let mut nodes = three_nodes();
+    let (slot, status) = (slot_of(b"b"), await_status(&nodes[2], is_at_rest));
+    let (from, to) = (group_with(&status, slot), group_with(&status, slot_of(b"c")));
+    let fields: Vec<_> = (0..FIELDS).map(|number| format!("{number} x")).collect();
+    assert_eq!(nodes[0].ask(&format!("hset b {}", fields.join(" "))), FIELDS.to_string());
+    // At this rate, a move stays after its first piece.
+    let start = |nodes: &[Node]| {
+        nodes.iter().for_each(|node| node.run("config set slot-move-rate 1"));
+        loop {
+            nodes[2].run(&format!("member move {slot} {from} {to}"));
+            let has_begun = |it: &Value| it["moves"][0]["progress"]["bytes"].as_u64() > Some(0);
+            let status = await_status(&nodes[2], |it| has_begun(it) || is_at_rest(it));
+            // An election cancels a move.
+            if let Some(id) = status["moves"][0]["id"].as_u64() {
+                return id;
+            }
+        }
+    };
+    let owner = |nodes: &[Node]| group_with(&await_status(&nodes[2], is_at_rest), slot);
+
+    under_load(connect(&nodes), "{b}", || {
+        let id = start(&nodes);
+        assert_has(cluster(&nodes[2], "status").1, &format!("group {from} to {to}, slot {slot}: "));
+        let cancelled = cluster(&nodes[2], &format!("move --cancel {id}"));
+        assert_eq!(cancelled, (Some(0), format!("cancelled the move of slot {slot}\n")));
+
+        start(&nodes);
+        nodes[0].kill();
+        assert_eq!(owner(&nodes), from);
+        nodes[0].restart();
+        nodes[0].client().await_answer("hlen b", &FIELDS.to_string());
+
+        start(&nodes);
+        nodes[1].kill();
+        [0, 2].into_iter().for_each(|at| nodes[at].run("config set slot-move-rate 0"));
+        println!("after the kill of the target's leader, group {} has the slot", owner(&nodes));
+        nodes[1].restart();
+        nodes[1].run("config set slot-move-rate 0");
+        let repeat = || Some(cluster(&nodes[2], &format!("move {slot} --to {to}")).1);
+        await_answer("cluster move", repeat, |text| text.starts_with("moved slot"));
+    });
+    nodes[1].client().await_answer("hlen b", &FIELDS.to_string());
+    for (line, reason) in [("0-16384 --to 1", "0 to 16383"), ("1 --to 9", "no group 9"), ("--cancel 1", "no such move")] {
+        let (code, text) = cluster(&nodes[2], &format!("move {line}"));
+        assert_eq!(code, Some(2), "{text}");
+        assert_has(text, reason);
+    }
+}
+
+#[test]
+fn a_cluster_grows_and_shrinks_under_load() {
+    const KEYS: usize = 3000;
+    let (ports, list) = node_list(4);
+    let (founders, new) = list.rsplit_once(',').unwrap();
+    let nodes: Vec<Node> = (0..4)
+        .map(|at| {
+            let list = if at < 3 { founders.to_owned() } else { format!("{new} --join yes") };
+            let (id, port) = (at + 1, ports[at]);
+            let flags = format!("--port {port} --cluster-enabled yes --node-id {id} --cluster {list}");
+            let mut node = Node::start_with(|_, _, _| flags);
+            node.port = port;
+            node
+        })
+        .collect();
+    nodes[..3].iter().for_each(|node| node.client().await_word("cluster info", "cluster_state:ok"));
+    let before = await_status(&nodes[0], is_at_rest);
+    let mut client = connect(&nodes[..3]);
+    let mut pipeline = redis::cluster::cluster_pipe();
+    (0..KEYS).for_each(|number| _ = pipeline.set(format!("old{number}"), number).ignore());
+    await_answer("a pipeline", || pipeline.exec(&mut client).ok().map(|()| String::new()), |_| true);
+
+    let seconds = PATIENCE.as_secs();
+    under_load(connect(&nodes[..3]), "new", || {
+        let (code, text) = cluster(&nodes[0], &format!("add {new} --seconds {seconds}"));
+        assert_eq!(code, Some(0), "{text}");
+        let keys = |status: &Value| -> Vec<u64> {
+            status["groups"].as_array().unwrap().iter().filter_map(|it| it["keys"].as_u64()).collect()
+        };
+        let after = await_status(&nodes[0], |it| is_at_rest(it) && keys(it).len() == 4);
+        let slots = (0..KEYS).map(|number| slot_of(format!("old{number}").as_bytes()));
+        let moved = slots.filter(|slot| group_with(&before, *slot) != group_with(&after, *slot));
+        let (percent, keys) = (moved.count() * 100 / KEYS, keys(&after));
+        println!("{percent}% of the keys have moved, and the groups have {keys:?}");
+        assert!((20..=30).contains(&percent));
+        assert!(keys.iter().max().unwrap() * 10 <= keys.iter().min().unwrap() * 12);
+
+        let (code, text) = cluster(&nodes[0], &format!("remove 4 --seconds {seconds}"));
+        assert_eq!(code, Some(0), "{text}");
+    });
+    let mut pipeline = redis::cluster::cluster_pipe();
+    (0..KEYS).for_each(|number| _ = pipeline.get(format!("old{number}")));
+    let mut read = || pipeline.query::<Vec<Option<usize>>>(&mut client).ok();
+    let is_complete = || read().map(|values| values.into_iter().eq((0..KEYS).map(Some)).to_string());
+    assert_eq!(await_answer("a pipeline", is_complete, |_| true), "true");
+}
