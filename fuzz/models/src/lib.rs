@@ -6,5 +6,5 @@
 
 mod election;
 mod in_sync;
-mod slot_move;
 mod paxos;
+mod slot_move;

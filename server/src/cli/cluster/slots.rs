@@ -86,7 +86,10 @@ impl Layout {
             Reply::Bulk(json) => serde_json::from_slice(json).ok(),
             _ => None,
         };
-        layout.ok_or_else(|| Error::UnexpectedReply { command: "STATUS", reply: format!("{reply:?}") })
+        layout.ok_or_else(|| Error::UnexpectedReply {
+            command: "STATUS",
+            reply: format!("{reply:?}"),
+        })
     }
 
     pub(super) fn of(target: &Target) -> Result<Layout> {
@@ -178,7 +181,9 @@ fn ask(target: &Target, words: &[&str]) -> Result<Reply> {
 fn order(target: &Target, command: &'static str, arguments: &[&str]) -> Result<()> {
     let words: Vec<&str> = command.split(' ').chain(arguments.iter().copied()).collect();
     match ask(target, &words)? {
-        Reply::Error(text) if text.starts_with("ERR ") => Err(Error::Usage { reason: text[4..].into() }),
+        Reply::Error(text) if text.starts_with("ERR ") => {
+            Err(Error::Usage { reason: text[4..].into() })
+        }
         reply if reply.is_ok() => Ok(()),
         reply => Err(Error::UnexpectedReply { command, reply: format!("{reply:?}") }),
     }
@@ -205,7 +210,10 @@ pub(super) fn run(args: &MoveArgs) -> Result<bool> {
     let arrived = layout.groups.iter().find(|group| group.id == to).map(Group::slots);
     let left = slots.difference(&arrived.unwrap_or_default());
     match (target.json, left.is_empty()) {
-        (true, _) => outln!("{}", serde_json::json!({ "moved": slots.len() - left.len(), "not_moved": left.len() })),
+        (true, _) => outln!(
+            "{}",
+            serde_json::json!({ "moved": slots.len() - left.len(), "not_moved": left.len() })
+        ),
         (false, true) => outln!("moved {} to group {to}", describe(&slots)),
         (false, false) => outln!("cancelled the move of {}", describe(&left)),
     }
@@ -217,7 +225,9 @@ fn start(target: &Target, layout: &Layout, slots: &SlotSet, to: u64) -> Result<S
     let usage = |reason| Err(Error::Usage { reason });
     let found = layout.groups.iter().find(|group| group.id == to && group.slots.is_some());
     let Some(Group { database, .. }) = found else {
-        return usage(format!("there is no group {to} with slots; cluster status lists the groups"));
+        return usage(format!(
+            "there is no group {to} with slots; cluster status lists the groups"
+        ));
     };
     let groups = || layout.groups.iter().filter(|group| group.database == *database);
     let unassigned = groups().fold(slots.clone(), |rest, group| rest.difference(&group.slots()));

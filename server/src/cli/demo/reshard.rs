@@ -41,7 +41,11 @@ struct Client {
 
 impl Client {
     fn new(addresses: &[SocketAddr]) -> Client {
-        Client { addresses: addresses.to_vec(), connections: HashMap::new(), owners: HashMap::new() }
+        Client {
+            addresses: addresses.to_vec(),
+            connections: HashMap::new(),
+            owners: HashMap::new(),
+        }
     }
 
     /// Writes or reads one batch until no reply is an error, and returns the replies.
@@ -61,9 +65,13 @@ impl Client {
                 }
             };
             if began.elapsed() > STEP_MAX {
-                return Err(Error::NotReady { reason: "a slot stays unavailable".into(), log: error });
+                return Err(Error::NotReady {
+                    reason: "a slot stays unavailable".into(),
+                    log: error,
+                });
             }
-            let moved = error.strip_prefix("MOVED ").and_then(|rest| rest.split(' ').nth(1)?.parse().ok());
+            let moved =
+                error.strip_prefix("MOVED ").and_then(|rest| rest.split(' ').nth(1)?.parse().ok());
             let next = moved.unwrap_or_else(|| {
                 std::thread::sleep(Duration::from_millis(5));
                 self.addresses.rotate_left(1);
@@ -156,8 +164,10 @@ impl Cluster<'_> {
         let flags = format!("--cluster-enabled yes --node-id {id} --cluster {list} --join {join}");
         let flags: Vec<String> = flags.split(' ').map(str::to_owned).collect();
         self.starts += 1;
-        let (dir, log) = (self.dir.join(format!("node-{id}")), self.dir.join(format!("log-{}", self.starts)));
-        self.processes[index] = Some(ServerProcess::start(&dir, self.addresses[index], &flags, &log)?);
+        let (dir, log) =
+            (self.dir.join(format!("node-{id}")), self.dir.join(format!("log-{}", self.starts)));
+        self.processes[index] =
+            Some(ServerProcess::start(&dir, self.addresses[index], &flags, &log)?);
         Ok(())
     }
 
@@ -193,7 +203,8 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
     let mut addresses = free_addresses(2 * (count + 1))?;
     let peers = addresses.split_off(count + 1);
     let names = addresses.iter().zip(peers).zip(1..);
-    let names = names.map(|((client, peer), id)| format!("{id}={client}@{}", peer.port())).collect();
+    let names =
+        names.map(|((client, peer), id)| format!("{id}={client}@{}", peer.port())).collect();
     let processes = (0..=count).map(|_| None).collect();
     let mut cluster = Cluster { dir: temp.path(), addresses, names, processes, starts: 0 };
     bar.set_message("starting the nodes");
@@ -206,7 +217,8 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
     let (load, founders) = (Load::default(), cluster.addresses[..count].to_vec());
     let report = std::thread::scope(|scope| {
         let (load, founders) = (&load, &founders);
-        let writers: Vec<_> = (0..WRITERS).map(|at| scope.spawn(move || load.run(founders, at))).collect();
+        let writers: Vec<_> =
+            (0..WRITERS).map(|at| scope.spawn(move || load.run(founders, at))).collect();
         let report = grow(args, &mut cluster, load, &bar);
         bar.set_message("reading back every acknowledged write");
         load.is_stopped.store(true, Ordering::Relaxed);
@@ -222,14 +234,23 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
 }
 
 /// Adds the last node, kills the first leader that moves slots, and waits for the balance.
-fn grow(args: &DemoArgs, cluster: &mut Cluster<'_>, load: &Load, bar: &ProgressBar) -> Result<Report> {
+fn grow(
+    args: &DemoArgs,
+    cluster: &mut Cluster<'_>,
+    load: &Load,
+    bar: &ProgressBar,
+) -> Result<Report> {
     let (began, count) = (Instant::now(), cluster.names.len());
     while began.elapsed().as_secs() < args.seconds {
         interrupt::check()?;
         std::thread::sleep(TICK);
-        bar.set_message(format!("{} writes acknowledged", load.acknowledged.load(Ordering::Relaxed)));
+        bar.set_message(format!(
+            "{} writes acknowledged",
+            load.acknowledged.load(Ordering::Relaxed)
+        ));
     }
-    let writes_per_s = report::per_second(load.acknowledged.load(Ordering::Relaxed), began.elapsed());
+    let writes_per_s =
+        report::per_second(load.acknowledged.load(Ordering::Relaxed), began.elapsed());
     load.longest_ms.store(0, Ordering::Relaxed);
 
     bar.set_message(format!("adding node {count}"));
@@ -240,7 +261,8 @@ fn grow(args: &DemoArgs, cluster: &mut Cluster<'_>, load: &Load, bar: &ProgressB
     }
     let victim = cluster.wait("waiting for a slot move", |layout| {
         // If every move was too quick to be seen, any leader will do.
-        let source = layout.moves.first().map(|one| one.from).or(even_shares(layout, count).map(|_| 1))?;
+        let source =
+            layout.moves.first().map(|one| one.from).or(even_shares(layout, count).map(|_| 1))?;
         layout.groups.iter().find(|group| group.id == source)?.leader_id
     })?;
     bar.set_message(format!("kill -9 of node {victim}"));

@@ -28,7 +28,8 @@ fn connect(nodes: &[Node]) -> ClusterConnection {
 }
 
 fn command(template: &str, tag: &str, number: usize) -> redis::Cmd {
-    let line = template.replace('@', &format!("{tag}{number}")).replace('#', &format!("<{number}>"));
+    let line =
+        template.replace('@', &format!("{tag}{number}")).replace('#', &format!("<{number}>"));
     let mut command = redis::Cmd::new();
     line.split(' ').for_each(|word| _ = command.arg(word));
     command
@@ -83,7 +84,8 @@ fn is_at_rest(status: &Value) -> bool {
 }
 
 fn group_with(status: &Value, slot: u16) -> u64 {
-    let has_slot = |range: &Value| (range[0].as_u64()..=range[1].as_u64()).contains(&Some(slot.into()));
+    let has_slot =
+        |range: &Value| (range[0].as_u64()..=range[1].as_u64()).contains(&Some(slot.into()));
     let mut groups = status["groups"].as_array().unwrap().iter();
     let group = groups.find(|group| group["slots"].as_array().unwrap().iter().any(has_slot));
     group.unwrap()["id"].as_u64().unwrap()
@@ -141,7 +143,11 @@ fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
         await_answer("cluster move", repeat, |text| text.starts_with("moved slot"));
     });
     nodes[1].client().await_answer("hlen b", &FIELDS.to_string());
-    for (line, reason) in [("0-16384 --to 1", "0 to 16383"), ("1 --to 9", "no group 9"), ("--cancel 1", "no such move")] {
+    for (line, reason) in [
+        ("0-16384 --to 1", "0 to 16383"),
+        ("1 --to 9", "no group 9"),
+        ("--cancel 1", "no such move"),
+    ] {
         let (code, text) = cluster(&nodes[2], &format!("move {line}"));
         assert_eq!(code, Some(2), "{text}");
         assert_has(text, reason);
@@ -157,7 +163,8 @@ fn a_cluster_grows_and_shrinks_under_load() {
         .map(|at| {
             let list = if at < 3 { founders.to_owned() } else { format!("{new} --join yes") };
             let (id, port) = (at + 1, ports[at]);
-            let flags = format!("--port {port} --cluster-enabled yes --node-id {id} --cluster {list}");
+            let flags =
+                format!("--port {port} --cluster-enabled yes --node-id {id} --cluster {list}");
             let mut node = Node::start_with(|_, _, _| flags);
             node.port = port;
             node
@@ -168,14 +175,23 @@ fn a_cluster_grows_and_shrinks_under_load() {
     let mut client = connect(&nodes[..3]);
     let mut pipeline = redis::cluster::cluster_pipe();
     (0..KEYS).for_each(|number| _ = pipeline.set(format!("old{number}"), number).ignore());
-    await_answer("a pipeline", || pipeline.exec(&mut client).ok().map(|()| String::new()), |_| true);
+    await_answer(
+        "a pipeline",
+        || pipeline.exec(&mut client).ok().map(|()| String::new()),
+        |_| true,
+    );
 
     let seconds = PATIENCE.as_secs();
     under_load(connect(&nodes[..3]), "new", || {
         let (code, text) = cluster(&nodes[0], &format!("add {new} --seconds {seconds}"));
         assert_eq!(code, Some(0), "{text}");
         let keys = |status: &Value| -> Vec<u64> {
-            status["groups"].as_array().unwrap().iter().filter_map(|it| it["keys"].as_u64()).collect()
+            status["groups"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .filter_map(|it| it["keys"].as_u64())
+                .collect()
         };
         let after = await_status(&nodes[0], |it| is_at_rest(it) && keys(it).len() == 4);
         let slots = (0..KEYS).map(|number| slot_of(format!("old{number}").as_bytes()));
@@ -191,6 +207,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
     let mut pipeline = redis::cluster::cluster_pipe();
     (0..KEYS).for_each(|number| _ = pipeline.get(format!("old{number}")));
     let mut read = || pipeline.query::<Vec<Option<usize>>>(&mut client).ok();
-    let is_complete = || read().map(|values| values.into_iter().eq((0..KEYS).map(Some)).to_string());
+    let is_complete =
+        || read().map(|values| values.into_iter().eq((0..KEYS).map(Some)).to_string());
     assert_eq!(await_answer("a pipeline", is_complete, |_| true), "true");
 }
