@@ -28,6 +28,7 @@ const NOT_SERVED: &str = "CLUSTERDOWN Hash slot not served";
 const INCOMPLETE: &str = "CLUSTERDOWN The cluster is down: not all slots are assigned to a node";
 const NO_LEADER: &str =
     "CLUSTERDOWN the group that owns the slot has no leader; the command was not executed";
+const DEMOTED: &str = "READONLY another node leads the slots of this node at present";
 const TOO_FEW_COPIES: &str = "NOREPLICAS the group that owns the slot is new and does not have all \
      its replicas yet; check that all nodes are running";
 
@@ -90,7 +91,7 @@ struct Named {
 
 /// The database that a connection has selected, and the store that its current command uses.
 ///
-/// The store is chosen anew for each pipeline, so an idle connection keeps no removed replica alive.
+/// The store is chosen for each pipeline, so an idle connection keeps no removed replica alive.
 #[derive(Debug, Default)]
 pub struct Route {
     named: Option<Named>,
@@ -109,8 +110,13 @@ impl Route {
         if self.store.as_ref().is_some_and(|store| store.is_standalone()) {
             return;
         }
-        self.is_sharded = server.is_sharded(self.database());
-        (self.store, self.checked) = (server.serving(self.database()).into_iter().next(), None);
+        // This is a short cut for the default database of an ordinary cluster.
+        let first = server.store(GroupId::FIRST).filter(|store| {
+            self.named.is_none() && store.database() == DEFAULT_DATABASE && !store.is_sharded()
+        });
+        self.is_sharded = first.is_none() && server.is_sharded(self.database());
+        self.store = first.or_else(|| server.serving(self.database()).into_iter().next());
+        self.checked = None;
     }
 
     /// Releases the store at the end of a pipeline.
@@ -243,6 +249,26 @@ impl Route {
             Some(store) => Ok(store),
             None => Err(redirect(server, &routing, database, slot, owner)),
         }
+    }
+
+    /// Checks that this node can execute a command on all keys that clients expect it to have.
+    ///
+    /// # Errors
+    ///
+    /// If a group that is listed under this node has no leader. A `write` is also refused if this
+    /// node leads nothing but should, because the client probably knows an older topology.
+    pub fn check_all(&self, server: &Server, is_write: bool) -> Result<(), Miss> {
+        let (routing, name) = (server.routing(), self.database());
+        let Some((node, map)) = server.node().zip(routing.map()) else { return Ok(()) };
+        let groups = routing.database(name).map(|it| it.slots.groups()).unwrap_or_default();
+        let is_led = |group: &GroupId| server.store(*group).is_some_and(|store| store.is_leader());
+        let is_listed_here = |group: &&GroupId| routing.owner(**group) == Some(node.id());
+        if !groups.iter().filter(is_listed_here).all(is_led) {
+            return Err(Miss::transient(NO_LEADER));
+        }
+        let is_demoted = !groups.iter().any(is_led)
+            && map.own_groups(name, node.id()).any(|group| groups.contains(&group));
+        if is_write && is_demoted { Err(Miss::permanent(DEMOTED)) } else { Ok(()) }
     }
 
     /// Returns the reply that sends a client to the node where its command belongs now. It is for a

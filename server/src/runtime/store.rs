@@ -87,6 +87,11 @@ impl Store {
         &self.database
     }
 
+    /// Whether the group belongs to a sharded database.
+    pub fn is_sharded(&self) -> bool {
+        self.redis.slots.ownership().is_some()
+    }
+
     /// Whether this node leads the group.
     pub fn is_leader(&self) -> bool {
         self.group.status().is_leader

@@ -21,7 +21,7 @@ const PREFERENCE_TIMEOUTS: u64 = 20;
 
 /// A group with at most this many entries is new. It has no clients to disturb, and tools are
 /// waiting for it, so the first transfer does not wait.
-const NEW_GROUP_ENTRIES_MAX: u64 = 4;
+const NEW_GROUP_ENTRIES_MAX: u64 = 32;
 
 /// A failed transfer holds up writes, so the wait doubles after each one, at most this many times.
 const PREFERENCE_DOUBLINGS_MAX: u32 = 5;

@@ -41,8 +41,12 @@ impl Connection {
         let args = self.parser.args(&self.input[self.taken..]);
         let is_collecting = !self.batch.ends.is_empty();
         let (route, in_transaction) = (&self.state.route, self.state.session.in_transaction());
-        let is_wide = spans_slots(command) || command.name == "publish";
-        if route.is_sharded() && is_wide && !in_transaction {
+        let is_wide = route.is_sharded() && (spans_slots(command) || command.name == "publish");
+        let complete = match is_wide && spans_slots(command) {
+            true => route.check_all(&self.server, command.is_write()),
+            false => Ok(()),
+        };
+        if is_wide && !in_transaction && complete.is_ok() {
             let everywhere = Next::Everywhere(OwnedArgs::new(args.from(0)));
             return Some(match () {
                 () if is_collecting => Step::CommitFirst,
@@ -50,9 +54,8 @@ impl Connection {
                 () => self.defer(place, everywhere),
             });
         }
-        let found = self.target(command, args).and_then(|target| {
-            let Some((slot, need)) = target.filter(|(slot, need)| !route.covers(*slot, *need))
-            else {
+        let found = complete.and_then(|()| self.target(command, args)).and_then(|target| {
+            let Some((slot, need)) = target.filter(|(slot, need)| !route.covers(*slot, *need)) else {
                 return Ok(None);
             };
             Ok(Some((route.find(&self.server, slot, need)?, need)))

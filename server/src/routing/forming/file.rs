@@ -8,13 +8,12 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use strandline_node::GroupId;
 use strandline_replication::cluster::{MAP_FILE, SlotSet};
-use strandline_wal::disk::{RealDisk, SyncMethod, replace_file};
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod, replace_file};
 
 use super::{NAME_LEN, random_hex};
 
 /// The name of the file in the node's directory.
 pub(crate) const MEMBERSHIP_FILE: &str = "membership.json";
-const LOCK_FILE: &str = "membership.lock";
 const VERSION: u32 = 1;
 
 /// The contents of the file.
@@ -56,19 +55,21 @@ impl Membership {
 #[derive(Debug)]
 pub(super) struct MembershipFile {
     dir: PathBuf,
+    disk: RealDisk,
     lock: File,
 }
 
 impl MembershipFile {
     /// Reads the file in `dir`, or creates it. Finishes a `CLUSTER RESET`.
     pub(super) fn open(dir: &Path) -> io::Result<(Self, Membership)> {
-        // This creates the directory durably.
-        RealDisk::open(dir, Some(SyncMethod::PortableFsync)).map_err(io::Error::other)?;
-        let lock = File::create(dir.join(LOCK_FILE))?;
+        let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync)).map_err(io::Error::other)?;
+        disk.create_dir_all(dir).map_err(io::Error::other)?;
+        // The owner of the map's lock file waits for all other locked files next to it.
+        let lock = File::open(dir)?;
         lock.try_lock().map_err(|_| {
             io::Error::other("another process uses the directory; give each node its own --dir")
         })?;
-        let file = Self { dir: dir.to_owned(), lock };
+        let file = Self { dir: dir.to_owned(), disk, lock };
         let mut membership = match fs::read(dir.join(MEMBERSHIP_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Membership::new(),
             bytes => decode(&bytes?)?,
@@ -99,9 +100,7 @@ impl MembershipFile {
     /// Replaces the file durably.
     pub(super) fn save(&self, membership: &Membership) -> io::Result<()> {
         let (path, bytes) = (self.dir.join(MEMBERSHIP_FILE), serde_json::to_vec(membership)?);
-        RealDisk::open(&self.dir, Some(SyncMethod::PortableFsync))
-            .and_then(|disk| replace_file(&disk, &path, &bytes))
-            .map_err(io::Error::other)
+        replace_file(&self.disk, &path, &bytes).map_err(io::Error::other)
     }
 }
 

@@ -188,7 +188,7 @@ fn usable_entry(server: &Server, ip: IpAddr) -> Result<NodeEntry> {
         return Err(NEEDS_SECRET.into());
     }
     let listen = peer_listen(&server.config(), &entry.peer_address).map_err(|it| it.to_string())?;
-    TcpListener::bind(listen).and_then(|_| UdpSocket::bind(listen)).map_err(|error| {
+    TcpListener::bind(listen).map_err(|error| {
         format!("cannot listen on {listen} for peers: {error}; choose a free --cluster-port")
     })?;
     Ok(entry)
