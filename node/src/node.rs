@@ -2,6 +2,7 @@
 
 mod control;
 mod host;
+mod named;
 mod network;
 mod planner;
 mod proposals;
@@ -232,6 +233,50 @@ impl Node {
         self.open_group(&options, Some(Box::new(machine)))
     }
 
+    /// Like [`group`](Node::group), for one of several independent groups on the same nodes. The
+    /// first call in a cluster creates the group with a replica on every node, which needs a
+    /// majority. Every node must open the group.
+    ///
+    /// A name starts with a letter and has up to 64 letters, digits, hyphens and underscores. Each
+    /// group has its own caches, unless the options share a
+    /// [`MemoryBudget`](strandline_engine::MemoryBudget). A node can open 32 groups.
+    ///
+    /// ```
+    /// use strandline_node::{GroupOptions, Node, NodeOptions};
+    ///
+    /// # let dir = tempfile::tempdir()?;
+    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    /// let node = Node::open(dir.path(), NodeOptions::new(1, &format!("1={address}"))?)?;
+    /// let orders = node.named_group("orders", GroupOptions::default())?;
+    /// let users = node.named_group("users", GroupOptions::default())?;
+    /// assert_ne!(orders.id(), users.id());
+    /// # node.close()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Map`] if the name is invalid or the group cannot be created within the request
+    /// timeout. [`Error::InvalidInput`] if this node has not been added to the group by then.
+    /// Otherwise as for [`group`](Node::group).
+    pub fn named_group(&self, name: &str, options: GroupOptions) -> Result<Group> {
+        self.group(self.select(name, options)?)
+    }
+
+    /// Like [`named_group`](Node::named_group), with a state machine that executes commands.
+    ///
+    /// # Errors
+    ///
+    /// As for [`named_group`](Node::named_group) and [`group_with`](Node::group_with).
+    pub fn named_group_with(
+        &self,
+        name: &str,
+        options: GroupOptions,
+        machine: impl Machine + 'static,
+    ) -> Result<Group> {
+        self.group_with(self.select(name, options)?, machine)
+    }
+
     /// Keeps a replica open for each group that the cluster map places on this node, until the node
     /// is closed. The groups of the saved map are open when the call returns.
     ///
@@ -385,6 +430,13 @@ impl Node {
         let closed: Vec<Result<()>> = groups.values().map(Group::close).collect();
         drop(storage);
         closed.into_iter().chain(host).chain([self.inner.network.stop()]).collect()
+    }
+
+    /// Makes `options` refer to the group called `name`.
+    fn select(&self, name: &str, mut options: GroupOptions) -> Result<GroupOptions> {
+        let found = named::find_or_create(self, name, options.request_timeout);
+        options.db.group = pollster::block_on(found)?;
+        Ok(options)
     }
 
     fn close_group(&self, id: GroupId) -> Result<()> {

@@ -4,6 +4,7 @@ mod cluster;
 mod control;
 mod errors;
 mod groups;
+mod hosting;
 mod links;
 mod slow_link;
 mod store;

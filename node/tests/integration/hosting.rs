@@ -1,0 +1,133 @@
+//! Replicas that follow the cluster map: opening, reopening, rebuilding and deleting them.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use pollster::block_on;
+use strandline_node::cluster::{DatabaseChange, MapChange};
+use strandline_node::{
+    Changes, Entry, Error, Group, GroupId, Hosted, Machine, Node, NodeId, PlannerOptions,
+    ReplyBuffer, StorageError,
+};
+
+use crate::cluster::{Cluster, Counter, batch, get, wait_for};
+
+fn open(cluster: &Cluster, id: u64) -> Node {
+    Node::open(cluster.dir.path().join(id.to_string()), cluster.node_options(id)).unwrap()
+}
+
+/// Opens a node that hosts the groups of the map and takes part in repairs.
+fn open_host(cluster: &Cluster, id: u64) -> Node {
+    let node = open(cluster, id);
+    node.host_groups(cluster.options.clone(), |_, _| Hosted::new(Counter)).unwrap();
+    let rebuild_after = Some(Duration::from_secs(1));
+    node.start_planner(PlannerOptions { rebuild_after, ..Default::default() }, |_| Vec::new()).unwrap();
+    node
+}
+
+fn create_database(node: &Node, name: &str, copies: u8) -> GroupId {
+    let (nodes, avoid) = (BTreeSet::new(), BTreeSet::new());
+    let create = DatabaseChange::Create { name: name.into(), is_sharded: false, copies, nodes, avoid };
+    let map = wait_for(|| block_on(node.change_map(MapChange::Database(create.clone()))).ok());
+    map.groups_of(name).next().unwrap().0
+}
+
+/// Waits until `group` has three voters, none of them on `absent`, and returns their nodes.
+fn wait_for_voters(group: &Group, absent: NodeId) -> Vec<NodeId> {
+    wait_for(|| {
+        let status = group.status().cluster?.replica;
+        let nodes: Vec<_> = status.membership.voters().into_iter().map(NodeId::hosting).collect();
+        (nodes.len() == 3 && !nodes.contains(&absent) && !status.is_changing).then_some(nodes)
+    })
+}
+
+#[test]
+fn named_groups_are_separate_and_reopen_without_a_majority() {
+    let cluster = Cluster::new(2);
+    let nodes = [1, 2].map(|id| open(&cluster, id));
+    let named = |node: &Node, name| node.named_group(name, cluster.options.clone()).unwrap();
+    let [orders, users] = ["orders", "users"].map(|name| nodes.each_ref().map(|node| named(node, name)));
+    orders[0].write(&batch("key", b"order")).unwrap();
+    users[1].write(&batch("key", b"user")).unwrap();
+    assert_eq!(get(&orders[1], "key"), Some(b"order".to_vec()));
+    let refused = nodes[0].named_group("no spaces", cluster.options.clone());
+    assert!(matches!(refused, Err(Error::Map(_))));
+    nodes.iter().for_each(|node| node.close().unwrap());
+
+    let reopened = [1, 2].map(|id| named(&open(&cluster, id), "users"));
+    assert_eq!(get(&reopened[0], "key"), Some(b"user".to_vec()));
+}
+
+#[test]
+fn a_dead_nodes_replica_is_rebuilt_elsewhere_and_deleted_when_it_returns() {
+    let cluster = Cluster::new(4);
+    let mut nodes: Vec<Node> = (1..=4).map(|id| open_host(&cluster, id)).collect();
+    let id = create_database(&nodes[0], "orders", 3);
+    let group = wait_for(|| nodes[1].hosted(id));
+    group.write(&batch("key", b"value")).unwrap();
+    assert_eq!(wait_for_voters(&group, NodeId(4)), [1, 2, 3].map(NodeId));
+    assert_eq!(get(&wait_for(|| nodes[2].hosted(id)), "key"), Some(b"value".to_vec()));
+
+    // The first node also runs the planner, so another must take that over.
+    nodes[0].close().unwrap();
+    wait_for_voters(&group, NodeId(1));
+    assert_eq!(get(&nodes[3].hosted(id).unwrap(), "key"), Some(b"value".to_vec()));
+    let ordinary = nodes[1].map().unwrap().groups[&GroupId::FIRST].replicas.len();
+    assert_eq!(ordinary, 4, "the default database of an ordinary cluster is left alone");
+
+    let dir = id.dir(nodes[0].dir());
+    assert!(dir.exists());
+    nodes[0] = open_host(&cluster, 1);
+    wait_for(|| (!dir.exists() && nodes[0].hosted(id).is_none()).then_some(()));
+
+    // A drained node hands its replica on, leaves the cluster and keeps its files.
+    block_on(nodes[0].change_map(MapChange::Drain { node: NodeId(4), is_draining: true })).unwrap();
+    wait_for(|| (!nodes[1].map()?.nodes.contains_key(&NodeId(4))).then_some(()));
+    wait_for_voters(&group, NodeId(4));
+    assert_eq!(get(&nodes[0].hosted(id).unwrap(), "key"), Some(b"value".to_vec()));
+    assert!(id.dir(nodes[3].dir()).exists());
+    nodes.iter().for_each(|node| node.close().unwrap());
+}
+
+/// Fails on every command: with a panic if the command says so, and otherwise with an error.
+struct Failing;
+
+impl Machine for Failing {
+    fn apply(
+        &mut self,
+        entry: &Entry<'_>,
+        _: &mut Changes<'_>,
+        _: ReplyBuffer<'_>,
+    ) -> Result<(), StorageError> {
+        assert_ne!(entry.command, b"panic");
+        Err(StorageError::Stopped { reason: "a temporary fault".into() })
+    }
+}
+
+#[test]
+fn a_failed_replica_is_reopened_alone_unless_it_has_panicked() {
+    let cluster = Cluster::new(1);
+    let (node, opened) = (open(&cluster, 1), Arc::new(Mutex::new(Vec::new())));
+    let log = opened.clone();
+    let factory = move |id, _: &_| {
+        let mut log = log.lock().unwrap();
+        let is_first = !log.contains(&id);
+        log.push(id);
+        if is_first { Hosted::new(Failing) } else { Hosted::new(Counter) }
+    };
+    node.host_groups(cluster.options.clone(), factory).unwrap();
+    let [panics, fails] = ["panics", "fails"].map(|name| create_database(&node, name, 1));
+    for (id, command) in [(panics, &b"panic"[..]), (fails, b"count")] {
+        let group = wait_for(|| node.hosted(id));
+        group.execute(command).unwrap_err();
+        wait_for(|| group.status().cluster.filter(|status| status.has_stopped));
+    }
+    assert_eq!(wait_for(|| node.hosted(fails)?.execute(b"count").ok()), [2]);
+    assert_eq!(*opened.lock().unwrap(), [GroupId::FIRST, panics, fails, fails]);
+    assert!(node.hosted(panics).unwrap().status().cluster.unwrap().has_panicked);
+    // The groups that failed report their errors again here.
+    let _ = node.close();
+}
