@@ -22,7 +22,7 @@ use strandline_replication::group::{
 };
 use strandline_replication::{Options, ReplicaId, SetAside};
 use strandline_wal::disk::{Disk, RealDisk, SharedDisk, SyncMethod};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 pub(crate) use control::Control;
 use host::HostThread;
@@ -319,6 +319,14 @@ impl Node {
         options.validate()?;
         planner::start(self, options, slot_bytes);
         Ok(())
+    }
+
+    /// Asks all nodes, and describes in one line the work that the planner has left after `node` was
+    /// added or began to drain. Returns `None` if there is none, or if the node has been removed.
+    pub async fn planner_progress(&self, options: &PlannerOptions, node: NodeId) -> Option<String> {
+        let (own, options, (sender, description)) = (self.clone(), options.clone(), oneshot::channel());
+        self.spawn(async move { drop(sender.send(planner::describe(&own, &options, node).await)) });
+        description.await.unwrap_or_else(|_| Some(Refusal::Closed.to_string()))
     }
 
     /// The groups that have been opened on this node.

@@ -9,7 +9,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use strandline_replication::cluster::planner::{GroupReport, Observations, next_step};
+use strandline_replication::cluster::planner::{GroupReport, Observations, next_step, progress};
 use strandline_replication::cluster::{ClusterMap, Health, Liveness, MapChange, NODE_REPLICAS_MAX};
 use strandline_replication::group::{GroupId, NodeId};
 use strandline_replication::{Role, Term};
@@ -95,6 +95,15 @@ pub(super) fn start(
         std::future::ready(encoded.map_err(|error| error.to_string()))
     });
     node.spawn(Driver { options, down_since: BTreeMap::new() }.run(node.downgrade()));
+}
+
+pub(super) async fn describe(node: &Node, options: &PlannerOptions, subject: NodeId) -> Option<String> {
+    let mut seen = observe(node, &node.liveness()).await;
+    let Some(map) = node.map() else { return Some("this node has no cluster map yet".into()) };
+    // The planner does not wait for a node whose replicas it has already rebuilt.
+    let is_lost = |id: &&NodeId| !seen.running.contains_key(id) && map.replica_count(**id) == 0;
+    seen.lost = map.nodes.keys().filter(is_lost).copied().collect();
+    progress(&map, &seen, options.groups_per_node, subject)
 }
 
 fn report(

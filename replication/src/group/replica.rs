@@ -384,7 +384,8 @@ impl GroupReplica {
             sent.waiter.fail(Failure::Unknown);
         }
         if self.is_leader() && self.clock.lead(steady_us) {
-            let times = self.nodes.others().map(|node| (node.id, PeerMessage::Time(wall_ms)));
+            let members = self.replica.status().peers.into_iter();
+            let times = members.map(|peer| (NodeId::hosting(peer.id), PeerMessage::Time(wall_ms)));
             effects.messages.extend(times);
         }
         if self.follower.tick() {

@@ -2,10 +2,11 @@
 //!
 //! ```text
 //! MEMBER LIST                              one line per node
-//! MEMBER ADD ID=HOST:PORT@PEERPORT[+witness]
+//! MEMBER ADD ID=HOST:PORT@PEERPORT[+witness] [PROXY]
 //! MEMBER REMOVE ID                         repeat it until the node is no longer listed
 //! MEMBER MOVE ... and MEMBER CANCEL ID     see the module `moves`
 //! MEMBER MODE ...                          see the module `mode`
+//! MEMBER PROGRESS ID                       the data that has yet to move; empty at the end
 //! ```
 //!
 //! Any node accepts a change, and replies once it is in the cluster map. The leader then follows the
@@ -18,12 +19,12 @@ use strandline_replication::{MemberRole, PeerState, PeerStatus, Role, Status};
 use super::Next;
 use crate::connection::Context;
 use strandline_node::TICK;
-use strandline_node::cluster::MapChange;
+use strandline_node::cluster::{MapChange, NodeEntry};
 use strandline_node::{NodeId, NodeInfo, NodeList};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 
-/// `MEMBER LIST | ADD node | REMOVE id`
+/// `MEMBER LIST | ADD node | REMOVE id | PROGRESS id`
 pub(super) fn member(
     connection: &mut Context<'_>,
     args: Args<'_>,
@@ -38,31 +39,40 @@ pub(super) fn member(
     if args.is(1, "mode") {
         return super::mode::mode(connection.server, args, reply);
     }
+    let standalone = || CommandError::other("ERR this node is standalone: it has no cluster");
+    connection.server.node().ok_or_else(standalone)?;
     if args.is(1, "list") && args.len() == 2 {
-        let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
-            return Err(
-                CommandError::other("ERR this node is standalone: it has no cluster").into()
-            );
-        };
+        let cluster = connection.state.route.require()?.group().status().cluster;
+        let cluster = cluster.ok_or_else(standalone)?;
         let lines = lines(&cluster.nodes, &cluster.replica);
         reply.array(lines.len());
         lines.iter().for_each(|line| reply.bulk(line.as_bytes()));
         return Ok(Next::Continue);
     }
     let change = match args.len() {
-        3 if args.is(1, "add") => {
-            let node = NodeInfo::parse(&String::from_utf8_lossy(args.at(2)));
-            MapChange::AddMember(
-                node.map_err(|error| CommandError::Other(format!("ERR {error}").into()))?,
-            )
-        }
+        3 if args.is(1, "add") => MapChange::AddMember(node(args.at(2))?),
+        4 if args.is(1, "add") && args.is(3, "proxy") => add_proxy(node(args.at(2))?)?,
+        3 if args.is(1, "progress") => return Ok(Next::Progress(id(args.at(2))?)),
         3 if args.is(1, "remove") => MapChange::RemoveMember(id(args.at(2))?),
         _ => {
-            let text = "ERR MEMBER LIST | ADD ID=HOST:PORT@PEERPORT[+witness] | REMOVE ID | MODE";
+            let text = "ERR MEMBER LIST | ADD ID=HOST:PORT@PEERPORT[+witness] [PROXY] | REMOVE ID | PROGRESS ID | MODE";
             return Err(CommandError::other(text).into());
         }
     };
     Ok(Next::ChangeMap(change))
+}
+
+fn node(argument: &[u8]) -> Result<NodeInfo, CommandError> {
+    let node = NodeInfo::parse(&String::from_utf8_lossy(argument));
+    node.map_err(|error| CommandError::Other(format!("ERR {error}").into()))
+}
+
+fn add_proxy(node: NodeInfo) -> Result<MapChange, CommandError> {
+    let NodeInfo { id, address, peer_address, is_witness: false } = node else {
+        return Err(CommandError::other("ERR a proxy has no replicas, so it cannot be a witness"));
+    };
+    let entry = NodeEntry { address, peer_address, is_proxy: true, ..NodeEntry::default() };
+    Ok(MapChange::AddNode { id, entry })
 }
 
 pub(super) fn id(argument: &[u8]) -> Result<NodeId, CommandError> {

@@ -71,6 +71,8 @@ pub enum Next {
     Recover(Option<std::collections::BTreeSet<strandline_node::NodeId>>),
     /// Changes the cluster map and replies with the result.
     ChangeMap(strandline_node::cluster::MapChange),
+    /// Replies with the work that is left after this node was added or began to leave.
+    Progress(strandline_node::NodeId),
     /// Starts or stops following a primary and replies with the result.
     Follow(crate::replicaof::role_change::RoleChange),
     /// Turns this connection into a replication stream to a replica.

@@ -133,6 +133,11 @@ impl Connection {
                 self.execute_everywhere(args.args()).await;
                 true
             }
+            Next::Progress(node) => {
+                let left = crate::runtime::planner::progress(&self.server, node).await;
+                Reply::new(&mut self.output, self.state.protocol).bulk(left.as_bytes());
+                true
+            }
             Next::Status => {
                 let status = Snapshot::gather(&self.server).await.json();
                 Reply::new(&mut self.output, self.state.protocol).bulk(status.as_bytes());

@@ -4,7 +4,7 @@ pub mod housekeeping;
 pub mod logging;
 pub(crate) mod member;
 pub mod ownership;
-mod planner;
+pub(crate) mod planner;
 pub mod read_failures;
 pub mod server;
 pub mod shutdown;

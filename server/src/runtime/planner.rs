@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_node::{PlannerOptions, Result};
+use strandline_node::{NodeId, PlannerOptions, Result};
 
 use super::server::Server;
 use crate::config::Config;
@@ -27,4 +27,11 @@ pub(super) fn start(server: &Arc<Server>) -> Result<()> {
         let usages = store.map(|store| store.redis().slots.usages()).unwrap_or_default();
         usages.into_iter().map(|(slot, usage)| (slot, usage.bytes)).collect()
     })
+}
+
+/// Returns the reply to `MEMBER PROGRESS`, which is empty when no work is left.
+pub(crate) async fn progress(server: &Server, subject: NodeId) -> String {
+    let Some(node) = server.node() else { return String::new() };
+    let options = options(&server.config());
+    node.planner_progress(&options, subject).await.unwrap_or_default()
 }

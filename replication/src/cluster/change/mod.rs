@@ -52,6 +52,7 @@ pub enum MapChange {
     AddMember(NodeInfo),
     /// Takes the next step of removing a node. If the default database is not sharded, the first
     /// step removes the node's replica. Once that has left its group, the change removes the node.
+    /// A node with other replicas is [drained](Self::Drain).
     RemoveMember(NodeId),
     /// Records a node's current directory, which makes the node eligible as an acceptor.
     RegisterDirectory {
@@ -239,7 +240,7 @@ impl ClusterMap {
             MapChange::AddNode { id, entry } => nodes::add(self, *id, entry),
             MapChange::RemoveNode(id) => nodes::remove(self, *id),
             MapChange::AddMember(node) => nodes::add_member(self, node),
-            MapChange::RemoveMember(id) => nodes::remove_member(self, *id),
+            MapChange::RemoveMember(id) => nodes::remove_member(self, *id, suspected),
             MapChange::RegisterDirectory { node, directory } => {
                 self.node_mut(*node).map(|node| node.directory = Some(*directory))
             }

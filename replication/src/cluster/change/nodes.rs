@@ -1,5 +1,7 @@
 //! Adds and removes nodes.
 
+use std::collections::BTreeSet;
+
 use super::{MapError, replicas};
 use crate::cluster::{ClusterMap, DEFAULT_DATABASE, NodeEntry};
 use crate::group::{GroupId, NodeId, NodeInfo, nodes};
@@ -9,6 +11,11 @@ pub(super) fn add(map: &mut ClusterMap, id: NodeId, entry: &NodeEntry) -> Result
         Some(known) if known.is_witness != entry.is_witness => {
             return Err(MapError::Invalid(format!(
                 "node {id} is already a member, and cannot change to or from a witness"
+            )));
+        }
+        Some(known) if entry.is_proxy && !known.is_proxy => {
+            return Err(MapError::Invalid(format!(
+                "node {id} is already a member, and cannot become a proxy"
             )));
         }
         Some(known) => {
@@ -48,7 +55,7 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
         )));
     }
     // An empty set would allow the database on every node.
-    let is_last = |nodes: &std::collections::BTreeSet<NodeId>| nodes.iter().eq([&id]);
+    let is_last = |nodes: &BTreeSet<NodeId>| nodes.iter().eq([&id]);
     if let Some((name, _)) = map.databases.iter().find(|(_, database)| is_last(&database.nodes)) {
         return Err(MapError::Invalid(format!("node {id} is the only node of database {name}")));
     }
@@ -75,7 +82,13 @@ pub(super) fn unnamed_entry(node: &NodeInfo) -> NodeEntry {
 }
 
 pub(super) fn add_member(map: &mut ClusterMap, node: &NodeInfo) -> Result<(), MapError> {
+    let gains_capacity = !map.nodes.contains_key(&node.id) && !node.is_witness;
     add(map, node.id, &unnamed_entry(node))?;
+    map.node_mut(node.id)?.is_draining = false;
+    // The operator expects the node to get its share, even if the slots were assigned by hand.
+    if let Some(database) = map.databases.get_mut(DEFAULT_DATABASE) {
+        database.is_balanced |= gains_capacity && database.is_sharded;
+    }
     if let Some(group) = ordinary_group(map).filter(|_| !map.nodes[&node.id].is_proxy) {
         replicas::add(map, group, node.id)?;
         count_copies(map, group);
@@ -83,10 +96,19 @@ pub(super) fn add_member(map: &mut ClusterMap, node: &NodeInfo) -> Result<(), Ma
     Ok(())
 }
 
-pub(super) fn remove_member(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
-    let Some(group) = ordinary_group(map).filter(|group| map.hosts(*group, id)) else {
+pub(super) fn remove_member(
+    map: &mut ClusterMap,
+    id: NodeId,
+    suspected: &BTreeSet<NodeId>,
+) -> Result<(), MapError> {
+    if map.replica_count(id) == 0 {
         return remove(map, id);
-    };
+    }
+    let ordinary = ordinary_group(map).filter(|group| map.hosts(*group, id));
+    if map.replica_count(id) > usize::from(ordinary.is_some()) {
+        super::groups::drain(map, id, true, suspected)?;
+    }
+    let Some(group) = ordinary else { return Ok(()) };
     replicas::remove(map, group, id)?;
     count_copies(map, group);
     Ok(())

@@ -22,6 +22,7 @@
 //! logs. A poor plan can therefore waste work, but cannot lose data.
 
 mod groups;
+mod progress;
 mod replicas;
 mod slots;
 #[cfg(test)]
@@ -31,6 +32,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+
+pub use progress::progress;
 
 use super::{ClusterMap, DEFAULT_DATABASE, Database, GroupPlan, SlotSet};
 use crate::ReplicaId;
@@ -117,14 +120,7 @@ pub enum Step {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub fn next_step(map: &ClusterMap, seen: &Observations, groups_per_node: usize) -> Option<Step> {
-    let mut replica_counts: BTreeMap<NodeId, usize> = map.nodes.keys().map(|id| (*id, 0)).collect();
-    for plan in map.groups.values() {
-        let leaving = plan.leaving.keys().map(|replica| NodeId::hosting(*replica));
-        for node in holders(plan).chain(leaving).collect::<BTreeSet<_>>() {
-            *replica_counts.entry(node).or_default() += 1;
-        }
-    }
-    let cluster = Cluster { map, seen, groups_per_node, replica_counts };
+    let cluster = Cluster::new(map, seen, groups_per_node);
     let scopes: Vec<Scope<'_>> =
         map.databases.iter().map(|(name, database)| Scope::new(&cluster, name, database)).collect();
     let goals: [fn(&Scope<'_>) -> Option<Step>; 5] =
@@ -141,7 +137,18 @@ struct Cluster<'a> {
     replica_counts: BTreeMap<NodeId, usize>,
 }
 
-impl Cluster<'_> {
+impl<'a> Cluster<'a> {
+fn new(map: &'a ClusterMap, seen: &'a Observations, groups_per_node: usize) -> Self {
+    let mut replica_counts: BTreeMap<NodeId, usize> = map.nodes.keys().map(|id| (*id, 0)).collect();
+    for plan in map.groups.values() {
+        let leaving = plan.leaving.keys().map(|replica| NodeId::hosting(*replica));
+        for node in holders(plan).chain(leaving).collect::<BTreeSet<_>>() {
+            *replica_counts.entry(node).or_default() += 1;
+        }
+    }
+Cluster { map, seen, groups_per_node, replica_counts }
+}
+
     fn update_nodes(&self) -> Option<Step> {
         self.map.nodes.iter().find_map(|(id, node)| match self.seen.running.get(id) {
             _ if node.is_draining && self.replica_counts[id] == 0 => Some(Step::RemoveNode(*id)),

@@ -370,6 +370,27 @@ fn a_huge_slot_ends_up_alone_and_can_still_be_drained() {
 }
 
 #[test]
+fn progress_is_reported_until_nothing_is_left_to_do() {
+    let mut model = Model::sharded(3);
+    let node = model.add(NodeEntry::default());
+    let describe = |model: &mut Model| {
+        let seen = model.observe();
+        progress(&model.map, &seen, 1, node)
+    };
+    model.down.insert(node);
+    assert_eq!(describe(&mut model).unwrap(), "node 4: slots 0, replicas 0; node 4 does not answer");
+    model.down.clear();
+    for _ in 0..2 {
+        while describe(&mut model).is_some() {
+            assert!(model.round());
+        }
+        assert!(!model.round());
+        model.change(MapChange::RemoveMember(node));
+    }
+    assert!(!model.map.nodes.contains_key(&node));
+}
+
+#[test]
 fn a_step_from_an_older_version_has_no_effect() {
     let mut model = Model::sharded(3);
     let version = model.map.version;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
+use super::rebalance::{self, Change, Outline};
 use super::view::{self, Member, members};
 use super::{Target, connect, leader_address, leader_fields};
 use crate::cli::error::{Error, Result};
@@ -18,7 +19,7 @@ use crate::cli::output;
 use strandline_node::NodeInfo;
 
 /// How often to poll the cluster.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often to print progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The reason for waiting when the queried node knows no leader.
@@ -29,7 +30,7 @@ const SECONDS_MAX: u64 = 86_400;
 const NOT_FOLLOWED: &str = "the leader has not made the change yet; it waits until a majority of \
                             the resulting voters is running";
 /// Error codes that justify a retry.
-const TRANSIENT_ERRORS: [&str; 5] = ["CLUSTERDOWN", "TRYAGAIN", "THROTTLED", "MISCONF", "UNKNOWN"];
+pub(super) const TRANSIENT_ERRORS: [&str; 5] = ["CLUSTERDOWN", "TRYAGAIN", "THROTTLED", "MISCONF", "UNKNOWN"];
 
 /// Add a node: it catches up as a learner and then becomes a voter.
 #[derive(Debug, Args)]
@@ -39,6 +40,9 @@ pub(crate) struct AddArgs {
     /// The new node, as ID=HOST:PORT@PEERPORT[+witness]. It must be running with --join.
     #[arg(value_name = "ID=HOST:PORT@PEERPORT")]
     new: String,
+    /// Give the node no replicas, so that it only passes requests on.
+    #[arg(long)]
+    proxy: bool,
     /// The timeout in seconds. Catching up can take a long time.
     #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
     seconds: u64,
@@ -52,9 +56,9 @@ pub(crate) struct RemoveArgs {
     /// The ID of the node.
     #[arg(value_name = "ID")]
     id: u64,
-    /// The timeout in seconds.
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
-    seconds: u64,
+    /// The timeout in seconds. The default is 60, or 3600 if data has to move.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
+    seconds: Option<u64>,
 }
 
 /// The next step of a membership change.
@@ -71,14 +75,23 @@ pub(super) fn add(args: &AddArgs) -> Result<bool> {
     let node =
         NodeInfo::parse(&args.new).map_err(|error| Error::Usage { reason: error.to_string() })?;
     let step = |members: &[Member]| add_step(&node, members);
-    let fields = leader_fields(&args.target)?;
-    let cluster = fields.get("cluster_id").map_or("1", String::as_str);
+    let outline = Outline::of(&args.target)?;
+    let cluster = outline.cluster_id();
     let hint = format!(
         "is it running, as: strandline serve --node-id {} --cluster '{node}' --cluster-id \
          {cluster} --join? Run the same command again to resume",
         node.id
     );
-    change(&args.target, Duration::from_secs(args.seconds), node.id.0, &hint, step)
+    let (id, timeout) = (node.id.0, Duration::from_secs(args.seconds));
+    let words = ["ADD", &args.new, "PROXY"];
+    let (request, done) = match args.proxy {
+        true => (&words[..], format!("node {id} is a proxy")),
+        false if outline.is_sharded() => {
+            (&words[..2], format!("node {id} has joined, and the data is balanced"))
+        }
+        false => return change(&args.target, timeout, id, &hint, step),
+    };
+    rebalance::run(&args.target, &outline, &Change { id, request, done, hint: &hint, timeout })
 }
 
 fn add_step(node: &NodeInfo, members: &[Member]) -> Step {
@@ -104,6 +117,14 @@ fn add_step(node: &NodeInfo, members: &[Member]) -> Step {
 
 pub(super) fn remove(args: &RemoveArgs) -> Result<bool> {
     let id = args.id.to_string();
+    let done = format!("node {id} is removed: stop it; its directory is no longer needed");
+    let hint = "run the same command again to resume";
+    let outline = Outline::of(&args.target)?;
+    if outline.is_sharded() || outline.has_several_groups() {
+        let (request, timeout) = (&["REMOVE", &id], Duration::from_secs(args.seconds.unwrap_or(3600)));
+        let change = Change { id: args.id, request, done, hint, timeout };
+        return rebalance::run(&args.target, &outline, &change);
+    }
     if members(&args.target)?.iter().all(|member| member.get("id") != id) {
         // Let the leader decide whether the node was already removed or never existed.
         ask(&args.target, &["REMOVE".into(), id.clone()])?;
@@ -112,10 +133,9 @@ pub(super) fn remove(args: &RemoveArgs) -> Result<bool> {
         if members.iter().any(|member| member.get("id") == id) {
             return Step::Ask(vec!["REMOVE".into(), id.clone()]);
         }
-        Step::Done(format!("node {id} is removed: stop it; its directory is no longer needed"))
+        Step::Done(done.clone())
     };
-    let hint = "run the same command again to resume";
-    change(&args.target, Duration::from_secs(args.seconds), args.id, hint, step)
+    change(&args.target, Duration::from_secs(args.seconds.unwrap_or(60)), args.id, hint, step)
 }
 
 /// Takes steps until the change is complete. Returns false on timeout.

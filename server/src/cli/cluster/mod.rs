@@ -4,6 +4,7 @@
 mod certificates;
 mod change;
 mod init;
+mod rebalance;
 mod recover;
 mod set;
 pub(super) mod slots;
