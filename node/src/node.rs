@@ -207,8 +207,8 @@ impl Node {
         self.inner.network.peers().datagram_stats()
     }
 
-    /// Opens or creates the group `options.db.group` as a key-value store that is written in
-    /// batches. A new replica takes part once the cluster map has given it an id.
+    /// Opens or creates the cluster's first group as a key-value store that is written in batches.
+    /// If `options.db.group` names another group, that one must be in the cluster map. A new replica takes part once the cluster map has given it an id.
     ///
     /// # Errors
     ///

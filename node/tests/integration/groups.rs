@@ -7,7 +7,6 @@ use std::sync::mpsc;
 use pollster::block_on;
 use strandline_engine::EntryKind;
 use strandline_node::{EntryHeader, Failure, Group, GroupId, Node, NodeId, Refusal, RequestError};
-use strandline_replication::RecoveryStatus;
 
 use crate::cluster::{Cluster, Counter, PATIENCE, batch, get, term, wait_for};
 
@@ -19,18 +18,12 @@ fn open_nodes(cluster: &Cluster) -> Vec<Node> {
     (1..).take(cluster.peers.len() - 1).map(|id| open(id).unwrap()).collect()
 }
 
-fn open_group(cluster: &Cluster, node: &Node, id: u64) -> Group {
-    let mut options = cluster.options.clone();
-    options.db.group = GroupId(id);
-    node.group_with(options, Counter).unwrap()
-}
-
-/// Waits until every replica votes, so that the group survives the loss of any one.
-fn wait_until_formed(groups: &[Group]) {
-    let votes = |group: &Group| {
-        group.status().cluster.unwrap().replica.recovery_status == RecoveryStatus::Normal
-    };
-    wait_for(|| groups.iter().all(votes).then_some(()));
+/// Opens the group with this name on all nodes, and waits until each replica has taken part in it.
+fn open_group(cluster: &Cluster, nodes: &[Node], name: &str) -> Vec<Group> {
+    let open = |node: &Node| node.named_group_with(name, cluster.options.clone(), Counter).unwrap();
+    let groups: Vec<Group> = nodes.iter().map(open).collect();
+    groups.iter().for_each(|group| drop(group.read().unwrap()));
+    groups
 }
 
 fn command(text: &[u8]) -> Vec<u8> {
@@ -41,29 +34,26 @@ fn command(text: &[u8]) -> Vec<u8> {
 fn groups_on_the_same_nodes_are_independent() {
     let cluster = Cluster::new(3);
     let nodes = open_nodes(&cluster);
-    let [first, second] = [1, 2]
-        .map(|id| nodes.iter().map(|node| open_group(&cluster, node, id)).collect::<Vec<_>>());
+    let [first, second] = ["default", "second"].map(|name| open_group(&cluster, &nodes, name));
     first[0].write(&batch("key", b"first")).unwrap();
     second[1].write(&batch("key", b"second")).unwrap();
-    assert_eq!(get(&first[2], "key"), Some(b"first".to_vec()));
+    assert_eq!(get(&second[2], "key"), Some(b"second".to_vec()));
     assert_eq!(nodes[0].groups().keys().collect::<Vec<_>>(), [&GroupId(1), &GroupId(2)]);
 
-    // The first group loses its majority.
-    wait_until_formed(&first);
-    let before = term(&second[1]);
-    first[..2].iter().for_each(|group| group.close().unwrap());
-    assert_eq!(get(&second[0], "key"), Some(b"second".to_vec()));
-    assert_eq!(term(&second[1]), before);
-    assert_eq!(get(&open_group(&cluster, &nodes[0], 1), "key"), Some(b"first".to_vec()));
+    // The second group loses its majority.
+    let before = term(&first[0]);
+    second[..2].iter().for_each(|group| group.close().unwrap());
+    assert_eq!(get(&first[0], "key"), Some(b"first".to_vec()));
+    assert_eq!(term(&first[0]), before);
+    let reopened = open_group(&cluster, &nodes[..1], "second");
+    assert_eq!(get(&reopened[0], "key"), Some(b"second".to_vec()));
 }
 
 #[test]
 fn a_node_without_a_replica_proposes_through_its_peers() {
     let cluster = Cluster::new(3);
     let nodes = open_nodes(&cluster);
-    let groups: Vec<_> = nodes.iter().map(|node| open_group(&cluster, node, 1)).collect();
-    wait_until_formed(&groups);
-    groups[2].close().unwrap();
+    open_group(&cluster, &nodes, "default")[2].close().unwrap();
     let reply = wait_for(|| match block_on(nodes[2].propose_to(GroupId(1), &command(b"count"))) {
         Err(Failure::Refused(refusal)) if refusal.is_transient() => None,
         outcome => Some(outcome),
