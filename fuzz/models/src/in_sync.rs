@@ -1,10 +1,10 @@
 //! The in-sync set of the commit rule `all`: every member holds every committed entry.
 //!
 //! The model runs the real [`InSyncTracker`] and the real changes of a [`GroupPlan`] on top of an
-//! abstract Raft with three replicas and two terms. The cluster map is one register that each replica learns at
-//! any later time. A requested change is applied at any later time or never, so its outcome is
-//! unknown, also after its leader has crashed or been deposed. A deposed leader keeps committing on
-//! old acknowledgements, and a leader may suspect any replica at any time.
+//! abstract Raft with three replicas and two terms. The cluster map is one register that each
+//! replica learns at any later time. A requested change is applied at any later time or never, so
+//! its outcome is unknown, also after its leader has crashed or been deposed. A deposed leader
+//! keeps committing on old acknowledgements, and a leader may suspect any replica at any time.
 
 use std::collections::BTreeSet;
 

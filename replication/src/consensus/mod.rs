@@ -170,8 +170,8 @@ impl Consensus {
         Ok(consensus)
     }
 
-    /// Replaces the election timeout that raft-rs has drawn from its own random source, and enforces
-    /// the commit gate. This must follow every call into raft-rs.
+    /// Replaces the election timeout that raft-rs has drawn from its own random source, and
+    /// enforces the commit gate. This must follow every call into raft-rs.
     fn reset_election_timeout(&mut self) {
         self.run_canaries();
         self.enforce_commit_gate();

@@ -270,7 +270,7 @@ pub const CANARIES: &[Canary] = &[
     Canary {
         number: 82,
         name: "leader stops waiting for a member before its removal is decided",
-        seeds: 50,
+        seeds: 200,
         profile: "in-sync",
         by: &[Checker::InSync],
     },
@@ -284,7 +284,7 @@ pub const CANARIES: &[Canary] = &[
     Canary {
         number: 84,
         name: "leader does not wait for a member whose addition is undecided",
-        seeds: 50,
+        seeds: 200,
         profile: "in-sync",
         by: &[Checker::InSync],
     },
@@ -305,7 +305,7 @@ pub const CANARIES: &[Canary] = &[
     Canary {
         number: 87,
         name: "chain member acknowledges for its downstream",
-        seeds: 50,
+        seeds: 200,
         profile: "in-sync",
         by: &[Checker::InSync],
     },
