@@ -202,7 +202,10 @@ impl Connection {
     /// Waits for more input. Returns the number of bytes read, or 0 if the client has closed.
     pub(super) async fn receive(&mut self) -> std::io::Result<usize> {
         self.make_room();
-        let len = self.stream.read_buf(&mut self.input).await?;
+        let mut len = self.stream.read_buf(&mut self.input).await?;
+        if len > 0 {
+            len += self.stream.read_more_records(&mut self.input);
+        }
         self.count_input(len);
         Ok(len)
     }
@@ -217,7 +220,7 @@ impl Connection {
     /// Removes the executed requests from the input buffer.
     pub(super) fn drop_taken(&mut self, requests: usize) {
         let was_full = self.input.len() == self.input.capacity();
-        let wanted = room_for(self.taken, requests);
+        let wanted = room_for(self.taken, requests).max(self.gate.read_len());
         self.input.drain(..self.taken);
         self.taken = 0;
         if self.input.is_empty() && self.input.capacity() > KEPT_LEN_MAX {

@@ -222,7 +222,7 @@ impl Connection {
                 }
                 self.slot.idle.set(false);
             }
-            self.gate.begin_round(clock::steady_us());
+            self.gate.begin_round(clock::steady_us(), self.input.len() == self.input.capacity());
             let stays_open = self.execute_requests().await;
             yield_to_others().await;
             let pause = self.gate.end_round(clock::steady_us(), || self.stream.unread_len());

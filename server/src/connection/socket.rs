@@ -4,10 +4,10 @@ use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 
-use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf, Ready};
 use tokio::net::{TcpStream, UnixStream};
 
 use super::listener::tls::ClientTls;
@@ -83,6 +83,18 @@ impl Stream {
             Poll::Ready(result) => result,
             Poll::Pending => Err(ErrorKind::WouldBlock.into()),
         }
+    }
+
+    /// Fills the spare capacity of `input` with the TLS records that have already arrived, and returns
+    /// their length. One read yields only one record, which would hide a backlog. The next read
+    /// reports an error or the end of the stream.
+    pub(super) fn read_more_records(&mut self, input: &mut Vec<u8>) -> usize {
+        let (before, context) = (input.len(), &mut Context::from_waker(Waker::noop()));
+        while !matches!(self, Stream::Tcp(_) | Stream::Unix(_))
+            && input.len() < input.capacity()
+            && matches!(pin!(self.read_buf(input)).poll(context), Poll::Ready(Ok(1..)))
+        {}
+        input.len() - before
     }
 
     /// Returns the number of bytes that the kernel has received and that have not been read.

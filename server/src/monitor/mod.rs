@@ -169,11 +169,11 @@ async fn watch(server: &Arc<Server>) {
             let certificates = certificates(&server.config().clone());
             server.monitor.observed().certificates = certificates;
         }
-        server.overload.tick(clock::steady_us());
         let totals = Totals::of(server);
         server.monitor.observed().history.record(totals);
 
         let snapshot = Snapshot::local(server);
+        server.overload.tick(clock::steady_us(), snapshot.own().activity.sync_p50_us);
         report_mode(server, &snapshot, &mut debounce);
         let due = watcher.tick(&snapshot, &server.events.open());
         // Before reporting, and when nodes come into reach, learn what the others have reported.

@@ -6,7 +6,7 @@ use crate::replicaof::state::admission_flags::NO_REPLICAS;
 use crate::runtime::server::Server;
 
 /// A mode other than shedding is adopted after this many ticks, so that an election is not reported.
-const HOLD_TICKS: u32 = 8;
+const HOLD_TICKS: u32 = 16;
 
 /// Returns the mode that the node is in at this moment, and its cause.
 pub(super) fn current(server: &Server, snapshot: &Snapshot) -> (Mode, &'static str) {

@@ -155,7 +155,7 @@ fn may_end(record: &Record, snapshot: &Snapshot) -> bool {
 mod tests {
     use super::*;
     use crate::monitor::events::Events;
-    use crate::monitor::status::{GroupStatus, Leadership, NodeReport, NodeStatus};
+    use crate::monitor::status::*;
 
     /// Five nodes that share their events at once.
     struct Cluster {
@@ -231,6 +231,41 @@ mod tests {
             assert_eq!(reported, expected, "leader {leader:?}, down {down:?}");
         }
         assert_eq!(cluster.events.open(), []);
+    }
+
+    #[test]
+    fn each_lasting_problem_of_a_node_begins_and_ends_once() {
+        type Fault = fn(&mut NodeReport, &mut Member);
+        let faults: [(Fault, _); 7] = [
+            (|own, _| own.slow_sync_ms = Some(900), "disk-slow disk-recovered"),
+            (|own, _| own.replicas[0].is_disk_full = true, "disk-full disk-space-available"),
+            (|own, _| own.replicas[0].failure = Some("EIO".into()), "storage-failed storage-recovered"),
+            (|own, _| own.replicas[0].corruption = Some("x".into()), "corruption-found corruption-repaired"),
+            (|own, _| own.replicas[0].repairs = 1, "corruption-found corruption-repaired"),
+            (|own, _| own.certificates[0].expires_s = 60, "certificate-expiring certificate-renewed"),
+            (|_, member| member.lag_bytes = 1 << 30, "replica-lagging replica-caught-up"),
+        ];
+        for (fault, expected) in faults {
+            let (mut watcher, events, mut names) = (Watcher::default(), Events::default(), vec![]);
+            events.set_reporter(1);
+            for tick in 0..120 {
+                let mut own = NodeReport::default();
+                own.replicas.push(ReplicaReport::default());
+                own.certificates.push(Certificate { path: "a.pem".into(), expires_s: 1 << 40 });
+                let mut member = Member { node: 2, ..Member::default() };
+                if tick < 60 {
+                    fault(&mut own, &mut member);
+                }
+                let mut snapshot = snapshot(1, Some(1), &[]);
+                (snapshot.nodes[0].report, snapshot.groups[0].members) = (Some(own), vec![member]);
+                snapshot.problems = problems::find(&snapshot, Vec::new());
+                for event in watcher.tick(&snapshot, &events.open()) {
+                    names.push(event.name());
+                    events.emit(event);
+                }
+            }
+            assert_eq!(names.join(" "), expected);
+        }
     }
 
     #[test]

@@ -15,11 +15,13 @@ use super::shedder::{OVERLOAD_FACTOR, Round, STANDING_US};
 /// The longest that a rate limit delays a command. Beyond that, the command is rejected.
 const DELAY_MAX_US: u64 = 50_000;
 /// A rejected connection is not read for this long, which keeps rejection cheap.
-const REJECTED_PAUSE: Duration = Duration::from_millis(25);
+const REJECTED_PAUSE: Duration = Duration::from_millis(50);
 /// Fewer unread bytes are not a backlog, however slow the disk is.
 const BACKLOG_LEN_MIN: u64 = 4 << 10;
 /// With this many unread bytes, the socket buffer may be full and hide more requests in the client.
-const BACKLOG_LEN_DEEP: u64 = 32 << 10;
+const BACKLOG_LEN_DEEP: u64 = 48 << 10;
+/// The size of the reads of a connection that is behind.
+const LARGE_READ_LEN: usize = 64 << 10;
 /// A round this long is taken for a stall, such as an election or one slow sync.
 const STALL_US: u64 = 500_000;
 /// The backlog after a stall gets this many times the stall's length to drain. That is enough for a
@@ -67,29 +69,39 @@ struct Current {
     /// The number of admitted data commands, and the bytes of all requests.
     commands: u64,
     len: u64,
+    /// Whether the read may have left older requests in the socket.
+    is_full: bool,
     is_shed: bool,
     /// Whether the round waited for something other than this node's capacity.
     is_untimed: bool,
     has_rejected: bool,
 }
 
-/// The time for which a connection's backlog has not emptied.
-#[derive(Debug, Default, PartialEq, Eq)]
+/// Tells a standing backlog from one that a stall has left behind.
+#[derive(Debug, Default)]
 struct Backlog {
+    /// The time for which it has not emptied.
     age_us: u64,
+    /// The time that is left for catching up after a stall.
     grace_us: u64,
+    last_round_us: u64,
 }
 
 impl Backlog {
-    fn extend(&mut self, duration_us: u64) {
-        if duration_us >= STALL_US && self.grace_us == 0 {
-            self.grace_us = (STALL_GRACE_FACTOR + 1) * duration_us;
-        }
-        self.age_us += duration_us;
+    /// Adds a round, after which the backlog is long or not.
+    fn add_round(&mut self, duration_us: u64, is_long: bool) {
+        // Under overload, rounds grow gradually.
+        let is_stall = duration_us >= STALL_US.max(4 * self.last_round_us);
+        self.last_round_us = duration_us;
+        self.grace_us = match is_stall {
+            true => self.grace_us.max(STALL_GRACE_FACTOR * duration_us),
+            false => self.grace_us.saturating_sub(duration_us),
+        };
+        self.age_us = if is_long && self.grace_us == 0 { self.age_us + duration_us } else { 0 };
     }
 
     fn is_standing(&self) -> bool {
-        self.age_us >= STANDING_US + self.grace_us
+        self.age_us >= STANDING_US
     }
 }
 
@@ -105,6 +117,8 @@ pub struct Gate {
     backlog: Backlog,
     /// Whether the backlog is being rejected because it would be answered too late.
     is_discarding: bool,
+    /// Whether the connection has had a deep backlog.
+    reads_more: bool,
     /// Whether the current request has been admitted. A request is checked again after each wait.
     is_admitted: bool,
     cached: CachedLimits,
@@ -121,17 +135,18 @@ impl Gate {
             round: Current::default(),
             backlog: Backlog::default(),
             is_discarding: false,
+            reads_more: false,
             is_admitted: false,
             cached: CachedLimits::default(),
         }
     }
 
-    /// Starts a round.
-    pub fn begin_round(&mut self, now_us: u64) {
+    /// Starts a round. `is_full` says whether its read has filled the input buffer.
+    pub fn begin_round(&mut self, now_us: u64, is_full: bool) {
         let shed_from = self.overload.shed_from.load(Relaxed);
         self.is_discarding &= shed_from < super::RANKS;
         let is_shed = self.rank >= shed_from || self.is_discarding;
-        self.round = Current { began_us: now_us, is_shed, ..Current::default() };
+        self.round = Current { began_us: now_us, is_full, is_shed, ..Current::default() };
     }
 
     /// Admits the current data command if no rate limit or overload could prevent that. Otherwise
@@ -210,31 +225,35 @@ impl Gate {
         }
     }
 
+    /// Returns the size to which a full input buffer should grow. While the node sheds load, fewer
+    /// connections are served, so each must be able to carry more.
+    pub fn read_len(&self) -> usize {
+        if self.reads_more || self.overload.is_shedding() { LARGE_READ_LEN } else { 0 }
+    }
+
     /// Excludes this round from the measurements, because it waits at the client's request.
     pub fn skip_timing(&mut self) {
         self.round.is_untimed = true;
-        self.set_backlog(None);
+        self.change_backlog(|backlog| backlog.age_us = 0);
     }
 
     /// Ends a round before its last replies are sent. `unread` returns the number of bytes that have
     /// arrived since. Returns how long to wait before the next read.
     pub fn end_round(&mut self, now_us: u64, unread: impl FnOnce() -> u64) -> Option<Duration> {
-        let Current { began_us, commands, len, is_untimed, has_rejected, .. } = self.round;
+        let Current { began_us, commands, is_untimed, has_rejected, .. } = self.round;
         if has_rejected {
-            let has_backlog = unread() >= BACKLOG_LEN_MIN;
-            let was_discarding = self.is_discarding;
-            self.is_discarding &= has_backlog;
-            let is_draining = self.round.is_shed && (has_backlog || was_discarding);
-            return (!is_draining).then_some(REJECTED_PAUSE);
+            self.is_discarding = self.round.is_shed && self.round.is_full;
+            let is_next_admitted = self.round.is_shed && self.rank < self.overload.shed_from.load(Relaxed);
+            return (!self.is_discarding && !is_next_admitted).then_some(REJECTED_PAUSE);
         }
         if commands == 0 || is_untimed {
             return None;
         }
         let duration_us = now_us.saturating_sub(began_us);
         self.overload.latency.record(duration_us, commands);
-        let target_us = self.overload.target_us.load(Relaxed);
+        let target_us = self.overload.round_target_us();
         if target_us > 0 {
-            let may_have_backlog = len >= BACKLOG_LEN_MIN / 2 || duration_us > target_us;
+            let may_have_backlog = self.round.is_full || duration_us > target_us;
             let unread = if may_have_backlog { unread() } else { 0 };
             self.measure_queue(duration_us, unread, target_us, now_us);
         }
@@ -242,28 +261,31 @@ impl Gate {
     }
 
     fn measure_queue(&mut self, duration_us: u64, unread: u64, target_us: u64, now_us: u64) {
-        let Current { commands, len, .. } = self.round;
+        let Current { commands, len, is_full, .. } = self.round;
         let backlog_us = match unread {
             ..BACKLOG_LEN_MIN => 0,
-            _ if unread >= BACKLOG_LEN_DEEP.max(2 * len) => u64::MAX,
+            // The next read may take everything, so this round's pace would overstate the wait.
+            _ if !is_full => duration_us,
             _ => duration_us.saturating_mul(unread) / len.max(1),
         };
         let overloaded_us = OVERLOAD_FACTOR * target_us;
-        self.set_backlog((backlog_us > overloaded_us).then_some(duration_us));
+        // The socket buffer caps the prediction. Larger reads absorb a client that keeps a bounded
+        // number of requests in flight, so a backlog that stays deep even then is taken as unbounded.
+        let is_deep = is_full && unread >= BACKLOG_LEN_DEEP;
+        let is_long = is_full && backlog_us > overloaded_us || is_deep && len >= BACKLOG_LEN_DEEP;
+        self.reads_more |= is_deep && !is_long;
+        self.change_backlog(|backlog| backlog.add_round(duration_us, is_long));
         let is_shedding = self.overload.is_shedding();
-        self.is_discarding = is_shedding && backlog_us > 2 * target_us;
+        self.is_discarding = is_shedding && (is_deep || is_full && backlog_us > 2 * target_us);
         if is_shedding || duration_us > overloaded_us || self.backlog.is_standing() {
             self.overload.advance(now_us, Some(Round { commands, duration_us, backlog_us }));
         }
     }
 
-    /// Extends the backlog by the duration of a round, or ends it.
-    fn set_backlog(&mut self, duration_us: Option<u64>) {
+    /// Keeps the count of the connections with a standing backlog up to date.
+    fn change_backlog(&mut self, change: impl FnOnce(&mut Backlog)) {
         let was_standing = self.backlog.is_standing();
-        match duration_us {
-            Some(duration_us) => self.backlog.extend(duration_us),
-            None => self.backlog = Backlog::default(),
-        }
+        change(&mut self.backlog);
         match (was_standing, self.backlog.is_standing()) {
             (false, true) => self.overload.backlogged.fetch_add(1, Relaxed),
             (true, false) => self.overload.backlogged.fetch_sub(1, Relaxed),
@@ -274,7 +296,7 @@ impl Gate {
 
 impl Drop for Gate {
     fn drop(&mut self) {
-        self.set_backlog(None);
+        self.change_backlog(|backlog| backlog.age_us = 0);
     }
 }
 
@@ -299,7 +321,7 @@ mod tests {
         for (rounds, ms, unread) in script {
             for _ in 0..*rounds {
                 for gate in &mut gates {
-                    gate.begin_round(now_us);
+                    gate.begin_round(now_us, *unread > 0);
                     if !gate.admit_quickly() {
                         gate.count_rejection();
                     }
@@ -322,7 +344,7 @@ mod tests {
             ("long pipelines", 64, &long_pipelines),
             ("a slow machine", 64, &[(100, 400, 0)]),
             ("a steady stream near the limit", 64, &[(1000, 40, 16 << 10)]),
-            ("catching up after a stall", 64, &[(1, 2000, DEEP), (400, 20, DEEP), (9, 20, 0)]),
+            ("catching up after a stall", 64, &[(1, 2000, 0), (400, 20, DEEP), (9, 20, 0)]),
         ] {
             assert_eq!(rejections(connections, script), 0, "{name}");
         }

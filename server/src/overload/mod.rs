@@ -15,6 +15,8 @@
 mod gate;
 mod rate_limit;
 mod shedder;
+#[cfg(test)]
+mod tests;
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
@@ -50,6 +52,8 @@ pub struct Overload {
     pub latency: AtomicHistogram,
     /// `admission-target-ms`, in microseconds.
     target_us: AtomicU64,
+    /// The recent duration of a sync. A request needs that long even if nothing queues.
+    sync_us: AtomicU64,
     /// The lowest rank that is shed. It is `u32::MAX` in normal operation.
     shed_from: AtomicU32,
     /// The number of connections with a standing backlog.
@@ -73,6 +77,7 @@ impl Default for Overload {
             counters: Counters::default(),
             latency: AtomicHistogram::default(),
             target_us: AtomicU64::new(0),
+            sync_us: AtomicU64::new(0),
             shed_from: AtomicU32::new(u32::MAX),
             backlogged: AtomicUsize::new(0),
             shedder: Mutex::default(),
@@ -102,12 +107,24 @@ impl Overload {
     }
 
     /// Lets time pass. Call this a few times a second, so that shedding also ends without traffic.
-    pub fn tick(&self, now_us: u64) {
+    /// `sync_us` is the median duration of the recent syncs, if there were any.
+    pub fn tick(&self, now_us: u64, sync_us: Option<u64>) {
+        if let Some(sync_us) = sync_us {
+            self.sync_us.store(sync_us, Relaxed);
+        }
         self.advance(now_us, None);
     }
 
+    /// Returns the time that a round should take at most, or 0 if shedding is disabled.
+    fn round_target_us(&self) -> u64 {
+        match self.target_us.load(Relaxed) {
+            0 => 0,
+            target_us => target_us + self.sync_us.load(Relaxed),
+        }
+    }
+
     fn advance(&self, now_us: u64, round: Option<Round>) {
-        let target_us = self.target_us.load(Relaxed);
+        let target_us = self.round_target_us();
         let mut shedder = self.shedder.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(round) = round {
             shedder.observe(round, target_us);

@@ -10,7 +10,7 @@
 //! A standalone server appears as node 0, which leads the only group.
 
 pub(super) mod exchange;
-mod problems;
+pub(super) mod problems;
 mod report;
 mod view;
 

@@ -33,7 +33,7 @@ impl From<Event> for Problem {
 }
 
 /// Returns the problems, most urgent first. `open` has the events of the open conditions.
-pub(super) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Problem> {
+pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Problem> {
     let mut events = Vec::new();
     for node in &snapshot.nodes {
         if !node.is_up {

@@ -367,3 +367,27 @@ fn slow_reads_do_not_time_out_writes() {
     }
     node.finish().unwrap();
 }
+
+/// Waits until the node has reported an event whose description contains `words`.
+fn await_event(node: &Node, words: &str) {
+    let recent = || Some(format!("{:?}", node.server().events.recent()));
+    crate::common::process::await_answer(words, recent, |events| events.contains(words));
+}
+
+#[test]
+fn a_full_disk_and_a_failed_log_are_reported_and_the_mode_follows() {
+    let disk = SimulatedDisk::new(7);
+    let node = node(disk.clone(), "60000");
+    let (mut client, write) = (Client::new(&node), format!("set a {}", "v".repeat(20 << 10)));
+    disk.set_full(true);
+    while client.ask(&write) == "+OK" {}
+    await_event(&node, "the disk of this server is full");
+    await_event(&node, "in mode read-only");
+    disk.set_full(false);
+    await_event(&node, "has space again");
+    await_event(&node, "back in mode normal");
+    disk.kill();
+    while client.ask(&write) == "+OK" {}
+    await_event(&node, "group 1 has stopped on this server");
+    assert!(node.finish().is_err());
+}

@@ -70,7 +70,7 @@ export class Charts {
         ([key, , style]) => style !== "alarm" || this.samples.some((sample) => sample[key] > 0));
       const shown = pointed ?? this.samples.at(-1);
       part.legend.replaceChildren(
-        html("span", {}, pointed && clock(pointed.time_s * 1000)),
+        pointed ? html("span", {}, clock(pointed.time_s * 1000)) : "",
         ...series.map(([key, name, style]) => html("span", {},
           html("i", { class: style }), name, html("b", {}, shown ? part.chart.format(shown[key]) : NONE))));
       part.plot.replaceChildren(this.plot(part, series, pointed, part === this.parts.at(-1)));

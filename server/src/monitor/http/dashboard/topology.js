@@ -1,11 +1,17 @@
 // Draws each group as a tree along which entries flow, and each sharded database as a bar of slots.
 
-import { bytes, count, html, plural, svg, update } from "./common.js";
+import { bytes, count, html, micros, plural, svg, update } from "./common.js";
 
 const SLOTS = 16384;
 const HUES = 8;
 /** The duration of the animation of a link in style.css. */
 const FLOW_MS = 1200;
+
+const SYMBOLS = {
+  clients: "M-12-10h24v16h-24zM-6 11H6M0 6v5",
+  server: "M-12-11h24v9h-24zM-12 2h24v9h-24zM-7-6.5h1M-7 6.5h1",
+  disk: "M-11-9c0-5 22-5 22 0s-22 5-22 0v18c0 5 22 5 22 0v-18M-11 0c0 5 22 5 22 0",
+};
 
 const slotCount = (ranges) => ranges.reduce((sum, [first, last]) => sum + last - first + 1, 0);
 const shorten = (text, length) => (text.length > length ? `…${text.slice(1 - length)}` : text);
@@ -28,6 +34,16 @@ function membersOf(status, group) {
   });
 }
 
+/** Describes the path of a write through a server without replicas. */
+function pathOf({ address, report: { clients, activity, replicas: [replica] } }) {
+  const sync = activity.sync_p50_us == null ? "idle" : `fsync ${micros(activity.sync_p50_us)}`;
+  return [
+    { key: "clients", role: "clients", address: `${clients} connected` },
+    { key: "own", role: "standalone", address, parent: "clients", lag: `${count(activity.commands_per_s)}/s`, isLive: true },
+    { key: "disk", role: "disk", address: bytes(replica.stored_bytes), parent: "own", lag: sync, isLive: !replica.failure },
+  ];
+}
+
 /** Describes a standalone server with its REPLICAOF primary and replicas. */
 function serversOf(node) {
   const { primary, followers } = node.report;
@@ -38,6 +54,7 @@ function serversOf(node) {
   });
   const other = (key, { address, state }, role) => ({ key, address, role: state === "offline" ? "down" : role });
   const role = primary ? "replica" : followers.length ? "primary" : "standalone";
+  if (role === "standalone") return pathOf(node);
   return [
     primary && other("primary", primary, "primary"),
     { key: "own", address: node.address, role, ...(primary && { parent: "primary", ...link(primary) }) },
@@ -67,18 +84,17 @@ function drawMember(member, { radius, isSmall, room }) {
   const labels = lines.map((text, line) => svg("text", {
     class: line ? "address" : "role",
     x: side === "right" ? radius + 14 : 0,
-    y: 16 * line + { right: 12 - 8 * lines.length, above: 5 - radius - 16 * lines.length, below: radius + 18 }[side]
-      - (isSmall && side === "below" ? 4 : 0),
+    y: 16 * line + { right: 12 - 8 * lines.length, above: 2 - radius - 16 * lines.length, below: radius + 23 }[side]
+      + (isSmall ? { right: 0, above: 6, below: -7 }[side] : 0),
     "text-anchor": side === "right" ? "start" : "middle",
   }, text));
-  const disks = "M-11-9c0-5 22-5 22 0s-22 5-22 0v18c0 5 22 5 22 0v-18M-11 0c0 5 22 5 22 0";
   return svg("g", { class: `member ${role} ${isHead ? "head" : ""}`, transform: `translate(${x} ${y})`,
     "data-node": member.name, "data-role": role },
     svg("title", {}, `${member.name ? `Node ${member.name}, ` : ""}${role}, ${member.address}`),
     isHead && svg("circle", { class: "halo", r: radius + (isSmall ? 4 : 7) }),
     svg("circle", { class: "body", r: radius }),
     member.name ? svg("text", { class: "name", y: radius * 0.27, "font-size": radius * 0.78 }, member.name)
-      : svg("path", { class: "disks", d: disks }),
+      : svg("path", { class: "symbol", d: SYMBOLS[role] ?? SYMBOLS.server }),
     labels);
 }
 
@@ -107,9 +123,9 @@ function drawLink(from, to, { radius, isSmall, isBusy }) {
 function drawTree(members, width, heightMin, options) {
   const { leaves, levels } = arrange(members);
   const { isSmall } = options;
-  const isAcross = levels > 2 && width / levels >= (isSmall ? 44 : 110);
+  const isAcross = levels > 2 && width / levels >= (isSmall ? 44 : 125);
   const room = isAcross ? width / levels : width / leaves;
-  const radius = isSmall ? 14 : Math.min(members.length === 1 ? 40 : 31, room * 0.3);
+  const radius = isSmall ? 14 : Math.min(31, room * 0.3);
   const isList = !isAcross && levels > 2;
   const margin = radius + (isSmall ? 22 : isList ? 12 : 50);
   const needed = isAcross ? leaves * 2 * margin : 2 * margin + (levels - 1) * (2 * radius + (isSmall ? 36 : 48));
@@ -171,7 +187,7 @@ export function showTopology(root, note, status, isBusy) {
     update(root, html("p", { class: "empty" }, "There are no replication groups yet."));
   } else if (status.cluster_id == null) {
     const servers = serversOf(status.nodes[0]);
-    update(note, servers.length > 1 ? "asynchronous replication" : "one server, no replicas");
+    update(note, servers[0].role === "clients" ? "one server, no replicas" : "asynchronous replication");
     update(root, drawTree(servers, width, height - 4, { isBusy }));
   } else if (status.groups.length === 1 && !group.slots) {
     const rule = group.commit === "all" ? "all in-sync replicas" : "a majority";
