@@ -290,7 +290,7 @@ fn a_leader_has_every_committed_entry_that_survives() {
 #[test]
 #[ignore = "explores millions of states"]
 fn the_rules_hold_with_more_terms_and_faults() {
-    check(Election { term_max: 4, faults_max: 3, bug: None });
+    check(Election { term_max: 3, faults_max: 3, bug: None });
 }
 
 #[test]

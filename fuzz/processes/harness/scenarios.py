@@ -220,6 +220,21 @@ def disk_wiped(run):
     shutil.rmtree(server.directory)
     server.start()
     yield
+    deadline = time.monotonic() + 60
+    while not votes(run.cluster, run.leader):
+        if time.monotonic() > deadline:
+            run.problems.append(f"node {run.leader} has not become a voter again")
+            break
+        time.sleep(0.1)
+
+
+def votes(cluster, node):
+    """Returns whether the node votes, according to its own list of members."""
+    lines = cluster.client(node).ask("MEMBER", "LIST")
+    if isinstance(lines, ServerError):
+        return False
+    members = [dict(part.split("=", 1) for part in line.decode().split(",")) for line in lines]
+    return any(member["id"] == str(node) and member["role"] in ("voter", "witness") for member in members)
 
 
 def directory_removed(run):

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterMap, DirectoryId, MapChange, MapError, Placement};
+use super::{ClusterMap, DirectoryId, GroupPlan, MapChange, MapError, Placement};
 use crate::group::{GroupId, LogId, NodeId};
 use crate::{Index, Participation, RecoveryStatus, ReplicaId, Role, Status, Term};
 
@@ -111,7 +111,7 @@ impl RecoveryPlan {
                 .filter(|it| it.group == group.0 && plan.lists(it.placement.replica))
                 .collect();
             if !can_elect(&survivors) {
-                match rebuild(*group, &survivors) {
+                match rebuild(*group, plan, &survivors) {
                     Some(rebuilt) => recovery.groups.push(rebuilt),
                     None => recovery.without_copy.push(*group),
                 }
@@ -160,8 +160,12 @@ fn can_elect(survivors: &[&Survivor]) -> bool {
         || is_majority(voters) && (outgoing.is_empty() || is_majority(outgoing))
 }
 
-fn rebuild(group: GroupId, survivors: &[&Survivor]) -> Option<GroupRecovery> {
-    let copies = survivors.iter().filter(|it| !it.placement.is_witness && !it.is_corrupt);
+fn rebuild(group: GroupId, plan: &GroupPlan, survivors: &[&Survivor]) -> Option<GroupRecovery> {
+    // A founder may be empty because the group never started. Any other empty replica has simply
+    // not received the data.
+    let has_data = |it: &Survivor| it.last.1 > 0 || plan.founders.contains(&it.placement.replica);
+    let copies =
+        survivors.iter().filter(|it| !it.placement.is_witness && !it.is_corrupt && has_data(it));
     let seed = copies.max_by_key(|it| it.last)?;
     let placements = || survivors.iter().map(|it| it.placement);
     let is_missing = |id: &&ReplicaId| placements().all(|placement| placement.replica != **id);

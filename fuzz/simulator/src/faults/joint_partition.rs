@@ -12,11 +12,11 @@ use crate::cluster::time::SECOND;
 use crate::faults::swarm::FaultClass;
 use crate::simulation::{Event, Phase, Simulation};
 
-/// A partition that starts when the leader's voters change.
+/// A partition that starts when the leader replaces voters.
 #[derive(Debug)]
 pub(crate) struct JointPartition {
     leader: ReplicaId,
-    /// The leader's membership when it received the request.
+    /// The leader's membership before its current step.
     before: Membership,
 }
 
@@ -24,7 +24,6 @@ impl Simulation {
     /// Arms the partition for half of the requests that change several members, if partitions are
     /// enabled.
     pub(crate) fn arm_joint_partition(&mut self, leader: ReplicaId, changes: usize) {
-        self.joint_partition = None;
         if changes > 1
             && self
                 .streams
@@ -37,20 +36,27 @@ impl Simulation {
         }
     }
 
-    /// Starts the armed partition if this step changed the leader's voters. Must be called
-    /// before the step's messages are sent.
+    /// Starts the armed partition if this step has both added and removed voters on the leader. Must
+    /// be called before the step's messages are sent.
     pub(crate) fn split_if_changed(&mut self, id: ReplicaId) {
-        let has_changed = |joint_partition: &mut JointPartition| {
+        let has_replaced = |joint_partition: &mut JointPartition| {
             let replica = self.nodes[&id].replica().filter(|_| id == joint_partition.leader);
-            replica.is_some_and(|replica| {
-                replica.status().membership.voters() != joint_partition.before.voters()
-            })
+            let Some(after) = replica.map(|replica| replica.status().membership) else {
+                return false;
+            };
+            let (old, new) = (joint_partition.before.voters(), after.voters());
+            let is_swap =
+                old.iter().any(|id| !new.contains(id)) && new.iter().any(|id| !old.contains(id));
+            if !is_swap {
+                joint_partition.before = after;
+            }
+            is_swap
         };
-        let Some(joint_partition) = self.joint_partition.take_if(has_changed) else { return };
+        let Some(joint_partition) = self.joint_partition.take_if(has_replaced) else { return };
         if self.phase != Phase::Faults || self.is_scenario_running() {
             return;
         }
-        let old = joint_partition.before.members.iter().map(|member| host(member.id));
+        let old = joint_partition.before.voters().into_iter().map(host);
         let old: Vec<ReplicaId> = old.filter(|other| *other != id).collect();
         self.trace(|| format!("{old:?} are cut off from the leader and the new members"));
         let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();

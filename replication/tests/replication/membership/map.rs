@@ -140,6 +140,27 @@ fn an_election_does_not_wait_for_a_lost_disk() {
     assert!((1..=3).all(|id| groups.has(id, b"kept")));
 }
 
+/// The witness needs a snapshot, which waits for the other data node unless that one's disk is lost.
+#[test]
+fn a_witness_without_its_log_catches_up_once_the_lost_data_node_has_a_new_disk() {
+    let mut groups = Groups::start(3, &[3]);
+    groups.transfer(1);
+    let mut number = 0_u32;
+    while groups.status(1).first.0 <= 1 {
+        number += 1;
+        assert!(number < 500, "the log is never trimmed");
+        assert!(groups.write(1, &number.to_le_bytes().repeat(250)));
+    }
+    groups.stop(2);
+    groups.stop(1);
+    groups.open(1);
+    groups.until("a leader", |groups| groups.leader() == Some(1));
+    lose_log(&mut groups, 3);
+    groups.wipe(2);
+    groups.settle();
+    assert!(groups.write(2, b"after"));
+}
+
 #[test]
 fn a_leader_that_is_removed_transfers_leadership_first() {
     let mut groups = Groups::start(3, &[]);

@@ -2,5 +2,6 @@
 
 mod changes;
 mod map;
+mod recovery_plan;
 mod removal;
 mod witness;

@@ -5,3 +5,4 @@ mod forming;
 mod harness;
 mod moves;
 mod protocol;
+mod recovery;
