@@ -324,7 +324,8 @@ impl Node {
     /// Asks all nodes, and describes in one line the work that the planner has left after `node` was
     /// added or began to drain. Returns `None` if there is none, or if the node has been removed.
     pub async fn planner_progress(&self, options: &PlannerOptions, node: NodeId) -> Option<String> {
-        let (own, options, (sender, description)) = (self.clone(), options.clone(), oneshot::channel());
+        let (own, options, (sender, description)) =
+            (self.clone(), options.clone(), oneshot::channel());
         self.spawn(async move { drop(sender.send(planner::describe(&own, &options, node).await)) });
         description.await.unwrap_or_else(|_| Some(Refusal::Closed.to_string()))
     }

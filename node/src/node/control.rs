@@ -36,6 +36,9 @@ const INBOX_BYTES_MAX: usize = 64 << 20;
 /// Each request counts this many bytes beyond its message.
 const REQUEST_COST: usize = 1024;
 
+/// The longest wait for the last message to a removed node. It delays heartbeats.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// An error that persists is logged at this interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -275,10 +278,25 @@ impl Driver {
             ?acceptors,
             "new cluster map"
         );
+        if !map.nodes.contains_key(&self.nodes.own) {
+            tracing::warn!("this node has been removed from the cluster; stop it");
+        }
+        self.flush_to_removed_nodes(&map);
         self.nodes = Arc::new(self.nodes.after(&map));
         self.peers.update(self.nodes.clone());
         self.routes.publish_map(&map);
         self.control.map.send_replace(Some(map));
+    }
+
+    /// Lets `map` reach the nodes that it removes, before their connections are closed for good.
+    fn flush_to_removed_nodes(&self, map: &ClusterMap) {
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        for removed in self.nodes.others().filter(|node| !map.nodes.contains_key(&node.id)) {
+            let end = self.peers.queue_end(removed.id);
+            while self.peers.is_sending(removed.id, end) && Instant::now() < deadline {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
     }
 
     fn publish_liveness(&self, liveness: Arc<Liveness>) {

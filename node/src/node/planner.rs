@@ -97,7 +97,11 @@ pub(super) fn start(
     node.spawn(Driver { options, down_since: BTreeMap::new() }.run(node.downgrade()));
 }
 
-pub(super) async fn describe(node: &Node, options: &PlannerOptions, subject: NodeId) -> Option<String> {
+pub(super) async fn describe(
+    node: &Node,
+    options: &PlannerOptions,
+    subject: NodeId,
+) -> Option<String> {
     let mut seen = observe(node, &node.liveness()).await;
     let Some(map) = node.map() else { return Some("this node has no cluster map yet".into()) };
     // The planner does not wait for a node whose replicas it has already rebuilt.

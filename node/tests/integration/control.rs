@@ -50,6 +50,16 @@ fn a_joining_node_and_a_wiped_node_learn_the_map_from_their_peers() {
 }
 
 #[test]
+fn a_removed_node_learns_of_its_removal() {
+    let (cluster, nodes) = start(1);
+    let joining = open(&cluster, 2, NodeOptions::new(2, &cluster.peers[1]).unwrap().join(true));
+    block_on(nodes[0].change_map(add(&cluster.peers[1]))).unwrap();
+    wait_for(|| joining.map()?.nodes[&NodeId(2)].directory);
+    block_on(nodes[0].change_map(MapChange::RemoveNode(NodeId(2)))).unwrap();
+    wait_for(|| joining.map().filter(|map| map.nodes.len() == 1));
+}
+
+#[test]
 fn the_map_survives_a_restart_and_its_directory_is_locked() {
     let (cluster, nodes) = start(1);
     let map = block_on(nodes[0].change_map(add(&cluster.peers[1]))).unwrap();

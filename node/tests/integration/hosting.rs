@@ -24,13 +24,15 @@ fn open_host(cluster: &Cluster, id: u64) -> Node {
     let node = open(cluster, id);
     node.host_groups(cluster.options.clone(), |_, _| Hosted::new(Counter)).unwrap();
     let rebuild_after = Some(Duration::from_secs(1));
-    node.start_planner(PlannerOptions { rebuild_after, ..Default::default() }, |_| Vec::new()).unwrap();
+    node.start_planner(PlannerOptions { rebuild_after, ..Default::default() }, |_| Vec::new())
+        .unwrap();
     node
 }
 
 fn create_database(node: &Node, name: &str, copies: u8) -> GroupId {
     let (nodes, avoid) = (BTreeSet::new(), BTreeSet::new());
-    let create = DatabaseChange::Create { name: name.into(), is_sharded: false, copies, nodes, avoid };
+    let create =
+        DatabaseChange::Create { name: name.into(), is_sharded: false, copies, nodes, avoid };
     let map = wait_for(|| block_on(node.change_map(MapChange::Database(create.clone()))).ok());
     map.groups_of(name).next().unwrap().0
 }
@@ -49,7 +51,8 @@ fn named_groups_are_separate_and_reopen_without_a_majority() {
     let cluster = Cluster::new(2);
     let nodes = [1, 2].map(|id| open(&cluster, id));
     let named = |node: &Node, name| node.named_group(name, cluster.options.clone()).unwrap();
-    let [orders, users] = ["orders", "users"].map(|name| nodes.each_ref().map(|node| named(node, name)));
+    let [orders, users] =
+        ["orders", "users"].map(|name| nodes.each_ref().map(|node| named(node, name)));
     orders[0].write(&batch("key", b"order")).unwrap();
     users[1].write(&batch("key", b"user")).unwrap();
     assert_eq!(get(&orders[1], "key"), Some(b"order".to_vec()));

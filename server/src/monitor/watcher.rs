@@ -239,10 +239,19 @@ mod tests {
         let faults: [(Fault, _); 7] = [
             (|own, _| own.slow_sync_ms = Some(900), "disk-slow disk-recovered"),
             (|own, _| own.replicas[0].is_disk_full = true, "disk-full disk-space-available"),
-            (|own, _| own.replicas[0].failure = Some("EIO".into()), "storage-failed storage-recovered"),
-            (|own, _| own.replicas[0].corruption = Some("x".into()), "corruption-found corruption-repaired"),
+            (
+                |own, _| own.replicas[0].failure = Some("EIO".into()),
+                "storage-failed storage-recovered",
+            ),
+            (
+                |own, _| own.replicas[0].corruption = Some("x".into()),
+                "corruption-found corruption-repaired",
+            ),
             (|own, _| own.replicas[0].repairs = 1, "corruption-found corruption-repaired"),
-            (|own, _| own.certificates[0].expires_s = 60, "certificate-expiring certificate-renewed"),
+            (
+                |own, _| own.certificates[0].expires_s = 60,
+                "certificate-expiring certificate-renewed",
+            ),
             (|_, member| member.lag_bytes = 1 << 30, "replica-lagging replica-caught-up"),
         ];
         for (fault, expected) in faults {

@@ -243,7 +243,8 @@ impl Gate {
         let Current { began_us, commands, is_untimed, has_rejected, .. } = self.round;
         if has_rejected {
             self.is_discarding = self.round.is_shed && self.round.is_full;
-            let is_next_admitted = self.round.is_shed && self.rank < self.overload.shed_from.load(Relaxed);
+            let is_next_admitted =
+                self.round.is_shed && self.rank < self.overload.shed_from.load(Relaxed);
             return (!self.is_discarding && !is_next_admitted).then_some(REJECTED_PAUSE);
         }
         if commands == 0 || is_untimed {

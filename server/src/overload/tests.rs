@@ -37,9 +37,12 @@ impl Model {
         overload.target_us.store(20_000, Relaxed);
         overload.tick(0, Some(self.sync_us));
         let (end_us, mut now_us, mut in_time) = (seconds * SECOND_US, 0, 0);
-        let due_us = |id, number| (number * self.connections + id) * self.request_us * 100 / self.load_percent;
+        let due_us = |id, number| {
+            (number * self.connections + id) * self.request_us * 100 / self.load_percent
+        };
         let waiting = |id, read, now_us| {
-            (read..read + BUFFERED_MAX).take_while(|number| due_us(id, *number) <= now_us).count() as u64
+            (read..read + BUFFERED_MAX).take_while(|number| due_us(id, *number) <= now_us).count()
+                as u64
         };
         // For each connection: its gate, the requests read so far, and those of its open round.
         let connection = |id| (Gate::new(overload.clone(), id), 0, None);
@@ -50,9 +53,11 @@ impl Model {
             now_us = ready_us.max(now_us);
             let (gate, read, round) = &mut connections[usize::try_from(id).unwrap()];
             let next_us = if let Some(executed) = round.take() {
-                let is_in_time = |sent_us: &u64| *sent_us >= end_us / 2 && now_us - sent_us <= 100_000;
+                let is_in_time =
+                    |sent_us: &u64| *sent_us >= end_us / 2 && now_us - sent_us <= 100_000;
                 let executed: std::ops::Range<u64> = executed;
-                in_time += executed.map(|number| due_us(id, number)).filter(is_in_time).count() as u64;
+                in_time +=
+                    executed.map(|number| due_us(id, number)).filter(is_in_time).count() as u64;
                 let pause = gate.end_round(now_us, || waiting(id, *read, now_us) * REQUEST_LEN);
                 let pause_us = u64::try_from(pause.unwrap_or_default().as_micros()).unwrap();
                 // A connection that has input continues at once.
@@ -85,8 +90,9 @@ fn serve(gate: &mut Gate) -> bool {
 
 /// The first model is a fast machine, the second a slow one, and the third has a slow disk.
 fn models(load_percent: u64) -> [Model; 3] {
-    [(64, 10, 1000), (64, 60, 5000), (256, 10, 30_000)]
-        .map(|(connections, request_us, sync_us)| Model { connections, request_us, sync_us, load_percent })
+    [(64, 10, 1000), (64, 60, 5000), (256, 10, 30_000)].map(|(connections, request_us, sync_us)| {
+        Model { connections, request_us, sync_us, load_percent }
+    })
 }
 
 #[test]

@@ -15,12 +15,14 @@ const TICK_US: u64 = 10_000;
 
 type Outcome = std::result::Result<Arc<ClusterMap>, ChangeError>;
 
+/// Returns true for the messages that are lost, given the sender and the receiver.
+type LossRule = Box<dyn Fn(u64, u64, &Message) -> bool>;
+
 struct Cluster {
     founders: u64,
     disks: BTreeMap<u64, Arc<SimulatedDisk>>,
     running: BTreeMap<u64, Controller>,
-    /// Returns true for the messages that are lost, given the sender and the receiver.
-    drops: Box<dyn Fn(u64, u64, &Message) -> bool>,
+    drops: LossRule,
     has_udp: bool,
     chosen: BTreeMap<u64, Arc<ClusterMap>>,
     results: BTreeMap<u64, Outcome>,

@@ -138,16 +138,17 @@ struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-fn new(map: &'a ClusterMap, seen: &'a Observations, groups_per_node: usize) -> Self {
-    let mut replica_counts: BTreeMap<NodeId, usize> = map.nodes.keys().map(|id| (*id, 0)).collect();
-    for plan in map.groups.values() {
-        let leaving = plan.leaving.keys().map(|replica| NodeId::hosting(*replica));
-        for node in holders(plan).chain(leaving).collect::<BTreeSet<_>>() {
-            *replica_counts.entry(node).or_default() += 1;
+    fn new(map: &'a ClusterMap, seen: &'a Observations, groups_per_node: usize) -> Self {
+        let mut replica_counts: BTreeMap<NodeId, usize> =
+            map.nodes.keys().map(|id| (*id, 0)).collect();
+        for plan in map.groups.values() {
+            let leaving = plan.leaving.keys().map(|replica| NodeId::hosting(*replica));
+            for node in holders(plan).chain(leaving).collect::<BTreeSet<_>>() {
+                *replica_counts.entry(node).or_default() += 1;
+            }
         }
+        Cluster { map, seen, groups_per_node, replica_counts }
     }
-Cluster { map, seen, groups_per_node, replica_counts }
-}
 
     fn update_nodes(&self) -> Option<Step> {
         self.map.nodes.iter().find_map(|(id, node)| match self.seen.running.get(id) {

@@ -22,11 +22,17 @@ pub fn progress(
     let mut silent = needed.filter(|id| !cluster.is_running(*id) && !map.nodes[id].is_draining);
     tasks.extend(silent.next().map(|id| format!("node {id} does not answer")));
     tasks.extend(map.moves().map(|moving| {
-        format!("moving {} slots from group {} to group {}", moving.slots.len(), moving.from, moving.to)
+        format!(
+            "moving {} slots from group {} to group {}",
+            moving.slots.len(),
+            moving.from,
+            moving.to
+        )
     }));
     for (id, plan) in map.groups.iter().filter(|(id, _)| !cluster.is_settled(**id)) {
         let voters = seen.groups.get(id).map(|report| &report.voters);
-        let new = voters.map(|voters| plan.replicas.iter().find(|it| !voters.contains(&it.replica)));
+        let new =
+            voters.map(|voters| plan.replicas.iter().find(|it| !voters.contains(&it.replica)));
         tasks.push(match new {
             None => format!("group {id} has no leader"),
             Some(Some(placement)) => format!("copying group {id} to node {}", placement.node()),

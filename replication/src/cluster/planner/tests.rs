@@ -378,7 +378,10 @@ fn progress_is_reported_until_nothing_is_left_to_do() {
         progress(&model.map, &seen, 1, node)
     };
     model.down.insert(node);
-    assert_eq!(describe(&mut model).unwrap(), "node 4: slots 0, replicas 0; node 4 does not answer");
+    assert_eq!(
+        describe(&mut model).unwrap(),
+        "node 4: slots 0, replicas 0; node 4 does not answer"
+    );
     model.down.clear();
     for _ in 0..2 {
         while describe(&mut model).is_some() {

@@ -30,7 +30,8 @@ const SECONDS_MAX: u64 = 86_400;
 const NOT_FOLLOWED: &str = "the leader has not made the change yet; it waits until a majority of \
                             the resulting voters is running";
 /// Error codes that justify a retry.
-pub(super) const TRANSIENT_ERRORS: [&str; 5] = ["CLUSTERDOWN", "TRYAGAIN", "THROTTLED", "MISCONF", "UNKNOWN"];
+pub(super) const TRANSIENT_ERRORS: [&str; 5] =
+    ["CLUSTERDOWN", "TRYAGAIN", "THROTTLED", "MISCONF", "UNKNOWN"];
 
 /// Add a node: it catches up as a learner and then becomes a voter.
 #[derive(Debug, Args)]
@@ -121,7 +122,8 @@ pub(super) fn remove(args: &RemoveArgs) -> Result<bool> {
     let hint = "run the same command again to resume";
     let outline = Outline::of(&args.target)?;
     if outline.is_sharded() || outline.has_several_groups() {
-        let (request, timeout) = (&["REMOVE", &id], Duration::from_secs(args.seconds.unwrap_or(3600)));
+        let (request, timeout) =
+            (&["REMOVE", &id], Duration::from_secs(args.seconds.unwrap_or(3600)));
         let change = Change { id: args.id, request, done, hint, timeout };
         return rebalance::run(&args.target, &outline, &change);
     }

@@ -36,7 +36,8 @@ pub(super) struct Outline(Value);
 impl Outline {
     pub(super) fn of(target: &Target) -> Result<Outline> {
         let reply = ask(target, &target.node, &["STATUS"])?;
-        let unexpected = || Error::UnexpectedReply { command: "STATUS", reply: format!("{reply:?}") };
+        let unexpected =
+            || Error::UnexpectedReply { command: "STATUS", reply: format!("{reply:?}") };
         let Reply::Bulk(text) = &reply else { return Err(unexpected()) };
         serde_json::from_slice(text).map(Outline).map_err(|_| unexpected())
     }
@@ -47,7 +48,8 @@ impl Outline {
 
     /// Whether the cluster has a map without an unsharded default database.
     pub(super) fn is_sharded(&self) -> bool {
-        let is_ordinary = |group: &Value| group["database"] == "default" && group["slots"].is_null();
+        let is_ordinary =
+            |group: &Value| group["database"] == "default" && group["slots"].is_null();
         self.0["map_version"].is_u64() && !self.list("groups").any(is_ordinary)
     }
 
@@ -88,7 +90,9 @@ pub(super) fn run(target: &Target, outline: &Outline, change: &Change<'_>) -> Re
                 return Ok(true);
             }
             Ok(Some(text)) => left = text,
-            Err(error @ Error::Connection { .. }) => (left, is_requested) = (error.to_string(), false),
+            Err(error @ Error::Connection { .. }) => {
+                (left, is_requested) = (error.to_string(), false)
+            }
             Err(error) => return Err(error),
         }
         // Repeating the request on the next node makes sure that its map contains the change.
@@ -130,7 +134,9 @@ fn poll(
 /// Returns the text of an error that justifies a retry, and fails for any other reply.
 fn refusal(reply: Reply) -> Result<String> {
     match reply {
-        Reply::Error(text) if TRANSIENT_ERRORS.iter().any(|code| text.starts_with(code)) => Ok(text),
+        Reply::Error(text) if TRANSIENT_ERRORS.iter().any(|code| text.starts_with(code)) => {
+            Ok(text)
+        }
         Reply::Error(text) if text.starts_with("ERR ") => {
             Err(Error::Usage { reason: text["ERR ".len()..].to_owned() })
         }

@@ -55,7 +55,8 @@ impl Connection {
             });
         }
         let found = complete.and_then(|()| self.target(command, args)).and_then(|target| {
-            let Some((slot, need)) = target.filter(|(slot, need)| !route.covers(*slot, *need)) else {
+            let Some((slot, need)) = target.filter(|(slot, need)| !route.covers(*slot, *need))
+            else {
                 return Ok(None);
             };
             Ok(Some((route.find(&self.server, slot, need)?, need)))

@@ -20,6 +20,7 @@ impl View {
     pub(super) fn of(server: &Server) -> Option<View> {
         let node = server.node()?;
         let (map, liveness) = (node.map()?, node.liveness());
+        map.nodes.get(&node.id())?;
         let heard = map.acceptors.keys().filter(|id| liveness.health(**id) == Health::Up);
         let hears_majority = heard.count() > map.acceptors.len() / 2;
         Some(View { map, liveness, hears_majority })

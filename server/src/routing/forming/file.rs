@@ -62,7 +62,8 @@ pub(super) struct MembershipFile {
 impl MembershipFile {
     /// Reads the file in `dir`, or creates it. Finishes a `CLUSTER RESET`.
     pub(super) fn open(dir: &Path) -> io::Result<(Self, Membership)> {
-        let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync)).map_err(io::Error::other)?;
+        let disk =
+            RealDisk::open(dir, Some(SyncMethod::PortableFsync)).map_err(io::Error::other)?;
         disk.create_dir_all(dir).map_err(io::Error::other)?;
         // The owner of the map's lock file waits for all other locked files next to it.
         let lock = File::open(dir)?;
