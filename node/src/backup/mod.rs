@@ -105,6 +105,10 @@ pub fn restore(
     }
     let newest = restored.iter().map(|it| &it.backup).max_by_key(|backup| backup.time_ms());
     let layout = Layout::of_backup(newest.expect("a store has at least one archive"))?;
+    if let Some((id, _)) = layout.groups().find(|(id, _)| restored.iter().all(|it| it.group != *id))
+    {
+        return Err(Error::NoBackup(format!("{} has no backup of group {id}", target.url())));
+    }
     restore.finish(Some(&layout.encode())).map(|()| restored)
 }
 

@@ -13,13 +13,11 @@
 #[macro_use]
 mod output;
 
-mod advice;
 mod backup;
 mod bench;
 mod cluster;
 mod config;
 mod demo;
-mod doctor;
 mod error;
 pub(crate) mod harness;
 mod import;
@@ -34,7 +32,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use config::flags::{self, SettingFlags};
-use offline::{inspect, repair, verify};
+use offline::{doctor, inspect, repair, verify};
 
 /// Strandline: a persistent key-value server that does not lose acknowledged writes.
 #[derive(Debug, Parser)]

@@ -3,12 +3,14 @@
 //! An error is printed as one line that says what to do next. A bad result, such as lost writes or
 //! detected corruption, is not an error: the subcommand prints it and returns `Ok(false)`.
 
+mod advice;
+
 use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use super::offline::repair::REPLACE_NODE;
-use super::{advice, output};
+use super::output;
 use crate::config::ConfigError;
 use crate::runtime::start;
 

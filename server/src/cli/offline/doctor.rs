@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use strandline_node::memory;
 use strandline_wal::disk::{ProbeReport, ProbeResult, SyncMethod, probe};
 
-use super::error::{self, Error, Result};
+use crate::cli::error::{self, Error, Result};
 
 /// Every connection, table and segment needs a file descriptor.
 const DESCRIPTORS_MIN: u64 = 10_240;
