@@ -5,7 +5,7 @@ use crate::cluster::harness::Cluster;
 
 #[test]
 fn listed_nodes_share_the_slots_evenly() {
-    let cluster = Cluster::launch(2, &[], |_| "cluster-enabled = true\nelection-ms = 500");
+    let cluster = Cluster::launch(2, &[], |_| "cluster-enabled = true\nelection-ms = 500\nstall-max-ms = 0");
     let [first, second] = [cluster.ports[0], cluster.ports[1]];
     let mut client = cluster.client(0);
     client.await_word("cluster slots", &format!("0 8191 127.0.0.1 {first}"));
@@ -15,7 +15,7 @@ fn listed_nodes_share_the_slots_evenly() {
 
 #[test]
 fn a_database_without_a_majority_does_not_affect_another() {
-    let mut cluster = Cluster::start_with(3, |_| "election-ms = 500");
+    let mut cluster = Cluster::start_with(3, |_| "election-ms = 500\nstall-max-ms = 0");
     let mut admin = cluster.client(0);
     assert_has(admin.ask("cluster info"), "ERR This instance has cluster support disabled");
     assert_has(admin.ask("select orders"), "does not exist");

@@ -24,7 +24,7 @@ fn a_master_and_its_replica_keep_their_data_when_both_are_killed() {
     master.run("cluster addslotsrange 0 16383");
     replica.client().await_word("cluster info", "cluster_slots_assigned:16384");
     replica.run(&format!("cluster replicate {name}"));
-    assert_has(replica.ask("cluster nodes"), &format!("myself,slave {name}"));
+    replica.client().await_word("cluster nodes", &format!("myself,slave {name}"));
     master.client().await_answer("set a 1", "OK");
     replica.client().await_answer("get a", &master.moved("a"));
 

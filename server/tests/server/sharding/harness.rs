@@ -38,6 +38,7 @@ impl Node {
             command.args(&self.arguments).arg("--dir").arg(&self.dir.0);
             // These suit a loaded machine.
             command.args(["--write-timeout-ms", "20000", "--election-ms", "500"]);
+            command.args(["--stall-max-ms", "0"]);
         }));
     }
 

@@ -30,7 +30,7 @@ fn redirects([first, _, third]: &[Node; 3]) {
         ("get a", &moved),
         ("blpop a 0", &moved),
         ("eval return 1 a", &moved),
-        ("ssubscribe a", &moved),
+        ("spublish a 1", &moved),
         ("mget b f", "-CROSSSLOT"),
         ("eval \"return redis.call('get', 'a')\" 0", "non local key"),
         ("eval \"return redis.call('incr', KEYS[1])\" 1 b", "2"),
