@@ -58,7 +58,7 @@ class Group:
     def layout(self):
         """Returns the leader, its hops as pairs of nodes, and the in-sync set."""
         running = [(node, self.info(node)) for node in self.nodes if self.servers[node].is_running()]
-        leaders = [(int(fields["term"]), node, fields) for node, fields in running if fields["role"] == "master"]
+        leaders = [(int(fields["term"]), node, fields) for node, fields in running if is_leader(fields)]
         if not leaders:
             return None, [], []
         _, leader, fields = max(leaders)
@@ -93,6 +93,11 @@ class Group:
     def stop(self):
         for server in self.servers.values():
             server.kill9()
+
+
+def is_leader(fields):
+    """A node that has no replica yet also calls itself a master, but has no term."""
+    return fields["role"] == "master" and "term" in fields
 
 
 def ids(text):
@@ -143,7 +148,7 @@ def check_tail(group):
     leader, tail = order[0], order[-1]
     for node in order:
         expected = [str(it) for it in order[: order.index(node)][-1:]], order[order.index(node) + 1 :][:1]
-        neighbours = lambda fields: (fields["upstream"].split(), ids(fields["downstream"]))
+        neighbours = lambda fields: (fields.get("upstream", "").split(), ids(fields.get("downstream", "")))
         group.wait(f"the neighbours of node {node}", lambda: neighbours(group.info(node)) == expected)
 
     # The first write waits until the tail continues, and the second until it has been removed.

@@ -3,12 +3,15 @@
 //! The nodes run with `route chain` and `commit all`, so every write waits for the tail. The report
 //! shows the chain before and after the kill, and how many copies of each write the leader sent.
 
+use std::time::{Duration, Instant};
+
 use super::nodes::Nodes;
 use super::report::Report;
-use super::{DemoArgs, kill_and_restart, under_load};
+use super::{DemoArgs, TICK, kill_and_restart, under_load};
 use crate::cli::error::{Error, Result};
 
 const DEFAULT_NODES: u32 = 5;
+const LINK_MAX: Duration = Duration::from_secs(60);
 const SETTINGS: &[(&str, &str)] = &[("route", "chain"), ("commit", "all")];
 
 pub(super) fn show(args: &DemoArgs) -> Result<Report> {
@@ -18,13 +21,14 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
         count => count,
     };
     under_load(args, count, SETTINGS, |nodes, progress, bar| {
+        wait_until_linked(nodes)?;
         let mut details = Vec::new();
         let mut after = Vec::new();
         let choose = |nodes: &Nodes| {
             let chain = chain(nodes)?;
             details.push(("chain", describe(&chain)));
             details.push(("leader_sent", copies(nodes, chain[0])));
-            // Before the chain has formed, any follower will do.
+            // If the chain is being re-linked just now, any follower will do.
             let others = nodes.addresses().len();
             let victim = chain.get(chain.len() / 2).filter(|it| **it != chain[0]);
             let victim = victim.copied().unwrap_or((chain[0] + 1) % others);
@@ -37,6 +41,19 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
         report.details = details;
         Ok(report)
     })
+}
+
+/// Waits until the new cluster has linked all its nodes.
+fn wait_until_linked(nodes: &Nodes) -> Result<()> {
+    let began = Instant::now();
+    while chain(nodes)?.len() < nodes.addresses().len() {
+        if began.elapsed() > LINK_MAX {
+            let reason = format!("the chain did not form within {} s", LINK_MAX.as_secs());
+            return Err(Error::NotReady { reason, log: String::new() });
+        }
+        std::thread::sleep(TICK);
+    }
+    Ok(())
 }
 
 /// Returns the indexes of the nodes in the chain, starting with the leader.

@@ -5,7 +5,8 @@ use crate::cluster::harness::Cluster;
 
 #[test]
 fn listed_nodes_share_the_slots_evenly() {
-    let cluster = Cluster::launch(2, &[], |_| "cluster-enabled = true\nelection-ms = 500\nstall-max-ms = 0");
+    let cluster =
+        Cluster::launch(2, &[], |_| "cluster-enabled = true\nelection-ms = 500\nstall-max-ms = 0");
     let [first, second] = [cluster.ports[0], cluster.ports[1]];
     let mut client = cluster.client(0);
     client.await_word("cluster slots", &format!("0 8191 127.0.0.1 {first}"));
