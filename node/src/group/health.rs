@@ -109,7 +109,8 @@ impl Health {
         self.logged_unusable = status.unusable_snapshot.is_some();
         let is_fenced = status.participation == Participation::Fenced;
         if is_fenced && !self.logged_fence {
-            tracing::warn!(
+            // This is routine: the planner moves replicas and deletes groups.
+            tracing::info!(
                 replica = status.id.0,
                 "this replica is fenced: the cluster map no longer lists it, so it neither votes nor \
                  serves; the node can rejoin the group only with an empty directory"

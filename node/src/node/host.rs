@@ -271,3 +271,23 @@ fn log_errors(errors: Vec<(GroupId, Error)>) {
         tracing::error!(group = group.0, %error, "cannot open the replica; this will be retried");
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use strandline_replication::cluster::MapChange;
+    use strandline_replication::group::{NodeId, NodeInfo, NodeList};
+
+    use super::*;
+
+    #[test]
+    fn an_old_map_cannot_condemn_a_later_replica() {
+        let old = ClusterMap::founding(&NodeList::parse_peers(1, "1=a:1").unwrap());
+        let add = MapChange::AddMember(NodeInfo::parse_peer("2=b:1").unwrap());
+        let new = old.apply(&add).unwrap().unwrap();
+        let replica = new.groups[&GroupId::FIRST].placement_on(NodeId(2)).unwrap().replica;
+        assert!(
+            is_newer(GroupId::FIRST, replica, &old) && !is_newer(GroupId::FIRST, replica, &new)
+        );
+        assert!(is_newer(GroupId(2), ReplicaId::new(NodeId(2), 0), &new));
+    }
+}

@@ -23,7 +23,7 @@ pub const DEFAULT_DATABASE: &str = "default";
 /// The longest encoding of a map, in bytes. A change that would exceed it is refused.
 pub const MAP_LEN_MAX: usize = 1 << 20;
 
-/// The most replicas on one node. Each has its own log and about six threads.
+/// The most replicas on one node. Each has its own log and about seven threads.
 pub const NODE_REPLICAS_MAX: usize = 32;
 
 /// A random number that is drawn when a directory is created. It tells a node or replica that has

@@ -14,7 +14,7 @@ pub(super) fn surplus(scope: &Scope<'_>) -> BTreeSet<GroupId> {
     let is_surplus = |id: GroupId, plan: &GroupPlan| match plan.preferred_leader {
         Some(owner) => nodes[&owner].is_draining || nodes[&owner].replicates.is_some(),
         None if scope.is_balanced() => {
-            heir(scope, plan).is_none_or(|(_, owned)| owned >= scope.cluster.groups_per_node)
+            next_owner(scope, plan).is_none_or(|(_, owned)| owned >= scope.cluster.groups_per_node)
         }
         None => !scope.occupied.contains(&id),
     };
@@ -27,7 +27,7 @@ pub(super) fn surplus(scope: &Scope<'_>) -> BTreeSet<GroupId> {
 }
 
 /// The node with a replica of the group that owns the fewest groups, and their number.
-fn heir(scope: &Scope<'_>, plan: &GroupPlan) -> Option<(NodeId, usize)> {
+fn next_owner(scope: &Scope<'_>, plan: &GroupPlan) -> Option<(NodeId, usize)> {
     let owners = holders(plan).filter_map(|node| Some((node, *scope.owners.get(&node)?)));
     owners.min_by_key(|(node, owned)| (!scope.cluster.is_running(*node), *owned))
 }
@@ -42,7 +42,7 @@ pub(super) fn tidy(scope: &Scope<'_>) -> Option<Step> {
         let is_empty = !scope.occupied.contains(id) && !scope.is_moving(*id);
         match plan.preferred_leader {
             _ if scope.surplus.contains(id) => is_empty.then_some(Step::RemoveGroup(*id)),
-            None => heir(scope, plan).map(|(node, _)| Step::PreferLeader(*id, node)),
+            None => next_owner(scope, plan).map(|(node, _)| Step::PreferLeader(*id, node)),
             Some(owner) if !scope.cluster.is_lost(owner) => None,
             Some(_) if is_empty => Some(Step::RemoveGroup(*id)),
             Some(owner) => promote_follower(scope, plan, owner),

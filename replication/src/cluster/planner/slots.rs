@@ -44,7 +44,10 @@ pub(super) fn balance(scope: &Scope<'_>) -> Option<Step> {
     let mut surplus = scope.surplus.iter().filter(|id| scope.occupied.contains(id));
     if surplus.clone().next().is_some() {
         let from = *surplus.find(|id| !scope.is_moving(**id))?;
-        let slots = weights.choose(from, deficit.max(least), u64::MAX)?;
+        // A small remainder is not worth another move.
+        let is_last = weights.of_group(from) <= deficit + least;
+        let amount = if is_last { deficit + least } else { deficit.max(least) };
+        let slots = weights.choose(from, amount, u64::MAX)?;
         return (is_lightest || deficit > tolerance / 2).then_some(Step::MoveSlots {
             slots,
             from,
@@ -135,6 +138,9 @@ impl<'a> Weights<'a> {
             if weight + self.of_slot(slot) <= amount && bytes + size <= MOVE_BYTES_MAX {
                 (weight, bytes) = (weight + self.of_slot(slot), bytes + size);
                 chosen.push(slot);
+            } else if 2 * weight > amount || 2 * bytes > MOVE_BYTES_MAX {
+                // Filling the rest with scattered small slots would fragment the table.
+                break;
             }
         }
         if chosen.is_empty() {
