@@ -40,6 +40,10 @@ pub mod service {
     pub const MOVES: u8 = 6;
     /// Reports the logs of the receiving node's replicas, for a recovery.
     pub const RECOVERY: u8 = 7;
+    /// Asks a group's leader to hand over, for `SENTINEL FAILOVER`.
+    pub const FAILOVER: u8 = 8;
+    /// Asks for the newest behaviour version that a node implements.
+    pub const VERSION: u8 = 9;
 }
 
 /// The size limit of a request, notification or response in bytes.

@@ -50,6 +50,8 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "follow" -3 ADMIN NO_KEYS "server" Server;
     "failover" -1 ADMIN NO_KEYS "server" Server;
     "member" -2 ADMIN NO_KEYS "server" Server;
+    "sentinel" -2 ADMIN NO_KEYS "server" Server;
+    "inslot" -3 HANDSHAKE NO_KEYS "cluster" Server;
     "wait" 3 ANY NO_KEYS "generic" Server;
     "waitaof" 4 ANY NO_KEYS "generic" Server;
     "eval" -3 EVAL SCRIPT_KEYS "scripting" Server;

@@ -40,6 +40,7 @@ const SECTIONS: &[(&str, bool, Section)] = &[
     ("errorstats", true, OfServer(errorstats)),
     ("strandline", true, OfServer(strandline)),
     ("cluster", true, OfDatabase(cluster)),
+    ("sentinel", false, OfServer(crate::sentinel::info)),
     ("keyspace", true, OfDatabase(keyspace)),
 ];
 

@@ -16,6 +16,7 @@ pub(crate) mod recover;
 mod replicaof;
 pub mod replication;
 mod server;
+pub(crate) mod upgrade;
 
 use std::sync::LazyLock;
 
@@ -73,6 +74,13 @@ pub enum Next {
     ChangeMap(strandline_node::cluster::MapChange),
     /// Replies with the work that is left after this node was added or began to leave.
     Progress(strandline_node::NodeId),
+    /// Asks the leader of a group to hand over to another node.
+    HandOver {
+        /// The group.
+        group: strandline_node::GroupId,
+        /// Its leader.
+        leader: strandline_node::NodeId,
+    },
     /// Starts or stops following a primary and replies with the result.
     Follow(crate::replicaof::role_change::RoleChange),
     /// Turns this connection into a replication stream to a replica.
@@ -126,6 +134,8 @@ fn by_name(name: &str) -> Option<Handler> {
         "cluster" | "database" | "handshake" => {
             |_, args, _| Ok(Next::Cluster(OwnedArgs::new(args.from(0))))
         }
+        "inslot" => |_, args, _| Ok(Next::Everywhere(OwnedArgs::new(args.from(0)))),
+        "sentinel" => crate::sentinel::sentinel,
         "command" => command::command,
         "config" => config::config,
         "info" => info::info,

@@ -21,6 +21,10 @@ type Result = std::result::Result<Next, Failure>;
 
 /// `ROLE`
 pub(super) fn role(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    if connection.state.is_sentinel {
+        crate::sentinel::role(connection.server, reply);
+        return Ok(Next::Continue);
+    }
     let Some(status) = connection.state.route.get().map(|store| store.group().status()) else {
         // A node without data is a master without slots.
         reply.raw(b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n");

@@ -32,6 +32,9 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
     if !state.login.is_authenticated() && !command.flags.contains(&"no_auth") {
         return Err(CommandError::other(NO_AUTH));
     }
+    if state.is_sentinel && !crate::sentinel::COMMANDS_OF_THE_PORT.contains(&command.name) {
+        return Err(CommandError::other("ERR this is the Sentinel port; use the client port"));
+    }
     command.check_shape(args)?;
     let Handler::Write { check, .. } = command.handler else { return Ok(()) };
     // A write batch has a size limit. A key may be written twice, once for its expiry.

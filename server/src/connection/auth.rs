@@ -388,11 +388,13 @@ impl Context<'_> {
             self.select_named(database)?;
         }
         self.state.login.set(Some(user), self.client);
+        self.state.proxy.iter_mut().for_each(|proxy| proxy.log_in(name, password));
         Ok(())
     }
 
     /// Returns the connection to the state of a new one, for `RESET`.
     pub(crate) fn log_out(&mut self) {
         self.state.login.set(self.server.users.anonymous(), self.client);
+        self.state.proxy.iter_mut().for_each(|proxy| **proxy = Default::default());
     }
 }

@@ -41,6 +41,7 @@ use crate::connection::client::Client;
 use crate::connection::event_loop::Slot;
 use crate::connection::mailbox::Mailbox;
 use crate::overload::Gate;
+use crate::proxy::Proxy;
 use crate::replicaof::state::admission_flags::READ_ONLY;
 use crate::routing::Route;
 use crate::routing::forming::Challenge;
@@ -93,6 +94,10 @@ pub struct State {
     pub reads_stale: bool,
     /// The transaction and the subscriptions.
     pub session: session::Session,
+    /// The proxy, for a client of `forward-port`.
+    pub proxy: Option<Box<Proxy>>,
+    /// Whether the client is connected to `sentinel-port`.
+    pub is_sentinel: bool,
     /// Set between the two `HANDSHAKE` commands of another node.
     pub(crate) challenge: Option<Challenge>,
 }
@@ -180,6 +185,9 @@ impl Connection {
     ) -> Self {
         let mut state = State::default();
         state.login.refresh(&server.users, &client);
+        let is_on = |port| client.local_address.has_port(server.config().number(port));
+        state.proxy = is_on("forward-port").then(Box::default);
+        state.is_sentinel = is_on("sentinel-port");
         Self {
             gate: Gate::new(server.overload.clone(), client.id),
             server,
@@ -349,6 +357,11 @@ impl Connection {
 
     /// Executes the request just parsed, or adds it to the write batch.
     fn step(&mut self) -> Step {
+        if self.state.proxy.is_some()
+            && let Some(step) = self.step_proxy()
+        {
+            return step;
+        }
         let args = self.parser.args(&self.input[self.taken..]);
         let is_collecting = !self.batch.ends.is_empty();
         let Some(place) = table::index_of(args.at(0)) else {
@@ -578,6 +591,7 @@ impl Connection {
     /// Replies to the current request with an error, and makes an open transaction fail.
     fn refuse(&mut self, text: &str) -> Step {
         self.server.stats.errors.fetch_add(1, Ordering::Relaxed);
+        self.state.proxy.iter_mut().for_each(|proxy| proxy.abort_transaction());
         let args = self.parser.args(&self.input[self.taken..]);
         let replaced = self.state.session.abort(args, text, &self.client);
         self.respond(|reply| reply.error(replaced.as_deref().unwrap_or(text)))

@@ -101,6 +101,9 @@ impl Connection {
 
     /// Proposes the batch, waits for it and appends its replies to the output.
     pub(super) async fn commit_batch(&mut self) {
+        if self.state.proxy.is_some() {
+            self.forward_batch().await;
+        }
         if self.batch.ends.is_empty() {
             return;
         }

@@ -108,6 +108,13 @@ impl Connection {
                 }
                 true
             }
+            Next::HandOver { group, leader } => {
+                match crate::sentinel::fail_over(&self.server, group, leader).await {
+                    Ok(()) => Reply::new(&mut self.output, self.state.protocol).ok(),
+                    Err(text) => self.answer_error(&text),
+                }
+                true
+            }
             Next::Follow(change) => {
                 match role_change::change_role(&self.server, change).await {
                     Ok(text) => {

@@ -169,6 +169,12 @@ impl Duties {
         if let Some(entry) = self.checks.next(&store.redis().consistency, clock::now_ms()) {
             store.propose_housekeeping(&entry);
         }
+        // A cluster node must first ask the other members.
+        if store.is_standalone()
+            && let Some(entry) = store.redis().behaviour.upgrade_entry([])
+        {
+            store.propose_housekeeping(&entry);
+        }
         let begun = Instant::now();
         match self.cleanup.work(server, store) {
             // Leave clients as much time as the slice took.

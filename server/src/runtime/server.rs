@@ -70,6 +70,8 @@ pub struct Live {
     pub held_bytes_max: AtomicU64,
     /// `cluster-require-full-coverage`
     pub needs_all_slots: AtomicBool,
+    /// `forward-split-mset`
+    pub splits_mset: AtomicBool,
     /// `stale-read-max-ms`, in microseconds.
     pub stale_read_max_us: AtomicU64,
 }
@@ -112,6 +114,8 @@ pub struct Server {
     pub scripts: Scripts,
     /// The scheduled and requested backups.
     pub backups: crate::backup::Backups,
+    /// The circuit breakers of the proxy.
+    pub proxy_breakers: crate::proxy::Breakers,
     /// The connected clients.
     pub clients: Clients,
     /// Counters for `INFO`.
@@ -169,6 +173,7 @@ impl Server {
             live: Live::default(),
             scripts: Scripts::default(),
             backups: crate::backup::Backups::default(),
+            proxy_breakers: Default::default(),
             clients: Clients::default(),
             stats: Stats::default(),
             events: Events::default(),
@@ -407,6 +412,7 @@ impl Server {
         let needs_all_slots = config.is_on("cluster-require-full-coverage");
         live.needs_all_slots.store(needs_all_slots, Ordering::Relaxed);
         live.serves_stale.store(config.is_on("replica-serve-stale-data"), Ordering::Relaxed);
+        live.splits_mset.store(config.is_on("forward-split-mset"), Ordering::Relaxed);
         live.stale_read_max_us.store(number("stale-read-max-ms") * 1000, Ordering::Relaxed);
         self.users.configure(config);
         self.overload.configure(config);

@@ -43,7 +43,7 @@ fn bound_hosts(config: &Config, port: u16) -> Result<Vec<(SocketAddr, bool)>> {
     Ok(hosts)
 }
 
-/// Returns the TCP addresses for clients, those without TLS first.
+/// Returns the TCP addresses for clients, beginning with those of `port`.
 pub(super) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
     let port = |name| u16::try_from(config.number(name)).expect("the table bounds it");
     let (plain, tls) = (port("port"), port("tls-port"));
@@ -51,7 +51,17 @@ pub(super) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
     // would bypass that restriction.
     let has_plain = plain != 0 || (tls == 0 && config.path("unixsocket").is_none());
     let mut endpoints = Vec::new();
-    for (port, is_tls, is_enabled) in [(plain, false, has_plain), (tls, true, tls != 0)] {
+    let mut ports = vec![(plain, false, has_plain), (tls, true, tls != 0)];
+    for name in ["forward-port", "sentinel-port"].into_iter().filter(|name| port(name) != 0) {
+        if config.get("cluster").is_empty() && !config.is_on("cluster-enabled") {
+            return Err(config.invalid(name, "only a cluster node has it; set cluster or cluster-enabled"));
+        }
+        if !has_plain && name == "forward-port" {
+            return Err(config.invalid(name, "the proxy needs the nodes' ports without TLS; set port"));
+        }
+        ports.push((port(name), false, true));
+    }
+    for (port, is_tls, is_enabled) in ports {
         for (address, is_optional) in bound_hosts(config, port)? {
             endpoints.extend(is_enabled.then_some(Endpoint { address, is_tls, is_optional }));
         }

@@ -3,6 +3,7 @@
 //! sockets and the waiting.
 
 mod blocking;
+mod forwarding;
 pub(crate) mod pubsub;
 mod routed;
 pub(crate) mod transaction;

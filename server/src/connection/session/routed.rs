@@ -6,6 +6,7 @@ use std::time::Duration;
 use strandline_redis::commands::{Command, Handler, table};
 use strandline_redis::encoding::key;
 use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply, parse_unsigned};
 use strandline_redis::session::{OwnedArgs, split_array, split_replies};
 use strandline_redis::slots::Closed;
@@ -248,11 +249,54 @@ impl Connection {
                 Ok(self.encode_reply(|reply| reply.count(count)))
             }
             (_, Handler::Write { opcode, .. }) => self.flush_stores(stores, opcode, args).await,
+            ("inslot", _) => self.execute_in_slot(args).await,
             ("scan", _) => self.scan_stores(stores, args).await,
             (name, _) => self.read_stores(stores, name, args).await,
         };
         let (Ok(reply) | Err(reply)) = result;
         self.output.extend_from_slice(&reply);
+    }
+
+    /// `INSLOT slot command [argument ...]`: executes a command without keys in the group that owns
+    /// `slot`. The reply has the ranges of slots that the command covered, and then its own reply.
+    async fn execute_in_slot(&mut self, args: Args<'_>) -> Result<Vec<u8>, Vec<u8>> {
+        let (command, slot, store) = self.check_in_slot(args).map_err(|text| {
+            self.encode_reply(|reply| reply.error(&text))
+        })?;
+        let slots = &store.redis().slots;
+        let before = slots.ownership().filter(|it| it.sealed.is_empty() && it.open.contains(slot));
+        let moving = self.encode_reply(|it| it.error(&Closed { slot, is_sealed: true }.to_string()));
+        let Some(before) = before else { return Err(moving) };
+        let result = match command.handler {
+            Handler::Write { opcode, .. } => {
+                self.flush_stores(vec![store.clone()], opcode, args.rest(2)).await?
+            }
+            _ => self.read_store(store.clone(), args.rest(2)).await?,
+        };
+        if !slots.ownership().is_some_and(|after| Arc::ptr_eq(&before, &after)) {
+            return Err(moving);
+        }
+        Ok(self.encode_reply(|reply| {
+            reply.array(2);
+            reply.array(2 * before.open.ranges().count());
+            let bounds = before.open.ranges().flat_map(|range| [*range.start(), *range.end()]);
+            bounds.for_each(|slot| reply.integer(slot.into()));
+            reply.raw(&result);
+        }))
+    }
+
+    /// Every user may send `INSLOT`, so the permissions of its inner command are checked here.
+    fn check_in_slot(&self, args: Args<'_>) -> Result<(&'static Command, u16, Arc<Store>), String> {
+        let (route, inner) = (&self.state.route, args.rest(2));
+        let command = table::find(inner.at(0)).filter(|it| spans_slots(it) && route.is_sharded());
+        let slot = parse_unsigned(args.at(1)).and_then(|slot| u16::try_from(slot).ok());
+        let (command, slot) = command.zip(slot).ok_or(
+            "ERR INSLOT needs a sharded database, a slot, and a command such as SCAN that has no keys",
+        )?;
+        crate::connection::admission::admit(command, inner, &self.state).map_err(|it| it.to_string())?;
+        self.state.login.check(command, inner).map_err(|it| CommandError::from(it).to_string())?;
+        let need = if command.is_write() { Need::Write } else { Need::Leader };
+        Ok((command, slot, route.find(&self.server, slot, need).map_err(|miss| miss.text)?))
     }
 
     /// Executes a read in one store. An error is returned as its encoded reply.

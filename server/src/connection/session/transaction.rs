@@ -232,6 +232,7 @@ pub(crate) fn unwatch(
 fn is_forbidden(command: &Command, args: Args<'_>) -> bool {
     match command.name {
         "auth" | "hello" | "monitor" | "save" | "shutdown" => true,
+        "inslot" | "sentinel" => true,
         "replicaof" | "slaveof" | "follow" | "failover" | "member" | "status" => true,
         "handshake" => true,
         "client" => args.is(1, "reply"),

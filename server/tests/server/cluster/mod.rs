@@ -6,6 +6,7 @@ pub(crate) mod harness;
 mod missing_directory;
 mod modes;
 mod recovery;
+mod sentinel;
 mod sessions;
 mod stale_reads;
 mod wait;

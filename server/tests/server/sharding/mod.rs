@@ -6,3 +6,4 @@ mod harness;
 mod moves;
 mod protocol;
 mod recovery;
+mod proxy;

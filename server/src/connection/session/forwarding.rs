@@ -1,0 +1,77 @@
+//! Hands the data commands of a connection on `forward-port` to its [`Proxy`].
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use strandline_redis::commands::table;
+use tokio::io::Interest;
+
+use crate::connection::proposal::UNKNOWN;
+use crate::connection::{Connection, Step, admission};
+use crate::proxy::{Cluster, Proxy};
+
+/// The interval at which a blocked client that has sent further requests is checked for having left.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+impl Connection {
+    /// Adds the current request to the proxy's batch. Returns `None` if this node must execute or
+    /// refuse it.
+    pub(in crate::connection) fn step_proxy(&mut self) -> Option<Step> {
+        let args = self.parser.args(&self.input[self.taken..]);
+        let proxy = self.state.proxy.as_deref()?;
+        let place = table::index_of(args.at(0)).filter(|place| {
+            let command = &table::COMMANDS[*place];
+            proxy.handles(command)
+                && admission::admit(command, args, &self.state).is_ok()
+                && self.state.login.check(command, args).is_ok()
+                && self.state.refused_while_listening(command).is_none()
+        });
+        let Some(place) = place else { return proxy.has_batch().then_some(Step::CommitFirst) };
+        let command = &table::COMMANDS[place];
+        let runs_alone = proxy.runs_alone(command, args);
+        if !self.batch.ends.is_empty() || runs_alone && proxy.has_batch() {
+            return Some(Step::CommitFirst);
+        }
+        self.client.last_command.store(place + 1, Ordering::Relaxed);
+        let mut proxy = self.state.proxy.take()?;
+        proxy.add(&self.cluster(), command, args);
+        let is_full = runs_alone || proxy.is_full();
+        self.state.proxy = Some(proxy);
+        Some(if is_full { Step::DoneThenCommit } else { Step::Done })
+    }
+
+    /// Forwards the proxy's batch, if there is one, and appends its replies to the output.
+    pub(in crate::connection) async fn forward_batch(&mut self) {
+        let Some(mut proxy) = self.state.proxy.take_if(|proxy| proxy.has_batch()) else { return };
+        self.send_what_fits();
+        // The future is large, and most connections never need it.
+        let replies = Box::pin(self.forward_until_closed(&mut proxy)).await;
+        self.state.proxy = Some(proxy);
+        for bytes in replies {
+            self.respond(|reply| reply.raw(&bytes));
+        }
+    }
+
+    async fn forward_until_closed(&self, proxy: &mut Proxy) -> Vec<Vec<u8>> {
+        let closed = async {
+            while self.stream.ready(Interest::READABLE).await.is_ok_and(|it| !it.is_read_closed()) {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        };
+        let (cluster, is_blocking) = (self.cluster(), proxy.is_blocking());
+        tokio::select! {
+            biased;
+            replies = proxy.forward(&cluster) => replies,
+            // The node would otherwise pop an element for a client that has left.
+            () = closed, if is_blocking => {
+                proxy.disconnect();
+                vec![self.encode_reply(|reply| reply.error(UNKNOWN))]
+            }
+        }
+    }
+
+    fn cluster(&self) -> Cluster<'_> {
+        let (number, protocol) = (self.state.database, self.state.protocol);
+        Cluster { server: &self.server, database: self.state.route.database(), number, protocol }
+    }
+}

@@ -1,0 +1,206 @@
+//! The proxy on `forward-port`, which hides the shards from clients that know nothing about them.
+//!
+//! A connection on that port is an ordinary one for authentication, permissions, pub/sub and
+//! administration. Its data commands go to the client ports of the groups' leaders, as those of a
+//! cluster-aware client would:
+//!
+//! ```text
+//!            +- plan: split by slot -+  +- forward: follow MOVED -+--> leader of group 1
+//! pipeline --+                       +--+                         +--> leader of group 2
+//!  replies <-+- merge, in order -----+  +- gather: visit groups --+--> ...
+//! ```
+//!
+//! Each client has its own connections to the leaders. That costs more sockets than sharing them,
+//! but a slow shard or a blocking command delays no other client, and each node checks the client's
+//! own permissions.
+
+mod forward;
+mod gather;
+mod plan;
+mod upstream;
+
+use strandline_redis::commands::{Command, Handler};
+use strandline_redis::resp::{Args, Protocol, Reply};
+use strandline_redis::session::{TRANSACTION_LEN_MAX, split_replies};
+
+pub use forward::{Breakers, Cluster};
+use forward::{Forwarder, Request};
+use plan::{Plan, encode, error, slot_of_command};
+
+/// A batch is forwarded when it reaches this many commands or [`BATCH_LEN_MAX`] bytes.
+const BATCH_COMMANDS_MAX: usize = 256;
+const BATCH_LEN_MAX: usize = 1 << 20;
+
+const OK: &[u8] = b"+OK\r\n";
+const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
+
+/// A transaction that has not been forwarded yet.
+#[derive(Debug, Default)]
+struct Transaction {
+    commands: Vec<u8>,
+    count: usize,
+    /// The slot of its first key.
+    slot: Option<u16>,
+    has_failed: bool,
+}
+
+/// The proxy's state for one client.
+#[derive(Debug, Default)]
+pub struct Proxy {
+    forwarder: Forwarder,
+    /// The user name and password with which the client has authenticated.
+    credentials: Option<(Vec<u8>, Vec<u8>)>,
+    /// The commands that will be forwarded together, and their size in bytes.
+    batch: Vec<Plan>,
+    batch_len: usize,
+    transaction: Option<Transaction>,
+}
+
+impl Proxy {
+    /// Remembers the client's credentials, to present them to the other nodes.
+    pub fn log_in(&mut self, user: &[u8], password: &[u8]) {
+        self.credentials = Some((user.to_vec(), password.to_vec()));
+    }
+
+    /// Returns whether the proxy executes this command, and not the client's own node.
+    pub fn handles(&self, command: &Command) -> bool {
+        match command.name {
+            "quit" | "reset" => false,
+            _ if self.transaction.is_some() => true,
+            "publish" => false,
+            "wait" | "waitaof" => true,
+            _ if command.is_scripting() || command.group == "transactions" => true,
+            _ => !matches!(command.handler, Handler::Server),
+        }
+    }
+
+    /// Makes an open transaction fail, because one of its commands was refused.
+    pub fn abort_transaction(&mut self) {
+        self.transaction.iter_mut().for_each(|transaction| transaction.has_failed = true);
+    }
+
+    /// Returns whether any command waits to be forwarded.
+    pub fn has_batch(&self) -> bool {
+        !self.batch.is_empty()
+    }
+
+    /// Returns whether the batch must be forwarded before another command is added.
+    pub fn is_full(&self) -> bool {
+        self.batch.len() >= BATCH_COMMANDS_MAX || self.batch_len >= BATCH_LEN_MAX
+    }
+
+    /// Returns whether the batch ends with a command that may wait without a limit.
+    pub fn is_blocking(&self) -> bool {
+        self.batch.last().is_some_and(Plan::is_blocking)
+    }
+
+    /// Returns whether a command must be the only one in its batch.
+    pub fn runs_alone(&self, command: &Command, args: Args<'_>) -> bool {
+        match self.transaction {
+            Some(_) => matches!(command.name, "exec" | "discard"),
+            None => command.name != "multi" && Plan::runs_alone(command, args),
+        }
+    }
+
+    /// Adds a command of valid shape to the batch.
+    pub fn add(&mut self, cluster: &Cluster<'_>, command: &Command, args: Args<'_>) {
+        let plan = match (command.name, self.transaction.take()) {
+            ("multi", None) => {
+                self.transaction = Some(Transaction::default());
+                Plan::Reply(OK.to_vec())
+            }
+            ("exec", None) => Plan::Reply(error("ERR EXEC without MULTI")),
+            ("discard", None) => Plan::Reply(error("ERR DISCARD without MULTI")),
+            ("exec", Some(Transaction { has_failed: true, .. })) => Plan::Unwatch(error(ABORTED)),
+            ("exec", Some(transaction)) => Plan::Exec(transaction.into_request()),
+            ("discard", Some(_)) | ("unwatch", None) => Plan::Unwatch(OK.to_vec()),
+            (_, Some(transaction)) => {
+                Plan::Reply(self.transaction.insert(transaction).queue(command, args))
+            }
+            (_, None) => Plan::new(cluster, command, args),
+        };
+        self.batch_len += args.from(0).map(<[u8]>::len).sum::<usize>();
+        self.batch.push(plan);
+    }
+
+    /// Forwards the batch, and returns one reply for each of its commands.
+    pub async fn forward(&mut self, cluster: &Cluster<'_>) -> Vec<Vec<u8>> {
+        let batch = std::mem::take(&mut self.batch);
+        self.batch_len = 0;
+        self.forwarder.set_handshake(self.handshake(cluster));
+        let reply = match &batch[..] {
+            [Plan::Exec(request)] => self.exec(cluster, request).await,
+            [Plan::Watch(request)] => self.forwarder.watch(cluster, request).await,
+            [Plan::Unwatch(reply)] => {
+                self.forwarder.unwatch();
+                reply.clone()
+            }
+            [Plan::Gather(kind, args)] => kind.run(&mut self.forwarder, cluster, args.args()).await,
+            _ => {
+                let requests: Vec<&Request> = batch.iter().flat_map(Plan::requests).collect();
+                let mut replies = self.forwarder.execute(cluster, &requests).await.into_iter();
+                return batch.iter().map(|plan| plan.merge(&mut replies)).collect();
+            }
+        };
+        vec![reply]
+    }
+
+    /// Closes the connections to the nodes, after [`forward`](Self::forward) was cancelled.
+    pub fn disconnect(&mut self) {
+        self.forwarder.disconnect();
+    }
+
+    async fn exec(&mut self, cluster: &Cluster<'_>, request: &Request) -> Vec<u8> {
+        let Some(replies) = self.forwarder.exec(cluster, request).await else {
+            let mut conflict = Vec::new();
+            Reply::new(&mut conflict, cluster.protocol).null_array();
+            return conflict;
+        };
+        // The first error explains more than the EXECABORT that follows it.
+        let Some(parts) = split_replies(&replies, request.reply_count) else { return replies };
+        let result = parts.iter().find(|part| part.starts_with(b"-")).or(parts.last());
+        result.expect("a transaction has replies").to_vec()
+    }
+
+    /// Returns the commands that give a new connection the state of the client's.
+    fn handshake(&self, cluster: &Cluster<'_>) -> Vec<Vec<u8>> {
+        let mut commands = Vec::new();
+        if let Some((user, password)) = &self.credentials {
+            commands.push(encode([&b"auth"[..], user, password]));
+        }
+        if cluster.protocol == Protocol::Resp3 {
+            commands.push(encode([&b"hello"[..], b"3"]));
+        }
+        commands.extend(cluster.selections().map(|name| encode([b"select", name.as_bytes()])));
+        commands
+    }
+}
+
+impl Transaction {
+    /// Adds a command and returns its reply.
+    fn queue(&mut self, command: &Command, args: Args<'_>) -> Vec<u8> {
+        let bytes = encode(args.from(0));
+        let refusal = match command.name {
+            "multi" => return error("ERR MULTI calls can not be nested"),
+            "watch" => return error("ERR WATCH inside MULTI is not allowed"),
+            // It would change only one of the connections that stand for the client.
+            "select" => "ERR SELECT is not allowed inside a transaction on the forward port",
+            _ if self.commands.len() + bytes.len() > TRANSACTION_LEN_MAX => {
+                "ERR the transaction is too large"
+            }
+            _ => {
+                self.slot = self.slot.or(slot_of_command(command, args));
+                self.commands.extend_from_slice(&bytes);
+                self.count += 1;
+                return b"+QUEUED\r\n".to_vec();
+            }
+        };
+        self.has_failed = true;
+        error(refusal)
+    }
+
+    fn into_request(self) -> Request {
+        let bytes = [encode([&b"multi"[..]]), self.commands, encode([&b"exec"[..]])].concat();
+        Request { reply_count: self.count + 2, ..Request::write(self.slot.unwrap_or(0), bytes) }
+    }
+}

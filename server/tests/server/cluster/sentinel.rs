@@ -1,0 +1,51 @@
+//! The Sentinel protocol, with the Sentinel client of the `redis` crate.
+
+use redis::Commands;
+use redis::sentinel::{SentinelClient, SentinelServerType};
+
+use super::harness::Cluster;
+use crate::common::process::{PATIENCE, await_answer};
+
+/// Writes ten more members through whichever node the sentinels name, reconnecting after errors.
+fn write_ten(client: &mut SentinelClient, next: &mut u64, acknowledged: &mut Vec<u64>) {
+    let (began, wanted) = (std::time::Instant::now(), acknowledged.len() + 10);
+    while acknowledged.len() < wanted {
+        assert!(began.elapsed() < PATIENCE, "the client cannot write");
+        let Ok(mut master) = client.get_connection() else { continue };
+        *next += 1;
+        acknowledged.extend(master.sadd::<_, _, ()>("set", *next).ok().map(|()| *next));
+    }
+}
+
+#[test]
+fn a_sentinel_client_writes_through_ten_failovers() {
+    let mut cluster = Cluster::start_with(3, |_| "sentinel-name = \"orders\"");
+    let urls = cluster.ports.iter().map(|port| format!("redis://127.0.0.1:{port}")).collect();
+    let client = SentinelClient::build(urls, "orders", None, SentinelServerType::Master);
+    let (mut client, mut next, mut acknowledged) = (client.unwrap(), 0, Vec::new());
+    for _ in 0..10 {
+        write_ten(&mut client, &mut next, &mut acknowledged);
+        let leader = cluster.leader();
+        cluster.kill(leader);
+        write_ten(&mut client, &mut next, &mut acknowledged);
+        cluster.restart(leader);
+    }
+    let mut node = cluster.client(cluster.leader());
+    for member in acknowledged {
+        node.await_answer(&format!("sismember set {member}"), "1");
+    }
+}
+
+#[test]
+fn sentinels_report_a_lost_quorum_and_refuse_to_be_configured() {
+    let mut cluster = Cluster::start(3);
+    let mut node = cluster.client(0);
+    node.await_word("sentinel ckquorum mymaster", "OK 3 usable");
+    assert!(node.ask("sentinel master other").contains("No such master"));
+    assert!(node.ask("sentinel monitor other 127.0.0.1 1 2").contains("cluster add"));
+    cluster.kill(1);
+    cluster.kill(2);
+    node.await_word("sentinel ckquorum mymaster", "NOQUORUM 1 usable");
+    let is_down = |answer: &str| answer.contains("master,s_down,disconnected");
+    await_answer("the master is down", || Some(node.ask("sentinel masters")), is_down);
+}

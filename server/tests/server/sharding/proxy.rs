@@ -1,0 +1,136 @@
+//! Plain clients on `forward-port`. The keys `b`, `c` and `a` belong to three different nodes.
+
+use std::collections::BTreeSet;
+
+use super::harness::{Node, assert_has, three_nodes};
+use crate::common::process::{Client, own_port};
+
+/// Three nodes with data, and a fourth that owns no slots and runs the proxy.
+struct Proxied {
+    nodes: [Node; 3],
+    proxy: Node,
+    port: u16,
+}
+
+impl Proxied {
+    fn start() -> Self {
+        let (nodes, port) = (three_nodes(), own_port());
+        let proxy = Node::start(&format!("--forward-port {port}"));
+        assert_eq!(proxy.meet(&nodes[0]), "OK");
+        proxy.client().await_word("cluster info", "cluster_state:ok");
+        Self { nodes, proxy, port }
+    }
+
+    fn client(&self) -> Client {
+        Client::connect(self.port).unwrap()
+    }
+}
+
+/// Sends all commands as one pipeline, and checks that each reply starts with the expected text.
+#[track_caller]
+fn expect(client: &mut Client, exchanges: &[(&str, &str)]) {
+    client.send(&exchanges.iter().map(|(line, _)| *line).collect::<Vec<_>>().join("\r\n"));
+    for (line, expected) in exchanges {
+        let reply = client.take().unwrap();
+        assert!(reply.starts_with(expected), "{line}: expected {expected:?}, got {reply:?}");
+    }
+}
+
+fn scan(client: &mut Client) -> BTreeSet<String> {
+    let (mut keys, mut cursor) = (BTreeSet::new(), "0".to_owned());
+    loop {
+        let page = client.ask(&format!("scan {cursor} count 7"));
+        let mut words = page.split_whitespace().map(str::to_owned);
+        cursor = words.next().unwrap();
+        assert!(words.all(|key| keys.insert(key)), "a key is repeated in {page}");
+        if cursor == "0" {
+            return keys;
+        }
+    }
+}
+
+fn commands_are_routed_split_and_gathered(cluster: &Proxied) {
+    let mut client = cluster.client();
+    expect(&mut client, &[
+        ("set a 1", "OK"), ("set b 2", "OK"), ("ping", "PONG"), ("incrby c 3", "3"),
+        ("mget c missing a b", "3 (nil) 1 2"), ("exists a b a missing", "3"), ("dbsize", "3"),
+        ("get", "-ERR wrong number"), ("rename a b", "-CROSSSLOT"), ("mset a 4 b 5", "-CROSSSLOT"),
+        ("config set forward-split-mset yes", "OK"), ("mset a 4 b 5", "OK"), ("mget a b", "4 5"),
+        ("keys b*", "b"), ("del a b missing", "2"), ("randomkey", "c"), ("wait 0 0", ""),
+        ("flushall", "OK"), ("dbsize", "0"), ("randomkey", "(nil)"), ("scan x", "-ERR invalid cursor"),
+    ]);
+    let keys: BTreeSet<String> = (0..100).map(|number| format!("key{number}")).collect();
+    let pairs: String = keys.iter().map(|key| format!(" {key} 1")).collect();
+    assert_eq!(client.ask(&format!("mset{pairs}")), "OK");
+    assert_eq!(scan(&mut client), keys);
+}
+
+fn transactions_and_scripts_run_on_one_shard(cluster: &Proxied) {
+    let (mut client, mut other) = (cluster.client(), cluster.client());
+    expect(&mut client, &[
+        ("multi", "OK"), ("incr {a}1", "QUEUED"), ("incr {a}1", "QUEUED"), ("exec", "1 2"),
+        ("multi", "OK"), ("incr {a}1", "QUEUED"), ("incr b", "QUEUED"), ("exec", "-CROSSSLOT"),
+        ("multi", "OK"), ("incr {a}1", "QUEUED"), ("nonsense", "-ERR"), ("exec", "-EXECABORT"),
+        ("watch {a}1", "OK"), ("get {a}1", "2"),
+    ]);
+    assert_eq!(other.ask("incr {a}1"), "3");
+    let attempt = |result| [("multi", "OK"), ("set {a}1 x", "QUEUED"), ("exec", result)];
+    expect(&mut client, &attempt("(nil)"));
+    expect(&mut client, &attempt("OK"));
+    if cfg!(feature = "lua") {
+        let sha = client.ask("script load \"return redis.call('incr', KEYS[1])\"");
+        for key in ["{a}2", "{b}2", "{c}2"] {
+            assert_eq!(client.ask(&format!("evalsha {sha} 1 {key}")), "1");
+        }
+    }
+}
+
+fn waiting_clients_delay_nobody_else(cluster: &Proxied) {
+    let [mut waiter, mut leaver, mut subscriber, mut client] = [(); 4].map(|()| cluster.client());
+    let owner = &cluster.nodes[2];
+    leaver.send("blpop {a}list 0");
+    owner.client().await_word("info clients", "blocked_clients:1");
+    drop(leaver);
+    owner.client().await_word("info clients", "blocked_clients:0");
+    waiter.send("blpop {a}list 0");
+    assert_eq!(subscriber.ask("subscribe news"), "subscribe news 1");
+    expect(&mut client, &[("rpush {a}list job", "1"), ("publish news hello", "1")]);
+    assert_eq!(waiter.take().unwrap(), "{a}list job");
+    assert_eq!(subscriber.take().unwrap(), "message news hello");
+
+    owner.run("client pause 600000 write");
+    waiter.send("set a slow");
+    expect(&mut client, &[("set b fast", "OK"), ("get a", "(nil)")]);
+    owner.run("client unpause");
+    assert_eq!(waiter.take().unwrap(), "OK");
+}
+
+fn permissions_apply_on_every_node(cluster: &Proxied) {
+    cluster.proxy.run("acl setuser reader on >secret ~b* +get +dbsize");
+    cluster.nodes.iter().for_each(|node| node.client().await_answer("auth reader secret", "OK"));
+    expect(&mut cluster.client(), &[
+        ("auth reader secret", "OK"), ("get b", "fast"), ("get a", "-NOPERM"), ("dbsize", "1"),
+        ("inslot 0 flushall", "-NOPERM"),
+    ]);
+}
+
+#[test]
+fn a_plain_client_uses_all_shards() {
+    let cluster = Proxied::start();
+    commands_are_routed_split_and_gathered(&cluster);
+    transactions_and_scripts_run_on_one_shard(&cluster);
+    waiting_clients_delay_nobody_else(&cluster);
+    permissions_apply_on_every_node(&cluster);
+}
+
+#[test]
+fn the_proxy_follows_a_failover_and_loses_a_watch_with_its_node() {
+    let mut cluster = Proxied::start();
+    let mut client = cluster.client();
+    expect(&mut client, &[("set a 1", "OK"), ("watch a", "OK")]);
+    cluster.nodes[2].kill();
+    // A read is repeated until another node leads, so the client sees no error.
+    expect(&mut client, &[("get a", "1")]);
+    expect(&mut client, &[("multi", "OK"), ("incr a", "QUEUED"), ("exec", "(nil)"), ("incr a", "2")]);
+    assert_has(client.ask("keys *"), "a");
+}
