@@ -35,6 +35,11 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
     if state.is_sentinel && !crate::sentinel::COMMANDS_OF_THE_PORT.contains(&command.name) {
         return Err(CommandError::other("ERR this is the Sentinel port; use the client port"));
     }
+    if state.proxy.is_some() && command.name == "handshake" {
+        return Err(CommandError::other(
+            "ERR this is the forward port; nodes meet on the client port",
+        ));
+    }
     command.check_shape(args)?;
     let Handler::Write { check, .. } = command.handler else { return Ok(()) };
     // A write batch has a size limit. A key may be written twice, once for its expiry.

@@ -83,7 +83,9 @@ impl Cluster<'_> {
     /// Returns the arguments of the `SELECT` commands that lead to the client's database.
     pub(super) fn selections(&self) -> impl Iterator<Item = String> {
         let name = Some(self.database).filter(|name| *name != DEFAULT_DATABASE);
-        name.map(str::to_owned).into_iter().chain((self.number > 0).then(|| self.number.to_string()))
+        name.map(str::to_owned)
+            .into_iter()
+            .chain((self.number > 0).then(|| self.number.to_string()))
     }
 }
 
@@ -246,14 +248,19 @@ impl Forwarder {
     }
 
     /// Executes a transaction. Returns `None` if it did not run because its watches were lost.
-    pub(super) async fn exec(&mut self, cluster: &Cluster<'_>, request: &Request) -> Option<Vec<u8>> {
+    pub(super) async fn exec(
+        &mut self,
+        cluster: &Cluster<'_>,
+        request: &Request,
+    ) -> Option<Vec<u8>> {
         self.close_dead_connections();
         match self.watch.take() {
             None => self.execute(cluster, &[request]).await.pop(),
             Some(Watch::Lost) => None,
             Some(Watch::At(address)) => {
                 let upstream = self.upstreams.remove(&address);
-                let (upstream, mut outcomes) = self.send(cluster, &address, upstream, &[request]).await;
+                let (upstream, mut outcomes) =
+                    self.send(cluster, &address, upstream, &[request]).await;
                 self.upstreams.extend(upstream.map(|upstream| (address, upstream)));
                 match outcomes.pop()? {
                     Outcome::Final(replies) => Some(replies),
@@ -315,7 +322,8 @@ impl Forwarder {
         batches: Vec<(&str, Vec<&Request>)>,
     ) -> Vec<Vec<Outcome>> {
         self.close_dead_connections();
-        let taken: Vec<_> = batches.iter().map(|(to, _)| self.upstreams.remove_entry(*to)).collect();
+        let taken: Vec<_> =
+            batches.iter().map(|(to, _)| self.upstreams.remove_entry(*to)).collect();
         let this = &*self;
         let sends = batches.iter().zip(taken).map(|((address, requests), taken)| async move {
             let (address, upstream) = match taken {
@@ -333,7 +341,8 @@ impl Forwarder {
 
     fn close_dead_connections(&mut self) {
         self.upstreams.retain(|_, upstream| !upstream.is_closed());
-        if matches!(&self.watch, Some(Watch::At(address)) if !self.upstreams.contains_key(address)) {
+        if matches!(&self.watch, Some(Watch::At(address)) if !self.upstreams.contains_key(address))
+        {
             self.watch = Some(Watch::Lost);
         }
     }

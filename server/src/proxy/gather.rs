@@ -158,9 +158,11 @@ impl Visitor<'_> {
         let routing = self.cluster.routing();
         let leaders = routing.leaders(self.cluster.database);
         let is_blocking = !self.args.is(0, "script");
-        let request = Request { is_read: true, is_blocking, ..Request::write(0, encode(self.args.from(0))) };
+        let request =
+            Request { is_read: true, is_blocking, ..Request::write(0, encode(self.args.from(0))) };
         let replies = self.forwarder.broadcast(self.cluster, &leaders, &request).await;
-        let (errors, replies): (Vec<_>, Vec<_>) = replies.into_iter().partition(|it| it.starts_with(b"-"));
+        let (errors, replies): (Vec<_>, Vec<_>) =
+            replies.into_iter().partition(|it| it.starts_with(b"-"));
         // SCRIPT KILL succeeds on the one node that runs a script, and a node that missed SCRIPT LOAD
         // asks for the script later.
         let needs_all = !self.args.is(1, "kill") && !self.args.is(1, "load");

@@ -14,8 +14,20 @@ use crate::runtime::server::Server;
 
 /// The commands that a connection on `sentinel-port` may use.
 pub(crate) const COMMANDS_OF_THE_PORT: [&str; 14] = [
-    "auth", "client", "command", "hello", "info", "ping", "psubscribe", "punsubscribe", "quit",
-    "reset", "role", "sentinel", "subscribe", "unsubscribe",
+    "auth",
+    "client",
+    "command",
+    "hello",
+    "info",
+    "ping",
+    "psubscribe",
+    "punsubscribe",
+    "quit",
+    "reset",
+    "role",
+    "sentinel",
+    "subscribe",
+    "unsubscribe",
 ];
 
 const HELP: [&str; 9] = [
@@ -45,7 +57,8 @@ pub(crate) fn sentinel(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
-    let subcommand = String::from_utf8_lossy(&args.at(1)[..args.at(1).len().min(128)]).to_lowercase();
+    let subcommand =
+        String::from_utf8_lossy(&args.at(1)[..args.at(1).len().min(128)]).to_lowercase();
     if subcommand == "help" {
         reply.array(HELP.len());
         HELP.iter().for_each(|line| reply.simple(line));
@@ -71,7 +84,9 @@ pub(crate) fn sentinel(
         ("get-master-addr-by-name", 3) => match master.and_then(|master| master.leader) {
             Some(leader) => {
                 reply.array(2);
-                <[_; 2]>::from(view.address(leader)).iter().for_each(|it| reply.bulk(it.as_bytes()));
+                <[_; 2]>::from(view.address(leader))
+                    .iter()
+                    .for_each(|it| reply.bulk(it.as_bytes()));
             }
             None => reply.null_array(),
         },
@@ -82,8 +97,15 @@ pub(crate) fn sentinel(
             return Ok(Next::HandOver { group: *group, leader });
         }
         (
-            "myid" | "masters" | "master" | "replicas" | "slaves" | "sentinels" | "ckquorum"
-            | "get-master-addr-by-name" | "failover",
+            "myid"
+            | "masters"
+            | "master"
+            | "replicas"
+            | "slaves"
+            | "sentinels"
+            | "ckquorum"
+            | "get-master-addr-by-name"
+            | "failover",
             _,
         ) => return Err(CommandError::Arity(format!("sentinel|{subcommand}")).into()),
         ("monitor" | "remove" | "reset" | "set" | "config" | "flushconfig", _) => {
@@ -92,7 +114,9 @@ pub(crate) fn sentinel(
                  'strandline cluster add' and 'strandline cluster remove'",
             ));
         }
-        _ => return Err(error(format!("ERR unknown subcommand '{subcommand}'. Try SENTINEL HELP."))),
+        _ => {
+            return Err(error(format!("ERR unknown subcommand '{subcommand}'. Try SENTINEL HELP.")));
+        }
     }
     Ok(Next::Continue)
 }
@@ -113,7 +137,8 @@ pub(crate) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
     for (number, master) in view.masters.iter().enumerate() {
         let status = if master.leader.is_some() { "ok" } else { "odown" };
         let address = master.leader.map_or("", |leader| &view.entry(leader).address);
-        let (name, replicas, nodes) = (&master.name, master.replicas().count(), view.map.nodes.len());
+        let (name, replicas, nodes) =
+            (&master.name, master.replicas().count(), view.map.nodes.len());
         write!(out, "master{number}:name={name},status={status},address={address},")?;
         write!(out, "slaves={replicas},sentinels={nodes}\r\n")?;
     }
@@ -153,7 +178,12 @@ impl View {
             ("link-refcount", "1".to_owned()),
             ("down-after-milliseconds", DOWN_AFTER_MS.to_string()),
         ];
-        fields.extend(zeros(["link-pending-commands", "last-ping-sent", "last-ok-ping-reply", "last-ping-reply"]));
+        fields.extend(zeros([
+            "link-pending-commands",
+            "last-ping-sent",
+            "last-ok-ping-reply",
+            "last-ping-reply",
+        ]));
         if role != "sentinel" {
             fields.push(("role-reported", role.to_owned()));
             fields.extend(zeros(["info-refresh", "role-reported-time"]));

@@ -37,7 +37,9 @@ pub(super) async fn publish(server: Weak<Server>) {
         let Some(view) = View::of(&server) else { continue };
         announced.retain(|group, _| view.map.groups.contains_key(group));
         for master in &view.masters {
-            for (channel, message) in announced.entry(master.group).or_default().update(&view, master) {
+            for (channel, message) in
+                announced.entry(master.group).or_default().update(&view, master)
+            {
                 server.broker.publish(Topic::Channel, channel.as_bytes(), message.as_bytes());
             }
         }
@@ -60,7 +62,9 @@ impl Announced {
 
         let Some(leader) = master.leader else { return events };
         let new = spaced_address(view, leader);
-        if let Some((_, old)) = self.leader.replace((leader, new.clone())).filter(|it| it.0 != leader) {
+        if let Some((_, old)) =
+            self.leader.replace((leader, new.clone())).filter(|it| it.0 != leader)
+        {
             events.push(("+failover-end", format!("master {} {old}", master.name)));
             events.push(("+switch-master", format!("{} {old} {new}", master.name)));
             events.extend(master.replicas().map(|it| ("+slave", self.describe(view, master, it))));

@@ -73,7 +73,8 @@ impl View {
                 false => plan.database.clone(),
             };
             let (leader, term) = leader_of(node, &liveness, *group);
-            let placed = plan.replicas.iter().map(|it| (NodeId::hosting(it.replica), it.is_witness));
+            let placed =
+                plan.replicas.iter().map(|it| (NodeId::hosting(it.replica), it.is_witness));
             let data_nodes = placed.clone().filter(|(_, is_witness)| !is_witness);
             let data_nodes: Vec<_> = data_nodes.map(|(node, _)| node).collect();
             let leader = leader.filter(|leader| data_nodes.contains(leader));
@@ -138,7 +139,11 @@ pub(crate) fn attach(server: &Arc<Server>, node: &Node) {
 /// # Errors
 ///
 /// The text of the error reply.
-pub(crate) async fn fail_over(server: &Server, group: GroupId, leader: NodeId) -> Result<(), String> {
+pub(crate) async fn fail_over(
+    server: &Server,
+    group: GroupId,
+    leader: NodeId,
+) -> Result<(), String> {
     let node = server.node().expect("only a cluster node knows a leader");
     let started = node.request(leader, service::FAILOVER, group.0.to_le_bytes().to_vec()).await;
     started.map(drop).map_err(|error| format!("NOGOODSLAVE the leader cannot hand over: {error}"))

@@ -20,6 +20,7 @@ mod overload;
 mod paxos;
 mod report;
 mod reshard;
+mod sentinel;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -70,6 +71,10 @@ pub(crate) enum Scenario {
     /// Kill the server, or the leader, under full load.
     #[default]
     Crash,
+    /// Kill the leader of a cluster, of at least three nodes, under full load.
+    Failover,
+    /// Kill the leader, and show how a Sentinel client learns of its successor.
+    Sentinel,
     /// Kill a node in the middle of a chain, of five nodes by default.
     Chain,
     /// Add a node to a sharded cluster, and kill a leader while slots move.
@@ -94,7 +99,9 @@ pub(crate) fn run(args: DemoArgs) -> ExitCode {
         Scenario::Chain => chain::show(&args),
         Scenario::Reshard => reshard::show(&args),
         Scenario::Paxos => paxos::show(&args),
-        _ => show(&args),
+        Scenario::Sentinel => sentinel::show(&args),
+        Scenario::Failover => show(&args, args.nodes.max(3)),
+        _ => show(&args, args.nodes),
     };
     let outcome = report.map(|report| {
         match args.json {
@@ -106,8 +113,8 @@ pub(crate) fn run(args: DemoArgs) -> ExitCode {
     error::exit("demo", outcome)
 }
 
-fn show(args: &DemoArgs) -> Result<Report> {
-    under_load(args, args.nodes, &[], |nodes, progress, bar| {
+fn show(args: &DemoArgs, count: u32) -> Result<Report> {
+    under_load(args, count, &[], |nodes, progress, bar| {
         kill_and_restart(args, nodes, progress, bar, Nodes::leader, |_| Ok(()))
     })
 }

@@ -54,10 +54,14 @@ pub(super) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
     let mut ports = vec![(plain, false, has_plain), (tls, true, tls != 0)];
     for name in ["forward-port", "sentinel-port"].into_iter().filter(|name| port(name) != 0) {
         if config.get("cluster").is_empty() && !config.is_on("cluster-enabled") {
-            return Err(config.invalid(name, "only a cluster node has it; set cluster or cluster-enabled"));
+            return Err(
+                config.invalid(name, "only a cluster node has it; set cluster or cluster-enabled")
+            );
         }
         if !has_plain && name == "forward-port" {
-            return Err(config.invalid(name, "the proxy needs the nodes' ports without TLS; set port"));
+            return Err(
+                config.invalid(name, "the proxy needs the nodes' ports without TLS; set port")
+            );
         }
         ports.push((port(name), false, true));
     }

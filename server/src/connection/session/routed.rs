@@ -260,12 +260,13 @@ impl Connection {
     /// `INSLOT slot command [argument ...]`: executes a command without keys in the group that owns
     /// `slot`. The reply has the ranges of slots that the command covered, and then its own reply.
     async fn execute_in_slot(&mut self, args: Args<'_>) -> Result<Vec<u8>, Vec<u8>> {
-        let (command, slot, store) = self.check_in_slot(args).map_err(|text| {
-            self.encode_reply(|reply| reply.error(&text))
-        })?;
+        let (command, slot, store) = self
+            .check_in_slot(args)
+            .map_err(|text| self.encode_reply(|reply| reply.error(&text)))?;
         let slots = &store.redis().slots;
         let before = slots.ownership().filter(|it| it.sealed.is_empty() && it.open.contains(slot));
-        let moving = self.encode_reply(|it| it.error(&Closed { slot, is_sealed: true }.to_string()));
+        let moving =
+            self.encode_reply(|it| it.error(&Closed { slot, is_sealed: true }.to_string()));
         let Some(before) = before else { return Err(moving) };
         let result = match command.handler {
             Handler::Write { opcode, .. } => {
@@ -293,7 +294,8 @@ impl Connection {
         let (command, slot) = command.zip(slot).ok_or(
             "ERR INSLOT needs a sharded database, a slot, and a command such as SCAN that has no keys",
         )?;
-        crate::connection::admission::admit(command, inner, &self.state).map_err(|it| it.to_string())?;
+        crate::connection::admission::admit(command, inner, &self.state)
+            .map_err(|it| it.to_string())?;
         self.state.login.check(command, inner).map_err(|it| CommandError::from(it).to_string())?;
         let need = if command.is_write() { Need::Write } else { Need::Leader };
         Ok((command, slot, route.find(&self.server, slot, need).map_err(|miss| miss.text)?))

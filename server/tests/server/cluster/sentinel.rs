@@ -21,7 +21,7 @@ fn write_ten(client: &mut SentinelClient, next: &mut u64, acknowledged: &mut Vec
 fn a_sentinel_client_writes_through_ten_failovers() {
     let mut cluster = Cluster::start_with(3, |_| "sentinel-name = \"orders\"");
     let urls = cluster.ports.iter().map(|port| format!("redis://127.0.0.1:{port}")).collect();
-    let client = SentinelClient::build(urls, "orders", None, SentinelServerType::Master);
+    let client = SentinelClient::build(urls, "orders".to_owned(), None, SentinelServerType::Master);
     let (mut client, mut next, mut acknowledged) = (client.unwrap(), 0, Vec::new());
     for _ in 0..10 {
         write_ten(&mut client, &mut next, &mut acknowledged);

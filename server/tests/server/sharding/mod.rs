@@ -5,5 +5,5 @@ mod forming;
 mod harness;
 mod moves;
 mod protocol;
-mod recovery;
 mod proxy;
+mod recovery;

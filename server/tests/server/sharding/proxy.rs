@@ -51,14 +51,32 @@ fn scan(client: &mut Client) -> BTreeSet<String> {
 
 fn commands_are_routed_split_and_gathered(cluster: &Proxied) {
     let mut client = cluster.client();
-    expect(&mut client, &[
-        ("set a 1", "OK"), ("set b 2", "OK"), ("ping", "PONG"), ("incrby c 3", "3"),
-        ("mget c missing a b", "3 (nil) 1 2"), ("exists a b a missing", "3"), ("dbsize", "3"),
-        ("get", "-ERR wrong number"), ("rename a b", "-CROSSSLOT"), ("mset a 4 b 5", "-CROSSSLOT"),
-        ("config set forward-split-mset yes", "OK"), ("mset a 4 b 5", "OK"), ("mget a b", "4 5"),
-        ("keys b*", "b"), ("del a b missing", "2"), ("randomkey", "c"), ("wait 0 0", ""),
-        ("flushall", "OK"), ("dbsize", "0"), ("randomkey", "(nil)"), ("scan x", "-ERR invalid cursor"),
-    ]);
+    expect(
+        &mut client,
+        &[
+            ("set a 1", "OK"),
+            ("set b 2", "OK"),
+            ("ping", "PONG"),
+            ("incrby c 3", "3"),
+            ("mget c missing a b", "3 (nil) 1 2"),
+            ("exists a b a missing", "3"),
+            ("dbsize", "3"),
+            ("get", "-ERR wrong number"),
+            ("rename a b", "-CROSSSLOT"),
+            ("mset a 4 b 5", "-CROSSSLOT"),
+            ("config set forward-split-mset yes", "OK"),
+            ("mset a 4 b 5", "OK"),
+            ("mget a b", "4 5"),
+            ("keys b*", "b"),
+            ("del a b missing", "2"),
+            ("randomkey", "c"),
+            ("wait 0 0", ""),
+            ("flushall", "OK"),
+            ("dbsize", "0"),
+            ("randomkey", "(nil)"),
+            ("scan x", "-ERR invalid cursor"),
+        ],
+    );
     let keys: BTreeSet<String> = (0..100).map(|number| format!("key{number}")).collect();
     let pairs: String = keys.iter().map(|key| format!(" {key} 1")).collect();
     assert_eq!(client.ask(&format!("mset{pairs}")), "OK");
@@ -67,12 +85,25 @@ fn commands_are_routed_split_and_gathered(cluster: &Proxied) {
 
 fn transactions_and_scripts_run_on_one_shard(cluster: &Proxied) {
     let (mut client, mut other) = (cluster.client(), cluster.client());
-    expect(&mut client, &[
-        ("multi", "OK"), ("incr {a}1", "QUEUED"), ("incr {a}1", "QUEUED"), ("exec", "1 2"),
-        ("multi", "OK"), ("incr {a}1", "QUEUED"), ("incr b", "QUEUED"), ("exec", "-CROSSSLOT"),
-        ("multi", "OK"), ("incr {a}1", "QUEUED"), ("nonsense", "-ERR"), ("exec", "-EXECABORT"),
-        ("watch {a}1", "OK"), ("get {a}1", "2"),
-    ]);
+    expect(
+        &mut client,
+        &[
+            ("multi", "OK"),
+            ("incr {a}1", "QUEUED"),
+            ("incr {a}1", "QUEUED"),
+            ("exec", "1 2"),
+            ("multi", "OK"),
+            ("incr {a}1", "QUEUED"),
+            ("incr b", "QUEUED"),
+            ("exec", "-CROSSSLOT"),
+            ("multi", "OK"),
+            ("incr {a}1", "QUEUED"),
+            ("nonsense", "-ERR"),
+            ("exec", "-EXECABORT"),
+            ("watch {a}1", "OK"),
+            ("get {a}1", "2"),
+        ],
+    );
     assert_eq!(other.ask("incr {a}1"), "3");
     let attempt = |result| [("multi", "OK"), ("set {a}1 x", "QUEUED"), ("exec", result)];
     expect(&mut client, &attempt("(nil)"));
@@ -108,10 +139,16 @@ fn waiting_clients_delay_nobody_else(cluster: &Proxied) {
 fn permissions_apply_on_every_node(cluster: &Proxied) {
     cluster.proxy.run("acl setuser reader on >secret ~b* +get +dbsize");
     cluster.nodes.iter().for_each(|node| node.client().await_answer("auth reader secret", "OK"));
-    expect(&mut cluster.client(), &[
-        ("auth reader secret", "OK"), ("get b", "fast"), ("get a", "-NOPERM"), ("dbsize", "1"),
-        ("inslot 0 flushall", "-NOPERM"),
-    ]);
+    expect(
+        &mut cluster.client(),
+        &[
+            ("auth reader secret", "OK"),
+            ("get b", "fast"),
+            ("get a", "-NOPERM"),
+            ("dbsize", "1"),
+            ("inslot 0 flushall", "-NOPERM"),
+        ],
+    );
 }
 
 #[test]
@@ -131,6 +168,9 @@ fn the_proxy_follows_a_failover_and_loses_a_watch_with_its_node() {
     cluster.nodes[2].kill();
     // A read is repeated until another node leads, so the client sees no error.
     expect(&mut client, &[("get a", "1")]);
-    expect(&mut client, &[("multi", "OK"), ("incr a", "QUEUED"), ("exec", "(nil)"), ("incr a", "2")]);
+    expect(
+        &mut client,
+        &[("multi", "OK"), ("incr a", "QUEUED"), ("exec", "(nil)"), ("incr a", "2")],
+    );
     assert_has(client.ask("keys *"), "a");
 }
