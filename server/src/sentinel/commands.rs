@@ -115,7 +115,9 @@ pub(crate) fn sentinel(
             ));
         }
         _ => {
-            return Err(error(format!("ERR unknown subcommand '{subcommand}'. Try SENTINEL HELP.")));
+            return Err(error(format!(
+                "ERR unknown subcommand '{subcommand}'. Try SENTINEL HELP."
+            )));
         }
     }
     Ok(Next::Continue)

@@ -20,8 +20,11 @@ const REVIEW_TICKS: u64 = 5;
 const PREFERENCE_TIMEOUTS: u64 = 20;
 
 /// A group with at most this many entries is new. It has no clients to disturb, and tools are
-/// waiting for it, so the first transfer does not wait.
+/// waiting for it, so the first transfers hardly wait.
 const NEW_GROUP_ENTRIES_MAX: u64 = 32;
+
+/// The number of such transfers. A replica that has only just been created may ignore one.
+const EARLY_TRANSFERS_MAX: u64 = 6;
 
 /// A failed transfer holds up writes, so the wait doubles after each one, at most this many times.
 const PREFERENCE_DOUBLINGS_MAX: u32 = 5;
@@ -45,6 +48,8 @@ struct Leadership {
     /// The tick of the election, or of the last transfer to the preferred leader.
     since: u64,
     transfers: u32,
+    /// The transfers that were tried while the group was new.
+    early_transfers: u64,
     /// Leaving replicas that were out of the membership when a read was started.
     departed: BTreeSet<ReplicaId>,
     /// Whether that read has confirmed that no later leader had added them.
@@ -201,10 +206,12 @@ impl PlanFollower {
         // Without a majority of the acceptors, the map may have missed a manual transfer.
         let missing = map.acceptors.keys().filter(|node| suspected.contains(node)).count();
         let is_map_current = missing == 0 || 2 * missing < map.acceptors.len();
-        let Leadership { since, transfers, .. } = &mut self.leadership;
-        let wait = (PREFERENCE_TIMEOUTS * self.election_ticks) << *transfers;
-        let is_new = *transfers == 0 && status.last.0 <= NEW_GROUP_ENTRIES_MAX;
-        let is_due = (is_new || self.ticks - *since >= wait) && self.manual_transfer.is_none();
+        let Leadership { since, transfers, early_transfers, .. } = &mut self.leadership;
+        let is_new =
+            *early_transfers < EARLY_TRANSFERS_MAX && status.last.0 <= NEW_GROUP_ENTRIES_MAX;
+        let timeouts = if is_new { *early_transfers } else { PREFERENCE_TIMEOUTS << *transfers };
+        let is_due =
+            self.ticks - *since >= timeouts * self.election_ticks && self.manual_transfer.is_none();
         if !is_due
             || !is_map_current
             || peer.role != MemberRole::Voter
@@ -212,7 +219,12 @@ impl PlanFollower {
         {
             return None;
         }
-        (*since, *transfers) = (self.ticks, PREFERENCE_DOUBLINGS_MAX.min(*transfers + 1));
+        *since = self.ticks;
+        if is_new {
+            *early_transfers += 1;
+        } else {
+            *transfers = PREFERENCE_DOUBLINGS_MAX.min(*transfers + 1);
+        }
         Some(Event::Transfer { to })
     }
 }
