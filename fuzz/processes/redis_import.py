@@ -53,6 +53,8 @@ def populate(source, parsed):
     commands += [("XADD", "large:stream", f"{n}-0", "f", n) for n in range(1, 1500)]
     commands += [("XGROUP", "CREATE", "large:stream", "g", "0"), ("XDEL", "large:stream", "1499-0"),
                  ("XREADGROUP", "GROUP", "g", "c", "COUNT", 5, "STREAMS", "large:stream", ">"),
+                 # These entries stay pending.
+                 ("XDEL", "large:stream", "3-0"), ("XTRIM", "large:stream", "MINID", "2-0"),
                  ("PEXPIREAT", "large:list", 4102444800000)]
     if parsed.nodes == 1:
         commands += [("SELECT", 3), ("SET", "other", "database"), ("SELECT", 0)]

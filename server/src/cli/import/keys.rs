@@ -2,6 +2,11 @@
 //!
 //! A small key is one `RESTORE`. A large one would exceed the budget of a log entry, so it is built
 //! by ordinary commands that each add a slice of its elements.
+//!
+//! A pending entry of a consumer group may refer to a stream entry that has been deleted, but
+//! `XCLAIM` needs the entry. Such entries are added as placeholders and removed again at the end.
+
+use std::collections::BTreeSet;
 
 use strandline_redis::rdb::{Element, Record};
 use strandline_redis::types::StreamId;
@@ -25,10 +30,18 @@ pub(super) fn write(record: &Record<'_>, destination: &mut Destination) -> Resul
         let restore = [b"RESTORE", key, expire_ms.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
         return destination.write(command(&restore), record.len + 64 * record.elements);
     }
-    let mut writer = Writer { key, destination, slice: Vec::new(), slice_len: 0, stream: None };
+    let mut stream = Stream::default();
+    record.value.decode(|element| -> Result<()> {
+        if let Element::Pending { id, .. } = element {
+            stream.unseen.insert(id);
+        }
+        Ok(())
+    })?;
+    let mut writer = Writer { key, destination, slice: Vec::new(), slice_len: 0, stream };
     writer.send(&[b"DEL", key])?;
     record.value.decode(|element| writer.add(element))?;
     writer.end_slice()?;
+    writer.end_stream()?;
     match record.expire_ms {
         Some(_) => writer.send(&[b"PEXPIREAT", key, expire_ms.as_bytes()]),
         None => Ok(()),
@@ -41,8 +54,23 @@ struct Writer<'a> {
     /// The command that is being filled with elements.
     slice: Command,
     slice_len: usize,
-    /// The current group and consumer, once the stream exists.
-    stream: Option<(Vec<u8>, Vec<u8>)>,
+    stream: Stream,
+}
+
+/// The progress of writing a stream.
+#[derive(Default)]
+struct Stream {
+    /// The pending IDs that have not been added yet.
+    unseen: BTreeSet<StreamId>,
+    /// The number of real entries so far.
+    len: usize,
+    /// The number of placeholders before the first real entry, and the IDs of the others.
+    trimmed: usize,
+    deleted: Vec<StreamId>,
+    /// The command that sets the counters, which must come last.
+    set_id: Option<Command>,
+    group: Vec<u8>,
+    consumer: Vec<u8>,
 }
 
 fn text(value: impl ToString) -> Vec<u8> {
@@ -61,25 +89,33 @@ impl Writer<'_> {
                 self.extend(b"ZADD", &[format!("{score:e}").as_bytes(), member])
             }
             Element::StreamEntry(id, strings) => {
-                self.stream.get_or_insert_default();
+                self.stream.unseen.remove(&id);
+                self.add_placeholders(id)?;
+                self.stream.len += 1;
                 self.send(&[&[b"XADD", key, &text(id)], strings].concat())
             }
             Element::StreamState { last_id, max_deleted_id, entries_added } => {
-                self.set_stream_state(last_id, max_deleted_id, entries_added)
+                let (last, deleted, added) =
+                    (text(last_id), text(max_deleted_id), text(entries_added));
+                let set_id =
+                    [b"XSETID", key, &last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted];
+                self.stream.set_id = Some(command(&set_id));
+                self.add_placeholders(last_id)?;
+                // This creates the stream if it has no entries.
+                self.send(&[b"XGROUP", b"CREATE", key, b"import", b"0", b"MKSTREAM"])?;
+                self.send(&[b"XGROUP", b"DESTROY", key, b"import"])
             }
             Element::Group { name, last_delivered, entries_read } => {
-                self.stream = Some((name.to_vec(), Vec::new()));
+                self.stream.group = name.to_vec();
                 let (id, read) = (text(last_delivered), entries_read.map_or(text(-1), text));
                 self.send(&[b"XGROUP", b"CREATE", key, name, &id, b"ENTRIESREAD", &read])
             }
             Element::Consumer { name, .. } => {
-                let (group, _) = self.stream.take().unwrap_or_default();
-                self.send(&[b"XGROUP", b"CREATECONSUMER", key, &group, name])?;
-                self.stream = Some((group, name.to_vec()));
-                Ok(())
+                self.stream.consumer = name.to_vec();
+                self.send(&[b"XGROUP", b"CREATECONSUMER", key, &self.stream.group.clone(), name])
             }
             Element::Pending { id, delivered_ms, deliveries } => {
-                let (group, consumer) = self.stream.clone().unwrap_or_default();
+                let (group, consumer) = (self.stream.group.clone(), self.stream.consumer.clone());
                 let (id, time, count) = (text(id), text(delivered_ms), text(deliveries));
                 let claim: [&[u8]; _] = [b"XCLAIM", key, &group, &consumer, b"0", &id];
                 let options: [&[u8]; _] =
@@ -89,20 +125,30 @@ impl Writer<'_> {
         }
     }
 
-    fn set_stream_state(
-        &mut self,
-        last: StreamId,
-        max_deleted: StreamId,
-        added: u64,
-    ) -> Result<()> {
-        let key = self.key;
-        if self.stream.is_none() {
-            // This creates an empty stream.
-            self.send(&[b"XGROUP", b"CREATE", key, b"import", b"0", b"MKSTREAM"])?;
-            self.send(&[b"XGROUP", b"DESTROY", key, b"import"])?;
+    /// Adds a placeholder for each pending ID up to `last` whose entry no longer exists.
+    fn add_placeholders(&mut self, last: StreamId) -> Result<()> {
+        while let Some(id) = self.stream.unseen.first().copied().filter(|id| *id <= last) {
+            self.stream.unseen.remove(&id);
+            match self.stream.len {
+                0 => self.stream.trimmed += 1,
+                _ => self.stream.deleted.push(id),
+            }
+            self.send(&[b"XADD", self.key, &text(id), b"", b""])?;
         }
-        let (last, deleted, added) = (text(last), text(max_deleted), text(added));
-        self.send(&[b"XSETID", key, &last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted])
+        Ok(())
+    }
+
+    /// Removes the placeholders as the source did, because only `XDEL` counts as a deletion.
+    fn end_stream(&mut self) -> Result<()> {
+        let Stream { len, trimmed, deleted, set_id, .. } = std::mem::take(&mut self.stream);
+        for id in deleted {
+            self.send(&[b"XDEL", self.key, &text(id)])?;
+        }
+        for left in (0..trimmed).step_by(ELEMENTS_MAX).rev() {
+            let trim = command(&[b"XTRIM", self.key, b"MAXLEN", &text(len + left)]);
+            self.destination.write(trim, LEN_MAX / 8)?;
+        }
+        set_id.map_or(Ok(()), |set_id| self.destination.write(set_id, 0))
     }
 
     fn extend(&mut self, name: &[u8], arguments: &[&[u8]]) -> Result<()> {
