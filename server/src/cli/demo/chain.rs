@@ -3,16 +3,14 @@
 //! The nodes run with `route chain` and `commit all`, so every write waits for the tail. The report
 //! shows the chain before and after the kill, and how many copies of each write the leader sent.
 
-use std::time::{Duration, Instant};
-
 use super::nodes::Nodes;
 use super::report::Report;
-use super::{DemoArgs, TICK, kill_and_restart, under_load};
+use super::{DemoArgs, kill_and_restart, under_load};
 use crate::cli::error::{Error, Result};
 
 const DEFAULT_NODES: u32 = 5;
-const LINK_MAX: Duration = Duration::from_secs(60);
-const SETTINGS: &[(&str, &str)] = &[("route", "chain"), ("commit", "all")];
+/// The nodes share one saturated machine, so the default timeout would take them for stalled.
+const SETTINGS: &[(&str, &str)] = &[("route", "chain"), ("commit", "all"), ("election-ms", "1000")];
 
 pub(super) fn show(args: &DemoArgs) -> Result<Report> {
     let count = match args.nodes {
@@ -21,7 +19,6 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
         count => count,
     };
     under_load(args, count, SETTINGS, |nodes, progress, bar| {
-        wait_until_linked(nodes)?;
         let mut details = Vec::new();
         let mut after = Vec::new();
         let choose = |nodes: &Nodes| {
@@ -41,19 +38,6 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
         report.details = details;
         Ok(report)
     })
-}
-
-/// Waits until the new cluster has linked all its nodes.
-fn wait_until_linked(nodes: &Nodes) -> Result<()> {
-    let began = Instant::now();
-    while chain(nodes)?.len() < nodes.addresses().len() {
-        if began.elapsed() > LINK_MAX {
-            let reason = format!("the chain did not form within {} s", LINK_MAX.as_secs());
-            return Err(Error::NotReady { reason, log: String::new() });
-        }
-        std::thread::sleep(TICK);
-    }
-    Ok(())
 }
 
 /// Returns the indexes of the nodes in the chain, starting with the leader.

@@ -133,6 +133,8 @@ fn under_load(
 
     bar.set_message("starting the nodes");
     let mut nodes = Nodes::start_with(&temp, count, settings)?;
+    // A node that joins a cluster under full load may take long to catch up.
+    (0..nodes.addresses().len()).try_for_each(|index| nodes.wait_until_readable(index))?;
     let progress = Arc::new(Progress::new(nodes.addresses()));
     let mut writers: Vec<_> = (0..THREADS)
         .map(|thread| {
