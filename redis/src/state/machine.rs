@@ -199,7 +199,8 @@ impl Machine for RedisMachine {
         Ok(())
     }
 
-    fn published(&mut self, _: Index) {
+    fn published(&mut self, index: Index) {
+        self.shared.slots.set_current_at(index);
         self.shared.behaviour.publish(self.state.behaviour);
         // A mover that sees its slots sealed must already have the last changed rows.
         self.shared.slots.publish_changed(&mut self.effects.changed_rows);

@@ -572,7 +572,7 @@ impl Connection {
                 true => Source::Newest { cache: &store.redis().cache, db: store.db() },
                 false => Source::View(self.view.get_or_insert_with(|| store.view())),
             };
-            if directory.moves() != moves {
+            if !store.is_unmoved(moves) {
                 continue;
             }
             let seed = self.randomness.draw();
@@ -581,7 +581,7 @@ impl Connection {
             let mut reply = Reply::new(&mut self.output, self.state.protocol);
             let done = reader.execute(handler, args, &mut reply);
             self.server.stats.count_lookups(reader.lookups);
-            if !is_single || directory.moves() == moves {
+            if !is_single || store.is_unmoved(moves) {
                 return done;
             }
             self.output.truncate(before);

@@ -67,6 +67,7 @@ impl Store {
         }
         let (replication, replicas) = (ReplicationState::new(Some(file)), Replicas::default());
         let (database, dir) = (DEFAULT_DATABASE.to_owned(), dir.to_path_buf());
+        redis.slots.set_current_at(group.db().flushed());
         Ok(Store { group, database, is_standalone: true, redis, replication, replicas, disk, dir })
     }
 
@@ -79,6 +80,7 @@ impl Store {
         dir: PathBuf,
     ) -> Store {
         let (replication, replicas) = (ReplicationState::new(None), Replicas::default());
+        redis.slots.set_current_at(group.db().flushed());
         Store { group, database, is_standalone: false, redis, replication, replicas, disk, dir }
     }
 
@@ -146,6 +148,16 @@ impl Store {
         while self.redis.directory.is_ahead() && self.group.failure().is_none() {
             std::thread::yield_now();
         }
+    }
+
+    /// Whether the databases and slots are still those of the directory's count `moves`, so that
+    /// what was read since then is valid.
+    pub fn is_unmoved(&self, moves: u64) -> bool {
+        let is_running = || self.group.failure().is_none() && !self.group.is_closed();
+        while self.redis.slots.is_behind(self.db()) && is_running() {
+            std::thread::yield_now();
+        }
+        self.redis.directory.moves() == moves
     }
 
     /// The databases and the value cache.

@@ -91,7 +91,7 @@ pub(crate) fn with_view<T>(store: &Store, mut action: impl FnMut(&View) -> T) ->
         let moves = directory.moves();
         store.wait_for_moves();
         let result = action(&store.view());
-        if directory.moves() == moves {
+        if store.is_unmoved(moves) {
             return result;
         }
     }
