@@ -85,13 +85,18 @@ class Steps:
         self.run(name, "redis-cli", "--cluster", name, *arguments, "--cluster-yes", expect=expect)
 
 
-def start_clients(stack, server):
+def start_clients(stack, server, forward_port=None):
+    """Starts the cluster clients, and a plain one if there is a `forward_port`."""
+    wanted = {name: ([*command, str(server.port)], probe) for name, (command, probe) in CLIENTS.items()}
+    if forward_port:
+        command, probe = CLIENTS["redis-py"]
+        wanted["proxy"] = ([*command, str(forward_port), "plain"], probe)
     clients = {}
-    for name, (command, probe) in CLIENTS.items():
+    for name, (command, probe) in wanted.items():
         if not shutil.which(probe[0]) or subprocess.run(probe, cwd=HERE, capture_output=True, check=False).returncode:
             print(f"skipped: {name} is not installed", flush=True)
             continue
-        process = subprocess.Popen([*command, str(server.port)], cwd=HERE, stdin=subprocess.PIPE,
+        process = subprocess.Popen(command, cwd=HERE, stdin=subprocess.PIPE,
                                    stdout=subprocess.PIPE, text=True)
         stack.callback(process.kill)
         assert process.stdout.readline() == "writing\n", f"{name} could not connect"

@@ -1,5 +1,7 @@
 """Writes every data type with redis-py's cluster client until standard input ends. It then reads back
 the acknowledged writes, and prints their counts as JSON. See redis_cluster.py.
+
+With the second argument `plain`, it uses the ordinary client, as an application behind the proxy does.
 """
 
 import json
@@ -10,7 +12,10 @@ import redis
 
 PAUSE_S = 0.02
 
-client = redis.RedisCluster(host="127.0.0.1", port=int(sys.argv[1]), decode_responses=True)
+IS_PLAIN = sys.argv[2:] == ["plain"]
+PREFIX = "plain" if IS_PLAIN else "python"
+
+client = (redis.Redis if IS_PLAIN else redis.RedisCluster)(host="127.0.0.1", port=int(sys.argv[1]), decode_responses=True)
 # For each type: how to write a value to a new key, and how to read it.
 TYPES = [
     (client.set, client.get),
@@ -29,15 +34,16 @@ for number in range(sys.maxsize):
     if select.select([sys.stdin], [], [], PAUSE_S)[0]:
         break
     try:
-        TYPES[number % len(TYPES)][0](f"python:{number}", str(number))
+        TYPES[number % len(TYPES)][0](f"{PREFIX}:{number}", str(number))
         acknowledged.append(number)
     except (redis.RedisError, redis.exceptions.RedisClusterException) as error:
         word = str(error).split(" ")[0]
         errors[word] = errors.get(word, 0) + 1
 
 # This finds the masters again, which a scan of all keys needs.
-client.nodes_manager.initialize()
-listed = set(client.scan_iter("python:*", count=1000))
+if not IS_PLAIN:
+    client.nodes_manager.initialize()
+listed = set(client.scan_iter(f"{PREFIX}:*", count=1000))
 lost = [number for number in acknowledged
-        if f"python:{number}" not in listed or TYPES[number % len(TYPES)][1](f"python:{number}") != str(number)]
+        if f"{PREFIX}:{number}" not in listed or TYPES[number % len(TYPES)][1](f"{PREFIX}:{number}") != str(number)]
 print(json.dumps({"acknowledged": len(acknowledged), "lost": len(lost), "errors": errors}))

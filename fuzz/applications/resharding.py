@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """Grows a sharded cluster from three nodes to four and shrinks it again, while clients write.
 
-The cluster clients of redis-py and ioredis write every data type, and at the end they read back all
-that was acknowledged. The cluster balances itself. About a quarter of the --keys that are written
-beforehand must move when it grows, and no node may then have more than 1.2 times the keys of another.
+The cluster clients of redis-py and ioredis, and a plain client on the proxy, write every data type.
+At the end they read back all that was acknowledged. The cluster balances itself. About a quarter of
+the --keys that are written beforehand must move when it grows, and no node may then lead more than
+1.2 times as many keys as another.
 """
 
 import binascii
@@ -45,12 +46,12 @@ def for_each_key(servers, keys, command):
     return replies
 
 
-def exercise(parsed, servers, new, stack):
+def exercise(parsed, servers, new, forward_port, stack):
     steps, three, keys = Steps(), servers[:3], [f"old:{number}" for number in range(parsed.keys)]
     wait_for_masters(three, 3)
     for_each_key(three, keys, lambda key: ("SET", key, key))
     before = owners(servers[0], keys)
-    clients = start_clients(stack, servers[0])
+    clients = start_clients(stack, servers[0], forward_port)
 
     steps.run("add", parsed.binary, "cluster", "add", new, "--node", address(servers[0]))
     wait_for_masters(servers, 4)
@@ -71,6 +72,7 @@ def exercise(parsed, servers, new, stack):
 
 def run(parsed, directory):
     ports = [harness.free_port() for _ in range(4)]
+    forward_port = harness.free_port()
     names = [f"{number}=127.0.0.1:{port}@{harness.free_port()}" for number, port in enumerate(ports, 1)]
     with contextlib.ExitStack() as stack:
         servers = []
@@ -78,11 +80,12 @@ def run(parsed, directory):
             nodes = ["--cluster", ",".join(names[:3])] if number < 4 else ["--cluster", names[3], "--join", "yes"]
             flags = ["--cluster-enabled", "yes", "--node-id", str(number), *nodes,
                      "--election-ms", str(parsed.election_ms), "--write-timeout-ms", str(6 * parsed.election_ms)]
+            flags += ["--forward-port", str(forward_port)] if number == 1 else []
             servers.append(harness.Server(parsed.binary, os.path.join(directory, str(number)), port, flags))
             stack.callback(servers[-1].kill9)
             servers[-1].start()
         try:
-            return exercise(parsed, servers, names[3], stack)
+            return exercise(parsed, servers, names[3], forward_port, stack)
         except AssertionError as error:
             print(error, *(server.tail() for server in servers), sep="\n\n", file=sys.stderr)
             return {"good": False}
