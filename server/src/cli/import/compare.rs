@@ -134,9 +134,35 @@ pub(super) fn with_snapshot(
 }
 
 /// A client connection to the source.
-struct Client(Connection, String);
+pub(super) struct Client(Connection, String);
 
 impl Client {
+    pub(super) fn connect(source: &Source) -> Result<Client> {
+        Ok(Client(source.connect()?, source.to_string()))
+    }
+
+    /// Whether the source is older than Redis 7.0, which added `PEXPIRETIME`.
+    pub(super) fn is_old(&mut self) -> bool {
+        self.ask(&[b"PEXPIRETIME", b"key"]).is_err_and(|it| it.to_string().contains("unknown"))
+    }
+
+    /// Selects a database. They must be selected in increasing order.
+    pub(super) fn select(&mut self, database: u64) -> Result<()> {
+        // The connection starts in database 0, and a node of a Redis Cluster has no other.
+        if database > 0 {
+            self.ask(&[b"SELECT", database.to_string().as_bytes()])?;
+        }
+        Ok(())
+    }
+
+    /// Returns the expiry time of each key that has one, from its remaining time.
+    pub(super) fn expiry_times(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Option<i64>>> {
+        self.read(b"PTTL", keys, |reply| {
+            let remaining_ms = integer(reply)?;
+            Ok((remaining_ms >= 0).then(|| now_ms().saturating_add(remaining_ms)))
+        })
+    }
+
     fn ask(&mut self, arguments: &[&[u8]]) -> Result<Reply> {
         let reply = self.0.ask(arguments).map_err(broken(&self.1))?;
         successful(&String::from_utf8_lossy(arguments[0]), reply)
@@ -179,16 +205,12 @@ pub(super) fn with_source(
 ) -> Result<Comparison> {
     let (mut comparison, bar) = (Comparison::default(), progress_bar(args.target.json));
     bar.set_message("comparing");
-    let mut client = Client(source.connect()?, source.to_string());
-    let is_old =
-        client.ask(&[b"PEXPIRETIME", b"key"]).is_err_and(|it| it.to_string().contains("unknown"));
+    let mut client = Client::connect(source)?;
+    let is_old = client.is_old();
     let mut databases = destination.databases()?;
     databases.extend(databases_in(&client.ask(&[b"INFO", b"keyspace"])?));
     for database in databases {
-        // The connection starts in database 0, and a node of a Redis Cluster has no other.
-        if database > 0 {
-            client.ask(&[b"SELECT", database.to_string().as_bytes()])?;
-        }
+        client.select(database)?;
         destination.select(database)?;
         bar.set_length(comparison.compared + integer(client.ask(&[b"DBSIZE"])?)?.unsigned_abs());
         let mut next = Some(b"0".to_vec());

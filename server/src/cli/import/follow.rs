@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use strandline_redis::resp::parse_integer;
 
-use super::compare::{self, Comparison};
+use super::compare::{self, Client, Comparison};
 use super::destination::{Command, Destination, broken, command, text_of};
 use super::source::Source;
 use super::spool::Spool;
@@ -141,14 +141,21 @@ pub(super) fn finish(
     destination: &mut Destination,
 ) -> Result<Option<Comparison>> {
     let bar = progress_bar(args.target.json).with_message("restoring the expiry times");
+    let mut client = Client::connect(source)?;
+    // Such a source replicates relative times, which the lag has made late, so it is asked again.
+    let is_old = client.is_old();
     for database in destination.databases()? {
+        client.select(database)?;
         destination.select(database)?;
         destination.scan(|destination, keys| {
-            for (key, time) in keys.iter().zip(destination.read(b"PEXPIRETIME", keys)?) {
+            let asked = if is_old { client.expiry_times(keys)? } else { vec![None; keys.len()] };
+            let times = destination.read(b"PEXPIRETIME", keys)?;
+            for ((key, time), asked) in keys.iter().zip(times).zip(asked) {
                 let Reply::Integer(time) = time else {
                     return Err(refused(format!("cannot read an expiry time: {time:?}")));
                 };
-                if let Some(time) = expiry::original(time).map(|time| time.to_string()) {
+                if let Some(time) = expiry::original(time) {
+                    let time = asked.unwrap_or(time).to_string();
                     destination.write(command(&[b"PEXPIREAT", key, time.as_bytes()]), 0)?;
                 }
             }
