@@ -69,6 +69,26 @@ fn under_load(mut client: ClusterConnection, tag: &str, action: impl FnOnce()) -
     acknowledged.len()
 }
 
+/// Pipelines `count` commands to each node in turn, until each has had a reply that is no error.
+fn ask_owners(nodes: &[Node], count: usize, line: impl Fn(usize) -> String) -> Vec<String> {
+    let mut replies: Vec<Option<String>> = vec![None; count];
+    let round = || {
+        for node in nodes {
+            let mut client = node.client();
+            let rest: Vec<usize> = (0..count).filter(|at| replies[*at].is_none()).collect();
+            for batch in rest.chunks(500) {
+                client.send(&batch.iter().map(|at| line(*at)).collect::<Vec<_>>().join("\r\n"));
+                for at in batch {
+                    replies[*at] = client.take().ok().filter(|reply| !reply.starts_with('-'));
+                }
+            }
+        }
+        Some(replies.iter().filter(|reply| reply.is_none()).count().to_string())
+    };
+    await_answer("unanswered commands", round, |left| left == "0");
+    replies.into_iter().flatten().collect()
+}
+
 /// Waits until the status that `node` reports satisfies a condition, and returns it.
 fn await_status(node: &Node, is_wanted: impl Fn(&Value) -> bool) -> Value {
     let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap_or_default();
@@ -172,14 +192,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
         .collect();
     nodes[..3].iter().for_each(|node| node.client().await_word("cluster info", "cluster_state:ok"));
     let before = await_status(&nodes[0], is_at_rest);
-    let mut client = connect(&nodes[..3]);
-    let mut pipeline = redis::cluster::cluster_pipe();
-    (0..KEYS).for_each(|number| _ = pipeline.set(format!("old{number}"), number).ignore());
-    await_answer(
-        "a pipeline",
-        || pipeline.exec(&mut client).ok().map(|()| String::new()),
-        |_| true,
-    );
+    ask_owners(&nodes[..3], KEYS, |number| format!("set old{number} {number}"));
 
     let seconds = PATIENCE.as_secs();
     under_load(connect(&nodes[..3]), "new", || {
@@ -204,10 +217,6 @@ fn a_cluster_grows_and_shrinks_under_load() {
         let (code, text) = cluster(&nodes[0], &format!("remove 4 --seconds {seconds}"));
         assert_eq!(code, Some(0), "{text}");
     });
-    let mut pipeline = redis::cluster::cluster_pipe();
-    (0..KEYS).for_each(|number| _ = pipeline.get(format!("old{number}")));
-    let mut read = || pipeline.query::<Vec<Option<usize>>>(&mut client).ok();
-    let is_complete =
-        || read().map(|values| values.into_iter().eq((0..KEYS).map(Some)).to_string());
-    assert_eq!(await_answer("a pipeline", is_complete, |_| true), "true");
+    let values = ask_owners(&nodes[..3], KEYS, |number| format!("get old{number}"));
+    assert!(values.into_iter().eq((0..KEYS).map(|number| number.to_string())));
 }
