@@ -36,8 +36,8 @@
 //! - run [`Output::apply`], preferably on another thread, and step [`Event::Applied`] with the
 //!   result.
 //!
-//! `examples/tally.rs` is a complete driver. A replica that has lost its disk must come back under a
-//! new id. The [`group`] module arranges that through the cluster map.
+//! `examples/tally.rs` is a complete driver. A replica that has lost its disk must come back under
+//! a new id. The [`group`] module arranges that through the cluster map.
 //!
 //! # Outcomes of a proposal
 //!

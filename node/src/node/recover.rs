@@ -37,9 +37,9 @@ impl Node {
         Ok(self.survey().await?.1)
     }
 
-    /// Brings a cluster back into service after it has lost a majority for good, and returns what was
-    /// done. **Acknowledged writes can be lost.** Each group that cannot elect a leader continues from
-    /// its most up-to-date surviving copy, and its old members are fenced.
+    /// Brings a cluster back into service after it has lost a majority for good, and returns what
+    /// was done. **Acknowledged writes can be lost.** Each group that cannot elect a leader
+    /// continues from its most up-to-date surviving copy, and its old members are fenced.
     ///
     /// `lost` confirms the nodes that do not answer. They must stay stopped, or come back empty.
     ///
@@ -58,8 +58,8 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// As for [`plan_recovery`](Node::plan_recovery), [`Error::InvalidInput`] if `lost` differs from
-    /// the nodes that do not answer, and [`Error::Map`]. It is safe to call this again.
+    /// As for [`plan_recovery`](Node::plan_recovery), [`Error::InvalidInput`] if `lost` differs
+    /// from the nodes that do not answer, and [`Error::Map`]. It is safe to call this again.
     pub async fn recover(&self, lost: &BTreeSet<NodeId>) -> Result<RecoveryPlan> {
         let (map, plan) = self.survey().await?;
         if plan.is_empty() {

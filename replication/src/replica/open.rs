@@ -120,7 +120,8 @@ pub fn set_aside(disk: &dyn Disk, dir: &Path, group: GroupId) -> Result<PathBuf>
         }
     }
     let reason = format!(
-        "{0} is unusable or obsolete, and cannot be set aside; check the disk and delete {0}.aside-*",
+        "{0} is unusable or obsolete, and cannot be set aside; check the disk and delete \
+         {0}.aside-*",
         own.display()
     );
     Err(Error::Identity { reason })

@@ -1,8 +1,8 @@
 //! The file that holds a replica's identity, term, vote and recovery status.
 //!
-//! The file has two slots, which share no sector. A save writes the state to one slot, syncs it, and
-//! then does the same with the other. A crash can therefore tear only one slot. Once the save has
-//! returned, either slot alone holds the state, so a corrupt slot loses no vote. The format is
+//! The file has two slots, which share no sector. A save writes the state to one slot, syncs it,
+//! and then does the same with the other. A crash can therefore tear only one slot. Once the save
+//! has returned, either slot alone holds the state, so a corrupt slot loses no vote. The format is
 //! described in `docs/format/hard-state.md`.
 //!
 //! ```text
@@ -308,8 +308,8 @@ pub fn inspect_hard_state(disk: &dyn Disk, path: &Path) -> Result<String> {
     for (slot, content) in slots.iter().enumerate() {
         let line = match content {
             Ok((state, sequence)) => format!(
-                "slot {slot}  sequence {sequence}  cluster {}  replica {}  directory {}  term {}  vote {}  \
-                 recovery_status {}  open_count {}  committed {}{}\n",
+                "slot {slot}  sequence {sequence}  cluster {}  replica {}  directory {}  term {}  \
+                 vote {}  recovery_status {}  open_count {}  committed {}{}\n",
                 state.cluster,
                 if state.is_dormant { "none".into() } else { state.id.to_string() },
                 state.directory,

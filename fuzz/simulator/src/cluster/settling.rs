@@ -94,7 +94,8 @@ impl Simulation {
         Ok(())
     }
 
-    /// Returns true if the voters are the wanted nodes, and the map knows that all others have left.
+    /// Returns true if the voters are the wanted nodes, and the map knows that all others have
+    /// left.
     fn follows_plan(&self) -> bool {
         let leader = self.leader().and_then(|id| self.nodes[&id].replica());
         leader.zip(self.plan()).is_some_and(|(leader, plan)| {

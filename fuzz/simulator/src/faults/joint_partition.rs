@@ -36,8 +36,8 @@ impl Simulation {
         }
     }
 
-    /// Starts the armed partition if this step has both added and removed voters on the leader. Must
-    /// be called before the step's messages are sent.
+    /// Starts the armed partition if this step has both added and removed voters on the leader.
+    /// Must be called before the step's messages are sent.
     pub(crate) fn split_if_changed(&mut self, id: ReplicaId) {
         let has_replaced = |joint_partition: &mut JointPartition| {
             let replica = self.nodes[&id].replica().filter(|_| id == joint_partition.leader);

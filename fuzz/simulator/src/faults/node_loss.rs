@@ -4,8 +4,8 @@
 //! destroys a member (preferably the leader), provided that there are at least three voters.
 //!
 //! A cluster tolerates such a loss only when all members are healthy and agree on the membership.
-//! The simulated operator later removes or replaces the lost member. If further faults have cost the
-//! cluster its majority by then, the operator recovers it, as `cluster recover` does.
+//! The simulated operator later removes or replaces the lost member. If further faults have cost
+//! the cluster its majority by then, the operator recovers it, as `cluster recover` does.
 
 use std::collections::BTreeMap;
 

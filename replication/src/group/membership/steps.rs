@@ -21,7 +21,8 @@ use crate::{
     Index, Member, MemberRole, MembershipChange, PeerState, PeerStatus, ReplicaId, Status,
 };
 
-/// A learner can be promoted if it lags by at most this many entries. Under load the lag is never 0.
+/// A learner can be promoted if it lags by at most this many entries. Under load the lag is never
+/// 0.
 const LAG_ENTRIES_MAX: u64 = 4096;
 
 /// The most members that one step adds or removes.

@@ -1,5 +1,5 @@
-//! Runs group replicas that follow a cluster map. A change of the map takes effect at once, in place
-//! of Paxos, and reaches every connected node with its next tick.
+//! Runs group replicas that follow a cluster map. A change of the map takes effect at once, in
+//! place of Paxos, and reaches every connected node with its next tick.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
@@ -187,7 +187,8 @@ impl Groups {
         }
     }
 
-    /// Delivers the oldest message, or ticks every node if there is none. Returns whether it ticked.
+    /// Delivers the oldest message, or ticks every node if there is none. Returns whether it
+    /// ticked.
     pub fn advance(&mut self) -> bool {
         if let Some((from, to, message)) = self.queue.pop_front() {
             if self.apart.contains(&from) == self.apart.contains(&to) {

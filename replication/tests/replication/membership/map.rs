@@ -140,7 +140,8 @@ fn an_election_does_not_wait_for_a_lost_disk() {
     assert!((1..=3).all(|id| groups.has(id, b"kept")));
 }
 
-/// The witness needs a snapshot, which waits for the other data node unless that one's disk is lost.
+/// The witness needs a snapshot, which waits for the other data node unless that one's disk is
+/// lost.
 #[test]
 fn a_witness_without_its_log_catches_up_once_the_lost_data_node_has_a_new_disk() {
     let mut groups = Groups::start(3, &[3]);

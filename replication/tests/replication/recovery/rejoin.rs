@@ -28,8 +28,8 @@ fn a_removed_node_is_not_elected_by_a_voter_that_has_lost_its_log() {
     common::grown::campaign_after_removal(1);
 }
 
-/// A voter helps to elect a second leader, is demoted, and loses its log. It must not help the first
-/// leader, which resumes, to commit anything.
+/// A voter helps to elect a second leader, is demoted, and loses its log. It must not help the
+/// first leader, which resumes, to commit anything.
 #[test]
 fn a_demoted_voter_that_loses_its_log_keeps_its_promises() {
     for seed in 0..3 {
