@@ -244,8 +244,8 @@ impl Archiver {
         Ok(Created { backup: Backup(manifest), uploaded_bytes })
     }
 
-    /// Returns the previous base if it is worth keeping, or else a new checkpoint. Starts a timeline
-    /// if there is none to continue.
+    /// Returns the previous base if it is worth keeping, or else a new checkpoint. Starts a
+    /// timeline if there is none to continue.
     fn choose_tables(&mut self, catalog: &Catalog) -> Result<Tables> {
         match self.archive_log() {
             Ok(()) | Err(Error::Gap(_)) => {}
@@ -339,8 +339,8 @@ impl Archiver {
     ///
     /// # Errors
     ///
-    /// [`Error::Gap`] if a [backup](Archiver::backup) must be taken first. After any other error the
-    /// call can be repeated.
+    /// [`Error::Gap`] if a [backup](Archiver::backup) must be taken first. After any other error
+    /// the call can be repeated.
     pub fn archive_log(&mut self) -> Result<()> {
         self.archive_entries(&mut || Ok(()))
     }
@@ -373,11 +373,13 @@ impl Archiver {
 
     fn set_head(&mut self, head: Head) {
         self.timeline.iter_mut().for_each(|timeline| timeline.head = head);
-        // The last archived entry is kept too, because it proves that the log continues the archive.
+        // The last archived entry is kept too, because it proves that the log continues the
+        // archive.
         self.hold.set(Index(head.index));
     }
 
-    /// Reads one segment's worth of the entries after `head`, at least one and at most up to `last`.
+    /// Reads one segment's worth of the entries after `head`, at least one and at most up to
+    /// `last`.
     fn read_entries(&self, head: Head, last: u64) -> Result<Vec<Vec<u8>>> {
         let (log, started) = (self.source.db().log(), Instant::now());
         let gap = || Error::Gap(Index(head.index));
@@ -429,8 +431,8 @@ impl std::fmt::Debug for Archiver {
     }
 }
 
-/// Reads up to one segment of the committed entries `first..=last`. Returns none if `first` has been
-/// trimmed.
+/// Reads up to one segment of the committed entries `first..=last`. Returns none if `first` has
+/// been trimmed.
 fn read_log(db: &Db, first: u64, last: u64) -> Result<Vec<Vec<u8>>> {
     let (mut reader, mut entries, mut len) = (db.log().reader(Lsn(first)), Vec::new(), 0);
     loop {

@@ -2,7 +2,8 @@
 //!
 //! Each operation first writes its lease and then lists the others, so of two operations that start
 //! at once at least one sees the other. Pruning gives up if it sees any lease, and a backup waits
-//! for pruning to end. A restore never waits: at worst it fails because its backup has just expired.
+//! for pruning to end. A restore never waits: at worst it fails because its backup has just
+//! expired.
 //!
 //! A lease expires by itself, so a killed process blocks nobody for long. This assumes that the
 //! clocks of all machines agree to within a minute.
@@ -77,7 +78,8 @@ impl Lease {
         match self.holder {
             // A restore must work with credentials that allow only reading.
             Holder::Restore => self.renew().or(Ok(())),
-            // A whole backup may have run unseen, and refer to objects that are about to be deleted.
+            // A whole backup may have run unseen, and refer to objects that are about to be
+            // deleted.
             Holder::Prune if age_ms.is_some_and(|age_ms| age_ms > LIFETIME_MS / 2) => {
                 let (url, reason) = (self.archive.url().into(), "the lease has expired".into());
                 Err(Error::Target { operation: "prune", url, reason })

@@ -15,8 +15,9 @@
 //! ```
 //!
 //! A *timeline* is an unbroken run of archived entries from one history. An [`Archiver`] continues
-//! the newest timeline only if its own log contains that timeline's last entry, and otherwise starts
-//! a new one. A [`Restore`] installs a base and replays the timeline up to the chosen [`Point`].
+//! the newest timeline only if its own log contains that timeline's last entry, and otherwise
+//! starts a new one. A [`Restore`] installs a base and replays the timeline up to the chosen
+//! [`Point`].
 //!
 //! All calls block and run on the caller's thread. `docs/format/backup.md` describes the objects.
 

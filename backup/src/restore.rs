@@ -1,9 +1,9 @@
 //! Restores backups into an empty directory.
 //!
-//! The directory is first marked with `RESTORING`, and no store opens it while that file exists. For
-//! each group, the base is downloaded and installed, and the archived entries are applied by the
-//! program's own state machine. The result is a standalone store with an empty log: nothing in it
-//! refers to the terms or the members of the cluster that was backed up.
+//! The directory is first marked with `RESTORING`, and no store opens it while that file exists.
+//! For each group, the base is downloaded and installed, and the archived entries are applied by
+//! the program's own state machine. The result is a standalone store with an empty log: nothing in
+//! it refers to the terms or the members of the cluster that was backed up.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -183,8 +183,8 @@ impl Restore {
         append().map_err(|error| explain(&self.dir, error))
     }
 
-    /// Makes the directory usable. A `note` is saved as [`RESTORED_FILE`], for the program that opens
-    /// the directory first.
+    /// Makes the directory usable. A `note` is saved as [`RESTORED_FILE`], for the program that
+    /// opens the directory first.
     ///
     /// # Errors
     ///

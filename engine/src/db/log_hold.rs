@@ -7,7 +7,8 @@ use strandline_wal::{Space, Wal};
 
 use crate::{Db, Index};
 
-/// Holds are ignored while the WAL is larger than this, so that a stuck reader cannot fill the disk.
+/// Holds are ignored while the WAL is larger than this, so that a stuck reader cannot fill the
+/// disk.
 const HELD_BYTES_MAX: u64 = 4 << 30;
 
 /// Keeps the WAL from an index on until it is dropped. See [`Db::hold_log`].

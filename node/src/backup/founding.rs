@@ -1,8 +1,9 @@
 //! Founds a new cluster from a restored directory.
 //!
-//! The node makes itself the only member of every restored group, and proposes a first map that says
-//! so. Other nodes then join with empty directories and receive snapshots. Each step can be repeated
-//! after a crash, because the directory stays marked as restored until a start finds the map saved.
+//! The node makes itself the only member of every restored group, and proposes a first map that
+//! says so. Other nodes then join with empty directories and receive snapshots. Each step can be
+//! repeated after a crash, because the directory stays marked as restored until a start finds the
+//! map saved.
 
 use std::path::Path;
 use std::sync::Arc;

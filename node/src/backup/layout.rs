@@ -114,7 +114,8 @@ impl Layout {
             .flat_map(|database| database.groups.keys().map(move |id| (GroupId(*id), database)))
     }
 
-    /// Whether a standalone server can serve everything: there is one database, and it is not sharded.
+    /// Whether a standalone server can serve everything: there is one database, and it is not
+    /// sharded.
     pub fn is_single(&self) -> bool {
         self.groups().all(|(id, database)| id == GroupId::FIRST && !database.is_sharded)
     }

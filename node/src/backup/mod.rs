@@ -27,8 +27,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! Any node with a copy of the data can take the backups. Prefer the same one each time, because the
-//! tables differ between replicas and another node may have to upload all of its own.
+//! Any node with a copy of the data can take the backups. Prefer the same one each time, because
+//! the tables differ between replicas and another node may have to upload all of its own.
 
 pub(crate) mod founding;
 mod layout;

@@ -1,7 +1,7 @@
 //! Ziplists and zipmaps, the compact encodings that Redis used before listpacks.
 //!
-//! A ziplist is a header of 10 bytes, the elements and the byte `0xff`. Each element starts with the
-//! size of the previous one, in 1 byte or as `0xfe` and 4 bytes. Then follows:
+//! A ziplist is a header of 10 bytes, the elements and the byte `0xff`. Each element starts with
+//! the size of the previous one, in 1 byte or as `0xfe` and 4 bytes. Then follows:
 //!
 //! | first byte                     | element                                         |
 //! |--------------------------------|-------------------------------------------------|

@@ -184,7 +184,8 @@ fn decode_plain<E: From<CommandError>>(
     Ok(())
 }
 
-/// Reads a score as a length of 1 byte and its digits. The largest lengths stand for special values.
+/// Reads a score as a length of 1 byte and its digits. The largest lengths stand for special
+/// values.
 fn text_score(input: &mut Input<'_>) -> Result<f64, CommandError> {
     match input.byte()? {
         253 => Ok(f64::NAN),

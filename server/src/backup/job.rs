@@ -1,9 +1,9 @@
 //! Backups on demand.
 //!
-//! The node that gets the command runs a *job*, which polls one *task* for each group, on a node that
-//! has the group. The first poll starts the task. When all groups have a backup, each task archives
-//! its log once more. All archives then cover one common moment, at which a restore can find the
-//! groups in agreement even if slots were moving.
+//! The node that gets the command runs a *job*, which polls one *task* for each group, on a node
+//! that has the group. The first poll starts the task. When all groups have a backup, each task
+//! archives its log once more. All archives then cover one common moment, at which a restore can
+//! find the groups in agreement even if slots were moving.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};

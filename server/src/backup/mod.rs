@@ -1,8 +1,8 @@
 //! The server's backups: on a schedule, on demand, and restoring them.
 //!
-//! One node is responsible for each group: the first live node in the map that has a copy. The choice
-//! is stable, which keeps uploads small, and it needs no agreement, because two nodes that back up the
-//! same group at once do no harm.
+//! One node is responsible for each group: the first live node in the map that has a copy. The
+//! choice is stable, which keeps uploads small, and it needs no agreement, because two nodes that
+//! back up the same group at once do no harm.
 //!
 //! | module | work |
 //! |---|---|

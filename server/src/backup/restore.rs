@@ -4,8 +4,8 @@
 //! seconds apart. If a slot moved in between, it is in two groups or in none. All groups are then
 //! restored again, to the last moment that every archive covers.
 //!
-//! A move may be in progress at that moment. Its slots go to the target if that has opened them, and
-//! otherwise stay with the source. One more log entry in each group records the result.
+//! A move may be in progress at that moment. Its slots go to the target if that has opened them,
+//! and otherwise stay with the source. One more log entry in each group records the result.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! Scheduled backups and the log archive.
 //!
 //! Each group for which this node is responsible has a thread, so a slow upload or an unreachable
-//! target delays neither clients nor other groups. The schedule counts from the newest backup in the
-//! target, so restarts do not postpone it.
+//! target delays neither clients nor other groups. The schedule counts from the newest backup in
+//! the target, so restarts do not postpone it.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Weak};
@@ -122,7 +122,8 @@ impl Schedule {
             if breaker.check(clock::steady_us()).is_ok() {
                 match self.work() {
                     Ok(false) | Err(Error::Cancelled) => {}
-                    // A missing quorum has its own event, and a lasting one makes the backup overdue.
+                    // A missing quorum has its own event, and a lasting one makes the backup
+                    // overdue.
                     Err(Error::Unavailable(reason)) => tracing::debug!(reason, "a backup waits"),
                     result => {
                         breaker.record(result.is_ok(), clock::steady_us());

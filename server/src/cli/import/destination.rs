@@ -1,9 +1,9 @@
 //! Writes to and reads from the server that receives the import, which may be sharded.
 //!
-//! Writes are collected into *waves*. Within a wave, all commands for one hash slot, or all commands
-//! if the server is not sharded, form one transaction. A refused or redirected transaction can then
-//! be sent again without reordering the writes to any key. Nothing is sent again after an unknown
-//! outcome, because commands such as `INCR` must run exactly once.
+//! Writes are collected into *waves*. Within a wave, all commands for one hash slot, or all
+//! commands if the server is not sharded, form one transaction. A refused or redirected transaction
+//! can then be sent again without reordering the writes to any key. Nothing is sent again after an
+//! unknown outcome, because commands such as `INCR` must run exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

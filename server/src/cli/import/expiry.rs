@@ -1,9 +1,9 @@
 //! Keeps keys from expiring in the destination while it follows the source.
 //!
-//! The destination lags. A key could expire there just before the `PERSIST` or `EXPIRE` arrives that
-//! has saved it in the source, and it would be lost. Every expiry time is therefore postponed by the
-//! same large amount. The source replicates a `DEL` when a key expires, and the real times are
-//! restored at the switch.
+//! The destination lags. A key could expire there just before the `PERSIST` or `EXPIRE` arrives
+//! that has saved it in the source, and it would be lost. Every expiry time is therefore postponed
+//! by the same large amount. The source replicates a `DEL` when a key expires, and the real times
+//! are restored at the switch.
 
 use strandline_redis::resp::parse_integer;
 

@@ -1,7 +1,8 @@
 //! A queue on disk for the source's commands.
 //!
-//! The source disconnects a replica whose output buffer grows too large, and loading the snapshot can
-//! take hours. The commands therefore wait in a file, which is reused whenever it has been drained.
+//! The source disconnects a replica whose output buffer grows too large, and loading the snapshot
+//! can take hours. The commands therefore wait in a file, which is reused whenever it has been
+//! drained.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
