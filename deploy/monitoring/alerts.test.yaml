@@ -49,6 +49,8 @@ tests:
       - {series: 'strandline_wal_sync_duration_seconds_bucket{job="strandline", le="0.5"}', values: 0+9x40}
       - {series: 'strandline_wal_sync_duration_seconds_bucket{job="strandline", le="+Inf"}', values: 0+9x40}
       - {series: 'strandline_throttled_commands_total{job="strandline", reason="overload"}', values: 0+9x40}
+      - {series: 'strandline_backup_failed{job="strandline", instance="a"}', values: 1x40}
+      - {series: 'strandline_backup_last_success_timestamp_seconds{job="strandline"}', values: -200000x40}
       - {series: 'strandline_connections{job="strandline", instance="a"}', values: 9500x40}
       - {series: 'strandline_connections_max{job="strandline", instance="a"}', values: 10000x40}
       - {series: 'strandline_certificate_expiry_timestamp_seconds{job="strandline", path="a.pem"}', values: 86400x40}
@@ -56,4 +58,4 @@ tests:
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 15m
-        exp_samples: [{labels: "{}", value: 14}]
+        exp_samples: [{labels: "{}", value: 16}]

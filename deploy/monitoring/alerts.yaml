@@ -70,6 +70,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Syncs on {{ $labels.instance }} take over 250 ms. Check the disk with strandline doctor."
+      - alert: StrandlineBackupFailing
+        expr: max by (job) (strandline_backup_failed) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Backups fail. Check that the target is reachable and has space."
+      - alert: StrandlineBackupOld
+        # Adjust the age to backup-every.
+        expr: time() - max by (job) (strandline_backup_last_success_timestamp_seconds != 0) > 2 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest backup is over two days old."
 
   - name: strandline-clients
     rules:

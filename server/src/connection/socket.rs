@@ -90,9 +90,9 @@ impl Stream {
         }
     }
 
-    /// Fills the spare capacity of `input` with the TLS records that have already arrived, and returns
-    /// their length. One read yields only one record, which would hide a backlog. The next read
-    /// reports an error or the end of the stream.
+    /// Fills the spare capacity of `input` with the TLS records that have already arrived, and
+    /// returns their length. One read yields only one record, which would hide a backlog. The next
+    /// read reports an error or the end of the stream.
     pub(super) fn read_more_records(&mut self, input: &mut Vec<u8>) -> usize {
         let (before, context) = (input.len(), &mut Context::from_waker(Waker::noop()));
         while !matches!(self, Stream::Tcp(_) | Stream::Unix(_))

@@ -65,8 +65,8 @@ impl Histogram {
         self.counts.iter().sum()
     }
 
-    /// Estimates a percentile by interpolation within its bucket, as Prometheus does. Returns `None`
-    /// if the histogram is empty.
+    /// Estimates a percentile by interpolation within its bucket, as Prometheus does. Returns
+    /// `None` if the histogram is empty.
     pub fn percentile_us(&self, percent: u64) -> Option<u64> {
         // Ranks are in hundredths, so that a single value is not placed at its bucket's bound.
         let (mut rank, mut lower_us) = (self.count() * percent, 0);

@@ -12,8 +12,8 @@ use crate::runtime::server::Server;
 const SAMPLES_MAX: usize = 300;
 /// A disk is slow if the median sync takes this long.
 const SLOW_SYNC_MS: u64 = 250;
-/// A disk is also slow if a write has waited this long. Without `durability disk`, writes wait up to
-/// two seconds on a healthy disk.
+/// A disk is also slow if a write has waited this long. Without `durability disk`, writes wait up
+/// to two seconds on a healthy disk.
 const STALLED_MS: u64 = 3000;
 
 /// The activity of one second. A percentile is `None` if nothing was measured.
@@ -100,7 +100,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Adds a sample if a new second has begun. All nodes use the wall clock, so their samples align.
+    /// Adds a sample if a new second has begun. All nodes use the wall clock, so their samples
+    /// align.
     pub(super) fn record(&mut self, now: Totals) {
         let before = self.totals.get_or_insert_with(|| now.clone());
         if now.time_s == before.time_s {

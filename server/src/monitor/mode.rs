@@ -5,7 +5,8 @@ use super::status::Snapshot;
 use crate::replicaof::state::admission_flags::NO_REPLICAS;
 use crate::runtime::server::Server;
 
-/// A mode other than shedding is adopted after this many ticks, so that an election is not reported.
+/// A mode other than shedding is adopted after this many ticks, so that an election is not
+/// reported.
 const HOLD_TICKS: u32 = 16;
 
 /// Returns the mode that the node is in at this moment, and its cause.
@@ -19,7 +20,8 @@ pub(super) fn current(server: &Server, snapshot: &Snapshot) -> (Mode, &'static s
         let in_sync = group.members.iter().filter(|member| member.is_in_sync == Some(true));
         group.member(snapshot.node_id).is_some() && in_sync.count() < group.min_in_sync.into()
     });
-    let lacks_leader = own.replicas.iter().any(|replica| replica.leader.is_none());
+    // A new group has nothing to read before its first election.
+    let lacks_leader = own.replicas.iter().any(|it| it.leader.is_none() && it.committed > 0);
     let lacks_primary = own.primary.as_ref().is_some_and(|link| link.state == "offline");
     let is_congested = server.in_flight.available_permits() < server.permits() / 8;
     let causes = [

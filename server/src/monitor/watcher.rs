@@ -6,8 +6,8 @@
 //! | a lagging replica | the group's leader | the group's leader |
 //! | anything about one node | that node | that node, or the reporter if it was removed |
 //!
-//! The reporter is the leader of the first group that has one, and otherwise the reachable node with
-//! the lowest id. During a partition each side has its own.
+//! The reporter is the leader of the first group that has one, and otherwise the reachable node
+//! with a replica and the lowest id. During a partition each side has its own.
 //!
 //! A change must last for some ticks before it is reported. Ticks are counted instead of time, so a
 //! process that was suspended first learns what has really happened.
@@ -127,7 +127,10 @@ impl Watcher {
 
 fn is_reporter(snapshot: &Snapshot) -> bool {
     let leader = snapshot.groups.iter().find_map(|group| group.leadership.leader_id);
-    let lowest = || snapshot.nodes.iter().find(|node| node.is_up).map(|node| node.id);
+    // A node loses its replicas before it is removed, but may never hear of the removal. It would
+    // then take all other nodes for dead.
+    let has_replica = |id: &u64| snapshot.groups.iter().any(|group| group.member(*id).is_some());
+    let lowest = || snapshot.nodes.iter().filter(|it| it.is_up).map(|it| it.id).find(has_replica);
     leader.or_else(lowest) == Some(snapshot.node_id)
 }
 
@@ -169,7 +172,8 @@ mod tests {
             Self { watchers, events: Events::default() }
         }
 
-        /// Returns "REPORTER TYPE" for each event in `seconds` with this leader and these dead nodes.
+        /// Returns "REPORTER TYPE" for each event in `seconds` with this leader and these dead
+        /// nodes.
         fn run(&mut self, seconds: u32, leader_id: Option<u64>, down: &[u64]) -> Vec<String> {
             let mut reported = Vec::new();
             for _ in 0..seconds * 4 {
@@ -197,6 +201,7 @@ mod tests {
             ..NodeStatus::default()
         };
         let leadership = Leadership { leader_id, ..Leadership::default() };
+        let members = (1..=4).map(|node| Member { node, ..Member::default() }).collect();
         let dead = down.iter().map(|node| Event::NodeDown { node: *node, address: String::new() });
         let lost = leader_id.is_none().then_some(Event::QuorumLost { group: 1 });
         Snapshot {
@@ -204,7 +209,7 @@ mod tests {
             map_version: Some(1),
             has_leader: leader_id.is_some(),
             nodes: (1..=5).map(node).collect(),
-            groups: vec![GroupStatus { id: 1, leadership, ..GroupStatus::default() }],
+            groups: vec![GroupStatus { id: 1, leadership, members, ..GroupStatus::default() }],
             problems: dead.chain(lost).map(Problem::from).collect(),
             ..Snapshot::default()
         }
@@ -275,6 +280,11 @@ mod tests {
             }
             assert_eq!(names.join(" "), expected);
         }
+    }
+
+    #[test]
+    fn a_node_without_replicas_that_hears_nobody_reports_nothing() {
+        assert_eq!(Cluster::new().run(60, None, &[1, 2, 3, 4]), [""; 0]);
     }
 
     #[test]

@@ -105,8 +105,8 @@ impl Backlog {
     }
 }
 
-/// Decides which of a connection's data commands are executed. Times are microseconds of a monotonic
-/// clock.
+/// Decides which of a connection's data commands are executed. Times are microseconds of a
+/// monotonic clock.
 #[derive(Debug)]
 pub struct Gate {
     overload: Arc<Overload>,
@@ -159,8 +159,8 @@ impl Gate {
         self.is_admitted
     }
 
-    /// Decides about the current data command, whose arguments have `len` bytes. A rejection changes
-    /// nothing until the caller [confirms](Self::count_rejection) it.
+    /// Decides about the current data command, whose arguments have `len` bytes. A rejection
+    /// changes nothing until the caller [confirms](Self::count_rejection) it.
     pub fn check(&mut self, account: Account<'_>, len: usize, now_us: u64) -> Verdict {
         if self.round.is_shed {
             return Verdict::Reject(OVERLOADED.into());
@@ -237,8 +237,8 @@ impl Gate {
         self.change_backlog(|backlog| backlog.age_us = 0);
     }
 
-    /// Ends a round before its last replies are sent. `unread` returns the number of bytes that have
-    /// arrived since. Returns how long to wait before the next read.
+    /// Ends a round before its last replies are sent. `unread` returns the number of bytes that
+    /// have arrived since. Returns how long to wait before the next read.
     pub fn end_round(&mut self, now_us: u64, unread: impl FnOnce() -> u64) -> Option<Duration> {
         let Current { began_us, commands, is_untimed, has_rejected, .. } = self.round;
         if has_rejected {
@@ -271,7 +271,8 @@ impl Gate {
         };
         let overloaded_us = OVERLOAD_FACTOR * target_us;
         // The socket buffer caps the prediction. Larger reads absorb a client that keeps a bounded
-        // number of requests in flight, so a backlog that stays deep even then is taken as unbounded.
+        // number of requests in flight, so a backlog that stays deep even then is taken as
+        // unbounded.
         let is_deep = is_full && unread >= BACKLOG_LEN_DEEP;
         let is_long = is_full && backlog_us > overloaded_us || is_deep && len >= BACKLOG_LEN_DEEP;
         self.reads_more |= is_deep && !is_long;
@@ -315,8 +316,9 @@ mod tests {
         (0..count).map(|client| Gate::new(overload.clone(), client)).collect()
     }
 
-    /// Runs rounds of 16 KiB on all connections. Each entry of `script` is a number of rounds, their
-    /// length in milliseconds and the unread bytes after each. Returns the number of rejections.
+    /// Runs rounds of 16 KiB on all connections. Each entry of `script` is a number of rounds,
+    /// their length in milliseconds and the unread bytes after each. Returns the number of
+    /// rejections.
     fn rejections(connections: u64, script: &[(u32, u64, u64)]) -> u64 {
         let (mut gates, mut now_us) = (gates(connections, ""), 0);
         for (rounds, ms, unread) in script {

@@ -7,8 +7,8 @@ use super::files::read_certificates;
 const EXPLICIT_VERSION: u8 = 0xa0;
 const UTC_TIME: u8 = 0x17;
 
-/// Returns the Unix time at which the first certificate in a PEM file expires, or `None` if the file
-/// cannot be read or parsed.
+/// Returns the Unix time at which the first certificate in a PEM file expires, or `None` if the
+/// file cannot be read or parsed.
 pub fn expiry(path: &Path) -> Option<u64> {
     not_after(read_certificates("certificate", path).ok()?.first()?)
 }

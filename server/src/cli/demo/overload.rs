@@ -5,8 +5,8 @@
 //! ```
 //!
 //! The overload has a fixed rate, whatever the server does, and a request's latency counts from the
-//! time at which it should have been sent. A client that waited for replies would slow down with the
-//! server and hide the queue.
+//! time at which it should have been sent. A client that waited for replies would slow down with
+//! the server and hide the queue.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -30,7 +30,7 @@ const DEADLINE: Duration = Duration::from_millis(100);
 const DEPTHS: [usize; 3] = [8, 32, 96];
 const PROBE_TIME: Duration = Duration::from_secs(1);
 /// The start of the overload is not measured, because the server first tries to catch up.
-const WARM_UP: Duration = Duration::from_secs(3);
+const WARM_UP: Duration = Duration::from_secs(4);
 /// How long to wait for the last answers, and for the return to normal.
 const SETTLE_MAX: Duration = Duration::from_secs(60);
 /// The interval at which the connections are served.
@@ -67,7 +67,8 @@ struct Writer {
     /// The intended start of each unanswered request.
     outstanding: VecDeque<Instant>,
     answered: usize,
-    /// For each key, the last acknowledged number, and whether a later write has an unknown outcome.
+    /// For each key, the last acknowledged number, and whether a later write has an unknown
+    /// outcome.
     written: Vec<(Option<usize>, bool)>,
 }
 

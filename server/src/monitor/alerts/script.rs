@@ -1,4 +1,5 @@
-//! Runs `notify-script`. As with Redis Sentinel, its arguments are the event's type and description.
+//! Runs `notify-script`. As with Redis Sentinel, its arguments are the event's type and
+//! description.
 
 use std::path::PathBuf;
 use std::process::Stdio;

@@ -102,7 +102,7 @@ function drawLink(from, to, { radius, isSmall, isBusy }) {
   const length = Math.hypot(to.x - from.x, to.y - from.y);
   const at = (distance) => [from.x + ((to.x - from.x) * distance) / length, from.y + ((to.y - from.y) * distance) / length];
   const gap = radius + (isSmall ? 6 : 10);
-  const [start, end, middle] = [at(gap), at(length - gap), at(length * (to.side === "below" && from.y < to.y ? 0.56 : 0.5))];
+  const [start, end, middle] = [at(gap), at(length - gap), at(length * (to.side === "below" && from.y < to.y ? 0.52 : 0.5))];
   const d = `M${start}L${end}`;
   const angle = (Math.atan2(to.y - from.y, to.x - from.x) * 180) / Math.PI;
   const width = to.lag.length * (isSmall ? 5.4 : 6.2) + (isSmall ? 8 : 14);
@@ -128,7 +128,7 @@ function drawTree(members, width, heightMin, options) {
   const radius = isSmall ? 14 : Math.min(31, room * 0.3);
   const isList = !isAcross && levels > 2;
   const margin = radius + (isSmall ? 22 : isList ? 12 : 50);
-  const needed = isAcross ? leaves * 2 * margin : 2 * margin + (levels - 1) * (2 * radius + (isSmall ? 36 : 48));
+  const needed = isAcross ? leaves * 2 * margin : 2 * margin + (levels - 1) * (2 * radius + (isSmall ? 54 : 48));
   const height = Math.max(heightMin, needed);
   const spread = Math.min(width, leaves * 250);
   const drop = Math.min(height - 2 * margin, (levels - 1) * 200);
