@@ -18,12 +18,12 @@ const INCOMING_MAX: usize = 2;
 pub(super) fn repair(scope: &Scope<'_>) -> Option<Step> {
     let placer = Placer::new(scope);
     // A group without a leader cannot change its members.
-    let led = scope.groups.iter().filter(|(id, _)| scope.cluster.seen.groups.contains_key(id));
+    let mut led = scope.groups.iter().filter(|(id, _)| scope.cluster.seen.groups.contains_key(id));
     if scope.is_ordinary() {
-        return led.into_iter().find_map(|(id, plan)| placer.release_draining(*id, plan));
+        return led.find_map(|(id, plan)| placer.release_draining(*id, plan));
     }
     let mut idle = led.clone().filter(|(id, _)| scope.is_idle(**id) && !scope.surplus.contains(id));
-    let restored = led.into_iter().find_map(|(id, plan)| placer.restore_copies(*id, plan));
+    let restored = led.find_map(|(id, plan)| placer.restore_copies(*id, plan));
     restored.or_else(|| idle.find_map(|(id, plan)| placer.conform(*id, plan)))
 }
 
