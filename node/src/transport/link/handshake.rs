@@ -23,8 +23,11 @@ use crate::transport::Security;
 use crate::transport::secret::{self, MAC_LEN, Secret};
 use strandline_replication::group::nodes::NodeList;
 
-/// The version of the handshake, the frames and the group messages.
+/// The newest version of the handshake, the frames and the group messages.
 pub(crate) const VERSION: u16 = 2;
+/// The number of versions before [`VERSION`] that this release also speaks. Two nodes connect if they
+/// share a version, which lets a cluster run two releases during a rolling upgrade.
+const OLDER_VERSIONS: u8 = 0;
 /// The length of a hello.
 pub(crate) const HELLO_LEN: usize = NONCE + NONCE_LEN;
 /// The length of the acceptor's answer to a proof.
@@ -40,8 +43,9 @@ const VERSION_AT: usize = MAGIC_AT + 4;
 const ROLE: usize = VERSION_AT + 2;
 const PROTECTION: usize = ROLE + 1;
 const STATUS: usize = PROTECTION + 1;
-const RESERVED: usize = STATUS + 1;
-const CLUSTER: usize = RESERVED + 7;
+const OLDER: usize = STATUS + 1;
+const RESERVED: usize = OLDER + 1;
+const CLUSTER: usize = RESERVED + 6;
 const FROM: usize = CLUSTER + 8;
 const TO: usize = FROM + 8;
 const NONCE: usize = TO + 8;
@@ -157,6 +161,8 @@ impl HelloStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     pub(crate) version: u16,
+    /// The number of versions before `version` that the sender also speaks.
+    pub(crate) older_versions: u8,
     pub(crate) role: Role,
     pub(crate) is_protected: bool,
     pub(crate) status: HelloStatus,
@@ -177,6 +183,7 @@ impl Hello {
         };
         bytes[PROTECTION] = u8::from(self.is_protected);
         bytes[STATUS] = self.status.number();
+        bytes[OLDER] = self.older_versions;
         bytes[CLUSTER..FROM].copy_from_slice(&self.cluster.to_le_bytes());
         bytes[FROM..TO].copy_from_slice(&self.from.0.to_le_bytes());
         bytes[TO..NONCE].copy_from_slice(&self.to.0.to_le_bytes());
@@ -195,7 +202,9 @@ impl Hello {
             return Err(Error::Magic { found: magic });
         }
         let version = u16::from_le_bytes([bytes[VERSION_AT], bytes[VERSION_AT + 1]]);
-        if version != VERSION {
+        let older_versions = bytes[OLDER];
+        let oldest = version.saturating_sub(older_versions.into());
+        if oldest > VERSION || version < VERSION - u16::from(OLDER_VERSIONS) {
             return Err(Error::Version { found: version });
         }
         match (bytes[ROLE], role) {
@@ -220,7 +229,7 @@ impl Hello {
         }
         let cluster = number_at(bytes, CLUSTER);
         let nonce = array_at(bytes, NONCE);
-        Ok(Hello { version, role, is_protected, status, cluster, from, to, nonce })
+        Ok(Hello { version, older_versions, role, is_protected, status, cluster, from, to, nonce })
     }
 }
 
@@ -256,6 +265,7 @@ impl Identity {
     ) -> Hello {
         Hello {
             version: VERSION,
+            older_versions: OLDER_VERSIONS,
             role,
             is_protected: self.secret.is_some(),
             status,

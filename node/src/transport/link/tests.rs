@@ -142,6 +142,8 @@ fn a_caller_with_another_protocol_gets_no_answer() {
     let (error, said) = accept_bytes(&wrong_role.encode()[..HELLO_LEN - 1]);
     assert!(matches!(error, Error::Closed { .. }), "{error:?}");
     assert!(said.is_empty());
+    let newer = Hello { version: VERSION + 1, older_versions: 1, ..wrong_role.clone() };
+    assert_eq!(Hello::decode(&newer.encode(), newer.role).unwrap(), newer);
     // A peer of another version is sent this node's version, for its log.
     wrong_role.version = VERSION + 1;
     let (error, said) = accept_bytes(&wrong_role.encode());
