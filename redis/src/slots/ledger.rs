@@ -72,7 +72,8 @@ pub struct Ledger {
     outgoing: Option<Outgoing>,
     /// By the id of the source's group.
     incoming: BTreeMap<u64, Incoming>,
-    /// The slots whose rows must be deleted, by the epoch that their heads have.
+    /// The slots whose leftover rows must be deleted, by the database epoch that prefixes the keys
+    /// of their heads. A flush starts a new epoch.
     stale: BTreeMap<u32, SlotSet>,
 }
 

@@ -23,7 +23,7 @@ pub enum Step {
     Clear,
     /// At the source: starts a move.
     Begin {
-        /// The move.
+        /// The id of the move.
         id: u64,
         /// Its slots, which must be open.
         slots: SlotSet,
@@ -32,31 +32,31 @@ pub enum Step {
     },
     /// At the source: stops executing commands for the slots.
     Seal {
-        /// The move.
+        /// The id of the move.
         id: u64,
     },
     /// At the source: cancels a move, unless it is sealed.
     Abort {
-        /// The move.
+        /// The id of the move.
         id: u64,
     },
     /// At the source: ends a sealed move as the target has decided.
     Finish {
-        /// The move.
+        /// The id of the move.
         id: u64,
         /// Whether the target answered [`Answer::Opened`] and not [`Answer::Refused`].
         has_moved: bool,
     },
     /// At the target: writes rows.
     Import {
-        /// The position of the rows in the move.
+        /// The move that the rows belong to, and their sequence number in it.
         piece: Piece,
         /// The slots of the move in its first piece, and an empty set in the others.
         slots: SlotSet,
     },
     /// At the target: writes the last rows and opens the slots.
     Open {
-        /// The position of the rows in the move.
+        /// The move that the rows belong to, and their sequence number in it.
         piece: Piece,
         /// The source's counter for collection ids, which the target must not fall behind.
         next_id: u64,
@@ -65,7 +65,7 @@ pub enum Step {
     Refuse {
         /// The id of the source's group.
         source: u64,
-        /// The move.
+        /// The id of the move.
         id: u64,
     },
     /// After a restore: forgets all moves, whose ids belong to the old cluster, and keeps exactly
@@ -78,7 +78,7 @@ pub enum Step {
 pub struct Piece {
     /// The id of the source's group.
     pub source: u64,
-    /// The move.
+    /// The id of the move.
     pub id: u64,
     /// Counts from 0. Pieces are applied only in order.
     pub number: u64,

@@ -117,7 +117,7 @@ impl Users {
     }
 
     /// Splits a login of the form `user@database`, unless a user has that whole name.
-    fn split_login<'a>(&self, name: &'a str) -> (&'a str, Option<&'a str>) {
+    pub(crate) fn split_login<'a>(&self, name: &'a str) -> (&'a str, Option<&'a str>) {
         let parts = name.rsplit_once('@').filter(|_| self.get(name).is_none());
         parts.map_or((name, None), |(user, database)| (user, Some(database)))
     }

@@ -80,12 +80,18 @@ impl Cluster<'_> {
         routing.node_at(address).is_none_or(|node| routing.liveness().health(node) == Health::Down)
     }
 
-    /// Returns the arguments of the `SELECT` commands that lead to the client's database.
-    pub(super) fn selections(&self) -> impl Iterator<Item = String> {
-        let name = Some(self.database).filter(|name| *name != DEFAULT_DATABASE);
-        name.map(str::to_owned)
-            .into_iter()
-            .chain((self.number > 0).then(|| self.number.to_string()))
+    /// Returns the arguments of the `SELECT` commands that lead to the client's database after
+    /// logging in as `user`. A login of the form `user@database` has already selected a database.
+    pub(super) fn selections(&self, user: Option<&str>) -> Vec<String> {
+        let selected = user.and_then(|user| self.server.users.split_login(user).1);
+        let mut names = Vec::new();
+        if self.database != selected.unwrap_or(DEFAULT_DATABASE) {
+            names.push(self.database.to_owned());
+        }
+        if self.number > 0 {
+            names.push(self.number.to_string());
+        }
+        names
     }
 }
 

@@ -19,13 +19,18 @@ mod gather;
 mod plan;
 mod upstream;
 
+use std::collections::BTreeSet;
+
 use strandline_redis::commands::{Command, Handler};
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::session::{TRANSACTION_LEN_MAX, split_replies};
 
 pub use forward::{Breakers, Cluster};
 use forward::{Forwarder, Request};
+use gather::Gather;
 use plan::{Plan, encode, error, slot_of_command};
+
+use crate::routing::CROSS_SLOT;
 
 /// A batch is forwarded when it reaches this many commands or [`BATCH_LEN_MAX`] bytes.
 const BATCH_COMMANDS_MAX: usize = 256;
@@ -39,8 +44,8 @@ const ABORTED: &str = "EXECABORT Transaction discarded because of previous error
 struct Transaction {
     commands: Vec<u8>,
     count: usize,
-    /// The slot of its first key.
-    slot: Option<u16>,
+    /// The slot of the first key of each command.
+    slots: BTreeSet<u16>,
     has_failed: bool,
 }
 
@@ -54,6 +59,8 @@ pub struct Proxy {
     batch: Vec<Plan>,
     batch_len: usize,
     transaction: Option<Transaction>,
+    /// The slots of the watched keys.
+    watched: BTreeSet<u16>,
 }
 
 impl Proxy {
@@ -112,10 +119,16 @@ impl Proxy {
             ("exec", None) => Plan::Reply(error("ERR EXEC without MULTI")),
             ("discard", None) => Plan::Reply(error("ERR DISCARD without MULTI")),
             ("exec", Some(Transaction { has_failed: true, .. })) => Plan::Unwatch(error(ABORTED)),
+            // A node would answer `MOVED` for the slot that it does not lead, and so would the next.
+            ("exec", Some(transaction))
+                if transaction.slots.union(&self.watched).count() > 1 && cluster.is_sharded() =>
+            {
+                Plan::Unwatch(error(CROSS_SLOT))
+            }
             ("exec", Some(transaction)) => Plan::Exec(transaction.into_request()),
             ("discard", Some(_)) | ("unwatch", None) => Plan::Unwatch(OK.to_vec()),
             (_, Some(transaction)) => {
-                Plan::Reply(self.transaction.insert(transaction).queue(command, args))
+                Plan::Reply(self.transaction.insert(transaction).queue(cluster, command, args))
             }
             (_, None) => Plan::new(cluster, command, args),
         };
@@ -129,9 +142,19 @@ impl Proxy {
         self.batch_len = 0;
         self.forwarder.set_handshake(self.handshake(cluster));
         let reply = match &batch[..] {
-            [Plan::Exec(request)] => self.exec(cluster, request).await,
-            [Plan::Watch(request)] => self.forwarder.watch(cluster, request).await,
+            [Plan::Exec(request)] => {
+                self.watched.clear();
+                self.exec(cluster, request).await
+            }
+            [Plan::Watch(request)] => {
+                let reply = self.forwarder.watch(cluster, request).await;
+                if !reply.starts_with(b"-") {
+                    self.watched.insert(request.slot);
+                }
+                reply
+            }
             [Plan::Unwatch(reply)] => {
+                self.watched.clear();
                 self.forwarder.unwatch();
                 reply.clone()
             }
@@ -171,25 +194,32 @@ impl Proxy {
         if cluster.protocol == Protocol::Resp3 {
             commands.push(encode([&b"hello"[..], b"3"]));
         }
-        commands.extend(cluster.selections().map(|name| encode([b"select", name.as_bytes()])));
+        let user = self.credentials.as_ref().and_then(|(user, _)| std::str::from_utf8(user).ok());
+        for name in cluster.selections(user) {
+            commands.push(encode([&b"select"[..], name.as_bytes()]));
+        }
         commands
     }
 }
 
 impl Transaction {
     /// Adds a command and returns its reply.
-    fn queue(&mut self, command: &Command, args: Args<'_>) -> Vec<u8> {
+    fn queue(&mut self, cluster: &Cluster<'_>, command: &Command, args: Args<'_>) -> Vec<u8> {
+        let needs_all_keys = Gather::of(command).is_some_and(|it| it != Gather::Broadcast);
         let bytes = encode(args.from(0));
         let refusal = match command.name {
             "multi" => return error("ERR MULTI calls can not be nested"),
             "watch" => return error("ERR WATCH inside MULTI is not allowed"),
             // It would change only one of the connections that stand for the client.
             "select" => "ERR SELECT is not allowed inside a transaction on the forward port",
+            _ if needs_all_keys && cluster.is_sharded() => {
+                "ERR a transaction runs on one shard, so send this command outside of it"
+            }
             _ if self.commands.len() + bytes.len() > TRANSACTION_LEN_MAX => {
                 "ERR the transaction is too large"
             }
             _ => {
-                self.slot = self.slot.or(slot_of_command(command, args));
+                self.slots.extend(slot_of_command(command, args));
                 self.commands.extend_from_slice(&bytes);
                 self.count += 1;
                 return b"+QUEUED\r\n".to_vec();
@@ -200,7 +230,8 @@ impl Transaction {
     }
 
     fn into_request(self) -> Request {
+        let slot = self.slots.first().copied().unwrap_or(0);
         let bytes = [encode([&b"multi"[..]]), self.commands, encode([&b"exec"[..]])].concat();
-        Request { reply_count: self.count + 2, ..Request::write(self.slot.unwrap_or(0), bytes) }
+        Request { reply_count: self.count + 2, ..Request::write(slot, bytes) }
     }
 }

@@ -65,7 +65,8 @@ impl MembershipFile {
         let disk =
             RealDisk::open(dir, Some(SyncMethod::PortableFsync)).map_err(io::Error::other)?;
         disk.create_dir_all(dir).map_err(io::Error::other)?;
-        // The owner of the map's lock file waits for all other locked files next to it.
+        // Lock the directory itself. A lock file in it would block the opening of the cluster map,
+        // which waits until no other file in its directory is locked.
         let lock = File::open(dir)?;
         lock.try_lock().map_err(|_| {
             io::Error::other("another process uses the directory; give each node its own --dir")

@@ -96,6 +96,13 @@ fn transactions_and_scripts_run_on_one_shard(cluster: &Proxied) {
             ("incr {a}1", "QUEUED"),
             ("incr b", "QUEUED"),
             ("exec", "-CROSSSLOT"),
+            ("watch a", "OK"),
+            ("multi", "OK"),
+            ("incr b", "QUEUED"),
+            ("exec", "-CROSSSLOT"),
+            ("multi", "OK"),
+            ("flushall", "-ERR a transaction runs on one shard"),
+            ("exec", "-EXECABORT"),
             ("multi", "OK"),
             ("incr {a}1", "QUEUED"),
             ("nonsense", "-ERR"),
@@ -136,6 +143,14 @@ fn waiting_clients_delay_nobody_else(cluster: &Proxied) {
     assert_eq!(waiter.take().unwrap(), "OK");
 }
 
+fn select_leaves_the_database_of_the_login(cluster: &Proxied) {
+    cluster.proxy.run("database create orders");
+    let mut client = cluster.client();
+    assert_eq!(client.ask("auth default@orders any"), "OK");
+    client.await_answer("set b other", "OK");
+    expect(&mut client, &[("select default", "OK"), ("get b", "fast")]);
+}
+
 fn permissions_apply_on_every_node(cluster: &Proxied) {
     cluster.proxy.run("acl setuser reader on >secret ~b* +get +dbsize");
     cluster.nodes.iter().for_each(|node| node.client().await_answer("auth reader secret", "OK"));
@@ -158,6 +173,7 @@ fn a_plain_client_uses_all_shards() {
     transactions_and_scripts_run_on_one_shard(&cluster);
     waiting_clients_delay_nobody_else(&cluster);
     permissions_apply_on_every_node(&cluster);
+    select_leaves_the_database_of_the_login(&cluster);
 }
 
 #[test]
