@@ -160,7 +160,8 @@ pub struct Archiver {
 }
 
 impl Archiver {
-    /// The interval at which the log should be archived. It is also kept during a long backup.
+    /// The interval at which the log should be archived. A long backup also archives the log at
+    /// this interval.
     pub const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
     /// Creates an archiver. It does no I/O yet.
@@ -342,7 +343,23 @@ impl Archiver {
     /// [`Error::Gap`] if a [backup](Archiver::backup) must be taken first. After any other error
     /// the call can be repeated.
     pub fn archive_log(&mut self) -> Result<()> {
+        self.leave_pruned_timeline()?;
         self.archive_entries(&mut || Ok(()))
+    }
+
+    /// Stops appending to a timeline whose backups have all been deleted, because its log cannot be
+    /// restored. That happens when another archiver of this store starts a timeline and prunes.
+    fn leave_pruned_timeline(&mut self) -> Result<()> {
+        let Some((backup_time_ms, _)) = self.times_ms() else { return Ok(()) };
+        // One listing is much cheaper than reading every manifest.
+        let prefix = format!("{backup_time_ms:013}-");
+        if self.archive.target.list(BACKUPS)?.iter().any(|name| name.starts_with(&prefix)) {
+            return Ok(());
+        }
+        let catalog = self.archive.catalog()?;
+        let has_backup = |id: &str| catalog.backups.iter().any(|backup| backup.0.timeline == id);
+        self.timeline.take_if(|timeline| !has_backup(&timeline.id));
+        self.resume_from(&catalog)
     }
 
     fn archive_entries(&mut self, before_upload: &mut dyn FnMut() -> Result<()>) -> Result<()> {

@@ -107,6 +107,21 @@ fn with_each_fault<T>(
 }
 
 #[test]
+fn an_archiver_whose_backups_were_pruned_asks_for_a_new_backup() {
+    let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+    let mut scheduled = archiver(&db, &target);
+    scheduled.backup(&Progress::default()).unwrap();
+    // The name of a backup has its time in milliseconds.
+    std::thread::sleep(std::time::Duration::from_millis(5));
+    // The log is empty, so a second archiver starts a timeline of its own.
+    archiver(&db, &target).backup(&Progress::default()).unwrap();
+    archive(&target).prune(1, false, &Progress::default()).unwrap();
+    write(&db, 0..1);
+    assert!(matches!(scheduled.archive_log(), Err(Error::Gap(_))));
+    assert_eq!(scheduled.times_ms(), None);
+}
+
+#[test]
 fn every_archived_index_is_restored_exactly() {
     let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
     let mut archiver = archiver(&db, &target);
