@@ -443,7 +443,8 @@ impl<'a> Replay<'a> {
                 self.commit(&std::mem::take(&mut batch))?;
                 len = 0;
             }
-            // The members of the old cluster do not matter, but the later indexes must not change.
+            // A membership entry of the old cluster becomes a no-op. Dropping it would change the
+            // indexes of the later entries.
             batch.push(if header.kind == EntryKind::MEMBERSHIP { &noop[..] } else { payload });
             len += payload.len();
         }

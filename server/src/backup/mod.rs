@@ -85,7 +85,7 @@ pub(crate) fn start(server: &Arc<Server>) {
     let _ = server.backups.server.set(Arc::downgrade(server));
 }
 
-/// Answers the other nodes.
+/// Registers the handler for other nodes' backup status reports and polls of backup tasks.
 pub(crate) fn serve(server: &Arc<Server>, node: &Node) {
     let server = Arc::downgrade(server);
     node.serve(service::BACKUP, move |_, bytes| {

@@ -28,11 +28,11 @@ pub struct Sample {
     pub throttled_per_s: u64,
     /// The median latency of data commands.
     pub latency_p50_us: Option<u64>,
-    /// Its 99th percentile.
+    /// The 99th percentile of the latency of data commands.
     pub latency_p99_us: Option<u64>,
     /// The median duration of a sync of the log.
     pub sync_p50_us: Option<u64>,
-    /// Its 99th percentile.
+    /// The 99th percentile of the duration of a sync of the log.
     pub sync_p99_us: Option<u64>,
 }
 

@@ -199,7 +199,8 @@ fn report_mode(server: &Server, snapshot: &Snapshot, debounce: &mut mode::Deboun
     }
 }
 
-/// Returns the expiry of the configured certificates. Unreadable files are reported by their users.
+/// Returns the expiry of the configured certificates. It skips unreadable files, because the code
+/// that loads them for TLS reports those.
 #[cfg(feature = "tls")]
 fn certificates(config: &Config) -> Vec<Certificate> {
     let names = ["tls-cert-file", "tls-ca-cert-file", "cluster-tls-cert", "cluster-tls-ca"];

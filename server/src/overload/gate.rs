@@ -110,7 +110,7 @@ impl Backlog {
 #[derive(Debug)]
 pub struct Gate {
     overload: Arc<Overload>,
-    /// The connection is shed while the admitted share is at most this. It never changes, so the
+    /// The connection is shed while this is at least `shed_from`. The rank never changes, so the
     /// same connections are shed and the others can finish work that takes several commands.
     rank: u32,
     round: Current,

@@ -29,7 +29,7 @@ use shedder::{Round, Shedder};
 use crate::config::Config;
 use crate::monitor::histogram::AtomicHistogram;
 
-/// Connections have a rank below this number.
+/// Each connection has a fixed rank below this number. The highest ranks are shed first.
 const RANKS: u32 = 1 << 16;
 
 /// Numbers of commands since the start.
