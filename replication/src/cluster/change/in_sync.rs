@@ -83,13 +83,6 @@ impl GroupPlan {
             && self.in_sync.len() < usize::from(self.min_in_sync)
     }
 
-    /// Empties the in-sync set of a group that is rebuilt, and voids the changes that are under
-    /// way. The next leader fills it, even if its term is lower than the recorded one.
-    pub fn restart_in_sync(&mut self) {
-        (self.in_sync, self.in_sync_term) = (BTreeSet::new(), Term(0));
-        self.in_sync_epoch += 1;
-    }
-
     /// Changes the commit rule in `version` of the map.
     pub fn set_commit(&mut self, commit: CommitRule, version: u64) {
         if commit != self.commit {

@@ -153,7 +153,7 @@ pub enum MapChange {
         /// The group that should receive them.
         to: GroupId,
     },
-    /// Asks for the move with this id to be abandoned. It may still succeed.
+    /// Asks for the slot move with this id to be abandoned. The move may complete anyway.
     CancelMove(u64),
     /// Removes a move whose outcome is in the source's log.
     EndMove {

@@ -59,7 +59,7 @@ pub(super) struct ModeLayer {
     followed: Option<NodeId>,
     leader: Option<Leader>,
     relay: Relay,
-    /// The hops in the leader's last layout.
+    /// The links and their lag, from the leader's latest [`ModeMessage::Layout`].
     hops: Vec<Hop>,
     /// The change that was last passed to the map.
     requested: Option<InSyncChange>,
