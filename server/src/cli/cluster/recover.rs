@@ -142,7 +142,10 @@ fn print_plan(plan: &Plan) {
 }
 
 fn print_outcome(args: &RecoverArgs, plan: &Plan, is_needed: bool) {
-    if !is_needed {
+    let is_finished = plan.is_recovered || !is_needed;
+    if is_finished && !plan.groups_without_copy.is_empty() {
+        outln!("a group without a copy is still unavailable; keep the lost nodes' directories");
+    } else if !is_needed {
         outln!("there is nothing to recover");
     } else if plan.is_recovered {
         outln!("recovered; now start each lost node with an empty directory, or remove it");
