@@ -118,7 +118,7 @@ impl Request {
         Self { is_read: !command.is_write() && !is_script, is_script, ..Self::write(slot, bytes) }
     }
 
-    fn judge(&self, replies: Vec<u8>) -> Outcome {
+    fn judge(&self, replies: Vec<u8>, is_node: impl Fn(&str) -> bool) -> Outcome {
         let parts = match self.reply_count {
             1 if !replies.starts_with(b"-") => return Outcome::Final(replies),
             count => split_replies(&replies, count).unwrap_or_default(),
@@ -128,7 +128,9 @@ impl Request {
         };
         let text = String::from_utf8_lossy(first_error);
         match text.split_whitespace().collect::<Vec<_>>()[..] {
-            ["-MOVED", _, address] => Outcome::Moved(address.to_owned()),
+            ["-MOVED", _, address] if !self.is_script || is_node(address) => {
+                Outcome::Moved(address.to_owned())
+            }
             ["-TRYAGAIN" | "-CLUSTERDOWN", ..] if !self.is_script => {
                 Outcome::Refused(first_error.to_vec())
             }
@@ -379,7 +381,9 @@ impl Forwarder {
         let result = upstream.exchange(&bytes, counts, &mut replies, gives_up).await;
         let mut replies = replies.into_iter();
         let outcome = |request: &&Request| match (replies.next(), &result) {
-            (Some(replies), _) => request.judge(replies),
+            (Some(replies), _) => {
+                request.judge(replies, |to| cluster.routing().node_at(to).is_some())
+            }
             (None, Err(cause)) if request.is_read => unreachable_node(address, cause),
             (None, _) => Outcome::Final(error(UNKNOWN)),
         };
@@ -445,12 +449,15 @@ mod tests {
     #[test]
     fn only_errors_that_prove_that_nothing_ran_lead_to_a_retry() {
         let (write, refusal) = (Request::write(1, Vec::new()), b"-TRYAGAIN later\r\n".to_vec());
-        assert_eq!(write.judge(refusal.clone()), Outcome::Refused(refusal.clone()));
-        assert_eq!(write.judge(error(UNKNOWN)), Outcome::Final(error(UNKNOWN)));
+        assert_eq!(write.judge(refusal.clone(), |_| true), Outcome::Refused(refusal.clone()));
+        assert_eq!(write.judge(error(UNKNOWN), |_| true), Outcome::Final(error(UNKNOWN)));
         let script = Request { is_script: true, ..Request::write(1, Vec::new()) };
-        assert_eq!(script.judge(refusal.clone()), Outcome::Final(refusal));
+        assert_eq!(script.judge(refusal.clone(), |_| true), Outcome::Final(refusal));
+        let invented = error("MOVED 1 elsewhere");
+        assert_eq!(script.judge(invented.clone(), |_| false), Outcome::Final(invented));
         let transaction = Request { reply_count: 3, ..write };
-        let moved = transaction.judge(b"+OK\r\n-MOVED 1 host:7\r\n-EXECABORT\r\n".to_vec());
+        let moved =
+            transaction.judge(b"+OK\r\n-MOVED 1 host:7\r\n-EXECABORT\r\n".to_vec(), |_| true);
         assert_eq!(moved, Outcome::Moved("host:7".into()));
     }
 }

@@ -6,7 +6,7 @@ use strandline_wal::canary;
 
 use super::MapError;
 use crate::Term;
-use crate::cluster::{ClusterMap, DirectoryId, Leaving, Placement, Recovery};
+use crate::cluster::{ClusterMap, CommitRule, DirectoryId, Leaving, Placement, Recovery};
 use crate::group::{GroupId, LogId, NodeId};
 
 pub(super) fn add(map: &mut ClusterMap, group: GroupId, node: NodeId) -> Result<(), MapError> {
@@ -119,7 +119,9 @@ pub(super) fn recover(
     let seed = new_ids[&seed.replica];
     plan.founders.clear();
     plan.leaving.clear();
-    plan.in_sync = [seed].into();
+    // Under `majority` there is no in-sync set. A new epoch voids the changes of the old leaders.
+    plan.in_sync = [seed].into_iter().filter(|_| plan.commit == CommitRule::All).collect();
+    plan.in_sync_epoch += 1;
     plan.recovery =
         Some(Recovery { seed, last_term: Term(last.term), last: last.index.0, new_ids });
     *map.plan_mut(group)? = plan;
