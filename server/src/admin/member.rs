@@ -31,7 +31,7 @@ pub(super) fn member(
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
     if (args.is(1, "move") || args.is(1, "cancel")) && connection.server.node().is_some() {
-        return Ok(Next::ChangeMap(crate::moves::command::parse(args)?));
+        return Ok(Next::ChangeMap(crate::routing::moves::command::parse(args)?));
     }
     if args.is(1, "recover") {
         return super::recover::parse(args);

@@ -16,7 +16,6 @@ pub(crate) mod recover;
 mod replicaof;
 pub mod replication;
 mod server;
-pub(crate) mod upgrade;
 
 use std::sync::LazyLock;
 

@@ -15,6 +15,8 @@
 
 pub(crate) mod commands;
 pub(crate) mod forming;
+pub mod moves;
+pub mod proxy;
 pub(crate) mod relay;
 mod route;
 mod stores;

@@ -44,8 +44,8 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     relay::listen(server, &node);
     crate::sentinel::attach(server, &node);
-    crate::admin::upgrade::attach(server, &node);
-    crate::moves::start(server, &node);
+    super::upgrade::attach(server, &node);
+    crate::routing::moves::start(server, &node);
     super::planner::start(server)?;
     Ok(())
 }

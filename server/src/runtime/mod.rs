@@ -11,4 +11,5 @@ pub mod shutdown;
 pub mod start;
 pub mod stats;
 pub mod store;
+mod upgrade;
 pub mod watch;

@@ -18,13 +18,13 @@ use crate::connection::client::Clients;
 use crate::connection::listener;
 use crate::monitor::Monitor;
 use crate::monitor::events::Events;
-use crate::moves::Moves;
 use crate::overload::Overload;
 use crate::replicaof::link_state::LinkState;
 use crate::replicaof::state::admission_flags;
 use crate::replicaof::state_file::Target;
 use crate::routing::commands::Hints;
 use crate::routing::forming::Forming;
+use crate::routing::moves::Moves;
 use crate::routing::{Routing, Stores};
 use crate::runtime::read_failures::ReadFailures;
 use crate::runtime::shutdown::Shutdown;
@@ -115,7 +115,7 @@ pub struct Server {
     /// The scheduled and requested backups.
     pub backups: crate::backup::Backups,
     /// The circuit breakers of the proxy.
-    pub proxy_breakers: crate::proxy::Breakers,
+    pub proxy_breakers: crate::routing::proxy::Breakers,
     /// The connected clients.
     pub clients: Clients,
     /// Counters for `INFO`.

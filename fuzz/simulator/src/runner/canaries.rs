@@ -118,7 +118,8 @@ pub const CANARIES: &[Canary] = &[
         name: "stale read on a deposed leader",
         seeds: 50,
         profile: "reads",
-        by: &[Linearizability],
+        // A bounded-staleness read falls back to the same path when its node is not fresh.
+        by: &[Linearizability, Checker::Staleness],
     },
     Canary {
         number: 16,

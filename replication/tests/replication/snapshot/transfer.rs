@@ -45,6 +45,8 @@ fn write(cluster: &mut Cluster, leader: u64) {
 /// Partitions a follower until it needs a snapshot. Returns the leader and that follower.
 fn left_behind(cluster: &mut Cluster) -> (u64, u64) {
     let leader = cluster.elect();
+    // Otherwise the follower would save the first membership in the middle of the transfer.
+    cluster.converge();
     let away = (1..=3).find(|id| *id != leader).unwrap();
     cluster.isolate(away);
     fill(cluster, leader, 250);

@@ -11,7 +11,7 @@ use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
 use super::{Target, connect};
 use crate::cli::error::{Error, Result};
 use crate::cli::harness::client::Reply;
-use crate::moves::command::parse_slots;
+use crate::routing::moves::command::parse_slots;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// More ranges than this are left out of a line.

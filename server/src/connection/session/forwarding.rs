@@ -8,7 +8,7 @@ use tokio::io::Interest;
 
 use crate::connection::proposal::UNKNOWN;
 use crate::connection::{Connection, Step, admission};
-use crate::proxy::{Cluster, Proxy};
+use crate::routing::proxy::{Cluster, Proxy};
 
 /// The interval at which a blocked client that has sent further requests is checked for having left.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);

@@ -13,9 +13,9 @@ use strandline_replication::cluster::{
 
 use super::{Hints, Result, change_map, error, member, named_node, slot, text, unmatched};
 use crate::connection::Context;
-use crate::moves::move_slots;
 use crate::routing::forming::file::Membership;
 use crate::routing::forming::{self, Forming};
+use crate::routing::moves::move_slots;
 use crate::runtime::server::Server;
 use crate::runtime::store::Store;
 

@@ -4,14 +4,17 @@ use redis::Commands;
 use redis::sentinel::{SentinelClient, SentinelServerType};
 
 use super::harness::Cluster;
-use crate::common::process::{PATIENCE, await_answer};
+use crate::common::process::{PATIENCE, await_answer, own_port};
 
 /// Writes ten more members through whichever node the sentinels name, reconnecting after errors.
 fn write_ten(client: &mut SentinelClient, next: &mut u64, acknowledged: &mut Vec<u64>) {
     let (began, wanted) = (std::time::Instant::now(), acknowledged.len() + 10);
     while acknowledged.len() < wanted {
         assert!(began.elapsed() < PATIENCE, "the client cannot write");
-        let Ok(mut master) = client.get_connection() else { continue };
+        let Ok(mut master) = client.get_connection() else {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+            continue;
+        };
         *next += 1;
         acknowledged.extend(master.sadd::<_, _, ()>("set", *next).ok().map(|()| *next));
     }
@@ -19,8 +22,12 @@ fn write_ten(client: &mut SentinelClient, next: &mut u64, acknowledged: &mut Vec
 
 #[test]
 fn a_sentinel_client_writes_through_ten_failovers() {
-    let mut cluster = Cluster::start_with(3, |_| "sentinel-name = \"orders\"");
-    let urls = cluster.ports.iter().map(|port| format!("redis://127.0.0.1:{port}")).collect();
+    // This client insists that ROLE says "sentinel", which it does only on the Sentinel port.
+    let ports = [(); 3].map(|()| own_port());
+    let settings = ports.map(|port| format!("sentinel-name = \"orders\"\nsentinel-port = {port}"));
+    let settings: [&'static str; 3] = settings.map(|text| &*text.leak());
+    let mut cluster = Cluster::start_with(3, |index| settings[index]);
+    let urls = ports.iter().map(|port| format!("redis://127.0.0.1:{port}")).collect();
     let client = SentinelClient::build(urls, "orders".to_owned(), None, SentinelServerType::Master);
     let (mut client, mut next, mut acknowledged) = (client.unwrap(), 0, Vec::new());
     for _ in 0..10 {

@@ -70,6 +70,8 @@ fn a_follower_serves_stale_reads_only_within_the_bound() {
 
     // Without a majority, linearizable reads fail but stale reads still work.
     (0..3).filter(|index| *index != at).for_each(|index| cluster.kill(index));
+    // Each failing read first waits this long for an election.
+    assert_eq!(strict.ask("config set write-timeout-ms 100"), "OK");
     strict.await_word("get colour", "CLUSTERDOWN");
     assert_eq!(loose.ask("get colour"), "blue");
     // Stale reads stop when the bound is exceeded or after `READWRITE`.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use redis::Commands;
 use redis::cluster::ClusterClient;
 
 use super::harness::{Node, assert_has, three_nodes};
@@ -115,16 +114,26 @@ fn moves_a_slot_under_a_blocked_client([first, second, _]: &[Node; 3]) {
 /// After the kill, one node leads two groups, and must list the keys of both.
 fn survives_a_kill(nodes: &mut [Node; 3]) {
     let urls = nodes.iter().map(|node| format!("redis://127.0.0.1:{}", node.port));
-    let mut client = ClusterClient::new(urls).unwrap().get_connection().unwrap();
+    // By default, this client retries a dead node for many minutes before it reports an error.
+    let builder = ClusterClient::builder(urls).retries(3).min_retry_wait(10).max_retry_wait(50);
+    let cluster = builder.build().unwrap();
+    let mut connection = cluster.get_connection().ok();
+    let mut ask = |command: &redis::Cmd| {
+        let reply = connection.as_mut().and_then(|it| command.query::<String>(it).ok());
+        if reply.is_none() {
+            connection = cluster.get_connection().ok();
+        }
+        reply
+    };
     let keys: BTreeSet<String> = (0..60).map(|number| format!("key{number}")).collect();
     for (number, key) in keys.iter().enumerate() {
         if number == keys.len() / 2 {
             nodes[1].kill();
         }
-        await_answer(key, || client.set(key, key).ok(), |reply| reply == "OK");
+        await_answer(key, || ask(redis::cmd("set").arg(key).arg(key)), |reply| reply == "OK");
     }
     for key in &keys {
-        await_answer(key, || client.get(key).ok(), |value| value == key);
+        await_answer(key, || ask(redis::cmd("get").arg(key)), |value| value == key);
     }
     let survivors = [&nodes[0], &nodes[2]];
     let mut scanned = Vec::new();
