@@ -252,7 +252,7 @@ fn data<'a>(nodes: &'a NodeList, status: &Status) -> Vec<(&'a NodeInfo, PeerStat
 /// Writes the replication section of `INFO`.
 pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
     group_info(server, out)?;
-    server.node().map_or(Ok(()), |node| map_info(&node, out))
+    server.node().map_or(Ok(()), |node| map_info(node, out))
 }
 
 /// Writes the fields about the cluster map and the failure detector.

@@ -164,7 +164,7 @@ fn run(server: &Arc<Server>, job: u64, url: &str) -> Result<(), String> {
 /// tables of the responsible node. For any other target, the node that was asked is preferred.
 fn place(server: &Server, group: GroupId, url: &str) -> Result<Option<NodeId>, String> {
     let Some(node) = server.node() else { return Ok(None) };
-    let candidates = candidates(&node, group);
+    let candidates = candidates(node, group);
     let first = *candidates.first().ok_or(format!("all nodes of group {group} are down"))?;
     let is_scheduled = configured_url(server).as_deref() == Some(url);
     let is_own = first == node.id() || !is_scheduled && candidates.contains(&node.id());

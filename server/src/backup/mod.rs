@@ -131,7 +131,7 @@ fn open_archiver(server: &Server, group: GroupId, url: &str) -> backup::Result<A
     let store = server.store(group).ok_or_else(absent)?;
     let dir = server.config().get("dir").to_owned();
     let node = server.node();
-    backup::archiver(node.as_deref(), store.group(), Path::new(&dir), PROGRAM, &Target::open(url)?)
+    backup::archiver(node, store.group(), Path::new(&dir), PROGRAM, &Target::open(url)?)
 }
 
 /// Takes a backup. If `url` is the configured target, also reports it and applies the retention.

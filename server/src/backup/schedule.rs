@@ -49,7 +49,7 @@ impl Drop for Worker {
 pub(crate) fn review(server: &Arc<Server>) {
     let url = configured_url(server);
     let is_responsible = |store: &Arc<Store>| {
-        server.node().is_none_or(|node| candidates(&node, store.id()).first() == Some(&node.id()))
+        server.node().is_none_or(|node| candidates(node, store.id()).first() == Some(&node.id()))
     };
     let stores: Vec<_> =
         url.iter().flat_map(|_| server.stores()).filter(|store| is_responsible(store)).collect();

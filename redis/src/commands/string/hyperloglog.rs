@@ -288,7 +288,7 @@ fn describe_runs(mut runs: &[u8]) -> String {
             0 => format!("z:{}", byte + 1),
             1 => {
                 let low = runs.split_off_first().copied().unwrap_or(0);
-                format!("Z:{}", u16::from_be_bytes([byte & 63, low]) + 1)
+                format!("Z:{}", (u16::from(byte & 63) << 8 | u16::from(low)) + 1)
             }
             _ => format!("v:{},{}", (byte >> 2 & 31) + 1, (byte & 3) + 1),
         });

@@ -355,8 +355,11 @@ pub(super) fn databases_in(info: &Reply) -> Vec<u64> {
     text_of(info).lines().filter_map(number).collect()
 }
 
-/// Splits a reply to `SCAN` into the next cursor, unless the scan has ended, and the keys.
-pub(super) fn scanned(reply: &Reply) -> Result<(Option<Vec<u8>>, Vec<Vec<u8>>)> {
+/// The next cursor, unless the scan has ended, and the keys.
+type Page = (Option<Vec<u8>>, Vec<Vec<u8>>);
+
+/// Decodes a reply to `SCAN`.
+pub(super) fn scanned(reply: &Reply) -> Result<Page> {
     let [Reply::Bulk(cursor), Reply::Array(keys)] = reply.items() else {
         return Err(Error::UnexpectedReply { command: "SCAN", reply: format!("{reply:?}") });
     };

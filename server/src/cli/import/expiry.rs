@@ -33,9 +33,9 @@ pub(super) fn postpone_in(command: &mut Command) {
     let option = |words: &[&str]| (3..command.len()).find(|at| is(0, "set") && is_any(*at, words));
     let (at, unit_ms) = if is_any(0, &["expire", "expireat", "setex"]) {
         (2, 1000)
-    } else if is_any(0, &["pexpire", "pexpireat", "psetex"]) {
-        (2, 1)
-    } else if is(0, "restore") && command.get(2).is_some_and(|ttl| ttl != b"0") {
+    } else if is_any(0, &["pexpire", "pexpireat", "psetex"])
+        || is(0, "restore") && command.get(2).is_some_and(|ttl| ttl != b"0")
+    {
         (2, 1)
     } else if let Some(at) = option(&["ex", "exat"]) {
         (at + 1, 1000)
