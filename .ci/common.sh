@@ -23,6 +23,18 @@ first_seed() {
     echo "${STRANDLINE_SEED:-$((16#${hash:0:7}))}"
 }
 
+# The simulator and the protocol models share one release build of the crates that they check.
+# Canaries are off unless they are named, so that build also serves for ordinary seeds.
+test_simulators() {
+    cargo test --locked --release -p strandline-simulator -p strandline-models \
+        --features strandline-simulator/canary "$@"
+}
+
+# Naming the default members makes cargo reuse what `cargo test` has built.
+test_corpora() {
+    cargo test --locked -p strandline -p strandline-server -p strandline-fuzz --test corpora "$@"
+}
+
 have cargo || . "$HOME/.cargo/env"
 
 # The step `install` puts the Python clients here.

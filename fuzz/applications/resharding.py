@@ -48,6 +48,7 @@ def for_each_key(servers, keys, command):
 
 def exercise(parsed, servers, new, forward_port, stack):
     steps, three, keys = Steps(), servers[:3], [f"old:{number}" for number in range(parsed.keys)]
+    harness.wait_for_slots(three)
     wait_for_masters(three, 3)
     for_each_key(three, keys, lambda key: ("SET", key, key))
     before = owners(servers[0], keys)

@@ -307,6 +307,7 @@ class Router:
 def sharded(run):
     url, flags = run.path("backups"), ["--cluster-enabled", "yes"]
     nodes = run.cluster(3, *flags)
+    harness.wait_for_slots(nodes)
     router, clients = Router(nodes[0]), [node.connect() for node in nodes]
     load = Load(lambda n: router.ask("SET", f"{{tag{n % 8}}}{n}", n))
     slots = [clients[0].ask("CLUSTER", "KEYSLOT", f"tag{n}") for n in range(8)]

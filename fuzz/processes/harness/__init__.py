@@ -6,6 +6,7 @@ was skipped.
 """
 
 import argparse
+import contextlib
 import glob
 import hashlib
 import json
@@ -228,6 +229,16 @@ class Server:
         self.log.seek(0, os.SEEK_END)
         self.log.seek(max(0, self.log.tell() - 4000))
         return self.log.read().decode(errors="replace").strip()[-1500:]
+
+
+def wait_for_slots(servers):
+    """Waits until each node of a sharded cluster has the map and knows a leader for every slot."""
+    deadline = time.monotonic() + READY_MAX_S
+    for server in servers:
+        with contextlib.closing(server.connect()) as client:
+            while "cluster_state:ok" not in repr(info := client.ask("CLUSTER", "INFO")):
+                assert time.monotonic() < deadline, f"the cluster did not form: {info}"
+                time.sleep(0.02)
 
 
 def free_port():

@@ -548,6 +548,11 @@ fn large_and_compactly_encoded_values_can_be_exchanged_with_redis() {
             &value,
         ]);
     }
+    for score in ["-inf", "-1e30", "-7", "0.5", "1e17", "1e19", "1e30", "inf"] {
+        comparison.compare(&["zadd", "not-geohashes", score, "member"]);
+        comparison.compare(&["geohash", "not-geohashes", "member"]);
+        comparison.compare(&["geopos", "not-geohashes", "member"]);
+    }
     // The HyperLogLog starts sparse and becomes dense.
     for round in 0..12 {
         let elements = (0..1 << round).map(|number| format!("{round}:{number}:element"));

@@ -108,13 +108,10 @@ impl Simulation {
         };
         let reports: BTreeMap<NodeId, NodeReport> =
             self.nodes.values().filter_map(report).collect();
-        let Some(map) = self.maps.newest().cloned() else { return Ok(()) };
-        let is_informed = |node: &&Node| {
-            node.controller.as_ref().is_some_and(|controller| controller.map() == Some(&map))
-        };
-        let Some(via) = self.nodes.values().find(is_informed).map(|node| node.id) else {
-            return Ok(());
-        };
+        // The last version that was chosen may have been lost with the only node that knew of it.
+        let held = |node: &Node| Some((node.id, node.controller.as_ref()?.map()?.clone()));
+        let newest = self.nodes.values().rev().filter_map(held).max_by_key(|(_, map)| map.version);
+        let Some((via, map)) = newest else { return Ok(()) };
         // With all voters present, a missing leader is a bug that a recovery would hide.
         let recovery = RecoveryPlan::new(&map, &reports);
         if recovery.is_empty() || recovery.groups.iter().any(|group| group.missing.is_empty()) {

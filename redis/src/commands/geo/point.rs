@@ -39,7 +39,12 @@ impl Point {
             let edge = |cell: u64| -max + cell as f64 / CELLS * (2.0 * max);
             ((edge(cell) + edge(cell + 1)) / 2.0).clamp(-max, max)
         };
-        let bits = score as u64;
+        // `ZADD` can store a score that is no geohash. This converts it as Redis does on x86-64.
+        let bits = match score {
+            ..0.0 => score as i64 as u64,
+            _ if score >= u64::MAX as f64 => 0,
+            _ => score as u64,
+        };
         Self { longitude: centre(bits >> 1, LONGITUDE_MAX), latitude: centre(bits, LATITUDE_MAX) }
     }
 
