@@ -437,7 +437,7 @@ fn lost_membership_change(seed: u64) {
 }
 
 /// Each canary's number, its budget of seeds, and the scenario that must catch it.
-const CANARIES: [(u8, u64, Checker); 26] = [
+const CANARIES: [(u8, u64, Checker); 27] = [
     (canary::LEADER_COUNTS_UNSYNCED, 1_000, unsynced_leader),
     (canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED, 500, unsynced_follower),
     (canary::VOTE_NOT_PERSISTED, 2_000, double_vote),
@@ -461,6 +461,7 @@ const CANARIES: [(u8, u64, Checker); 26] = [
     (canary::CONDITIONAL_VOTE_COUNTED, 50, lost_log),
     (canary::HARD_STATE_WRITTEN_ONCE, 10, corrupt_slot),
     (canary::REMOVED_CANDIDATE_GETS_VOTE, 10, common::grown::campaign_after_removal),
+    (canary::UNINFORMED_CANDIDATE_GETS_VOTE, 10, common::grown::campaign_with_old_voters),
     (canary::OLD_MEMBER_NOT_FENCED, 1, old_members),
     (canary::NEWER_SURVIVOR_KEEPS_DATA, 1, newer_survivor),
     // Skipped here. The test also runs every scenario without a canary.

@@ -131,6 +131,8 @@ pub const CONDITIONAL_VOTE_COUNTED: u8 = 53;
 pub const HARD_STATE_WRITTEN_ONCE: u8 = 54;
 /// A replica that has lost its log votes for a candidate that lacks the newest membership change.
 pub const REMOVED_CANDIDATE_GETS_VOTE: u8 = 55;
+/// A replica that has lost its log votes for a candidate that has not applied the newest change.
+pub const UNINFORMED_CANDIDATE_GETS_VOTE: u8 = 58;
 /// A replica that the map no longer lists keeps taking part in Raft.
 pub const OLD_MEMBER_NOT_FENCED: u8 = 56;
 /// A survivor keeps its data although the group is rebuilt from an older log.

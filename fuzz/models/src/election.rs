@@ -7,7 +7,7 @@
 //! A request and its effect on the recipient are one step, and the sender acts on the answers in a
 //! later one. A leader can therefore commit by an acknowledgement, and a candidate can win by a
 //! vote, whose sender has lost data since. An entry is represented by its term. The membership is
-//! fixed, so rules 3 and 5 are not modelled.
+//! fixed; [`reconfiguration`](crate::reconfiguration) covers rules 3 and 4.
 
 use stateright::{Checker, HasDiscoveries, Model, Property};
 

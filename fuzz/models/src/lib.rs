@@ -7,4 +7,5 @@
 mod election;
 mod in_sync;
 mod paxos;
+mod reconfiguration;
 mod slot_move;

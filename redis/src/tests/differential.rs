@@ -316,6 +316,10 @@ impl Frame {
         match self {
             Self::Bulk(_) if is_random => Self::Bulk(String::new()),
             Self::Line(line) if is_random && line.starts_with(',') => Self::Line(",".into()),
+            // Redis's SORT ALPHA stops comparing at a zero byte, and orders ties arbitrarily.
+            Self::Bulk(text) if name.starts_with("sort") && text.contains("\\x00") => {
+                Self::Bulk(text.split("\\x00").next().unwrap().to_owned())
+            }
             // Redis keeps the sign of a zero score only in large sorted sets.
             Self::Bulk(text) if name.starts_with('z') && text == "-0" => Self::Bulk("0".into()),
             Self::Line(line) if line == ",-0" => Self::Line(",0".into()),
@@ -519,7 +523,8 @@ fn random_commands_behave_as_in_redis() {
             comparison.compare(&generator.command(&templates));
         }
         comparison.compare_and_flush();
-        assert!(comparison.differences.is_empty(), "{}", comparison.differences.join("\n"));
+        let differences = comparison.differences.join("\n");
+        assert!(differences.is_empty(), "in round {round}:\n{differences}");
     }
 }
 

@@ -32,9 +32,9 @@
 //!    and every entry that the leader could still commit by counting older acknowledgements.
 //!
 //! 3. **Membership changes are not forgotten.** The hard state records the newest committed change.
-//!    A replica does not campaign before it has applied that change again, and ignores a candidate
-//!    whose log ends before it. Such a candidate may have been removed long ago, so that "every
-//!    other voter" in rule 1 would mean the wrong replicas.
+//!    A replica does not campaign before it has applied that change again. While recovering, it
+//!    votes only for a candidate that knows the change to be committed. Any other candidate acts on
+//!    an older membership, so that "every other voter" in rule 1 would mean the wrong replicas.
 //!
 //! 4. **A leader's old knowledge is not trusted.** A leader resets a peer's match index on the
 //!    first probe of each run, and whenever a probe reports a log shorter than the match index.
@@ -48,8 +48,9 @@
 //! A *run* ends when the replica is reopened or Raft is restarted. Probes and vote requests carry
 //! the run's id, and answers for another run are ignored, because they concern another log.
 //!
-//! Under these rules a leader has every committed entry that at least one replica still holds.
-//! `fuzz/models/src/election.rs` checks that exhaustively for a small group.
+//! Under these rules a leader has every committed entry that at least one voter still holds.
+//! `election.rs` and `reconfiguration.rs` in `fuzz/models/src` check that exhaustively for small
+//! groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -115,6 +116,38 @@ fn finish_recovery(core: &mut Core) -> Result<()> {
 pub(crate) fn may_campaign(core: &Core) -> bool {
     let has_lost_log = core.hard_state.get().has_lost_log && core.applier.applied() > Index(0);
     !(has_lost_log && core.consensus.is_sole_voter())
+}
+
+/// Whether rule 3 allows a recovering replica to pass a vote request to Raft. If the candidate only
+/// needs to learn that the change is committed, this tells it so.
+fn admit_candidate(core: &Core, from: ReplicaId, request: &Message, output: &mut Output) -> bool {
+    let Body::VoteRequest { kind, last, last_term, committed, run_id, .. } = request.body else {
+        return true;
+    };
+    let saved = core.hard_state.get();
+    if committed >= saved.committed || canary::is_on(canary::REMOVED_CANDIDATE_GETS_VOTE) {
+        return true;
+    }
+    if last < saved.committed || last_term < saved.committed_in {
+        // If this log still has the change, Raft rejects the request as out of date.
+        return core.log().term(saved.committed.0) == Some(saved.committed_in.0);
+    }
+    // Without the entry's term the candidate could never learn that it is committed.
+    if saved.committed_in == Term(0) || canary::is_on(canary::UNINFORMED_CANDIDATE_GETS_VOTE) {
+        return true;
+    }
+    // The candidate would drop an answer from before its own term. A pre-vote asks for the next.
+    let its_term = Term(request.term.0.saturating_sub(u64::from(kind == VoteKind::Pre)));
+    let body = Body::VoteAnswer {
+        kind,
+        granted: false,
+        committed: saved.committed,
+        committed_term: saved.committed_in,
+        lost_in: saved.lost_in,
+        run_id,
+    };
+    core.send_message(from, Message { term: its_term.max(core.consensus.term()), body }, output);
+    false
 }
 
 impl Rejoin {
@@ -209,21 +242,20 @@ impl Rejoin {
 
     /// Inspects a message on its way to Raft, and returns whether it may pass (rule 3). Remembers a
     /// candidate's run id, and caps the commit index of a heartbeat (rule 4).
-    pub(crate) fn admit(&mut self, core: &Core, from: ReplicaId, message: &mut Message) -> bool {
+    pub(crate) fn admit(
+        &mut self,
+        core: &Core,
+        from: ReplicaId,
+        message: &mut Message,
+        output: &mut Output,
+    ) -> bool {
         match &mut message.body {
-            Body::VoteRequest { run_id, last, last_term, .. } => {
-                let saved = core.hard_state.get();
-                let lacks_change = *last < saved.committed || *last_term < saved.committed_in;
-                // With the change in its log, Raft rejects the request and tells the candidate
-                // what is committed.
-                if lacks_change
-                    && is_recovering(core)
-                    && !canary::is_on(canary::REMOVED_CANDIDATE_GETS_VOTE)
-                    && core.log().term(saved.committed.0) != Some(saved.committed_in.0)
-                {
+            Body::VoteRequest { run_id, .. } => {
+                let run_id = *run_id;
+                if is_recovering(core) && !admit_candidate(core, from, message, output) {
                     return false;
                 }
-                self.candidate_run_ids.insert(from, *run_id);
+                self.candidate_run_ids.insert(from, run_id);
             }
             Body::Heartbeat { committed, .. } if is_recovering(core) => {
                 let acknowledged = self.acknowledged.filter(|(term, _)| *term == message.term);

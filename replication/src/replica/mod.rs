@@ -586,7 +586,7 @@ impl Replica {
     ) -> Result<()> {
         let core = &mut self.core;
         if !self.reads.lease_mut().admit(&message, core.consensus.term())
-            || !self.rejoin.admit(core, from, &mut message)
+            || !self.rejoin.admit(core, from, &mut message, output)
         {
             return Ok(());
         }

@@ -1,6 +1,6 @@
 //! Scenarios in which a cluster grows from one voter, which then loses entries.
 
-use strandline_replication::{MemberRole, MembershipChange, RecoveryStatus, ReplicaId};
+use strandline_replication::{Event, MemberRole, MembershipChange, RecoveryStatus, ReplicaId};
 
 use super::log_groups::log_groups;
 use super::{Cluster, options, set, voters};
@@ -69,6 +69,45 @@ pub fn campaign_after_removal(seed: u64) {
     cluster.crash(removed, false);
     [3, 4].into_iter().for_each(|id| cluster.open(id).unwrap());
     cluster.elect();
+    cluster.converge();
+}
+
+/// Node 4 replaces a voter, which is cut off before it learns that the change is committed. The
+/// leader then loses its disk and the third voter its log. All voters that the replaced one knows
+/// would elect it, although only node 4 has an acknowledged write.
+pub fn campaign_with_old_voters(seed: u64) {
+    let mut cluster = Cluster::new(3, seed);
+    let leader = cluster.elect();
+    let (behind, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    cluster.add(options(4, &[], seed));
+    cluster.change(vec![set(4, MemberRole::Learner)]);
+    cluster.rounds(30);
+    let change = cluster.replica(leader).status().last.0 + 1;
+    cluster.change(vec![set(4, MemberRole::Voter), MembershipChange::Remove(ReplicaId(behind))]);
+    while cluster.replica(behind).status().last.0 < change {
+        cluster.deliver_oldest();
+    }
+    cluster.isolate(behind);
+    while cluster.replica(leader).status().committed.0 <= change {
+        cluster.deliver_oldest();
+        cluster.turn_disks();
+    }
+    cluster.isolate(other);
+    let token = cluster.propose(leader, &[b"kept"]);
+    cluster.until("acknowledged", |cluster| cluster.acknowledged.contains(&token));
+    [leader, 4].into_iter().for_each(|id| cluster.crash(id, false));
+    cluster.queue.clear();
+    cluster.lose_log(other);
+    cluster.heal();
+    let lost_disk = || Event::DisksLost([ReplicaId(leader)].into());
+    cluster.step(behind, lost_disk());
+    let led = cluster.leaders.len();
+    cluster.rounds(200);
+    assert_eq!(cluster.leaders.len(), led, "the old voters elected a leader");
+    cluster.crash(behind, false);
+    cluster.open(4).unwrap();
+    cluster.step(4, lost_disk());
+    assert_eq!(cluster.elect(), 4);
     cluster.converge();
 }
 

@@ -28,6 +28,11 @@ fn a_removed_node_is_not_elected_by_a_voter_that_has_lost_its_log() {
     common::grown::campaign_after_removal(1);
 }
 
+#[test]
+fn a_node_that_still_acts_on_the_old_voters_is_not_elected_by_those_that_lost_data() {
+    (1..=5).for_each(common::grown::campaign_with_old_voters);
+}
+
 /// A voter helps to elect a second leader, is demoted, and loses its log. It must not help the
 /// first leader, which resumes, to commit anything.
 #[test]
