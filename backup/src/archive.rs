@@ -213,12 +213,28 @@ impl Archive {
         }
     }
 
-    fn read_json<T: serde::de::DeserializeOwned>(&self, key: &str) -> Result<T> {
+    pub(crate) fn read_json<T: serde::de::DeserializeOwned>(&self, key: &str) -> Result<T> {
         format::decode_json(&self.target.get(key)?).map_err(|invalid| self.invalid(key, invalid))
     }
 
     pub(crate) fn read_head(&self, timeline: &str) -> Result<Head> {
         self.read_json(&format!("{HEADS}/{timeline}.json"))
+    }
+
+    /// Fails if a timeline whose head is unreadable may lead to a more recent state than
+    /// [`Catalog::latest`]. Ignoring it would silently restore an old state, or prune a newer one.
+    pub(crate) fn check_heads(&self, catalog: &Catalog) -> Result<()> {
+        let Some(latest) = catalog.latest() else { return Ok(()) };
+        let (segments, (Index(reached), _)) = (self.segments()?, catalog.archived_until(latest));
+        for Backup(manifest) in &catalog.backups {
+            let is_newest = catalog.backups.last().is_some_and(|it| it.name() == manifest.name());
+            if !catalog.heads.contains_key(&manifest.timeline)
+                && (is_newest || segments.after_base(manifest).1 > reached)
+            {
+                self.read_head(&manifest.timeline)?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn read_chunk(&self, hash: &str) -> Result<Vec<u8>> {

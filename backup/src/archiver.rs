@@ -41,7 +41,8 @@ pub trait Source: Send {
     /// Names the state machine. Only the same program can restore the backup.
     fn program(&self) -> &str;
 
-    /// Returns facts that are saved in each manifest, for the program that restores it.
+    /// Returns facts for the program that restores the store. They are saved in each manifest, and
+    /// with the log when they have changed. See [`details_at`](crate::details_at).
     fn details(&self) -> serde_json::Value {
         serde_json::Value::Null
     }
@@ -154,6 +155,8 @@ pub struct Archiver {
     source: Box<dyn Source>,
     archive: Archive,
     timeline: Option<Timeline>,
+    /// The details that this archiver has last saved with the log.
+    details: serde_json::Value,
     hold: LogHold,
     archived_at: Instant,
     uploaded_bytes: u64,
@@ -168,7 +171,8 @@ impl Archiver {
     pub fn new(source: impl Source + 'static, archive: Archive) -> Archiver {
         let hold = source.db().hold_log(Index(0));
         let (source, archived_at) = (Box::new(source), Instant::now());
-        Archiver { source, archive, timeline: None, hold, archived_at, uploaded_bytes: 0 }
+        let details = serde_json::Value::Null;
+        Archiver { source, archive, timeline: None, details, hold, archived_at, uploaded_bytes: 0 }
     }
 
     /// The archive to which this archiver writes.
@@ -259,7 +263,8 @@ impl Archiver {
         let checkpoint = self.source.db().checkpoint();
         if self.timeline.is_none() {
             let index = checkpoint.index().0;
-            let head = Head { index, fingerprint: self.fingerprint(index)?, time_ms: 0 };
+            let head =
+                Head { index, fingerprint: self.fingerprint(index)?, time_ms: 0, details_ms: 0 };
             self.timeline = Some(Timeline { id: random_id(), head, backup_time_ms: None });
         }
         Ok(Tables::Local(checkpoint))
@@ -382,6 +387,11 @@ impl Archiver {
         }
         if is_current {
             head.time_ms = head.time_ms.max(started_ms);
+            let (details, time_ms) = (self.source.details(), self.source.now_ms());
+            if details != self.details {
+                self.put(&format::details_key(time_ms), format::encode_json(&details))?;
+                (self.details, head.details_ms) = (details, time_ms);
+            }
         }
         self.archive.target.put(&format!("{HEADS}/{id}.json"), format::encode_json(&head))?;
         self.set_head(head);

@@ -5,6 +5,7 @@
 //! chunks/<sha256>                       up to 8 MiB of a table or value file
 //! log/<timeline>-<first>-<last>-<len>   a segment of consecutive log entries
 //! heads/<timeline>.json                 the end of a timeline; the only object that is replaced
+//! details/<time>.json                   the details of the source, when they have changed
 //! leases/<holder>-<expiry>-<id>         an operation in progress; empty
 //! ```
 
@@ -16,6 +17,7 @@ pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const CHUNKS: &str = "chunks";
 pub(crate) const LOG: &str = "log";
 pub(crate) const HEADS: &str = "heads";
+pub(crate) const DETAILS: &str = "details";
 pub(crate) const LEASES: &str = "leases";
 
 /// The version of all objects in an archive.
@@ -112,6 +114,17 @@ pub(crate) struct Head {
     pub(crate) fingerprint: u64,
     /// Every write that was acknowledged before this time is archived.
     pub(crate) time_ms: u64,
+    /// The time of the last details that were archived with this timeline, or 0.
+    pub(crate) details_ms: u64,
+}
+
+pub(crate) fn details_key(time_ms: u64) -> String {
+    format!("{DETAILS}/{time_ms:013}.json")
+}
+
+/// Returns the time in the name of an object in [`DETAILS`].
+pub(crate) fn details_time(name: &str) -> Option<u64> {
+    name.strip_suffix(".json")?.parse().ok()
 }
 
 #[derive(Deserialize)]
@@ -227,7 +240,7 @@ impl<'a> Segment<'a> {
 mod tests {
     use super::*;
 
-    const HEAD: Head = Head { index: 7, fingerprint: 9, time_ms: 1000 };
+    const HEAD: Head = Head { index: 7, fingerprint: 9, time_ms: 1000, details_ms: 900 };
 
     fn segment() -> (SegmentName, Segment<'static>) {
         let name = SegmentName { timeline: "ab".into(), first: 6, last: 7, len: 0 };

@@ -23,6 +23,7 @@
 
 mod archive;
 mod archiver;
+mod details;
 mod error;
 mod format;
 mod lease;
@@ -34,6 +35,7 @@ mod verify;
 
 pub use archive::{Archive, Backup, Catalog};
 pub use archiver::{Archiver, Created, EMBEDDED, Embedded, Source, standalone_name};
+pub use details::details_at;
 pub use error::{Error, Result};
 pub use progress::Progress;
 pub use prune::Pruned;

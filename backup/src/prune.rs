@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::format::{BACKUPS, CHUNKS, HEADS, LEASES, LOG, SegmentName};
+use crate::format::{BACKUPS, CHUNKS, DETAILS, HEADS, LEASES, LOG, SegmentName};
 use crate::lease::{self, Holder, Lease};
 use crate::{Archive, Backup, Error, Progress, Result};
 
@@ -27,8 +27,8 @@ impl Archive {
     ///
     /// # Errors
     ///
-    /// [`Error::Busy`] while a backup or a restore is running, [`Error::Corrupt`] if a manifest is
-    /// unreadable, because the objects that it needs are unknown, or [`Error::Target`].
+    /// [`Error::Busy`] while a backup or a restore is running, [`Error::Corrupt`] if a manifest or
+    /// a head is unreadable, because the objects that it needs are unknown, or [`Error::Target`].
     pub fn prune(&self, keep: usize, is_dry_run: bool, progress: &Progress) -> Result<Pruned> {
         if keep == 0 {
             return Err(Error::InvalidInput("at least one backup must be kept".into()));
@@ -39,6 +39,7 @@ impl Archive {
         if let Some((_, error)) = catalog.damaged.pop() {
             return Err(error);
         }
+        self.check_heads(&catalog)?;
         let latest = catalog.latest().map(Backup::name);
         let (old, new) = catalog.backups.split_at(catalog.backups.len().saturating_sub(keep));
         let (mut kept, expired): (Vec<&Backup>, Vec<&Backup>) =
@@ -69,8 +70,9 @@ impl Archive {
             let oldest = oldest_bases.entry(&manifest.timeline).or_insert(u64::MAX);
             *oldest = manifest.base.index.min(*oldest);
         }
+        let oldest_ms = kept.iter().map(|backup| backup.time_ms()).min().unwrap_or(0);
         let mut unused = Vec::new();
-        for dir in [BACKUPS, CHUNKS, LOG, HEADS, LEASES] {
+        for dir in [BACKUPS, CHUNKS, LOG, HEADS, DETAILS, LEASES] {
             for name in self.target.list(dir)? {
                 // The log is archived without a lease, so a temporary file counts as its object.
                 let stem = name.split('.').next().unwrap_or_default();
@@ -81,6 +83,7 @@ impl Archive {
                         oldest_bases.get(&*segment.timeline).is_none_or(|it| segment.last <= *it)
                     }),
                     HEADS => !oldest_bases.contains_key(stem),
+                    DETAILS => stem.parse().is_ok_and(|time_ms: u64| time_ms < oldest_ms),
                     _ => lease::has_expired(&name),
                 };
                 unused.extend(is_unused.then(|| format!("{dir}/{name}")));

@@ -259,8 +259,8 @@ fn choose(archive: &Archive, mut catalog: Catalog, point: &Point) -> Result<Back
     if let Some(at) = catalog.damaged.iter().rposition(|(name, _)| is_needed(name)) {
         return Err(catalog.damaged.swap_remove(at).1);
     }
-    if let Some(Backup(newest)) = catalog.backups.last().filter(|_| *point == Point::Latest) {
-        archive.read_head(&newest.timeline)?;
+    if *point == Point::Latest {
+        archive.check_heads(&catalog)?;
     }
     chosen.ok_or_else(|| {
         let url = archive.url();

@@ -66,6 +66,9 @@ impl Archive {
         for timeline in timelines {
             verified.record(self.read_head(timeline))?;
         }
+        for time_ms in self.details_times(&catalog)? {
+            verified.record(self.read_details(time_ms))?;
+        }
         let mut gaps = BTreeSet::new();
         for backup in &catalog.backups {
             let reached = segments.after_base(&backup.0).1;

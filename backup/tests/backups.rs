@@ -6,9 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_backup::{
-    Archive, Archiver, Backup, Embedded, Error, Point, Progress, Restore, Restored, Result, Target,
+    Archive, Archiver, Backup, Embedded, Error, Point, Progress, Restore, Restored, Result, Source,
+    Target, details_at,
 };
-use strandline_engine::{Batch, Db, DbOptions, Durability, GroupId, KeyspaceId, Range};
+use strandline_engine::{Batch, Db, DbOptions, Durability, GroupId, Index, KeyspaceId, Range};
 use strandline_wal::disk::simulated::Fault;
 use strandline_wal::disk::{Disk, SimulatedDisk};
 
@@ -119,6 +120,75 @@ fn an_archiver_whose_backups_were_pruned_asks_for_a_new_backup() {
     write(&db, 0..1);
     assert!(matches!(scheduled.archive_log(), Err(Error::Gap(_))));
     assert_eq!(scheduled.times_ms(), None);
+}
+
+#[test]
+fn a_corrupt_head_does_not_hide_the_newest_log() {
+    let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+    let mut scheduled = archiver(&db, &target);
+    scheduled.backup(&Progress::default()).unwrap();
+    let heads = Path::new("/backups/store-1/group-1/heads");
+    let head = heads.join(&target.list(heads).unwrap()[0]);
+    std::thread::sleep(std::time::Duration::from_millis(5));
+    // The newest backup is on a second timeline, but the log continues on the first.
+    archiver(&db, &target).backup(&Progress::default()).unwrap();
+    write(&db, 0..1);
+    scheduled.archive_log().unwrap();
+    target.corrupt(&head, 20, b"!");
+    let archive = archive(&target);
+    assert!(matches!(restore(&archive, &Point::Latest), Err(Error::Corrupt { .. })));
+    assert!(matches!(archive.prune(1, false, &Progress::default()), Err(Error::Corrupt { .. })));
+}
+
+/// A store whose clock and details are both the number of its entries.
+struct Described(Embedded);
+
+impl Source for Described {
+    fn db(&self) -> &Db {
+        self.0.db()
+    }
+
+    fn program(&self) -> &str {
+        self.0.program()
+    }
+
+    fn committed(&self) -> Index {
+        self.0.committed()
+    }
+
+    fn details(&self) -> serde_json::Value {
+        self.now_ms().into()
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.db().applied().0
+    }
+}
+
+#[test]
+fn details_that_change_after_a_backup_are_restored_too() {
+    let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+    let archives = [archive(&target)];
+    let mut archiver = Archiver::new(Described(Embedded(db.clone())), archive(&target));
+    write(&db, 0..1);
+    let name = archiver.backup(&Progress::default()).unwrap().backup.name();
+    for _ in 2..=3 {
+        write(&db, 0..1);
+        archiver.archive_log().unwrap();
+    }
+    for (point, expected) in [(Point::Backup(name), 1), (Point::Time(2), 2), (Point::Latest, 3)] {
+        assert_eq!(details_at(&archives, &point).unwrap(), Some(expected.into()));
+    }
+    let dir = Path::new("/backups/store-1/group-1/details");
+    target.remove(&dir.join("0000000000003.json")).unwrap();
+    assert!(matches!(details_at(&archives, &Point::Latest), Err(Error::Missing { .. })));
+    assert_eq!(archives[0].verify(&Progress::default()).unwrap().problems.len(), 1);
+
+    write(&db, 0..1);
+    archiver.backup(&Progress::default()).unwrap();
+    archives[0].prune(1, false, &Progress::default()).unwrap();
+    assert_eq!(target.list(dir).unwrap().len(), 1);
+    assert_eq!(details_at(&archives, &Point::Latest).unwrap(), Some(4.into()));
 }
 
 #[test]

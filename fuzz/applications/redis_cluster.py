@@ -43,16 +43,40 @@ def ask(server, *command):
 
 
 def wait_until(description, condition):
+    """Returns the first true result of `condition`."""
     deadline = time.monotonic() + WAIT_MAX_S
-    while not condition():
+    while True:
+        # A node closes its connections when CLUSTER RESET restarts it.
+        with contextlib.suppress(ConnectionError):
+            if result := condition():
+                return result
         assert time.monotonic() < deadline, f"timed out waiting until {description}"
         time.sleep(0.05)
 
 
+def wait_for_info(servers, line):
+    """Waits until CLUSTER INFO has this line on all of `servers`."""
+    wait_until(line, lambda: all(line in str(ask(server, "CLUSTER", "INFO")).split() for server in servers))
+
+
+def groups(server):
+    return json.loads(ask(server, "STATUS"))["groups"]
+
+
+def has_three_copies(server):
+    """Returns whether every group has three voters. A new group refuses writes until then."""
+    counts = [sum((one["role"], one["state"]) == ("voter", "online") for one in group["members"])
+              for group in groups(server)]
+    return set(counts) == {3}
+
+
 def slot_counts(server):
     """Returns the number of slots of each node that has any, by port, as `server` sees them."""
-    counts = {}
-    for first, last, (_, port, *_), *_ in ask(server, "CLUSTER", "SLOTS"):
+    counts, ranges = {}, ask(server, "CLUSTER", "SLOTS")
+    if isinstance(ranges, harness.ServerError):
+        # The node has not received the cluster map yet.
+        return counts
+    for first, last, (_, port, *_), *_ in ranges:
         counts[port] = counts.get(port, 0) + last - first + 1
     return counts
 
@@ -107,6 +131,8 @@ def start_clients(stack, server, forward_port=None):
 def grow_and_shrink(parsed, steps, servers):
     first, new = address(servers[0]), ask(servers[3], "CLUSTER", "MYID")
     steps.cluster("add-node", address(servers[3]), first, expect="New node added correctly")
+    wait_for_info(servers, "cluster_known_nodes:4")
+    wait_for_masters(servers, 3)
     steps.cluster("reshard", first, "--cluster-from", "all", "--cluster-to", new, "--cluster-slots", parsed.slots)
     wait_for_masters(servers, 4)
     if parsed.even:
@@ -117,14 +143,16 @@ def grow_and_shrink(parsed, steps, servers):
     steps.cluster("rebalance", first, "--cluster-weight", f"{new}=0", "--cluster-threshold", "0.001")
     wait_for_masters(servers, 3)
     steps.cluster("del-node", first, new)
-    wait_until("the removed node is new again", lambda: "cluster_known_nodes:1" in ask(servers[3], "CLUSTER", "INFO"))
+    wait_for_info(servers[3:], "cluster_known_nodes:1")
     return keys
 
 
 def exercise(parsed, servers, stack):
     steps, three = Steps(), servers[:3]
     steps.cluster("create", *map(address, three), expect="All 16384 slots covered")
-    assert "cluster_copies_placed:3" in ask(servers[0], "CLUSTER", "INFO")
+    wait_for_info(three, "cluster_copies_placed:3")
+    wait_until("every slot has three copies", lambda: has_three_copies(servers[0]))
+    wait_for_masters(three, 3)
     steps.run("benchmark", "redis-benchmark", "--cluster", "-p", servers[0].port, "-n", 300, "-c", 6, "-r", 1000,
               "-t", "set,get,incr,lpush,sadd,hset,zadd,mset", "-q", expect="MSET")
     clients = start_clients(stack, servers[0])
@@ -161,4 +189,4 @@ def run(parsed, directory):
 
 
 if __name__ == "__main__":
-    harness.main(run, harness.arguments(__doc__, slots=12, even=0, election_ms=300))
+    harness.main(run, harness.arguments(__doc__, slots=12, even=0, election_ms=1000))

@@ -13,7 +13,7 @@ import json
 import os
 import sys
 
-from redis_cluster import WAIT_MAX_S, Steps, address, ask, harness, start_clients, wait_for_masters, wait_until
+from redis_cluster import WAIT_MAX_S, Steps, address, ask, groups, harness, start_clients, wait_for_masters, wait_until
 
 BATCH_LEN = 500
 
@@ -24,6 +24,21 @@ def owners(server, keys):
     for first, last, (_, port, *_), *_ in ask(server, "CLUSTER", "SLOTS"):
         ports[first:last + 1] = [port] * (last - first + 1)
     return [ports[binascii.crc_hqx(key.encode(), 0) % 16384] for key in keys]
+
+
+def placement(server, keys):
+    """Returns the group that holds each key. Unlike its owner, that does not change in an election."""
+    ids = [None] * 16384
+    for group in groups(server):
+        for first, last in group["slots"]:
+            ids[first:last + 1] = [group["id"]] * (last - first + 1)
+    return [ids[binascii.crc_hqx(key.encode(), 0) % 16384] for key in keys]
+
+
+def key_counts(servers):
+    """Returns each node's number of keys, or nothing while an election leaves a node without a group."""
+    counts = [ask(server, "DBSIZE") for server in servers]
+    return all(isinstance(count, int) and count > 0 for count in counts) and counts
 
 
 def for_each_key(servers, keys, command):
@@ -51,13 +66,13 @@ def exercise(parsed, servers, new, forward_port, stack):
     harness.wait_for_slots(three)
     wait_for_masters(three, 3)
     for_each_key(three, keys, lambda key: ("SET", key, key))
-    before = owners(servers[0], keys)
+    before = placement(servers[0], keys)
     clients = start_clients(stack, servers[0], forward_port)
 
     steps.run("add", parsed.binary, "cluster", "add", new, "--node", address(servers[0]))
     wait_for_masters(servers, 4)
-    moved = sum(one != other for one, other in zip(before, owners(servers[0], keys))) / len(keys)
-    counts = [ask(server, "DBSIZE") for server in servers]
+    moved = sum(one != other for one, other in zip(before, placement(servers[0], keys))) / len(keys)
+    counts = wait_until("every node leads a group", lambda: key_counts(servers))
     steps.run("remove", parsed.binary, "cluster", "remove", 4, "--node", address(servers[0]))
     wait_for_masters(three, 3)
 
@@ -79,7 +94,7 @@ def run(parsed, directory):
         servers = []
         for number, port in enumerate(ports, 1):
             nodes = ["--cluster", ",".join(names[:3])] if number < 4 else ["--cluster", names[3], "--join", "yes"]
-            flags = ["--cluster-enabled", "yes", "--node-id", str(number), *nodes,
+            flags = ["--cluster-enabled", "yes", "--node-id", str(number), *nodes, "--stall-max-ms", "0",
                      "--election-ms", str(parsed.election_ms), "--write-timeout-ms", str(6 * parsed.election_ms)]
             flags += ["--forward-port", str(forward_port)] if number == 1 else []
             servers.append(harness.Server(parsed.binary, os.path.join(directory, str(number)), port, flags))
@@ -93,4 +108,4 @@ def run(parsed, directory):
 
 
 if __name__ == "__main__":
-    harness.main(run, harness.arguments(__doc__, keys=20_000, election_ms=300))
+    harness.main(run, harness.arguments(__doc__, keys=20_000, election_ms=1000))

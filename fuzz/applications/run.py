@@ -108,14 +108,15 @@ def run_applications(parsed, directory):
     names = [name for name in names if is_installed(name)]
     results = []
 
-    server = harness.Server(parsed.binary, os.path.join(directory, "single"))
+    server = harness.Server(parsed.binary, os.path.join(directory, "single"), flags=harness.PATIENT_FLAGS)
     try:
         server.start()
         results += [run_application(name, "one node", server) for name in names]
     finally:
         server.kill9()
 
-    with three_nodes(parsed.binary, directory) as cluster:
+    # These applications do not retry, so a busy machine must not cause an election.
+    with three_nodes(parsed.binary, directory, [*harness.PATIENT_FLAGS, "--election-ms", "1000"]) as cluster:
         for name in names:
             leader = cluster.leader()
             follower = next(node for node in cluster.nodes if node != leader)

@@ -85,7 +85,7 @@ def check_failover(binary, directory):
     script.write_text(f'#!/bin/sh\necho "$1" >>{log}\n')
     script.chmod(0o700)
     log.touch()
-    flags = ["--notify-script", str(script), "--election-ms", "500"]
+    flags = ["--notify-script", str(script), "--election-ms", "1000", *harness.PATIENT_FLAGS]
     cluster = Cluster(binary, os.path.join(directory, "cluster"), is_plain=True, flags=flags)
     https = {node: harness.free_port() for node in cluster.nodes}
     for node, port in https.items():
@@ -114,7 +114,8 @@ def check_failover(binary, directory):
             wait_for("every node to know the events", lambda: "node-up" in get(port, "/status.json"))
     finally:
         cluster.stop()
-    alerts = log.read_text().split()
+    # A busy machine can also cause true alerts about its disk.
+    alerts = [name for name in log.read_text().split() if not name.startswith("disk-")]
     assert alerts == ["node-down", "node-up"], alerts
     return alerts
 
@@ -138,7 +139,7 @@ def reads_per_second(server):
 
 def check_isolation(binary, directory):
     """Reads as one user while another one floods the server from many connections."""
-    flags = ["--user-rate-limits", f"greedy={RATE_LIMIT}"]
+    flags = ["--user-rate-limits", f"greedy={RATE_LIMIT}", *harness.PATIENT_FLAGS]
     server = harness.Server(binary, os.path.join(directory, "limited"), flags=flags)
     stop, replies = threading.Event(), []
 

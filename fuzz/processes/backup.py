@@ -4,6 +4,7 @@
   cluster   three nodes and an S3 server (moto): incremental size, random points, a new cluster
   faults    kill -9 of backup, prune and restore; flipped bytes; an unreachable bucket
   sharded   a sharded cluster whose slots move during the backup
+  layout    users and databases that change after the last backup
 
 The S3 server is skipped in favour of a directory if moto_server is not installed.
 """
@@ -23,7 +24,8 @@ import urllib.request
 import harness
 from harness import Server, ServerError, free_port, value_of
 
-SLOW = ["--election-ms", "1500", "--write-timeout-ms", "30000"]
+SLOW = ["--election-ms", "1500"]
+ROUTE_MAX_S = 90
 
 
 def wait_for(condition, what, seconds=90):
@@ -50,7 +52,7 @@ class Run:
         return os.path.join(self.directory, name)
 
     def serve(self, name, *flags, port=None):
-        server = Server(self.parsed.binary, self.path(name), port, flags)
+        server = Server(self.parsed.binary, self.path(name), port, [*flags, *harness.PATIENT_FLAGS])
         self.servers.append(server)
         server.start()
         return server
@@ -289,7 +291,8 @@ class Router:
         self.clients, self.last = {}, server.address
 
     def ask(self, *arguments):
-        for _ in range(2000):
+        deadline = time.monotonic() + ROUTE_MAX_S
+        while time.monotonic() < deadline:
             if self.last not in self.clients:
                 self.clients[self.last] = harness.Client(self.last)
             reply = self.clients[self.last].ask(*arguments)
@@ -333,9 +336,32 @@ def sharded(run):
     return {"acknowledged": acknowledged, "moves": len(moves.times)}
 
 
+def layout(run):
+    url, flags = run.path("backups"), ["--cluster-enabled", "yes"]
+    node, = run.cluster(1, *flags, "--backup-to", url)
+    harness.wait_for_slots([node])
+    client = node.connect()
+    assert client.ask("ACL", "SETUSER", "former", "on", ">secret") == "OK"
+    assert client.ask("DATABASE", "CREATE", "scratch") == "OK"
+    wait_for(lambda: client.ask("LASTSAVE") > 0, "the first scheduled backup")
+    wait_for(lambda: len(glob.glob(f"{url}/*/*/backups/*.json")) >= 2, "a backup of both groups")
+    assert client.ask("DATABASE", "DROP", "scratch") == "OK"
+    assert client.ask("ACL", "DELUSER", "former") == 1
+    assert client.ask("ACL", "SETUSER", "current", "on", ">secret") == "OK"
+    # A clean shutdown archives the log once more.
+    node.stop()
+    run.destroy(node)
+
+    assert len(run.cli("restore", url, run.path("restored"))["groups"]) == 1
+    founder, _ = run.found("restored", *flags)
+    users = lambda: sorted(founder.connect().ask("ACL", "USERS"))
+    wait_for(lambda: users() == [b"current", b"default"], "the users at the end of the archive")
+    return {}
+
+
 def work(parsed, directory):
     summary = {}
-    for scenario in (cluster, faults, sharded):
+    for scenario in (cluster, faults, sharded, layout):
         if scenario.__name__ not in parsed.only.split(","):
             continue
         run, started = Run(parsed, os.path.join(directory, scenario.__name__)), time.monotonic()
@@ -351,4 +377,4 @@ def work(parsed, directory):
 
 
 if __name__ == "__main__":
-    harness.main(work, harness.arguments(__doc__, only="cluster,faults,sharded", keys=8000, points=10, kills=2))
+    harness.main(work, harness.arguments(__doc__, only="cluster,faults,sharded,layout", keys=8000, points=10, kills=2))

@@ -18,7 +18,7 @@ import subprocess
 import sys
 import time
 
-from harness import CannotRun, Client, Server, arguments, check_all, free_port, main, skip, value_of
+from harness import PATIENT_FLAGS, CannotRun, Client, Server, arguments, check_all, free_port, main, skip, value_of
 from harness.clients import Writer
 from harness.links import Links
 
@@ -144,12 +144,17 @@ def measure_traffic(group, links):
 
 
 def check_tail(group):
-    order = group.chain(5)
-    leader, tail = order[0], order[-1]
-    for node in order:
-        expected = [str(it) for it in order[: order.index(node)][-1:]], order[order.index(node) + 1 :][:1]
-        neighbours = lambda fields: (fields.get("upstream", "").split(), ids(fields.get("downstream", "")))
-        group.wait(f"the neighbours of node {node}", lambda: neighbours(group.info(node)) == expected)
+    def knows_neighbours(order, at):
+        fields = group.info(order[at])
+        found = ids(fields.get("upstream", "")), ids(fields.get("downstream", ""))
+        return found == (order[:at][-1:], order[at + 1 :][:1])
+
+    def agreed_chain():
+        # The order is read again in each attempt, because a stall can re-link the chain.
+        order = group.chain(5)
+        return all(knows_neighbours(order, at) for at in range(len(order))) and order
+
+    leader, *_, tail = group.wait("every node to know its neighbours", agreed_chain)
 
     # The first write waits until the tail continues, and the second until it has been removed.
     client, process = group.client(leader, WAIT_MAX_S), group.servers[tail].process
@@ -172,6 +177,8 @@ def test(parsed, directory):
     def server(node):
         flags = ["--node-id", str(node), "--cluster", nodes, "--peer-listen", f"127.0.0.1:{links.ports[node]}"]
         flags += ["--route", "chain", "--commit", "all", "--election-ms", str(parsed.election_ms)]
+        # Removing a stopped tail can take four election timeouts, which exceeds the default write timeout.
+        flags += PATIENT_FLAGS
         return Server(parsed.binary, os.path.join(directory, f"node-{node}"), ports[node], flags)
 
     group = Group({node: server(node) for node in NODES})

@@ -70,6 +70,8 @@ def write(source, choices, keys, n):
         ("MSET", f"a:{n % 50}", n, f"b:{n % 50}", n), ("SET", f"brief:{n}", n, "PX", 30),
         # This key would expire in a destination that lags, before the PERSIST arrives.
         ("SET", f"saved:{n % 50}", n, "PX", 200), ("PERSIST", f"saved:{(n - 1) % 50}"),
+        # Only Redis caches the count inside the value.
+        ("PFADD", "key:counted", n), ("PFCOUNT", "key:counted"),
         ("MULTI",), ("HINCRBYFLOAT", "totals", "sum", "0.1"), ("ZINCRBY", "ranks", 1, n % 9), ("EXEC",),
         choices.choice([("DEL", key, f"a:{n % 49}"), ("EXPIRE", key, 100000), ("PERSIST", key), ("SET", key, n)]),
     ])

@@ -221,7 +221,9 @@ impl Committer {
             // The replica reports its commit index again, which may at first be lower.
             applier.limit = install.index();
         }
-        applier.machine.restore(install.machine_state())?;
+        let restored = applier.machine.restore(install.machine_state());
+        self.engine.is_restoring.store(false, Ordering::Release);
+        restored?;
         applier.is_mid_entry = false;
         applier.failed = None;
         self.has_failed.store(false, Ordering::Release);

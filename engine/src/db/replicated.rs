@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 
 use strandline_wal::{Lsn, Wal};
 
@@ -211,6 +212,13 @@ impl Db {
         self.inner.committer.stop(error);
     }
 
+    /// Returns whether an installed checkpoint's rows are visible although the state machine has not
+    /// restored its state yet. This lasts only for a moment. A reader that combines
+    /// rows with that state must wait for it to end, and then check that the state is unchanged.
+    pub fn is_restoring(&self) -> bool {
+        self.inner.engine.is_restoring.load(Ordering::Acquire)
+    }
+
     /// Returns the index up to which all entries are flushed to tables.
     pub fn flushed(&self) -> Index {
         self.inner.engine.flushed()
@@ -232,6 +240,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::path::Path;
     use std::sync::Arc;
+    use std::sync::mpsc::{Sender, channel};
     use std::time::Duration;
 
     use strandline_wal::disk::SimulatedDisk;
@@ -239,8 +248,8 @@ mod tests {
 
     use crate::tree::tests::{BatchesOnly, stage};
     use crate::{
-        Batch, Checkpoint, CheckpointInstall, Commit, Db, DbOptions, Error, Index, InstallProgress,
-        KeyspaceId, Options,
+        Batch, Changes, Checkpoint, CheckpointInstall, Commit, Db, DbOptions, Entry, Error, Index,
+        InstallProgress, KeyspaceId, Options, StateMachine,
     };
 
     fn open(disk: &Arc<SimulatedDisk>) -> Db {
@@ -344,6 +353,42 @@ mod tests {
         db.install(&install).unwrap();
         drop(db);
         assert_eq!(value(&open(&disk)), Some(b"value".to_vec()));
+    }
+
+    #[test]
+    fn readers_can_tell_that_the_machine_is_behind_an_installed_checkpoint() {
+        /// Reports each restore, and finishes it when the test has looked.
+        struct Paused(Sender<Sender<()>>);
+        impl StateMachine for Paused {
+            fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> crate::Result<()> {
+                Ok(())
+            }
+
+            fn restore(&mut self, _: &[u8]) -> crate::Result<()> {
+                let (resume, resumed) = channel();
+                self.0.send(resume).unwrap();
+                let _ = resumed.recv();
+                Ok(())
+            }
+        }
+        let source = open(&SimulatedDisk::new(1));
+        append(&source, b"value");
+        source.log().sync().unwrap();
+        source.commit(Index(1)).unwrap();
+        source.flush().unwrap();
+        let (disk, (paused, pauses)) = (SimulatedDisk::new(2), channel());
+        let options =
+            DbOptions { commit: Commit::External, background: false, ..DbOptions::default() };
+        let machine = Box::new(Paused(paused));
+        let db = Db::open_with(disk.clone(), Path::new("/store"), options, machine).unwrap();
+        let install = prepare_install(&disk, &db, &source.checkpoint());
+        assert!(!db.is_restoring());
+        std::thread::scope(|scope| {
+            scope.spawn(|| db.install(&install).unwrap());
+            let _resume = pauses.recv().unwrap();
+            assert!(value(&db).is_some() && db.is_restoring());
+        });
+        assert!(!db.is_restoring());
     }
 
     /// Three entries in one group commit are applied one by one, also across a restart.

@@ -232,6 +232,7 @@ impl Engine {
         let _applier = self.applier.lock().expect("an earlier apply panicked");
         install.is_owned_by_engine.store(true, Ordering::Relaxed);
         self.install(edit, &tables, |state| {
+            self.is_restoring.store(true, Ordering::Release);
             state.active = new_memtable(self.share.as_ref());
             state.dead_ranges = Arc::default();
             state.sealed.clear();

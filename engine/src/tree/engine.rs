@@ -20,7 +20,7 @@
 //! `manifest`, `state`, and last the pins and lists, under which no other lock is taken.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 
 use strandline_wal::disk::Disk;
@@ -62,6 +62,8 @@ pub struct Engine {
     pub(crate) manifest_number: AtomicU64,
     /// The flushed index that is known to be durable in the manifest.
     pub(crate) confirmed: AtomicU64,
+    /// Whether a checkpoint's rows are visible before the state machine has restored its state.
+    pub(crate) is_restoring: AtomicBool,
     /// The running flush.
     pub(crate) flushing: Mutex<Option<Flush>>,
     /// The running compaction.
@@ -159,6 +161,7 @@ impl Engine {
             manifest_number: AtomicU64::new(manifest.number()),
             manifest: Mutex::new(manifest),
             confirmed: AtomicU64::new(confirmed.0),
+            is_restoring: AtomicBool::new(false),
             flushing: Mutex::new(None),
             compacting: Mutex::default(),
             compaction_corruption: RwLock::default(),

@@ -27,6 +27,11 @@ READY_MAX_S = 60.0
 SILENCE_MAX_S = 60.0
 # The time that a killed process may take to exit.
 ENDED_MAX_S = 30
+# With these flags, a slow disk causes neither an UNKNOWN reply nor a leadership transfer.
+PATIENT_FLAGS = ("--write-timeout-ms", "30000", "--stall-max-ms", "0")
+
+# The ports that `free_port` has returned. Their servers may not have bound them yet.
+_reserved_ports = set()
 
 
 class CannotRun(Exception):
@@ -243,10 +248,13 @@ def wait_for_slots(servers):
 
 def free_port():
     """Returns an unused port below the ephemeral range, so that a restarted server can bind it
-    again.
+    again. No port is returned twice.
     """
     while True:
         port = random.SystemRandom().randrange(10_000, 32_000)
+        if port in _reserved_ports:
+            continue
+        _reserved_ports.add(port)
         with socket.socket() as listener:
             try:
                 listener.bind(("127.0.0.1", port))

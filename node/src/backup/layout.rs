@@ -1,13 +1,13 @@
 //! The part of the cluster map that survives a restore: databases, groups and slots, but no nodes.
 //!
-//! Every manifest has a copy. A restore saves it in the directory, and the node that opens the
+//! It is archived as the details of every group. A restore saves it in the directory, and the node that opens the
 //! directory turns it into the first map of a new cluster.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use strandline_backup::{Backup, Error, RESTORED_FILE, Result};
+use strandline_backup::{Archive, Error, Point, RESTORED_FILE, Result, details_at};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, SlotSet};
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
@@ -62,14 +62,15 @@ impl Layout {
         Layout { cluster, databases: databases.collect(), last_group: map.last_group, users }
     }
 
-    /// Returns the layout at the time of a backup.
+    /// Returns the layout of a store or cluster at `point`. It is `None` for an embedded store, and
+    /// if no backup precedes the point.
     ///
     /// # Errors
     ///
-    /// [`Error::Incompatible`] if the backup has none.
-    pub fn of_backup(backup: &Backup) -> Result<Layout> {
-        Layout::deserialize(backup.details()).map_err(|error| {
-            Error::Incompatible(format!("backup {} describes no cluster: {error}", backup.name()))
+    /// As for [`details_at`], or [`Error::Incompatible`] if the details are not a layout.
+    pub fn at(archives: &[Archive], point: &Point) -> Result<Option<Layout>> {
+        serde_json::from_value(details_at(archives, point)?.unwrap_or_default()).map_err(|error| {
+            Error::Incompatible(format!("the backups describe no cluster: {error}"))
         })
     }
 

@@ -88,9 +88,13 @@ pub fn restore(
     mut machine: impl FnMut(GroupId) -> Option<Box<dyn Machine>>,
 ) -> Result<Vec<Restored>> {
     let (archives, dir) = (target.only_store()?, dir.as_ref());
+    let layout = Layout::at(&archives, point)?;
+    let is_wanted = |archive: &&Archive| {
+        layout.as_ref().is_none_or(|layout| layout.groups().any(|(id, _)| id == archive.group()))
+    };
     let restore = Restore::begin(Arc::new(RealDisk::open(dir, options.db.sync_method)?), dir)?;
     let (mut restored, progress) = (Vec::new(), Progress::default());
-    for archive in &archives {
+    for archive in archives.iter().filter(is_wanted) {
         let machine = |backup: &Backup| {
             if backup.program() != REPLICATED {
                 return Err(backup.of_another_program(REPLICATED));
@@ -103,8 +107,8 @@ pub fn restore(
         };
         restored.push(restore.group(archive, point, options.db.clone(), machine, &progress)?);
     }
-    let newest = restored.iter().map(|it| &it.backup).max_by_key(|backup| backup.time_ms());
-    let layout = Layout::of_backup(newest.expect("a store has at least one archive"))?;
+    let missing = || Error::NoBackup(format!("{} describes no cluster", target.url()));
+    let layout = layout.ok_or_else(missing)?;
     if let Some((id, _)) = layout.groups().find(|(id, _)| restored.iter().all(|it| it.group != *id))
     {
         return Err(Error::NoBackup(format!("{} has no backup of group {id}", target.url())));

@@ -1,6 +1,7 @@
 //! A cluster of embedded nodes in this process.
 
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use strandline_node::{
@@ -39,14 +40,24 @@ pub(crate) struct Cluster {
     pub(crate) groups: Vec<Group>,
 }
 
+/// Returns an address that no other test in this process gets. Its port is below the ephemeral
+/// range, so no connection takes it while its node is stopped.
+pub(crate) fn unused_address() -> SocketAddr {
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    loop {
+        let step = std::process::id() * 64 + TRIED.fetch_add(1, Ordering::Relaxed);
+        let port = u16::try_from(10_000 + step % 20_000).expect("it is below 30,000");
+        let address = SocketAddr::from(([127, 0, 0, 1], port));
+        if TcpListener::bind(address).is_ok() {
+            return address;
+        }
+    }
+}
+
 impl Cluster {
     /// Chooses addresses for `size` nodes and starts none of them.
     pub(crate) fn new(size: usize) -> Self {
-        let bind = |_| TcpListener::bind("127.0.0.1:0").expect("a port is free");
-        let listeners: Vec<_> = (0..=size).map(bind).collect();
-        let peer = |(id, listener): (u64, &TcpListener)| {
-            format!("{id}={}", listener.local_addr().expect("it is bound"))
-        };
+        let peers = (1..=size + 1).map(|id| format!("{id}={}", unused_address())).collect();
         let mut options = GroupOptions {
             request_timeout: PATIENCE,
             election_timeout: Duration::from_millis(600),
@@ -55,7 +66,7 @@ impl Cluster {
         };
         options.db.wal.segment_size = 1 << 20;
         let dir = tempfile::tempdir().expect("a directory can be created");
-        Self { dir, peers: (1..).zip(&listeners).map(peer).collect(), options, groups: Vec::new() }
+        Self { dir, peers, options, groups: Vec::new() }
     }
 
     pub(crate) fn start(size: usize) -> Self {

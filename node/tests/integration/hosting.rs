@@ -77,7 +77,7 @@ fn a_dead_nodes_replica_is_rebuilt_elsewhere_and_deleted_when_it_returns() {
     // The first node also runs the planner, so another must take that over.
     nodes[0].close().unwrap();
     wait_for_voters(&group, NodeId(1));
-    assert_eq!(get(&nodes[3].hosted(id).unwrap(), "key"), Some(b"value".to_vec()));
+    assert_eq!(get(&wait_for(|| nodes[3].hosted(id)), "key"), Some(b"value".to_vec()));
     let ordinary = nodes[1].map().unwrap().groups[&GroupId::FIRST].replicas.len();
     assert_eq!(ordinary, 4, "the default database of an ordinary cluster is left alone");
 
@@ -90,7 +90,7 @@ fn a_dead_nodes_replica_is_rebuilt_elsewhere_and_deleted_when_it_returns() {
     block_on(nodes[0].change_map(MapChange::Drain { node: NodeId(4), is_draining: true })).unwrap();
     wait_for(|| (!nodes[1].map()?.nodes.contains_key(&NodeId(4))).then_some(()));
     wait_for_voters(&group, NodeId(4));
-    assert_eq!(get(&nodes[0].hosted(id).unwrap(), "key"), Some(b"value".to_vec()));
+    assert_eq!(get(&wait_for(|| nodes[0].hosted(id)), "key"), Some(b"value".to_vec()));
     assert!(id.dir(nodes[3].dir()).exists());
     nodes.iter().for_each(|node| node.close().unwrap());
 }

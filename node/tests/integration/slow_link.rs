@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use socket2::SockRef;
 
-use crate::cluster::{Cluster, batch, get, term};
+use crate::cluster::{Cluster, batch, get, term, unused_address};
 
 const LINK_BYTES_PER_SECOND: u32 = 4 << 20;
 
@@ -17,7 +17,7 @@ const PROXY_BUFFER_LEN: usize = 64 << 10;
 pub(crate) fn start_slow_proxy(public: &str) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind(public)?;
     SockRef::from(&listener).set_recv_buffer_size(PROXY_BUFFER_LEN)?;
-    let private = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    let private = unused_address();
     std::thread::spawn(move || {
         for dialer in listener.incoming().flatten() {
             let Ok(node) = TcpStream::connect(private) else { continue };

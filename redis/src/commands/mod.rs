@@ -16,7 +16,7 @@ pub(crate) mod collections;
 mod dump;
 mod geo;
 mod keys;
-pub(crate) mod numbered;
+pub mod numbered;
 mod parse;
 mod server;
 mod stream;

@@ -37,10 +37,7 @@ pub(super) const COMMANDS: &[Command] = commands! {
 };
 
 /// Returns the command that a valid `STRANDLINE SESSION DO` encloses, with its arguments.
-pub(crate) fn inner_command<'a>(
-    outer: &Command,
-    args: Args<'a>,
-) -> Option<(&'static Command, Args<'a>)> {
+pub fn inner_command<'a>(outer: &Command, args: Args<'a>) -> Option<(&'static Command, Args<'a>)> {
     match (outer.name == "strandline").then(|| parse(args)) {
         Some(Ok(Subcommand::Do { command, args, .. })) => Some((command, args)),
         _ => None,

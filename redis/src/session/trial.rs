@@ -70,10 +70,11 @@ impl PublishedState {
         loop {
             let before = lock(&self.0).count;
             let view = db.view();
+            let is_restoring = db.is_restoring();
             let published = lock(&self.0);
             // The machine publishes just after its entries become visible, so this waits briefly.
             let is_behind = published.unpublished.is_some_and(|first| first <= view.index());
-            if published.count == before && !is_behind {
+            if published.count == before && !is_behind && !is_restoring {
                 return Ok((view, published.databases.clone(), published.shard.clone()));
             }
             drop(published);

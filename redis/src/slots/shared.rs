@@ -1,9 +1,8 @@
 //! The information about slots that the machine shares with other threads.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 
-use strandline_engine::{Db, GroupId, Index};
+use strandline_engine::GroupId;
 use strandline_replication::cluster::SlotSet;
 
 use super::capture::Capture;
@@ -19,8 +18,6 @@ pub struct SharedSlots {
     /// This is part of the machine state.
     usage: Mutex<UsageTable>,
     capture: Mutex<Weak<Capture>>,
-    /// An index up to which the ownership is known to be current.
-    current_at: AtomicU64,
 }
 
 impl SharedSlots {
@@ -36,20 +33,6 @@ impl SharedSlots {
     /// [`moves`](crate::encoding::databases::Directory::moves) has changed while it ran.
     pub fn ownership(&self) -> Option<Arc<Ownership>> {
         self.ownership.get().map(|ownership| lock(ownership).clone())
-    }
-
-    /// Whether the ownership may be older than the rows of `db`. The engine installs a snapshot a
-    /// moment before it gives the machine the snapshot's state. A read in between could take the
-    /// keys of a slot that has left for deleted, so it must wait for this to end before it checks
-    /// [`moves`](crate::encoding::databases::Directory::moves).
-    pub fn is_behind(&self, db: &Db) -> bool {
-        self.ownership.get().is_some() && db.flushed().0 > self.current_at.load(Ordering::Acquire)
-    }
-
-    /// Records that the ownership reflects all entries up to `index`. The machine does this itself,
-    /// except for the state with which its store was opened.
-    pub fn set_current_at(&self, index: Index) {
-        self.current_at.fetch_max(index.0, Ordering::AcqRel);
     }
 
     /// Returns the contents of a slot. It is zero if the group does not hold the slot.

@@ -407,10 +407,8 @@ fn slots_and_moves_are_part_of_the_machine_state() {
     source.db.flush().unwrap();
     let shared = Arc::new(Shared::sharded(source.id));
     let mut machine = RedisMachine::new(shared.clone());
-    assert!(shared.slots.is_behind(&source.db) && !source.shared.slots.is_behind(&source.db));
     machine.restore(&source.db.machine_state()).unwrap();
     machine.published(source.db.flushed());
-    assert!(!shared.slots.is_behind(&source.db));
     assert_eq!(shared.published.ledger(), source.shared.published.ledger());
     assert_eq!(shared.slots.ownership().unwrap().sealed, slot());
     assert_eq!(shared.slots.usages(), source.shared.slots.usages());

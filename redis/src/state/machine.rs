@@ -199,8 +199,7 @@ impl Machine for RedisMachine {
         Ok(())
     }
 
-    fn published(&mut self, index: Index) {
-        self.shared.slots.set_current_at(index);
+    fn published(&mut self, _: Index) {
         self.shared.behaviour.publish(self.state.behaviour);
         // A mover that sees its slots sealed must already have the last changed rows.
         self.shared.slots.publish_changed(&mut self.effects.changed_rows);

@@ -504,6 +504,8 @@ impl Comparison {
 fn random_commands_behave_as_in_redis() {
     /// The number of commands after which the contents are compared and flushed.
     const ROUND: u64 = 2_000;
+    /// A long run continues after a difference, so that it can show several.
+    const DIFFERENCES_MAX: usize = 20;
     let Some(mut server) = Server::start() else {
         println!("skipped: redis-server 7.0 is not installed");
         return;
@@ -523,9 +525,11 @@ fn random_commands_behave_as_in_redis() {
             comparison.compare(&generator.command(&templates));
         }
         comparison.compare_and_flush();
-        let differences = comparison.differences.join("\n");
-        assert!(differences.is_empty(), "in round {round}:\n{differences}");
+        if comparison.differences.len() >= DIFFERENCES_MAX {
+            break;
+        }
     }
+    assert!(comparison.differences.is_empty(), "{}", comparison.differences.join("\n"));
 }
 
 #[test]

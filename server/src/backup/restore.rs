@@ -14,7 +14,7 @@ use std::sync::Arc;
 use strandline_backup::{EMBEDDED, Restore, format_time};
 use strandline_engine::{DbOptions, GroupId, StateMachine};
 use strandline_node::backup::{
-    Archive, Backup, Catalog, Error, Layout, Point, Progress, Restored, Result, replaying,
+    Archive, Backup, Error, Layout, Point, Progress, Restored, Result, replaying,
 };
 use strandline_redis::slots::{Ownership, Step};
 use strandline_redis::state::machine::{RedisMachine, Shared};
@@ -41,9 +41,7 @@ pub(crate) fn run(
     point: &Point,
     progress: &Progress,
 ) -> Result<Outcome> {
-    let catalogs = archives.iter().map(Archive::catalog).collect::<Result<Vec<_>>>()?;
-    let newest = newest_backup(&catalogs, point).filter(|backup| backup.program() == PROGRAM);
-    let layout = newest.map(Layout::of_backup).transpose()?;
+    let layout = Layout::at(archives, point)?;
     let wanted = match &layout {
         Some(layout) => select(archives, layout, point)?,
         // This is an embedded store, or restoring the first group explains what is wrong.
@@ -77,13 +75,6 @@ pub(crate) fn run(
     }
     restore.finish(Some(&settled.encode()))?;
     Ok(Outcome { groups, layout: Some(settled) })
-}
-
-/// Returns the newest backup of any group that is not after `point`.
-fn newest_backup<'a>(catalogs: &'a [Catalog], point: &Point) -> Option<&'a Backup> {
-    let backups = catalogs.iter().flat_map(|catalog| &catalog.backups);
-    let is_before = |backup: &&Backup| !matches!(point, Point::Time(at) if backup.time_ms() > *at);
-    backups.filter(is_before).max_by_key(|backup| backup.time_ms())
 }
 
 /// Returns the archives of the layout's groups. The archives of removed groups are left out.

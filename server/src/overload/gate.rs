@@ -218,9 +218,10 @@ impl Gate {
         self.round.len += u64::try_from(len).unwrap_or(u64::MAX);
     }
 
-    /// Charges sent replies to the byte limits of the last data command.
+    /// Charges sent replies to the byte limits of the last data command, unless they are all
+    /// rejections.
     pub fn charge_replies(&self, len: usize) {
-        if !self.round.has_rejected {
+        if self.round.commands > 0 || !self.round.has_rejected {
             self.cached.limits.iter().for_each(|limit| limit.spend(0, len, self.round.began_us));
         }
     }

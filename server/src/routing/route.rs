@@ -251,15 +251,31 @@ impl Route {
         }
     }
 
+    /// Finds the store for a command without keys in a sharded database.
+    ///
+    /// # Errors
+    ///
+    /// If this node serves no slots, or only as a replica and the command writes.
+    pub fn find_own(&self, server: &Server, need: Need) -> Result<Arc<Store>, Miss> {
+        match server.serving(self.database()).into_iter().next() {
+            Some(store) if need == Need::Write && !store.is_leader() => {
+                Err(Miss::permanent(DEMOTED))
+            }
+            Some(store) => Ok(store),
+            None => Err(Miss::permanent(NO_REPLICA)),
+        }
+    }
+
     /// Checks that this node can execute a command on all keys that clients expect it to have.
     ///
     /// # Errors
     ///
-    /// If a group that is listed under this node has no leader. A `write` is also refused if this
+    /// If it has no map yet, or a group that is listed under it has no leader. A `write` is also refused if this
     /// node leads nothing but should, because the client probably knows an older topology.
     pub fn check_all(&self, server: &Server, is_write: bool) -> Result<(), Miss> {
         let (routing, name) = (server.routing(), self.database());
-        let Some((node, map)) = server.node().zip(routing.map()) else { return Ok(()) };
+        let Some(node) = server.node() else { return Ok(()) };
+        let map = routing.map().ok_or_else(|| Miss::transient(NO_REPLICA))?;
         let groups = routing.database(name).map(|it| it.slots.groups()).unwrap_or_default();
         let is_led = |group: &GroupId| server.store(*group).is_some_and(|store| store.is_leader());
         let is_listed_here = |group: &&GroupId| routing.owner(**group) == Some(node.id());
@@ -323,10 +339,15 @@ fn redirect(
         return Miss::transient(Closed { slot, is_sealed: true }.to_string());
     };
     // A leader that this node does not hear is probably about to be replaced.
-    Miss {
-        text: moved(slot, address),
-        is_transient: routing.liveness().suspected.contains(&leader),
-    }
+    let is_suspected = routing.liveness().suspected.contains(&leader);
+    // The clients of an unsharded database may not follow redirections, so they wait for a replica
+    // that the map has given to this node to be opened.
+    let placement =
+        routing.map().zip(own).and_then(|(map, own)| map.groups.get(&owner)?.placement_on(own));
+    let is_opening = !database.is_sharded
+        && server.store(owner).is_none()
+        && placement.is_some_and(|placement| !placement.is_witness);
+    Miss { text: moved(slot, address), is_transient: is_suspected || is_opening }
 }
 
 /// Clients expect an IPv6 address without brackets.

@@ -67,7 +67,6 @@ impl Store {
         }
         let (replication, replicas) = (ReplicationState::new(Some(file)), Replicas::default());
         let (database, dir) = (DEFAULT_DATABASE.to_owned(), dir.to_path_buf());
-        redis.slots.set_current_at(group.db().flushed());
         Ok(Store { group, database, is_standalone: true, redis, replication, replicas, disk, dir })
     }
 
@@ -80,7 +79,6 @@ impl Store {
         dir: PathBuf,
     ) -> Store {
         let (replication, replicas) = (ReplicationState::new(None), Replicas::default());
-        redis.slots.set_current_at(group.db().flushed());
         Store { group, database, is_standalone: false, redis, replication, replicas, disk, dir }
     }
 
@@ -154,7 +152,7 @@ impl Store {
     /// what was read since then is valid.
     pub fn is_unmoved(&self, moves: u64) -> bool {
         let is_running = || self.group.failure().is_none() && !self.group.is_closed();
-        while self.redis.slots.is_behind(self.db()) && is_running() {
+        while self.db().is_restoring() && is_running() {
             std::thread::yield_now();
         }
         self.redis.directory.moves() == moves

@@ -31,7 +31,9 @@ pub fn negatable(bytes: &[u8]) -> Result<i64, CommandError> {
 
 /// Parses a database number.
 pub fn database(bytes: &[u8]) -> Result<usize, CommandError> {
-    usize::try_from(integer(bytes)?)
+    let too_large = "ERR value is out of range, value must between -2147483648 and 2147483647";
+    let number = i32::try_from(integer(bytes)?).map_err(|_| CommandError::other(too_large))?;
+    usize::try_from(number)
         .ok()
         .filter(|number| *number < DATABASE_COUNT)
         .ok_or(CommandError::DatabaseOutOfRange)

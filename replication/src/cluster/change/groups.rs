@@ -59,15 +59,26 @@ fn check_can_leave(
             "group {group} has no running majority, so its data cannot leave node {node}; start \
              its nodes, or see `strandline cluster recover`"
         )
-    } else if plan.commit == CommitRule::All && homes < usize::from(plan.min_in_sync) {
-        format!(
-            "without node {node}, group {group} would have fewer copies than min-in-sync and would \
-             refuse writes; add a node or lower that setting first"
-        )
     } else {
-        return Ok(());
+        return check_min_in_sync(node, group, plan, homes);
     };
     Err(MapError::Invalid(reason))
+}
+
+/// Checks that a group still accepts writes with the `copies` that are left without `node`.
+pub(super) fn check_min_in_sync(
+    node: NodeId,
+    group: GroupId,
+    plan: &GroupPlan,
+    copies: usize,
+) -> Result<(), MapError> {
+    if plan.commit == CommitRule::All && copies < usize::from(plan.min_in_sync) {
+        return Err(MapError::Invalid(format!(
+            "without node {node}, group {group} would have fewer copies than min-in-sync and would \
+             refuse writes; add a node or lower that setting first"
+        )));
+    }
+    Ok(())
 }
 
 /// Carries out a step that was planned for the previous version, which justifies it.

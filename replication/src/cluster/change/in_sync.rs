@@ -108,7 +108,7 @@ impl GroupPlan {
         self.commit_changed_in.take_if(|_| !change.members.is_empty());
     }
 
-    fn data_replicas(&self) -> impl Iterator<Item = ReplicaId> {
+    pub(super) fn data_replicas(&self) -> impl Iterator<Item = ReplicaId> {
         self.replicas.iter().filter(|placement| !placement.is_witness).map(|it| it.replica)
     }
 }

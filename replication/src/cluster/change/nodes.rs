@@ -109,7 +109,12 @@ pub(super) fn remove_member(
         super::groups::drain(map, id, true, suspected)?;
     }
     let Some(group) = ordinary else { return Ok(()) };
+    let copies = map.groups[&group].data_replicas().count();
     replicas::remove(map, group, id)?;
+    let left = map.groups[&group].data_replicas().count();
+    if left < copies {
+        super::groups::check_min_in_sync(id, group, &map.groups[&group], left)?;
+    }
     count_copies(map, group);
     Ok(())
 }
@@ -127,7 +132,7 @@ fn count_copies(map: &mut ClusterMap, group: GroupId) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::MapChange;
+    use crate::cluster::{CommitRule, MapChange, Mode};
     use crate::group::NodeList;
 
     fn three() -> ClusterMap {
@@ -151,6 +156,15 @@ mod tests {
         let map = map.apply(&remove).unwrap().unwrap();
         assert!(!map.nodes.contains_key(&NodeId(4)) && map.apply(&remove) == Ok(None));
         assert!(map.apply(&add("4=d:1")).unwrap_err().to_string().contains("the next is 5"));
+    }
+
+    #[test]
+    fn a_member_that_min_in_sync_needs_is_not_removed() {
+        let map =
+            three().with_mode(Mode { commit: CommitRule::All, min_in_sync: 2, ..Mode::default() });
+        let refused = map.apply(&MapChange::RemoveMember(NodeId(2))).unwrap_err();
+        assert!(refused.to_string().contains("min-in-sync"), "{refused}");
+        assert!(map.apply(&MapChange::RemoveMember(NodeId(3))).is_ok(), "a witness does not count");
     }
 
     #[test]

@@ -111,7 +111,10 @@ fn describe<'a>(get: impl Fn(&str) -> &'a str) -> String {
             let in_sync = get("in_sync").replace(',', " ");
             format!("{mode}, min-in-sync {}, in sync: {in_sync}", get("min_in_sync"))
         }
-        _ => mode,
+        _ => match get("min_in_sync") {
+            "" | "1" => mode,
+            min => format!("{mode} (min-in-sync {min} applies only under commit all)"),
+        },
     }
 }
 

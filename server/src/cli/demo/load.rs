@@ -252,6 +252,9 @@ pub(crate) struct Check {
     pub(crate) wrong: u64,
 }
 
+/// Reads that find no leader are repeated for this long.
+const LEADERLESS_MAX: Duration = Duration::from_secs(30);
+
 /// The workload of one reader thread.
 struct Reader<'a> {
     ledgers: &'a [Ledger],
@@ -259,6 +262,10 @@ struct Reader<'a> {
     open: Vec<std::iter::Flatten<std::vec::IntoIter<Range<u64>>>>,
     /// For each ledger, the sequence numbers of the outstanding reads.
     asked: Vec<std::collections::VecDeque<u64>>,
+    /// For each ledger, the sequence numbers to read again, because there was no leader.
+    refused: Vec<Vec<u64>>,
+    /// When a read last succeeded.
+    answered_at: Instant,
     check: Check,
     /// A reply that was neither a value nor null.
     unexpected: Option<Reply>,
@@ -267,7 +274,9 @@ struct Reader<'a> {
 impl Task for Reader<'_> {
     fn ask(&mut self, connection: usize, out: &mut Connection) -> usize {
         let window = usize::try_from(READ_PIPELINE).expect("a window is small");
-        for number in self.open[connection].by_ref().take(window) {
+        let repeated = std::mem::take(&mut self.refused[connection]);
+        let new = self.open[connection].by_ref().take(window - repeated.len());
+        for number in repeated.into_iter().chain(new) {
             out.queue(&[b"GET", &key(self.ledgers[connection].connection, number)]);
             self.asked[connection].push_back(number);
         }
@@ -276,6 +285,13 @@ impl Task for Reader<'_> {
 
     fn take(&mut self, connection: usize, reply: Reply) {
         let number = self.asked[connection].pop_front().expect("a reply belongs to a request");
+        if let Reply::Error(text) = &reply
+            && (text.starts_with("CLUSTERDOWN") || text.starts_with("TRYAGAIN"))
+            && self.answered_at.elapsed() < LEADERLESS_MAX
+        {
+            return self.refused[connection].push(number);
+        }
+        self.answered_at = Instant::now();
         match reply {
             Reply::Bulk(found) if found == value(self.ledgers[connection].connection, number) => {
                 self.check.right += 1;
@@ -307,6 +323,8 @@ pub(crate) fn read_back(
             .map(|ledger| ledger.acknowledged.clone().into_iter().flatten())
             .collect(),
         asked: vec![std::collections::VecDeque::new(); ledgers.len()],
+        refused: vec![Vec::new(); ledgers.len()],
+        answered_at: Instant::now(),
         check: Check::default(),
         unexpected: None,
     };

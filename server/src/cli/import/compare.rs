@@ -264,6 +264,10 @@ fn digest(value: Value<'_>) -> Result<u64> {
         let out = &mut hasher;
         std::mem::discriminant(&element).hash(out);
         match element {
+            // Only Redis caches the count in the header of a HyperLogLog.
+            Element::String(bytes) if bytes.len() >= 16 && bytes.starts_with(b"HYLL") => {
+                (&bytes[..8], &bytes[16..]).hash(out);
+            }
             Element::String(bytes) | Element::SetMember(bytes) => bytes.hash(out),
             Element::ListElement(bytes) => (position, bytes).hash(out),
             Element::HashField(field, value) => (field, value).hash(out),

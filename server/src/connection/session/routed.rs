@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_redis::commands::{Command, Handler, table};
+use strandline_redis::commands::{Command, Handler, numbered, table};
 use strandline_redis::encoding::key;
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::CommandError;
@@ -23,6 +23,17 @@ use crate::runtime::store::Store;
 
 /// The interval at which a waiting command looks for its slot again.
 const WAIT_SLICE: Duration = Duration::from_millis(2);
+
+/// The store that a request needs.
+enum Target {
+    /// It touches no data.
+    Current,
+    /// The store of this slot.
+    Slot(u16, Need),
+    /// It names no key, and so concerns the shard that clients see on this node. The current store
+    /// will not do, because an earlier read may have chosen a replica of another node's shard.
+    Own(Need),
+}
 
 /// Returns whether a command concerns all keys of the node in a sharded database.
 fn spans_slots(command: &Command) -> bool {
@@ -56,11 +67,14 @@ impl Connection {
             });
         }
         let found = complete.and_then(|()| self.target(command, args)).and_then(|target| {
-            let Some((slot, need)) = target.filter(|(slot, need)| !route.covers(*slot, *need))
-            else {
-                return Ok(None);
-            };
-            Ok(Some((route.find(&self.server, slot, need)?, need)))
+            Ok(match target {
+                Target::Current => None,
+                Target::Slot(slot, need) if route.covers(slot, need) => None,
+                Target::Slot(slot, need) => {
+                    Some((route.find(&self.server, slot, need)?, Some(need)))
+                }
+                Target::Own(need) => Some((route.find_own(&self.server, need)?, None)),
+            })
         });
         match found {
             Ok(None) => None,
@@ -68,7 +82,7 @@ impl Connection {
                 Some(Step::CommitFirst)
             }
             Ok(Some((store, need))) => {
-                self.enter(store, Some(need));
+                self.enter(store, need);
                 self.state.route.stop_waiting();
                 None
             }
@@ -86,20 +100,26 @@ impl Connection {
         }
     }
 
-    /// Returns the slot and the kind of replica that a request needs, or `None` if it can use the
-    /// current store.
-    fn target(&self, command: &Command, args: Args<'_>) -> Result<Option<(u16, Need)>, Miss> {
+    fn target(&self, command: &Command, args: Args<'_>) -> Result<Target, Miss> {
         let (route, session) = (&self.state.route, &self.state.session);
         let is_data = !matches!(command.handler, Handler::Server);
         let runs_script = command.is_scripting() && command.name != "script";
         if !route.is_sharded() {
             let needs_store = is_data || runs_script || command.name.ends_with("subscribe");
             let slot = slot_of_command(command, args).ok().flatten().unwrap_or(0);
-            return Ok((needs_store || command.name == "watch").then_some((slot, Need::Replica)));
+            return Ok(match needs_store || command.name == "watch" {
+                true => Target::Slot(slot, Need::Replica),
+                false => Target::Current,
+            });
         }
         if matches!(command.name, "move" | "swapdb") {
             let name = command.name.to_uppercase();
             return Err(Miss::permanent(format!("ERR {name} is not allowed in cluster mode")));
+        }
+        if numbered::inner_command(command, args).is_some_and(|(inner, _)| spans_slots(inner)) {
+            return Err(Miss::permanent(
+                "ERR a numbered request cannot span the slots of a sharded database",
+            ));
         }
         if spans_slots(command) && self.server.serving(route.database()).len() > 1 {
             return Err(Miss::permanent(
@@ -118,12 +138,14 @@ impl Connection {
             () if self.state.reads_stale || command.name == "ssubscribe" => Need::Replica,
             () => Need::Leader,
         };
-        match slot {
-            None if (is_data || runs_script) && route.get().is_none() => {
-                Err(Miss::permanent(NO_REPLICA))
+        let has_data = || writes || !self.server.serving(route.database()).is_empty();
+        Ok(match slot {
+            Some(slot) => Target::Slot(slot, need),
+            None if is_data || runs_script || command.name == "exec" && has_data() => {
+                Target::Own(need)
             }
-            slot => Ok(slot.map(|slot| (slot, need))),
-        }
+            None => Target::Current,
+        })
     }
 
     /// Counts the current request, and leaves its execution to `next`.

@@ -23,6 +23,8 @@ use crate::runtime::store::Store;
 const SETTLE_MAX: Duration = Duration::from_secs(10);
 /// How long `FORGET` waits for the replicas of a node to be rebuilt elsewhere.
 const FORGET_MAX: Duration = Duration::from_secs(600);
+/// How long a command waits for this node, and its [`Hints`], to learn of a new map.
+const LAG_MAX: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Executes a subcommand whose reply is `OK`.
@@ -305,10 +307,13 @@ async fn fail_over(server: &Server) -> Result {
 
 /// Removes a node from the whole cluster. `redis-cli` sends this to every other node in turn.
 async fn forget(server: &Server, args: Args<'_>) -> Result {
-    if Hints::of(server).forgotten.contains(&text(args, 2)) {
-        return Ok(());
-    }
-    let id = named_node(server, args, 2)?;
+    let id = match named_node(server, args, 2) {
+        Ok(id) => id,
+        Err(unknown) => {
+            let is_forgotten = || Hints::of(server).forgotten.contains(&text(args, 2));
+            return wait_until(server, LAG_MAX, is_forgotten).await.then_some(()).ok_or(unknown);
+        }
+    };
     let (node, map) = member(server)?;
     if id == node.id() {
         return Err(error("I tried hard but I can't forget myself..."));
@@ -326,7 +331,10 @@ async fn forget(server: &Server, args: Args<'_>) -> Result {
         }
     }
     let is_gone = || node.map().is_some_and(|map| !map.nodes.contains_key(&id));
-    change_map(node, MapChange::Drain { node: id, is_draining: true }).await?;
+    if let Err(failure) = change_map(node, MapChange::Drain { node: id, is_draining: true }).await {
+        // Another node may have completed the removal a moment ago.
+        return wait_until(server, LAG_MAX, is_gone).await.then_some(()).ok_or(failure);
+    }
     match wait_until(server, FORGET_MAX, is_gone).await {
         true => Ok(()),
         false => Err(CommandError::other(
@@ -356,6 +364,7 @@ async fn reset(server: &Server, is_hard: bool) -> Result {
         // The map that completes its removal may still be on its way.
         wait_until(server, SETTLE_MAX, has_left).await;
     }
+    let mut all_permits = None;
     if is_member && !has_left() {
         let (_, map) = member(server)?;
         if map.nodes.len() > 1 {
@@ -363,6 +372,11 @@ async fn reset(server: &Server, is_hard: bool) -> Result {
                 "this node is still a member; send CLUSTER FORGET to another node first",
             ));
         }
+        // A write that was acknowledged after the check below would be erased.
+        let all =
+            server.in_flight.acquire_many(u32::try_from(server.permits()).unwrap_or(u32::MAX));
+        let all = tokio::time::timeout(SETTLE_MAX, all).await.ok().and_then(|all| all.ok());
+        all_permits = Some(all.ok_or_else(|| error("writes are in progress; try again"))?);
         for store in server.stores() {
             let confirmed = tokio::time::timeout(SETTLE_MAX, store.group().confirm_read()).await;
             if !matches!(confirmed, Ok(Ok(()))) || store.key_count() > 0 {
@@ -378,6 +392,9 @@ async fn reset(server: &Server, is_hard: bool) -> Result {
         fresh.name = forming.get().name;
     }
     forming.change(|membership| *membership = fresh).map_err(error)?;
+    if let Some(permits) = all_permits {
+        permits.forget();
+    }
     if is_member {
         server.shutdown.ask_restart();
     }

@@ -106,11 +106,21 @@ pub(super) struct Request {
     pub(super) is_blocking: bool,
     /// Whether it is a script, which can return any error after it has written.
     pub(super) is_script: bool,
+    /// Whether it reads a stream from `$`. A second attempt would skip the entries in between.
+    pub(super) waits_for_new_entries: bool,
 }
 
 impl Request {
     pub(super) fn write(slot: u16, bytes: Vec<u8>) -> Self {
-        Self { slot, bytes, reply_count: 1, is_read: false, is_blocking: false, is_script: false }
+        Self {
+            slot,
+            bytes,
+            reply_count: 1,
+            is_read: false,
+            is_blocking: false,
+            is_script: false,
+            waits_for_new_entries: false,
+        }
     }
 
     pub(super) fn of(command: &Command, slot: u16, bytes: Vec<u8>) -> Self {
@@ -305,6 +315,7 @@ impl Forwarder {
             by_address.values().flatten().zip(attempted).for_each(|(at, it)| outcomes[*at] = it);
 
             pending = to_repeat(requests, &outcomes, &pending);
+            pending.retain(|at| !requests[*at].waits_for_new_entries);
             if pending.is_empty() || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return (outcomes, by_address.into_keys().next().map(str::to_owned));
             }

@@ -78,6 +78,9 @@ impl Plan {
             None => {
                 let mut request = Request::of(command, slot, encode(args.from(0)));
                 request.is_blocking = BlockingRequest::parse(command, args).is_some();
+                request.waits_for_new_entries = request.is_blocking
+                    && command.name == "xread"
+                    && args.from(1).any(|it| it == b"$");
                 if command.name == "watch" { Self::Watch(request) } else { Self::Single(request) }
             }
         }

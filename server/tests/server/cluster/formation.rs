@@ -10,7 +10,7 @@ use crate::common::process::{await_answer, clean_command};
 fn initialized_directories_run_only_in_their_own_cluster() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
-    assert_eq!(client.ask("set a 1"), "OK");
+    client.await_answer("set a 1", "OK");
     let info = client.ask("info replication");
     let id = info.lines().find_map(|line| line.strip_prefix("cluster_id:")).unwrap().to_owned();
     assert_ne!(id, "1");
@@ -43,7 +43,7 @@ fn initialized_directories_run_only_in_their_own_cluster() {
 #[test]
 fn a_tls_cluster_rejects_a_node_without_a_certificate() {
     let mut cluster = Cluster::start_with_tls(3);
-    assert_eq!(cluster.client(0).ask("set a 1"), "OK");
+    cluster.client(0).await_answer("set a 1", "OK");
     cluster.kill(2);
     // Restart the same node without its certificate.
     let file = cluster.settings(2);
@@ -54,7 +54,7 @@ fn a_tls_cluster_rejects_a_node_without_a_certificate() {
     std::fs::write(&file, without).unwrap();
     cluster.restart(2);
     let leader = cluster.leader_among(&[0, 1]);
-    assert_eq!(cluster.client(leader).ask("set a 2"), "OK");
+    cluster.client(leader).await_answer("set a 2", "OK");
     let info = cluster.client(2).ask("info replication");
     assert!(info.contains("leader_id:0") || !info.contains("leader_id:"), "{info}");
     cluster.kill(2);
@@ -137,7 +137,7 @@ fn failover_replies_ok_only_when_the_target_leads() {
 #[test]
 fn nodes_that_all_moved_use_their_configured_addresses() {
     let mut cluster = Cluster::start(3);
-    assert_eq!(cluster.client(0).ask("set a 1"), "OK");
+    cluster.client(0).await_answer("set a 1", "OK");
     // Move one node first, so that the cluster stores peer addresses.
     cluster.kill(2);
     cluster.renumber(&[2]);
@@ -154,7 +154,7 @@ fn nodes_that_all_moved_use_their_configured_addresses() {
     (0..3).for_each(|index| cluster.restart(index));
     let leader = cluster.leader();
     assert_eq!(cluster.client(leader).ask("get a"), "1");
-    assert_eq!(cluster.client(leader).ask("set a 2"), "OK");
+    cluster.client(leader).await_answer("set a 2", "OK");
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn removing_the_leader_changes_the_map_and_its_acceptors() {
     let cluster = Cluster::start_with(3, |_| "election-ms = 600");
     let leader = cluster.leader();
     let other = (leader + 1) % 3;
-    assert_eq!(cluster.client(other).ask("set a 1"), "OK");
+    cluster.client(other).await_answer("set a 1", "OK");
     let address = format!("127.0.0.1:{}", cluster.ports[other]);
     let run = |words: &[&str]| {
         let output = strandline(&[&["cluster"], words, &["--node", &address]].concat());

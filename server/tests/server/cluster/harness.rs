@@ -80,8 +80,14 @@ impl Cluster {
         let children = (0..count).map(|_| None).collect();
         let mut cluster = Self { dir, ports, children };
         for index in 0..count {
-            let file = OpenOptions::new().append(true).open(cluster.settings(index));
-            writeln!(file.unwrap(), "{}", settings(index)).unwrap();
+            let mut file = OpenOptions::new().append(true).open(cluster.settings(index)).unwrap();
+            writeln!(file, "{}", settings(index)).unwrap();
+            // These keep a loaded machine from causing elections.
+            for (name, value) in [("election-ms", 600), ("stall-max-ms", 0)] {
+                if !settings(index).contains(name) {
+                    writeln!(file, "{name} = {value}").unwrap();
+                }
+            }
         }
         (0..count).for_each(|index| cluster.restart(index));
         cluster

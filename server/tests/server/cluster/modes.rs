@@ -36,7 +36,7 @@ fn a_backup_takes_over_and_min_in_sync_refuses_writes() {
 
 #[test]
 fn a_running_cluster_becomes_a_chain() {
-    let cluster = Cluster::start_with(3, |_| "election-ms = 400");
+    let cluster = Cluster::start_with(3, |_| "election-ms = 1500");
     let (code, text) = admin(&cluster, 1, "set --route chain --commit all --json");
     assert!(code == Some(0) && text.contains(r#""commit":"all""#), "{text}");
     let leader = cluster.leader();

@@ -24,15 +24,14 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 /// Reserves a port for a server that must get it again after a restart. The port is below the
 /// ephemeral range, and no other test takes it while this process runs.
 pub(crate) fn own_port() -> u16 {
-    /// A UDP socket marks a port as reserved without blocking the server's TCP socket.
+    /// A UDP socket on another loopback address marks a port as reserved without blocking it.
     static HELD: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     let mut held = HELD.lock().unwrap();
     let start = std::process::id() as usize * 64 + held.len();
     let ports = (0..20_000).map(|step| 10_000 + u16::try_from((start + step) % 20_000).unwrap());
     for port in ports {
-        let address = ("127.0.0.1", port);
-        if let Ok(socket) = UdpSocket::bind(address)
-            && TcpListener::bind(address).is_ok()
+        if let Ok(socket) = UdpSocket::bind(("127.0.0.2", port))
+            && TcpListener::bind(("127.0.0.1", port)).is_ok()
         {
             held.push(socket);
             return port;

@@ -1,7 +1,7 @@
 //! Clusters whose nodes are listed in their settings, and named databases.
 
-use super::harness::assert_has;
-use crate::cluster::harness::Cluster;
+use super::harness::{Node, assert_has};
+use crate::cluster::harness::{Cluster, node_list};
 
 #[test]
 fn listed_nodes_share_the_slots_evenly() {
@@ -12,6 +12,18 @@ fn listed_nodes_share_the_slots_evenly() {
     client.await_word("cluster slots", &format!("0 8191 127.0.0.1 {first}"));
     client.await_answer("get a", &format!("-MOVED 15495 127.0.0.1:{second}"));
     client.await_answer("set b 1", "OK");
+}
+
+#[test]
+fn a_node_without_a_map_does_not_claim_to_be_empty() {
+    let (_, list) = node_list(2);
+    let node = Node::start_with(|_, port, _| {
+        format!("--port {port} --cluster-enabled yes --node-id 1 --cluster {list}")
+    });
+    node.run("config set write-timeout-ms 100");
+    for command in ["dbsize", "keys *", "flushall"] {
+        assert_has(node.ask(command), "-CLUSTERDOWN");
+    }
 }
 
 #[test]

@@ -39,6 +39,8 @@ fn a_master_and_its_replica_keep_their_data_when_both_are_killed() {
     assert_eq!(reader.ask("readonly"), "OK");
     reader.await_answer("get a", "1");
     assert_eq!(reader.ask("dbsize"), "1");
+    assert_eq!(reader.ask("multi"), "OK");
+    assert_has(reader.ask("flushall"), "-READONLY");
 
     replica.client().await_answer("cluster failover", "OK");
     replica.client().await_answer("get a", "1");
@@ -87,7 +89,10 @@ fn changes_that_could_lose_data_are_refused() {
 
     // An empty cluster of one can be dissolved, and its node can then join another.
     other.run("flushall");
-    other.run("cluster reset");
+    let mut client = other.client();
+    client.send("cluster reset\r\nset a erased");
+    assert_eq!(client.take().unwrap(), "OK");
+    assert_ne!(client.take().unwrap_or_default(), "OK");
     let info = || Client::connect(other.port).map(|mut client| client.ask("cluster info"));
     await_answer("cluster info", info, |info| info.contains("cluster_slots_assigned:0"));
     assert_eq!(one.meet(&other), "OK");

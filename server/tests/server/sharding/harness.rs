@@ -37,7 +37,7 @@ impl Node {
         self.child = Some(serve(|command| {
             command.args(&self.arguments).arg("--dir").arg(&self.dir.0);
             // These suit a loaded machine.
-            command.args(["--write-timeout-ms", "20000", "--election-ms", "500"]);
+            command.args(["--write-timeout-ms", "20000", "--election-ms", "1000"]);
             command.args(["--stall-max-ms", "0"]);
         }));
     }
@@ -98,7 +98,10 @@ pub(super) fn three_nodes() -> [Node; 3] {
     }
     for (node, key) in nodes.iter().zip(["b", "c", "a"]) {
         node.client().await_answer(&format!("del {key}"), "0");
-        nodes[1].client().await_word("cluster info", "cluster_state:ok");
+    }
+    for node in &nodes {
+        node.client().await_word("cluster info", "cluster_state:ok");
+        node.client().await_word("cluster info", "cluster_size:3");
     }
     nodes
 }

@@ -14,6 +14,7 @@ fn a_cluster_of_three_speaks_the_redis_cluster_protocol() {
     assert_has(nodes[2].ask("cluster info"), "cluster_copies_placed:3");
     assert_has(nodes[2].ask("info cluster"), "cluster_enabled:1");
     redirects(&nodes);
+    flushes_only_its_own_shard(&nodes);
     publishes_to_every_node(&nodes);
     shares_its_users(&nodes);
     moves_a_slot_under_a_blocked_client(&nodes);
@@ -47,6 +48,7 @@ fn redirects([first, _, third]: &[Node; 3]) {
         ("exec", "3"),
         ("wait 2 0", "2"),
         ("dbsize", "3"),
+        ("strandline session do 1 1 flushall", "cannot span the slots"),
         ("flushall", "OK"),
         ("randomkey", "(nil)"),
         ("readonly", "OK"),
@@ -58,6 +60,16 @@ fn redirects([first, _, third]: &[Node; 3]) {
             expected,
         );
     }
+}
+
+fn flushes_only_its_own_shard([first, _, third]: &[Node; 3]) {
+    first.run("set b 1");
+    third.run("set a 1");
+    let mut client = first.client();
+    client.send("readonly\r\nget a\r\nmulti\r\nflushall\r\nexec");
+    let replies: Vec<String> = (0..5).map(|_| client.take().unwrap()).collect();
+    assert_eq!(replies[4], "OK", "{replies:?}");
+    assert_eq!((first.ask("exists b"), third.ask("del a")), ("0".into(), "1".into()));
 }
 
 fn subscriber(node: &Node, command: &str) -> Client {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use strandline_redis::encoding::slot::slot_of;
+
 use super::harness::{Node, assert_has, three_nodes};
 use crate::common::process::{Client, own_port};
 
@@ -143,6 +145,15 @@ fn waiting_clients_delay_nobody_else(cluster: &Proxied) {
     assert_eq!(waiter.take().unwrap(), "OK");
 }
 
+fn a_stream_reader_is_told_if_it_may_have_missed_entries(cluster: &Proxied) {
+    let [target, _, owner] = &cluster.nodes;
+    let mut reader = cluster.client();
+    reader.send("xread block 0 streams {a}stream $");
+    owner.client().await_word("info clients", "blocked_clients:1");
+    owner.run(&format!("cluster setslot {} node {}", slot_of(b"a"), target.name()));
+    assert_has(reader.take().unwrap(), "-TRYAGAIN");
+}
+
 fn select_leaves_the_database_of_the_login(cluster: &Proxied) {
     cluster.proxy.run("database create orders");
     let mut client = cluster.client();
@@ -174,6 +185,7 @@ fn a_plain_client_uses_all_shards() {
     waiting_clients_delay_nobody_else(&cluster);
     permissions_apply_on_every_node(&cluster);
     select_leaves_the_database_of_the_login(&cluster);
+    a_stream_reader_is_told_if_it_may_have_missed_entries(&cluster);
 }
 
 #[test]

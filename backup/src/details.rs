@@ -1,0 +1,68 @@
+//! Archives a source's [details](crate::Source::details) when they change between backups.
+//!
+//! A restore replays the log beyond its backup, so the details in the manifest can be a whole backup
+//! interval out of date. For a cluster they list the groups and the users.
+
+use serde_json::Value;
+
+use crate::format::{DETAILS, details_key, details_time};
+use crate::{Archive, Backup, Catalog, Point, Result};
+
+/// Returns the details that were current at `point`, or `None` if no backup precedes it. All
+/// `archives` must belong to one store or cluster. For an index, these are the latest details.
+///
+/// # Errors
+///
+/// If the target cannot be read, or if an object that may hold newer details is corrupt or missing.
+pub fn details_at(archives: &[Archive], point: &Point) -> Result<Option<Value>> {
+    let until_ms = if let Point::Time(time_ms) = point { *time_ms } else { u64::MAX };
+    let mut catalogs = archives.iter().map(Archive::catalog).collect::<Result<Vec<_>>>()?;
+    let backups = || catalogs.iter().flat_map(|catalog| &catalog.backups);
+    if let Point::Backup(name) = point {
+        return Ok(backups().find(|it| it.name() == *name).map(|it| it.details().clone()));
+    }
+    let earlier = backups().filter(|backup| backup.time_ms() <= until_ms);
+    let Some(backup) = earlier.max_by_key(|backup| backup.time_ms()).cloned() else {
+        return Ok(None);
+    };
+    let mut changes = Vec::new();
+    for (archive, catalog) in archives.iter().zip(&catalogs) {
+        let times = archive.details_times(catalog)?.into_iter();
+        changes.extend(times.map(|time_ms| (time_ms, archive)));
+    }
+    changes.retain(|(time_ms, _)| (backup.time_ms()..=until_ms).contains(time_ms));
+    let change = changes.into_iter().max_by_key(|(time_ms, _)| *time_ms);
+
+    // An unreadable manifest may be the only one that mentions a new group.
+    let after_ms = change.map_or(backup.time_ms(), |(time_ms, _)| time_ms);
+    let is_newer = |name: &str| {
+        let time_ms = name.split('-').next().and_then(|time| time.parse::<u64>().ok());
+        time_ms.is_some_and(|time_ms| time_ms > after_ms && time_ms <= until_ms)
+    };
+    let mut damaged = catalogs.iter_mut().flat_map(|catalog| catalog.damaged.drain(..));
+    if let Some((_, error)) = damaged.find(|(name, _)| is_newer(name)) {
+        return Err(error);
+    }
+    match change {
+        Some((time_ms, archive)) => archive.read_details(time_ms).map(Some),
+        None => Ok(Some(backup.details().clone())),
+    }
+}
+
+impl Archive {
+    /// Returns the times of the archived details. These include the ones that a head promises, so
+    /// that a missing object is noticed.
+    pub(crate) fn details_times(&self, catalog: &Catalog) -> Result<Vec<u64>> {
+        let oldest_ms = catalog.backups.first().map_or(u64::MAX, Backup::time_ms);
+        let promised = catalog.heads.values().map(|head| head.details_ms);
+        let mut times: Vec<u64> = promised.filter(|time_ms| *time_ms >= oldest_ms).collect();
+        times.extend(self.target.list(DETAILS)?.iter().filter_map(|name| details_time(name)));
+        times.sort_unstable();
+        times.dedup();
+        Ok(times)
+    }
+
+    pub(crate) fn read_details(&self, time_ms: u64) -> Result<Value> {
+        self.read_json(&details_key(time_ms))
+    }
+}
